@@ -87,11 +87,7 @@ impl Inner {
             commit_us: METRICS.commit.recent().as_micros() as u64,
             descriptors: fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64,
             descriptors_max: descriptors_max(),
-            connections: self
-                .open_listeners()
-                .iter()
-                .map(|open| open.registry.len() as u64)
-                .sum(),
+            connections: self.registry.len() as u64,
             connections_max: connections_max.as_u64().unwrap_or(0),
             channels: self.counts.channels(),
             data_dir: self.info.data_dir.clone(),

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use warren_admin_api::{ClosedRow, status};
 
 use super::local::Question;
-use super::{Failure, Inner, Open, Rows, json};
+use super::{Failure, Inner, Rows, json};
 
 /// Selects the connections to close. A field that is `None` matches all.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -58,24 +58,22 @@ impl Inner {
     /// Closes the matching connections of this node, and returns a row for each.
     pub(super) async fn close_here(&self, meant: &ConnectionFilter, reason: &str) -> Vec<String> {
         let mut closed = Vec::new();
-        for Open { registry, .. } in self.open_listeners() {
-            for description in registry.describe().await {
-                let connection = &description.connection;
-                let pid = self.pid(connection.session);
-                let is_meant = meant
-                    .pid
+        for description in self.registry.describe().await {
+            let connection = &description.connection;
+            let pid = self.pid(connection.session);
+            let is_meant = meant
+                .pid
+                .as_ref()
+                .is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
+                && meant
+                    .vhost
                     .as_ref()
-                    .is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
-                    && meant
-                        .vhost
-                        .as_ref()
-                        .is_none_or(|vhost| connection.vhost == vhost.as_str())
-                    && meant.user.as_ref().is_none_or(|user| connection.user == user.as_str());
-                // A connection that is still in its handshake has no vhost yet, so no vhost filter matches it.
-                let is_enough = meant.limit.is_some_and(|limit| closed.len() as u64 >= limit);
-                if is_meant && !is_enough && registry.close(connection.session.id, reason) {
-                    closed.push(pid);
-                }
+                    .is_none_or(|vhost| connection.vhost == vhost.as_str())
+                && meant.user.as_ref().is_none_or(|user| connection.user == user.as_str());
+            // A connection that is still in its handshake has no vhost yet, so no vhost filter matches it.
+            let is_enough = meant.limit.is_some_and(|limit| closed.len() as u64 >= limit);
+            if is_meant && !is_enough && self.registry.close(connection.session.id, reason) {
+                closed.push(pid);
             }
         }
         closed

@@ -166,7 +166,6 @@ struct Open {
     address: SocketAddr,
     is_tls: bool,
     protocols: &'static [warren_runtime::session::Offer],
-    registry: Registry,
     door: listener::ListenerControl,
 }
 
@@ -198,6 +197,7 @@ struct Inner {
     certificates: Vec<Credentials>,
     counts: Arc<ConnectionCounts>,
     passwords: Arc<Passwords>,
+    registry: Registry,
     /// Whether the node has begun to accept clients.
     started: AtomicBool,
     /// The AMQP listeners, each with its connections.
@@ -270,6 +270,7 @@ impl Admin {
                 counts,
                 passwords: Arc::default(),
                 started: AtomicBool::new(false),
+                registry: Registry::default(),
                 listeners: RwLock::default(),
                 other_listeners: Mutex::default(),
                 next: AtomicU64::new(1),
@@ -294,6 +295,11 @@ impl Admin {
     /// The password checker for all logins on this node.
     pub fn passwords(&self) -> Arc<Passwords> {
         self.inner.passwords.clone()
+    }
+
+    /// This node's client connections.
+    pub fn registry(&self) -> Registry {
+        self.inner.registry.clone()
     }
 
     /// The hash of a new password.
@@ -324,7 +330,6 @@ impl Admin {
                 address: listener.address(),
                 is_tls: listener.is_tls(),
                 protocols: listener.protocols(),
-                registry: listener.registry().clone(),
                 door: listener.door().clone(),
             })
             .collect();

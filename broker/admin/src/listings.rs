@@ -332,11 +332,7 @@ impl Inner {
             disk_free: usage.disk_free.unwrap_or(0),
             disk_free_limit,
             totals: Totals {
-                connection_count: self
-                    .open_listeners()
-                    .iter()
-                    .map(|open| open.registry.len() as u64)
-                    .sum(),
+                connection_count: self.registry.len() as u64,
                 queue_count: catalog.all_queues().filter(|queue| !queue.is_hidden()).count() as u64,
                 virtual_host_count: catalog.vhosts().count() as u64,
             },

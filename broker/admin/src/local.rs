@@ -367,11 +367,7 @@ impl Inner {
     }
 
     async fn connections(&self) -> Vec<Connection> {
-        let mut described = Vec::new();
-        for open in self.open_listeners() {
-            described.extend(open.registry.describe().await);
-        }
-        described
+        self.registry.describe().await
     }
 
     pub(super) fn pid(&self, session: SessionId) -> String {

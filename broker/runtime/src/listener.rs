@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use warren_cluster::admission::Admission;
 use warren_cluster::tls::Credentials;
 
-use crate::connection::registry::{Registry, Total};
+use crate::connection::registry::Registry;
 use crate::connection::{self, Accepted, Port};
 use crate::files::Sockets;
 use crate::session::host::Shared;
@@ -25,8 +25,6 @@ const INTERNAL_WAIT: Duration = Duration::from_secs(30);
 /// The back-off after a failed accept.
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
-/// How often a stopping listener checks whether all its connections have ended.
-const STOP_POLL: Duration = Duration::from_millis(20);
 
 /// What all listeners of a node share.
 #[derive(Clone)]
@@ -35,8 +33,7 @@ pub struct Service {
     pub expects_proxy: bool,
     /// The limit for the node's concurrent connections.
     pub connections_max: usize,
-    /// The current number of connections.
-    pub connections: Total,
+    pub connections: Registry,
     /// Admission control for connections that have not authenticated yet.
     pub admission: Admission,
     /// One permit for each socket that may stay open after its connection has closed.
@@ -134,7 +131,7 @@ impl Listener {
         let port = Arc::new(Port {
             shared: Arc::clone(&service.shared),
             protocols,
-            registry: Registry::new(service.connections.clone()),
+            registry: service.connections.clone(),
             tls,
             lingering: Arc::clone(&service.lingering),
         });
@@ -175,24 +172,12 @@ impl Listener {
         self.port.tls.is_some()
     }
 
-    /// The connections that this listener has accepted.
-    pub fn registry(&self) -> &Registry {
-        &self.port.registry
-    }
-
-    /// Stops accepting, closes all connections and waits up to `within` for them to end. Returns how many remain.
-    pub async fn stop(self, within: Duration) -> usize {
+    /// Stops accepting. The connections stay.
+    pub async fn stop(self) {
         self.door.order.send_replace(Order::Stop);
         if let Err(error) = self.task.await {
             tracing::error!(%error, "a listener ended abnormally");
         }
-        let text = "broker forced connection closure with reason 'shutdown'";
-        self.port.registry.close_all(text);
-        let until = Instant::now() + within;
-        while !self.port.registry.is_empty() && Instant::now() < until {
-            sleep(STOP_POLL).await;
-        }
-        self.port.registry.len()
     }
 }
 
@@ -301,7 +286,7 @@ impl Accepting {
             Ok(stream) => stream,
             Err(error) => return tracing::warn!(%peer, %error, "an accepted connection was lost"),
         };
-        let (count, max) = (self.service.connections.count(), self.service.connections_max);
+        let (count, max) = (self.service.connections.len(), self.service.connections_max);
         if count >= max + self.refused_max {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;

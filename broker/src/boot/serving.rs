@@ -14,7 +14,7 @@ use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 use warren_runtime::alarms::{ActiveAlarms, Alarms, Changes, Watch};
 use warren_runtime::budget::{Budget, NodeMemory};
-use warren_runtime::connection::registry::{Registry, Total};
+use warren_runtime::connection::registry::Registry;
 use warren_runtime::directory::Directory;
 use warren_runtime::files::Sockets;
 use warren_runtime::listener::{InternalSessions, Listener, Service};
@@ -87,8 +87,11 @@ impl Member {
                 )?;
                 startup::complete(config);
             }
-            let registries = listeners.iter().map(|listener| listener.registry().clone()).collect();
-            let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), registries));
+            let watch = actix::spawn(report_alarms(
+                alarms.clone(),
+                directory.clone(),
+                service.connections.clone(),
+            ));
             stage::settle();
             reset::mark_joined(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
@@ -97,13 +100,12 @@ impl Member {
                 order = shutdown.next() => Some(order?),
             };
             admin.set_amqp_listeners(&[]);
-            tracing::info!(drains = order.is_none(), "no longer serving clients");
+            let is_drained = order.is_none();
+            tracing::info!(drains = is_drained, "no longer serving clients");
             for listener in listeners {
-                let left = listener.stop(SHUTDOWN).await;
-                if left > 0 {
-                    tracing::warn!(left, "connections did not end in time");
-                }
+                listener.stop().await;
             }
+            service.connections.close_all(is_drained, SHUTDOWN).await;
             let order = match order {
                 Some(next) => Some(next),
                 None => tokio::select! {
@@ -113,6 +115,9 @@ impl Member {
             };
             watch.abort();
             if let Some(next) = order {
+                if is_drained {
+                    service.connections.close_all(false, SHUTDOWN).await;
+                }
                 return Ok(next);
             }
         }
@@ -181,7 +186,7 @@ impl Member {
             connections_max,
             admission: Admission::new(unauthenticated_max(connections_max)),
             lingering: Arc::new(Semaphore::new(sockets.lingering)),
-            connections: Total::default(),
+            connections: shared.admin.registry(),
             shared: Arc::new(host::Shared {
                 directory: shared.directory.clone(),
                 metadata: shared.metadata.clone(),
@@ -200,7 +205,7 @@ impl Member {
 }
 
 /// Sends this node's alarms to the other nodes, and the cluster's alarms to this node's connections.
-async fn report_alarms(alarms: Arc<Alarms>, directory: Arc<Directory>, clients: Vec<Registry>) {
+async fn report_alarms(alarms: Arc<Alarms>, directory: Arc<Directory>, clients: Registry) {
     let mut watch = Watch::new(alarms);
     loop {
         let Changes { own, cluster } = watch.next().await;
@@ -210,9 +215,7 @@ async fn report_alarms(alarms: Arc<Alarms>, directory: Arc<Directory>, clients: 
             }
         }
         if let Some(active) = cluster {
-            for registry in &clients {
-                registry.set_alarms(active);
-            }
+            clients.set_alarms(active);
         }
     }
 }

@@ -1,12 +1,13 @@
 //! The client connections of this node, for listings, closing and notifications.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use actix::prelude::*;
 use futures_util::future::join_all;
 use rustc_hash::FxHashMap;
+use tokio::time::{Instant, sleep};
+use warren_core::model::Value;
 use warren_proto::record::SessionId;
 
 use super::{AlarmsChanged, ConnectionActor, Describe};
@@ -17,49 +18,26 @@ use crate::session::describe::Description;
 
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a node that stops checks whether its connections have ended.
+const CLOSE_POLL: Duration = Duration::from_millis(20);
 
-/// The client connections of one listener; a node has one registry per listener. Clones share the same registry.
+/// The client connections of all listeners. Clones share the same registry.
 #[derive(Clone, Default)]
 pub struct Registry {
     connections: Arc<Mutex<FxHashMap<u64, Addr<ConnectionActor>>>>,
-    /// The node's connection count over all listeners, shared by all its registries.
-    total: Total,
-}
-
-/// The number of connections of a node, over all listeners. Clones share the same counter.
-#[derive(Clone, Default)]
-pub struct Total(Arc<AtomicUsize>);
-
-impl Total {
-    /// The number of connections, including those that are closing.
-    pub fn count(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
-    }
 }
 
 impl Registry {
-    /// An empty registry whose connections are counted in `total` as well.
-    pub fn new(total: Total) -> Self {
-        Self {
-            connections: Arc::default(),
-            total,
-        }
-    }
-
     fn connections(&self) -> MutexGuard<'_, FxHashMap<u64, Addr<ConnectionActor>>> {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn insert(&self, session: SessionId, connection: Addr<ConnectionActor>) {
-        if self.connections().insert(session.id, connection).is_none() {
-            self.total.0.fetch_add(1, Ordering::Relaxed);
-        }
+        self.connections().insert(session.id, connection);
     }
 
     pub(super) fn remove(&self, session: SessionId) {
-        if self.connections().remove(&session.id).is_some() {
-            self.total.0.fetch_sub(1, Ordering::Relaxed);
-        }
+        self.connections().remove(&session.id);
     }
 
     /// The number of connections, including those that are closing.
@@ -105,12 +83,28 @@ impl Registry {
         }
     }
 
-    /// Closes all connections.
-    pub fn close_all(&self, reason: &str) {
-        let connections: Vec<_> = self.connections().values().cloned().collect();
-        for connection in connections {
-            // The mailbox bound can be ignored: each connection gets this message once.
-            mailbox::force_send_to(&connection, SessionEvent::Close { reason: reason.into() });
+    /// Closes the connections, and waits up to `within` for their end. A node that only `drains` keeps those whose client
+    /// has the property `ignore-maintenance`.
+    pub async fn close_all(&self, drains: bool, within: Duration) {
+        let mut closing = self.connections().clone();
+        if drains {
+            for Description { connection, .. } in self.describe().await {
+                if connection.client_properties.get("ignore-maintenance") == Some(&Value::Bool(true)) {
+                    closing.remove(&connection.session.id);
+                }
+            }
+        }
+        for session in closing.keys() {
+            self.close(*session, "broker forced connection closure with reason 'shutdown'");
+        }
+        let until = Instant::now() + within;
+        loop {
+            closing.retain(|session, _| self.connections().contains_key(session));
+            match closing.len() {
+                0 => return,
+                left if Instant::now() >= until => return tracing::warn!(left, "connections did not end in time"),
+                _ => sleep(CLOSE_POLL).await,
+            }
         }
     }
 }

@@ -68,6 +68,9 @@ pub(crate) struct Checker {
     pub(crate) delivered: u64,
     /// Number of deliveries that were dead letters.
     pub(crate) letters: u64,
+    /// Deliveries to AMQP 1.0 clients, and their drains that were answered.
+    pub(crate) transfers: u64,
+    pub(crate) drains: u64,
     pub(crate) routing: RoutingChecker,
     pub(crate) violation: Option<Violation>,
     /// Whether to print what clients receive.

@@ -1,9 +1,12 @@
 //! Clients: they speak AMQP, publish, consume, lose their connections and come back.
 
+mod amqp10;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use warren_codec::amqp10::frame as frame10;
 use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
 use warren_core::metadata::Catalog;
@@ -52,6 +55,9 @@ enum Phase {
 pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) purpose: Purpose,
+    /// Whether the client speaks AMQP 1.0, and not 0-9-1.
+    pub(crate) is_amqp10: bool,
+    links: amqp10::Links,
     phase: Phase,
     /// When the current phase began.
     since_ms: u64,
@@ -108,10 +114,12 @@ fn offset(header: &Header) -> Option<u64> {
 }
 
 impl Client {
-    pub(crate) fn new(id: u64, purpose: Purpose) -> Self {
+    pub(crate) fn new(id: u64, purpose: Purpose, is_amqp10: bool) -> Self {
         Self {
             id,
             purpose,
+            is_amqp10,
+            links: amqp10::Links::default(),
             phase: Phase::Offline,
             since_ms: 0,
             read: BytesMut::new(),
@@ -137,12 +145,12 @@ impl Client {
         self.phase == Phase::Offline
     }
 
-    /// Whether the client has no outstanding confirms or unsettled deliveries.
+    /// Whether the client has no outstanding confirms, unsettled deliveries, or unanswered drain or echo.
     pub(crate) fn is_at_rest(&self) -> bool {
         match self.purpose {
             Purpose::Publish | Purpose::Route => self.phase == Phase::Offline || self.unconfirmed.is_empty(),
             Purpose::Consume(_) | Purpose::Letters(_) | Purpose::Get(_) | Purpose::Read | Purpose::Subscribe(_) => {
-                self.held.is_empty()
+                self.held.is_empty() && self.links.asked.is_none()
             }
             Purpose::Delete(_) => true,
         }
@@ -150,13 +158,14 @@ impl Client {
 
     pub(crate) fn describe(&self) -> String {
         format!(
-            "client {} {:?}: {:?} since {} ms, {} unconfirmed, {} held",
+            "client {} {:?}: {:?} since {} ms, {} unconfirmed, {} held, {:?}",
             self.id,
             self.purpose,
             self.phase,
             self.since_ms,
             self.unconfirmed.len(),
-            self.held.len()
+            self.held.len(),
+            self.links
         )
     }
 
@@ -167,7 +176,11 @@ impl Client {
         if std::mem::take(&mut self.starts_over) {
             self.position = 0;
         }
-        self.out.extend_from_slice(&frame::PROTOCOL_HEADER);
+        self.out.extend_from_slice(if self.is_amqp10 {
+            frame10::SASL_HEADER
+        } else {
+            &frame::PROTOCOL_HEADER
+        });
     }
 
     /// Handles the loss of the socket.
@@ -177,6 +190,7 @@ impl Client {
         self.out.clear();
         self.assembling = None;
         self.next_tag = 1;
+        self.links = amqp10::Links::default();
         self.unconfirmed.clear();
         self.held.clear();
         self.last.clear();
@@ -204,6 +218,9 @@ impl Client {
     }
 
     fn put(&mut self, channel: u16, method: &Method) {
+        if self.is_amqp10 {
+            return frame10::put(&mut self.out, 0, &amqp10::disposition(method));
+        }
         put_method(&mut self.out, channel, method);
     }
 
@@ -217,6 +234,9 @@ impl Client {
         checker: &mut Checker,
     ) {
         self.read.extend_from_slice(bytes);
+        if self.is_amqp10 {
+            return self.hear_amqp10(now_ms, options, checker);
+        }
         loop {
             match frame::decode(&mut self.read, u32::MAX) {
                 Ok(Some(frame)) => self.frame(&frame, now_ms, options, random, checker),
@@ -256,52 +276,7 @@ impl Client {
                 delivery_tag,
                 redelivered,
                 ..
-            } if self.purpose == Purpose::Read => {
-                let offset = offset(&header);
-                if redelivered || offset != Some(self.position) {
-                    let (id, wanted) = (self.id, self.position);
-                    return checker.fail(format!(
-                        "reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"
-                    ));
-                }
-                if let Some(id) = checker.read(self.id, self.position, &body) {
-                    self.position += 1;
-                    self.held.insert(delivery_tag, id);
-                }
-            }
-            Method::BasicDeliver {
-                delivery_tag,
-                redelivered,
-                ..
-            } => {
-                if let Purpose::Subscribe(at) = self.purpose {
-                    match checker.routing.delivered(at, self.connections, &body, redelivered) {
-                        Ok(id) => {
-                            checker.say(|| format!("subscriber {at} gets {id:?}, redelivered: {redelivered}"));
-                            self.held.insert(delivery_tag, id);
-                        }
-                        Err(text) => checker.fail(text),
-                    }
-                    return;
-                }
-                let letter = matches!(self.purpose, Purpose::Letters(_));
-                let Some((id, connection)) = checker.delivered(self.id, &body, redelivered, letter) else {
-                    return;
-                };
-                // Dead letters have no ordering guarantee.
-                if !redelivered && !letter {
-                    let last = self.last.insert((id.queue, id.publisher, connection), id.number);
-                    if last.is_some_and(|last| last >= id.number) && !checker.is_pardoned(id) {
-                        checker.fail(format!("{id:?} came first after number {last:?} of the same publisher"));
-                    }
-                }
-                if self.no_ack {
-                    checker.settled(id);
-                } else {
-                    self.held.insert(delivery_tag, id);
-                    checker.holds(self.id, id, self.held.len(), self.prefetch);
-                }
-            }
+            } => self.delivered(delivery_tag, redelivered, || offset(&header), &body, checker),
             Method::BasicGetOk {
                 delivery_tag,
                 redelivered,
@@ -313,6 +288,58 @@ impl Client {
                 }
             }
             _ => checker.fail(format!("{} came with a message", method.name())),
+        }
+    }
+
+    /// Checks a delivery to a consumer, and keeps it.
+    fn delivered(
+        &mut self,
+        delivery_tag: u64,
+        redelivered: bool,
+        offset: impl FnOnce() -> Option<u64>,
+        body: &[u8],
+        checker: &mut Checker,
+    ) {
+        if self.purpose == Purpose::Read {
+            let offset = offset();
+            if redelivered || offset != Some(self.position) {
+                let (id, wanted) = (self.id, self.position);
+                return checker.fail(format!(
+                    "reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"
+                ));
+            }
+            if let Some(id) = checker.read(self.id, self.position, body) {
+                self.position += 1;
+                self.held.insert(delivery_tag, id);
+            }
+            return;
+        }
+        if let Purpose::Subscribe(at) = self.purpose {
+            match checker.routing.delivered(at, self.connections, body, redelivered) {
+                Ok(id) => {
+                    checker.say(|| format!("subscriber {at} gets {id:?}, redelivered: {redelivered}"));
+                    self.held.insert(delivery_tag, id);
+                }
+                Err(text) => checker.fail(text),
+            }
+            return;
+        }
+        let letter = matches!(self.purpose, Purpose::Letters(_));
+        let Some((id, connection)) = checker.delivered(self.id, body, redelivered, letter) else {
+            return;
+        };
+        // Dead letters have no ordering guarantee.
+        if !redelivered && !letter {
+            let last = self.last.insert((id.queue, id.publisher, connection), id.number);
+            if last.is_some_and(|last| last >= id.number) && !checker.is_pardoned(id) {
+                checker.fail(format!("{id:?} came first after number {last:?} of the same publisher"));
+            }
+        }
+        if self.no_ack {
+            checker.settled(id);
+        } else {
+            self.held.insert(delivery_tag, id);
+            checker.holds(self.id, id, self.held.len(), self.prefetch);
         }
     }
 
@@ -540,6 +567,9 @@ impl Client {
         if self.phase != Phase::Running {
             return;
         }
+        if self.is_amqp10 && self.purpose != Purpose::Publish {
+            self.grant(options, random, checker);
+        }
         match self.purpose {
             Purpose::Publish => self.publish(options, random, checker),
             Purpose::Consume(_) | Purpose::Letters(_) => self.settle(options, random, checker),
@@ -597,7 +627,8 @@ impl Client {
             return;
         }
         for _ in 0..random.from(1, options.burst) {
-            if self.published >= options.messages || self.unconfirmed.len() as u64 >= options.window {
+            let is_held = self.is_amqp10 && !self.may_transfer();
+            if is_held || self.published >= options.messages || self.unconfirmed.len() as u64 >= options.window {
                 return;
             }
             self.published += 1;
@@ -608,28 +639,36 @@ impl Client {
             };
             let len = random.below(options.body_max + 1) as usize;
             checker.published(id, self.connections, len);
-            let method = Method::BasicPublish {
-                exchange: short(""),
-                routing_key: short(&queue_name(id.queue)),
-                mandatory: false,
-                immediate: false,
-            };
-            put_method(&mut self.out, 1, &method);
-            let headers = options.stream.then(|| {
-                let mut headers = Table::new();
-                headers.insert("CC", Value::Array(vec![text(STREAM)]));
-                headers
-            });
-            let properties = Properties {
-                delivery_mode: Some(2),
-                headers,
-                ..Properties::default()
-            };
-            let body = Bytes::from(body(id, len));
-            put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
+            if self.is_amqp10 {
+                self.transfer(id.queue, &body(id, len), options);
+            } else {
+                self.basic_publish(id, len, options);
+            }
             self.unconfirmed.insert(self.next_tag, id);
             self.next_tag += 1;
         }
+    }
+
+    fn basic_publish(&mut self, id: MessageId, len: usize, options: &Options) {
+        let method = Method::BasicPublish {
+            exchange: short(""),
+            routing_key: short(&queue_name(id.queue)),
+            mandatory: false,
+            immediate: false,
+        };
+        put_method(&mut self.out, 1, &method);
+        let headers = options.stream.then(|| {
+            let mut headers = Table::new();
+            headers.insert("CC", Value::Array(vec![text(STREAM)]));
+            headers
+        });
+        let properties = Properties {
+            delivery_mode: Some(2),
+            headers,
+            ..Properties::default()
+        };
+        let body = Bytes::from(body(id, len));
+        put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
     }
 
     /// Publishes to the exchanges now and then, for as long as the faults last.

@@ -47,7 +47,7 @@ const KEPT: &[u64] = &[
 ];
 /// Regression seeds that run with their own choice of `Options::overtakes`. For those in [`KEPT`] it is off.
 const KEPT_AS_DRAWN: &[u64] = &[8850, 10898, 14802];
-/// Regression seeds that run exactly as they do among all others.
+/// Regression seeds that run as they do among all others, but never with AMQP 1.0 clients.
 const KEPT_UNCHANGED: &[u64] = &[658, 1248];
 /// Enough seeds for every kind of fault to occur, and few enough for a run that somebody waits for.
 const SEEDS_BY_DEFAULT: u64 = 200;
@@ -102,6 +102,8 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.confirmed += summary.confirmed;
                             found.1.delivered += summary.delivered;
                             found.1.letters += summary.letters;
+                            found.1.transfers += summary.transfers;
+                            found.1.drains += summary.drains;
                             found.1.early += summary.early;
                             found.1.handovers += summary.handovers;
                             found.1.crashes += summary.crashes;
@@ -159,6 +161,8 @@ fn random_seeds_violate_no_invariant() {
     assert!(done > 0 && sum.confirmed > 0 && sum.delivered > 0, "nothing happened");
     let each = [
         sum.letters,
+        sum.transfers,
+        sum.drains,
         sum.early,
         sum.handovers,
         sum.panics,

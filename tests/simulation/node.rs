@@ -8,7 +8,6 @@ use bytes::{Bytes, BytesMut};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
-use warren_amqp091::Connection;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{Error, Options as GroupOptions};
@@ -39,7 +38,7 @@ use warren_runtime::replicas::metadata::{ExchangeStep, MetadataReplica, Recovery
 use warren_runtime::replicas::owner::{Owner, Start};
 use warren_runtime::session::counts::LimitUsage;
 use warren_runtime::session::leaders::Leaders;
-use warren_runtime::session::{self, Completion, Drive as _, Effect, Limits, Neighbours, Origin, Phase, Protocol as _};
+use warren_runtime::session::{self, Completion, Drive as _, Effect, Limits, Neighbours, Origin, Phase, Protocol};
 
 use super::boxes::{Boxes, Letter, Target};
 use super::disk::{Disk, Store};
@@ -119,7 +118,7 @@ impl Forwarded for NoOperators {
 
 /// The server side of a client connection: the state that its actor keeps in production.
 pub(crate) struct Session {
-    pub(crate) core: Connection,
+    pub(crate) core: Box<dyn Protocol>,
     leaders: Leaders,
     metadata: MetadataClient,
     directory: Arc<Directory>,
@@ -621,7 +620,7 @@ impl NodeProcess {
     }
 
     /// A client's socket was accepted.
-    pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), now_us: u64) {
+    pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), is_amqp10: bool, now_us: u64) {
         let id = self.directory.open_session(self.boxes.slot(Target::Session(key)));
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let origin = Origin {
@@ -644,7 +643,12 @@ impl NodeProcess {
             ..Neighbours::default()
         };
         let (view, rng) = (self.view.clone(), StdRng::seed_from_u64(key));
-        let core = Connection::new(session::Session::new(
+        let offer = if is_amqp10 {
+            warren_amqp10::OFFER
+        } else {
+            warren_amqp091::OFFER
+        };
+        let core = (offer.start)(session::Session::new(
             Arc::new(limits),
             &neighbours,
             id,

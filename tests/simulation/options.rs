@@ -90,6 +90,8 @@ pub(crate) struct Options {
     pub(crate) publishers: u64,
     pub(crate) consumers: u64,
     pub(crate) getters: u64,
+    /// AMQP 1.0 clients work beside the others: a publisher, and a consumer for each queue and the stream.
+    pub(crate) amqp10: bool,
     /// The total number of messages per publisher.
     pub(crate) messages: u64,
     pub(crate) body_max: u64,
@@ -224,6 +226,7 @@ impl Options {
             down_after_ticks: *random.pick(&[600, 600, 15]),
             loses_node: random.below(6) == 0,
             workers: false,
+            amqp10: false,
             batch_bytes_max: usize::MAX,
             joins: false,
             founds_alone: false,
@@ -256,6 +259,7 @@ impl Options {
         }
         let is_kept = crate::KEPT.contains(&seed) || crate::KEPT_AS_DRAWN.contains(&seed);
         let is_drawn = |stream| Random::new(seed, stream).below(4) == 0 && !is_kept;
+        options.amqp10 = mutation.is_none() && is_drawn(36) && !crate::KEPT_UNCHANGED.contains(&seed);
         if mutation.is_none() && is_drawn(22) {
             options.batch_bytes_max = 8 << 10;
         }

@@ -24,6 +24,7 @@ use super::routing::Coverage;
 use super::wire::PeerLink;
 
 mod poison;
+mod seats;
 
 /// The current simulated time, for the timestamps of log lines in a verbose run.
 pub(crate) static NOW_US: AtomicU64 = AtomicU64::new(0);
@@ -113,6 +114,9 @@ pub(crate) struct Summary {
     /// Early deliveries to sessions on other nodes, and how often such a session was told of a handover.
     pub(crate) early: u64,
     pub(crate) handovers: u64,
+    /// Deliveries to AMQP 1.0 clients, and their drains that were answered.
+    pub(crate) transfers: u64,
+    pub(crate) drains: u64,
     /// The number of process crashes.
     pub(crate) crashes: u64,
     /// Replicas that panicked and restarted.
@@ -279,37 +283,6 @@ impl World {
         world
     }
 
-    fn seat_clients(&mut self) {
-        let queues = self.options.queues.len();
-        let mut purposes = vec![Purpose::Publish; self.options.publishers as usize];
-        purposes.extend((0..self.options.consumers as usize).map(|at| Purpose::Consume(at % queues)));
-        purposes.extend((0..self.options.getters as usize).map(|at| Purpose::Get(at % queues)));
-        let letters = (0..queues).filter(|queue| self.options.queues[*queue].letters.is_some());
-        purposes.extend(letters.map(Purpose::Letters));
-        let deleted = (0..queues).filter(|queue| self.options.queues[*queue].deleted);
-        purposes.extend(deleted.map(Purpose::Delete));
-        if self.options.stream {
-            purposes.extend([Purpose::Read; 2]);
-        }
-        if !self.options.subscribers.is_empty() {
-            purposes.extend([Purpose::Route; 2]);
-            purposes.extend((0..self.options.subscribers.len()).map(Purpose::Subscribe));
-        }
-        for purpose in purposes {
-            self.seat(purpose);
-        }
-    }
-
-    fn seat(&mut self, purpose: Purpose) {
-        let at = self.seats.len();
-        self.seats.push(Seat {
-            client: Client::new(at as u64, purpose),
-            connection: 0,
-            server: None,
-        });
-        self.after(1_000, Event::Act(at));
-    }
-
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_us / 1_000
     }
@@ -359,6 +332,7 @@ impl World {
         self.summary.simulated_ms = self.now_ms();
         self.summary.confirmed = self.checker.confirmed;
         self.summary.delivered = self.checker.delivered;
+        (self.summary.transfers, self.summary.drains) = (self.checker.transfers, self.checker.drains);
         self.summary.letters = self.checker.letters;
         Ok(self.summary)
     }
@@ -888,7 +862,7 @@ impl World {
             .collect();
         for queue in 0..self.options.queues.len() {
             if !consumed.contains(&queue) {
-                self.seat(Purpose::Consume(queue));
+                self.seat(Purpose::Consume(queue), false);
             }
         }
         for seat in &mut self.seats {

@@ -1,0 +1,44 @@
+//! Which clients a run has.
+
+use super::{Client, Event, Purpose, Seat, World};
+
+impl World {
+    pub(super) fn seat_clients(&mut self) {
+        let queues = self.options.queues.len();
+        let mut purposes = vec![Purpose::Publish; self.options.publishers as usize];
+        purposes.extend((0..self.options.consumers as usize).map(|at| Purpose::Consume(at % queues)));
+        purposes.extend((0..self.options.getters as usize).map(|at| Purpose::Get(at % queues)));
+        let letters = (0..queues).filter(|queue| self.options.queues[*queue].letters.is_some());
+        purposes.extend(letters.map(Purpose::Letters));
+        let deleted = (0..queues).filter(|queue| self.options.queues[*queue].deleted);
+        purposes.extend(deleted.map(Purpose::Delete));
+        if self.options.stream {
+            purposes.extend([Purpose::Read; 2]);
+        }
+        if !self.options.subscribers.is_empty() {
+            purposes.extend([Purpose::Route; 2]);
+            purposes.extend((0..self.options.subscribers.len()).map(Purpose::Subscribe));
+        }
+        for purpose in purposes {
+            self.seat(purpose, false);
+        }
+        if self.options.amqp10 {
+            let consumers = (0..queues)
+                .map(Purpose::Consume)
+                .chain(self.options.stream.then_some(Purpose::Read));
+            for purpose in consumers.chain([Purpose::Publish]) {
+                self.seat(purpose, true);
+            }
+        }
+    }
+
+    pub(super) fn seat(&mut self, purpose: Purpose, is_amqp10: bool) {
+        let at = self.seats.len();
+        self.seats.push(Seat {
+            client: Client::new(at as u64, purpose, is_amqp10),
+            connection: 0,
+            server: None,
+        });
+        self.after(1_000, Event::Act(at));
+    }
+}

@@ -78,6 +78,10 @@ WORKLOADS = [
     ("s", "s", "256 KiB, 100 unconfirmed", [CONSUMED]),
     ("t", "t", "200 publishers that wait for each confirm", [PUBLISHED]),
     ("u", "u", "100 queues, each with a publisher and a consumer", [CONSUMED]),
+    ("v", "v", "AMQP 1.0: 1 queue, 16 B, 1,000 unconfirmed", [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU]),
+    ("w", "w", "AMQP 1.0: 1 queue, 1 KiB, 1,000 unconfirmed",
+     [CONSUMED, PUBLISHED, latency("deliver", "p50"), latency("confirm", "p50"), BROKER_CPU]),
+    ("x", "x", "AMQP 1.0: a backlog of 256 B, 1 worker with credit 1", [CONSUMED]),
 ]
 
 

@@ -99,4 +99,8 @@ measure() {
   ! wants s || timed s --size 262144 --confirm 100 "${durable[@]}"
   ! wants t || timed t --size 1024 --confirm 1 --publishers 200 "${durable[@]}"
   ! wants u || timed u --size 1024 --confirm 100 --queues 100 --publishers 100 --consumers 100 "${durable[@]}"
+  durable+=(--protocol amqp10)
+  ! wants v || timed v --size 16 --confirm 1000 "${durable[@]}"
+  ! wants w || timed w --size 1024 --confirm 1000 "${durable[@]}"
+  ! wants x || workers x --prefetch 1 --ack-every 1
 }

@@ -202,7 +202,10 @@ mod tests {
             sender.number(&mut out);
             let (mut frames, mut message) = (BytesMut::from(&out[..]), Vec::new());
             for number in 1..=count {
-                let body = frame::decode(&mut frames, frame::SIZE_MIN).unwrap().unwrap().body;
+                let body = frame::decode(&mut frames, frame::SIZE_MIN)
+                    .expect("it is valid")
+                    .expect("it is complete")
+                    .body;
                 let mut payload = &body[..];
                 let Ok(Performative::Transfer(transfer)) = Performative::decode(&mut payload) else {
                     panic!("frame {number} is no transfer");
@@ -216,7 +219,7 @@ mod tests {
             }
             assert!(frames.is_empty());
             assert_eq!(
-                numbers_of(receiver::data(&message).unwrap(), &filler(size)),
+                numbers_of(receiver::data(&message).expect("a body"), &filler(size)),
                 Some((5, 6))
             );
         }

@@ -17,16 +17,16 @@ fn put_entries(out: &mut Writer<'_>, kind: &str, entries: &str) {
         match value.split_once(':').unwrap_or((value, "")) {
             ("null", _) => out.put(Value::Null),
             ("true" | "false", _) => out.put(value == "true"),
-            ("uint", text) => out.put(Value::U32(text.parse().unwrap())),
-            ("ulong", text) => out.put(Value::U64(text.parse().unwrap())),
-            ("long", text) => out.put(Value::I64(text.parse().unwrap())),
-            ("double", text) => out.put(Value::F64(text.parse().unwrap())),
-            ("timestamp", text) => out.put(Value::Timestamp(text.parse().unwrap())),
+            ("uint", text) => out.put(Value::U32(text.parse().expect("a number"))),
+            ("ulong", text) => out.put(Value::U64(text.parse().expect("a number"))),
+            ("long", text) => out.put(Value::I64(text.parse().expect("a number"))),
+            ("double", text) => out.put(Value::F64(text.parse().expect("a number"))),
+            ("timestamp", text) => out.put(Value::Timestamp(text.parse().expect("a number"))),
             ("string", text) => out.put(text),
             ("symbol", text) => out.put(Value::Symbol(text)),
             ("binary", text) => out.put(text.as_bytes()),
             ("hex", text) => {
-                let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).unwrap();
+                let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).expect("a number");
                 out.put(Value::of(&(0..text.len()).step_by(2).map(byte).collect::<Vec<_>>()));
             }
             _ => panic!("{value} has an unknown type"),
@@ -57,10 +57,10 @@ fn evaluate(filters: &[u8], given: &[(&str, &str)]) -> (bool, usize) {
             .map(|map| entries("application").for_each(|text| put_entries(map, "application", text)));
         out.described(0x77).put(Value::Null);
     });
-    let priority = entries("priority").next().map(|text| text.parse().unwrap());
-    let (sections, mut cost) = (Sections::read(&message).unwrap(), 0);
+    let priority = entries("priority").next().map(|text| text.parse().expect("a number"));
+    let (sections, mut cost) = (Sections::read(&message).expect("it is valid"), 0);
     let is_match = Expressions::parse(filters)
-        .unwrap()
+        .expect("it is valid")
         .matches(&sections, priority, NOW_MS, &mut cost);
     (is_match, cost)
 }

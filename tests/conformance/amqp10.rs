@@ -95,6 +95,11 @@ fn refused(client: &mut Client, attach: Value) -> Value {
     client.detached(link)
 }
 
+/// The credit or the window that the broker gives where RabbitMQ gives `stock`.
+fn given(stock: u32) -> u32 {
+    ours_or_stock("amqp10-credit", 4_096, stock)
+}
+
 fn remove(account: &Account) {
     ctl(&format!("delete_vhost {}", account.name));
     ctl(&format!("delete_user {}", account.name));

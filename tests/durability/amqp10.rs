@@ -10,6 +10,8 @@ use warren_tests::{map, of};
 use crate::members::ctl;
 
 const QUEUES: [(&str, &str); 3] = [("quorum", "quorum"), ("classic", "classic"), ("stream", "stream")];
+/// The credit of a link, and the window of a session.
+const CREDIT: u32 = 4_096;
 const QUORUM: &str = "/queues/quorum";
 
 /// Attaches a link that consumes a queue from its first message.
@@ -111,18 +113,19 @@ fn a_link_keeps_its_credit_and_deliveries_when_the_leader_dies_and_a_drain_is_an
 
 #[test]
 fn without_a_quorum_credit_runs_out_and_messages_are_rejected() {
-    let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
+    let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "3000")]);
     declare(&cluster, &QUEUES[..1]);
     let mut client = Client::connect(&cluster.login(0));
     let (patient, greedy) = (client.sender(QUORUM), client.sender(QUORUM));
     cluster.kill_all(&[1, 2]);
-    let outcome = client.try_publish(patient, &[data("")]);
-    outcome.has_error("precondition-failed", "queue 'quorum' is unavailable");
-    outcome["error"]["info"].has(map! { symbol("queue") => "quorum", symbol("reason") => symbol("unavailable") });
-    for _ in 0..390 {
+    let id = client.post(patient, &[data("")]);
+    for _ in 0..=2 * CREDIT {
         client.post(greedy, &[data("")]);
     }
     client.detached(greedy).has_error("link:transfer-limit-exceeded", "");
+    let outcome = client.outcome(id);
+    outcome.has_error("precondition-failed", "queue 'quorum' is unavailable");
+    outcome["error"]["info"].has(map! { symbol("queue") => "quorum", symbol("reason") => symbol("unavailable") });
     cluster.kill(0);
     cluster.finish();
 }
@@ -146,14 +149,14 @@ fn an_alarm_closes_the_window_while_consuming_goes_on() {
     client.begin()["incoming_window"].has(0u32);
     let more = of!(transfer: handle = client.sender(QUORUM), more = true);
     client.deliver(more.clone(), &[0]);
-    for _ in 0..401 {
+    for _ in 0..=CREDIT {
         client.transfer(more.clone(), &[0]);
     }
     client.ended().has_error("session:window-violation", "");
 
     ctl(&cluster, 1, &["set_disk_free_limit", "1MB"]);
     client.channel = 0;
-    client.expect(of!(flow: incoming_window = 400u32));
+    client.expect(of!(flow: incoming_window = CREDIT));
     client.publish(sender, &[data("after")]);
     client.take(link).body.has(binary("after"));
     drop(client);

@@ -22,7 +22,7 @@ pub const OFFER: Offer = Offer {
     name: &Name {
         label: "amqp10",
         title: "AMQP 1-0",
-        version: "{1,0}",
+        version: "{1, 0}",
     },
     prefixes: &[b""],
     start: |session| Box::new(Connection::new(session)),

@@ -97,7 +97,11 @@ impl Request {
                 session.purge(channel, name.into())
             }
             ("PUT", ["exchanges", name]) => declare_exchange(session, channel, &decode(name)?, body),
-            ("DELETE", ["exchanges", name]) => session.delete_exchange(channel, one_line(&decode(name)?)?, false),
+            ("DELETE", ["exchanges", name]) => {
+                let name = decode(name)?;
+                check_prefix(&name, Resource::exchange(session.vhost(), &name))?;
+                session.delete_exchange(channel, one_line(&name)?, false)
+            }
             ("POST", ["bindings"]) => {
                 self.asked = Asked::Bind;
                 bind(session, channel, body)
@@ -133,13 +137,7 @@ impl Request {
         if one_line(name)?.is_empty() {
             return Err(bad("declare queue with empty name not allowed"));
         }
-        if name.starts_with("amq.") {
-            let text = format!(
-                "{} starts with reserved prefix 'amq.'",
-                Resource::queue(session.vhost(), name)
-            );
-            return Err(Refusal::new(Reason::Forbidden, text));
-        }
+        check_prefix(name, Resource::queue(session.vhost(), name))?;
         if session.find_queue(name).is_none() {
             self.asked = Asked::NewQueue;
         }
@@ -260,6 +258,14 @@ fn decode(segment: &str) -> Result<String, Refusal> {
     })
 }
 
+fn check_prefix(name: &str, resource: Resource) -> Result<(), Refusal> {
+    if name.starts_with("amq.") {
+        let text = format!("{resource} starts with reserved prefix 'amq.'");
+        return Err(Refusal::new(Reason::Forbidden, text));
+    }
+    Ok(())
+}
+
 fn one_line(name: &str) -> Result<&str, Refusal> {
     match name.contains(['\r', '\n']) {
         true => Err(bad(format!(
@@ -313,7 +319,12 @@ fn declare_exchange(
         internal: fields.flag("internal", false),
         arguments: &fields.arguments(),
     };
-    session.declare_exchange(channel, &new)
+    let result = session.declare_exchange(channel, &new);
+    // The built-in exchanges may be declared again, so the prefix alone is no reason to refuse.
+    if matches!(&result, Err(refusal) if refusal.reason == Reason::Forbidden) {
+        check_prefix(name, Resource::exchange(session.vhost(), name))?;
+    }
+    result
 }
 
 /// A binding's source, destination and key, from its source, destination queue, destination exchange and key.

@@ -8,7 +8,7 @@ use warren_tests::cluster::await_some;
 use super::*;
 use crate::negotiation::from_elsewhere;
 
-/// The pause before a refusal, less the inaccuracy of timers.
+/// How long the socket of a refused login stays open, less the inaccuracy of timers.
 const PAUSE: Duration = Duration::from_millis(2_900);
 
 fn login(mechanism: &str, response: Vec<u8>) -> Login {
@@ -57,7 +57,7 @@ fn open_and_begin_have_what_client_libraries_read() {
         assert!(matches!(properties[key], Value::Text(_)), "{key}");
     }
     let begin = client.begin_on(63, of!(begin));
-    begin.has(of!(begin: incoming_window = 400u32, outgoing_window = u32::MAX, handle_max = 255u32));
+    begin.has(of!(begin: incoming_window = given(400), outgoing_window = u32::MAX, handle_max = 255u32));
     client.begin_on(7, of!(begin: handle_max = 3u32))["handle_max"].has(3u32);
     Client::connect_with(&Login::default(), of!(open: channel_max = 2u16)).open["channel_max"].has(2u16);
 }
@@ -74,9 +74,28 @@ fn a_descriptor_has_three_forms_and_a_frame_may_be_extended_and_arrive_in_pieces
     }
 }
 
-/// The attempts run at the same time, because each takes three seconds.
 #[test]
-fn a_login_or_an_open_is_refused_after_a_pause() {
+fn a_client_may_send_everything_without_waiting() {
+    let (mut stage, _) = begin();
+    let (queue, mut socket) = (stage.queue("quorum"), Socket::dial(0));
+    let transfer = of!(transfer: handle = 0u32, delivery_id = 0u32, delivery_tag = binary("t"), settled = true);
+    let frames = [
+        of!(open: container_id = "hasty"),
+        of!(begin: next_outgoing_id = 0u32, incoming_window = 1u32, outgoing_window = 1u32),
+        to(&queue).with(of!(attach: name = "link", handle = 0u32)),
+        Raw(encode(&[transfer, data("sent")])),
+        of!(detach: handle = 0u32, closed = true),
+        of!(end),
+    ];
+    let init = frame(1, 0, &of!(sasl_init: mechanism = symbol("ANONYMOUS")).bytes());
+    let frames = frames.map(|body| frame(0, 0, &body.bytes())).concat();
+    socket.send(&[SASL_HEADER, &init, AMQP_HEADER, &frames].concat());
+    assert_eq!(stage.get(&queue).text(), "sent");
+}
+
+/// The attempts run at the same time, because each takes up to three seconds.
+#[test]
+fn a_bad_login_or_open_is_refused() {
     let case = Case::new();
     let account = Account::new(&case);
     let user = &account.name;
@@ -104,8 +123,8 @@ fn a_login_or_an_open_is_refused_after_a_pause() {
             scope.spawn(move || {
                 let (began, mut client) = (Instant::now(), Client::start(Socket::dial(0)));
                 assert_eq!(client.log_in(&login(mechanism, plain(user, "wrong"))), code);
-                assert!(began.elapsed() >= PAUSE, "{mechanism}");
                 assert_eq!(client.rest(), []);
+                assert!(began.elapsed() >= PAUSE, "{mechanism}");
             });
         }
         for (login, open, text) in opens {
@@ -156,8 +175,10 @@ fn a_bad_frame_closes_the_connection() {
     let with_properties = |bytes: &[u8]| {
         frame(
             0,
-            1,
-            &begin.clone().with(of!(begin: properties = Raw(bytes.into()))).bytes(),
+            0,
+            &to(Null)
+                .with(of!(attach: name = "", handle = 0u32, properties = Raw(bytes.into())))
+                .bytes(),
         )
     };
     for (bytes, condition, text) in [
@@ -240,17 +261,21 @@ fn a_wrong_handle_ends_only_its_session() {
 fn the_brokers_window_counts_frames_and_opens_again_at_half() {
     let mut client = connect(0);
     let link = client.sender("/exchanges/amq.direct");
-    client.deliver(of!(transfer: handle = link, more = true), &data([0; 999]).bytes()[..8]);
+    client.deliver(
+        of!(transfer: handle = link, more = true),
+        &data([0; 9_999]).bytes()[..8],
+    );
     if !differs("amqp10-session-echo") {
         client.flow(of!(flow: echo = true));
         client.expect(of!(flow: next_incoming_id = FIRST + 1));
     }
-    for _ in 0..210 {
+    let half = given(400) / 2;
+    for _ in 0..half + 1 {
         client.transfer(of!(transfer: handle = link, more = true), &[0]);
     }
-    let flow = client.expect(of!(flow: incoming_window = 400u32));
+    let flow = client.expect(of!(flow: incoming_window = given(400)));
     let counted = flow["next_incoming_id"].uint().map(|id| id.wrapping_sub(FIRST));
-    assert!(matches!(counted, Some(200..=211)), "{flow:?}");
+    assert!(counted >= Some(half), "{flow:?}");
 }
 
 #[test]

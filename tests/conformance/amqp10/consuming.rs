@@ -94,6 +94,28 @@ fn a_settled_link_removes_what_it_delivers() {
 }
 
 #[test]
+fn a_detach_returns_what_waits_for_the_clients_window() {
+    for mode in [0u8, 1] {
+        let (mut stage, mut client) = begin();
+        let queue = stage.queue("quorum");
+        client.fill(&queue, &["1", "2"]);
+        client.window = 0;
+        let (link, _) = client.attach(from(&queue).with(of!(attach: snd_settle_mode = mode)));
+        client.flow(of!(flow: handle = link, link_credit = 2u32));
+        until_ready(&mut stage.old, 1, name(&queue), 0);
+        client.detach(link);
+        client.window = 9;
+        let link = client.receiver(&queue);
+        let back = if mode == 1 && differs("amqp10-unsent") {
+            ""
+        } else {
+            "12"
+        };
+        assert_eq!(texts(&client.drain(link, 9)).concat(), back, "{mode}");
+    }
+}
+
+#[test]
 fn only_failed_deliveries_count_against_the_delivery_limit() {
     let (mut stage, mut client) = begin();
     let (queue, dead) = stage.mortal("quorum", Table::from([("x-delivery-limit", 1)]));

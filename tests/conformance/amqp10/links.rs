@@ -15,7 +15,7 @@ fn the_brokers_attach_says_what_is_in_force() {
         of!(attach: name = "mine", snd_settle_mode = 0u8, rcv_settle_mode = 0u8, source = of!(source),
         target = of!(target: address = &queue), max_message_size = 16u64 << 20),
     );
-    client.expect(of!(flow: handle = link, delivery_count = FIRST, link_credit = 170u32));
+    client.expect(of!(flow: handle = link, delivery_count = FIRST, link_credit = given(170)));
     let filter = map! { symbol("unknown") => described(symbol("unknown"), 1) };
     let source = of!(source: address = &queue, filter = filter);
     for (asked, given) in [(0u8, 0u8), (1, 1), (2, 0)] {
@@ -247,6 +247,7 @@ fn a_dynamic_queue_is_exclusive_and_ends_with_its_link() {
             &answer[terminus]["dynamic_node_properties"],
         );
         assert!(queue.starts_with("/queues/amq.dyn-"), "{queue}");
+        assert_eq!(queue.contains("tests-link"), differs("amqp10-dynamic-names"), "{queue}");
         answer[terminus]["dynamic"].has(true);
         let forms = [0x2bu64.into(), symbol("amqp:delete-on-close:list")].map(|it| described(it, List(Vec::new())));
         assert!(forms.contains(&properties["lifetime-policy"]), "{properties:?}");

@@ -25,7 +25,7 @@ impl<'a> Management<'a> {
             link
         });
         let (sender, receiver) = (links[turn], links[1 - turn]);
-        client.expect(of!(flow: handle = sender, link_credit = 8u32));
+        client.expect(of!(flow: handle = sender, link_credit = given(8)));
         Self {
             client,
             sender,
@@ -100,7 +100,7 @@ fn a_queue_is_declared_inspected_purged_and_deleted() {
             .has(map! { "message_count" => 2u64, "consumer_count" => 1u32 });
         node.client.detach(link);
         node.ask(&format!("{delete}/messages"), Null, 200)["message_count"].has(2u64);
-        node.client.expect(of!(flow: handle = node.sender, link_credit = 8u32));
+
         node.client.fill(&queue, &["3"]);
         for count in [1u64, 0] {
             node.ask(&delete, Null, 200)["message_count"].has(count);
@@ -202,6 +202,7 @@ fn a_refusal_has_a_status_and_a_text() {
     ] {
         node.refuses(request, body, status, text);
     }
+    node.ask("PUT /exchanges/amq.direct", map! {}, 204);
     if differs("amqp10-bad-request") {
         node.send("GET /unknown", Null);
         return client.ended().has_error("internal-error", "");

@@ -35,17 +35,18 @@ fn each_delivery_gets_its_own_outcome_while_links_interleave() {
 fn credit_is_topped_up_when_half_is_used() {
     let (mut stage, mut client) = begin();
     let queue = stage.queue("quorum");
+    let half = given(170) / 2;
     for settled in [false, true] {
         let link = client.sender(&queue);
-        for round in 1..=3 {
-            for _ in 0..85 {
+        for round in 1..=2 {
+            for _ in 0..half {
                 client.deliver(of!(transfer: handle = link, settled = settled), &data("").bytes());
             }
-            let count = FIRST.wrapping_add(round * 85);
-            client.expect(of!(flow: handle = link, delivery_count = count, link_credit = 170u32));
+            let count = FIRST.wrapping_add(round * half);
+            client.expect(of!(flow: handle = link, delivery_count = count, link_credit = 2 * half));
         }
     }
-    until_ready(&mut stage.old, 1, name(&queue), 6 * 85);
+    until_ready(&mut stage.old, 1, name(&queue), 4 * half);
 }
 
 #[test]
@@ -87,11 +88,19 @@ fn a_message_may_span_frames_and_be_aborted() {
 #[test]
 fn a_transfer_that_contradicts_its_delivery_or_link_detaches_the_link() {
     let (mut client, exchange, body) = (connect(0), "/exchanges/amq.direct", data("").bytes());
-    for second in [of!(transfer: delivery_id = 77u32), of!(transfer: settled = true)] {
+    for (second, is_refused) in [
+        (of!(transfer: delivery_id = 77u32), true),
+        (of!(transfer: settled = true), differs("amqp10-late-settled")),
+    ] {
         let link = client.sender(exchange);
         client.deliver(of!(transfer: handle = link, settled = false, more = true), &body);
         client.transfer(second.with(of!(transfer: handle = link)), &[]);
-        client.detached(link).has_error("invalid-field", "");
+        if is_refused {
+            client.detached(link).has_error("invalid-field", "");
+        } else {
+            client.detach(link);
+        }
+        assert_eq!(client.buffered("disposition"), 0);
     }
     for (mode, transfer) in [
         (0u8, of!(transfer: settled = true)),

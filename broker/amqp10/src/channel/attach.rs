@@ -5,7 +5,9 @@
 
 use bytes::Bytes;
 use warren_codec::amqp10::fault::{FRAMING_ERROR, HANDLE_IN_USE, INVALID_FIELD, NOT_IMPLEMENTED};
-use warren_codec::amqp10::performative::{AnyTarget, Attach, DeleteOnClose, Detach, Field as _, SETTLED, Target};
+use warren_codec::amqp10::performative::{
+    AnyTarget, Attach, DeleteOnClose, Detach, Error, Field as _, SETTLED, Target,
+};
 use warren_codec::amqp10::{Fault, Performative};
 use warren_core::amqp10::{Value, Writer, address};
 use warren_core::metadata::Access;
@@ -267,9 +269,13 @@ impl Channel {
 
     /// Detaches a link because of a fault. Its handle is in use until the client has answered.
     pub(super) fn detach(&mut self, client: &mut Client, handle: u32, fault: &Fault) {
+        self.detach_with(client, handle, fault, Value::Null);
+    }
+
+    pub(super) fn detach_with(&mut self, client: &mut Client, handle: u32, fault: &Fault, info: Value<'_>) {
         tracing::debug!(peer = %client.session.origin().peer, handle, %fault, "link detached");
         self.stop_link(client, handle);
-        let (closed, error) = (true, Some(fault.error()));
+        let (closed, error) = (true, Some(Error { info, ..fault.error() }));
         client.send(self.id().number, &Detach { handle, closed, error });
     }
 

@@ -27,6 +27,8 @@ use crate::management;
 /// A link's credit. It is renewed while fewer messages than this are unconfirmed, so a link has at most half of the
 /// commands that a session may have on their way, and one queue without a majority does not stop the other links.
 pub(super) const CREDIT: u32 = 4_096;
+/// The longest delivery tag (section 2.8.7).
+const TAG_LEN_MAX: usize = 32;
 
 /// Where a link's messages go.
 pub(super) enum To {
@@ -55,6 +57,8 @@ pub(super) struct IncomingLink {
     unfinished: Option<(Delivery, BytesMut)>,
     /// The size of the last message that came in several transfers.
     last_size: Option<u64>,
+    /// For the anonymous terminus: the tag of the last delivery, so that a detach can name its cause.
+    tag: Vec<u8>,
 }
 
 #[derive(Clone, Copy)]
@@ -111,6 +115,7 @@ impl IncomingLink {
             has_routed: false,
             unfinished: None,
             last_size: None,
+            tag: Vec::new(),
         }
     }
 
@@ -160,12 +165,16 @@ impl IncomingLink {
     }
 
     fn begin_delivery(&mut self, transfer: &Transfer<'_>) -> Result<Delivery, Failure> {
-        let (Some(id), Some(_)) = (transfer.delivery_id, transfer.delivery_tag) else {
+        self.tag.clear();
+        let (Some(id), Some(tag)) = (transfer.delivery_id, transfer.delivery_tag) else {
             return Failure::link(
                 INVALID_FIELD,
                 "the first transfer of a delivery needs delivery-id and delivery-tag",
             );
         };
+        if matches!(self.to, To::Anonymous) && tag.len() <= TAG_LEN_MAX {
+            self.tag.extend_from_slice(tag);
+        }
         if let Some(format @ 1..) = transfer.message_format {
             return Failure::link(NOT_IMPLEMENTED, format!("message-format {format} not supported"));
         }
@@ -404,7 +413,14 @@ impl Channel {
         };
         match result {
             Ok(()) => link.renew_credit(client, &self.windows),
-            Err(Failure::Link(fault)) => self.detach(client, handle, &fault),
+            Err(Failure::Link(fault)) => {
+                let info = Writer::collect(|out| {
+                    if !link.tag.is_empty() {
+                        out.map(|map| map.symbol_key("delivery-tag").put(Value::Binary(&link.tag)));
+                    }
+                });
+                self.detach_with(client, handle, &fault, Value::of(&info));
+            }
             Err(Failure::Channel(fault)) => return Err(fault),
         }
         Ok(())

@@ -4,14 +4,14 @@
 #   unit         tests inside the crates, and of the scripts; PROPTEST_RNG_SEED (1) chooses the property tests' inputs
 #   simulation   a whole cluster's cores in one thread per seed: the first seeds, those that once found a bug, and
 #                injected bugs that must be caught
-#   conformance  AMQP 0-9-1 and HTTP over raw sockets: three nodes, with clients and their queues' leaders apart
+#   conformance  AMQP 0-9-1, 1.0 and HTTP over raw sockets: three nodes, with clients and their queues' leaders apart
 #   durability   confirmed messages survive when nodes are killed
 # `long` is these, which install what they need from Debian and other registries, and `all` is both:
 #   chaos        disk and clock faults, and partitions of five nodes in network namespaces; needs root or sudo
 #   single       the conformance cases against a single node
 #   seeds        more of the simulation: SIMULATION_SEEDS (5,000) seeds, the same ones each time, or as many as fit in
 #                SIMULATION_S (240) seconds
-#   fuzz         the AMQP codec against random bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
+#   fuzz         the AMQP codecs against random bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
 #                send random methods to a broker's cores
 #   interop      old and current clients in several languages against the same cluster
 #   console      the web console in Chromium
@@ -158,17 +158,20 @@ seeds() {
 }
 
 fuzz() {
-  local new=$WORK/corpus log=$WORK/fuzz-run.log runs
+  local new=$WORK/corpus log=$WORK/fuzz-run.log runs target
   cargo fuzz --version || cargo install --locked cargo-fuzz --target-dir "$CARGO_TARGET_DIR/tools"
-  mkdir -p "$new"
-  # cargo-fuzz needs nightly flags, which RUSTC_BOOTSTRAP enables on the stable compiler. New inputs go to the first
-  # directory; the seeds in the second are only read.
-  RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz \
-    cargo fuzz run --fuzz-dir broker/fuzz frame --sanitizer none "$new" broker/fuzz/corpus/frame \
-    -- -max_total_time="${FUZZ_S:-20}" -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 | tee "$log"
-  runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
-  [ "${runs:-0}" -gt 0 ] || die "The fuzzer has tried no input"
-  echo "1 passed, 0 failed"
+  for target in frame amqp10; do
+    mkdir -p "$new/$target"
+    # cargo-fuzz needs nightly flags, which RUSTC_BOOTSTRAP enables on the stable compiler. New inputs go to the first
+    # directory; the seeds in the second are only read.
+    RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz \
+      cargo fuzz run --fuzz-dir broker/fuzz "$target" --sanitizer none "$new/$target" "broker/fuzz/corpus/$target" \
+      -- -max_total_time=$(((${FUZZ_S:-20} + 1) / 2)) -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 |
+      tee "$log"
+    runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
+    [ "${runs:-0}" -gt 0 ] || die "The fuzzer has tried no input"
+    echo "1 passed, 0 failed"
+  done
   FUZZ_CASES=${FUZZ_CASES:-2000} crate_tests -- clients_can_send_anything
 }
 

@@ -53,11 +53,11 @@ impl<'a> Message<'a> {
         (self.stored.protocol == Protocol::Amqp10).then(|| Sections::of(self.stored.properties, self.stored.body))
     }
 
-    /// The publisher's properties, encoded: without the annotations.
-    pub fn published(&self) -> Bytes {
+    /// The publisher's properties, encoded: without the annotations. The message was read from `payload`.
+    pub fn published(&self, payload: &Bytes) -> Bytes {
         match self.sections() {
             Some(sections) => to_properties(&sections).to_bytes(),
-            None => Bytes::copy_from_slice(self.stored.properties),
+            None => payload.slice_ref(self.stored.properties),
         }
     }
 
@@ -76,7 +76,7 @@ impl<'a> Message<'a> {
     pub fn delivered_properties(&self, delivery: Option<DeliveryAnnotation>) -> Option<Properties> {
         let mut properties = match self.sections() {
             Some(sections) => to_properties(&sections),
-            None => Properties::decode(&self.published()).ok()?,
+            None => Properties::decode(&Bytes::copy_from_slice(self.stored.properties)).ok()?,
         };
         if self.annotations != Annotations::default() {
             annotations::write_headers(&self.annotations, properties.headers.get_or_insert_default());
@@ -112,7 +112,8 @@ impl<'a> Message<'a> {
             return Some(properties.to_bytes());
         }
         let keep_expiration = !self.annotations.is_expiration_removed;
-        with_headers(&self.published(), properties.headers.as_ref(), keep_expiration).ok()
+        let published = Bytes::copy_from_slice(self.stored.properties);
+        with_headers(&published, properties.headers.as_ref(), keep_expiration).ok()
     }
 
     /// The size of the properties and annotations, for length limits.

@@ -94,6 +94,34 @@ export default {
     await stage.accessible(page, "an exchange");
   },
 
+  async "publish and read an AMQP 1.0 message"(stage) {
+    const vhost = await stage.vhost();
+    const channel = await stage.channel(vhost);
+    await channel.assertQueue("orders", { durable: true });
+    channel.sendToQueue("orders", Buffer.from("another"));
+    await channel.waitForConfirms();
+    const page = await stage.open({ at: at(vhost, "orders", "/messages") });
+    const form = page.locator("form.publish");
+    await form.getByLabel("Format").selectOption("AMQP 1.0, string value");
+    await form.getByLabel("Subject").fill("invoice");
+    await form.getByLabel("Body").fill("Grüße");
+    await form.getByLabel("Headers, one per line").fill("region: north\nx-opt-step: 2");
+    await form.getByRole("button", { name: "Publish" }).click();
+    await page.getByText("The message was published.").waitFor();
+    await page.getByLabel("Search messages").fill("invoice");
+    await page.getByLabel("Search messages").press("Enter");
+    await page.getByText("1 message of 2 scanned").waitFor();
+    await page.locator(".messages .open").getByText("AMQP 1.0").click();
+    for (const text of ["Grüße", "amqp-value", "invoice", "Application properties", "north", "x-opt-step"]) {
+      await page.locator(".message").getByText(text, { exact: true }).waitFor();
+    }
+    await stage.accessible(page, "an AMQP 1.0 message");
+    await channel.get("orders", { noAck: true });
+    const { properties } = await channel.get("orders", { noAck: true });
+    assert.equal(properties.type, "amqp-1.0");
+    assert.deepEqual(properties.headers, { region: "north", "x-opt-step": 2 });
+  },
+
   async "tail a queue that is being consumed"(stage) {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost, { node: 2 });

@@ -197,10 +197,6 @@ impl<'a> Sections<'a> {
         self.properties.multiple().nth(property as usize).unwrap_or_default()
     }
 
-    pub fn application_property(&self, name: &str) -> Option<Value<'a>> {
-        self.application_properties.get(name)
-    }
-
     /// The body, if it is a well-formed amqp-value.
     pub fn value(&self) -> Option<Value<'a>> {
         self.body.all(VALUE).next().filter(|value| value.check().is_ok())

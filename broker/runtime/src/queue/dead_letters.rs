@@ -280,7 +280,7 @@ impl DeadLetterPublisher {
         let arrival = RoutingInput {
             routing_keys: &keys,
             headers: Some(&outgoing.headers),
-            properties: &outgoing.message.published(),
+            properties: &outgoing.message.published(payload),
             draw: pseudo_random(queue.group, id),
             work: Work::default(),
             node: self.directory.node(),

@@ -235,7 +235,7 @@ impl Session {
         let arrival = RoutingInput {
             routing_keys: &[&routing_key],
             headers: properties.headers.as_ref(),
-            properties: &message.published(),
+            properties: &message.published(&delivery.payload),
             draw: self.random_number(),
             node: self.id.node,
             work: Work::default(),

@@ -215,7 +215,7 @@ fn properties_cross_in_both_directions() {
     assert_eq!(sections.property(Property::ReplyTo), "/queues/a%2Fb".into());
     assert_eq!(sections.property(Property::CreationTime), Value::Timestamp(7_000));
     assert_eq!(sections.annotations.get("x-a"), Some(Value::Timestamp(5_000)));
-    assert_eq!(sections.application_property("b"), Some(Value::I8(-1)));
+    assert_eq!(sections.application_properties.get("b"), Some(Value::I8(-1)));
     assert_eq!(to_091(&[&delivered]), (properties, "body".into()));
 }
 

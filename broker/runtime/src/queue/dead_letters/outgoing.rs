@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use warren_core::exchange::delay_of;
 use warren_core::message::{Message, annotations, expiration_ms};
-use warren_core::metadata::{Kind, Queue};
+use warren_core::metadata::Queue;
 use warren_core::model::{ShortStr, Table, Value};
 use warren_core::queue::machine::{DeadLetter, Reason};
 use warren_proto::queue::Death;
@@ -66,9 +66,7 @@ impl<'a> OutgoingMessage<'a> {
         deaths.insert(0, death);
         message.annotations.deaths = deaths;
         message.annotations.is_expiration_removed = true;
-        if queue.kind == Kind::Quorum {
-            message.annotations.failed = message.annotations.failed.saturating_add(dead.failed);
-        }
+        message.annotations.failed = message.annotations.failed.saturating_add(dead.failed);
         if let Some(modified) = &dead.modified {
             modified.add_to(&mut message.annotations);
         }

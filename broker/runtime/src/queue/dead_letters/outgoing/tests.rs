@@ -323,13 +323,13 @@ fn a_delay_applies_only_once() {
 }
 
 #[test]
-fn the_failed_deliveries_of_quorum_queues_add_up() {
+fn the_failed_deliveries_of_all_queues_add_up() {
     let mut payload = payload(None, None, &[], false);
     let dead = DeadLetter {
         failed: 2,
         ..dead_letter(Reason::Rejected, 1)
     };
-    for (kind, failed) in [(Kind::Quorum, 2), (Kind::Classic, 2), (Kind::Quorum, 4)] {
+    for (kind, failed) in [(Kind::Quorum, 2), (Kind::Classic, 4)] {
         let queue = Queue {
             kind,
             ..queue("q", None)

@@ -120,21 +120,34 @@ const KIND_END_HANDOVER: u8 = 28;
 pub enum Outcome {
     /// basic.ack: the queue removes the message.
     Ack = 1,
-    /// basic.reject or basic.nack without requeue: the queue drops or dead-letters the message.
+    /// basic.reject without requeue: the queue drops or dead-letters the message, and the delivery counts as failed.
     Discard = 2,
     /// basic.reject with requeue, or a channel that closed: the message is requeued, and the delivery counts as failed.
     Reject = 3,
     /// basic.nack with requeue, or basic.recover: the message is requeued, and the delivery does not count as failed.
     Release = 4,
+    /// basic.nack without requeue: like `Discard`, but the delivery does not count as failed.
+    Decline = 5,
 }
 
 impl Outcome {
+    /// What the flags of AMQP 1.0's outcome `modified` ask for.
+    pub fn modified(is_failed: bool, is_undeliverable: bool) -> Self {
+        match (is_failed, is_undeliverable) {
+            (true, true) => Self::Discard,
+            (true, false) => Self::Reject,
+            (false, true) => Self::Decline,
+            (false, false) => Self::Release,
+        }
+    }
+
     fn decode(byte: u8) -> Result<Self> {
         match byte {
             1 => Ok(Self::Ack),
             2 => Ok(Self::Discard),
             3 => Ok(Self::Reject),
             4 => Ok(Self::Release),
+            5 => Ok(Self::Decline),
             _ => Err(Error::Invalid("outcome")),
         }
     }

@@ -25,6 +25,7 @@ import time
 import traceback
 
 import amqp
+import attacks10  # noqa: F401 (it adds its cases)
 import nodes
 from amqp import Closed, Connection, method, publish
 from attacks import CASES

@@ -358,7 +358,7 @@ impl Channel {
                 let outcome = if requeue {
                     Settlement::Release
                 } else {
-                    Settlement::Discard
+                    Settlement::Decline
                 };
                 self.settle(client, delivery_tag, multiple, outcome)?;
             }

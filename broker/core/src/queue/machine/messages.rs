@@ -22,8 +22,6 @@ const OVERFLOWED_MAX: usize = 16_384;
 #[derive(Clone, Copy)]
 pub(super) struct Settlement {
     pub(super) outcome: Outcome,
-    /// Whether the deliveries count as failed.
-    pub(super) is_failed: bool,
     /// If this time is in the future, it replaces the queue's retry delay. In milliseconds since 1970.
     pub(super) until_ms: u64,
 }
@@ -31,11 +29,7 @@ pub(super) struct Settlement {
 impl From<Outcome> for Settlement {
     #[inline]
     fn from(outcome: Outcome) -> Self {
-        Self {
-            outcome,
-            is_failed: matches!(outcome, Outcome::Discard | Outcome::Reject),
-            until_ms: 0,
-        }
+        Self { outcome, until_ms: 0 }
     }
 }
 
@@ -435,11 +429,8 @@ impl QueueMachine {
         wanted: impl Fn(&Unacked) -> bool,
         settlement: impl Into<Settlement>,
     ) {
-        let Settlement {
-            outcome,
-            is_failed,
-            until_ms,
-        } = settlement.into();
+        let Settlement { outcome, until_ms } = settlement.into();
+        let is_failed = matches!(outcome, Outcome::Discard | Outcome::Reject);
         let Self {
             unacked,
             unacked_bytes,
@@ -488,7 +479,7 @@ impl QueueMachine {
                     attribute_index.remove(seq);
                     return live_entries.remove(unacked.log_ref.index);
                 }
-                Outcome::Discard => {
+                Outcome::Discard | Outcome::Decline => {
                     totals.discarded += 1;
                     return dead_letter_or_drop(attribute_index, totals, Reason::Rejected);
                 }

@@ -77,12 +77,7 @@ impl QueueMachine {
     /// Annotates and settles those of the messages that this session holds.
     pub(super) fn modify(&mut self, slot: u32, modify: &Modify) {
         let settlement = Settlement {
-            outcome: if modify.is_undeliverable {
-                Outcome::Discard
-            } else {
-                Outcome::Release
-            },
-            is_failed: modify.is_failed,
+            outcome: Outcome::modified(modify.is_failed, modify.is_undeliverable),
             until_ms: modify.delivery_time_ms.min(self.now_ms.saturating_add(DELAY_MS_MAX)),
         };
         let new = &modify.annotations;

@@ -188,7 +188,8 @@ fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
         );
     }
     for (_, unacked) in machine.unacked.iter().filter(|(_, unacked)| unacked.delivered_ms > 0) {
-        let timeout_ms = machine.consumers.get(unacked.consumer).attach.timeout_ms;
+        let consumer = machine.consumers.get(unacked.consumer);
+        let timeout_ms = consumer.attach.timeout_ms + if consumer.is_link() { timeouts::GRACE_MS } else { 0 };
         assert!(machine.next_timeout_ms > 0 && machine.next_timeout_ms <= unacked.delivered_ms + timeout_ms);
     }
     if machine.config.settings.single_active_consumer {

@@ -10,7 +10,7 @@ use warren_proto::record::{Outcome, SessionId};
 use super::{Effect, QueueMachine, Unacked};
 
 /// How long a session has to release an overdue message: enough for an election and a resync.
-const GRACE_MS: u64 = 10_000;
+pub(super) const GRACE_MS: u64 = 10_000;
 
 impl QueueMachine {
     /// Handles the timeouts that have passed since `next_timeout_ms`, and sets the next one.

@@ -39,11 +39,7 @@ impl Ledger {
             let text = format!("the annotations of a modified outcome take {len} bytes, more than the max size {max}");
             return Err(Refusal::new(Reason::PreconditionFailed, text));
         }
-        let outcome = match (is_undeliverable, is_failed) {
-            (true, _) => Settlement::Discard,
-            (false, true) => Settlement::Reject,
-            (false, false) => Settlement::Release,
-        };
+        let outcome = Settlement::modified(is_failed, is_undeliverable);
         let mut by_queue = BTreeMap::<u64, Vec<u64>>::new();
         let mut steps = take(&mut self.unacked, tags, |_, message| {
             if message.kind == Kind::Quorum && !message.is_timed_out {

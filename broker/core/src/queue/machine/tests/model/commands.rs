@@ -68,6 +68,7 @@ impl Model {
                             self.messages.remove(&number);
                             self.update_rotation();
                         }
+                        Outcome::Decline => unreachable!("it is not generated"),
                         Outcome::Discard => {
                             self.remove_dead(number, Reason::Rejected);
                             self.update_rotation();

@@ -10,9 +10,10 @@ use warren_cluster::transport::{Envelope, OutgoingSnapshot};
 use warren_cluster::{GroupId, NodeId, version};
 use warren_core::metadata::GROUP;
 
+use self::seats::Seat;
 use super::boxes::{Letter, Target};
 use super::checker::{Checker, Violation};
-use super::client::{Client, Purpose};
+use super::client::Purpose;
 use super::disk::Store;
 use super::faults::CRASH;
 use super::mutation::Mutation;
@@ -91,15 +92,6 @@ pub(crate) struct Ended {
     pub(crate) to: NodeId,
     pub(crate) stream: u64,
     pub(crate) by_peer: bool,
-}
-
-/// A client and its current connection.
-pub(crate) struct Seat {
-    pub(crate) client: Client,
-    /// The number of the client's current connection.
-    pub(crate) connection: u64,
-    /// Node, incarnation and key of the server-side session.
-    pub(crate) server: Option<(NodeId, u64, u64)>,
 }
 
 /// Statistics of a run without violations.

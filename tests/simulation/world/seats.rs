@@ -1,6 +1,18 @@
 //! Which clients a run has.
 
-use super::{Client, Event, Purpose, Seat, World};
+use warren_cluster::NodeId;
+
+use super::{Event, World};
+use crate::client::{Client, Purpose};
+
+/// A client and its current connection.
+pub(crate) struct Seat {
+    pub(crate) client: Client,
+    /// The number of the client's current connection.
+    pub(crate) connection: u64,
+    /// Node, incarnation and key of the server-side session.
+    pub(crate) server: Option<(NodeId, u64, u64)>,
+}
 
 impl World {
     pub(super) fn seat_clients(&mut self) {

@@ -20,6 +20,7 @@ struct ConsumerFacts {
     name: String,
     /// The consumer's prefetch count; 0: no limit.
     prefetch: u64,
+    lacks_link_credit: bool,
     unsettled: u64,
     /// Whether the consumer is on standby while another one is the single active consumer.
     waits: bool,
@@ -210,7 +211,9 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
         .iter()
         .filter(|consumer| !consumer.waits)
         .collect();
-    let is_full = |consumer: &&&ConsumerFacts| consumer.prefetch > 0 && consumer.unsettled >= consumer.prefetch;
+    let is_full = |consumer: &&&ConsumerFacts| {
+        consumer.lacks_link_credit || (consumer.prefetch > 0 && consumer.unsettled >= consumer.prefetch)
+    };
     let full: Vec<&&ConsumerFacts> = active.iter().filter(is_full).collect();
     let most = active.iter().max_by_key(|consumer| consumer.unsettled);
     let is_moving = diagnostics.rate_out > 0.0;
@@ -235,6 +238,15 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
             ),
             "Start a consumer, or look why it lost its connection",
         ),
+        (ready, _)
+            if full.len() == active.len() && !is_moving && full.iter().any(|consumer| consumer.lacks_link_credit) =>
+        {
+            add(
+                Severity::Problem,
+                format!("No consumer has credit; {}", messages(ready, "wait")),
+                "An AMQP 1.0 client must grant link credit and keep its window open: see list_links and list_sessions",
+            )
+        }
         (ready, _) if !full.is_empty() && full.len() == active.len() && !is_moving => {
             let slowest = most.map_or("", |consumer| consumer.name.as_str());
             let who = match full.len() {
@@ -260,7 +272,9 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
             let severity = if left > 0.0 { Severity::Info } else { Severity::Warning };
             let advice = match (left > 0.0, full.len() == active.len()) {
                 (true, _) => "",
-                (false, true) => "All consumers are busy up to their prefetch limit: more consumers would help",
+                (false, true) => {
+                    "All consumers are busy up to their prefetch limit or credit: more consumers would help"
+                }
                 (false, false) => "Consumers have room: publishers are faster than the consumers' connections",
             };
             let finding = format!(
@@ -453,6 +467,7 @@ impl Inner {
                 name: format!("consumer '{}' of {place}", consumer.tag),
                 prefetch: u64::from(consumer.prefetch),
                 unsettled: consumer.unsettled,
+                lacks_link_credit: consumer.lacks_link_credit,
                 waits: consumer.waits,
                 is_blocked: connection.is_some_and(|connection| connection.send_pend > 0),
             }
@@ -505,6 +520,17 @@ mod tests {
                 },
                 Severity::Problem,
                 "Nobody consumes: 1,200 messages wait and the queue has no consumer",
+            ),
+            (
+                QueueDiagnostics {
+                    consumers: vec![ConsumerFacts {
+                        lacks_link_credit: true,
+                        ..consumer(0, 0)
+                    }],
+                    ..moving.clone()
+                },
+                Severity::Problem,
+                "No consumer has credit; 1,200 messages wait",
             ),
             (
                 moving.clone(),

@@ -167,6 +167,8 @@ pub struct Consumer {
     pub no_ack: bool,
     pub exclusive: bool,
     pub prefetch: u32,
+    /// The consumer is an AMQP 1.0 link that cannot get a message now.
+    pub lacks_link_credit: bool,
     pub waits: bool,
     /// Deliveries that the consumer has not settled.
     pub unsettled: u64,
@@ -203,6 +205,7 @@ impl From<Description> for Replica {
                 no_ack: consumer.attach.no_ack,
                 exclusive: consumer.attach.exclusive,
                 prefetch: consumer.attach.prefetch,
+                lacks_link_credit: consumer.attach.upto.is_some() && !consumer.has_credit,
                 waits: !consumer.is_active,
                 unsettled: consumer.unsettled,
                 arguments: consumer.attach.arguments.to_vec(),

@@ -30,9 +30,9 @@ mod synced;
 mod upkeep;
 
 /// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
-pub const FORMAT_VERSION: u32 = 3;
-/// The oldest format that this build reads. Unreleased builds wrote formats 1 and 2, whose entries have other encodings.
-const FORMAT_VERSION_MIN: u32 = 3;
+pub const FORMAT_VERSION: u32 = 4;
+/// The oldest format that this build reads. Unreleased builds wrote the earlier ones, which have other encodings.
+const FORMAT_VERSION_MIN: u32 = 4;
 
 const MIB: usize = 1 << 20;
 /// The size of a memtable for entries.

@@ -11,6 +11,7 @@ fn led(group: u64, leader: NodeId, replicas: &[NodeId], len: u64) -> LeaderAssig
         name: format!("q{group}").into(),
         kind: Kind::Quorum,
         durable: true,
+        declared_durable: true,
         auto_delete: false,
         exclusive_owner: None,
         settings: Arguments::read(Kind::Quorum, &arguments),

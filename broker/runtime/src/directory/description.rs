@@ -76,6 +76,8 @@ pub struct ConsumerDescription {
     pub attach: queue::Attach,
     /// Unsettled deliveries.
     pub unsettled: u64,
+    /// Whether the consumer could get a message now.
+    pub has_credit: bool,
     /// Whether the consumer gets deliveries. False while another one is the single active consumer.
     pub is_active: bool,
 }
@@ -86,6 +88,7 @@ impl From<ConsumerRow<'_>> for ConsumerDescription {
             session: row.session,
             attach: row.attach.clone(),
             unsettled: row.unsettled,
+            has_credit: row.has_credit,
             is_active: row.is_active,
         }
     }

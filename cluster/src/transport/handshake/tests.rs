@@ -248,7 +248,7 @@ fn malformed_hellos_are_refused() {
     };
     check(
         changed(&good, |hello| hello.protocol = 1),
-        "\"n1\" speaks version 1 of the protocol, not 4",
+        "\"n1\" speaks version 1 of the protocol, not 5",
     );
     check(
         changed(&good, |hello| hello.challenge = Bytes::from_static(b"short")),

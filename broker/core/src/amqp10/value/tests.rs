@@ -36,7 +36,7 @@ fn each_encoding_is_read_and_written_again_as_the_same_value() {
 
 #[test]
 fn the_elements_of_an_array_share_their_descriptor() {
-    let array = checked(b"\xe0\x08\x02\0\xa3\x01d\x50\x07\x08").unwrap();
+    let array = checked(b"\xe0\x08\x02\0\xa3\x01d\x50\x07\x08").expect("a valid array");
     let Some(Value::Described(second)) = array.multiple().nth(1) else {
         panic!("{array:?}")
     };
@@ -47,9 +47,12 @@ fn the_elements_of_an_array_share_their_descriptor() {
 #[test]
 fn values_that_would_cost_more_than_their_bytes_are_refused() {
     assert_eq!(checked(b"\xf0\0\0\0\x05\xff\xff\xff\xff\x40"), Err(Error::TooMany));
-    let nulls = checked(b"\xe0\x02\xff\x40").unwrap();
+    let nulls = checked(b"\xe0\x02\xff\x40").expect("a valid array");
     let many = Writer::collect(|out| out.list(|list| (0..9).for_each(|_| list.put(nulls))));
     assert_eq!(checked(&many), Err(Error::TooMany));
+    // 255 elements of two bytes share a descriptor of 250.
+    let described = [&b"\xf0\0\0\x03\0\0\0\0\xff\0\xa3\xfa"[..], &[0x60; 761]].concat();
+    assert_eq!(checked(&described), Err(Error::TooMany));
     let wrap = |inner: BytesMut, _| Writer::collect(|out| out.list(|list| list.put(Value::of(&inner))));
     assert_eq!(
         checked(&(0..DEPTH_MAX).fold(BytesMut::new(), wrap)),

@@ -238,7 +238,7 @@ up() {
   for n in "${NODES[@]}"; do launch "$n"; done
   for n in "${NODES[@]}"; do await "$n"; done
   cat <<TEXT
-The cluster is ready. AMQP 0-9-1 (guest/guest), at any node:
+The cluster is ready. AMQP 0-9-1 and 1.0 (guest/guest), at any node:
 $(for n in "${NODES[@]}"; do echo "  amqp://guest:guest@127.0.0.1:$(amqp_port "$n")"; done)
 $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  amqps://guest:guest@localhost:$(tls_port "$n")"; done)
 Web console (guest/guest), and RabbitMQ's HTTP API below /api, at any node:

@@ -245,7 +245,7 @@ packages() {
     chaos) missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace; missing iptables iptables
       missing ping iputils-ping ;;
     interop) missing go golang-go; missing javac default-jdk-headless; missing mvn maven; missing amqp-publish amqp-tools
-      pkg-config --exists openssl || echo libssl-dev ;;
+      missing python3-config python3-dev; pkg-config --exists openssl || echo libssl-dev ;;
   esac
 }
 

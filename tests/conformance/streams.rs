@@ -577,7 +577,7 @@ fn a_reader_gets_the_messages_that_match_its_filter() {
     near.confirm(channel);
     for (number, value) in ["a", "b", "", "c", "a", ""].into_iter().cycle().take(60).enumerate() {
         let headers = match value {
-            "" => Table::default(),
+            "" if number % 2 == 0 => Table::default(),
             value => Table::from([("x-stream-filter-value", value)]),
         };
         let properties = Properties {

@@ -5,6 +5,7 @@ import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { promisify } from "node:util";
 import amqp from "amqplib";
+import rhea from "rhea";
 
 const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 const HTTP = (process.env.WARREN_TEST_HTTP ?? "127.0.0.1:15672").split(",");
@@ -200,6 +201,15 @@ export class Stage {
     const channel = await connection.createConfirmChannel();
     channel.on("error", () => {});
     return channel;
+  }
+
+  /** Opens an AMQP 1.0 connection. */
+  amqp10(vhost, options) {
+    const [host, port] = AMQP[0].split(":");
+    const connection = rhea.connect({ host, port, hostname: `vhost:${vhost}`, username: "guest", password: "guest", reconnect: false, ...options });
+    for (const event of ["error", "connection_error", "disconnected"]) connection.on(event, () => {});
+    this.undo(() => connection.close());
+    return connection;
   }
 
   async nodes(...words) {

@@ -126,18 +126,22 @@ def oslo_python():
     return python(HERE / "python" / "requirements-oslo.txt")
 
 
-def node():
-    return cached("node", files("node"), lambda target: call("npm", "ci", "--no-audit", "--no-fund", cwd=copied("node", target)))
+def amqp10_python():
+    return python(HERE / "python" / "requirements-amqp10.txt")
+
+
+def node(name="node"):
+    return cached("node", files(name), lambda target: call("npm", "ci", "--no-audit", "--no-fund", cwd=copied(name, target)))
 
 
 def go():
     return cached("go", files("go"), lambda target: call("go", "build", "-o", "client", ".", cwd=copied("go", target))) / "client"
 
 
-def go_with_slog():
-    """The command `go` in version 1.21 or later. Debian 12 has 1.19, which fetches a newer one as a module."""
+def recent_go():
+    """The command `go` in version 1.23 or later. Debian 12 has 1.19, which fetches a newer one as a module."""
     version, architecture = call("go", "env", "GOVERSION", "GOARCH").split()
-    if int(re.search(r"go1\.(\d+)", version)[1]) >= 21:
+    if int(re.search(r"go1\.(\d+)", version)[1]) >= 23:
         return "go"
 
     def build(target):
@@ -156,9 +160,21 @@ def watermill():
 
     def build(target):
         package = "github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp"
-        call(go_with_slog(), "test", "-c", "-o", "tests", package, cwd=copied("watermill", target))
+        call(recent_go(), "test", "-c", "-o", "tests", package, cwd=copied("watermill", target))
 
     return cached("watermill", files("watermill"), build) / "tests"
+
+
+def amqp10_go():
+    """A directory with the test program of RabbitMQ's Go client for AMQP 1.0, `tests`, and its sources, `module`."""
+
+    def build(target):
+        module = "github.com/rabbitmq/rabbitmq-amqp-go-client"
+        call(recent_go(), "test", "-c", "-vet=off", "-o", "tests", module + "/pkg/rabbitmqamqp", cwd=copied("amqp10/go", target))
+        sources = call(recent_go(), "list", "-m", "-f", "{{.Dir}}", module, cwd=target).strip()
+        call("cp", "-RT", "--no-preserve=mode", sources, target / "module")
+
+    return cached("amqp10-go", files("amqp10/go"), build)
 
 
 def nestjs():
@@ -169,8 +185,8 @@ def nestjs():
     return cached("nestjs", files("nestjs"), build) / "built" / "app.js"
 
 
-def java():
-    return cached("java", files("java"), lambda target: call("mvn", "-q", "-B", "process-classes", cwd=copied("java", target)))
+def java(name="java"):
+    return cached("java", files(name), lambda target: call("mvn", "-q", "-B", "process-classes", cwd=copied(name, target)))
 
 
 def lapin():
@@ -216,11 +232,11 @@ def rabbitmqadmin():
     return cached("rabbitmqadmin", files("rabbitmqadmin"), build)
 
 
-def isolated(scenario, *arguments):
+def isolated(scenario, *arguments, interpreter=new_python):
     """The command line of a scenario that starts a cluster of its own, in a new network namespace."""
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
     call(*unshare, "true")
-    return [*unshare, new_python(), HERE / "scenarios" / scenario, *arguments]
+    return [*unshare, interpreter(), HERE / "scenarios" / scenario, *arguments]
 
 
 def prometheus():
@@ -343,6 +359,22 @@ def cases(ctl):
         "scenario alerts", lambda: isolated("alerts.py"), limit=300,
         environment=lambda: dict(warren(), PROMETHEUS=str(prometheus())),
     )
+
+    def libraries():
+        built = java("amqp10/java") / "target"
+        classes = "%s:%s/*" % (built / "classes", built / "dependency")
+        return dict(warren(), CLASSPATH=classes, NODE_PATH=str(node("amqp10/node") / "node_modules"))
+
+    for name, command, environment in (
+        ("qpid-jms", lambda: ["java", "Jms"], libraries),
+        ("java", lambda: ["java", "Official"], libraries),
+        ("python", script("amqp10/client.py", amqp10_python), warren),
+        ("rhea", lambda: ["node", node("amqp10/node") / "client.js"], warren),
+        ("guide", script("amqp10/guide.py", amqp10_python), libraries),
+    ):
+        yield Case("amqp10 " + name, lambda command=command: isolated("leaders_apart.py", *command()), 300, environment)
+    yield Case("amqp10 operators", lambda: isolated("amqp10_operators.py", interpreter=amqp10_python), 300, warren)
+    yield Case("amqp10 go", lambda: isolated("go_suite.py", amqp10_go()), 900, warren)
 
     def apart(variables, command):
         return lambda: [new_python(), HERE / "scenarios" / "apart.py", *variables, "--", *command()]
@@ -487,9 +519,13 @@ def main():
             print("FAIL %s %.1fs\n%s" % (case.name, seconds, output), flush=True)
 
     # Isolated cases cannot disturb the shared cluster, so they run alongside the others, one at a time.
-    background = ThreadPoolExecutor(1)
+    # Those of AMQP 1.0 mostly wait, so they have a thread of their own.
+    background, of_amqp10 = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
     try:
-        pending = background.map(one, [entry for entry in enumerate(chosen) if entry[1].is_isolated()])
+        pending = [
+            (of_amqp10 if case.name.startswith("amqp10") else background).submit(one, (index, case))
+            for index, case in enumerate(chosen) if case.is_isolated()
+        ]
         shared = [entry for entry in enumerate(chosen) if not entry[1].is_isolated()]
         with ThreadPoolExecutor(max(1, arguments.jobs)) as pool:
             list(pool.map(one, [entry for entry in shared if not entry[1].name.startswith(("tutorial", "scenario"))]))
@@ -497,9 +533,11 @@ def main():
         for entry in shared:
             if entry[1].name.startswith(("tutorial", "scenario")):
                 one(entry)
-        list(pending)
+        for future in pending:
+            future.result()
     finally:
         background.shutdown(cancel_futures=True)
+        of_amqp10.shutdown(cancel_futures=True)
 
     counts = Counter(outcomes)
     not_run = ", %d not run" % counts["not run"] if counts["not run"] else ""

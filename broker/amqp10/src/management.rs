@@ -26,6 +26,9 @@ const PROPERTIES: u8 = 0x73;
 const APPLICATION_PROPERTIES: u8 = 0x74;
 const AMQP_VALUE: u8 = 0x77;
 
+/// An amqp-value section with null.
+const NULL_BODY: &[u8] = b"\x00\x53\x77\x40";
+
 /// A request that has not been answered yet.
 #[derive(Default)]
 pub(crate) struct Request {
@@ -72,7 +75,9 @@ impl Request {
 
     fn perform(&mut self, session: &mut Session, channel: ChannelId, message: &[u8]) -> Result<Progress, Refusal> {
         let malformed = |error| bad(format!("failed to parse request: {error}"));
-        let sections = Sections::read(message).map_err(malformed)?;
+        // RabbitMQ's Python client puts a null body before the properties.
+        let reordered = message.strip_prefix(NULL_BODY).map(|head| [head, NULL_BODY].concat());
+        let sections = Sections::read(reordered.as_deref().unwrap_or(message)).map_err(malformed)?;
         sections.property(Property::MessageId).encode(&mut self.id);
         let body = sections.value().unwrap_or_default();
         session.add_work(body.check().map_err(malformed)?);
@@ -282,7 +287,11 @@ fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str) {
     let (kind, [durable, auto_delete, exclusive], mut arguments) = match &queue {
         Some(queue) => (
             queue.kind,
-            [queue.durable, queue.auto_delete, queue.exclusive_owner.is_some()],
+            [
+                queue.declared_durable,
+                queue.auto_delete,
+                queue.exclusive_owner.is_some(),
+            ],
             queue.arguments.unpack(),
         ),
         None => (Kind::Classic, [false, true, true], Table::new()),

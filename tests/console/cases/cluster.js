@@ -101,6 +101,22 @@ export default {
     await page.getByRole("heading", { name: "Channels" }).waitFor();
   },
 
+  async "AMQP 1.0 sessions and links"(stage) {
+    const vhost = await stage.vhost();
+    await stage.api("PUT", `queues/${encodeURIComponent(vhost)}/orders`, { durable: true });
+    const connection = stage.amqp10(vhost, { container_id: "till-7", properties: { connection_name: "checkout" } });
+    connection.open_sender({ target: {} });
+    connection.open_receiver({ source: "/queues/orders", credit_window: 37 });
+    const page = await stage.open({ at: "#/connections" });
+    await page.getByRole("link", { name: "checkout" }).click();
+    await page.getByText("till-7").waitFor();
+    await page.getByRole("table", { name: "Publishing links" }).getByText("named by each message").waitFor();
+    await page.getByRole("row", { name: "/queues/orders" }).getByRole("cell", { name: "37", exact: true }).waitFor();
+    await stage.accessible(page, "an AMQP 1.0 connection");
+    await page.setViewportSize({ width: 360, height: 800 });
+    await stage.fits(page, "an AMQP 1.0 connection");
+  },
+
   async "users, permissions and policies"(stage) {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);

@@ -10,12 +10,18 @@ import socket
 import subprocess
 import urllib.error
 import urllib.request
+from contextlib import contextmanager
 from pathlib import Path
 
 from common import check, until
 
 NODES = (1, 2, 3)
 PATIENCE = 60
+# The number of idle queues that keep new leaders off node 1. A new queue is led by the node that leads the fewest
+# queues, so this number must exceed what the tests put on any other node.
+FILLERS = 40
+# The options for `no_leaders_on_node_1`, with a long failure-detection timeout that a busy machine does not trigger.
+LEADERS_APART = {"cluster.queue_leader_locator": "balanced", "cluster.silence_ms": 10000}
 # Bypass HTTP proxies, which cannot be reached from the scenario's network namespace.
 os.environ.update(no_proxy="*", NO_PROXY="*")
 
@@ -23,6 +29,7 @@ os.environ.update(no_proxy="*", NO_PROXY="*")
 def run(*command):
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=2 * PATIENCE)
     check(done.returncode == 0, "%s: %s" % (" ".join(command), done.stdout))
+    return done.stdout
 
 
 def node_name(node):
@@ -69,6 +76,7 @@ class Cluster:
                 "cluster.seeds": ["%s=127.0.0.%d:7101" % (node_name(seed), seed) for seed in NODES],
                 "cluster.secret": "known only inside this namespace",
                 "amqp.listen": [host + ":5672"],
+                "tls.listen": [host + ":5671"] if "tls.cert_file" in self.options else [],
                 "management.listen": [host + ":15672"],
                 "management.tls_listen": [host + ":15671"],
                 "prometheus.listen": [host + ":15692"],
@@ -95,8 +103,28 @@ class Cluster:
             self.processes[node].kill()
             self.processes[node].wait()
 
+    @contextmanager
+    def no_leaders_on_node_1(self):
+        """Makes the other nodes lead all new replicated queues, and checks that before and afterwards."""
+
+        def probe():
+            self.api("PUT", "/queues/~fillers/probe", {"durable": True})
+            others = (node_name(2), node_name(3))
+            until("another node leads a new queue", lambda: self.api("GET", "/queues/~fillers/probe").get("leader") in others)
+            self.api("DELETE", "/queues/~fillers/probe")
+
+        self.api("PUT", "/vhosts/~fillers")
+        # One rabbitmqadmin test deletes every virtual host that it can.
+        self.api("POST", "/vhosts/~fillers/deletion/protection")
+        local = {"x-queue-type": "quorum", "x-quorum-initial-group-size": 1, "x-queue-leader-locator": "client-local"}
+        fillers = [{"name": "filler.%d" % number, "arguments": local} for number in range(FILLERS)]
+        self.api("POST", "/definitions/~fillers", {"queues": fillers})
+        probe()
+        yield
+        probe()
+
     def ctl(self, node, *arguments):
-        run("env", "-i", os.environ["WARREN"], "ctl", "--config", "node%d.toml" % node, *arguments)
+        return run("env", "-i", os.environ["WARREN"], "ctl", "--config", "node%d.toml" % node, *arguments)
 
     def request(self, method, path, body=None, node=1):
         """The status and the decoded body."""

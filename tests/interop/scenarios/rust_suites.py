@@ -11,8 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from common import check, equal, until
-from private_cluster import Cluster, make_certificate, node_name, run
+from common import check, equal
+from private_cluster import LEADERS_APART, Cluster, make_certificate, run
 
 # For each suite, the reasons why tests do not apply, with patterns of their names.
 LEFT_OUT = {
@@ -31,9 +31,6 @@ LEFT_OUT = {
         "they do not talk to a broker": ["^shell_completions_tests::", "^help_tests::", "^config_file_tests::"],
     },
 }
-# The number of idle queues that keep new leaders off node 1. A new queue is led by the node that leads the fewest
-# queues, so this number must exceed what the tests put on any other node.
-FILLERS = 40
 
 built, suite = Path(sys.argv[1]), sys.argv[2]
 program = built / "bin" / suite
@@ -45,25 +42,12 @@ for reason, patterns in LEFT_OUT[suite].items():
         tests = [test for test in tests if not re.search(pattern, test)]
     print("%d left out: %s" % (before - len(tests), reason))
 
-# No node fails in this scenario, so use a long failure-detection timeout that a busy machine does not trigger.
-with Cluster({"cluster.queue_leader_locator": "balanced", "cluster.silence_ms": 10000}) as cluster:
-
-    def check_that_node_1_gets_no_leaders():
-        cluster.api("PUT", "/queues/~fillers/probe", {"durable": True})
-        others = (node_name(2), node_name(3))
-        until("another node leads a new queue", lambda: cluster.api("GET", "/queues/~fillers/probe").get("leader") in others)
-        cluster.api("DELETE", "/queues/~fillers/probe")
-
-    for vhost in ("~fillers", "rust%2Fhttp%2Fapi%2Fclient", "rust%2Frabbitmqadmin"):
+with Cluster(LEADERS_APART) as cluster, cluster.no_leaders_on_node_1():
+    for vhost in ("rust%2Fhttp%2Fapi%2Fclient", "rust%2Frabbitmqadmin"):
         cluster.api("PUT", "/vhosts/" + vhost)
-    # Protect the filler queues: one rabbitmqadmin test deletes every virtual host that it can.
-    cluster.api("POST", "/vhosts/~fillers/deletion/protection")
     cluster.api("PUT", "/users/rust3", {"password": "rust3", "tags": ""})
     cluster.api("PUT", "/permissions/%2F/rust3", {"configure": ".*", "write": ".*", "read": ".*"})
     cluster.api("PUT", "/cluster-name", {"name": "rabbitmq@localhost"})
-    local = {"x-queue-type": "quorum", "x-quorum-initial-group-size": 1, "x-queue-leader-locator": "client-local"}
-    fillers = [{"name": "filler.%d" % number, "arguments": local} for number in range(FILLERS)]
-    cluster.api("POST", "/definitions/~fillers", {"queues": fillers})
     make_certificate("client")
     run(
         "openssl", "pkcs12", "-export", "-in", "client_certificate.pem", "-inkey", "client_key.pem", "-passout", "pass:",
@@ -80,8 +64,6 @@ with Cluster({"cluster.queue_leader_locator": "balanced", "cluster.silence_ms": 
         # With few queues, listings are current: the tests need not wait for statistics.
         "TEST_STATS_DELAY": "0",
     }
-    check_that_node_1_gets_no_leaders()
     # Run the tests one at a time, because they share names. Include the ignored tests, which cover TLS.
     command = [program, "--test-threads=1", "--include-ignored", "--exact", *tests]
     equal(subprocess.run(command, cwd=built, env=environment).returncode, 0, "the suite's exit status")
-    check_that_node_1_gets_no_leaders()

@@ -281,6 +281,7 @@ impl Edit<'_> {
             name,
             kind,
             durable: durable && exclusive_owner.is_none(),
+            declared_durable: durable,
             auto_delete,
             exclusive_owner,
             arguments: PackedTable::from(&arguments),

@@ -87,6 +87,8 @@ pub struct Queue {
     pub kind: Kind,
     /// Whether the queue is durable. Always false for an exclusive queue, whatever the client declared.
     pub durable: bool,
+    /// The flag as the client sent it, which AMQP 1.0's management node reports.
+    pub declared_durable: bool,
     pub auto_delete: bool,
     /// For an exclusive queue, the only connection that may use it. The queue is deleted when that connection ends.
     pub exclusive_owner: Option<SessionId>,
@@ -136,6 +138,7 @@ impl Queue {
             name: QueueName::from(&*exchange.name),
             kind,
             durable: true,
+            declared_durable: true,
             auto_delete: false,
             exclusive_owner: None,
             arguments: PackedTable::default(),

@@ -204,7 +204,7 @@ fn declared_queue(queue: &Queue) -> DeclareQueue {
     DeclareQueue {
         vhost: queue.vhost.clone(),
         name: queue.name.clone(),
-        durable: queue.durable,
+        durable: queue.declared_durable,
         auto_delete: queue.auto_delete,
         exclusive_owner: queue.exclusive_owner,
         arguments: queue.arguments.unpack(),

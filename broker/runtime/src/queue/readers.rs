@@ -112,11 +112,9 @@ impl Filter {
     }
 
     fn matches_value(&self, payload: &Bytes) -> bool {
-        match message::filter_value(payload) {
-            Some(value) => self.values.contains(&value),
-            // As in RabbitMQ, a missing value counts as an empty one.
-            None => self.unfiltered || self.values.contains(""),
-        }
+        // As in RabbitMQ, a missing value and an empty one are the same.
+        let value = message::filter_value(payload).unwrap_or_default();
+        self.values.contains(&value) || (self.unfiltered && value.is_empty())
     }
 }
 

@@ -18,6 +18,7 @@ fn queue(placement: Placement) -> Arc<Queue> {
         name: "q".into(),
         kind: Kind::Quorum,
         durable: true,
+        declared_durable: true,
         auto_delete: false,
         exclusive_owner: None,
         arguments: PackedTable::default(),

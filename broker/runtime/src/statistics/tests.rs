@@ -149,6 +149,7 @@ fn queue(group: u64, vhost: &str) -> Arc<Queue> {
         name: "q".into(),
         kind: Kind::Quorum,
         durable: true,
+        declared_durable: true,
         auto_delete: false,
         exclusive_owner: None,
         arguments: PackedTable::default(),

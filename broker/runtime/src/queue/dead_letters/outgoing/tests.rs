@@ -75,6 +75,7 @@ fn queue(name: &str, key: Option<&str>) -> Queue {
         name: name.into(),
         kind: Kind::Classic,
         durable: false,
+        declared_durable: false,
         auto_delete: false,
         exclusive_owner: None,
         policies: warren_core::metadata::EffectivePolicies::default(),

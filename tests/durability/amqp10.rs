@@ -147,11 +147,9 @@ fn an_alarm_closes_the_window_while_consuming_goes_on() {
     assert!(client.drain(link, 9).is_empty());
 
     client.begin()["incoming_window"].has(0u32);
-    let more = of!(transfer: handle = client.sender(QUORUM), more = true);
-    client.deliver(more.clone(), &[0]);
-    for _ in 0..=CREDIT {
-        client.transfer(more.clone(), &[0]);
-    }
+    // This session never had a window. Otherwise a client could connect again and again, and fill the disk.
+    let late = client.sender(QUORUM);
+    client.post(late, &[data("late")]);
     client.ended().has_error("session:window-violation", "");
 
     ctl(&cluster, 1, &["set_disk_free_limit", "1MB"]);

@@ -149,6 +149,8 @@ pub struct Consumer {
     pub(crate) kind: Kind,
     /// A message counts as acknowledged as soon as it is written to the client's socket.
     pub(crate) no_ack: bool,
+    /// Whether it is an AMQP 1.0 link, whose client can settle nothing once it has ended.
+    is_link: bool,
     /// Maximum number of unacknowledged messages; 0: no limit.
     pub(crate) prefetch: u16,
     /// How long a message may stay unacknowledged before the queue cancels the consumer; 0: no limit.
@@ -170,7 +172,7 @@ impl Consumer {
         channel: ChannelId,
         tag: String,
         queue: &Queue,
-        (no_ack, prefetch, timeout_ms): (bool, u16, u64),
+        (no_ack, is_link, prefetch, timeout_ms): (bool, bool, u16, u64),
         bytes: usize,
     ) -> Self {
         Self {
@@ -179,6 +181,7 @@ impl Consumer {
             group: queue.group,
             kind: queue.kind,
             no_ack,
+            is_link,
             prefetch,
             timeout_ms,
             sent: 0,

@@ -158,9 +158,12 @@ fn the_user_id_must_be_the_login() {
     let link = client.sender("/exchanges/amq.direct");
     let by = |user: &str| [of!(properties: user_id = binary(user)), data("")];
     client.try_publish(link, &by(&user)).has(of!(released));
-    client.post(link, &by("other"));
-    let text = format!("user_id property set to 'other' but authenticated user was '{user}'");
-    client.detached(link).has_error("unauthorized-access", &text);
+    for other in ["other", ""] {
+        let link = client.sender("/exchanges/amq.direct");
+        client.post(link, &by(other));
+        let text = format!("user_id property set to '{other}' but authenticated user was '{user}'");
+        client.detached(link).has_error("unauthorized-access", &text);
+    }
 }
 
 #[test]

@@ -296,7 +296,7 @@ impl IncomingLink {
                 return Failure::link(INVALID_FIELD, text);
             }
         };
-        if let Value::Binary(user @ [_, ..]) = incoming.sections.property(Property::UserId)
+        if let Value::Binary(user) = incoming.sections.property(Property::UserId)
             && let Err(refusal) = client.session.allow_user_id(&String::from_utf8_lossy(user))
         {
             return Failure::link(UNAUTHORIZED_ACCESS, refusal.text);

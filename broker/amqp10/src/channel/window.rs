@@ -33,7 +33,7 @@ impl Windows {
         Self {
             channel,
             next_incoming_id: begin.next_outgoing_id,
-            incoming: WINDOW,
+            incoming: if is_closed { 0 } else { WINDOW },
             is_closed,
             next_outgoing_id: 0,
             remote_incoming: begin.incoming_window,

@@ -13,6 +13,8 @@ pub const DEPTH_MAX: usize = 64;
 const ZERO_WIDTH_MAX: usize = 1_024;
 /// Maximum length of a value's descriptors. An array has them once, but they are read for each element.
 const DESCRIPTORS_LEN_MAX: usize = 260;
+/// Reading this many bytes of a descriptor takes about as long as reading an element.
+const DESCRIPTOR_BYTES_PER_ELEMENT: usize = 32;
 
 /// Why bytes are not what they should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -195,7 +197,8 @@ impl<'a> Value<'a> {
     fn walk(self, depth: usize, left: &mut usize) -> Result<(), Error> {
         let depth = depth.checked_sub(1).ok_or(Error::TooDeep)?;
         if let Self::Described(described) = self {
-            *left = left.checked_sub(1).ok_or(Error::TooMany)?;
+            let cost = 1 + described.constructor.len() / DESCRIPTOR_BYTES_PER_ELEMENT;
+            *left = left.checked_sub(cost).ok_or(Error::TooMany)?;
             return described.split()?.1.walk(depth, left);
         }
         let Some(mut items) = self.items() else { return Ok(()) };

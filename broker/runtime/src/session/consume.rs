@@ -125,7 +125,7 @@ impl Session {
         let stored = tag.len() + attach.arguments.len() + attach.expressions.len();
         let parsed = attach.expressions.len() * filter::MEMORY_PER_BYTE;
         let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored + parsed;
-        let own = (consume.no_ack, consume.prefetch, timeout_ms);
+        let own = (consume.no_ack, consume.has_link_credit, consume.prefetch, timeout_ms);
         self.consumers
             .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
         self.ask(queue.group, channel, RequestKind::Attach(id), &Command::Attach(attach));
@@ -146,11 +146,18 @@ impl Session {
         if !matches!(operation, Some(Operation::Attach { consumer, .. } | Operation::Cancel { consumer }) if *consumer == id)
             && let Some(consumer) = self.consumers.remove(&id)
         {
-            // A link is detached, and its client can then settle nothing.
-            let is_link = self.queues.known(consumer.group).is_some_and(|queue| queue.is_link(id));
-            self.ask_to_cancel(consumer.channel, consumer.group, id, is_link);
+            self.cancel_removed(id, &consumer);
             self.events.push_back(Event::ConsumerEnded(id, consumer, None));
         }
+    }
+
+    /// Cancels a consumer that the session has removed. The queue requeues all that a link holds.
+    pub(super) fn cancel_removed(&mut self, id: u32, consumer: &Consumer) {
+        if consumer.is_link {
+            self.ack_unwritten(id);
+        }
+        // The reply goes to no channel, because the consumer's may wait for another request by then.
+        self.ask_to_cancel(ChannelId::default(), consumer.group, id, consumer.is_link);
     }
 
     /// Sets a consumer's share of its channel's prefetch limit; `None`: no limit. [`Event::Allowed`] follows.

@@ -284,6 +284,10 @@ impl Session {
             QueueNotice::MoreWaits(id) => return Some(Event::Backlog(self.consumer(id)?.channel, id)),
             QueueNotice::ConsumerTimedOut(id) => {
                 let consumer = self.consumers.remove(&id)?;
+                // The queue has only requeued the messages that have timed out.
+                if consumer.is_link {
+                    self.cancel_removed(id, &consumer);
+                }
                 let text = format!(
                     "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \
                      This timeout value can be configured, see consumers doc guide to learn more",

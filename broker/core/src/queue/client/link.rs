@@ -40,11 +40,6 @@ impl Link {
 }
 
 impl QueueClient {
-    /// Whether this consumer has link credit.
-    pub fn is_link(&mut self, consumer: u32) -> bool {
-        self.link(consumer).is_some()
-    }
-
     /// Lets a consumer with link credit get its deliveries up to number `upto`. With `drain` or `echo`,
     /// [`QueueNotice::Granted`] follows, unless the consumer ends or gets another grant first.
     pub fn grant(&mut self, consumer: u32, upto: u64, drain: bool, echo: bool, now_ms: u64) {

@@ -13,6 +13,7 @@ use warren_proto::record::{Outcome, Publish, Stored};
 use super::QueueMachine;
 use super::details::TREE_ENTRY;
 use super::messages::Settlement;
+use crate::amqp10::Value;
 use crate::amqp10::message::merge_annotations;
 
 /// The memory for the annotations of all messages of a queue. Beyond it, messages are settled without new annotations.
@@ -27,6 +28,14 @@ pub struct Modified(pub(super) Arc<[u8]>);
 impl Modified {
     /// The size limit for the annotations that consumers add to one message.
     pub const BYTES_MAX: usize = 16 << 10;
+    /// The limit for their number. One small command makes every replica merge them for thousands of messages.
+    pub const ENTRIES_MAX: usize = 32;
+
+    /// Whether an encoded map is within both limits.
+    pub fn fits(map: &[u8]) -> bool {
+        map.len() <= Self::BYTES_MAX
+            && !matches!(Value::of(map), Value::Map(items) if items.len() > 2 * Self::ENTRIES_MAX)
+    }
 
     /// Merges these annotations into those that the message has brought from earlier queues.
     pub fn add_to(&self, annotations: &mut Annotations) {
@@ -57,12 +66,8 @@ impl Modified {
 
 /// Merges two encoded maps. If the result is too large, only `new` is kept.
 fn merged(old: &[u8], new: &[u8]) -> Vec<u8> {
-    let both = merge_annotations(old, new);
-    if both.len() <= Modified::BYTES_MAX {
-        both
-    } else {
-        new.to_vec()
-    }
+    let both = (!old.is_empty()).then(|| merge_annotations(old, new));
+    both.filter(|both| Modified::fits(both)).unwrap_or_else(|| new.to_vec())
 }
 
 impl QueueMachine {
@@ -80,7 +85,8 @@ impl QueueMachine {
             outcome: Outcome::modified(modify.is_failed, modify.is_undeliverable),
             until_ms: modify.delivery_time_ms.min(self.now_ms.saturating_add(DELAY_MS_MAX)),
         };
-        let new = &modify.annotations;
+        // Repeated keys are removed once, not for each message.
+        let new = &merge_annotations(&[], &modify.annotations);
         for &seq in &modify.messages {
             if self.unacked.get(seq).is_none_or(|unacked| unacked.session != slot) {
                 continue;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use warren_core::metadata::Kind;
-use warren_core::queue::client::{BATCH_BYTES_MAX, ChannelId};
+use warren_core::queue::client::BATCH_BYTES_MAX;
 use warren_core::queue::machine::Modified;
 use warren_proto::queue::Modify;
 
@@ -34,9 +34,9 @@ impl Ledger {
             annotations,
             delivery_time_ms,
         } = modification;
-        let (len, max) = (annotations.len(), Modified::BYTES_MAX);
-        if len > max {
-            let text = format!("the annotations of a modified outcome take {len} bytes, more than the max size {max}");
+        if !Modified::fits(annotations) {
+            let (entries, bytes) = (Modified::ENTRIES_MAX, Modified::BYTES_MAX);
+            let text = format!("the annotations of a modified outcome exceed {entries} entries or {bytes} bytes");
             return Err(Refusal::new(Reason::PreconditionFailed, text));
         }
         let outcome = Settlement::modified(is_failed, is_undeliverable);
@@ -95,19 +95,15 @@ impl Ledger {
     /// Ends a consumer, unless it has ended already, without waiting for its queue. The queue requeues all that the
     /// consumer holds, and does not count these deliveries as failed.
     pub fn detach(&mut self, session: &mut Session, consumer: u32) {
-        let mut group = session.consumers.remove(&consumer).map(|consumer| consumer.group);
-        let visited = self.unacked.take_if(0, u64::MAX, |_, message| {
-            if message.consumer == consumer {
-                group = Some(message.group);
-            }
-            message.consumer == consumer
-        });
+        let visited = self
+            .unacked
+            .take_if(0, u64::MAX, |_, message| message.consumer == consumer);
         session.add_work(visited / ENTRIES_PER_STEP);
         self.count_memory(session);
-        if let Some(group) = group.filter(|group| session.queues.known(*group).is_some()) {
-            session.ack_unwritten(consumer);
-            // The reply goes to no channel, because this one may wait for another request by then.
-            session.ask_to_cancel(ChannelId::default(), group, consumer, true);
+        if let Some(removed) = session.consumers.remove(&consumer)
+            && session.queues.known(removed.group).is_some()
+        {
+            session.cancel_removed(consumer, &removed);
         }
     }
 }

@@ -139,6 +139,11 @@ fn new_annotations_replace_the_old_ones_if_both_are_too_large() {
     let mut queue = Queue::holding(1);
     queue.modify(annotate([1], "x-a", 10_000));
     assert_eq!(queue.modify(annotate([1], "x-b", 10_000)), ["x-b=10000"]);
+    for others in 1..Modified::ENTRIES_MAX {
+        let shown = queue.modify(annotate([1], &format!("x-{others}"), 0));
+        assert_eq!(shown[0].split(' ').count(), 1 + others);
+    }
+    assert_eq!(queue.modify(annotate([1], "x-c", 0)), ["x-c=0"]);
 }
 
 #[test]

@@ -352,8 +352,9 @@ impl Connection {
     /// Ends the channels with a link that the user could no longer attach.
     fn check_access(&mut self) {
         let session = &mut self.client.session;
-        let check = |(number, channel): (&u16, &Box<Channel>)| Some((*number, channel.check_access(session).err()?));
-        for (number, refusal) in self.channels.iter().filter_map(check).collect::<Vec<_>>() {
+        let channels = self.channels.iter();
+        let refused = channels.filter_map(|(number, channel)| Some((*number, channel.check_access(session).err()?)));
+        for (number, refusal) in refused.collect::<Vec<_>>() {
             self.end(number, Some(&refusal.into()));
         }
         if let Err(refusal) = self.client.session.check_access() {

@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use warren_core::amqp10::message::{Property, Sections};
+use warren_core::amqp10::sections::{APPLICATION_PROPERTIES, PROPERTIES, Property, Sections, VALUE};
 use warren_core::amqp10::{Value, Writer, address, convert};
 use warren_core::metadata::{Binding, Destination, Kind, Resource};
 use warren_core::model::short_str::LEN_MAX;
@@ -20,11 +20,6 @@ use warren_runtime::session::topology::{NewExchange, NewQueue};
 use warren_runtime::session::{Answer, Progress, Reason, Refusal, Session};
 
 pub(crate) const ADDRESS: &str = "/management";
-
-/// The descriptors of an answer's sections.
-const PROPERTIES: u8 = 0x73;
-const APPLICATION_PROPERTIES: u8 = 0x74;
-const AMQP_VALUE: u8 = 0x77;
 
 /// An amqp-value section with null.
 const NULL_BODY: &[u8] = b"\x00\x53\x77\x40";
@@ -79,7 +74,7 @@ impl Request {
         let reordered = message.strip_prefix(NULL_BODY).map(|head| [head, NULL_BODY].concat());
         let sections = Sections::read(reordered.as_deref().unwrap_or(message)).map_err(malformed)?;
         sections.property(Property::MessageId).encode(&mut self.id);
-        let body = sections.value().unwrap_or_default();
+        let body = sections.body.all(VALUE).next().unwrap_or_default();
         session.add_work(body.check().map_err(malformed)?);
         let [method, to] =
             [Property::Subject, Property::To].map(|name| sections.property(name).as_str().unwrap_or_default());
@@ -196,7 +191,7 @@ impl Request {
                 .list(|list| properties.into_iter().for_each(|field| list.put(field)));
             out.described(APPLICATION_PROPERTIES)
                 .map(|map| map.string_key("http:response").put("1.1"));
-            out.described(AMQP_VALUE).put(Value::of(&body));
+            out.described(VALUE).put(Value::of(&body));
         });
         Ok(message.freeze())
     }

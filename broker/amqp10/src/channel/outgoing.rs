@@ -470,7 +470,10 @@ impl Channel {
             state,
         } = disposition;
         // The broker settles the client's transfers itself.
-        let Some(state) = state.or(settled.then_some(State::RELEASED)).filter(|_| is_receiver) else {
+        let Some(state) = state
+            .or_else(|| settled.then_some(State::RELEASED))
+            .filter(|_| is_receiver)
+        else {
             return Ok(());
         };
         let further = ahead(last.unwrap_or(first), first);

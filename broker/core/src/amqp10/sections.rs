@@ -196,11 +196,6 @@ impl<'a> Sections<'a> {
     pub fn property(&self, property: Property) -> Value<'a> {
         self.properties.multiple().nth(property as usize).unwrap_or_default()
     }
-
-    /// The body, if it is a well-formed amqp-value.
-    pub fn value(&self) -> Option<Value<'a>> {
-        self.body.all(VALUE).next().filter(|value| value.check().is_ok())
-    }
 }
 
 impl<'a> Body<'a> {

@@ -227,7 +227,13 @@ fn bodies_cross_in_both_directions() {
     for (body, value) in [(TEXT, Some("ab".into())), (b"no sections", None)] {
         let delivered = from_091(&properties.to_bytes(), body);
         let sections = Sections::read(&delivered).expect("a message");
-        assert_eq!((sections.value(), &*sections.body.bytes()), (value, body));
+        assert_eq!(
+            (
+                sections.body.all(crate::amqp10::sections::VALUE).next(),
+                &*sections.body.bytes()
+            ),
+            (value, body)
+        );
     }
 }
 

@@ -153,9 +153,11 @@ impl Session {
         memory.unread.set(bytes + memory.untaken);
         let is_stalled = self.now_ms >= memory.unread_since_ms.max(self.io.written_ms) + SEND_TIMEOUT_MS;
         // A client that reads its socket may still never get ready for its deliveries.
+        // The broker's own clients take theirs at an operator's pace.
+        let untaken = if self.login.is_internal { 0 } else { memory.untaken };
         let takes_nothing = self.now_ms >= memory.taken_ms + SEND_TIMEOUT_MS;
-        let stalled = usize::from(is_stalled) * bytes + usize::from(takes_nothing) * memory.untaken;
-        let bytes = bytes + memory.untaken;
+        let stalled = usize::from(is_stalled) * bytes + usize::from(takes_nothing) * untaken;
+        let bytes = bytes + untaken;
         // Freeing memory is urgent when the node uses more than twice its limit. Answers to gets can cause that: unlike
         // deliveries, they cannot be skipped and read from the queue's log later.
         let is_urgent = bytes > 0 && memory.unread.is_node_above(2) && memory.unread.exceeded_limit().is_some();

@@ -158,12 +158,10 @@ impl QueueClient {
             if is_old {
                 return Accepted::Drop;
             }
-            let is_next = delivery.delivery_id == consumer_state.next;
+            let is_allowed = consumer_state.link.as_ref().is_none_or(|link| link.allows(delivery));
+            let is_next = is_allowed && delivery.delivery_id == consumer_state.next;
             let follows = match &mut consumer_state.reader {
-                Some(reader) => {
-                    let is_allowed = consumer_state.link.as_ref().is_none_or(|link| link.allows(delivery));
-                    is_next && is_allowed && reader.accept(delivery)
-                }
+                Some(reader) => is_next && reader.accept(delivery),
                 None => is_next,
             };
             if !follows || consumer_state.attached.is_none() {

@@ -33,7 +33,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Whether a delivery is within the credit. A stream's leader does not know that another one has ended a drain.
+    /// Whether a delivery is within the credit. A stream's leader does not know that another one has ended a drain, and
+    /// a forced recovery can bring back an earlier grant.
     pub(super) fn allows(&self, delivery: &Delivery) -> bool {
         delivery.delivery_id <= self.upto_max
     }

@@ -8,7 +8,7 @@ ENV HOME=/var/lib/rabbitmq RABBITMQ_DATA_DIR=/var/lib/rabbitmq RABBITMQ_HOME=/op
     PATH=/opt/rabbitmq/sbin:$PATH
 # The variable still counts when a warren.toml is mounted, and the file when cron or su have cleared the environment.
 ENV WARREN_RABBITMQ_CONFIG_DIR=/etc/rabbitmq
-COPY deploy/image/docker-entrypoint.sh deploy/image/rabbitmq-server /usr/local/bin/
+COPY deploy/image/docker-entrypoint.sh deploy/image/nc deploy/image/rabbitmq-server /usr/local/bin/
 COPY deploy/image/10-defaults.conf /etc/rabbitmq/conf.d/
 COPY LICENSE /usr/share/doc/warren/
 # The directories are open to all, so that the container can run as any user. Those in PATH stay root's, who runs the

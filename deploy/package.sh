@@ -62,7 +62,8 @@ image_files() {
   local admin=${program%/*}/rabbitmqadmin licence
   put 755 --strip "$program" "$1/usr/local/bin/warren"
   [ -x "$admin" ] || { say "The image has no rabbitmqadmin, because there is no $admin"; return; }
-  put 755 --strip "$admin" "$1/usr/local/bin/rabbitmqadmin"
+  put 755 --strip "$admin" "$1/usr/local/libexec/rabbitmqadmin"
+  put 755 "$TOP/deploy/image/rabbitmqadmin" "$1/usr/local/bin/rabbitmqadmin"
   for licence in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"${RABBITMQADMIN/@/-}"/LICENSE*; do
     [ ! -e "$licence" ] || put 644 "$licence" "$1/usr/share/doc/rabbitmqadmin/${licence##*/}"
   done

@@ -112,6 +112,11 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
     }
     let data_dir_id = assign_data_dir_id(data_dir)?;
     let request = Request::join(config, data_dir_id).map_err(Error::NoAddress)?;
+    if discovers && config.cluster.join {
+        tracing::info!(
+            "this node is not in its own list of nodes, or has cluster.join: it waits until it can join a cluster"
+        );
+    }
     let mut said = String::new();
     loop {
         for seed in &others {
@@ -137,6 +142,13 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
         }
         if !config.cluster.join {
             // No seed has admitted this node. All seeds may be new or reset too, so bootstrap a cluster with them.
+            // If a cluster turns up after all, a blank node starts over and joins that one.
+            reset::mark_blank(data_dir)?;
+            if config.cluster.seeds.len() > 1 {
+                tracing::info!(
+                    "a new cluster forms once all listed nodes run: start them without waiting for this one"
+                );
+            }
             return Ok(None);
         }
         tokio::time::sleep(PAUSE).await;

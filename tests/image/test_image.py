@@ -29,7 +29,8 @@ def test_services_wait_for_the_health_check():
         docker("exec", "hare", "bash", "-c", "rabbitmq-diagnostics -q " + command)
     inside("hare", "rabbitmqctl status; rabbitmqctl node_health_check; rabbitmqctl -n rabbit@$(hostname) await_startup")
     inside("hare", "env -i /usr/local/bin/rabbitmqctl list_queues; su rabbitmq -c 'rabbitmqctl list_vhosts'")
-    assert not succeeds("shop", "rabbitmq-diagnostics -q ping")
+    inside("hare", "nc -z localhost 5672; nc -vz -w 2 127.0.0.1 15672; nc localhost 15692 -z")
+    assert not succeeds("shop", "rabbitmq-diagnostics -q ping || nc -z localhost 5672")
 
 
 def test_the_health_check_of_docker_library_notices_an_alarm_and_a_stopped_node():
@@ -89,6 +90,14 @@ def test_variables_name_the_user_and_the_vhost():
     publish_and_consume("amqp://fern:moss@127.0.0.1/wood")
     with pytest.raises(pika.exceptions.ProbableAuthenticationError):
         publish()
+
+
+def test_the_default_user_has_the_default_permissions():
+    compose({"hare": {"volumes": [CONF]}}, {"r.conf": "default_permissions.configure = ^jobs$"})
+    await_start("hare")
+    publish_and_consume()
+    with connect(GUEST) as connection, pytest.raises(pika.exceptions.ChannelClosedByBroker, match="ACCESS_REFUSED"):
+        connection.channel().queue_declare("other", durable=True)
 
 
 def test_definitions_leave_no_guest():
@@ -171,13 +180,16 @@ def test_images_are_built_from_it():
     publish_and_consume()
 
 
+def listed(*hosts):
+    return "".join("cluster_formation.classic_config.nodes.%d = rabbit@%s\n" % pair for pair in enumerate(hosts, 1))
+
+
 def test_a_cookie_and_a_list_of_nodes_make_a_cluster():
-    conf = "".join("cluster_formation.classic_config.nodes.%d = rabbit@hare%d\n" % (n, n) for n in (1, 2))
     node = {"environment": {"RABBITMQ_ERLANG_COOKIE": "clover"}, "volumes": [CONF]}
     nodes = {name: {"hostname": name, **node} for name in ("hare1", "hare2", "hare3")}
-    compose(nodes, {"r.conf": conf})
+    compose(nodes, {"r.conf": listed("hare1", "hare2")})
     inside("hare3", "rabbitmqctl await_online_nodes 3")
-    compose({**nodes, "hare4": {"hostname": "hare4", **node}}, {"r.conf": conf + conf.replace("1", "4").replace("2", "5")})
+    compose({**nodes, "hare4": {"hostname": "hare4", **node}}, {"r.conf": listed("hare1", "hare2", "hare4", "hare5")})
     inside("hare4", "rabbitmqctl await_online_nodes 4")
     await_start("hare1")
     await_start("hare3")
@@ -186,6 +198,26 @@ def test_a_cookie_and_a_list_of_nodes_make_a_cluster():
     tool = ("docker", "run", "--network", "container:hare1", "warren", "rabbitmqctl", "-n", "rabbit@hare2", "list_queues")
     assert "jobs" in run(*tool, "--erlang-cookie", "clover")
     assert attempt(*tool, "--erlang-cookie", "grass").returncode != 0
+
+
+def test_listed_nodes_may_wait_for_each_others_ping():
+    check = {"test": "rabbitmq-diagnostics -q ping", "interval": "1s", "retries": PATIENCE}
+    node = {"environment": {"RABBITMQ_ERLANG_COOKIE": "clover"}, "volumes": [CONF], "healthcheck": check}
+    second = {"hostname": "hare2", "depends_on": {"hare1": {"condition": "service_healthy"}}, **node}
+    compose({"hare1": {"hostname": "hare1", **node}, "hare2": second}, {"r.conf": listed("hare1", "hare2")})
+    assert "once all listed nodes run" in await_start("hare1")
+    publish_and_consume()
+
+
+def test_a_node_joins_a_listed_one_that_starts_later_and_alone():
+    node = {"environment": {"RABBITMQ_ERLANG_COOKIE": "clover"}}
+    nodes = {"hare2": {"hostname": "hare2", "volumes": [CONF], **node}}
+    compose(nodes, {"r.conf": listed("hare1", "hare2")})
+    until("hare2 has found no cluster", lambda: succeeds("hare2", "rabbitmq-diagnostics -q ping"))
+    compose({**nodes, "hare1": {"hostname": "hare1", **node}})
+    await_start("hare2")
+    publish()
+    consume("amqp://guest:guest@%s/%%2F" % address("hare1"))
 
 
 def test_scripts_join_running_nodes():
@@ -272,6 +304,18 @@ def test_rabbitmqadmin_is_there_if_it_lies_beside_the_program():
             rabbitmqadmin publish message --routing-key jobs --payload 'a job'
             rabbitmqadmin list queues | grep jobs""")
         consume()
+        inside("hare", """rabbitmqadmin declare vhost name=wood
+            rabbitmqadmin declare user name=fern password=moss tags=administrator
+            rabbitmqadmin declare permission vhost=wood user=fern 'configure=.*' 'write=.*' 'read=.*'
+            admin() { rabbitmqadmin "$@" -u fern --password=moss -V wood; }
+            admin declare exchange name=work type=fanout internal=false
+            admin declare queue name=jobs durable=true auto_delete=false queue_type=quorum
+            admin declare binding source=work destination=jobs
+            admin declare policy name=short pattern=jobs 'definition={"max-length": 9}'
+            admin publish exchange=work routing_key=any payload='a job'
+            admin get queue=jobs | grep 'a job'
+            rabbitmqadmin export /tmp/all.json; rabbitmqadmin import /tmp/all.json""")
+        consume("amqp://fern:moss@127.0.0.1/wood")
     else:
         assert not succeeds("hare", "command -v rabbitmqadmin")
 

@@ -182,6 +182,7 @@ fn bootstrap(process: u64) -> Bootstrap {
         cluster_id: format!("simulation-{process}"),
         token_key: "key".into(),
         vhost: "/".into(),
+        permissions: None,
         user: AddUser {
             name: "guest".into(),
             password: Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest")),

@@ -196,6 +196,8 @@ pub struct Users {
     pub default_user: String,
     pub default_pass: Secret,
     pub default_vhost: String,
+    /// What the user may configure, write and read in the vhost, as regular expressions.
+    pub default_permissions: [String; 3],
     /// How new passwords are hashed.
     pub password_hashing: Algorithm,
     /// Users who may only connect from this machine.
@@ -339,6 +341,7 @@ impl Default for Users {
             default_user: "guest".into(),
             default_pass: Secret::new("guest"),
             default_vhost: "/".into(),
+            default_permissions: [".*"; 3].map(str::to_owned),
             password_hashing: Algorithm::Argon2id,
             loopback_users: vec!["guest".into()],
             anonymous_login_user: "guest".into(),

@@ -4,8 +4,8 @@ use std::{ops::RangeInclusive, path::PathBuf, sync::LazyLock};
 
 use tracing_subscriber::EnvFilter;
 use warren_core::auth::Mechanism;
-use warren_core::metadata::Kind;
 use warren_core::metadata::arguments::LeaderLocator;
+use warren_core::metadata::{Kind, Permission};
 use warren_proto::version;
 
 use super::{
@@ -458,6 +458,27 @@ pub(super) static OPTIONS: &[Opt] = &[
     ),
     option(
         "users",
+        "default_configure",
+        "REGEX",
+        "What the default user may configure in that vhost",
+        |c, v| put(&mut c.users.default_permissions[0], permission(v)),
+    ),
+    option(
+        "users",
+        "default_write",
+        "REGEX",
+        "What the default user may write in that vhost",
+        |c, v| put(&mut c.users.default_permissions[1], permission(v)),
+    ),
+    option(
+        "users",
+        "default_read",
+        "REGEX",
+        "What the default user may read in that vhost",
+        |c, v| put(&mut c.users.default_permissions[2], permission(v)),
+    ),
+    option(
+        "users",
         "password_hashing",
         "argon2id|sha256|sha512",
         "How new passwords are hashed",
@@ -612,6 +633,14 @@ fn non_empty(value: &Value) -> Result<String, String> {
     match value.text()? {
         "" => Err("must not be empty".into()),
         text => Ok(text.to_owned()),
+    }
+}
+
+fn permission(value: &Value) -> Result<String, String> {
+    let text = value.text()?;
+    match Permission::new(text, "", "").check() {
+        Ok(()) => Ok(text.to_owned()),
+        Err(_) => Err("must be a regular expression".into()),
     }
 }
 

@@ -80,7 +80,7 @@ fn the_example_file_documents_every_option_at_its_default() {
 }
 
 /// A valid, non-default value for each option, written as in an environment variable or a flag.
-const OTHERS: [(&str, &str); 69] = [
+const OTHERS: [(&str, &str); 72] = [
     ("node.name", "rabbit@a.b"),
     ("node.data_dir", "d"),
     ("cluster.name", "other"),
@@ -135,6 +135,9 @@ const OTHERS: [(&str, &str); 69] = [
     ("users.default_user", "ä b"),
     ("users.default_pass", "p"),
     ("users.default_vhost", "v"),
+    ("users.default_configure", ""),
+    ("users.default_write", "^a{1,2}$"),
+    ("users.default_read", "b"),
     ("users.password_hashing", "sha512"),
     ("users.loopback_users", "x,y"),
     ("users.anonymous_login_user", ""),

@@ -112,6 +112,7 @@ mod tests {
             cluster_id: id.into(),
             token_key: key.into(),
             vhost: "/".into(),
+            permissions: None,
             user: account("ann"),
         };
         let first = [Change::Bootstrap(bootstrap), Change::AddUser(account("bob"))];

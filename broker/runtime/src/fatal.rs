@@ -95,7 +95,7 @@ pub fn forgotten(reason: &str) -> ! {
 /// Ends the process because this node has a membership conflict with an existing cluster of the same name.
 pub fn membership_conflict(reason: &dyn Display) -> ! {
     if let Some(data_dir) = DATA_DIR.get().filter(|data_dir| reset::is_blank(data_dir)) {
-        tracing::warn!(%reason, "a node that was reset joins the existing cluster");
+        tracing::warn!(%reason, "this blank node starts over to join the existing cluster");
         let error = reset::try_again(data_dir);
         tracing::error!(%error, "the node cannot start over");
     }

@@ -19,7 +19,7 @@ use crate::stage::Stage;
 
 /// The name of the marker file for a pending reset.
 const MARK: &str = "reset";
-/// The name of the marker file that exists from a reset until the node is in a cluster again.
+/// The name of the marker file that exists from a reset, or from a failed peer discovery, until the node is in a cluster.
 pub const BLANK: &str = "blank";
 
 /// Deletes a node's data. Keeps the incarnation number, because the next incarnation must have a greater one.
@@ -46,26 +46,31 @@ pub fn finish(data_dir: &Path) -> anyhow::Result<()> {
     if !data_dir.join(MARK).exists() {
         return Ok(());
     }
-    store_number(&data_dir.join(BLANK), 1)?;
+    mark_blank(data_dir)?;
     for name in [LOG, JOINED, RECOVERED, DIRECTORY, DAMAGE, REBUILD, SET_ASIDE, MARK] {
         remove(&data_dir.join(name))?;
     }
     Ok(())
 }
 
-/// Whether the node was reset and is not a member of a cluster yet. If the nodes in its `cluster.seeds` have a cluster,
-/// it joins that one, like a RabbitMQ node with peer discovery.
+/// Records that the node has no data, and looks for a cluster.
+pub fn mark_blank(data_dir: &Path) -> anyhow::Result<()> {
+    store_number(&data_dir.join(BLANK), 1)
+}
+
+/// Whether the node is new or was reset, and is not a member of a cluster yet. If the nodes in its `cluster.seeds` have a
+/// cluster, it joins that one, like a RabbitMQ node with peer discovery.
 pub fn is_blank(data_dir: &Path) -> bool {
     data_dir.join(BLANK).exists()
 }
 
-/// Records that the node is a member of a cluster, by removing the marker file that a reset leaves.
+/// Records that the node is a member of a cluster, by removing the marker file of a blank node.
 pub fn mark_joined(data_dir: &Path) {
     // Errors are ignored: usually there is no marker file, and a leftover one has no effect on a node that has data.
     let _ = std::fs::remove_file(data_dir.join(BLANK));
 }
 
-/// Restarts a reset node so that it joins a cluster that it has found only after startup. Returns only if the restart
+/// Restarts a blank node so that it joins a cluster that it has found only after startup. Returns only if the restart
 /// fails.
 pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
     match mark(data_dir) {

@@ -412,6 +412,7 @@ fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
         cluster_id: format!("{:032x}", rand::random::<u128>()),
         token_key: format!("{:032x}", rand::random::<u128>()),
         vhost: first.vhost.as_str().into(),
+        permissions: Some(config.users.default_permissions.clone()),
         user: AddUser {
             name: first.user.as_str().into(),
             password: is_open.then(|| PasswordHash::new(config.users.password_hashing, rand::random(), password)),

@@ -31,6 +31,7 @@ impl World {
             cluster_id: "c".into(),
             token_key: "key".into(),
             vhost: "/".into(),
+            permissions: None,
             user: AddUser {
                 name: "guest".into(),
                 password: password.map(|text| PasswordHash::new(Algorithm::Sha256, [1; 16], text.as_bytes())),

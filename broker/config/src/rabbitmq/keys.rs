@@ -40,6 +40,9 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("consumer_max_per_channel", "amqp.consumers_max", NO_LIMIT),
     ("consumer_timeout", "amqp.consumer_timeout_ms", Kind::Limit(1, 315_360_000_000)),
     ("default_pass", "users.default_pass", Kind::Same),
+    ("default_permissions.configure default_permissions.1", "users.default_configure", Kind::Same),
+    ("default_permissions.write default_permissions.2", "users.default_write", Kind::Same),
+    ("default_permissions.read default_permissions.3", "users.default_read", Kind::Same),
     ("default_queue_type", "amqp.default_queue_type", Kind::Same),
     ("default_user", "users.default_user", Kind::Same),
     ("default_vhost", "users.default_vhost", Kind::Same),
@@ -63,8 +66,7 @@ const PLAIN: &[(&str, &str, Kind)] = &[
 ];
 
 /// Keys with the value that describes what Warren always does. One that ends with a dot stands for all below it.
-const ALWAYS: [(&str, &str); 11] = [
-    ("default_permissions.", ".*"),
+const ALWAYS: [(&str, &str); 10] = [
     ("default_user_tags.", "administrator"),
     ("default_user_tags.administrator", "true"),
     ("definitions.import_backend", "local_filesystem"),
@@ -87,10 +89,7 @@ const MISSING: [(&str, &str); 9] = [
         "auth_ldap auth_http auth_oauth2 auth_cache",
         "only Warren's own users can log in",
     ),
-    (
-        "default_permissions default_user_tags",
-        "the default user is an administrator with all permissions",
-    ),
+    ("default_user_tags", "the default user is an administrator"),
     (
         "ssl_options.versions ssl_options.ciphers",
         "Warren offers TLS 1.2 and 1.3, with the ciphers of rustls",

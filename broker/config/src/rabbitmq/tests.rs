@@ -279,7 +279,7 @@ fn unsupported_settings_are_reported_and_grant_no_access() {
 
 #[test]
 fn only_settings_that_match_warrens_behaviour_are_not_reported() {
-    let conf = "log.console = true\ndefault_permissions.read = .*\nlog.console.use_colors = true";
+    let conf = "log.console = true\ndefault_user_tags.administrator = true\nlog.console.use_colors = true";
     let config = Machine::with(&[("rabbitmq.conf", conf)]).load(&[]).expect("valid");
     let notes = config.rabbitmq.found.notes;
     assert!(
@@ -314,6 +314,11 @@ fn access_restrictions_of_rabbitmq_are_kept() {
             r#"auth_mechanisms = ["EXTERNAL"]"#,
         ),
         ("", r#"auth_mechanisms = ["PLAIN", "AMQPLAIN", "ANONYMOUS"]"#),
+        ("default_permissions.write = ^a", r#"default_write = "^a""#),
+        (
+            r#"[{rabbit, [{default_permissions, [<<"">>, <<"w">>, <<"r">>]}]}]."#,
+            "default_configure = \"\"\ndefault_write = \"w\"\ndefault_read = \"r\"",
+        ),
         ("ssl_options.verify = verify_peer", "fail_if_no_peer_cert = true"),
         (
             "distribution.listener.interface = 127.0.0.1",
@@ -335,6 +340,10 @@ fn a_wrong_value_names_its_file_and_line() {
         (
             "\nheartbeat = soon",
             "rabbitmq.conf:2: amqp.heartbeat_s = soon: must be a whole number",
+        ),
+        (
+            "default_permissions.read = (",
+            "rabbitmq.conf:1: users.default_read = (: must be a regular expression",
         ),
         ("heartbeat", "rabbitmq.conf:1: expected KEY = VALUE"),
         ("default_pass: aHVzaA==", "rabbitmq.conf:1: expected KEY = VALUE"),

@@ -383,7 +383,8 @@ fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
     }
     let name = bootstrap.user.name.clone();
     edit.put_user(user(bootstrap.user, edit.id));
-    edit.put_permission(name, bootstrap.vhost, Permission::new(".*", ".*", ".*"));
+    let [configure, write, read] = bootstrap.permissions.unwrap_or_else(|| [".*"; 3].map(str::to_owned));
+    edit.put_permission(name, bootstrap.vhost, Permission::new(&configure, &write, &read));
 }
 
 fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, Refusal> {

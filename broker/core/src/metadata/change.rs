@@ -226,8 +226,9 @@ pub struct Bootstrap {
     #[serde(default)]
     pub token_key: String,
     pub vhost: VhostName,
-    /// The first user, who gets every permission in `vhost`.
     pub user: AddUser,
+    /// What `user` may configure, write and read in `vhost`; `None` for everything.
+    pub permissions: Option<[String; 3]>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -163,6 +163,7 @@ fn bootstrap() -> Change {
         cluster_id: "cluster".into(),
         token_key: "key".into(),
         vhost: "/".into(),
+        permissions: None,
         user: AddUser {
             name: "guest".into(),
             password: Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest")),

@@ -394,6 +394,7 @@ mod tests {
             cluster_id: "c".into(),
             token_key: "key".into(),
             vhost: "v".into(),
+            permissions: None,
             user,
         });
         let request = Request {

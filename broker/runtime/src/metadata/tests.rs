@@ -69,6 +69,7 @@ fn bootstrap() -> Change {
         cluster_id: "cluster".into(),
         token_key: "key".into(),
         vhost: "/".into(),
+        permissions: None,
         user: AddUser {
             name: "guest".into(),
             password: None,

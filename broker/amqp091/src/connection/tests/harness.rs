@@ -239,6 +239,7 @@ impl Broker {
             cluster_id: "test".to_owned(),
             token_key: "key".into(),
             vhost: "/".into(),
+            permissions: None,
             user,
         }));
         broker.change(Change::NodeUp {

@@ -115,6 +115,7 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
         cluster_id: "test".to_owned(),
         token_key: "key".into(),
         vhost: "/".into(),
+        permissions: None,
         user: AddUser {
             name: "guest".into(),
             password: None,

@@ -25,12 +25,13 @@ def case(attack):
     return attack
 
 
-def expects(*answers):
+def expects(*answers, may=()):
     """Names what shows that an attack has reached its target: each is a pattern for the start of something that an
-    attacker must `amqp.see`. Any other refusal fails the case, unless it comes from a budget that all clients share."""
+    attacker must `amqp.see`. Any other refusal fails the case, unless it comes from a budget that all clients share, or
+    `may` has a pattern for it: what a random attack causes only by chance."""
 
     def name(attack):
-        attack.expected = answers
+        attack.expected, attack.allowed = answers, may
         return attack
 
     return name
@@ -974,7 +975,7 @@ def bytes_are_random(end, me):
 
 
 @case
-@expects("refused 5")
+@expects("refused 5", may=["refused 4"])
 def methods_are_random(end, me):
     def send():
         connection = Connection(port())

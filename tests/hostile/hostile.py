@@ -222,7 +222,7 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
     nodes.api("DELETE", f"/vhosts/{amqp.VHOST}")
     p99 = quantile(times, 0.99)
     refusals = sorted(answer for answer in seen() if answer.startswith("refused"))
-    named = "|".join([BUDGETS, *attack.expected]) if attack else BUDGETS
+    named = "|".join([BUDGETS, *attack.expected, *attack.allowed]) if attack else BUDGETS
     unexpected = [refusal for refusal in refusals if not re.match(named, refusal)]
     missed = attack and missing(attack, seen())
     checks = [

@@ -339,14 +339,16 @@ def test_three_nodes_lose_nothing_when_containers_are_killed_replaced_and_stoppe
     line = shlex.join(map(str, THREE_NODES))
     again = line + " up -d --no-build %s && " + line + " exec -T %s warrenctl await_startup"
     faults = [
-        *("--fault", "b killed and made anew", "docker rm -f " + names[1], again % ("b", "b")),
-        *("--fault", "a stopped", "docker stop %s && [ $(docker wait %s) = 0 ]" % (names[0], names[0]), again % ("a", "a")),
+        ("b killed and made anew", "docker rm -f " + names[1], again % ("b", "b")),
+        ("a stopped", "docker stop %s && [ $(docker wait %s) = 0 ]" % (names[0], names[0]), again % ("a", "a")),
     ]
     nodes = [word for port in (5672, 5673, 5674) for word in ("--uri", "amqp://guest:guest@127.0.0.1:%d" % port)]
-    load = "--check --rate 1000 --seconds 20 --queue-type quorum --publishers 3 --consumers 3".split()
-    report = run(PROGRAM, "perf", *load, *nodes, *faults)
-    print(report)
-    assert "made anew" in report and "a stopped" in report
+    load = "--check --rate 1000 --seconds 0.1 --queue-type quorum --publishers 3 --consumers 3".split()
+    # A run ends with the first fault that is mended after its time is up, so each fault has a run of its own.
+    for fault in faults:
+        report = run(PROGRAM, "perf", *load, *nodes, "--fault", *fault)
+        print(report)
+        assert fault[0] in report
     publish()
     run(*THREE_NODES, "down")
     start_three_nodes()

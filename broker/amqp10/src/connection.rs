@@ -125,6 +125,7 @@ impl Protocol for Connection {
 
     fn finish_work(&mut self) {
         while self.client.session.may_work()
+            && !self.client.session.has_deferred_publishes()
             && let Some((&number, channel)) = self.channels.iter_mut().find(|(_, channel)| channel.can_resume())
             && let Some(body) = channel.take_held(&mut self.client)
         {
@@ -139,8 +140,9 @@ impl Protocol for Connection {
         self.answer_close();
     }
 
+    /// Held frames, like new ones, wait until a large message was sent to all its queues.
     fn has_work(&self) -> bool {
-        self.channels.values().any(|channel| channel.can_resume())
+        !self.client.session.has_deferred_publishes() && self.channels.values().any(|channel| channel.can_resume())
     }
 
     fn poll_ms(&self) -> Option<u64> {

@@ -237,6 +237,8 @@ fn a_wrong_handle_ends_only_its_session() {
     let mut client = connect(0);
     let bystander = client.sender("/exchanges/amq.direct");
     client.begin();
+    // Only a detach may name a link that does not exist.
+    client.send(of!(detach: handle = 9u32, closed = true));
     let link = client.sender(Null);
     client.send_attach(to(Null).with(of!(attach: handle = link)));
     client.ended().has_error("session:handle-in-use", "");

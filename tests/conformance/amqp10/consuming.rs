@@ -1,7 +1,7 @@
 //! Link credit, what a delivery carries, and what the client's outcomes do.
 
 use super::*;
-use crate::case::until_ready;
+use crate::case::{counts, until_ready};
 
 #[test]
 fn credit_counts_deliveries_and_a_flow_replaces_it() {
@@ -90,6 +90,26 @@ fn a_settled_link_removes_what_it_delivers() {
         client.detach(link);
         let link = client.receiver(&queue);
         assert_eq!(texts(&client.drain(link, 9)), ["left"]);
+    }
+}
+
+#[test]
+fn a_settled_link_that_ends_does_not_return_what_its_client_has_yet_to_read() {
+    for last in [of!(detach: handle = 0u32, closed = true), of!(end)] {
+        let (mut stage, mut client) = begin();
+        // More than a socket takes, and less than makes the broker stop reading.
+        let (queue, body) = (stage.queue("classic"), "x".repeat(100_000));
+        crate::case::fill(&mut stage.old, name(&queue), &[body.as_str(); 41]);
+        let (link, _) = client.attach(from(&queue).with(of!(attach: snd_settle_mode = 1u8)));
+        client.flow(of!(flow: handle = link, link_credit = 41u32));
+        until_ready(&mut stage.old, 1, name(&queue), 0);
+        client.send(last.clone());
+        let left = stage.old.until("the consumer ends", |old| {
+            let (ready, consumers) = counts(old, 1, name(&queue));
+            (consumers == 0).then_some(ready)
+        });
+        client.expect(last);
+        assert!(client.buffered("transfer") + left as usize <= 41, "{left}");
     }
 }
 

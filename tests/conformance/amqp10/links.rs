@@ -95,6 +95,11 @@ fn what_is_missing_locked_or_internal_is_refused() {
     client.fill(&format!("/queues/{locked}"), &["anybody may publish"]);
     let text = format!("forbidden to publish to internal {}", in_exchange(&inner));
     refused(&mut client, to(format!("/exchanges/{inner}"))).has_error("unauthorized-access", &text);
+    let link = client.sender(Null);
+    client.post(link, &[of!(properties: to = format!("/exchanges/{inner}")), data("")]);
+    client
+        .detached(link)
+        .has_error("unauthorized-access", "publish to internal");
 }
 
 #[test]

@@ -38,7 +38,7 @@ impl<'a> Management<'a> {
     pub(super) fn send(&mut self, request: &str, body: Value) {
         let (method, path) = request.split_once(' ').expect("a method and a path");
         self.requests += 1;
-        self.client.flow(of!(flow: handle = self.receiver, link_credit = 1u32));
+        self.client.flow(of!(flow: handle = self.receiver, link_credit = 9u32));
         let properties = of!(properties: message_id = self.requests, to = path, subject = method, reply_to = "$me");
         let message = encode(&[properties, amqp_value(body)]);
         self.client
@@ -161,6 +161,29 @@ fn exchanges_and_bindings_are_declared_listed_and_deleted() {
 }
 
 #[test]
+fn a_request_does_not_overtake_a_large_message_for_many_queues() {
+    let (mut stage, mut client) = begin();
+    let exchange = stage.exchange("fanout");
+    let queues = Vec::from_iter((0..4).map(|at| stage.queue_with(&at.to_string(), "classic", Table::default())));
+    for queue in &queues {
+        stage.old.call(1, &bind(name(queue), name(&exchange), ""));
+    }
+    let mut node = Management::attach(&mut client);
+    let link = node.client.sender(&exchange);
+    // The broker holds the message and the purge until it has answered the declarations.
+    for label in ["a", "b", "c"] {
+        let queue = stage.case.queue(label);
+        node.send(&format!("PUT /queues/{queue}"), map! {});
+    }
+    for _ in 0..30 {
+        node.client.post(link, &[data([0; 100_000])]);
+    }
+    node.send(&format!("DELETE {}/messages", queues[3]), Null);
+    let last = (0..node.requests).map(|_| node.client.receive(node.receiver)).last();
+    last.expect("an answer").body["message_count"].has(30u64);
+}
+
+#[test]
 fn a_refusal_has_a_status_and_a_text() {
     let (mut stage, mut client) = begin();
     let mut node = Management::attach(&mut client);
@@ -198,6 +221,7 @@ fn a_refusal_has_a_status_and_a_text() {
         ("PUT /exchanges/missing", unknown(), 400, "bad exchange property"),
         ("POST /bindings", binding("amq.direct"), 400, "no queue 'missing'"),
         ("POST /bindings", binding(""), 403, default),
+        ("GET /bindings?src=&dstq=q&key=q", Null, 403, default),
         ("POST /bindings", unknown(), 400, "bad binding field"),
     ] {
         node.refuses(request, body, status, text);

@@ -176,11 +176,15 @@ fn x_cc_adds_routing_keys() {
     client.publish(link, &[annotations(map! { symbol("x-cc") => &keys }), data("")]);
     let got = client.take(receiver).annotations;
     got.has(map! { symbol("x-routing-key") => "first", symbol("x-cc") => keys });
-    let bad = annotations(map! { symbol("x-cc") => "second" });
-    client.try_publish(link, &[bad, data("")]).has(of!(released));
-    client
-        .detached(link)
-        .has_error("invalid-field", "bad value for 'x-cc' message-annotation");
+    let many = (!differs("amqp10-long-keys")).then(|| List(vec![Raw(b"\xa1\0".into()); 30_000]));
+    for bad in many.into_iter().chain(["second".into()]) {
+        let link = client.sender(format!("{exchange}/first"));
+        let bad = annotations(map! { symbol("x-cc") => bad });
+        client.try_publish(link, &[bad, data("")]).has(of!(released));
+        client
+            .detached(link)
+            .has_error("invalid-field", "bad value for 'x-cc' message-annotation");
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use warren_runtime::session::{Answer, Progress, Reason, Refusal, Session};
 
 use super::incoming::{IncomingLink, To};
 use super::outgoing::{Origin, OutgoingLink};
-use super::{Channel, Client, Failure, REQUEST_STEPS, Waiting, queue_deleted, source, unattached};
+use super::{Channel, Client, Failure, REQUEST_STEPS, Waiting, queue_deleted, source};
 use crate::management;
 
 pub(super) struct Link {
@@ -241,7 +241,10 @@ impl Channel {
 
     pub(super) fn on_detach(&mut self, client: &mut Client, detach: &Detach<'_>) -> Result<(), Fault> {
         let Detach { handle, closed, .. } = *detach;
-        let link = self.links.get_mut(&handle).ok_or_else(|| unattached(handle))?;
+        // RabbitMQ tolerates a detach of a link that is gone.
+        let Some(link) = self.links.get_mut(&handle) else {
+            return Ok(());
+        };
         // The queue's deletion must not detach the link a second time.
         let (was_attached, temporary) = (!matches!(link.role, Role::Detached), link.temporary.take());
         self.stop_link(client, handle);

@@ -307,7 +307,7 @@ impl IncomingLink {
                 delivery.settle(client, channel, State::RELEASED);
                 return Err(Failure::Link(fault));
             }
-            Err(Failure::Link(fault)) if !delivery.is_settled => {
+            Err(Failure::Link(fault)) if !delivery.is_settled && fault.condition != UNAUTHORIZED_ACCESS => {
                 let error = Some(fault.error());
                 delivery.settle(client, channel, State::Rejected(Rejected { error }));
                 return Ok(());

@@ -13,7 +13,7 @@ use super::sections::{HEADER, MESSAGE_ANNOTATIONS};
 pub use super::sections::{Property, Sections};
 use super::value::{Value, Writer};
 use crate::message::annotations::{DeliveryAnnotation, first_and_last_death};
-use crate::message::{Copies, DELAY, Message, MessageAttributes, expiration_ms};
+use crate::message::{CONVERTED_LEN_MAX, Copies, DELAY, Message, MessageAttributes, expiration_ms};
 use crate::model::PropertySummary;
 use crate::model::short_str::LEN_MAX;
 
@@ -83,7 +83,12 @@ fn routing_keys(cc: Value<'_>) -> Result<Vec<String>, Malformed> {
         Value::String(key) if key.len() <= LEN_MAX => Ok(key.to_owned()),
         _ => Err(bad("a routing key is not a string of at most 255 bytes")),
     };
-    keys.iter().map(key).collect()
+    let keys: Vec<String> = keys.iter().map(key).collect::<Result<_, _>>()?;
+    // Routing and dead-lettering can afford the keys that fit into a CC header, where each has a type and a length.
+    match keys.iter().map(|key| 5 + key.len()).sum::<usize>() <= CONVERTED_LEN_MAX {
+        true => Ok(keys),
+        false => Err(bad("its routing keys take more than 128 KiB")),
+    }
 }
 
 /// What a queue says about one delivery.

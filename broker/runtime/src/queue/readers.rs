@@ -4,8 +4,9 @@
 //! to a new leader. Every delivery carries the offset at which the previous one left off. So a session notices if it
 //! has missed a delivery, and asks the leader to go back.
 //!
-//! The consumers get messages in turn. The amount that is read per millisecond is limited for all of them together, so
-//! that they do not starve other queues on the same thread.
+//! The sessions get messages in turn, and a session's consumers share its turns, so that one with many slow filters does
+//! not starve the others. The amount that is read per millisecond is limited for all of them together, so that they do
+//! not starve other queues on the same thread.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -156,8 +157,9 @@ pub(super) struct Readers {
     candidates: BTreeSet<Key>,
     /// Cache of decoded entries; the most recently used one is last.
     decoded: VecDeque<Arc<DecodedEntry>>,
-    /// The reader that had the last turn.
-    last_served: Option<Key>,
+    /// The session that had the last turn, and the consumer that had each session's last turn.
+    last_session: Option<SessionId>,
+    last_consumers: BTreeMap<SessionId, u32>,
     /// Whether the last call of [`Readers::work`] used up the read budget while a reader had more to read.
     continues: bool,
     /// The rate limiter's leaky bucket: bytes read, drained by [`BYTES_PER_MS`] per millisecond, as of `read_ms`.
@@ -214,6 +216,10 @@ impl Readers {
         if self.readers.len() as u64 > attached {
             self.readers
                 .retain(|(session, consumer), _| machine.attached(*session, *consumer).is_some());
+        }
+        if self.last_consumers.len() > self.readers.len() {
+            self.last_consumers
+                .retain(|&session, _| self.readers.range((session, 0)..=(session, u32::MAX)).next().is_some());
         }
     }
 
@@ -285,16 +291,18 @@ impl Readers {
             if self.serve(key, &mut reader, log, &mut deliver) {
                 self.readers.insert(key, reader);
             }
-            self.last_served = Some(key);
+            self.last_session = Some(key.0);
+            self.last_consumers.insert(key.0, key.1);
         }
         self.candidates.extend(stalled);
     }
 
     /// The reader whose turn it is.
     fn next_candidate(&self) -> Option<Key> {
-        let after = self.last_served.map_or(Unbounded, Excluded);
-        let next = self.candidates.range((after, Unbounded)).next();
-        next.or_else(|| self.candidates.first()).copied()
+        let after = |key: Option<Key>| self.candidates.range((Excluded(key?), Unbounded)).next();
+        let first = after(self.last_session.map(|session| (session, u32::MAX))).or_else(|| self.candidates.first())?;
+        let next = after(self.last_consumers.get(&first.0).map(|last| (first.0, *last)));
+        Some(*next.filter(|next| next.0 == first.0).unwrap_or(first))
     }
 
     /// Gives a reader one turn. Returns false if the reader cannot continue, because the log lacks the next entry.

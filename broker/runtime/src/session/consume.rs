@@ -153,9 +153,7 @@ impl Session {
 
     /// Cancels a consumer that the session has removed. The queue requeues all that a link holds.
     pub(super) fn cancel_removed(&mut self, id: u32, consumer: &Consumer) {
-        if consumer.is_link {
-            self.ack_unwritten(id);
-        }
+        self.ack_unwritten(id, consumer);
         // The reply goes to no channel, because the consumer's may wait for another request by then.
         self.ask_to_cancel(ChannelId::default(), consumer.group, id, consumer.is_link);
     }

@@ -8,8 +8,8 @@ use warren_core::output::Output;
 
 use super::events::Event;
 use super::hold::{Hold, Holding};
-use super::ledger::Receipt;
-use super::{Phase, Session};
+use super::ledger::{ENTRIES_PER_STEP, Receipt};
+use super::{Consumer, Phase, Session};
 use crate::alarms::ActiveAlarms;
 use crate::direct_reply::CountGuard;
 use crate::statistics::Traffic;
@@ -193,13 +193,17 @@ impl Session {
         }
     }
 
-    /// Acknowledges a no-ack consumer's deliveries that are still in the output, so that its end does not requeue them.
-    pub(super) fn ack_unwritten(&mut self, consumer: u32) {
+    /// Acknowledges a settled link's deliveries that are still in the output, so that its end does not requeue them.
+    pub(super) fn ack_unwritten(&mut self, id: u32, consumer: &Consumer) {
+        if !(consumer.is_link && consumer.no_ack) {
+            return;
+        }
+        self.add_work(self.io.deliveries.len() / ENTRIES_PER_STEP);
         for (_, receipt) in &mut self.io.deliveries {
-            if let Some(message) = receipt.message.take_if(|_| receipt.consumer == consumer)
+            if let Some(message) = receipt.message.take_if(|_| receipt.consumer == id)
                 && let Some(queue) = self.queues.known(receipt.group)
             {
-                queue.settle(warren_proto::record::Outcome::Ack, message, consumer, self.now_ms);
+                queue.settle(warren_proto::record::Outcome::Ack, message, id, self.now_ms);
             }
         }
     }

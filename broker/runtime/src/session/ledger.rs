@@ -21,7 +21,7 @@ use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, RoutingOutco
 mod links;
 
 /// Visiting this many unsettled deliveries counts as one step of [`Session::work`].
-const ENTRIES_PER_STEP: usize = 16;
+pub(super) const ENTRIES_PER_STEP: usize = 16;
 /// The bytes that the caller of [`Ledger::take`] needs to store one delivery with its tag and outcome.
 const TAKEN_BYTES: usize = size_of::<(Settlement, u64, UnackedMessage)>();
 
@@ -356,6 +356,7 @@ impl Ledger {
         // Messages that the client was not sent return to their queues with an unchanged delivery count.
         for id in consumers {
             if let Some(consumer) = session.consumers.remove(&id) {
+                session.ack_unwritten(id, &consumer);
                 session.ask_to_cancel(self.channel, consumer.group, id, true);
             }
         }

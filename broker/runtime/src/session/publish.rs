@@ -129,7 +129,7 @@ impl Session {
         }
         self.allow_topic(Access::Write, exchange, message.routing_key)?;
         let Some(copies) = &message.attributes.copies else {
-            let requesters = super::replies::requesters(exchange, message.routing_key, &[]);
+            let requesters = super::replies::requesters(exchange, &[message.routing_key]);
             if !requesters.is_empty() || super::replies::is_reply(exchange, message.routing_key) {
                 return Ok(Targets {
                     requesters,
@@ -145,7 +145,7 @@ impl Session {
         }
         let keys = copies.all_keys(message.routing_key);
         let targets = self.route_by(message, &keys, Some(summary))?;
-        let requesters = super::replies::requesters(exchange, message.routing_key, &copies.routing_keys);
+        let requesters = super::replies::requesters(exchange, &keys);
         let len = message.stored_properties().len() + message.body.iter().map(Bytes::len).sum::<usize>();
         self.check_reply_copies(len, requesters.len())?;
         Ok(Targets { requesters, ..targets })

@@ -81,20 +81,12 @@ pub(super) fn is_reply(exchange: &str, routing_key: &str) -> bool {
     exchange.is_empty() && is_reply_name(routing_key)
 }
 
-/// The requesters that a message goes to, without duplicates. `further_keys` are those of the headers CC and BCC.
-pub(super) fn requesters(exchange: &str, routing_key: &str, further_keys: &[String]) -> Vec<Token> {
+/// The requesters that a message with these distinct routing keys goes to.
+pub(super) fn requesters(exchange: &str, routing_keys: &[&str]) -> Vec<Token> {
     if !exchange.is_empty() {
         return Vec::new();
     }
-    let mut tokens = Vec::new();
-    for key in std::iter::once(routing_key).chain(further_keys.iter().map(String::as_str)) {
-        if let Some(token) = Token::parse(key)
-            && !tokens.contains(&token)
-        {
-            tokens.push(token);
-        }
-    }
-    tokens
+    routing_keys.iter().copied().filter_map(Token::parse).collect()
 }
 
 impl Session {

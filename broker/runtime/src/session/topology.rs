@@ -185,6 +185,7 @@ impl Session {
         destination: &Destination,
         key: &str,
     ) -> Result<Vec<Arc<Binding>>, Refusal> {
+        check_exchange_name(source)?;
         self.allow_binding(source, destination, key)?;
         let (catalog, mut steps) = (self.catalog(), 0);
         let all = catalog.bindings_to(&self.vhost, destination).inspect(|_| steps += 1);

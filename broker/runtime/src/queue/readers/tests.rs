@@ -621,6 +621,38 @@ fn many_readers_at_different_positions_share_one_limit() {
 }
 
 #[test]
+fn the_readers_of_a_session_share_its_turns() {
+    let (mut log, mut readers, mut turns) = (Log::new(Config::default()), Readers::default(), Vec::new());
+    for _ in 0..4 {
+        log.publish(1, READER_BYTES);
+    }
+    for (id, consumers) in [(100, 3), (101, 1)] {
+        for consumer in 1..=consumers {
+            let mut batch = BatchWriter::new(session(id), consumer.into());
+            batch.push(&Command::Attach(queue::Attach {
+                consumer,
+                prefetch: 9,
+                ..queue::Attach::default()
+            }));
+            log.apply(batch.finish());
+            let mut request = request(session(id), 0, 1);
+            (request.consumers[0].consumer, request.consumers[0].delivery_max) = (consumer, 9);
+            readers.on_resync(&request, &log.machine);
+        }
+    }
+    let mut deliver = |effect, _| {
+        if let Effect::Deliver { session, consumer, .. } = effect {
+            turns.push((session.id, consumer));
+        }
+    };
+    for now_ms in 1..10 {
+        readers.work(&mut log, now_ms, |_| false, &mut deliver);
+    }
+    let expected = [(100, 1), (101, 1), (100, 2), (101, 1), (100, 3), (101, 1), (100, 1)];
+    assert_eq!(turns[..7], expected);
+}
+
+#[test]
 fn a_client_that_does_not_read_gets_only_its_share() {
     const READERS: usize = 100;
     let share = Share::of(READERS);

@@ -77,7 +77,6 @@ public class Official {
     Publisher publisher = connection.publisherBuilder().queue(name).build();
     try (Consumer consumer = consumer(name).initialCredits(10).build()) {
       consumer.pause();
-      // More than the link's credit and the session's window.
       for (long id = 0; id < 999; id++) publisher.publish(publisher.message().messageId(id), context -> {});
       Check.equal(publish(publisher, publisher.message().messageId(999L)), Publisher.Status.ACCEPTED);
       Check.equal(management.queueInfo(name).messageCount(), 1000L);

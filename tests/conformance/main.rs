@@ -11,6 +11,7 @@ mod acknowledgements;
 mod amqp10;
 mod argument_types;
 mod arguments;
+mod bridges;
 mod case;
 mod channel_prefetch;
 mod channels;

@@ -8,6 +8,7 @@ mod addresses;
 mod alarms;
 mod amqp10;
 mod bounds;
+mod bridges;
 mod consumers;
 mod crashes;
 mod damage;

@@ -90,6 +90,25 @@ impl Cluster {
         Self::prepare_holding(Box::new(alone), options)
     }
 
+    /// Like [`Cluster::prepare`], for a test that has this cluster already. A second `prepare` would deadlock with a
+    /// test that waits to run alone.
+    pub fn prepare_another(&self, options: &[(&str, &str)]) -> Self {
+        Self::prepare_holding(Box::new(()), options)
+    }
+
+    /// Turns a prepared cluster into a cluster of one, node 0.
+    pub fn prepare_single(&mut self) {
+        self.members = vec![0];
+        self.write_configuration(0, &[0]);
+    }
+
+    /// Starts a prepared cluster as a cluster of one, and waits until it serves clients.
+    #[track_caller]
+    pub fn start_single(&mut self) {
+        self.prepare_single();
+        self.start_node(0);
+    }
+
     fn prepare_holding(running: Box<dyn Any + Sync>, options: &[(&str, &str)]) -> Self {
         let ports = free_ports();
         let directory = std::env::temp_dir().join(format!("warren-durability.{}.{ports}", std::process::id()));

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use warren_perf::check::history::{Account, History, Key, Receipt, Sending, check};
 
 use crate::amqp::fallible::{Connection, Delivery, End, Event, Tags};
+use crate::amqp::wire::Properties;
 use crate::cluster::{Cluster, NODES, PATIENCE, await_some, name, pause};
 
 /// The maximum number of unconfirmed messages per publisher.
@@ -32,6 +33,8 @@ const BATCH: usize = 8;
 /// State shared by all publisher and consumer threads.
 struct Shared {
     addresses: Vec<String>,
+    /// The exchange that publishers use, with their queue's name as the key.
+    exchange: String,
     publishing: AtomicBool,
     consuming: AtomicBool,
     /// The number of confirms that each publisher has received.
@@ -98,11 +101,21 @@ impl Load {
 
     /// Like [`Load::start`], but clients connect only to `nodes`.
     pub fn start_at(cluster: &Cluster, nodes: &[usize], queues: &[&str], each: usize) -> Self {
+        Self::spawn(cluster, nodes, "", queues, each, true)
+    }
+
+    /// Starts one publisher to `exchange` for each key, and no consumers.
+    pub fn publish_only(cluster: &Cluster, exchange: &str, keys: &[&str]) -> Self {
+        Self::spawn(cluster, &[0, 1, 2], exchange, keys, 1, false)
+    }
+
+    fn spawn(cluster: &Cluster, nodes: &[usize], exchange: &str, queues: &[&str], each: usize, consumes: bool) -> Self {
         let count = queues.len() * each;
         let shared = Arc::new(Shared {
             addresses: nodes.iter().map(|node| cluster.address(*node)).collect(),
+            exchange: exchange.to_owned(),
             publishing: AtomicBool::new(true),
-            consuming: AtomicBool::new(true),
+            consuming: AtomicBool::new(consumes),
             confirmed: (0..count).map(|_| AtomicU64::new(0)).collect(),
             delivered: AtomicU64::new(0),
             notes: Mutex::default(),
@@ -427,7 +440,8 @@ impl Publisher {
                 });
                 // Record the publish first: it may arrive even if the write fails.
                 open.insert(connection.published() + 1, self.sendings.len() - 1);
-                connection.publish(&self.queue, &body(&self.queue, key))?;
+                let body = body(&self.queue, key);
+                connection.publish_to(&self.shared.exchange, &self.queue, &Properties::persistent(), &body)?;
             }
             if open.is_empty() && self.again.is_empty() && !self.shared.publishing.load(Ordering::Relaxed) {
                 return connection.close(CALL);

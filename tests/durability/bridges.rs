@@ -1,0 +1,326 @@
+//! Shovels and federation between separate clusters: while nodes of both are killed, in a ring, and over TLS.
+//!
+//! Under load, the destination queues are read only after the last kill. So every repeat in them is a bridge's, and
+//! not a redelivery to the test's own consumer.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::time::Instant;
+
+use rcgen::{CertificateParams, DnType, KeyPair};
+use serde_json::{Value as Json, json};
+use warren_perf::check::history::{History, Receipt};
+use warren_tests::amqp::method::BasicConsume;
+use warren_tests::amqp::shorthand::{bind, consume, counts, drain, durable, exchange, fill, quorum, until_ready};
+use warren_tests::amqp::wire::{Properties, Value};
+use warren_tests::amqp::{Client, fallible};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
+use warren_tests::load::{Load, assert_kept, receipt};
+
+const CLUSTER_NAME: &str = "WARREN_CLUSTER_DISPLAY_NAME";
+/// The exchange that the load publishes to, with a source's name as the key.
+const EXCHANGE: &str = "amq.direct";
+const PREFETCH: u64 = 100;
+
+/// A client of a node, and an open channel.
+fn connect(cluster: &Cluster, node: usize) -> (Client, u16) {
+    let mut client = cluster.login(node).connect();
+    let channel = client.channel();
+    (client, channel)
+}
+
+/// The URIs of all members.
+fn uris(cluster: &Cluster) -> Json {
+    let uri = |node: &usize| format!("amqp://guest:guest@{}", cluster.address(*node));
+    cluster.members().iter().map(uri).collect()
+}
+
+#[track_caller]
+fn set(cluster: &Cluster, component: &str, name: &str, value: &Json) {
+    let set = cluster.ctl(0, &["set_parameter", component, name, &value.to_string()]);
+    set.expect("the parameter is valid");
+}
+
+/// Federates an exchange of `down` from `up`.
+#[track_caller]
+fn federate(down: &Cluster, up: &Cluster, exchange: &str, max_hops: u32) {
+    let upstream = json!({"uri": uris(up), "max-hops": max_hops, "reconnect-delay": 1, "prefetch-count": PREFETCH});
+    set(down, "federation-upstream", "up", &upstream);
+    let (pattern, definition) = (format!("^{exchange}$"), r#"{"federation-upstream":"up"}"#);
+    let policy = ["set_policy", "--apply-to", "exchanges", "up", &pattern, definition];
+    down.ctl(0, &policy).expect("the policy is valid");
+}
+
+#[track_caller]
+fn await_binding(cluster: &Cluster, key: &str) {
+    await_some(&format!("{key} is bound"), PATIENCE, || {
+        let rows = cluster.rows(0, &["list_bindings", "routing_key"])?;
+        let is_bound = rows.iter().any(|row| row["routing_key"] == key);
+        if is_bound { Ok(()) } else { Err(format!("{rows:?}")) }
+    });
+}
+
+/// Waits until each queue has got more messages than a bridge can have had on their way.
+#[track_caller]
+fn await_growth(cluster: &Cluster, node: usize, queues: &[&str]) {
+    let length = |queue: &&str| {
+        await_some(&format!("{queue} is counted"), PATIENCE, || {
+            let row = cluster.queue(node, queue)?;
+            let length = row["messages"].as_u64().filter(|_| row["state"] == "running");
+            length.ok_or_else(|| row.to_string())
+        })
+    };
+    let before: Vec<u64> = queues.iter().map(length).collect();
+    for (queue, before) in queues.iter().zip(before) {
+        await_some(&format!("{queue} grows"), PATIENCE, || {
+            if length(queue) > before + PREFETCH {
+                return Ok(());
+            }
+            let statuses = ["shovel_status", "federation_status"].map(|command| cluster.rows(node, &[command]));
+            Err(format!("{statuses:?}"))
+        });
+    }
+}
+
+/// Takes all messages of a queue, which the load published with the key `source`. A receipt is redelivered if the
+/// message has either mark of a repeat.
+fn take_all(cluster: &Cluster, queue: &str, source: &str) -> Vec<Receipt> {
+    let (mut client, channel) = connect(cluster, 0);
+    let (ready, _) = counts(&mut client, channel, queue);
+    let consume = BasicConsume {
+        no_ack: true,
+        ..consume(queue, "")
+    };
+    client.call(channel, &consume);
+    let take = |_| {
+        let delivery = client.delivery(channel);
+        let headers = delivery.content.properties().headers.unwrap_or_default();
+        let delivery = fallible::Delivery {
+            tag: delivery.tag,
+            redelivered: delivery.redelivered || headers.get("x-shovel-redelivered") == Some(&true.into()),
+            body: delivery.content.body,
+        };
+        receipt(source, &delivery)
+    };
+    (0..ready).map(take).collect()
+}
+
+#[test]
+fn nothing_confirmed_is_lost_and_repeats_are_marked_while_nodes_of_both_clusters_are_killed() {
+    const QUEUES: [&str; 3] = ["pushed", "pulled", "federated"];
+    let mut from = Cluster::start_with(&[(CLUSTER_NAME, "from")]);
+    let mut to = from.prepare_another(&[(CLUSTER_NAME, "to")]);
+    to.start_all();
+    for (node, queue) in QUEUES.into_iter().enumerate() {
+        let (mut client, channel) = connect(&to, node);
+        client.call(channel, &quorum(queue));
+        if queue != "federated" {
+            (client, _) = connect(&from, node);
+            client.call(channel, &quorum(queue));
+        }
+        client.call(channel, &bind(queue, EXCHANGE, queue));
+    }
+    for (cluster, queue, source, destination) in [
+        (&from, "pushed", json!("amqp://"), uris(&to)),
+        (&to, "pulled", uris(&from), json!("amqp://")),
+    ] {
+        let shovel = json!({
+            "src-uri": source, "src-queue": queue, "dest-uri": destination, "dest-queue": queue,
+            "src-prefetch-count": PREFETCH, "reconnect-delay": 1,
+        });
+        set(cluster, "shovel", queue, &shovel);
+    }
+    federate(&to, &from, EXCHANGE, 1);
+    await_binding(&from, "federated");
+
+    let load = Load::publish_only(&from, EXCHANGE, &QUEUES);
+    await_growth(&to, 0, &QUEUES);
+    // Every node is killed once, so each bridge loses its own node and its peer. It must go on while they are down.
+    for node in 0..NODES {
+        from.kill(node);
+        await_growth(&to, node, &QUEUES);
+        to.kill(node);
+        await_growth(&to, (node + 1) % NODES, &QUEUES);
+        from.start_node(node);
+        to.start_node(node);
+    }
+    let sources = ["pushed", "pulled", "federation: amq.direct -> to"];
+    let (mut history, _) = load.finish(&from, &sources, PATIENCE);
+    // The copy of an ended connection can arrive after the marked copy of the next one. So each receipt counts as
+    // another consumer's: the checker then allows one unmarked copy, in any order.
+    let receipts = QUEUES.into_iter().flat_map(|queue| take_all(&to, queue, queue));
+    history.receipts = receipts.map(|receipt| vec![receipt]).collect();
+    assert_kept("three bridges, six kills", &history);
+    for (cluster, command) in [
+        (&from, "shovel_status"),
+        (&to, "shovel_status"),
+        (&to, "federation_status"),
+    ] {
+        let rows = cluster.rows(0, &[command]).expect("a whole cluster answers");
+        assert_eq!(rows.len(), 1, "{rows:?}");
+    }
+    to.finish();
+    from.finish();
+}
+
+#[test]
+fn a_shovel_between_local_durable_queues_goes_on_at_once_and_repeats_nothing() {
+    let mut cluster = Cluster::start();
+    for (node, queue) in [(1, "source"), (2, "target")] {
+        let (mut client, channel) = connect(&cluster, node);
+        client.call(channel, &quorum(queue));
+        client.call(channel, &bind(queue, EXCHANGE, queue));
+    }
+    // The delay is longer than the test's patience: it must not apply after a change of node.
+    let shovel = json!({
+        "src-uri": "amqp://", "src-queue": "source", "dest-uri": "amqp://", "dest-queue": "target",
+        "src-prefetch-count": PREFETCH, "reconnect-delay": 600,
+    });
+    set(&cluster, "shovel", "s", &shovel);
+    let load = Load::publish_only(&cluster, EXCHANGE, &["source"]);
+    await_growth(&cluster, 0, &["target"]);
+    for queue in ["source", "target", "source", "source"] {
+        let leader = cluster.leader(0, queue);
+        cluster.kill(leader);
+        let killed = Instant::now();
+        await_growth(&cluster, (leader + 1) % NODES, &["target"]);
+        println!(
+            "{} led {queue}; the shovel went on within {:.1?}",
+            name(leader),
+            killed.elapsed()
+        );
+        cluster.start_node(leader);
+    }
+    let (history, _) = load.finish(&cluster, &["source"], PATIENCE);
+    let receipts = take_all(&cluster, "target", "source");
+    let distinct: BTreeSet<_> = receipts.iter().map(|receipt| receipt.key).collect();
+    assert_eq!(receipts.len(), distinct.len(), "the shovel repeated messages");
+    let history = History {
+        receipts: vec![receipts],
+        ..history
+    };
+    assert_kept("a local shovel, four kills", &history);
+    cluster.finish();
+}
+
+#[test]
+fn three_clusters_in_a_ring_get_each_message_once() {
+    const NAMES: [&str; 3] = ["a", "b", "c"];
+    let first = Cluster::prepare(&[(CLUSTER_NAME, NAMES[0])]);
+    let [second, third] = [1, 2].map(|at| first.prepare_another(&[(CLUSTER_NAME, NAMES[at])]));
+    let mut ring = [first, second, third];
+    ring.iter_mut().for_each(Cluster::start_single);
+    let mut clients = ring.each_ref().map(|cluster| connect(cluster, 0));
+    for (at, (client, channel)) in clients.iter_mut().enumerate() {
+        client.call(*channel, &exchange("ring", "direct"));
+        client.call(*channel, &durable("q"));
+        for key in ["all", NAMES[at]] {
+            client.call(*channel, &bind("q", "ring", key));
+        }
+    }
+    // The limit of hops would allow several rounds, so only the clusters' names can stop a message.
+    for at in 0..ring.len() {
+        federate(&ring[at], &ring[(at + 1) % ring.len()], "ring", 10);
+    }
+    for cluster in &ring {
+        NAMES.iter().for_each(|key| await_binding(cluster, key));
+    }
+    // Links keep the order, so a message that went around would arrive before those of the next round.
+    for round in 0..4 {
+        let bodies = NAMES.map(|name| format!("{round} from {name}"));
+        for ((client, channel), body) in clients.iter_mut().zip(&bodies) {
+            client.publish(*channel, "ring", "all", &Properties::persistent(), body.as_bytes());
+        }
+        for (client, channel) in &mut clients {
+            until_ready(client, *channel, "q", 3);
+            let mut got = drain(client, *channel, "q");
+            got.sort();
+            assert_eq!(got, bodies);
+        }
+    }
+    let [(a, channel), (b, _), _] = &mut clients;
+    a.publish(*channel, "ring", "b", &Properties::persistent(), b"by way of c");
+    let (far, _) = b.until("two hops", |b| b.get(*channel, "q", true));
+    let headers = far.content.properties().headers.unwrap_or_default();
+    assert!(
+        matches!(headers.get("x-received-from"), Some(Value::Array(hops)) if hops.len() == 2),
+        "{headers:?}"
+    );
+    // Bindings do not go around either: each key is bound once for the own queue and for each other cluster's.
+    for cluster in &ring {
+        let rows = cluster.rows(0, &["list_bindings", "source_name"]).expect("it answers");
+        assert_eq!(rows.iter().filter(|row| row["source_name"] == "ring").count(), 6);
+    }
+    ring.into_iter().rev().for_each(Cluster::finish);
+}
+
+#[test]
+fn a_shovel_over_tls_checks_its_peer_and_logs_in_with_a_certificate() {
+    let mut from = Cluster::prepare(&[]);
+    let mut to = from.prepare_another(&[]);
+    from.start_single();
+    // Each certificate signs itself, and so is its own authority.
+    let [server, guest] = ["server", "guest"].map(|name| {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("an address");
+        params.distinguished_name.push(DnType::CommonName, name);
+        let key = KeyPair::generate().expect("a key");
+        let certificate = params.self_signed(&key).expect("a certificate");
+        let path = to.path(0).join(name).display().to_string();
+        fs::write(format!("{path}.pem"), certificate.pem()).expect("the directory can be written");
+        fs::write(format!("{path}.key"), key.serialize_pem()).expect("the directory can be written");
+        path
+    });
+    to.prepare_single();
+    let tls = format!(
+        "listen = [{:?}]\ncert_file = \"{server}.pem\"\nkey_file = \"{server}.key\"\nca_file = \"{guest}.pem\"\n\
+         verify_peer = true\ncert_login_from = \"common_name\"",
+        to.tls_address(0)
+    );
+    to.configure(0, "tls", &tls);
+    to.start_node(0);
+
+    let trusted = format!("cacertfile={server}.pem");
+    let external = format!("{trusted}&certfile={guest}.pem&keyfile={guest}.key&auth_mechanism=external");
+    let (mut source, _) = connect(&from, 0);
+    let (mut target, channel) = connect(&to, 0);
+    for (queue, user, query, is_accepted) in [
+        ("verified", "guest:guest", trusted.clone(), true),
+        ("external", "nobody:nothing", external, true),
+        ("unverified", "guest:guest", "verify=verify_none".into(), true),
+        ("system's roots", "guest:guest", String::new(), false),
+        (
+            "other authority",
+            "guest:guest",
+            format!("cacertfile={guest}.pem"),
+            false,
+        ),
+        (
+            "other name",
+            "guest:guest",
+            format!("{trusted}&server_name_indication=other"),
+            false,
+        ),
+    ] {
+        source.call(channel, &durable(queue));
+        target.call(channel, &durable(queue));
+        let large = "x".repeat(1 << 20);
+        fill(&mut source, queue, &["small", &large]);
+        let uri = format!("amqps://{user}@{}?{query}", to.tls_address(0));
+        let shovel = json!({"src-uri": "amqp://", "src-queue": queue, "dest-uri": uri, "dest-queue": queue});
+        set(&from, "shovel", queue, &shovel);
+        if is_accepted {
+            until_ready(&mut target, channel, queue, 2);
+            assert!(drain(&mut target, channel, queue) == ["small", &large], "{queue}");
+            continue;
+        }
+        await_some(&format!("{queue} is refused"), PATIENCE, || {
+            let rows = from.rows(0, &["shovel_status"])?;
+            let is_told = |row: &Json| row["termination_reason"].to_string().contains("certificate");
+            let is_refused = rows.iter().any(|row| row["name"] == queue && is_told(row));
+            if is_refused { Ok(()) } else { Err(format!("{rows:?}")) }
+        });
+        assert_eq!(counts(&mut source, channel, queue), (2, 0));
+    }
+    to.finish();
+    from.finish();
+}

@@ -37,6 +37,7 @@ const SHORTCUTS = [
   ["Add users and set permissions", ["admin", "users"], {}, isAdministrator],
   ["Add virtual hosts and set limits", ["admin", "vhosts"], {}, isAdministrator],
   ["Set a policy", ["admin", "policies"], {}, isPolicymaker],
+  ["Shovels and federation", ["admin", "bridges"], {}, isPolicymaker],
   ["Export or import definitions", ["admin", "definitions"], {}, isAdministrator],
   ["Enable feature flags", ["admin", "features"], {}, isAdministrator],
 ];

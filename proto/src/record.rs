@@ -87,7 +87,7 @@ const FLAG_ORIGIN: u8 = 8;
 const FLAG_BCC: u8 = 16;
 const FLAG_MOVED: u8 = 32;
 const FLAG_ANNOTATIONS: u8 = 64;
-const FLAGS_UNKNOWN: u8 = 128;
+const FLAG_REPEAT: u8 = 128;
 
 const KIND_PUBLISH: u8 = 1;
 const KIND_SETTLE: u8 = 2;
@@ -178,7 +178,8 @@ impl NumberRange {
     }
 }
 
-/// Identifies a dead letter by the queue in which it died. The queue that receives it uses this to drop duplicates.
+/// Identifies a message that comes from another queue: a dead letter, or one that a shovel or federation link forwards.
+/// The queue that receives it uses this to drop duplicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
     /// Identifies the source queue, which dead-lettered the message: its group id, or after a forced recovery a number
@@ -188,6 +189,26 @@ pub struct Origin {
     pub id: u64,
     /// The source queue will not send dead letters with a lower number again, so receivers need not remember them.
     pub floor: u64,
+}
+
+impl Origin {
+    /// This bit of `group` keeps the numbers of a queue's messages apart from those of its dead letters.
+    pub const FORWARDED: u64 = 1 << 63;
+
+    /// The origin of the message with the number `seq` in the queue that `group` identifies.
+    pub fn forwarded(group: u64, seq: u64) -> Self {
+        Self {
+            group: group | Self::FORWARDED,
+            id: seq,
+            floor: 0,
+        }
+    }
+
+    /// Whether the source queue has dead-lettered the message.
+    #[inline]
+    pub fn is_dead_letter(&self) -> bool {
+        self.group & Self::FORWARDED == 0
+    }
 }
 
 /// The protocol in which a message was published. It determines the encoding of the message's properties and body.
@@ -218,11 +239,13 @@ pub struct Payload<'a, Body> {
     pub priority: Option<u8>,
     /// The expiration property, in milliseconds.
     pub ttl_ms: Option<u64>,
-    /// For a dead letter: the queue that it comes from, and its number there.
+    /// The queue that the message comes from, and its number there.
     pub origin: Option<Origin>,
     /// The message is moved here from another queue, which keeps it unless this queue confirms it. So a refusal does
     /// not dead-letter it, and `origin` only says that it was dead-lettered once.
     pub is_moved: bool,
+    /// The message may have been published before, so even its first delivery counts as a redelivery.
+    pub is_repeat: bool,
     /// The routing keys of the BCC header, as short strings one after the other. Consumers never see them.
     pub bcc: &'a [u8],
     /// What the broker has added to the message: an encoded [`queue::Annotations`], or nothing.
@@ -263,6 +286,7 @@ impl Publish<'_> {
             | flag(self.origin.is_some(), FLAG_ORIGIN)
             | flag(!self.bcc.is_empty(), FLAG_BCC)
             | flag(self.is_moved, FLAG_MOVED)
+            | flag(self.is_repeat, FLAG_REPEAT)
             | flag(!self.annotations.is_empty(), FLAG_ANNOTATIONS);
         out.put_u8(self.protocol as u8);
         out.put_u8(flags);
@@ -296,7 +320,7 @@ impl Publish<'_> {
 }
 
 impl<'a> Stored<'a> {
-    /// Decodes a publish payload. Fails if it has a protocol or a flag that this build does not know.
+    /// Decodes a publish payload. Fails if it has a protocol that this build does not know.
     pub fn decode(payload: &'a [u8]) -> Result<Self> {
         let rest = &mut &*payload;
         let protocol = match take_u8(rest, "protocol")? {
@@ -306,14 +330,12 @@ impl<'a> Stored<'a> {
         };
         let flags = take_u8(rest, "publish flags")?;
         let has = |flag: u8| flags & flag != 0;
-        if has(FLAGS_UNKNOWN) {
-            return Err(Error::Invalid("publish flag"));
-        }
         let optional = |flag, rest: &mut &'a [u8], what| if has(flag) { take_long(rest, what) } else { Ok(&[][..]) };
         Ok(Self {
             protocol,
             persistent: has(FLAG_PERSISTENT),
             is_moved: has(FLAG_MOVED),
+            is_repeat: has(FLAG_REPEAT),
             priority: has(FLAG_PRIORITY).then(|| take_u8(rest, "priority")).transpose()?,
             ttl_ms: has(FLAG_TTL).then(|| take_u64(rest, "ttl")).transpose()?,
             origin: match has(FLAG_ORIGIN) {
@@ -333,6 +355,12 @@ impl<'a> Stored<'a> {
         })
     }
 
+    /// Reads only [`Payload::is_repeat`] from a publish payload.
+    #[inline]
+    pub fn peek_repeat(payload: &[u8]) -> bool {
+        payload.get(1).is_some_and(|flags| flags & FLAG_REPEAT != 0)
+    }
+
     /// The same message with this body, to send it to another queue.
     pub fn with_body(&self, body: &'a [Bytes]) -> Publish<'a> {
         Publish {
@@ -342,6 +370,7 @@ impl<'a> Stored<'a> {
             ttl_ms: self.ttl_ms,
             origin: self.origin,
             is_moved: self.is_moved,
+            is_repeat: self.is_repeat,
             bcc: self.bcc,
             annotations: self.annotations,
             exchange: self.exchange,

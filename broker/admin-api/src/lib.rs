@@ -19,6 +19,7 @@
 //! | `quorum_status` | a [`ReplicaRow`] per replica of the queue; [`status::DATA`] if there is no such queue |
 //! | `inspect` | see [`InspectCall`]; [`status::DATA`] if the named queue or vhost does not exist |
 //! | `act` | see [`ActionCall`]; [`status::NO_USER`] for an unknown user, [`status::DATA`] if the action is refused |
+//! | `bridge` | see [`BridgeCall`]; [`status::UNAVAILABLE`] for an unknown shovel or link |
 //! | `node` | see [`NodeCall`] |
 //! | `list_queues` ... `list_consumers` | one row per object, ordered by name; an unknown vhost has none |
 //! | `list_permissions`, `list_policies`, `list_vhost_limits`, ... | the same; [`status::DATA`] for an unknown vhost |
@@ -59,6 +60,7 @@ use warren_core::model::ShortStr;
 use warren_core::model::table::{Table, Value as Field};
 
 mod actions;
+mod bridges;
 mod checks;
 mod clients;
 mod inspect;
@@ -72,6 +74,7 @@ mod settings;
 mod tests;
 
 pub use self::actions::{Action, ActionCall};
+pub use self::bridges::{BridgeCall, LINK_COLUMNS, SHOVEL_COLUMNS, bridge_columns};
 pub use self::checks::{CheckCall, ThreadRow};
 pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow, LinkRow, SessionRow};
 pub use self::inspect::{
@@ -121,6 +124,7 @@ pub enum Request {
     Check(CheckCall),
     Inspect(InspectCall),
     Act(Box<ActionCall>),
+    Bridge(BridgeCall),
     ClusterStatus,
     ListCertificates,
     ListFeatureFlags,
@@ -395,6 +399,9 @@ pub enum Request {
         name: String,
         /// The parameter's value, as JSON.
         value: String,
+        /// The user of the HTTP API who sets a shovel or an upstream; `None`: an operator with the cluster's secret.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        setter: Option<String>,
     },
     ClearParameter {
         vhost: String,

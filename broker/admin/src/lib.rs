@@ -36,6 +36,7 @@ use warren_runtime::session::trace::Traces;
 
 pub mod actions;
 mod api;
+pub mod bridges;
 pub mod browse;
 mod changes;
 mod checks;
@@ -67,8 +68,10 @@ mod sessions;
 mod settings;
 mod shrink;
 mod statistics;
+mod time;
 
 pub use api::NodeFacts;
+pub use time::utc;
 
 /// How long to wait for the answers of other nodes.
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -213,6 +216,7 @@ struct Inner {
     last_channels: last_seen::LastSeen,
     events: events::Events,
     replays: replays::Replays,
+    bridges: warren_bridge::Bridges,
     scan_worker: browse::Worker,
     actions_tx: actions::Sender,
     /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
@@ -280,6 +284,7 @@ impl Admin {
                 last_channels: last_seen::LastSeen::default(),
                 events: events::Events::default(),
                 replays: replays::Replays::default(),
+                bridges: warren_bridge::Bridges::default(),
                 scan_worker: browse::Worker::default(),
                 actions_tx,
                 orders: watch::Sender::new(None),
@@ -467,6 +472,7 @@ impl Inner {
             Request::Check(call) => self.check(call).await,
             Request::Inspect(call) => self.inspect(call).await,
             Request::Act(call) => self.act(*call).await,
+            Request::Bridge(call) => self.answer_bridge(call).await,
             Request::AwaitStartup if self.started.load(Ordering::Acquire) => Ok(Vec::new()),
             Request::AwaitStartup => Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster")),
             Request::ClusterStatus => self.cluster_status(),

@@ -55,6 +55,10 @@ pub(super) enum Question {
     StopReplay { id: u32 },
     /// Tells the node to keep a copy of a dead-letter replay's progress. The answer has no rows.
     ReplayProgress { row: Box<ReplayRow> },
+    /// Asks for the [`Status`](warren_bridge::Status) of each shovel and federation link that the node runs.
+    Bridges,
+    /// Tells the node to restart this shovel or federation link, if it runs it. The answer has no rows.
+    RestartBridge { key: String },
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
     Browse {
         group: u64,
@@ -295,6 +299,11 @@ impl Inner {
             }
             Question::StopReplay { id } => {
                 self.replays.stop(*id);
+                Vec::new()
+            }
+            Question::Bridges => self.bridges.statuses().iter().map(json).collect(),
+            Question::RestartBridge { key } => {
+                self.bridges.restart(key);
                 Vec::new()
             }
             Question::Browse {

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use warren_admin_api::{ParameterRow, PolicyRow, Request, TopicPermissionRow, UserLimitsRow, VhostLimitsRow, status};
+use warren_bridge::definition::{SHOVEL, faults};
 use warren_core::metadata::{
     Access, ApplyTo, Change, DescribeVhost, Limits, Parameter, SetPolicy, SetTopicPermission, TopicPermission,
     USER_LIMITS, VHOST_LIMITS,
@@ -118,6 +119,7 @@ impl Inner {
                 component,
                 name,
                 value,
+                ..
             } if component == LIMITS_OF_VHOST.0 && name == LIMITS_OF_VHOST.1 => Change::SetVhostLimits {
                 vhost: self.known_vhost(&vhost)?,
                 limits: limits_of(&value, VHOST_LIMITS)?,
@@ -130,28 +132,56 @@ impl Inner {
                     limits: Limits::default(),
                 }
             }
-            // Refuse parameters of other components: nothing reads them, so a shovel would be accepted and never run.
-            Request::SetParameter { component, .. } if !component.is_empty() => {
-                return Err(invalid(format!("component {component} not found")));
-            }
             Request::SetParameter {
                 vhost,
                 component,
                 name,
                 value,
-            } => Change::SetParameter(Parameter {
-                vhost: vhost.into(),
-                component,
-                name,
-                value: document(&value)?.to_string(),
-            }),
-            Request::ClearParameter { vhost, component, name } => Change::ClearParameter {
-                vhost: vhost.into(),
-                component,
-                name,
-            },
+                setter,
+            } => {
+                let mut parameter = Parameter {
+                    vhost: vhost.into(),
+                    component,
+                    name,
+                    value: document(&value)?.to_string(),
+                    ..Parameter::default()
+                };
+                if !parameter.component.is_empty() {
+                    self.check_bridge(&mut parameter, setter.as_deref())?;
+                }
+                Change::SetParameter(parameter)
+            }
+            Request::ClearParameter { vhost, component, name } => {
+                if component == SHOVEL {
+                    self.check_not_internal(&vhost, &name)?;
+                }
+                Change::ClearParameter {
+                    vhost: vhost.into(),
+                    component,
+                    name,
+                }
+            }
             _ => return Ok(None),
         }))
+    }
+
+    /// Validates a shovel, an upstream or a set of upstreams, and limits it to the permissions of a `setter` who is no
+    /// administrator. Refuses other components, because nothing would read their parameters.
+    fn check_bridge(&self, parameter: &mut Parameter, setter: Option<&str>) -> Result<(), Failure> {
+        self.known_vhost(&parameter.vhost)?;
+        let user = |name| {
+            self.view
+                .user(name)
+                .ok_or_else(|| invalid(format!("user {name} not found")))
+        };
+        let setter = setter.map(user).transpose()?;
+        let setter = setter.filter(|user| !user.has_tag("administrator"));
+        parameter.user = setter.as_ref().map(|user| user.name.clone());
+        match faults(&self.view.catalog(), parameter, setter.as_deref()) {
+            None => Err(invalid(format!("component {} not found", parameter.component))),
+            Some(faults) if faults.is_empty() => Ok(()),
+            Some(faults) => Err(invalid(faults.join("\n"))),
+        }
     }
 
     /// Refuses a new policy if its virtual host has used up its share of the memory for declared objects.

@@ -2,3 +2,4 @@
 
 pub mod amqp091;
 pub mod amqp10;
+pub mod uri;

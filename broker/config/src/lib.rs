@@ -52,6 +52,7 @@ pub struct Config {
     pub prometheus: Prometheus,
     pub users: Users,
     pub definitions: Definitions,
+    pub shovel: Shovel,
     pub limits: Limits,
     pub log: Log,
     pub runtime: Runtime,
@@ -211,6 +212,12 @@ pub struct Users {
 pub struct Definitions {
     /// A file of definitions that is imported at every start, before clients are accepted.
     pub path: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Shovel {
+    /// The default of a shovel's `src-predeclared` and `dest-predeclared`.
+    pub predeclared: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

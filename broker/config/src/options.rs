@@ -516,6 +516,13 @@ pub(super) static OPTIONS: &[Opt] = &[
         },
     ),
     option(
+        "shovel",
+        "predeclared",
+        "true|false",
+        "Whether shovels wait for missing queues instead of declaring them",
+        |c, v| put(&mut c.shovel.predeclared, v.boolean()),
+    ),
+    option(
         "limits",
         "unapplied_bytes_max",
         "SIZE",

@@ -10,7 +10,7 @@ use crate::erlang;
 pub const FILE: &str = "enabled_plugins";
 
 /// Name and description of each built-in plugin, sorted by name.
-pub const BUILT_IN: [(&str, &str); 15] = [
+pub const BUILT_IN: [(&str, &str); 24] = [
     ("rabbitmq_amqp1_0", "AMQP 1.0"),
     (
         "rabbitmq_auth_mechanism_ssl",
@@ -24,6 +24,11 @@ pub const BUILT_IN: [(&str, &str); 15] = [
         "rabbitmq_delayed_message_exchange",
         "Exchanges of type x-delayed-message",
     ),
+    ("rabbitmq_exchange_federation", "Federated exchanges"),
+    ("rabbitmq_federation", "Federation"),
+    ("rabbitmq_federation_common", "Upstreams of federation"),
+    ("rabbitmq_federation_management", "Management of federation"),
+    ("rabbitmq_federation_prometheus", "Metrics of federation"),
     ("rabbitmq_jms_topic_exchange", "Exchanges of type x-jms-topic"),
     ("rabbitmq_management", "Management"),
     ("rabbitmq_management_agent", "Management of this node"),
@@ -34,14 +39,19 @@ pub const BUILT_IN: [(&str, &str); 15] = [
         "Peer discovery among the pods of a StatefulSet",
     ),
     ("rabbitmq_prometheus", "Metrics"),
+    ("rabbitmq_queue_federation", "Federated queues"),
     ("rabbitmq_random_exchange", "Exchanges of type x-random"),
     ("rabbitmq_recent_history_exchange", "Exchanges of type x-recent-history"),
     ("rabbitmq_sharding", "Exchanges of type x-modulus-hash"),
+    ("rabbitmq_shovel", "Dynamic shovels"),
+    ("rabbitmq_shovel_management", "Management of shovels"),
+    ("rabbitmq_shovel_prometheus", "Metrics of shovels"),
     ("rabbitmq_web_dispatch", "HTTP for management and metrics"),
 ];
 
 /// Plugins that RabbitMQ enables as dependencies of others, and marks as implicitly enabled.
-pub const IMPLICIT: [&str; 3] = [
+pub const IMPLICIT: [&str; 4] = [
+    "rabbitmq_federation_common",
     "rabbitmq_management_agent",
     "rabbitmq_peer_discovery_common",
     "rabbitmq_web_dispatch",

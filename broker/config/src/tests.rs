@@ -80,7 +80,7 @@ fn the_example_file_documents_every_option_at_its_default() {
 }
 
 /// A valid, non-default value for each option, written as in an environment variable or a flag.
-const OTHERS: [(&str, &str); 72] = [
+const OTHERS: [(&str, &str); 73] = [
     ("node.name", "rabbit@a.b"),
     ("node.data_dir", "d"),
     ("cluster.name", "other"),
@@ -143,6 +143,7 @@ const OTHERS: [(&str, &str); 72] = [
     ("users.anonymous_login_user", ""),
     ("users.anonymous_login_pass", "p"),
     ("definitions.path", "/etc/warren/definitions.json"),
+    ("shovel.predeclared", "true"),
     ("limits.unapplied_bytes_max", "1MiB"),
     ("limits.queue_cached_bytes_max", "1MiB"),
     ("limits.client_memory_max", "1GiB"),

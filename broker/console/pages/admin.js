@@ -1,8 +1,9 @@
-// Administration: virtual hosts, users, policies, definitions, features.
+// Administration: virtual hosts, users, policies, shovels and federation, definitions, features.
 import { html } from "../lib.js";
 import { to } from "../route.js";
 import { isAdministrator, isPolicymaker } from "../sign_in.js";
 import { Page } from "../ui.js";
+import { Bridges } from "./bridges.js";
 import { Definitions, Features } from "./definitions.js";
 import { Policies } from "./policies.js";
 import { User, Users, Vhosts } from "./users.js";
@@ -11,6 +12,7 @@ const PARTS = {
   users: ["Users", Users, isAdministrator],
   vhosts: ["Virtual hosts", Vhosts, isAdministrator],
   policies: ["Policies", Policies, isPolicymaker],
+  bridges: ["Shovels and federation", Bridges, isPolicymaker],
   definitions: ["Definitions", Definitions, isAdministrator],
   features: ["Feature flags", Features, isAdministrator],
 };

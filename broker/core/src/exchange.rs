@@ -15,6 +15,7 @@ use warren_proto::{GroupId, NodeId};
 
 pub use self::direct::Direct;
 pub use self::fanout::Fanout;
+pub use self::federation::{HopFilter, RECEIVED_FROM};
 pub use self::hashed::{ConsistentHash, ModulusHash};
 pub use self::headers::Headers;
 pub use self::jms_topic::JmsTopic;
@@ -28,6 +29,7 @@ use crate::name::ExchangeName;
 
 mod direct;
 mod fanout;
+mod federation;
 mod hashed;
 mod headers;
 mod jms_topic;
@@ -57,10 +59,12 @@ pub enum Kind {
     JmsTopic,
     /// Delays messages, then routes them like another type.
     Delayed,
+    /// Routes like fanout, but only what its [`HopFilter`] admits. Federation links declare it at their upstreams.
+    FederationUpstream,
 }
 
 impl Kind {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Direct,
         Self::Fanout,
         Self::Topic,
@@ -72,6 +76,7 @@ impl Kind {
         Self::RecentHistory,
         Self::JmsTopic,
         Self::Delayed,
+        Self::FederationUpstream,
     ];
 
     /// The type's name in declarations and listings.
@@ -88,6 +93,7 @@ impl Kind {
             Self::RecentHistory => "x-recent-history",
             Self::JmsTopic => "x-jms-topic",
             Self::Delayed => "x-delayed-message",
+            Self::FederationUpstream => "x-federation-upstream",
         }
     }
 
@@ -233,6 +239,7 @@ pub enum Matcher {
     /// Matches all bound targets. The caller chooses one, because only it knows where the queues' leaders are.
     LocalRandom(Fanout),
     JmsTopic(JmsTopic),
+    FederationUpstream(Fanout, HopFilter),
     /// Stands in for a matcher that could not be built. Messages that reach it must be refused.
     Failed,
 }
@@ -250,6 +257,7 @@ impl Matcher {
             Kind::Random => Self::Random(Random::default()),
             Kind::LocalRandom => Self::LocalRandom(Fanout::default()),
             Kind::JmsTopic => Self::JmsTopic(JmsTopic::default()),
+            Kind::FederationUpstream => Self::FederationUpstream(Fanout::default(), HopFilter::of(arguments)),
         }
     }
 
@@ -257,7 +265,9 @@ impl Matcher {
     pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target) {
         match self {
             Self::Direct(direct) => direct.bind(routing_key, target),
-            Self::Fanout(fanout) | Self::LocalRandom(fanout) => fanout.bind(target),
+            Self::Fanout(fanout) | Self::LocalRandom(fanout) | Self::FederationUpstream(fanout, _) => {
+                fanout.bind(target)
+            }
             Self::Topic(topic) => topic.bind(routing_key, target),
             Self::Headers(headers) => headers.bind(arguments, target),
             Self::ConsistentHash(hash) => hash.bind(routing_key, target),
@@ -272,7 +282,9 @@ impl Matcher {
     pub fn unbind(&mut self, routing_key: &str, arguments: &Table, target: &Target) {
         match self {
             Self::Direct(direct) => direct.unbind(routing_key, target),
-            Self::Fanout(fanout) | Self::LocalRandom(fanout) => fanout.unbind(target),
+            Self::Fanout(fanout) | Self::LocalRandom(fanout) | Self::FederationUpstream(fanout, _) => {
+                fanout.unbind(target)
+            }
             Self::Topic(topic) => topic.unbind(routing_key, target),
             Self::Headers(headers) => headers.unbind(arguments, target),
             Self::ConsistentHash(hash) => hash.unbind(routing_key, target),
@@ -295,7 +307,10 @@ impl Matcher {
             Self::ModulusHash(hash) => hash.matches(arrival, out),
             Self::Random(random) => random.matches(arrival, out),
             Self::JmsTopic(topic) => topic.matches(arrival.headers, &arrival.work, out),
-            Self::Failed => {}
+            Self::FederationUpstream(fanout, filter) if filter.admits(arrival.headers, &arrival.work) => {
+                fanout.matches(out)
+            }
+            Self::FederationUpstream(..) | Self::Failed => {}
         }
     }
 
@@ -304,7 +319,12 @@ impl Matcher {
     pub fn uses_more_than_the_key(&self) -> bool {
         match self {
             Self::Direct(_) | Self::Fanout(_) | Self::Topic(_) | Self::ModulusHash(_) => false,
-            Self::Headers(_) | Self::Random(_) | Self::LocalRandom(_) | Self::JmsTopic(_) | Self::Failed => true,
+            Self::Headers(_)
+            | Self::Random(_)
+            | Self::LocalRandom(_)
+            | Self::JmsTopic(_)
+            | Self::FederationUpstream(..)
+            | Self::Failed => true,
             Self::ConsistentHash(hash) => hash.uses_more_than_the_key(),
         }
     }
@@ -346,6 +366,7 @@ pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidAr
                 term::print(len)
             ))),
         },
+        Kind::FederationUpstream => federation::validate_arguments(arguments),
         Kind::ConsistentHash => hashed::validate_arguments(arguments),
         Kind::Delayed => match arguments.get(DELAYED_TYPE).and_then(Value::as_str) {
             None => Err(InvalidArguments(format!(
@@ -370,7 +391,13 @@ pub struct InvalidBinding(pub String);
 /// Checks a binding to an exchange with the routing rules of `kind`.
 pub fn validate_binding(kind: Kind, routing_key: &str, arguments: &Table) -> Result<(), InvalidBinding> {
     match kind {
-        Kind::Direct | Kind::Fanout | Kind::ModulusHash | Kind::Random | Kind::RecentHistory | Kind::Delayed => Ok(()),
+        Kind::Direct
+        | Kind::Fanout
+        | Kind::ModulusHash
+        | Kind::Random
+        | Kind::RecentHistory
+        | Kind::Delayed
+        | Kind::FederationUpstream => Ok(()),
         Kind::LocalRandom if routing_key.is_empty() => Ok(()),
         Kind::LocalRandom => Err(InvalidBinding(format!(
             "Non empty binding '{routing_key}' key not permitted"

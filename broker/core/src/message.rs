@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use warren_proto::queue::Annotations;
-use warren_proto::record::{self, Protocol, Stored, put_short_string};
+use warren_proto::record::{self, Origin, Protocol, Stored, put_short_string};
 
 use self::annotations::DeliveryAnnotation;
 use crate::amqp10::convert::to_properties;
@@ -37,10 +37,12 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Reads a publish payload.
+    /// Reads a publish payload. Leaves out what a shovel or federation link has said to this one queue, so that it does
+    /// not follow the message to the next.
     #[inline]
     pub fn read(payload: &'a [u8]) -> record::Result<Self> {
-        let stored = Stored::decode(payload)?;
+        let mut stored = Stored::decode(payload)?;
+        (stored.origin, stored.is_repeat) = (stored.origin.filter(Origin::is_dead_letter), false);
         let annotations = match stored.annotations {
             [] => Annotations::default(),
             encoded => Annotations::decode(encoded).map_err(|_| record::Error::Invalid("annotation"))?,
@@ -164,6 +166,9 @@ pub struct MessageAttributes {
     pub ttl_ms: Option<u64>,
     /// The routing keys from the CC and BCC headers, if there are any.
     pub copies: Option<Copies>,
+    /// Only shovels and federation links set these two: see [`record::Payload`].
+    pub origin: Option<Origin>,
+    pub is_repeat: bool,
 }
 
 impl MessageAttributes {
@@ -180,6 +185,7 @@ impl MessageAttributes {
             priority: summary.priority,
             ttl_ms: summary.expiration.as_deref().map(expiration_ms).transpose()?,
             copies,
+            ..Self::default()
         })
     }
 

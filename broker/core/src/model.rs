@@ -13,10 +13,12 @@
 //!   longer than its message must call `detach`.
 
 pub mod encoding;
+mod json;
 pub mod properties;
 pub mod short_str;
 pub mod table;
 
+pub use json::from_json;
 pub use properties::{Properties, PropertySummary, peek_properties, with_headers, with_reply_to};
 pub use short_str::ShortStr;
 pub use table::{Table, Value};

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::{ArgAction, Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 
 mod actions;
+mod bridges;
 mod checks;
 mod inspect;
 mod members;
@@ -14,6 +15,7 @@ mod settings;
 mod troubleshooting;
 
 pub(super) use self::actions::{BindingLine, ClientAction, ReplayLine, Subject};
+pub(super) use self::bridges::Bridge;
 pub(super) use self::checks::{ByteUnit, Diagnostic, Query, SuiteFormat};
 pub(super) use self::inspect::Inspection;
 pub(super) use self::members::{GrowthWord, KindWord, Membership, MembershipWord};
@@ -391,6 +393,8 @@ pub(super) enum Command {
     Node(Node),
     #[command(flatten)]
     Setting(Setting),
+    #[command(flatten)]
+    Bridge(Bridge),
     #[command(flatten)]
     Troubleshooting(Troubleshooting),
 }

@@ -12,6 +12,7 @@ use super::expressions::{self, Expression};
 use super::line::{ByteUnit, Command, Diagnostic, Plugins};
 
 mod actions;
+mod bridges;
 mod checks;
 mod inspect;
 mod members;
@@ -248,6 +249,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             let plan = Plan::rows::<ReplicaRow>(Request::QuorumStatus { vhost, queue }, Vec::new(), &[])?;
             plan.framed().with_banner(banner)
         }
+        Command::Bridge(command) => bridges::plan(command, vhost),
         Command::Inspection(command) => inspect::plan(command, vhost)?,
         Command::ClientAction(command) => actions::plan(command, vhost)?,
         Command::Membership(command) => members::plan(command, vhost)?,

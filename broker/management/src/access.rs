@@ -33,6 +33,8 @@ pub(super) enum Access {
     Monitoring,
     /// A policymaker with access to the virtual host in the path.
     Policymaker,
+    /// Like `Policymaker`, but the tag monitoring will do as well.
+    PolicymakerOrMonitoring,
     Administrator,
 }
 
@@ -49,6 +51,7 @@ impl Access {
             }
             Self::Monitoring => "For users with the tag monitoring or administrator.",
             Self::Policymaker => "For users with the tag policymaker or administrator.",
+            Self::PolicymakerOrMonitoring => "For users with the tag monitoring, policymaker or administrator.",
             Self::Administrator => "For users with the tag administrator.",
         }
     }
@@ -61,6 +64,7 @@ impl Access {
         let refused = match self {
             Self::Monitoring if !is_monitor(user) => Some("Not monitor user"),
             Self::Policymaker if !is_policymaker(user) => Some("User not authorised to access object"),
+            Self::PolicymakerOrMonitoring if !is_policymaker(user) && !is_monitor(user) => Some("Not monitor user"),
             Self::Administrator if !is_administrator(user) => Some("Not administrator user"),
             _ => None,
         };
@@ -68,7 +72,7 @@ impl Access {
             return Err(Answer::not_authorised(reason));
         }
         let needs_vhost = match self {
-            Self::Vhost | Self::Policymaker => true,
+            Self::Vhost | Self::Policymaker | Self::PolicymakerOrMonitoring => true,
             Self::VhostOrMonitoring => !is_monitor(user),
             _ => false,
         };

@@ -33,7 +33,8 @@ const RETENTION: [u64; 4] = [600, 3_600, 28_800, 86_400];
 
 fn exchange_types() -> Value {
     let kind = |kind: Kind| json!({"name": kind.name(), "description": "", "enabled": true});
-    Kind::ALL.into_iter().map(kind).collect()
+    let kinds = Kind::ALL.into_iter().filter(|kind| *kind != Kind::FederationUpstream);
+    kinds.map(kind).collect()
 }
 
 /// The HTTP listeners, as RabbitMQ's web contexts.
@@ -313,6 +314,7 @@ pub(super) async fn set_name(api: Rc<Api>, call: Call) -> Answered {
         component: String::new(),
         name: "cluster_name".to_owned(),
         value: json!(fields.text("name")?).to_string(),
+        setter: None,
     };
     api.admin.perform(request).await?;
     Ok(Answer::done())
@@ -333,10 +335,6 @@ pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Answered {
         api.admin.catalog().vhost(vhost).ok_or_else(Answer::not_found)?;
     }
     list::answer(&call, Vec::<Value>::new(), |_| "", Value::clone).await
-}
-
-pub(super) async fn missing(_: Rc<Api>, _: Call) -> Answered {
-    Err(Answer::not_found())
 }
 
 pub(super) async fn feature_flags(api: Rc<Api>, call: Call) -> Answered {

@@ -60,6 +60,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "table.js"
         "ui.js"
         "pages/admin.js"
+        "pages/bridges.js"
         "pages/channels.js"
         "pages/clients.js"
         "pages/consumers.js"

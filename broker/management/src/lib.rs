@@ -27,12 +27,12 @@ use warren_core::model::Table;
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
 use warren_runtime::files::Sockets;
+use warren_runtime::internal::Client;
 use warren_runtime::listener::InternalSessions;
 use warren_runtime::session::{Progress, Refusal, Session};
 
 use self::answer::Answer;
 use self::cache::Cache;
-use self::client::Client;
 use self::permits::Permits;
 use self::request::{Call, Fields};
 
@@ -42,6 +42,7 @@ mod actions;
 mod answer;
 mod bindings;
 mod body;
+mod bridges;
 mod cache;
 mod client;
 mod cluster;
@@ -185,7 +186,7 @@ impl Api {
 
     /// Opens a session as the requesting user.
     async fn client(&self, call: &Call, vhost: &str) -> Result<Client, Refusal> {
-        Client::open(&self.internal_sessions, call, vhost).await
+        client::open(&self.internal_sessions, call, vhost).await
     }
 
     /// Executes one request as the requesting user, in the virtual host from the path.

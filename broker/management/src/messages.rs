@@ -11,12 +11,13 @@ use warren_admin::sections;
 use warren_core::model::{Properties, ShortStr};
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::budget::{HeldMemory, NodeMemory};
+use warren_runtime::internal::Outgoing;
 use warren_runtime::session::{Confirm, Reason, Refusal, Tags};
 
 use super::Api;
 use super::answer::{Answer, Answered};
 use super::body::{CHUNK_LEN, ChunkSink};
-use super::client::{Received, short};
+use super::client::{Received, check_encoded_len, short};
 use super::request::{Call, Fields};
 
 /// How many messages one request may get. All of them stay in memory until the response is written.
@@ -63,10 +64,17 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
     };
     let routing_key = fields.text("routing_key")?;
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
-    let routed = client
-        .publish(exchange, routing_key, properties.as_ref(), &body)
-        .await
-        .map_err(in_full)?;
+    let properties = properties.map(|properties| properties.to_bytes());
+    let len = properties.as_ref().map_or(0, |encoded| encoded.len());
+    check_encoded_len("properties", len, &api.internal_sessions.shared().limits).map_err(in_full)?;
+    let message = Outgoing {
+        exchange: short(exchange).map_err(in_full)?,
+        routing_key: short(routing_key).map_err(in_full)?,
+        properties,
+        body,
+        forwarded: None,
+    };
+    let routed = client.publish(&message).await.map_err(in_full)?;
     if let Confirm::Nack { .. } = client.confirm().await.map_err(in_full)? {
         return Err(if api.admin.has_majority() {
             in_full(Refusal::new(Reason::PreconditionFailed, "a queue refused the message"))
@@ -190,6 +198,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
     let mut fetched = Fetched::new(api.internal_sessions.shared().limits.unread.clone());
     for _ in 0..count {
         let got = client.get(queue, ack_mode == AckMode::Forget).await.map_err(in_full)?;
+        let got = got.as_ref().map(Received::decode).transpose().map_err(in_full)?;
         let Some(got) = got else { break };
         fetched.add(&got, is_text, truncate);
         if fetched.is_full() {

@@ -33,6 +33,7 @@ use super::body::ChunkSink;
 use super::cache::UNCACHED_QUEUES_MAX;
 use super::{Api, list};
 
+mod bridges;
 mod families;
 mod text;
 
@@ -235,6 +236,7 @@ impl Scrape {
         if self.wanted.families.is_none() {
             self.ungrouped_metrics(&node);
             self.waits().await;
+            self.bridges().await;
         }
         if self.wanted.endpoint == "memory-breakdown" {
             for part in &node.facts.memory_parts {

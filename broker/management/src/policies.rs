@@ -153,6 +153,7 @@ pub(super) async fn put_parameter(api: Rc<Api>, call: Call) -> Answered {
         component: call.name("component").to_owned(),
         name: call.name("name").to_owned(),
         value: fields.0["value"].to_string(),
+        setter: Some(user_of(&call)?.name.to_string()),
     };
     api.admin.perform(request).await?;
     Ok(Answer::put(is_new))
@@ -214,6 +215,7 @@ pub(super) async fn put_global_parameter(api: Rc<Api>, call: Call) -> Answered {
         component: String::new(),
         name: call.name("name").to_owned(),
         value: fields.0["value"].to_string(),
+        setter: None,
     };
     api.admin.perform(request).await?;
     Ok(Answer::put(is_new))

@@ -12,8 +12,8 @@ use super::answer::Answered;
 use super::console::{inspect, messages as browsing, queues as queue_table, replay, search};
 use super::request::Call;
 use super::{
-    Api, accounts, bindings, cluster, connections, definitions, description, exchanges, health, messages, policies,
-    queues, replicas, sign_in, vhosts,
+    Api, accounts, bindings, bridges, cluster, connections, definitions, description, exchanges, health, messages,
+    policies, queues, replicas, sign_in, vhosts,
 };
 
 pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Answered>;
@@ -212,15 +212,17 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/warren/replays" Management replay::list "Replays that are under way, or ended lately";
     small DELETE "/warren/replays/{replay}" Management replay::stop "Stop a replay";
 
-    small GET "/shovels" Management cluster::nothing "Shovels: there are none";
-    small GET "/shovels/{vhost}" Vhost cluster::nothing "Shovels of a virtual host";
-    small GET "/shovels/vhost/{vhost}/{shovel}" Vhost cluster::missing "One shovel";
-    small DELETE "/shovels/vhost/{vhost}/{shovel}" Policymaker cluster::missing "Delete a shovel";
-    small DELETE "/shovels/vhost/{vhost}/{shovel}/restart" Policymaker cluster::missing "Restart a shovel";
-    small GET "/federation-links" Management cluster::nothing "Federation links: there are none";
-    small GET "/federation-links/state/down" Management cluster::nothing "Federation links that are down";
-    small GET "/federation-links/{vhost}" Vhost cluster::nothing "Federation links of a virtual host";
-    small GET "/federation-links/{vhost}/state/down" Vhost cluster::nothing "The same, if they are down";
+    heavy GET "/shovels" PolicymakerOrMonitoring bridges::shovels "The status of shovels";
+    heavy GET "/shovels/{vhost}" PolicymakerOrMonitoring bridges::shovels "The same in a virtual host";
+    small GET "/shovels/vhost/{vhost}/{shovel}" PolicymakerOrMonitoring bridges::shovel "A shovel's definition, without passwords";
+    heavy DELETE "/shovels/vhost/{vhost}/{shovel}" Policymaker bridges::delete_shovel "Delete a shovel";
+    heavy DELETE "/shovels/vhost/{vhost}/{shovel}/restart" Policymaker bridges::restart_shovel "Restart a shovel";
+    heavy GET "/federation-links" PolicymakerOrMonitoring bridges::links "The status of federation links";
+    heavy GET "/federation-links/state/down" PolicymakerOrMonitoring bridges::links_down "Federation links that are down";
+    heavy GET "/federation-links/{vhost}" PolicymakerOrMonitoring bridges::links "Federation links of a virtual host";
+    heavy GET "/federation-links/{vhost}/state/down" PolicymakerOrMonitoring bridges::links_down "The same, if they are down";
+    heavy DELETE "/federation-links/vhost/{vhost}/{id}/{node}/restart" Policymaker bridges::restart_link "Restart a federation link";
+
     small GET "/stream/connections" Management cluster::nothing "Connections of the stream protocol: there are none";
     small GET "/stream/connections/{vhost}" Vhost cluster::nothing "The same in a virtual host";
     small GET "/stream/publishers" Management cluster::nothing "Publishers of the stream protocol";

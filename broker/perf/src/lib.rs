@@ -31,7 +31,7 @@ mod process;
 mod publisher;
 pub mod report;
 pub mod run;
-pub mod uri;
+pub use warren_codec::uri;
 mod window;
 mod wire;
 

@@ -16,6 +16,7 @@ use actix::prelude::*;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use rustc_hash::{FxHashMap, FxHashSet};
+use warren_cluster::liveness::PeerState;
 use warren_cluster::transport::{Envelope, Port, Transport};
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{NodeIncarnation, View};
@@ -339,6 +340,12 @@ impl Directory {
         if !ends {
             self.forget(group);
         }
+    }
+
+    /// Whether this node leads the queue, as far as it knows.
+    pub fn leads(&self, group: GroupId) -> bool {
+        let groups = self.groups();
+        groups.get(&group).is_some_and(|entry| entry.leader == Some(self.node))
     }
 
     /// The home node of a transient queue, which acts as its leader.
@@ -668,6 +675,13 @@ impl Directory {
             id: session.id,
         };
         self.tell(to, Kind::SessionGone(gone));
+    }
+
+    /// This node, and those that have sent something recently.
+    pub fn reachable(&self) -> Vec<NodeId> {
+        let peers = self.transport.peers().into_iter();
+        let up = peers.filter(|(_, state)| matches!(state, PeerState::Up { .. }));
+        up.map(|(node, _)| node).chain([self.node]).collect()
     }
 
     /// The nodes that have authenticated to this incarnation.

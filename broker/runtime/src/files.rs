@@ -29,8 +29,10 @@ pub struct Sockets {
     pub http_anonymous: usize,
     /// HTTP connections that have authenticated.
     pub http: usize,
-    /// Sessions that the HTTP API opens internally. Each counts as two file descriptors, although it has no socket.
+    /// Sessions that the HTTP API opens internally. They have no socket.
     pub internal: usize,
+    /// Connections of shovels and federation links to other brokers.
+    pub bridges: usize,
 }
 
 impl Sockets {
@@ -44,14 +46,15 @@ impl Sockets {
         let files = usize::try_from(files).unwrap_or(usize::MAX);
         let (refused, lingering) = ((files / 32).min(64), (files / 16).min(16_384));
         let (http_anonymous, http) = ((files / 10).min(512), (files / 10).min(1_024));
-        let internal = (files / 24).min(256);
+        let (internal, bridges) = ((files / 24).min(256), 2 * (files / 24).min(4_096));
         Self {
-            amqp: files - refused - lingering - http_anonymous - http - 2 * internal,
+            amqp: files - refused - lingering - http_anonymous - http - bridges,
             refused,
             lingering,
             http_anonymous,
             http,
             internal,
+            bridges,
         }
     }
 }
@@ -105,7 +108,7 @@ mod tests {
     fn the_store_keeps_its_files_whatever_the_limit_is() {
         let limit = raise_limit();
         assert_eq!(Some(limit), getrlimit(Resource::Nofile).maximum.or(Some(u64::MAX)));
-        for (limit, amqp) in [(256, 82), (1_024, 221), (65_536, 58_698)] {
+        for (limit, amqp) in [(256, 82), (1_024, 221), (65_536, 53_806)] {
             assert_eq!(Sockets::within(limit).amqp, amqp, "{limit}");
         }
     }

@@ -13,6 +13,7 @@ pub mod directory;
 mod fairness;
 pub mod fatal;
 pub mod files;
+pub mod internal;
 pub mod listener;
 pub mod mailbox;
 pub mod metadata;

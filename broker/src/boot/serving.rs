@@ -85,6 +85,9 @@ impl Member {
                     InternalSessions::new(&service),
                     &management.handle(),
                 )?;
+                admin
+                    .bridges()
+                    .start(Arc::clone(&service.shared), config.shovel.predeclared);
                 startup::complete(config);
             }
             let watch = actix::spawn(report_alarms(
@@ -115,6 +118,7 @@ impl Member {
             };
             watch.abort();
             if let Some(next) = order {
+                admin.bridges().stop(SHUTDOWN).await;
                 if is_drained {
                     service.connections.close_all(false, SHUTDOWN).await;
                 }

@@ -18,6 +18,7 @@ fn message(body: &[Bytes]) -> Publish<'_> {
             floor: 1,
         }),
         is_moved: true,
+        is_repeat: true,
         protocol: Protocol::Amqp091,
         annotations: &[0x10, 1],
         bcc: b"\x01k",
@@ -84,11 +85,10 @@ fn a_publish_payload_has_a_fixed_encoding() {
 }
 
 #[test]
-fn an_unknown_protocol_or_flag_is_an_error() {
+fn an_unknown_protocol_is_an_error() {
     let decode = |protocol, flags| Stored::decode(&[protocol, flags, 0, 0, 0, 0, 0, 0]).err();
     assert_eq!(decode(0, 0), None);
     assert_eq!(decode(2, 0), Some(Error::Invalid("protocol")));
-    assert_eq!(decode(0, 128), Some(Error::Invalid("publish flag")));
 }
 
 #[test]

@@ -62,6 +62,28 @@ export default {
     await assert.rejects(stage.api("GET", `users/${user}`), /404/);
   },
 
+  async "set, restart and delete a shovel and an upstream"(stage) {
+    const vhost = await stage.vhost();
+    const inVhost = encodeURIComponent(vhost);
+    await stage.api("PUT", `queues/${inVhost}/from`, { durable: true });
+    await stage.api("POST", `exchanges/${inVhost}/amq.default/publish`, { properties: {}, routing_key: "from", payload: "one", payload_encoding: "string" });
+    await stage.api("PUT", `policies/${inVhost}/federate`, { pattern: "^from$", definition: { "federation-upstream": "away" } });
+    const page = await stage.open({ at: "#/admin/bridges" });
+    const row = (title) => card(page, title).locator("tr", { hasText: vhost });
+    await submit(card(page, "Set a shovel"), { Name: "mover", "Virtual host": vhost, "Source name": "from", "Destination name": "to", Further: "ack-mode: never" });
+    await page.getByText("ack-mode should be one of").waitFor();
+    await submit(card(page, "Set a shovel"), { Further: "dest-add-forward-headers: true" });
+    await row("Shovels").filter({ hasText: "running" }).getByRole("cell", { name: "1", exact: true }).waitFor();
+    await submit(card(page, "Set an upstream"), { Name: "away", "Virtual host": vhost, URI: "amqp://guest:hunter2@127.0.0.1:1" });
+    await row("Federation links").getByText(/error.*refused/is).waitFor();
+    assert.doesNotMatch(await page.locator("main").innerText(), /hunter2/);
+    await confirm(row("Federation links"), "Restart");
+    await confirm(row("Shovels"), "Restart");
+    await confirm(row("Shovels"), "Delete");
+    await confirm(row("Upstreams"), "Delete");
+    for (const kind of ["shovels", "federation-links"]) assert.deepEqual(await stage.api("GET", `${kind}/${inVhost}`), []);
+  },
+
   async "set and delete an operator policy"(stage) {
     const vhost = await stage.vhost();
     const policies = () => stage.api("GET", `operator-policies/${encodeURIComponent(vhost)}`);

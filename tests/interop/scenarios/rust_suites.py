@@ -17,17 +17,11 @@ from private_cluster import LEADERS_APART, Cluster, make_certificate, run
 # For each suite, the reasons why tests do not apply, with patterns of their names.
 LEFT_OUT = {
     "client": {
-        "Warren has no shovels": ["_dynamic_shovel_tests::"],
-        "Warren has no federation": ["_queue_federation_tests::.*_federation_upstream($|_with|_fetch)"],
+        "Warren's shovels do not speak AMQP 1.0": ["_dynamic_amqp10_shovel$"],
         "Warren does not serve the stream protocol": ["_health_check_protocol_listener_succeeds$"],
     },
     "admin": {
-        "Warren has no shovels": [r"^shovel_\w*tests::"],
-        "Warren has no federation": [
-            r"federation_\w*tests::",
-            # These tests use federation upstreams as their runtime parameters.
-            "^runtime_parameters_tests::test_(runtime_)?parameters_",
-        ],
+        "Warren's shovels do not speak AMQP 1.0": [r"^shovel_\w*tests::.*(amqp10|mixed_protocols)"],
         "they do not talk to a broker": ["^shell_completions_tests::", "^help_tests::", "^config_file_tests::"],
     },
 }

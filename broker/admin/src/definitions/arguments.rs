@@ -1,10 +1,10 @@
 //! Converts field tables and message properties to plain JSON, and JSON to tables. A round trip turns a field type that
 //! JSON lacks into the closest type that JSON has.
 
-use bytes::Bytes;
 use serde_json::{Map, Value as Json, json};
+use warren_core::model::Properties;
+pub use warren_core::model::from_json;
 use warren_core::model::table::{Table, Value as Field};
-use warren_core::model::{Properties, ShortStr};
 
 pub fn to_json(table: &Table) -> Json {
     let mut fields = Map::new();
@@ -64,30 +64,4 @@ fn value(field: &Field) -> Json {
         Field::Array(items) => items.iter().map(value).collect(),
         Field::Table(table) => to_json(table),
     }
-}
-
-/// Converts a JSON object to a field table. Fails if a name is too long for one.
-pub fn from_json(fields: &Map<String, Json>) -> Result<Table, String> {
-    let mut table = Table::new();
-    for (name, value) in fields {
-        let name = ShortStr::try_from(name.clone()).map_err(|error| format!("argument '{name}': {error}"))?;
-        // Push instead of `insert`, which would compare each name with all earlier ones. A JSON object's keys are
-        // unique.
-        table.0.push((name, field(value)?));
-    }
-    Ok(table)
-}
-
-fn field(value: &Json) -> Result<Field, String> {
-    Ok(match value {
-        Json::Null => Field::Void,
-        Json::Bool(value) => Field::Bool(*value),
-        Json::Number(number) => match number.as_i64() {
-            Some(number) => Field::I64(number),
-            None => Field::F64(number.as_f64().unwrap_or_default()),
-        },
-        Json::String(text) => Field::LongStr(Bytes::copy_from_slice(text.as_bytes())),
-        Json::Array(items) => Field::Array(items.iter().map(field).collect::<Result<_, _>>()?),
-        Json::Object(fields) => Field::Table(from_json(fields)?),
-    })
 }

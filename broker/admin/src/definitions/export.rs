@@ -162,8 +162,17 @@ fn parameters(catalog: &Catalog, vhost: &str) -> Vec<Value> {
     let own = catalog
         .parameters()
         .filter(|(of, component, ..)| *of == vhost && !component.is_empty());
-    let own =
-        own.map(|(_, component, name, value)| json!({"component": component, "name": name, "value": parsed(value)}));
+    let own = own.map(|(_, component, name, value)| {
+        let mut row = json!({"component": component, "name": name, "value": parsed(value)});
+        // Without this, an import would free a tenant's shovel or upstream from the tenant's permissions.
+        if let Some(user) = catalog
+            .parameter(vhost, component, name)
+            .and_then(|set| set.user.as_ref())
+        {
+            row["set_by"] = json!(user.as_str());
+        }
+        row
+    });
     let operators = catalog.policies(vhost, true).map(|policy| {
         json!({
             "component": "operator_policy",
@@ -220,7 +229,17 @@ fn exchanges(catalog: &Catalog, vhost: &str) -> Vec<Value> {
         })
     };
     let own = |exchange: &&std::sync::Arc<Exchange>| !exchange.name.is_empty() && !exchange.name.starts_with("amq.");
-    catalog.exchanges(vhost).filter(own).map(row).collect()
+    let exchanges = catalog.exchanges(vhost).filter(own);
+    exchanges
+        .filter(|exchange| !is_of_link(catalog, vhost, &exchange.name))
+        .map(row)
+        .collect()
+}
+
+/// Whether another broker's federation link has declared the exchange for itself.
+fn is_of_link(catalog: &Catalog, vhost: &str, exchange: &str) -> bool {
+    let exchange = catalog.exchange(vhost, exchange);
+    exchange.is_some_and(|exchange| exchange.kind == warren_core::exchange::Kind::FederationUpstream)
 }
 
 fn bindings(catalog: &Catalog, vhost: &str) -> Vec<Value> {
@@ -237,7 +256,11 @@ fn bindings(catalog: &Catalog, vhost: &str) -> Vec<Value> {
         warren_core::metadata::Destination::Queue(name) => catalog
             .queue(vhost, name)
             .is_some_and(|queue| queue.exclusive_owner.is_none()),
-        warren_core::metadata::Destination::Exchange(_) => true,
+        warren_core::metadata::Destination::Exchange(name) => !is_of_link(catalog, vhost, name),
     };
-    catalog.bindings(vhost).filter(to_shared).map(row).collect()
+    let bindings = catalog.bindings(vhost).filter(to_shared);
+    bindings
+        .filter(|binding| !is_of_link(catalog, vhost, &binding.source))
+        .map(row)
+        .collect()
 }

@@ -177,6 +177,17 @@ fn document() -> Value {
 }
 
 #[test]
+fn a_tenants_shovel_keeps_its_limits_through_export_and_import() {
+    let document = |shovel: Value| json!({"parameters": [shovel]});
+    let mut shovel = json!({"vhost": "/", "component": "shovel", "name": "s", "value": {}, "set_by": "tenant"});
+    let mut world = World::new();
+    assert_eq!(world.import(&document(shovel.clone()), None), 1);
+    assert_eq!(export::vhost(world.catalog(), "/")["parameters"][0]["set_by"], "tenant");
+    shovel["set_by"] = Value::Null;
+    assert_eq!(world.import(&document(shovel), None), 0);
+}
+
+#[test]
 fn export_and_import_round_trip() {
     let mut world = World::new();
     assert!(world.import(&document(), None) > 10);

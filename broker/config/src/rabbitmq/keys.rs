@@ -58,6 +58,7 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("proxy_protocol", "amqp.proxy_protocol", SWITCH),
     ("queue_leader_locator", "cluster.queue_leader_locator", Kind::Words(&[("least-leaders", "balanced"), ("random", "balanced")])),
     ("quorum_queue.initial_cluster_size", "cluster.group_size", Kind::Limit(1, 7)),
+    ("shovel.topology.predeclared", "shovel.predeclared", SWITCH),
     ("ssl_cert_login_from", "tls.cert_login_from", Kind::Same),
     ("ssl_cert_login_san_index", "tls.cert_login_san_index", Kind::Same),
     ("ssl_cert_login_san_type", "tls.cert_login_san_type", Kind::Same),

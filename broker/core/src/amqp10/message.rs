@@ -55,6 +55,8 @@ impl<'a> Incoming<'a> {
         Ok(Self {
             sections,
             attributes: MessageAttributes {
+                origin: None,
+                is_repeat: false,
                 persistent: header.durable,
                 priority: header.priority,
                 ttl_ms: header.ttl_ms.map(u64::from),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use warren_proto::NodeId;
 use warren_proto::machine::Meta;
 
-use super::change::{AddUser, Bootstrap, Change, DeclareQueue, DescribeVhost, Parameter, SetPermissions};
+use super::change::{AddUser, Bootstrap, Change, DeclareQueue, DescribeVhost, SetPermissions};
 use super::edit::{Edit, VHOST_IDS};
 use super::limits::Limits;
 use super::objects::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
@@ -313,16 +313,10 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         }
         Change::SetParameter(parameter) => {
             edit.catalog.check_parameter(&parameter)?;
-            let Parameter {
-                vhost,
-                component,
-                name,
-                value,
-            } = parameter;
-            if !(vhost.is_empty() && component.is_empty()) {
-                edit.catalog.space(&vhost)?;
+            if !(parameter.vhost.is_empty() && parameter.component.is_empty()) {
+                edit.catalog.space(&parameter.vhost)?;
             }
-            edit.catalog.parameters.insert((vhost, component, name), value.into());
+            edit.catalog.parameters.insert(parameter.key(), parameter.into());
         }
         Change::ClearParameter { vhost, component, name } => {
             let known = edit.catalog.parameters.remove(&(vhost, component, name));

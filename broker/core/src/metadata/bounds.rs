@@ -73,10 +73,7 @@ impl Change {
 impl Catalog {
     /// Refuses a new parameter if there are too many.
     pub(super) fn check_parameter(&self, parameter: &Parameter) -> Result<(), Refusal> {
-        let Parameter {
-            vhost, component, name, ..
-        } = parameter.clone();
-        let is_new = !self.parameters.contains_key(&(vhost, component, name));
+        let is_new = !self.parameters.contains_key(&parameter.key());
         check_count("parameters in a cluster", self.parameters.len() + usize::from(is_new))
     }
 }

@@ -271,13 +271,25 @@ pub struct SetTopicPermission {
 }
 
 /// A runtime parameter, opaque to the machine. It is a global parameter if vhost and component are empty.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parameter {
     pub vhost: VhostName,
     pub component: String,
     pub name: String,
     /// The parameter's value, as JSON text.
     pub value: String,
+    /// For a shovel or an upstream: the user whose permissions limit its ends in this cluster; `None`: no limits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<UserName>,
+    /// For a shovel or an upstream: it comes from a backup, and does not run until it is restarted or set again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stopped: bool,
+}
+
+impl Parameter {
+    pub(super) fn key(&self) -> (VhostName, String, String) {
+        (self.vhost.clone(), self.component.clone(), self.name.clone())
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use std::{fmt, sync::Arc};
 
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
-use warren_proto::record::SessionId;
+use warren_proto::record::{Origin, SessionId};
 use warren_proto::{GroupId, NodeId};
 
 use super::arguments::{Arguments, DeadLetterStrategy, Kind, Overflow};
@@ -233,6 +233,12 @@ impl Queue {
             Placement::Replicated { recovery_epoch, .. } => *recovery_epoch,
             Placement::Transient { .. } => 0,
         }
+    }
+
+    /// The number under which other queues deduplicate what comes from this one. It changes with a forced recovery,
+    /// because the queue may have lost part of its log and then reuses the numbers of messages and dead letters.
+    pub fn source_number(&self) -> u64 {
+        (self.group ^ self.recovery_epoch().rotate_left(32)) & !Origin::FORWARDED
     }
 
     /// Whether all replicas, and so all of the queue's messages, were lost permanently.

@@ -173,13 +173,8 @@ fn write_settings(catalog: &Catalog, out: &mut Writer) {
             }));
         }
     }
-    for ((vhost, component, name), value) in &catalog.parameters {
-        out.push(Row::Parameter(Parameter {
-            vhost: vhost.clone(),
-            component: component.clone(),
-            name: name.clone(),
-            value: value.to_string(),
-        }));
+    for parameter in catalog.parameters.values() {
+        out.push(Row::Parameter(Parameter::clone(parameter)));
     }
     for policy in catalog.vhosts.values().flat_map(|space| space.policies.values()) {
         out.push(Row::Policy(policy.set.clone()));
@@ -308,8 +303,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
         }
         Row::TopicPermission(set) => edit.put_topic_permission(set),
         Row::Parameter(parameter) => {
-            let key = (parameter.vhost, parameter.component, parameter.name);
-            edit.catalog.parameters.insert(key, parameter.value.into());
+            edit.catalog.parameters.insert(parameter.key(), parameter.into());
         }
         Row::Policy(set) => {
             let space = edit.catalog.vhosts.get_mut(&*set.vhost).ok_or(Error::Order)?;

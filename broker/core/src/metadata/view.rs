@@ -13,13 +13,13 @@ use rustc_hash::FxHashSet;
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
-use super::Effect;
 use super::arguments::Kind;
 use super::objects::{Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, User, Vhost};
 use super::permission::{Permission, TopicPermissions};
 use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
+use super::{Effect, Parameter};
 use crate::auth::LoginAttempt;
 use crate::exchange::{Matcher, RoutingInput, Target};
 use crate::model::{Table, Value};
@@ -119,7 +119,7 @@ pub struct Catalog {
     /// Topic permissions by user and vhost. Every entry has a permission for at least one exchange.
     pub(super) topics: OrdMap<(UserName, VhostName), Arc<TopicPermissions>>,
     /// The runtime parameters, by vhost, component and name; global parameters have neither vhost nor component.
-    pub(super) parameters: OrdMap<(VhostName, String, String), Arc<str>>,
+    pub(super) parameters: OrdMap<(VhostName, String, String), Arc<Parameter>>,
     pub(super) vhosts: OrdMap<VhostName, VhostContents>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
     /// Exclusive queues by owner.
@@ -487,8 +487,18 @@ impl Catalog {
 
     /// The value of a global runtime parameter.
     pub fn global_parameter(&self, name: &str) -> Option<serde_json::Value> {
-        let key = (VhostName::from(""), String::new(), name.to_owned());
-        serde_json::from_str(self.parameters.get(&key)?).ok()
+        serde_json::from_str(&self.parameter("", "", name)?.value).ok()
+    }
+
+    pub fn parameter(&self, vhost: &str, component: &str, name: &str) -> Option<&Arc<Parameter>> {
+        self.parameters.get(&(vhost.into(), component.into(), name.into()))
+    }
+
+    /// A vhost's runtime parameters of one component, sorted by name.
+    pub fn parameters_of<'a>(&'a self, vhost: &'a str, component: &'a str) -> impl Iterator<Item = &'a Arc<Parameter>> {
+        let first = (VhostName::from(vhost), component.to_owned(), String::new());
+        let all = self.parameters.range(first..).map(|(_, parameter)| parameter);
+        all.take_while(move |parameter| *parameter.vhost == *vhost && parameter.component == component)
     }
 
     /// The cluster name, if an operator has set one.
@@ -501,7 +511,7 @@ impl Catalog {
     pub fn parameters(&self) -> impl Iterator<Item = (&VhostName, &str, &str, &str)> {
         self.parameters
             .iter()
-            .map(|((vhost, component, name), value)| (vhost, component.as_str(), name.as_str(), &**value))
+            .map(|((vhost, component, name), set)| (vhost, component.as_str(), name.as_str(), set.value.as_str()))
     }
 
     /// A vhost's user policies or operator policies, sorted by name.

@@ -94,6 +94,26 @@ pub fn with_headers(properties: &Bytes, headers: Option<&Table>, keep_expiration
     Ok(out.freeze())
 }
 
+/// Takes the properties that are present in `replacements` from there, and removes the user id unless `keep_user_id`.
+/// All other properties are copied byte for byte.
+pub fn with_replaced(properties: &Bytes, replacements: &Bytes, keep_user_id: bool) -> Result<Bytes, Error> {
+    let mut values: [&[u8]; 16] = [&[]; 16];
+    let mut flags = 0;
+    for encoded in [properties, replacements] {
+        walk(encoded, |flag, at| {
+            if flag != flag::USER_ID || keep_user_id {
+                flags |= flag;
+                values[flag.leading_zeros() as usize] = &encoded[at];
+            }
+            Ok(())
+        })?;
+    }
+    let mut out = BytesMut::with_capacity(properties.len() + replacements.len());
+    out.put_u16(flags);
+    values.into_iter().for_each(|value| out.put_slice(value));
+    Ok(out.freeze())
+}
+
 /// Replaces reply-to, if it is present. All other properties are copied byte for byte.
 pub fn with_reply_to(properties: &Bytes, reply_to: &str) -> Result<Bytes, Error> {
     let mut found = None;

@@ -182,22 +182,20 @@ pub(crate) enum Query {
         #[arg(long)]
         used: bool,
     },
-    /// For scripts: there are no shovels, federation links, connections of the stream protocol and the like
+    /// For scripts: there are no connections of the stream protocol and the like
     #[command(hide = true, aliases = [
-        "federation_status", "list_channel_interceptors", "list_mqtt_connections",
+        "list_channel_interceptors", "list_mqtt_connections",
         "list_operator_policies_with_classic_queue_mirroring", "list_stomp_connections",
-        "list_policies_with_classic_queue_mirroring", "list_stream_connections", "list_stream_consumer_groups",
+        "list_policies_with_classic_queue_mirroring", "list_stream_consumer_groups",
         "list_stream_consumers", "list_stream_group_consumers", "list_stream_publishers", "list_trust_store_certificates",
     ])]
-    ShovelStatus {
+    ListStreamConnections {
         #[arg(hide = true)]
         columns: Vec<String>,
         #[arg(long, hide = true)]
         stream: Option<String>,
         #[arg(long, hide = true)]
         reference: Option<String>,
-        #[arg(long = "only-down", hide = true)]
-        only_down: bool,
     },
     /// Lists the nodes that the node knows of
     DiscoverPeers,

@@ -90,7 +90,7 @@ pub(super) fn query(query: Query, vhost: String) -> Result<Plan, Exit> {
             Plan::result(Request::Ping, "Cluster reported no deprecated features in use")
                 .with_banner("Checking if any deprecated features are used ...".to_owned())
         }
-        Query::ShovelStatus { .. } => {
+        Query::ListStreamConnections { .. } => {
             let columns = super::Columns {
                 names: Vec::new(),
                 framed: false,

@@ -56,6 +56,7 @@ pub(super) fn plan(command: Node, vhost: String) -> Result<Plan, Exit> {
                 component: String::new(),
                 name: "cluster_name".to_owned(),
                 value: serde_json::Value::from(name).to_string(),
+                setter: None,
             };
             Plan::done(request, "").with_banner(banner)
         }

@@ -211,6 +211,7 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
                 component,
                 name,
                 value,
+                setter: None,
             };
             done(request, banner)
         }
@@ -230,6 +231,7 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
                 component: String::new(),
                 name,
                 value,
+                setter: None,
             };
             done(request, banner)
         }

@@ -23,8 +23,8 @@ fn commands_without_a_call() {
         ),
         (&["list_deprecated_features", "--used"], ""),
         (&["autocomplete", "list_queues"], "list_queues\n"),
-        (&["shovel_status"], ""),
-        (&["federation_status", "--only-down", "--formatter", "json"], "[\n]\n"),
+        (&["list_stream_connections"], ""),
+        (&["list_mqtt_connections", "--formatter", "json"], "[\n]\n"),
     ];
     for (line, expected) in cases {
         let exit = parse(line, &[]).expect_err("no call is made");
@@ -294,11 +294,11 @@ fn plugins_are_built_in_or_explicitly_enabled() {
         ),
         ("disable nosuch", management, 0, "unchanged", None),
         (
-            "set rabbitmq_shovel",
+            "set rabbitmq_stomp",
             management,
             0,
-            "rabbitmq_shovel",
-            Some("[rabbitmq_shovel].\n"),
+            "rabbitmq_stomp",
+            Some("[rabbitmq_stomp].\n"),
         ),
         ("list -q -E -m", management, 0, "rabbitmq_management\n", None),
         ("list -q -E -m mqtt", mqtt, 0, "rabbitmq_mqtt\n", None),

@@ -13,7 +13,7 @@
 //!
 //! The copy is the message as it was first published, with its deaths: see [`Revived`].
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::rc::Rc;
 
 use serde_json::{Map, Value, json};
@@ -25,12 +25,13 @@ use warren_core::name::UserName;
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::clock;
 use warren_runtime::contain::contain_future;
+use warren_runtime::internal::{Client, Unconfirmed};
 use warren_runtime::queue::Revived;
 use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
 
 use crate::access::{is_administrator, may_see, user_of};
 use crate::answer::{Answer, Answered};
-use crate::client::{Client, Received};
+use crate::client::Received;
 use crate::permits::Permits;
 use crate::request::{Call, Fields};
 use crate::{Api, queues};
@@ -220,7 +221,7 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Answered {
         return Err(Answer::unavailable("the queue did not answer"));
     };
     let target = api.client(&call, &vhost).await?;
-    client.consume(&name, CONSUMER_TAG).await?;
+    client.consume(&name, CONSUMER_TAG, Default::default(), true).await?;
     let row = ReplayRow {
         id: rand::random::<u32>(),
         node: api.admin.own_name().to_owned(),
@@ -246,8 +247,7 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Answered {
             noted: Instant::now(),
             source: client,
             target,
-            unconfirmed: BTreeMap::new(),
-            published: 0,
+            unconfirmed: Unconfirmed::default(),
             kept: 0,
         };
         let outcome = match contain_future(replay.run()).await {
@@ -273,9 +273,8 @@ struct Replay {
     /// The consuming session. It is read only while the confirm window has room, so the backlog stays in the queue.
     source: Client,
     target: Client,
-    /// Maps the publish sequence number of each unconfirmed copy to the original's delivery tag.
-    unconfirmed: BTreeMap<u64, u64>,
-    published: u64,
+    /// The delivery tag of the original of each unconfirmed copy.
+    unconfirmed: Unconfirmed<u64>,
     /// The number of skipped messages. They stay unacked until the replay ends.
     kept: u64,
 }
@@ -284,7 +283,7 @@ impl Replay {
     async fn run(&mut self) -> Result<(), Refusal> {
         let mut outcome = self.move_messages().await;
         // Also after an error: a copy that is confirmed now would be a duplicate if its original were requeued.
-        while !self.unconfirmed.is_empty() {
+        while self.unconfirmed.iter().len() > 0 {
             let confirm = self.target.confirm().await;
             let confirm = confirm.map_err(|refusal| outcome.clone().err().unwrap_or(refusal))?;
             let settled = self.settle(confirm);
@@ -306,6 +305,7 @@ impl Replay {
                 self.row.state = ReplayState::Stopped;
                 break;
             };
+            let got = Received::decode(&got)?;
             self.row.looked_at += 1;
             if self.plan.takes(&got) {
                 if let Some(pace) = self.plan.pace {
@@ -350,8 +350,7 @@ impl Replay {
         let copy = Revived::new(&got.stored, &queue);
         let copy = copy.ok_or_else(|| Refusal::new(Reason::InternalError, "A message cannot be read"))?;
         self.target.put(&queue, copy.as_publish()).await?;
-        self.published += 1;
-        self.unconfirmed.insert(self.published, got.delivery_tag);
+        self.unconfirmed.push(got.delivery_tag);
         Ok(())
     }
 
@@ -360,7 +359,7 @@ impl Replay {
         while let Some(confirm) = self.target.try_confirm()? {
             self.settle(confirm)?;
         }
-        while self.unconfirmed.len() >= UNCONFIRMED_MAX {
+        while self.unconfirmed.iter().len() >= UNCONFIRMED_MAX {
             let confirm = self.target.confirm().await?;
             self.settle(confirm)?;
         }
@@ -370,13 +369,9 @@ impl Replay {
     /// Acks the originals of the confirmed copies.
     fn settle(&mut self, confirm: Confirm) -> Result<(), Refusal> {
         let safe: Vec<u64> = match confirm {
-            Confirm::Ack { tag, multiple: true } => {
-                let later = self.unconfirmed.split_off(&(tag + 1));
-                std::mem::replace(&mut self.unconfirmed, later).into_values().collect()
-            }
-            Confirm::Ack { tag, .. } => self.unconfirmed.remove(&tag).into_iter().collect(),
+            Confirm::Ack { tag, multiple } => self.unconfirmed.take(tag, multiple).collect(),
             Confirm::Nack { tag, .. } => {
-                self.unconfirmed.remove(&tag);
+                self.unconfirmed.take(tag, false).for_each(drop);
                 let text = "The target refuses messages: it may be full";
                 return Err(Refusal::new(Reason::PreconditionFailed, text));
             }

@@ -127,12 +127,6 @@ struct DeadLetterFanout {
     waiting_since_ms: u64,
 }
 
-/// The id under which target queues deduplicate this queue's dead letters. It changes with a forced recovery, because
-/// the queue may have lost part of its log and then reuses dead-letter numbers.
-fn source_number(queue: &Queue) -> u64 {
-    queue.group ^ queue.recovery_epoch().rotate_left(32)
-}
-
 impl DeadLetterPublisher {
     pub(super) fn new(queue: Arc<Queue>, directory: Arc<Directory>, view: View) -> Self {
         let publisher = Self {
@@ -333,7 +327,7 @@ impl DeadLetterPublisher {
         };
         session.fanout = Some(DeadLetterFanout {
             origin: Origin {
-                group: source_number(&queue),
+                group: queue.source_number(),
                 id,
                 floor,
             },

@@ -115,6 +115,7 @@ mod tests {
             ttl_ms: None,
             origin: None,
             is_moved: false,
+            is_repeat: false,
             protocol: warren_proto::record::Protocol::Amqp091,
             annotations: &[],
             bcc: &[],

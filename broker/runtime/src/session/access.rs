@@ -113,10 +113,9 @@ impl Session {
         if self.granted.iter().any(|(had, of)| *had == access && of == name) {
             return true;
         }
-        let granted = self
-            .permission
-            .as_ref()
-            .is_some_and(|permission| permission.allows(access, name));
+        let permission = self.permission.as_ref();
+        let granted =
+            self.login.is_unrestricted || permission.is_some_and(|permission| permission.allows(access, name));
         if granted {
             if self.granted.len() == GRANTED_MAX {
                 self.granted.pop_front();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use warren_core::metadata::{Kind, Outcome};
 use warren_core::queue::client::{Accepted, ChannelId, QueueNotice, RequestKind};
 use warren_proto::queue::reply::Kind as Reply;
-use warren_proto::record::{Delivery, Events, NumberRange, Outcome as Settlement};
+use warren_proto::record::{Delivery, Events, NumberRange, Outcome as Settlement, Stored};
 
 use super::counts::LimitUsage;
 use super::{Answer, Consumer, Operation, OutputBacklog, PublishOutcome, Reason, Refusal, Session};
@@ -69,7 +69,7 @@ pub struct Got {
     /// The number of ready messages left in the queue.
     pub ready: u64,
     pub(super) group: u64,
-    pub(super) kind: Kind,
+    pub(crate) kind: Kind,
     pub(super) no_ack: bool,
 }
 
@@ -188,7 +188,7 @@ impl Session {
     fn next_delivery(&mut self) -> Option<Event> {
         let (bytes, now_ms) = (self.unread_bytes(), self.now_ms);
         let arrived = self.arrived.as_mut()?;
-        let Some(delivery) = arrived.deliveries.next() else {
+        let Some(mut delivery) = arrived.deliveries.next() else {
             // Some replies, such as the one to a consumer's cancellation, come after the deliveries.
             if let Some(client) = self.queues.known(arrived.events.group) {
                 client.finish(&arrived.events, now_ms, &mut self.notices);
@@ -197,6 +197,7 @@ impl Session {
             self.notify(|session, _| session.count_unread());
             return None;
         };
+        delivery.redelivered |= Stored::peek_repeat(&delivery.payload);
         let (events, group) = (&arrived.events, arrived.events.group);
         if self.queues.skip(
             events,

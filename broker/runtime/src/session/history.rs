@@ -253,6 +253,7 @@ impl Session {
             ttl_ms: properties.expiration.as_ref().and_then(|text| expiration_ms(text).ok()),
             origin: None,
             is_moved: false,
+            is_repeat: false,
             ..stored.with_body(&body)
         };
         let groups: Arc<[u64]> = targets.iter().map(|queue| queue.group).collect();

@@ -33,6 +33,8 @@ pub(super) struct Login {
     refusal: Option<Refusal>,
     /// The client is part of the broker, and has no socket.
     pub(super) is_internal: bool,
+    /// The client acts for the broker itself, and has every permission.
+    pub(super) is_unrestricted: bool,
 }
 
 fn not_allowed<T>(text: String) -> Result<T, Refusal> {
@@ -174,9 +176,10 @@ impl Session {
     }
 
     /// For a client within the broker, which has checked the user itself: takes the place of the login and the tuning.
-    pub fn act_for(&mut self, user: UserName) {
-        self.login.is_internal = true;
-        self.user = user;
+    /// Without a user, the client has every permission.
+    pub(crate) fn act_for(&mut self, user: Option<UserName>) {
+        (self.login.is_internal, self.login.is_unrestricted) = (true, user.is_none());
+        self.user = user.unwrap_or_default();
         self.phase = Phase::Opening;
     }
 
@@ -233,7 +236,7 @@ impl Session {
         let Some(known) = catalog.vhost(vhost) else {
             return not_allowed(format!("vhost {vhost} not found"));
         };
-        if catalog.permission(user, vhost).is_none() {
+        if catalog.permission(user, vhost).is_none() && !self.login.is_unrestricted {
             return not_allowed(format!("access to vhost '{vhost}' refused for user '{user}'"));
         }
         Ok(known.name.clone())

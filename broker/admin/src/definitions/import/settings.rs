@@ -1,16 +1,10 @@
 //! Plans the import of policies and parameters.
 
 use serde_json::{Map, Value};
+use warren_bridge::definition::faults;
 use warren_core::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
 use super::{Checked, Entry, Importer, Phase};
-
-/// Parameter components that belong to RabbitMQ plugins, each with the reason why it has no effect here.
-const WITHOUT_EFFECT: &[(&str, &str)] = &[
-    ("shovel", "there are no shovels here, so no message is moved"),
-    ("federation-upstream", "there is no federation here"),
-    ("federation-upstream-set", "there is no federation here"),
-];
 
 impl Importer<'_> {
     pub(super) fn global_parameter(&mut self, entry: &Entry<'_>) -> Checked<()> {
@@ -19,6 +13,7 @@ impl Importer<'_> {
             component: String::new(),
             name: entry.name("name")?.to_owned(),
             value: entry.fields.get("value").unwrap_or(&Value::Null).to_string(),
+            ..Parameter::default()
         };
         self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
         Ok(())
@@ -105,20 +100,40 @@ impl Importer<'_> {
                 }
             }
             _ => {
-                let known = WITHOUT_EFFECT.iter().find(|(known, _)| *known == component);
-                let why = known.map_or("nothing here reads such parameters", |(_, why)| why);
-                self.note(format!(
-                    "{component} '{name}' in vhost '{vhost}' is kept, but has no effect: {why}"
-                ));
                 let parameter = Parameter {
                     vhost: vhost.into(),
                     component: component.to_owned(),
                     name: name.to_owned(),
                     value: value.to_string(),
+                    user: entry.fields.get("set_by").and_then(Value::as_str).map(Into::into),
+                    is_stopped: false,
                 };
-                self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
+                self.component_parameter(entry, parameter);
             }
         }
         Ok(())
+    }
+
+    /// Keeps a parameter even if it is invalid or its component unknown, so that the rest of the document is imported.
+    fn component_parameter(&mut self, entry: &Entry<'_>, parameter: Parameter) {
+        let Parameter {
+            vhost, component, name, ..
+        } = &parameter;
+        let kept = format!("{component} '{name}' in vhost '{vhost}' is kept, but");
+        match faults(self.catalog, &parameter, None) {
+            None => self.note(format!("{kept} has no effect: nothing here reads such parameters")),
+            Some(mut faults) => {
+                // The document may bring the user of a local URI, who is not in the catalog yet.
+                faults.retain(|fault| !fault.starts_with("user "));
+                if !faults.is_empty() {
+                    self.note(format!("{kept} is invalid: {}", faults.join("; ")));
+                }
+            }
+        }
+        // An unchanged bridge keeps its setter's limits, and stays stopped if it comes from a backup.
+        let known = self.catalog.parameter(vhost, component, name);
+        if known.is_none_or(|known| known.value != parameter.value) {
+            self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
+        }
     }
 }

@@ -22,7 +22,7 @@ impl Importer<'_> {
         // Skip the exchanges that federation links declare for themselves, which some exports include.
         if kind == "x-federation-upstream" {
             self.note(format!(
-                "exchange '{name}' in vhost '{vhost}' left out: there is no federation here"
+                "exchange '{name}' in vhost '{vhost}' left out: its federation link declares it again"
             ));
             return Ok(());
         }

@@ -6,15 +6,17 @@ use super::Definition;
 use crate::metadata::arguments::age_ms;
 use crate::metadata::arguments::keys::{operator_merge, policy_rule};
 use crate::model::short_str::LEN_MAX;
+use crate::pattern::Pattern;
 
 const RETRY_TYPE: &str = "delayed-retry-type";
 const RETRY_MIN: &str = "delayed-retry-min";
 const RETRY_MAX: &str = "delayed-retry-max";
+const UPSTREAM_PATTERN: &str = "federation-upstream-pattern";
 
-/// Whether operators should be warned that the key has no effect here: mirroring, federation and sharding.
+/// Whether operators should be warned that the key has no effect here: mirroring and sharding.
 pub fn is_without_effect(key: &str) -> bool {
     let others = ["queue-master-locator", "routing-key", "shards-per-node"];
-    key.starts_with("ha-") || key.starts_with("federation-") || others.contains(&key)
+    key.starts_with("ha-") || others.contains(&key)
 }
 
 /// Whether the key is allowed in operator policies.
@@ -49,6 +51,25 @@ pub fn check_definition(definition: &Definition, operator: bool) -> Result<(), S
             let kind = value.as_str().unwrap_or_default();
             return Err(format!("{RETRY_MIN} is required when {RETRY_TYPE} is {kind}"));
         }
+    }
+    if definition
+        .keys()
+        .filter(|key| key.starts_with("federation-upstream"))
+        .count()
+        > 1
+    {
+        return Err(format!(
+            "cannot specify federation-upstream, federation-upstream-set or {UPSTREAM_PATTERN} together"
+        ));
+    }
+    if let Some(Err(error)) = definition
+        .get(UPSTREAM_PATTERN)
+        .and_then(Value::as_str)
+        .map(Pattern::new)
+    {
+        return Err(format!(
+            "{UPSTREAM_PATTERN} should be regular expression but is invalid: {error}"
+        ));
     }
     let number = |key: &str| definition.get(key).and_then(Value::as_u64);
     match (number(RETRY_MIN), number(RETRY_MAX)) {

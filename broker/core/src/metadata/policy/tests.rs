@@ -301,6 +301,11 @@ fn bad_definitions_name_the_key() {
             json!({"delayed-retry-min": 10, "delayed-retry-max": 5}),
             "delayed-retry-max (5) must not be smaller than delayed-retry-min (10)",
         ),
+        (
+            false,
+            json!({"federation-upstream": "u", "federation-upstream-pattern": "^u"}),
+            "cannot specify federation-upstream, federation-upstream-set or federation-upstream-pattern together",
+        ),
     ] {
         assert_eq!(check_definition(&definition(value), operator), Err(expected.to_owned()));
     }

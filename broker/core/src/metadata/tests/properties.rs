@@ -213,7 +213,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         }),
         1 => (any::<bool>(), vhost()).prop_map(|(global, vhost)| {
             let (vhost, component) = if global { ("".into(), "") } else { (vhost, "c") };
-            Change::SetParameter(Parameter { vhost, component: component.into(), name: "n".into(), value: "1".into() })
+            Change::SetParameter(Parameter { vhost, component: component.into(), name: "n".into(), value: "1".into(), ..Parameter::default() })
         }),
         1 => vhost().prop_map(|vhost| Change::ClearParameter { vhost, component: "c".into(), name: "n".into() }),
     ]

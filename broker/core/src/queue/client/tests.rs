@@ -22,6 +22,7 @@ fn publish(client: &mut QueueClient, tag: u64, body: &'static [u8], now_ms: u64)
         ttl_ms: None,
         origin: None,
         is_moved: false,
+        is_repeat: false,
         protocol: warren_proto::record::Protocol::Amqp091,
         annotations: &[],
         bcc: &[],

@@ -105,7 +105,7 @@ impl QueueMachine {
             return true;
         }
         let size = self.size(payload);
-        if self.exceeds_limit(size, origin.is_some()) {
+        if self.exceeds_limit(size, origin.is_some_and(|origin| origin.is_dead_letter())) {
             self.totals.refused += 1;
             if self.config.settings.overflow == Overflow::RejectPublishDlx && !message.is_moved {
                 self.live_entries.add();

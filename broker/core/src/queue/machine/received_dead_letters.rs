@@ -1,22 +1,22 @@
-//! Remembers which dead letters this queue has received from other queues, in order to drop duplicates. A queue sends a
-//! dead letter again if its leader fails before it has recorded the delivery in its log.
+//! Remembers which messages this queue has received from other queues, in order to drop duplicates. A queue sends a dead
+//! letter again if its leader fails before it has recorded the delivery in its log, and a shovel does the same.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use warren_proto::record::Origin;
 
 /// The number of source queues to remember. If there are more, the least recently active one is forgotten.
 pub(super) const SOURCES_MAX: usize = 1_024;
-/// The number of dead letters to remember for each source queue. A queue never has more in flight.
-pub(super) const NUMBERS_MAX: usize = 4_096;
+/// The number of ranges to remember for each source queue. A queue never has more dead letters in flight.
+pub(super) const RANGES_MAX: usize = 4_096;
 
 /// The dead letters that were received from one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReceivedFrom {
     /// Dead letters with lower numbers will not be sent again.
     pub(super) floor: u64,
-    /// The numbers of the received dead letters, from `floor` on.
-    pub(super) numbers: BTreeSet<u64>,
+    /// The received numbers, as the first and the last of each range.
+    pub(super) ranges: BTreeMap<u64, u64>,
     /// The index of the log entry with the latest dead letter from this source queue.
     pub(super) index: u64,
 }
@@ -34,21 +34,24 @@ impl ReceivedDeadLetters {
     }
 
     pub(super) fn contains(&self, origin: &Origin) -> bool {
-        self.queues
-            .get(&origin.group)
-            .is_some_and(|received| origin.id < received.floor || received.numbers.contains(&origin.id))
+        self.queues.get(&origin.group).is_some_and(|received| {
+            let range = received.ranges.range(..=origin.id).next_back();
+            origin.id < received.floor || range.is_some_and(|(_, last)| origin.id <= *last)
+        })
     }
 
     pub(super) fn record(&mut self, origin: &Origin, index: u64) {
         let received = self.queues.entry(origin.group).or_default();
         received.index = index;
-        if origin.floor > received.floor {
-            received.floor = origin.floor;
-            received.numbers = received.numbers.split_off(&origin.floor);
+        received.floor = received.floor.max(origin.floor);
+        match received.ranges.range_mut(..=origin.id).next_back() {
+            Some((_, last)) if origin.id <= last.saturating_add(1) => *last = origin.id.max(*last),
+            _ => drop(received.ranges.insert(origin.id, origin.id)),
         }
-        received.numbers.insert(origin.id);
-        if received.numbers.len() > NUMBERS_MAX {
-            received.numbers.pop_first();
+        while let Some((_, last)) = received.ranges.first_key_value()
+            && (*last < received.floor || received.ranges.len() > RANGES_MAX)
+        {
+            received.ranges.pop_first();
         }
         if self.queues.len() > SOURCES_MAX {
             let quiet = self

@@ -23,6 +23,7 @@ fn publish(id: u64, first_seq: u64) -> Bytes {
         ttl_ms: None,
         origin: None,
         is_moved: false,
+        is_repeat: false,
         protocol: warren_proto::record::Protocol::Amqp091,
         annotations: &[],
         bcc: &[],

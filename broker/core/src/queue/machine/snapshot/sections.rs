@@ -39,7 +39,7 @@ use crate::queue::machine::dead_letters::DeadLetters;
 use crate::queue::machine::delayed::DelayedMessage;
 use crate::queue::machine::handover::Handover;
 use crate::queue::machine::ready::Message;
-use crate::queue::machine::received_dead_letters::{NUMBERS_MAX, ReceivedFrom, SOURCES_MAX};
+use crate::queue::machine::received_dead_letters::{RANGES_MAX, ReceivedFrom, SOURCES_MAX};
 use crate::queue::machine::stream::{Chunk, Stream};
 use crate::queue::machine::{DeadLetter, Modified, Reason, Totals};
 
@@ -161,8 +161,11 @@ impl QueueMachine {
                 out.u64(group);
                 out.u64(seen.floor);
                 out.u64(seen.index);
-                out.count(seen.numbers.len());
-                seen.numbers.iter().for_each(|id| out.u64(*id));
+                out.count(seen.ranges.len());
+                for (first, last) in &seen.ranges {
+                    out.u64(*first);
+                    out.u64(*last);
+                }
             }
         }
         if self.last_used_ms > 0 {
@@ -490,8 +493,8 @@ impl QueueMachine {
             let group = reader.u64()?;
             groups.check(group, "received dead letters")?;
             let (floor, index) = (reader.u64()?, reader.u64()?);
-            let numbers = reader.u32()?;
-            if numbers as usize > NUMBERS_MAX {
+            let ranges = reader.u32()?;
+            if ranges as usize > RANGES_MAX {
                 return Err(INVALID);
             }
             let mut seen = ReceivedFrom {
@@ -500,10 +503,10 @@ impl QueueMachine {
                 ..ReceivedFrom::default()
             };
             let mut ids = Ascending(None);
-            for _ in 0..numbers {
-                let id = reader.u64()?;
-                ids.check(id, "received dead letters")?;
-                seen.numbers.insert(id);
+            for _ in 0..ranges {
+                let (first, last) = (reader.u64()?, reader.u64()?);
+                ids.check(first, "received dead letters")?;
+                seen.ranges.insert(first, last);
             }
             self.received_dead_letters.restore(group, seen);
         }

@@ -479,6 +479,7 @@ const MESSAGE: Publish<'static> = Publish {
     ttl_ms: None,
     origin: None,
     is_moved: false,
+    is_repeat: false,
     protocol: warren_proto::record::Protocol::Amqp091,
     annotations: &[],
     bcc: &[],

@@ -1,4 +1,4 @@
-//! The shell of the HTTP API's client: a task on the API's thread that owns the session's mailbox and timer.
+//! The shell of an internal client: a task on its owner's thread that owns the session's mailbox and timer.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -6,15 +6,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::contain::contain;
+use crate::directory::SessionEvent;
+use crate::session::host::{Host, Shared};
+use crate::session::{Drive as _, Origin, Refusal, Session};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use warren_core::name::UserName;
-use warren_runtime::contain::contain;
-use warren_runtime::directory::SessionEvent;
-use warren_runtime::session::host::{Host, Shared};
-use warren_runtime::session::{Drive as _, Origin, Refusal, Session};
 
 use super::state::State;
 use super::unavailable;
@@ -22,17 +22,17 @@ use super::unavailable;
 /// Maximum number of events in one turn.
 const TURN_EVENTS_MAX: usize = 64;
 
-/// What a handler and its task share.
+/// What the owner and its task share.
 pub(super) struct Handle {
     /// The state is `None` after a panic, which may have left it half-changed.
     parts: RefCell<(Option<State>, Host)>,
     pub(super) wake_task: Notify,
-    pub(super) wake_handler: Notify,
+    pub(super) wake_owner: Notify,
 }
 
 impl Handle {
     /// Registers a session of `user` with the node, and starts its task on this thread.
-    pub(super) fn start(shared: &Arc<Shared>, user: UserName, peer: IpAddr) -> Rc<Self> {
+    pub(super) fn start(shared: &Arc<Shared>, user: Option<UserName>, peer: IpAddr) -> Rc<Self> {
         // The mailbox needs no bound of its own: credit bounds deliveries, and the unapplied commands bound the rest.
         let (events_tx, events_rx) = mpsc::unbounded_channel();
         // Statistics and the firehose name a client by two socket addresses, of which only this much exists.
@@ -45,7 +45,7 @@ impl Handle {
         let handle = Rc::new(Self {
             parts: RefCell::new((Some(State::new(host.session(), user)), host)),
             wake_task: Notify::new(),
-            wake_handler: Notify::new(),
+            wake_owner: Notify::new(),
         });
         actix_rt::spawn(Rc::clone(&handle).run(events_rx));
         handle
@@ -67,12 +67,12 @@ impl Handle {
             });
             match result {
                 Ok(result) => return Ok(result),
-                Err(panic) => tracing::error!(%panic, "a session of the HTTP API has crashed"),
+                Err(panic) => tracing::error!(%panic, "an internal session has crashed"),
             }
             host.on_crashed();
         }
         *slot = None;
-        Err(unavailable("the request's session has crashed"))
+        Err(unavailable("the session has crashed"))
     }
 
     async fn run(self: Rc<Self>, mut events_rx: UnboundedReceiver<SessionEvent>) {
@@ -100,7 +100,7 @@ impl Handle {
                 tick_ms = tick_ms.into_iter().chain(state.next_tick_ms()).min();
                 (!state.session.is_over()).then(|| tick_ms.unwrap_or(0).saturating_sub(now_ms))
             });
-            self.wake_handler.notify_one();
+            self.wake_owner.notify_one();
             let Ok(Some(delay_ms)) = turned else { break };
             if !events.is_empty() {
                 continue;

@@ -1,27 +1,26 @@
-//! The HTTP API's client as a protocol without bytes: keeps the session's events until the handler takes them.
+//! The internal client as a protocol without bytes: keeps the session's events until the owner takes them.
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
+use crate::session::consume::Consume;
+use crate::session::describe::Details;
+use crate::session::limits::{ADMISSION_POLL_MS, LARGE_MESSAGE_BYTES};
+use crate::session::publish::Message;
+use crate::session::replies::{no_reply_consumer, wants_reply};
+use crate::session::{
+    Answer, Buffered, Confirm, Event, Ledger, Name, Progress, Protocol, Reason, Refusal, Session, Tags,
+};
+use crate::statistics::{ChannelGauges, ChannelReport, SessionQuota};
 use warren_core::amqp10::message::Incoming;
 use warren_core::message::{Invalid, MessageAttributes};
-use warren_core::model::{PropertySummary, peek_properties};
+use warren_core::model::peek_properties;
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::{self, Delivery, Outcome as Settlement, Publish};
-use warren_runtime::session::content::Content;
-use warren_runtime::session::describe::Details;
-use warren_runtime::session::limits::{ADMISSION_POLL_MS, LARGE_MESSAGE_BYTES};
-use warren_runtime::session::publish::Message;
-use warren_runtime::session::replies::{no_reply_consumer, wants_reply};
-use warren_runtime::session::{
-    Answer, Buffered, Confirm, Event, Ledger, Name, Progress, Protocol, Reason, Refusal, Session, Tags,
-};
-use warren_runtime::statistics::{ChannelGauges, ChannelReport, SessionQuota};
 
-use super::{Received, check_encoded_len, unavailable};
+use super::{Outgoing, Received, unavailable};
 
-/// After publishing this many bytes, the handler waits for a flush, because the memory limits count only flushed bytes.
+/// After publishing this many bytes, the owner waits for a flush, because the memory limits count only flushed bytes.
 const UNFLUSHED_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct State {
@@ -30,16 +29,19 @@ pub(super) struct State {
     ledger: Option<Ledger>,
     /// Why the broker has ended the session.
     failure: Option<Refusal>,
-    /// The handler has ended the session.
+    /// The owner has ended the session.
     is_closed: bool,
     reply: Option<Result<Reply, Refusal>>,
-    /// Confirms that the handler has not taken: at most one for each publish that it still waits for.
+    /// Confirms that the owner has not taken: at most one for each publish that it still waits for.
     confirms: VecDeque<Confirm>,
     /// The consumer's id, if there is one.
-    pub(super) consumer: Option<u32>,
-    /// Deliveries that the handler has not taken, and their size. They are not in the ledger yet.
+    consumer: Option<u32>,
+    /// Deliveries that the owner has not taken, and their size. They are not in the ledger yet.
     deliveries: VecDeque<Delivery>,
     untaken_bytes: usize,
+    /// Untaken deliveries that are in the ledger, because their consumer is cancelled. They precede `deliveries`.
+    recorded: VecDeque<Received>,
+    is_cancelling: bool,
     /// The next message to publish waits for the node's memory limits to admit it.
     is_announced: bool,
     unflushed_bytes: usize,
@@ -87,11 +89,16 @@ impl Protocol for State {
             (Event::Deliver(_, delivery), _) => {
                 self.set_untaken(self.untaken_bytes + delivery.payload.len());
                 self.deliveries.push_back(delivery);
+                self.record_if_cancelling();
             }
             (Event::Got(_, got), Some(ledger)) => {
-                if let Some((tag, content)) = ledger.got(&mut self.session, &got) {
-                    let message = received(tag, &got.delivery, &content, got.ready);
-                    self.reply = Some(message.map(|message| Reply::Message(Box::new(message))));
+                if let Some((delivery_tag, _)) = ledger.got(&mut self.session, &got) {
+                    self.reply = Some(Ok(Reply::Message(Box::new(Received {
+                        delivery_tag,
+                        message_count: got.ready,
+                        delivery: got.delivery,
+                        kind: got.kind,
+                    }))));
                 }
             }
             (Event::ConsumerEnded(_, _, timeout), _) => {
@@ -106,7 +113,7 @@ impl Protocol for State {
                 self.drop_deliveries();
                 self.fail(unavailable("the cluster does not answer in time"));
             }
-            // It has no login, no socket, no prefetch limit and no direct replies.
+            // It has no login, no socket, no channel-wide prefetch limit and no direct replies.
             _ => {}
         }
     }
@@ -129,7 +136,7 @@ impl Protocol for State {
         self.is_announced.then_some(ADMISSION_POLL_MS)
     }
 
-    /// An announced message has begun. Its bytes are counted by the HTTP server.
+    /// An announced message has begun. The owner counts its bytes.
     fn buffered(&self) -> Buffered {
         Buffered {
             unfinished: self.is_announced.into(),
@@ -150,7 +157,7 @@ impl Protocol for State {
 }
 
 impl State {
-    pub(super) fn new(mut session: Session, user: UserName) -> Self {
+    pub(super) fn new(mut session: Session, user: Option<UserName>) -> Self {
         session.act_for(user);
         Self {
             session,
@@ -162,6 +169,8 @@ impl State {
             consumer: None,
             deliveries: VecDeque::new(),
             untaken_bytes: 0,
+            recorded: VecDeque::new(),
+            is_cancelling: false,
             is_announced: false,
             unflushed_bytes: 0,
         }
@@ -203,13 +212,17 @@ impl State {
         self.reply.take()
     }
 
-    /// Records the size of the next message to publish. A large one waits for a turn, which decides whether it has room.
-    pub(super) fn announce(&mut self, size: usize) {
-        self.is_announced = true;
+    /// Records the size of the next message to publish, and returns true, unless that was done. A large one waits for a
+    /// turn, which decides whether it has room.
+    pub(super) fn announce(&mut self, size: usize) -> bool {
+        if std::mem::replace(&mut self.is_announced, true) {
+            return false;
+        }
         self.session.announce(size as u64);
         if size as u64 > LARGE_MESSAGE_BYTES {
             self.unflushed_bytes = UNFLUSHED_BYTES_MAX;
         }
+        true
     }
 
     /// Whether flow control and the memory limits allow publishing the message given to [`State::announce`].
@@ -218,57 +231,51 @@ impl State {
     }
 
     /// Publishes the message whose size was given to [`State::announce`]. Returns whether it was routed.
-    pub(super) fn publish(
-        &mut self,
-        exchange: &str,
-        routing_key: &str,
-        properties: &Bytes,
-        body: &Bytes,
-    ) -> Result<bool, Refusal> {
+    pub(super) fn publish(&mut self, outgoing: &Outgoing) -> Result<bool, Refusal> {
         self.is_announced = false;
-        check_encoded_len("properties", properties.len(), self.session.limits())?;
-        let summary = peek_properties(properties).map_err(Invalid::from)?;
-        if wants_reply(&summary) {
-            return Err(no_reply_consumer());
+        self.session.check_body_size(outgoing.body.len() as u64)?;
+        let (protocol, properties, body, mut attributes, mut summary) = match &outgoing.properties {
+            Some(properties) => {
+                let summary = peek_properties(properties).map_err(Invalid::from)?;
+                if wants_reply(&summary) {
+                    return Err(no_reply_consumer());
+                }
+                let (attributes, body) = (MessageAttributes::read(properties, &summary)?, outgoing.body.clone());
+                (record::Protocol::Amqp091, properties.clone(), body, attributes, summary)
+            }
+            None => {
+                let read = Incoming::read(&outgoing.body);
+                let read = read.map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
+                (
+                    record::Protocol::Amqp10,
+                    read.properties,
+                    read.body,
+                    read.attributes,
+                    read.summary,
+                )
+            }
+        };
+        let mut address = (outgoing.exchange.as_str(), outgoing.routing_key.as_str());
+        if let Some(forwarded) = &outgoing.forwarded {
+            (attributes.origin, attributes.is_repeat) = (forwarded.origin, forwarded.is_repeat);
+            summary.user_id = None;
+            if let Some(queue) = &forwarded.queue {
+                (address, attributes.copies) = (("", queue.as_str()), None);
+            }
         }
-        let attributes = MessageAttributes::read(properties, &summary)?;
-        let message = Message {
-            protocol: record::Protocol::Amqp091,
-            exchange,
-            routing_key,
-            properties,
+        self.unflushed_bytes += properties.len() + body.len();
+        let mut message = Message {
+            protocol,
+            exchange: address.0,
+            routing_key: address.1,
+            properties: &properties,
             attributes: &attributes,
-            body: std::slice::from_ref(body),
+            body: &[body],
         };
-        self.send(&message, &summary)
-    }
-
-    /// Like [`State::publish`], for an encoded AMQP 1.0 message.
-    pub(super) fn publish_sections(
-        &mut self,
-        exchange: &str,
-        routing_key: &str,
-        sections: &Bytes,
-    ) -> Result<bool, Refusal> {
-        self.is_announced = false;
-        let incoming =
-            Incoming::read(sections).map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
-        let message = Message {
-            protocol: record::Protocol::Amqp10,
-            exchange,
-            routing_key,
-            properties: &incoming.properties,
-            attributes: &incoming.attributes,
-            body: &[incoming.body],
-        };
-        self.send(&message, &incoming.summary)
-    }
-
-    fn send(&mut self, message: &Message<'_>, summary: &PropertySummary) -> Result<bool, Refusal> {
-        let targets = self.session.route(message, summary)?;
-        self.unflushed_bytes += message.properties.len() + message.body.iter().map(Bytes::len).sum::<usize>();
+        let targets = self.session.route(&message, &summary)?;
+        (message.exchange, message.routing_key) = (&outgoing.exchange, &outgoing.routing_key);
         let (ledger, session) = self.channel()?;
-        Ok(ledger.publish(session, message, &targets, true, None).is_routed)
+        Ok(ledger.publish(session, &message, &targets, true, None).is_routed)
     }
 
     /// Writes the message whose size was given to [`State::announce`] straight into a queue.
@@ -283,18 +290,50 @@ impl State {
         self.confirms.pop_front()
     }
 
-    pub(super) fn take_delivery(&mut self) -> Option<Result<Received, Refusal>> {
-        let mut taken = None;
-        while taken.is_none() {
-            let delivery = self.deliveries.pop_front()?;
-            self.set_untaken(self.untaken_bytes - delivery.payload.len());
-            self.ledger
-                .as_mut()?
-                .deliver(&mut self.session, &delivery, |_, _, tag, content| {
-                    taken = Some(received(tag, &delivery, content, 0));
-                });
+    pub(super) fn consume(&mut self, queue: &str, tag: &str, consume: Consume) -> Result<(), Refusal> {
+        let channel = self.channel()?.0.channel();
+        let consumer = self.session.check_consumer(channel, queue, consume)?;
+        (self.consumer, self.is_cancelling) = (Some(consumer.id), false);
+        self.start(|session, channel| Ok(session.attach(channel, tag, consumer, None)))
+    }
+
+    pub(super) fn cancel(&mut self) -> Result<(), Refusal> {
+        self.is_cancelling = true;
+        self.record_if_cancelling();
+        let consumer = self.consumer.unwrap_or_default();
+        self.start(|session, _| Ok(session.cancel(consumer).unwrap_or(Progress::Done(Answer::Changed))))
+    }
+
+    /// The ledger only takes the deliveries of a consumer that exists.
+    fn record_if_cancelling(&mut self) {
+        while self.is_cancelling
+            && let Some(received) = self.record_next()
+        {
+            self.recorded.push_back(received);
         }
-        taken
+    }
+
+    pub(super) fn take_delivery(&mut self) -> Option<Received> {
+        self.recorded.pop_front().or_else(|| self.record_next())
+    }
+
+    fn record_next(&mut self) -> Option<Received> {
+        loop {
+            let (delivery, mut recorded) = (self.deliveries.pop_front()?, None);
+            self.set_untaken(self.untaken_bytes - delivery.payload.len());
+            let ledger = self.ledger.as_mut()?;
+            ledger.deliver(&mut self.session, &delivery, |_, consumer, tag, _| {
+                recorded = Some((tag, consumer.kind))
+            });
+            if let Some((delivery_tag, kind)) = recorded {
+                return Some(Received {
+                    delivery_tag,
+                    message_count: 0,
+                    delivery,
+                    kind,
+                });
+            }
+        }
     }
 
     pub(super) fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
@@ -331,33 +370,20 @@ impl State {
 
     fn drop_deliveries(&mut self) {
         self.deliveries.clear();
+        self.recorded.clear();
         self.set_untaken(0);
     }
-}
-
-fn received(
-    delivery_tag: u64,
-    delivery: &Delivery,
-    content: &Content<'_>,
-    message_count: u64,
-) -> Result<Received, Refusal> {
-    let properties = content.decoded_properties();
-    Ok(Received {
-        delivery_tag,
-        redelivered: delivery.redelivered,
-        exchange: String::from_utf8_lossy(content.exchange).into_owned(),
-        routing_key: String::from_utf8_lossy(content.routing_key).into_owned(),
-        message_count,
-        properties: properties.ok_or_else(|| unavailable("a message cannot be read"))?,
-        body: content.body(),
-        stored: delivery.payload.clone(),
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use crate::budget::NodeMemory;
+    use crate::directory::{NotSent, SessionEvent};
+    use crate::session::life::LINGER_MS;
+    use crate::session::{BatchSender, Drive as _, Effect, Limits, Neighbours, Origin};
+    use bytes::Bytes;
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
     use warren_core::metadata::{AddUser, Bootstrap, Change, MetadataMachine, Request, View};
@@ -365,10 +391,6 @@ mod tests {
     use warren_proto::machine::{Machine as _, Meta};
     use warren_proto::queue::Resync;
     use warren_proto::record::{Command, Events, SessionId};
-    use warren_runtime::budget::NodeMemory;
-    use warren_runtime::directory::{NotSent, SessionEvent};
-    use warren_runtime::session::life::LINGER_MS;
-    use warren_runtime::session::{BatchSender, Drive as _, Effect, Limits, Neighbours, Origin};
 
     use super::*;
 
@@ -425,7 +447,7 @@ mod tests {
         let (limits, rng) = (Arc::new(limits.clone()), StdRng::seed_from_u64(0));
         let mut state = State::new(
             Session::new(limits, &Neighbours::default(), id, origin, view, rng, 1),
-            "u".into(),
+            Some("u".into()),
         );
         state.act(|session| session.open("v"));
         assert!(matches!(state.take_reply(), Some(Ok(_))));

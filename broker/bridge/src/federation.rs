@@ -1,0 +1,497 @@
+//! Federation links. Names, arguments and headers are those of RabbitMQ's plugin, so that either broker can take over
+//! from the other, and both can be in one chain.
+//!
+//! ```text
+//!  upstream                                               │ here
+//!  exchange ── our bindings ─▶ inner exchange ─▶ queue ── │ ── exchange link ─▶ exchange
+//!                                                queue ── │ ── queue link ────▶ queue, while its consumers wait
+//! ```
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
+use warren_codec::uri::Uri;
+use warren_core::exchange::{self, HopFilter, RECEIVED_FROM, Work};
+
+use crate::definition::{Bridge, Link};
+use crate::end::{Dial, End, Error, Message, Result, declaration, flagged_declaration, prepend, queue_binding};
+use crate::pump::{Consumer, Pump};
+use crate::run::Steps;
+use crate::status::Report;
+use crate::supervisor::TICK;
+
+/// The argument that lists the brokers through which a binding has come, the latest first.
+const BOUND_FROM: &str = "x-bound-from";
+const PURPOSE: &str = "x-internal-purpose";
+/// The name of a cluster whose operator has not given it one.
+const DEFAULT_CLUSTER_NAME: &str = "warren";
+/// How often an exchange link checks that its inner exchange exists.
+const CHECK_INTERVAL: Duration = Duration::from_secs(90);
+/// How long the connection that changes bindings is kept for further changes.
+const CONTROL_IDLE: Duration = Duration::from_secs(5);
+/// The shortest time in which a busy queue link looks whether consumers still wait.
+const DEMAND_INTERVAL_MIN: Duration = Duration::from_millis(5);
+/// Encoded properties without any value.
+const NO_PROPERTIES: Bytes = Bytes::from_static(&[0, 0]);
+
+/// A routing key with arguments.
+type Binding = (ShortStr, Table);
+
+pub(crate) struct ExchangeLink<'a> {
+    dial: Dial<'a>,
+    vhost: &'a str,
+    link: &'a Link,
+    cluster: String,
+    upstream_cluster: String,
+    upstream_uri: Uri,
+    queue: ShortStr,
+    /// There are two names for the inner exchange, with the letters A and B. A link that starts binds the unused one and
+    /// then deletes the other, so that stale bindings go and no message is missed.
+    letter: char,
+    /// The bindings of the inner exchange, and the routing version from which they follow.
+    bound: BTreeSet<Binding>,
+    routing_version: u64,
+    /// A second connection, on which answers do not wait behind deliveries, and when it was last used.
+    control: Option<(End, Instant)>,
+    check_due: Instant,
+}
+
+impl<'a> ExchangeLink<'a> {
+    fn new(dial: Dial<'a>, bridge: &'a Bridge, link: &'a Link, upstream: &End) -> Result<Self> {
+        let (cluster, vhost, local) = (dial.context.cluster_name(), &*bridge.vhost, &link.local);
+        let suffix = match (upstream.uri.vhost == vhost, link.remote == *local) {
+            (true, true) => String::new(),
+            (true, false) => format!(":{local}"),
+            (false, _) => format!(":{vhost}:{local}"),
+        };
+        let queue = format!("federation: {} -> {cluster}{suffix}", link.remote);
+        if ShortStr::new(&format!("{queue} A")).is_err() {
+            return Err(Error::new(format!(
+                "the name '{queue}' is too long for the upstream's queue and exchange"
+            )));
+        }
+        Ok(Self {
+            dial,
+            vhost,
+            link,
+            cluster,
+            upstream_cluster: upstream.cluster_name(),
+            upstream_uri: upstream.uri.clone(),
+            queue: ShortStr::cut(&queue),
+            letter: 'B',
+            bound: BTreeSet::new(),
+            routing_version: 0,
+            control: None,
+            check_due: Instant::now() + CHECK_INTERVAL,
+        })
+    }
+
+    pub(crate) async fn connect(
+        dial: Dial<'a>,
+        bridge: &'a Bridge,
+        link: &'a Link,
+        report: &Report,
+    ) -> Result<(Pump, Self)> {
+        let destination = open_downstream(dial, bridge).await?;
+        let mut source = dial.open("upstream", &link.upstream.uris).await?;
+        let mut this = Self::new(dial, bridge, link, &source)?;
+        report.status().warning = match &this.cluster {
+            _ if source.is_local() => String::new(),
+            name if *name == this.upstream_cluster || name == DEFAULT_CLUSTER_NAME => format!(
+                "this cluster is called '{name}', which other clusters may be too: they would share the upstream's queue, and \
+                 their messages would be taken for a loop. Give it a name of its own with set_cluster_name"
+            ),
+            _ => String::new(),
+        };
+        source
+            .call(declaration(&this.queue, Some(&this.queue_arguments())))
+            .await?;
+        if source.find(exchange_declaration(&link.remote, None)).await?.is_none() {
+            let catalog = dial.context.catalog();
+            let local = catalog.expect_exchange(this.vhost, &link.local)?;
+            let like_local = (
+                local.kind.name(),
+                (local.durable, local.auto_delete, false),
+                local.arguments.unpack(),
+            );
+            source
+                .call(exchange_declaration(&link.remote, Some(like_local)))
+                .await?;
+        }
+        this.replace_inner(&mut source).await?;
+        let consumer = Consumer {
+            queue: this.queue.clone(),
+            tag: link.upstream.consumer_tag.clone(),
+            arguments: Table::new(),
+            flow: link.upstream.flow,
+        };
+        Ok((Pump::new(source, destination, consumer, report).await?, this))
+    }
+
+    /// Deletes what the link has declared at its upstream, with the messages that wait there.
+    pub(crate) async fn clean_up(dial: Dial<'a>, bridge: &'a Bridge, link: &'a Link) -> Result<()> {
+        let mut upstream = dial.open("upstream", &link.upstream.uris).await?;
+        let this = Self::new(dial, bridge, link, &upstream)?;
+        for letter in ['A', 'B'] {
+            upstream.call(exchange_deletion(this.inner(letter))).await?;
+        }
+        let deletion = Method::QueueDelete {
+            queue: this.queue,
+            if_unused: false,
+            if_empty: false,
+            no_wait: false,
+        };
+        upstream.call(deletion).await.map(drop)
+    }
+
+    fn inner(&self, letter: char) -> ShortStr {
+        ShortStr::cut(&format!("{} {letter}", self.queue))
+    }
+
+    fn queue_arguments(&self) -> Table {
+        let (upstream, mut arguments) = (&self.link.upstream, Table::new());
+        arguments.insert(PURPOSE, "federation");
+        arguments.insert("x-queue-type", upstream.queue_type);
+        for (name, ms) in [
+            ("x-expires", upstream.expires_ms),
+            ("x-message-ttl", upstream.message_ttl_ms),
+        ] {
+            ms.into_iter()
+                .for_each(|ms| arguments.insert(name, i64::try_from(ms).unwrap_or(i64::MAX)));
+        }
+        arguments
+    }
+
+    fn inner_arguments(&self) -> Table {
+        let mut arguments = Table::new();
+        arguments.insert("x-max-hops", i64::from(self.link.upstream.hops_max));
+        arguments.insert("x-downstream-name", self.cluster.clone());
+        arguments.insert("x-downstream-vhost", self.vhost.to_owned());
+        arguments.insert(PURPOSE, "federation");
+        arguments
+    }
+
+    async fn replace_inner(&mut self, upstream: &mut End) -> Result<()> {
+        let has_a = upstream
+            .find(exchange_declaration(&self.inner('A'), None))
+            .await?
+            .is_some();
+        let has_b = upstream
+            .find(exchange_declaration(&self.inner('B'), None))
+            .await?
+            .is_some();
+        if has_a && has_b {
+            // A start was interrupted, and either may lack bindings. B gets them all, so that A can go.
+            self.bind_inner(upstream).await?;
+            upstream.call(exchange_deletion(self.inner('A'))).await?;
+        }
+        let unused;
+        (self.letter, unused) = if has_b { ('A', 'B') } else { ('B', 'A') };
+        let inner = |kind: exchange::Kind| {
+            exchange_declaration(
+                &self.inner(self.letter),
+                Some((kind.name(), (true, true, true), self.inner_arguments())),
+            )
+        };
+        // An old RabbitMQ without its plugin refuses the type by closing the connection.
+        match self
+            .open_upstream()
+            .await?
+            .call(inner(exchange::Kind::FederationUpstream))
+            .await
+        {
+            Err(error) if error.is(ReplyCode::CommandInvalid) || error.is(ReplyCode::PreconditionFailed) => {
+                upstream.call(inner(exchange::Kind::Fanout)).await?
+            }
+            declared => declared?,
+        };
+        self.bind_inner(upstream).await?;
+        upstream.call(exchange_deletion(self.inner(unused))).await.map(drop)
+    }
+
+    async fn bind_inner(&mut self, upstream: &mut End) -> Result<()> {
+        upstream
+            .call(queue_binding(&self.queue, &self.inner(self.letter), ShortStr::empty()))
+            .await?;
+        self.bound.clear();
+        let wanted = self.wanted_bindings();
+        self.rebind(upstream, wanted).await
+    }
+
+    async fn open_upstream(&self) -> Result<End> {
+        self.dial
+            .open("upstream", std::slice::from_ref(&self.upstream_uri))
+            .await
+    }
+
+    /// The local exchange's bindings as the upstream gets them.
+    fn wanted_bindings(&mut self) -> BTreeSet<Binding> {
+        let catalog = self.dial.context.catalog();
+        self.routing_version = catalog.routing_version();
+        let bindings = catalog.bindings_from(self.vhost, &self.link.local);
+        bindings
+            .filter_map(|binding| {
+                Some((
+                    ShortStr::cut(&binding.routing_key),
+                    self.passed_on(binding.arguments.unpack())?,
+                ))
+            })
+            .collect()
+    }
+
+    /// Adds this hop to a binding's arguments. `None` if it has made all its hops, or comes from the upstream.
+    fn passed_on(&self, mut arguments: Table) -> Option<Table> {
+        let earlier = arguments.get(BOUND_FROM).and_then(Value::as_array).unwrap_or_default();
+        let mut earlier = earlier.iter().filter_map(Value::as_table).peekable();
+        let left = earlier.peek().and_then(|last| last.get("hops")?.as_i64());
+        let hops = left
+            .map_or(i64::MAX, |left| left.saturating_sub(1))
+            .min(self.link.upstream.hops_max.into());
+        let is_upstream = |hop: &Table| {
+            has_text(hop, "cluster-name", &self.upstream_cluster) && has_text(hop, "vhost", &self.upstream_uri.vhost)
+        };
+        if hops <= 0 || earlier.any(is_upstream) {
+            return None;
+        }
+        let mut hop = Table::new();
+        hop.insert("cluster-name", self.cluster.clone());
+        hop.insert("vhost", self.vhost.to_owned());
+        hop.insert(
+            "exchange",
+            format!("{}:{} {}", self.vhost, self.link.local, self.letter),
+        );
+        hop.insert("hops", i16::try_from(hops).ok()?);
+        prepend(&mut arguments, BOUND_FROM, hop);
+        Some(arguments)
+    }
+
+    async fn rebind(&mut self, upstream: &mut End, wanted: BTreeSet<Binding>) -> Result<()> {
+        let added = wanted.difference(&self.bound).map(|binding| (binding, true));
+        for (binding, is_added) in added.chain(self.bound.difference(&wanted).map(|binding| (binding, false))) {
+            let (routing_key, arguments) = binding.clone();
+            let (destination, source, no_wait) = (self.inner(self.letter), self.link.remote.clone(), false);
+            let method = match is_added {
+                true => Method::ExchangeBind {
+                    destination,
+                    source,
+                    routing_key,
+                    no_wait,
+                    arguments,
+                },
+                false => Method::ExchangeUnbind {
+                    destination,
+                    source,
+                    routing_key,
+                    no_wait,
+                    arguments,
+                },
+            };
+            upstream.call(method).await?;
+        }
+        self.bound = wanted;
+        Ok(())
+    }
+
+    async fn follow_bindings(&mut self) -> Result<()> {
+        let has_changed = self.routing_version != self.dial.context.catalog().routing_version();
+        let wanted = has_changed
+            .then(|| self.wanted_bindings())
+            .filter(|wanted| *wanted != self.bound);
+        self.control.take_if(|(_, used_at)| used_at.elapsed() > CONTROL_IDLE);
+        if wanted.is_none() && Instant::now() < self.check_due {
+            return Ok(());
+        }
+        let mut control = match self.control.take() {
+            Some((control, _)) => control,
+            None => self.open_upstream().await?,
+        };
+        match wanted {
+            Some(wanted) => self.rebind(&mut control, wanted).await?,
+            None => {
+                self.check_due = Instant::now() + CHECK_INTERVAL;
+                control
+                    .call(exchange_declaration(&self.inner(self.letter), None))
+                    .await?;
+            }
+        }
+        self.control = Some((control, Instant::now()));
+        Ok(())
+    }
+}
+
+impl Steps for ExchangeLink<'_> {
+    async fn step(&mut self, pump: &mut Pump) -> Result<bool> {
+        self.follow_bindings().await?;
+        pump.consume(true).await?;
+        // The upstream's exchange may be a fanout, which lets everything through.
+        let filter = HopFilter::of(&self.inner_arguments());
+        let edit = |message: &mut Message| {
+            let mut hop = Table::new();
+            hop.insert("uri", self.upstream_uri.shown.clone());
+            hop.insert("exchange", self.link.local.clone());
+            hop.insert("redelivered", message.is_repeat);
+            hop.insert("cluster-name", self.upstream_cluster.clone());
+            hop.insert("vhost", self.upstream_uri.vhost.clone());
+            message.exchange = self.link.local.clone();
+            message.replace_properties(&NO_PROPERTIES, self.link.upstream.keeps_user_id)?;
+            message.edit_headers(|headers| {
+                let is_admitted = filter.admits(Some(headers), &Work::default());
+                prepend(headers, RECEIVED_FROM, hop);
+                is_admitted
+            })
+        };
+        pump.turn(TICK, edit).await.map(|_| true)
+    }
+}
+
+pub(crate) struct QueueLink<'a> {
+    dial: Dial<'a>,
+    vhost: &'a str,
+    link: &'a Link,
+    /// The time until the next look at the local queue. It grows while nothing happens.
+    interval: Duration,
+}
+
+impl<'a> QueueLink<'a> {
+    pub(crate) async fn connect(
+        dial: Dial<'a>,
+        bridge: &'a Bridge,
+        link: &'a Link,
+        report: &Report,
+    ) -> Result<(Pump, Self)> {
+        let destination = open_downstream(dial, bridge).await?;
+        let mut source = dial.open("upstream", &link.upstream.uris).await?;
+        if !source.has_capability("consumer_priorities") {
+            return Err(Error::new("the upstream does not support consumer priorities"));
+        }
+        if source.find(declaration(&link.remote, None)).await?.is_none() {
+            let catalog = dial.context.catalog();
+            let local = catalog.expect_queue(&bridge.vhost, &link.local)?;
+            let flags = (local.declared_durable, false, local.auto_delete);
+            source
+                .call(flagged_declaration(
+                    &link.remote,
+                    Some(&local.arguments.unpack()),
+                    flags,
+                ))
+                .await?;
+        }
+        let consumer = Consumer {
+            queue: link.remote.clone(),
+            tag: link.upstream.consumer_tag.clone(),
+            // The upstream's own consumers go first, and a link is no demand for another link.
+            arguments: Table(vec![("x-priority".into(), Value::I64(-1))]),
+            flow: link.upstream.flow,
+        };
+        let this = Self {
+            dial,
+            vhost: &bridge.vhost,
+            link,
+            interval: DEMAND_INTERVAL_MIN,
+        };
+        Ok((Pump::new(source, destination, consumer, report).await?, this))
+    }
+
+    /// Whether the local queue is empty, and has a consumer that could take a message.
+    async fn has_demand(&self) -> Option<bool> {
+        let group = self.dial.context.catalog().queue(self.vhost, &self.link.local)?.group;
+        let queue = self.dial.context.describe(group).await?;
+        let mut consumers = queue.consumers.iter();
+        Some(queue.stats.ready == 0 && consumers.any(|one| one.has_credit && one.is_active && one.attach.priority >= 0))
+    }
+
+    fn edit(&self, message: &mut Message, uri: &str) -> Result<bool> {
+        let (local, remote, is_repeat) = (&self.link.local, &self.link.remote, message.is_repeat);
+        let exchange = std::mem::take(&mut message.exchange);
+        let routing_key = std::mem::replace(&mut message.routing_key, local.clone());
+        message.queue = Some(local.clone());
+        message.replace_properties(&NO_PROPERTIES, self.link.upstream.keeps_user_id)?;
+        message.edit_headers(|headers| {
+            if !headers.contains(RECEIVED_FROM) {
+                headers.insert("x-original-exchange", exchange);
+                headers.insert("x-original-routing-key", routing_key);
+            }
+            if let Some(keys) = headers.remove("CC") {
+                headers.insert("x-original-cc", keys);
+            }
+            let mut hops = headers
+                .get(RECEIVED_FROM)
+                .and_then(Value::as_array)
+                .unwrap_or_default()
+                .to_vec();
+            let is_same = |hop: &mut Value| {
+                hop.as_table()
+                    .is_some_and(|hop| has_text(hop, "uri", uri) && has_text(hop, "queue", remote))
+            };
+            let visits = hops
+                .extract_if(.., is_same)
+                .filter_map(|hop| hop.as_table()?.get("visit-count")?.as_i64())
+                .max();
+            let mut hop = Table::new();
+            hop.insert("uri", uri.to_owned());
+            hop.insert("queue", remote.clone());
+            hop.insert("redelivered", is_repeat);
+            hop.insert("visit-count", visits.unwrap_or(0).saturating_add(1));
+            hops.insert(0, hop.into());
+            headers.insert(RECEIVED_FROM, hops);
+            true
+        })
+    }
+}
+
+impl Steps for QueueLink<'_> {
+    async fn step(&mut self, pump: &mut Pump) -> Result<bool> {
+        // If the local queue is gone, the link is about to be removed.
+        if std::mem::take(&mut pump.is_queue_missing) {
+            self.dial.context.catalog().expect_queue(self.vhost, &self.link.local)?;
+        }
+        pump.consume(self.has_demand().await == Some(true)).await?;
+        let uri = pump.source.uri.shown.clone();
+        let has_moved = pump.turn(self.interval, |message| self.edit(message, &uri)).await?;
+        self.interval = if has_moved {
+            DEMAND_INTERVAL_MIN
+        } else {
+            TICK.min(self.interval + self.interval / 4)
+        };
+        Ok(true)
+    }
+}
+
+async fn open_downstream(dial: Dial<'_>, bridge: &Bridge) -> Result<End> {
+    let here = Uri::parse("amqp://", &bridge.vhost).map_err(Error::new)?;
+    dial.open("downstream", &[here]).await
+}
+
+fn has_text(table: &Table, name: &str, text: &str) -> bool {
+    table.get(name).and_then(Value::as_str) == Some(text)
+}
+
+/// An exchange's type, whether it is durable, auto-delete and internal, and its arguments.
+type Declared = (&'static str, (bool, bool, bool), Table);
+
+/// Without `declared`, the declaration is passive.
+fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> Method {
+    let passive = declared.is_none();
+    let (kind, (durable, auto_delete, internal), arguments) = declared.unwrap_or_default();
+    Method::ExchangeDeclare {
+        exchange: exchange.clone(),
+        kind: kind.into(),
+        passive,
+        durable,
+        auto_delete,
+        internal,
+        no_wait: false,
+        arguments,
+    }
+}
+
+fn exchange_deletion(exchange: ShortStr) -> Method {
+    Method::ExchangeDelete {
+        exchange,
+        if_unused: false,
+        no_wait: false,
+    }
+}

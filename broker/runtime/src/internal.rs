@@ -1,0 +1,331 @@
+//! A client within the broker: a session without a socket. The HTTP API, replays, shovels and federation links use it, so
+//! their permissions, limits, error texts and statistics are the same as for any client.
+//!
+//! ```text
+//!  owner ── Client ──▶ State: Session, Ledger ◀── task ◀──▶ queues, the metadata, statistics
+//! ```
+//!
+//! The owner starts a request in the [`State`] and waits there for the result. The [`task`] does the IO. It outlives the
+//! owner, so the session ends in order even if an HTTP client disconnects.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout_at};
+use warren_core::metadata::Kind;
+use warren_core::model::{ShortStr, Table};
+use warren_core::name::UserName;
+use warren_core::queue::client::ChannelId;
+use warren_proto::record::{Delivery, Origin, Outcome as Settlement, Publish};
+
+use self::state::{Reply, State};
+use self::task::Handle;
+use crate::alarms::Alarms;
+use crate::session::consume::Consume;
+use crate::session::content::Content;
+use crate::session::host::Shared;
+use crate::session::{Answer, Confirm, Progress, Reason, Refusal, Session, Tags};
+
+mod state;
+mod task;
+
+/// The timeout for each reply. A publish that cannot be committed is nacked shortly before this timeout.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// A session with one channel, with confirms. Dropping it ends the session.
+pub struct Client {
+    handle: Rc<Handle>,
+    alarms: Arc<Alarms>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+/// A message from a get or from a delivery.
+#[derive(Debug)]
+pub struct Received {
+    pub delivery_tag: u64,
+    /// For a get, the number of ready messages left in the queue.
+    pub message_count: u64,
+    pub delivery: Delivery,
+    kind: Kind,
+}
+
+impl Received {
+    pub fn content(&self) -> Content<'_> {
+        Content::of(&self.delivery, self.kind).expect("the ledger has read it")
+    }
+}
+
+/// A message to publish.
+#[derive(Clone, Debug, Default)]
+pub struct Outgoing {
+    pub exchange: ShortStr,
+    pub routing_key: ShortStr,
+    /// The encoded properties. Without them, `body` is an encoded AMQP 1.0 message.
+    pub properties: Option<Bytes>,
+    pub body: Bytes,
+    /// Set if a shovel or federation link passes the message on. Its user id is then not checked.
+    pub forwarded: Option<Forwarded>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Forwarded {
+    /// The only queue that gets the message, whatever its exchange and routing keys are.
+    pub queue: Option<ShortStr>,
+    /// See [`Publish`] for these two.
+    pub origin: Option<Origin>,
+    pub is_repeat: bool,
+}
+
+/// What a publisher keeps for each message until its confirm.
+#[derive(Debug)]
+pub struct Unconfirmed<T> {
+    by_number: BTreeMap<u64, T>,
+    published: u64,
+}
+
+impl<T> Default for Unconfirmed<T> {
+    fn default() -> Self {
+        Self {
+            by_number: BTreeMap::new(),
+            published: 0,
+        }
+    }
+}
+
+impl<T> Unconfirmed<T> {
+    /// Must follow each publish of the channel.
+    pub fn push(&mut self, kept: T) {
+        self.published += 1;
+        self.by_number.insert(self.published, kept);
+    }
+
+    /// Removes what a confirm for this sequence number covers, the oldest first.
+    pub fn take(&mut self, number: u64, multiple: bool) -> impl Iterator<Item = T> {
+        let first = if multiple { 0 } else { number };
+        self.by_number
+            .extract_if(first..=number, |_, _| true)
+            .map(|(_, kept)| kept)
+    }
+
+    /// The oldest first.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &T> {
+        self.by_number.values()
+    }
+}
+
+impl Client {
+    /// Opens a session on this thread, for a user whom the caller has authenticated. Without a user, it has every
+    /// permission. For limits, it counts as one connection with one channel.
+    pub async fn open(
+        shared: &Arc<Shared>,
+        (user, peer): (Option<UserName>, IpAddr),
+        vhost: &str,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Self, Refusal> {
+        let client = Self {
+            handle: Handle::start(shared, user, peer),
+            alarms: Arc::clone(&shared.alarms),
+            _permit: permit,
+        };
+        client.handle.with(|state| state.session.open(vhost))?;
+        client.wait(State::take_reply).await??;
+        Ok(client)
+    }
+
+    /// Makes a request to the session and waits for its answer.
+    pub async fn ask(
+        &mut self,
+        request: impl FnOnce(&mut Session, ChannelId) -> Result<Progress, Refusal>,
+    ) -> Result<Answer, Refusal> {
+        self.update(|state| state.start(request))?;
+        match self.wait(State::take_reply).await?? {
+            Reply::Answer(answer) => Ok(answer),
+            Reply::Message(_) => Err(unavailable("the queue answered with an unexpected message")),
+        }
+    }
+
+    /// Takes the next message; `None` if there is none.
+    pub async fn get(&mut self, queue: &str, no_ack: bool) -> Result<Option<Received>, Refusal> {
+        self.update(|state| state.start(|session, channel| session.get(channel, queue, no_ack)))?;
+        match self.wait(State::take_reply).await?? {
+            Reply::Message(received) => Ok(Some(*received)),
+            Reply::Answer(_) => Ok(None),
+        }
+    }
+
+    /// Waits until memory limits and alarms allow it, and calls [`Client::publish_now`].
+    pub async fn publish(&mut self, message: &Outgoing) -> Result<bool, Refusal> {
+        self.update(|state| state.session.check_body_size(message.body.len() as u64))?;
+        self.wait_for_room(message.body.len()).await?;
+        self.publish_now(message)
+    }
+
+    /// Publishes a message for which the session [has room](Client::has_room), and returns whether it was routed. The
+    /// message is only safe once [`Client::confirm`] has confirmed it. Sequence numbers start at 1.
+    pub fn publish_now(&mut self, message: &Outgoing) -> Result<bool, Refusal> {
+        self.update(|state| state.publish(message))
+    }
+
+    /// Like [`Client::publish`], but writes a message from another queue straight into `queue`.
+    pub async fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
+        self.wait_for_room(message.payload_len()).await?;
+        self.update(|state| state.put(queue, message))
+    }
+
+    /// Whether memory limits and alarms allow the next message, of `size` bytes. If not, ask again after a
+    /// [turn](Client::turned).
+    pub fn has_room(&self, size: usize) -> Result<bool, Refusal> {
+        self.handle.with(|state| {
+            if state.announce(size) {
+                self.handle.wake_task.notify_one();
+            }
+            state.has_room() && !self.alarms.active().is_any()
+        })
+    }
+
+    async fn wait_for_room(&self, size: usize) -> Result<(), Refusal> {
+        self.has_room(size)?;
+        self.wait(|state| (state.has_room() && !self.alarms.active().is_any()).then_some(()))
+            .await
+    }
+
+    /// The alarm that blocks publishers, if there is one.
+    pub fn alarm(&self) -> Option<&'static str> {
+        let active = self.alarms.active();
+        active.is_any().then(|| active.reason())
+    }
+
+    /// Waits for the session's next turn, in which confirms, deliveries, room or a failure may arrive.
+    pub async fn turned(&self) {
+        self.handle.wake_owner.notified().await;
+    }
+
+    /// Fails if the broker has ended the session.
+    pub fn check(&self) -> Result<(), Refusal> {
+        self.handle.with(|state| state.check_failure())?
+    }
+
+    /// Waits for the next confirm.
+    pub async fn confirm(&mut self) -> Result<Confirm, Refusal> {
+        self.wait(State::take_confirm).await
+    }
+
+    /// The next confirm, if it has arrived.
+    pub fn try_confirm(&mut self) -> Result<Option<Confirm>, Refusal> {
+        self.handle.with(State::take_confirm)
+    }
+
+    /// Starts the session's only consumer. Its messages have to be settled. Whatever its prefetch limit, the queue sends
+    /// more only as they are taken.
+    pub async fn consume(
+        &mut self,
+        queue: &str,
+        tag: &str,
+        options: (u16, Table),
+        is_mover: bool,
+    ) -> Result<(), Refusal> {
+        let consume = Consume {
+            has_link_credit: false,
+            no_ack: false,
+            exclusive: false,
+            prefetch: options.0,
+            is_mover,
+            arguments: options.1,
+            expressions: Bytes::new(),
+        };
+        self.update(|state| state.consume(queue, tag, consume))?;
+        self.wait(State::take_reply).await?.map(drop)
+    }
+
+    /// Ends the consumer. The deliveries that have arrived can still be taken and settled.
+    pub async fn cancel(&mut self) -> Result<(), Refusal> {
+        self.update(State::cancel)?;
+        self.wait(State::take_reply).await?.map(drop)
+    }
+
+    /// The consumer's next delivery, if it has arrived.
+    pub fn try_delivery(&mut self) -> Result<Option<Received>, Refusal> {
+        let received = self.handle.with(State::take_delivery)?;
+        Ok(received.inspect(|_| self.handle.wake_task.notify_one()))
+    }
+
+    /// Waits for the consumer's next delivery; `None` if none arrives in time.
+    pub async fn delivery(&mut self, within: Duration) -> Result<Option<Received>, Refusal> {
+        self.wait_within(within, State::take_delivery).await
+    }
+
+    /// Settles deliveries without waiting for their queue.
+    pub fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
+        self.update(|state| state.settle(tags, outcome))
+    }
+
+    /// Ends the consumer, requeues all unsettled messages, and closes the session. Unlike a plain close, this does not
+    /// count as a failed delivery of those messages.
+    pub async fn requeue_and_close(self) -> Result<(), Refusal> {
+        self.update(State::requeue_all)?;
+        self.wait(|state| state.session.is_drained().then_some(())).await?;
+        self.close().await
+    }
+
+    /// Ends the session. Waits for a limited time until the queues have applied everything that it has sent.
+    pub async fn close(self) -> Result<(), Refusal> {
+        self.update(|state| {
+            state.close();
+            Ok(())
+        })?;
+        self.wait(|state| state.session.is_over().then_some(())).await
+    }
+
+    /// Applies `change` to the session's [`State`] and wakes the background task. Fails if the session has failed.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
+        self.handle.wake_task.notify_one();
+        self.handle.with(|state| {
+            state.check_failure()?;
+            change(state)
+        })?
+    }
+
+    async fn wait<T>(&self, poll: impl FnMut(&mut State) -> Option<T>) -> Result<T, Refusal> {
+        let found = self.wait_within(REPLY_TIMEOUT, poll).await?;
+        found.ok_or_else(|| unavailable("the cluster does not answer in time"))
+    }
+
+    /// Calls `poll` now and after each turn of the session, until `poll` returns `Some` or the session fails. Returns
+    /// `None` on timeout.
+    async fn wait_within<T>(
+        &self,
+        within: Duration,
+        mut poll: impl FnMut(&mut State) -> Option<T>,
+    ) -> Result<Option<T>, Refusal> {
+        // An owner that never has to wait must still let the task and other requests run.
+        tokio::task::coop::consume_budget().await;
+        let deadline = Instant::now() + within;
+        loop {
+            if let Some(found) = self.handle.with(&mut poll)? {
+                self.handle.wake_task.notify_one();
+                return Ok(Some(found));
+            }
+            self.handle.with(|state| state.check_failure())??;
+            if timeout_at(deadline, self.handle.wake_owner.notified()).await.is_err() {
+                return Ok(None);
+            }
+        }
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        // Ignore the error: it only occurs after a panic, which has ended the session.
+        drop(self.handle.with(State::close));
+        self.handle.wake_task.notify_one();
+    }
+}
+
+fn unavailable(text: impl Into<String>) -> Refusal {
+    Refusal::new(Reason::InternalError, text)
+}

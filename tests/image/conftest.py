@@ -1,8 +1,12 @@
 """What all cases share. Each leaves no container, volume or network behind."""
 
+import signal
 import subprocess
 
 import pytest
+
+# A shell's background job ignores SIGINT. With a handler, the tutorials do not inherit that, and end at Ctrl-C.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(autouse=True)

@@ -167,6 +167,8 @@ pub struct GroupCore<M: Machine> {
     freed: Vec<u64>,
     /// Whether `freed` is from an earlier poll, so that no pending effect reads those entries.
     may_remove_freed: bool,
+    /// Whether freed entries stay in the log for now.
+    keeps_freed: bool,
     /// The state for recovering from the loss of this replica's log or a peer's: see [`log_loss`].
     log_loss: log_loss::LogLoss,
     /// A forced recovery has changed the members or the recovery epoch, and the next poll must persist that.
@@ -315,6 +317,7 @@ impl<M: Machine> GroupCore<M> {
             failed: None,
             freed,
             may_remove_freed: false,
+            keeps_freed: false,
             log_loss: log_loss::LogLoss::default(),
             members_replaced: false,
         };
@@ -325,6 +328,11 @@ impl<M: Machine> GroupCore<M> {
     /// Read access to the group's state machine.
     pub fn machine(&self) -> &M {
         &self.machine
+    }
+
+    /// Write access to what the machine keeps for this replica alone. Only entries may change its replicated state.
+    pub fn machine_mut(&mut self) -> &mut M {
+        &mut self.machine
     }
 
     /// The index of the entry that the machine is applying. A caller sees `Some` only after the machine has panicked,

@@ -23,7 +23,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-pub use self::admin::{AdminAnswer, AdminError, AdminHandler, AdminRowError, AdminRows, admin_call};
+pub use self::admin::{AdminAnswer, AdminError, AdminHandler, AdminItem, AdminRowError, AdminRows, admin_call};
 pub use self::grpc::{Bound, GrpcTransport, Handle};
 pub use self::membership::{Introduction, Membership, MembershipView, Relation};
 pub use self::send_queue::Flow;

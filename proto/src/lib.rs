@@ -51,3 +51,14 @@ pub mod node {
     )]
     include!(concat!(env!("OUT_DIR"), "/warren.node.rs"));
 }
+
+/// Generated from `schema/backup.proto`: the records of a backup.
+pub mod backup {
+    #![allow(
+        clippy::all,
+        clippy::allow_attributes_without_reason,
+        unreachable_pub,
+        reason = "generated code"
+    )]
+    include!(concat!(env!("OUT_DIR"), "/warren.backup.rs"));
+}

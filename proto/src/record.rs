@@ -9,6 +9,7 @@
 //!                        [group:u64 id:u64 floor:u64 if FLAG_ORIGIN] [len:u32 shortstr* if FLAG_BCC]
 //!                        [len:u32 queue.Annotations if FLAG_ANNOTATIONS]
 //!                        exchange:shortstr routing_key:shortstr properties_len:u32 properties body
+//! restore payload      = len:u32 queue.Restore publish-payload
 //! settle payload       = outcome:u8 (first:u64 len:u32)*
 //! events               = group:u64 recovery_epoch:u64 term:u64 applied:u64 credit:u32
 //!                        refused:u32 (first:u64 len:u32)*  replies:u32 (seq:u64 len:u32 queue.Reply)*
@@ -104,6 +105,7 @@ const KIND_CLAIMS: u8 = 12;
 const KIND_FENCED: u8 = 13;
 const KIND_GRANT: u8 = 14;
 const KIND_MODIFY: u8 = 15;
+const KIND_RESTORE: u8 = 16;
 const KIND_SESSION_DOWN: u8 = 20;
 const KIND_NODE_DOWN: u8 = 21;
 const KIND_TICK: u8 = 22;
@@ -377,6 +379,15 @@ pub enum Command<'a> {
         /// The publish payload itself; [`Stored::decode`] reads it.
         payload: &'a [u8],
     },
+    /// Adds a message from a backup to the queue.
+    Restore {
+        /// Where the publish payload starts, as in [`Command::Publish`].
+        offset: u32,
+        /// The publish payload.
+        payload: &'a [u8],
+        /// What the queue knew about the message.
+        state: queue::Restore,
+    },
     /// A consumer's session settles messages.
     Settle {
         /// Whether the messages are acknowledged, discarded or requeued.
@@ -533,6 +544,13 @@ impl BatchWriter {
     /// On `Publish` and `Settle`, which have methods of their own.
     pub fn push(&mut self, command: &Command<'_>) {
         match command {
+            Command::Restore { payload, state, .. } => {
+                let len = state.encoded_len();
+                self.header(KIND_RESTORE, 4 + len + payload.len());
+                self.bytes.put_u32_le(len as u32);
+                state.encode(&mut self.bytes).expect("a BytesMut grows as needed");
+                self.bytes.extend_from_slice(payload);
+            }
             Command::Modify(modify) => self.message(KIND_MODIFY, modify),
             Command::Attach(attach) => self.message(KIND_ATTACH, attach),
             Command::Cancel(cancel) => self.message(KIND_CANCEL, cancel),
@@ -662,11 +680,40 @@ pub fn batches(payload: &[u8]) -> Batches<'_> {
 pub fn publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32)> {
     let commands = batches(payload).flatten().flat_map(|batch| batch.commands().flatten());
     commands.filter_map(|command| {
-        let Command::Publish { offset, payload } = command else {
+        let (Command::Publish { offset, payload } | Command::Restore { offset, payload, .. }) = command else {
             return None;
         };
         Some((offset, u32::try_from(payload.len()).ok()?))
     })
+}
+
+/// When a stream got the messages of a log entry: at the entry's time, unless they were restored from a backup.
+#[derive(Debug)]
+pub struct MessageTimes {
+    entry_ms: u64,
+    /// Where the publish payload of each restored message starts, and its time; ascending.
+    restored: Vec<(u32, u64)>,
+}
+
+impl MessageTimes {
+    /// Reads the times in the payload of a log entry whose time is `entry_ms`.
+    pub fn of(payload: &[u8], entry_ms: u64) -> Self {
+        let commands = batches(payload).flatten().flat_map(|batch| batch.commands().flatten());
+        let restored = commands.filter_map(|command| {
+            let Command::Restore { offset, state, .. } = command else {
+                return None;
+            };
+            Some((offset, state.time_ms.min(entry_ms)))
+        });
+        let restored = restored.collect();
+        Self { entry_ms, restored }
+    }
+
+    /// The time of the message whose publish payload starts at `offset`, in milliseconds since 1970.
+    pub fn at(&self, offset: u32) -> u64 {
+        let found = self.restored.binary_search_by_key(&offset, |(offset, _)| *offset);
+        found.map_or(self.entry_ms, |at| self.restored[at].1)
+    }
 }
 
 /// The iterator that [`batches`] returns.
@@ -735,6 +782,15 @@ impl<'a> Commands<'a> {
                 offset: u32::try_from(offset).map_err(|_| Error::Invalid("entry over 4 GiB"))?,
                 payload,
             },
+            KIND_RESTORE => {
+                let state = take_long(&mut payload, "restore")?;
+                Command::Restore {
+                    offset: u32::try_from(self.offset - payload.len())
+                        .map_err(|_| Error::Invalid("entry over 4 GiB"))?,
+                    payload,
+                    state: queue::Restore::decode(state).map_err(invalid("restore"))?,
+                }
+            }
             KIND_SETTLE => {
                 let outcome = Outcome::decode(take_u8(&mut payload, "outcome")?)?;
                 Command::Settle {

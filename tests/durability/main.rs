@@ -7,6 +7,7 @@
 mod addresses;
 mod alarms;
 mod amqp10;
+mod backup;
 mod bounds;
 mod consumers;
 mod crashes;

@@ -45,6 +45,8 @@
 //! | `close_connections` | one [`ClosedRow`] for all reachable nodes |
 //! | `export_definitions` | pieces of one document, in order |
 //! | `import_definitions` | one [`ImportedRow`]; [`status::DATA`] names the invalid entry, and nothing is changed |
+//! | `backup` | no rows, but the records of `backup.proto` as binary items |
+//! | `restore` | see [`RestoreCall`] |
 //!
 //! Any verb may fail with [`status::UNAVAILABLE`] (no majority, or the queue's leader is unreachable). Fields have the
 //! names of rabbitmqctl's columns. Fields are only ever added: a reader ignores unknown ones and uses defaults for
@@ -59,6 +61,7 @@ use warren_core::model::ShortStr;
 use warren_core::model::table::{Table, Value as Field};
 
 mod actions;
+mod backup;
 mod checks;
 mod clients;
 mod inspect;
@@ -72,6 +75,7 @@ mod settings;
 mod tests;
 
 pub use self::actions::{Action, ActionCall};
+pub use self::backup::{RestoreCall, RestoredRow};
 pub use self::checks::{CheckCall, ThreadRow};
 pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow, LinkRow, SessionRow};
 pub use self::inspect::{
@@ -431,6 +435,11 @@ pub enum Request {
         /// The definitions to import, as a JSON document.
         definitions: String,
     },
+    Backup {
+        /// The vhost to back up; `None`: the whole cluster.
+        vhost: Option<String>,
+    },
+    Restore(RestoreCall),
 }
 
 /// These functions are not generic, so the large code that serde derives is compiled once, in this crate.

@@ -24,7 +24,7 @@ use super::{Admin, Failure, Inner, Rows, json};
 pub mod arguments;
 mod document;
 mod entry;
-mod export;
+pub(super) mod export;
 mod import;
 #[cfg(test)]
 mod tests;
@@ -104,7 +104,7 @@ impl Inner {
 
     /// Imports the whole document or nothing. `first` holds the default user and vhost, if this import may be a new
     /// cluster's first change.
-    async fn import(
+    pub(super) async fn import(
         &self,
         vhost: Option<&str>,
         text: &str,

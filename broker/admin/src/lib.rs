@@ -36,6 +36,7 @@ use warren_runtime::session::trace::Traces;
 
 pub mod actions;
 mod api;
+mod backup;
 pub mod browse;
 mod changes;
 mod checks;
@@ -116,7 +117,7 @@ impl Failure {
 type Rows = Result<Vec<String>, Failure>;
 
 /// Where to send the nodes' answers, by request id.
-type Rounds = BTreeMap<u64, mpsc::UnboundedSender<(NodeId, Vec<String>)>>;
+type Rounds = BTreeMap<u64, mpsc::UnboundedSender<(NodeId, AdminRows)>>;
 
 /// The node's components that are needed to answer requests.
 pub struct Parts {
@@ -415,15 +416,21 @@ impl Inner {
         rows
     }
 
+    /// Registers a query to other nodes. Returns its request id, and where its answers arrive.
+    fn begin_round(&self) -> (u64, mpsc::UnboundedReceiver<(NodeId, AdminRows)>) {
+        let request = self.next.fetch_add(1, Ordering::Relaxed);
+        let (answers_tx, answers) = mpsc::unbounded_channel();
+        // Remove cancelled queries: when an HTTP client disconnects, its query is dropped before it can clean up.
+        self.rounds().retain(|_, round| !round.is_closed());
+        self.rounds().insert(request, answers_tx);
+        (request, answers)
+    }
+
     /// Queries every reachable node, including this one. Returns the rows of those that answer in time.
     async fn ask_all(&self, question: local::Question) -> Vec<(NodeId, Vec<String>)> {
         let own = self.directory.node();
         let others: Vec<NodeId> = self.running().into_iter().filter(|node| *node != own).collect();
-        let request = self.next.fetch_add(1, Ordering::Relaxed);
-        let (answers_tx, mut answers) = mpsc::unbounded_channel();
-        // Remove cancelled queries: when an HTTP client disconnects, its query is dropped before it can clean up.
-        self.rounds().retain(|_, round| !round.is_closed());
-        self.rounds().insert(request, answers_tx);
+        let (request, mut answers) = self.begin_round();
         let call = json(&question);
         for node in &others {
             self.directory.tell(
@@ -440,9 +447,9 @@ impl Inner {
         let mut awaited: BTreeSet<NodeId> = others.into_iter().filter(|node| !timed_out.contains(node)).collect();
         while !awaited.is_empty() {
             match tokio::time::timeout_at(deadline, answers.recv()).await {
-                Ok(Some((node, rows))) => {
+                Ok(Some((node, answer))) => {
                     awaited.remove(&node);
-                    gathered.push((node, rows));
+                    gathered.push((node, answer.rows));
                 }
                 Ok(None) | Err(_) => break,
             }
@@ -574,7 +581,7 @@ impl Inner {
 }
 
 impl AdminHandler for Admin {
-    fn call(&self, call: String, answer: AdminAnswer) {
+    fn call(&self, call: String, mut answer: AdminAnswer) {
         let request = match Request::decode(&call) {
             Ok(request) => request,
             Err(error) => {
@@ -587,7 +594,13 @@ impl AdminHandler for Admin {
         };
         let inner = self.inner.clone();
         self.inner.arbiter.spawn(async move {
-            let rows = contain_future(inner.perform(request)).await.unwrap_or_else(|panic| {
+            let performed: BoxFuture<'_, Rows> = match request {
+                // These two exchange data with the tool while they run.
+                Request::Backup { vhost } => Box::pin(inner.backup(vhost, &answer)),
+                Request::Restore(call) => Box::pin(inner.restore(call, &mut answer)),
+                request => inner.perform(request),
+            };
+            let rows = contain_future(performed).await.unwrap_or_else(|panic| {
                 tracing::error!(%panic, "an operator's request has crashed");
                 let text = format!("the request has crashed: {panic}");
                 Err(Failure::new(status::SOFTWARE, text))
@@ -633,25 +646,22 @@ impl Forwarded for Admin {
         };
         let inner = self.inner.clone();
         self.inner.arbiter.spawn(async move {
-            let rows = contain_future(inner.answer_locally(&question)).await;
-            let rows = rows.unwrap_or_else(|panic| {
+            let answer = contain_future(inner.answer_with_data(&question)).await;
+            let (rows, data) = answer.unwrap_or_else(|panic| {
                 tracing::error!(%panic, from, "a request from another node has crashed");
-                Vec::new()
+                Default::default()
             });
-            inner.directory.tell(
-                from,
-                Kind::AdminRows(AdminRows {
-                    request: forward.request,
-                    rows,
-                }),
-            );
+            let request = forward.request;
+            inner
+                .directory
+                .tell(from, Kind::AdminRows(AdminRows { request, rows, data }));
         });
     }
 
     fn answered(&self, from: NodeId, rows: AdminRows) {
         if let Some(round) = self.inner.rounds().get(&rows.request) {
             // A send error is ignored: the caller may have stopped waiting.
-            let _ = round.send((from, rows.rows));
+            let _ = round.send((from, rows));
         }
     }
 }

@@ -2,12 +2,13 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use warren_admin_api::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
 use warren_core::metadata::GROUP;
 use warren_proto::record::SessionId;
-use warren_runtime::directory::{Description, Inbound};
+use warren_runtime::directory::{BackupStep, Description, Inbound};
 use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::session::Certificate;
 use warren_runtime::session::describe::{Description as Connection, TlsInfo};
@@ -60,6 +61,12 @@ pub(super) enum Question {
         group: u64,
         scan: Scan,
         projection: Projection,
+    },
+    /// Asks those of these queues that the node leads to perform a step of the backup `id`: one row for each.
+    Backup {
+        id: u64,
+        step: BackupStep,
+        groups: Vec<u64>,
     },
     /// Asks for the part of the node's statistics that [`StatsQuery`] selects.
     Statistics(StatsQuery),
@@ -259,6 +266,14 @@ pub fn session_pid(node: &str, id: u64) -> String {
 }
 
 impl Inner {
+    /// The rows that answer a question, and the record that a backup has asked for.
+    pub(super) async fn answer_with_data(&self, question: &Question) -> (Vec<String>, Bytes) {
+        match question {
+            Question::Backup { id, step, groups } => self.back_up_here(*id, *step, groups).await,
+            _ => (self.answer_locally(question).await, Bytes::new()),
+        }
+    }
+
     pub(super) async fn answer_locally(&self, question: &Question) -> Vec<String> {
         match question {
             Question::Replicas { groups, in_detail } => {
@@ -302,6 +317,7 @@ impl Inner {
                 scan,
                 projection,
             } => self.browse_here(*group, scan, *projection).await,
+            Question::Backup { id, step, groups } => self.back_up_here(*id, *step, groups).await.0,
             Question::ForgetLogins { node } => {
                 if *node == self.directory.node() {
                     self.directory.statistics().reset_login_counts();

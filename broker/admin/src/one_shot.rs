@@ -1,4 +1,4 @@
-//! A short-lived session that sends a single command to a queue on behalf of an operator.
+//! A short-lived session that sends a few commands to a queue on behalf of an operator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use actix::prelude::*;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_proto::queue::reply::Kind as Reply;
-use warren_proto::record::{BatchWriter, Command, Delivery, SessionId};
+use warren_proto::record::{BatchWriter, Command, Delivery, Events, SessionId};
 use warren_runtime::directory::{Directory, Leader, SessionEvent};
 
 /// The interval at which the operator's command is resent to the queue until a reply arrives.
@@ -29,11 +29,40 @@ pub(super) async fn ask_for_message(
 ) -> Option<(Reply, Option<Delivery>)> {
     let mut batch = BatchWriter::new(SessionId::SYSTEM, 1);
     batch.push(command);
+    let has_reply = |events: &Events, _| events.replies.iter().any(|(_, reply)| reply.kind.is_some());
+    let events = ask(directory, group, vec![batch], has_reply, REPLY_TIMEOUT).await?;
+    let reply = events.replies.into_iter().find_map(|(_, reply)| reply.kind)?;
+    Some((reply, events.deliveries.into_iter().next()))
+}
+
+/// Sends batches whose commands are numbered from 1, and waits until they are applied. Returns whether the queue has
+/// accepted all; `None` on timeout, or if the queue is deleted meanwhile.
+pub(super) async fn apply(
+    directory: Arc<Directory>,
+    group: u64,
+    batches: Vec<BatchWriter>,
+    timeout: Duration,
+) -> Option<bool> {
+    let is_applied = |events: &Events, last_seq| events.applied >= last_seq || !events.refused.is_empty();
+    let events = ask(directory, group, batches, is_applied, timeout).await?;
+    Some(events.refused.is_empty())
+}
+
+async fn ask(
+    directory: Arc<Directory>,
+    group: u64,
+    batches: Vec<BatchWriter>,
+    is_answer: fn(&Events, u64) -> bool,
+    timeout: Duration,
+) -> Option<Events> {
     let (answer_tx, answer) = oneshot::channel();
     let question = Question {
         directory,
         group,
-        command: batch,
+        last_seq: batches.last()?.next_seq() - 1,
+        batches,
+        is_answer,
+        timeout,
         answer: Some(answer_tx),
         asked: None,
     };
@@ -44,16 +73,22 @@ pub(super) async fn ask_for_message(
 struct Question {
     directory: Arc<Directory>,
     group: u64,
-    command: BatchWriter,
-    answer: Option<oneshot::Sender<(Reply, Option<Delivery>)>>,
-    asked: Option<(SessionId, Bytes, Leader)>,
+    batches: Vec<BatchWriter>,
+    /// The sequence number of the last command.
+    last_seq: u64,
+    /// Whether these events answer the commands up to this sequence number.
+    is_answer: fn(&Events, u64) -> bool,
+    timeout: Duration,
+    answer: Option<oneshot::Sender<Events>>,
+    asked: Option<(SessionId, Vec<Bytes>, Leader)>,
 }
 
 impl Question {
     fn send(&self) {
-        if let Some((_, batch, leader)) = &self.asked {
-            // Ignore a failed send: the command is resent every `RESEND_INTERVAL`.
-            let _ = self.directory.send(self.group, leader, batch.clone());
+        if let Some((_, batches, leader)) = &self.asked {
+            // Ignore a failed send: the commands are resent every `RESEND_INTERVAL`.
+            let send = |batch: &Bytes| self.directory.send(self.group, leader, batch.clone());
+            let _ = batches.iter().try_for_each(send);
         }
     }
 }
@@ -64,11 +99,11 @@ impl Actor for Question {
     fn started(&mut self, ctx: &mut Self::Context) {
         let session = self.directory.open_session(ctx.address().recipient());
         let leader = self.directory.watch(self.group, session);
-        let batch = self.command.clone().with_session(session).finish();
-        self.asked = Some((session, batch, leader));
+        let batches = self.batches.drain(..).map(|batch| batch.with_session(session).finish());
+        self.asked = Some((session, batches.collect(), leader));
         self.send();
         ctx.run_interval(RESEND_INTERVAL, |question, _| question.send());
-        ctx.run_later(REPLY_TIMEOUT, |_, ctx| ctx.stop());
+        ctx.run_later(self.timeout, |_, ctx| ctx.stop());
     }
 
     fn stopped(&mut self, _: &mut Self::Context) {
@@ -85,12 +120,11 @@ impl Handler<SessionEvent> for Question {
     fn handle(&mut self, event: SessionEvent, ctx: &mut Self::Context) {
         match event {
             SessionEvent::Events(events) => {
-                let reply = events.replies.into_iter().find_map(|(_, reply)| reply.kind);
-                if let Some(reply) = reply
+                if (self.is_answer)(&events, self.last_seq)
                     && let Some(answer) = self.answer.take()
                 {
                     // A send error is ignored: the caller may have stopped waiting.
-                    let _ = answer.send((reply, events.deliveries.into_iter().next()));
+                    let _ = answer.send(events);
                     ctx.stop();
                 }
             }

@@ -76,6 +76,15 @@ pub struct Exit {
     pub text: String,
 }
 
+/// The file that `backup` or `restore` works on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupFile {
+    /// `None`: standard output or standard input.
+    pub path: Option<PathBuf>,
+    /// Whether the file is only checked, without calling a node.
+    pub verifies: bool,
+}
+
 /// The field of exported definitions that is meant for the operator.
 #[derive(serde::Deserialize)]
 struct ExportWarning {
@@ -338,6 +347,29 @@ impl Invocation {
             Show::Document { file } => file.as_deref(),
             _ => None,
         }
+    }
+
+    /// For `backup` and `restore`: their file.
+    pub fn backup_file(&self) -> Option<&BackupFile> {
+        match &self.plan.show {
+            Show::Backup(file) => Some(file),
+            _ => None,
+        }
+    }
+
+    /// Whether to show a progress bar on a terminal.
+    pub fn shows_progress(&self) -> bool {
+        self.style.banner
+    }
+
+    /// The output of a command that has succeeded. The notes are printed even with `-q`.
+    pub fn done(&self, notes: &[String], message: &str) -> String {
+        let notes: String = notes
+            .iter()
+            .map(|note| format!("Note: {}\n", plain_lines(note)))
+            .collect();
+        let text = self.style.done(&self.called, &format!("{notes}{message}"));
+        if text.is_empty() { notes } else { text }
     }
 
     /// Whether a password must be read from standard input first.
@@ -608,14 +640,8 @@ impl Invocation {
             Show::Document { .. } => rows.iter().filter_map(Value::as_str).collect::<String>() + "\n",
             Show::Imported => {
                 let ImportedRow { changed, notes } = serde_json::from_value(first()).unwrap_or_default();
-                let notes: String = notes
-                    .iter()
-                    .map(|note| format!("Note: {}\n", plain_lines(note)))
-                    .collect();
-                let message = format!("{notes}Successfully imported definitions: {changed} entries made or changed");
-                let text = self.style.done(&self.called, &message);
-                // Notes about skipped entries are printed even with `-q`.
-                if text.is_empty() { notes } else { text }
+                let message = format!("Successfully imported definitions: {changed} entries made or changed");
+                self.done(&notes, &message)
             }
             Show::Ended { waits, says, .. } => {
                 let process: ProcessRow = serde_json::from_value(first()).unwrap_or_default();
@@ -639,7 +665,9 @@ impl Invocation {
             Show::Value(expression) => expressions::evaluate(expression, &first()) + "\n",
             Show::Report => report::all(self.style, rows),
             Show::Text(text) => text.clone(),
-            Show::Hash(_) | Show::Known { .. } | Show::SecretHash | Show::LogStream(_) => String::new(),
+            Show::Hash(_) | Show::Known { .. } | Show::SecretHash | Show::LogStream(_) | Show::Backup(_) => {
+                String::new()
+            }
         };
         Next::Exit(Exit { status: 0, text })
     }

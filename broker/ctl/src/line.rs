@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::{ArgAction, Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 
 mod actions;
+mod backup;
 mod checks;
 mod inspect;
 mod members;
@@ -14,6 +15,7 @@ mod settings;
 mod troubleshooting;
 
 pub(super) use self::actions::{BindingLine, ClientAction, ReplayLine, Subject};
+pub(super) use self::backup::Backup;
 pub(super) use self::checks::{ByteUnit, Diagnostic, Query, SuiteFormat};
 pub(super) use self::inspect::Inspection;
 pub(super) use self::members::{GrowthWord, KindWord, Membership, MembershipWord};
@@ -385,6 +387,8 @@ pub(super) enum Command {
     Inspection(Inspection),
     #[command(flatten)]
     ClientAction(ClientAction),
+    #[command(flatten)]
+    Backup(Backup),
     #[command(flatten)]
     Membership(Membership),
     #[command(flatten)]

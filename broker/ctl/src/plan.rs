@@ -7,11 +7,12 @@ use warren_admin_api::{
 };
 use warren_config::Secret;
 
-use super::Exit;
 use super::expressions::{self, Expression};
 use super::line::{ByteUnit, Command, Diagnostic, Plugins};
+use super::{BackupFile, Exit};
 
 mod actions;
+mod backup;
 mod checks;
 mod inspect;
 mod members;
@@ -84,6 +85,8 @@ pub(super) enum Show {
     Document {
         file: Option<String>,
     },
+    /// The tool writes or reads a backup file.
+    Backup(BackupFile),
     /// Prints how many entries an import changed, and its notes.
     Imported,
     /// Succeeds once this many nodes are running.
@@ -249,6 +252,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             plan.framed().with_banner(banner)
         }
         Command::Inspection(command) => inspect::plan(command, vhost)?,
+        Command::Backup(command) => backup::plan(command, named),
         Command::ClientAction(command) => actions::plan(command, vhost)?,
         Command::Membership(command) => members::plan(command, vhost)?,
         Command::Troubleshooting(command) => troubleshooting::plan(command, vhost)?,

@@ -40,7 +40,7 @@ mod session_ends;
 
 pub use description::{ConsumerDescription, Crash, Description, Details};
 use inbound::Bounded;
-pub use inbound::{Inbound, MailboxPermit};
+pub use inbound::{BACKUP_LEASE_MS, BackupAnswer, BackupStep, Inbound, MailboxPermit};
 use session_ends::PendingEnds;
 
 /// Events for a connection's actor that do not come from its socket.

@@ -1,28 +1,33 @@
-//! The operator's calls: one JSON document in, rows of JSON out.
+//! The operator's calls: one JSON document in, rows of JSON out. Binary items of any size may follow the call, and may
+//! be among the rows.
 //!
 //! The tool authenticates with the cluster secret like a node, and uses the node id 0. The documents are opaque to this
 //! layer.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use warren_proto::transport as wire;
 use wire::{admin_request, admin_response};
 
-use super::Secret;
 use super::grpc::{Failure, MESSAGE_LEN_MAX, Shared, client, endpoint};
 use super::handshake::{self, Caller, HandshakeError, Purpose};
 use super::listener::Meter;
 use super::tls::Connector;
+use super::{PAYLOAD_LEN_MAX, Secret};
 use crate::tls::Credentials;
 
 /// The size limit for one row or call, in bytes.
 const DOCUMENT_LEN_MAX: usize = MESSAGE_LEN_MAX - 1_024;
 /// How many rows are buffered until the tool reads them.
 const ROWS_MAX: usize = 64;
+/// Binary items are sent in pieces of this size, so that [`ROWS_MAX`] of them take 4 MiB.
+const PIECE_LEN: usize = 64 << 10;
 /// How long to wait until a tool closes the stream after its answer.
 const HANG_UP: Duration = Duration::from_secs(1);
 /// How long a node may take to answer the tool's handshake.
@@ -44,7 +49,8 @@ pub trait AdminHandler: Send + Sync + 'static {
 /// The answer to one call. If it is dropped without `finish` or `fail`, the call ends with an error.
 #[derive(Debug)]
 pub struct AdminAnswer {
-    rows: mpsc::Sender<String>,
+    rows: mpsc::Sender<admin_response::Kind>,
+    pieces: mpsc::Receiver<wire::AdminData>,
     end: oneshot::Sender<Option<AdminError>>,
 }
 
@@ -84,6 +90,7 @@ impl AdminAnswer {
         if row.len() > DOCUMENT_LEN_MAX {
             return Err(AdminRowError::TooLong);
         }
+        let row = admin_response::Kind::Row(row);
         self.rows.send(row).await.map_err(|_| AdminRowError::Gone)
     }
 
@@ -92,7 +99,30 @@ impl AdminAnswer {
         if row.len() > DOCUMENT_LEN_MAX {
             return Err(AdminRowError::TooLong);
         }
+        let row = admin_response::Kind::Row(row);
         self.rows.blocking_send(row).map_err(|_| AdminRowError::Gone)
+    }
+
+    /// Sends a binary item. Waits while the tool reads slowly.
+    pub async fn send_data(&self, data: Bytes) -> Result<(), AdminRowError> {
+        for piece in pieces(data) {
+            let piece = admin_response::Kind::Data(piece);
+            self.rows.send(piece).await.map_err(|_| AdminRowError::Gone)?;
+        }
+        Ok(())
+    }
+
+    /// Receives the tool's next binary item; `None` if the tool has disconnected, or the item is too long.
+    pub async fn receive_data(&mut self) -> Option<Bytes> {
+        let mut data = Vec::new();
+        while data.len() <= PAYLOAD_LEN_MAX {
+            let piece = self.pieces.recv().await?;
+            data.extend_from_slice(&piece.bytes);
+            if piece.is_last {
+                return Some(data.into());
+            }
+        }
+        None
     }
 
     /// Completes the answer after the last row. Never blocks.
@@ -105,6 +135,14 @@ impl AdminAnswer {
     pub fn fail(self, status: u32, text: impl Into<String>) {
         let _gone = self.end.send(Some(AdminError::new(status, text)));
     }
+}
+
+fn pieces(data: Bytes) -> impl Iterator<Item = wire::AdminData> {
+    let count = data.len().div_ceil(PIECE_LEN).max(1);
+    (1..=count).map(move |number| wire::AdminData {
+        bytes: data.slice((number - 1) * PIECE_LEN..data.len().min(number * PIECE_LEN)),
+        is_last: number == count,
+    })
 }
 
 /// Serves an admin call: authenticates the tool, then passes the call to the handler.
@@ -134,7 +172,13 @@ pub(super) async fn serve(
     // let admin calls finish.
     let permit = Arc::clone(&shared.admin_calls).try_acquire_owned();
     let error = match &permit {
-        Ok(_) => answer(&shared, call, &responses).await,
+        Ok(_) => {
+            let (pieces_tx, pieces) = mpsc::channel(1);
+            tokio::select! {
+                error = answer(&shared, call, pieces, &responses) => error,
+                never = pass_pieces(&mut requests, pieces_tx) => match never {},
+            }
+        }
         Err(_) => Some(AdminError::new(EX_TEMPFAIL, "too many operator's calls are under way")),
     };
     let last = match error {
@@ -152,9 +196,23 @@ pub(super) async fn serve(
     }
 }
 
+/// Passes on the pieces that follow the call, until either side has no use for more.
+async fn pass_pieces(
+    requests: &mut Streaming<wire::AdminRequest>,
+    pieces_tx: mpsc::Sender<wire::AdminData>,
+) -> Infallible {
+    while let Ok(Some(request)) = requests.message().await
+        && let Some(admin_request::Kind::Data(piece)) = request.kind
+        && pieces_tx.send(piece).await.is_ok()
+    {}
+    drop(pieces_tx);
+    std::future::pending().await
+}
+
 async fn answer(
     shared: &Shared,
     call: String,
+    pieces: mpsc::Receiver<wire::AdminData>,
     responses: &mpsc::Sender<Result<wire::AdminResponse, Status>>,
 ) -> Option<AdminError> {
     let (rows_tx, mut rows_rx) = mpsc::channel(ROWS_MAX);
@@ -163,6 +221,7 @@ async fn answer(
         call,
         AdminAnswer {
             rows: rows_tx,
+            pieces,
             end: end_tx,
         },
     );
@@ -172,9 +231,7 @@ async fn answer(
             () = responses.closed() => return None,
         };
         let Some(row) = row else { break };
-        let row = wire::AdminResponse {
-            kind: Some(admin_response::Kind::Row(row)),
-        };
+        let row = wire::AdminResponse { kind: Some(row) };
         if responses.send(Ok(row)).await.is_err() {
             return None;
         }
@@ -189,20 +246,61 @@ async fn answer(
 #[derive(Debug)]
 pub struct AdminRows {
     responses: Streaming<wire::AdminResponse>,
-    _requests: mpsc::Sender<wire::AdminRequest>,
+    requests: mpsc::Sender<wire::AdminRequest>,
     ended: bool,
 }
 
+/// A part of an answer.
+#[derive(Debug)]
+pub enum AdminItem {
+    /// A JSON document.
+    Row(String),
+    /// A binary item.
+    Data(Bytes),
+}
+
 impl AdminRows {
-    /// Returns the next row, or `None` once the answer is complete. No rows follow an error.
+    /// Sends a binary item after the call. If the node does not take it, the answer says why.
+    pub async fn send_data(&mut self, data: Bytes) {
+        for piece in pieces(data) {
+            let kind = Some(admin_request::Kind::Data(piece));
+            let _gone = self.requests.send(wire::AdminRequest { kind }).await;
+        }
+    }
+
+    /// Returns the next row, or `None` once the answer is complete. No rows follow an error. Skips binary items.
     pub async fn next(&mut self) -> Option<Result<String, AdminError>> {
+        loop {
+            match self.next_item().await? {
+                Ok(AdminItem::Row(row)) => return Some(Ok(row)),
+                Ok(AdminItem::Data(_)) => {}
+                Err(error) => return Some(Err(error)),
+            }
+        }
+    }
+
+    /// Like [`AdminRows::next`], with the binary items.
+    pub async fn next_item(&mut self) -> Option<Result<AdminItem, AdminError>> {
         if self.ended {
             return None;
         }
-        let error = match self.responses.message().await {
+        let mut data = Vec::new();
+        let mut response = self.responses.message().await;
+        while let Ok(Some(wire::AdminResponse {
+            kind: Some(admin_response::Kind::Data(piece)),
+        })) = &response
+            && data.len() <= PAYLOAD_LEN_MAX
+        {
+            data.extend_from_slice(&piece.bytes);
+            if piece.is_last {
+                return Some(Ok(AdminItem::Data(data.into())));
+            }
+            response = self.responses.message().await;
+        }
+        let error = match response {
             Ok(Some(wire::AdminResponse {
                 kind: Some(admin_response::Kind::Row(row)),
-            })) => return Some(Ok(row)),
+            })) => return Some(Ok(AdminItem::Row(row))),
             Ok(Some(wire::AdminResponse {
                 kind: Some(admin_response::Kind::Done(_)),
             })) => None,
@@ -261,7 +359,7 @@ pub async fn admin_call(
         let _gone = requests_tx.send(call).await;
         Ok::<_, HandshakeError>(AdminRows {
             responses,
-            _requests: requests_tx,
+            requests: requests_tx,
             ended: false,
         })
     };

@@ -2,7 +2,7 @@
 
 use super::{
     BATCH_HEADER_LEN, COMMAND_HEADER_LEN, KIND_DELETE, KIND_END_HANDOVER, KIND_GET, KIND_PUBLISH, KIND_PURGE,
-    KIND_STAT, Result, SessionId, take_u32, take_u64,
+    KIND_RESTORE, KIND_STAT, Result, SessionId, take_u32, take_u64,
 };
 
 /// Returns the session that sent the first batch in `bytes`, and a count: the batch's number of commands if it starts
@@ -17,7 +17,7 @@ pub fn peek(bytes: &[u8]) -> (SessionId, u32) {
         })
     }();
     let mut count = bytes.get(32..36).unwrap_or_default();
-    let publishes = bytes.get(BATCH_HEADER_LEN) == Some(&KIND_PUBLISH);
+    let publishes = matches!(bytes.get(BATCH_HEADER_LEN), Some(&(KIND_PUBLISH | KIND_RESTORE)));
     (
         session.unwrap_or_default(),
         if publishes {

@@ -11,7 +11,7 @@ const FORMAT_VERSION: &str = warren_core::RABBITMQ_VERSION;
 const EXPLANATION: &str = "Definitions of a Warren cluster, in the form of RabbitMQ's. Passwords are salted hashes.";
 
 /// The definitions of the whole cluster.
-pub(super) fn cluster(catalog: &Catalog, name: &str) -> Value {
+pub(crate) fn cluster(catalog: &Catalog, name: &str) -> Value {
     let vhosts: Vec<&str> = catalog.vhosts().map(|vhost| vhost.name.as_str()).collect();
     let all = |of: fn(&Catalog, &str) -> Vec<Value>| -> Vec<Value> {
         vhosts

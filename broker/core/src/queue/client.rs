@@ -316,6 +316,11 @@ impl QueueClient {
         (self.next_seq - 1) - self.applied
     }
 
+    /// The sequence number of the last command that the queue has applied.
+    pub fn applied(&self) -> u64 {
+        self.applied
+    }
+
     /// Whether the queue has applied all commands; replies may still be missing.
     #[inline]
     pub fn is_all_applied(&self) -> bool {

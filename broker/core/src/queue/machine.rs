@@ -23,12 +23,14 @@
 //! - While a consumer has credit, no message is ready. No ready message has expired, and the ready messages do not
 //!   exceed the queue's limits. There are two exceptions, during which no message is delivered: a handover, and very
 //!   many messages that have expired at once, which are removed in steps.
-//! - Within a priority, messages that were never delivered have higher numbers than those that were.
+//! - Within a priority, messages that were never delivered have higher numbers than those that were, unless the
+//!   latter come from a backup.
 //! - Each command of a session is applied once and in order, even if it arrives several times. A dead letter from
 //!   another queue is also accepted once.
 //! - The machine remembers that it refused a publish until the publisher's session has received the refusal.
 
 mod attribute_index;
+mod backup;
 mod block_map;
 mod browse;
 mod commands;
@@ -63,6 +65,7 @@ use warren_proto::record::{Batch, Command, NumberRange, SessionId, Stored, batch
 use warren_proto::version;
 
 use self::attribute_index::AttributeIndex;
+pub use self::backup::Cut;
 use self::block_map::BlockMap;
 pub use self::browse::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 use self::consumers::{ActiveConsumers, Consumers};
@@ -363,6 +366,8 @@ pub struct QueueMachine {
     /// `totals` at the time when this replica started.
     initial_totals: Totals,
     local_totals: LocalTotals,
+    /// The open cut of a backup. It is no part of the replicated state.
+    cut: Option<Box<Cut>>,
 }
 
 impl QueueMachine {
@@ -398,6 +403,7 @@ impl QueueMachine {
             totals: Totals::default(),
             initial_totals: Totals::default(),
             local_totals: LocalTotals::default(),
+            cut: None,
         }
     }
 
@@ -536,6 +542,14 @@ impl QueueMachine {
                     return false;
                 };
                 if self.ended || !self.publish(LogRef { index, offset, len }, &message, payload) {
+                    self.record_refused(slot, seq);
+                }
+            }
+            Command::Restore { offset, payload, state } => {
+                let (Ok(len), Ok(message)) = (u32::try_from(payload.len()), Stored::decode(payload)) else {
+                    return false;
+                };
+                if self.ended || !self.restore_message(LogRef { index, offset, len }, &message, payload, &state) {
                     self.record_refused(slot, seq);
                 }
             }

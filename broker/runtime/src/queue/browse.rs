@@ -2,6 +2,7 @@
 //! normal work in between.
 
 use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
+use warren_proto::record::MessageTimes;
 
 use super::readers::StreamLog;
 
@@ -65,6 +66,7 @@ fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
         let Some(stream) = log.machine().stream() else {
             return part;
         };
+        let times = MessageTimes::of(&payload, time_ms);
         for (start, len) in stream.message_spans(index, &payload) {
             let number = offset;
             offset += 1;
@@ -80,7 +82,7 @@ fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
                 number,
                 state: MessageState::Ready,
                 deliveries: 0,
-                time_ms,
+                time_ms: times.at(start),
                 payload: payload.slice(start as usize..(start + len) as usize),
                 truncated_bytes: 0,
             });

@@ -127,6 +127,14 @@ struct DeadLetterFanout {
     waiting_since_ms: u64,
 }
 
+/// The copies of dead letters that were on their way at some moment.
+#[derive(Default)]
+pub(super) struct InFlight {
+    session: SessionId,
+    /// Each target, with the sequence number of the last copy for it.
+    targets: Vec<(GroupId, u64)>,
+}
+
 /// The id under which target queues deduplicate this queue's dead letters. It changes with a forced recovery, because
 /// the queue may have lost part of its log and then reuses dead-letter numbers.
 fn source_number(queue: &Queue) -> u64 {
@@ -395,6 +403,33 @@ impl DeadLetterPublisher {
             tracing::warn!(queue = %self.queue.name, "a target has crashed, or marked this node down: dead letters are sent again");
             self.stop();
         }
+    }
+
+    /// The copies that their targets have not applied yet.
+    pub(super) fn in_flight(&mut self) -> InFlight {
+        let Some(session) = &mut self.session else {
+            return InFlight::default();
+        };
+        let targets = session.targets.iter().filter_map(|group| {
+            let client = session.clients.known(*group)?;
+            Some((*group, client.applied() + client.unapplied_commands()))
+        });
+        InFlight {
+            targets: targets.collect(),
+            session: session.id,
+        }
+    }
+
+    /// Whether all these copies were applied, or never will be.
+    pub(super) fn have_arrived(&mut self, copies: &mut InFlight) -> bool {
+        let Some(session) = self.session.as_mut().filter(|session| session.id == copies.session) else {
+            return true;
+        };
+        copies.targets.retain(|(group, last)| {
+            let client = session.clients.known(*group);
+            client.is_some_and(|client| client.applied() < *last && !client.is_all_applied())
+        });
+        copies.targets.is_empty()
     }
 
     /// Handles timeouts.

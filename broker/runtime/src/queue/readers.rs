@@ -20,7 +20,7 @@ use warren_core::message;
 use warren_core::queue::machine::{Effect, LogRef, QueueMachine, Stream};
 use warren_proto::queue::reply::Kind as ReplyKind;
 use warren_proto::queue::{self, Attach, Resync};
-use warren_proto::record::SessionId;
+use warren_proto::record::{MessageTimes, SessionId};
 
 /// How many bytes may be read per millisecond for all consumers together.
 const BYTES_PER_MS: usize = 512 << 10;
@@ -75,7 +75,7 @@ struct Reader {
     /// The reader's position as last reported to the session, by a delivery or by `ReaderPassed`.
     reported: u64,
     cursor: Option<Cursor>,
-    /// The reader skips log entries that are older than this time. Reset to 0 at the first entry that is not older.
+    /// The reader skips messages that are older than this time. Reset to 0 at the first message that is not older.
     not_before_ms: u64,
     filter: Option<Arc<Filter>>,
 }
@@ -334,10 +334,14 @@ impl Readers {
             };
             let end = cursor.first + decoded.spans.len() as u64;
             reader.cursor = Some(Cursor { end, ..cursor });
-            if decoded.time_ms < reader.not_before_ms {
-                reader.position = reader.position.max(end);
-            } else {
-                reader.not_before_ms = 0;
+            if reader.not_before_ms > 0 {
+                let times = MessageTimes::of(&decoded.payload, decoded.time_ms);
+                let is_older = |(start, _): &&(u32, u32)| times.at(*start) < reader.not_before_ms;
+                let first_wanted = cursor.first + decoded.spans.iter().take_while(is_older).count() as u64;
+                reader.position = reader.position.max(first_wanted);
+                if first_wanted < end {
+                    reader.not_before_ms = 0;
+                }
             }
             // An entry without matching messages also counts against the read budget.
             self.read += MESSAGE_COST;

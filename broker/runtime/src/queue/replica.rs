@@ -17,6 +17,7 @@ use warren_proto::node::{ReplicaStatus, node_message::Kind};
 use warren_proto::queue;
 use warren_proto::record::{self, Command, batches, system};
 
+use self::backup::Backup;
 use self::early::EarlyDeliveries;
 use self::lost_entries::LostEntries;
 use self::propose::Proposals;
@@ -40,6 +41,7 @@ use crate::metadata::client::MetadataClient;
 use crate::metrics::METRICS;
 use crate::statistics::Reporter;
 
+mod backup;
 mod describe;
 mod early;
 mod lost_entries;
@@ -90,6 +92,7 @@ pub struct QueueReplica {
     /// The cached timestamp of the head message; `None` if statistics reports leave it out.
     head_timestamp: Option<HeadTimestamp>,
     tail: Tail,
+    backup: Option<Box<Backup>>,
 }
 
 impl QueueReplica {
@@ -167,6 +170,7 @@ impl QueueReplica {
             reporter,
             head_timestamp: None,
             tail: Tail::default(),
+            backup: None,
         })
     }
 
@@ -275,6 +279,11 @@ impl QueueReplica {
                 }
                 return Ok(());
             }
+            Inbound::Backup { id, step, answer } => {
+                if self.role == Role::Leader {
+                    drop(answer.send(self.back_up(id, step, now_ms)?));
+                }
+            }
             Inbound::Stop { delete } => {
                 self.dead_letters.stop();
                 if delete {
@@ -326,6 +335,7 @@ impl QueueReplica {
                 .chain(self.placement.next_check_ms())
                 .chain(self.reporter.next_check_ms())
                 .chain(self.reclaim.due_ms())
+                .chain(self.backup.as_ref().map(|backup| backup.lease_end_ms))
                 .min();
         let core = self.shell.core_mut();
         let deadline_ms = core.machine().next_deadline();
@@ -346,6 +356,9 @@ impl QueueReplica {
         if self.session_checks_ms.first().is_some_and(|at_ms| *at_ms <= now_ms) {
             self.session_checks_ms.retain(|at_ms| *at_ms > now_ms);
             self.check_sessions(None);
+        }
+        if self.backup.as_ref().is_some_and(|backup| backup.lease_end_ms <= now_ms) {
+            self.end_backup();
         }
         self.dead_letters.tick(now_ms);
         self.reclaim.wake(self.shell.core_mut(), now_ms);
@@ -510,6 +523,7 @@ impl QueueReplica {
             self.proposals = Proposals::default();
             self.credit = Credit::default();
             self.early = EarlyDeliveries::default();
+            self.end_backup();
         }
         if role != Role::Leader {
             self.dead_letters.stop();

@@ -166,6 +166,7 @@ impl TransientQueue {
             | Inbound::NodeLeaving(_)
             | Inbound::Restart(_)
             | Inbound::Resume
+            | Inbound::Backup { .. }
             | Inbound::Retire(_) => {}
         }
         self.flush(now_ms);

@@ -847,6 +847,7 @@ impl MetadataReplica {
             Inbound::Stop { .. }
             | Inbound::Browse { .. }
             | Inbound::Tail { .. }
+            | Inbound::Backup { .. }
             | Inbound::Resync(_)
             | Inbound::IncarnationEnded { .. }
             | Inbound::PeerLinkReset(_)

@@ -15,10 +15,11 @@ use warren_admin::diagnostics;
 use warren_admin_api::{CheckCall, NodeCall, ProcessRow, Request, json, status};
 use warren_broker::joining::{self, Joined};
 use warren_broker::{boot, cluster_port, recovery};
-use warren_cluster::transport::AdminError;
+use warren_cluster::transport::{AdminError, AdminRows};
 use warren_config::process_env;
 use warren_ctl::{Exit, Failure, Invocation, Next, PluginChange};
 
+mod backup;
 mod order;
 
 /// The pause between retries of a command that waits for something.
@@ -77,10 +78,12 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
     if let Some(exit) = recovered {
         return Ok(exit);
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(failed)?;
+    let mut builder = match invocation.backup_file() {
+        // Another thread must answer the node's keep-alive pings while this one waits for the file.
+        Some(_) => tokio::runtime::Builder::new_multi_thread(),
+        None => tokio::runtime::Builder::new_current_thread(),
+    };
+    let runtime = builder.worker_threads(1).enable_all().build().map_err(failed)?;
     let began = Instant::now();
     while invocation.awaits_cookie && began.elapsed() < invocation.timeout {
         runtime.block_on(async { sleep(PAUSE).await });
@@ -94,6 +97,14 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         let (Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit)) =
             invocation.judge(outcome.map(|()| Vec::new()));
         return Ok(exit);
+    }
+    if let Some(file) = invocation.backup_file() {
+        return match runtime.block_on(backup::run(&invocation, file)) {
+            Ok(text) => Ok(Exit { status: 0, text }),
+            Err(failure) => match invocation.judge(Err(failure)) {
+                Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit) => Err(exit),
+            },
+        };
     }
     let mut reached = None;
     if invocation.is_order() {
@@ -274,15 +285,20 @@ async fn ask(
         let addresses = diagnostics::resolve(hostname, *ipv6).await;
         return Ok(addresses.into_iter().map(serde_json::Value::String).collect());
     }
-    let node = match (address.take(), invocation.node_lookup()) {
-        (Some(node), _) => node,
-        (None, None) => invocation.node.clone(),
-        (None, Some(question)) => {
-            invocation.resolved_address(&call(invocation, &invocation.node, &question, &mut None).await?)?
-        }
+    let node = match address.take() {
+        Some(node) => node,
+        None => find_node(invocation).await?,
     };
     let node = address.insert(node);
     call(invocation, node, invocation.request(), banner).await
+}
+
+/// The address of the node that the command line names.
+async fn find_node(invocation: &Invocation) -> Result<String, Failure> {
+    match invocation.node_lookup() {
+        None => Ok(invocation.node.clone()),
+        Some(question) => invocation.resolved_address(&call(invocation, &invocation.node, &question, &mut None).await?),
+    }
 }
 
 /// The addresses that accept no connection within the timeout.
@@ -328,21 +344,26 @@ async fn call(
             text: error.to_string(),
         })
     };
+    let rows = connect(invocation, node, request).await?;
+    show_banner(banner);
+    let rows = rows.collect().await.map_err(|error| refused(&error))?;
+    rows.iter().map(|row| json::read(row).map_err(failed)).collect()
+}
+
+/// Sends one request. Returns once the node has accepted it.
+async fn connect(invocation: &Invocation, node: &str, request: &Request) -> Result<AdminRows, Failure> {
     let cluster = &invocation.cluster;
     let tls = cluster_port::credentials(cluster).map_err(|error| Failure::Refused {
         status: status::CONFIG,
         text: error.to_string(),
     })?;
-    let rows = cluster_port::call(cluster, node, tls, request).await.map_err(|error| {
+    cluster_port::call(cluster, node, tls, request).await.map_err(|error| {
         if error.status == u32::from(status::UNAVAILABLE) {
             Failure::Unreachable(error.text)
         } else {
             refused(&error)
         }
-    })?;
-    show_banner(banner);
-    let rows = rows.collect().await.map_err(|error| refused(&error))?;
-    rows.iter().map(|row| json::read(row).map_err(failed)).collect()
+    })
 }
 
 fn refused(error: &AdminError) -> Failure {

@@ -298,7 +298,9 @@ impl QueueMachine {
     /// send this command, or if it cannot be decoded.
     pub(super) fn repeat_reply(&mut self, slot: u32, seq: u64, command: &Command<'_>, out: &mut Vec<Effect>) -> bool {
         match command {
-            Command::Publish { payload, .. } => return Stored::decode(payload).is_ok(),
+            Command::Publish { payload, .. } | Command::Restore { payload, .. } => {
+                return Stored::decode(payload).is_ok();
+            }
             Command::Settle { .. }
             | Command::Modify(_)
             | Command::Credit(_)

@@ -71,6 +71,11 @@ impl DelayedMessages {
         self.due.first().map(|(until_ms, _)| *until_ms)
     }
 
+    /// When this message becomes ready, in milliseconds since 1970.
+    pub(super) fn until_ms(&self, seq: u64) -> Option<u64> {
+        self.by_seq.get(&seq).map(|delayed| delayed.until_ms)
+    }
+
     pub(super) fn contains(&self, seq: u64) -> bool {
         self.by_seq.contains_key(&seq)
     }

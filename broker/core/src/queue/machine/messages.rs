@@ -116,24 +116,35 @@ impl QueueMachine {
         if let Some(origin) = &origin {
             self.received_dead_letters.record(origin, log_ref.index);
         }
-        let seq = self.ready.push(log_ref, self.config.level(message.priority));
+        let priority = self.config.level(message.priority);
+        let seq = self.ready.push(log_ref, priority);
         self.live_entries.add();
         self.totals.published += 1;
-        let ttl_ms = match (message.ttl_ms, self.config.settings.message_ttl_ms) {
-            (Some(own), Some(queue)) => Some(own.min(queue)),
-            (own, queue) => own.or(queue),
-        };
-        if size > 0 || ttl_ms.is_some() || key > 0 {
-            let expires_ms = ttl_ms.map_or(0, |ttl_ms| self.now_ms.saturating_add(ttl_ms).max(1));
-            self.attribute_index.add(seq, Attributes { expires_ms, size, key });
+        let expires_ms = self.expires_ms(message);
+        let attributes = Attributes { expires_ms, size, key };
+        if size > 0 || expires_ms > 0 || key > 0 {
+            self.attribute_index.add(seq, attributes);
             self.attribute_index.mark_ready(seq);
+        }
+        if let Some(cut) = &mut self.cut {
+            cut.add(log_ref, priority, attributes);
         }
         true
     }
 
+    /// When a message that arrives now expires, in milliseconds since 1970; 0: never.
+    #[inline]
+    pub(super) fn expires_ms(&self, message: &Stored<'_>) -> u64 {
+        let ttl_ms = match (message.ttl_ms, self.config.settings.message_ttl_ms) {
+            (Some(own), Some(queue)) => Some(own.min(queue)),
+            (own, queue) => own.or(queue),
+        };
+        ttl_ms.map_or(0, |ttl_ms| self.now_ms.saturating_add(ttl_ms).max(1))
+    }
+
     /// The message's size for `x-max-length-bytes`; 0 if the queue has no such limit. A quorum queue also counts the
     /// properties, with the annotations as headers.
-    fn size(&self, payload: &[u8]) -> u32 {
+    pub(super) fn size(&self, payload: &[u8]) -> u32 {
         if self.config.settings.bytes_max.is_none() {
             return 0;
         }

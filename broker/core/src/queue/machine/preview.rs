@@ -56,7 +56,10 @@ impl Preview {
     /// are proposed already.
     pub fn new(committed: &QueueMachine) -> Self {
         Self {
-            machine: committed.clone(),
+            machine: QueueMachine {
+                cut: None,
+                ..committed.clone()
+            },
             index: 0,
             effects: Vec::new(),
             uncommitted: VecDeque::new(),

@@ -233,6 +233,20 @@ impl Ready {
         }
     }
 
+    /// Numbers a message as [`Ready::push`] does, but as if it was taken at once, so that it can be requeued. The
+    /// messages before it move to the sparse part.
+    pub(super) fn skip(&mut self, log_ref: LogRef, priority: Option<u8>) -> u64 {
+        let seq = self.push(log_ref, priority);
+        let level = self.level_mut(seq).expect("the message was added to a level");
+        while level.dense_first() < seq {
+            let first = level.dense_first();
+            let log_ref = level.dense.pop().expect("the dense part is not empty");
+            level.sparse.insert(first, Message::new(log_ref));
+        }
+        self.remove(seq);
+        seq
+    }
+
     /// Removes and returns the next message: the one with the lowest number in the highest priority.
     #[inline]
     pub(super) fn pop(&mut self) -> Option<(u64, Message)> {

@@ -93,6 +93,8 @@ struct CurrentEntry {
     index: u64,
     /// The byte offsets of the accepted messages' publish payloads in the entry, ascending.
     accepted: Vec<u32>,
+    /// The original time of the last accepted message, if it comes from a backup.
+    restored_ms: Option<u64>,
     bytes: u64,
 }
 
@@ -170,7 +172,22 @@ impl Stream {
     pub(super) fn append(&mut self, log_ref: LogRef) {
         self.current.accepted.push(log_ref.offset);
         self.current.bytes += u64::from(log_ref.len);
+        self.current.restored_ms = None;
         self.next += 1;
+    }
+
+    /// Adds a message from a backup. Returns false unless it can keep its offset: it is the first message that the
+    /// stream ever gets, or follows the last one.
+    pub(super) fn append_restored(&mut self, log_ref: LogRef, offset: u64, time_ms: u64) -> bool {
+        if self.next == 0 && offset < u64::MAX / 2 {
+            (self.next, self.segment_start) = (offset, offset);
+        }
+        let is_next = offset == self.next;
+        if is_next {
+            self.append(log_ref);
+            self.current.restored_ms = Some(time_ms);
+        }
+        is_next
     }
 
     /// Adds the applied entry's messages to a chunk, then drops messages that exceed the retention limits. `payload` is
@@ -207,7 +224,8 @@ impl Stream {
         }
         self.segment_bytes += bytes;
         self.bytes += bytes;
-        let last_ms = self.chunks.back().map_or(now_ms, |chunk| chunk.last_ms.max(now_ms));
+        let time_ms = self.current.restored_ms.unwrap_or(now_ms);
+        let last_ms = self.chunks.back().map_or(time_ms, |chunk| chunk.last_ms.max(time_ms));
         match self.chunks.back_mut() {
             Some(chunk) if !starts_segment && chunk.has_room_for(index) => {
                 chunk.entries |= 1 << (index - chunk.first_index);

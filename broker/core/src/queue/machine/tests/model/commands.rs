@@ -176,6 +176,7 @@ impl Model {
             | Command::Claims(_)
             | Command::Fenced(_)
             | Command::Modify(_)
+            | Command::Restore { .. }
             | Command::Lease(_)
             | Command::EndHandover
             | Command::Configure(_) => {

@@ -62,6 +62,7 @@ impl Model {
             | Command::Claims(_)
             | Command::Fenced(_)
             | Command::Modify(_)
+            | Command::Restore { .. }
             | Command::Lease(_)
             | Command::EndHandover
             | Command::Configure(_) => {

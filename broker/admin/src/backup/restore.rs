@@ -1,0 +1,224 @@
+//! Restores a backup: checks that its queues are empty, imports its definitions, and writes each message straight into
+//! its queue. The tool has verified the whole file before it sends the first record.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use prost::Message as _;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+use warren_admin_api::{RestoreCall, RestoredRow, status};
+use warren_cluster::transport::AdminAnswer;
+use warren_core::metadata::{Catalog, Queue};
+use warren_core::queue::client::BATCH_BYTES_MAX;
+use warren_proto::backup::{self, Header, Part, Record, Role, record::Kind};
+use warren_proto::record::{BatchWriter, Command, SessionId};
+
+use super::{PAUSE, STEP_TIMEOUT, keep, keep_vhost, label, listed, role, tool_is_gone};
+use crate::members::leader_of;
+use crate::{Failure, Inner, Rows, json, one_shot};
+
+impl Inner {
+    /// Restores what `call` selects from the records that the tool sends.
+    pub(crate) async fn restore(&self, call: RestoreCall, tool: &mut AdminAnswer) -> Rows {
+        if !self.directory.is_up_to_date() {
+            return Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster"));
+        }
+        let Kind::Header(header) = receive(tool).await? else {
+            return Err(invalid());
+        };
+        let catalog = self.view.catalog();
+        let definitions = select_definitions(&header, &call, &catalog)?;
+        // The selected queues under their new names, at their positions in the header.
+        let selected = header.queues.into_iter().map(|queue| {
+            let is_selected = call.selects(&queue.vhost, &queue.name, queue.role() > Role::Queue);
+            let name = call.new_name.clone().unwrap_or_else(|| queue.name.clone());
+            is_selected.then_some(backup::Queue { name, ..queue })
+        });
+        let selected: Vec<Option<backup::Queue>> = selected.collect();
+        self.check_targets(&catalog, selected.iter().flatten().collect())
+            .await?;
+
+        let notes = self.import(None, &definitions.to_string(), None).await?.notes;
+
+        let catalog = self.view.catalog();
+        let mut row = RestoredRow {
+            notes,
+            ..RestoredRow::default()
+        };
+        for queue in selected.iter().flatten() {
+            match find(&catalog, queue) {
+                Some(_) => row.queues += 1,
+                None if call.queue.is_some() => {
+                    let text = format!("{} cannot be declared: {}", label(queue), row.notes.join("; "));
+                    return Err(Failure::new(status::DATA, text));
+                }
+                None => row.notes.push(format!(
+                    "{} messages of {} left out: restore them with --queue and --as",
+                    queue.messages,
+                    label(queue)
+                )),
+            }
+        }
+        let mut target = None;
+        ask_for_next(tool).await?;
+        loop {
+            let record = receive(tool).await?;
+            if !matches!(record, Kind::End(_)) {
+                ask_for_next(tool).await?;
+            }
+            match record {
+                Kind::Queue(position) => {
+                    let queue = selected.get(position as usize).ok_or_else(invalid)?;
+                    target = queue.as_ref().and_then(|queue| find(&catalog, queue));
+                }
+                Kind::Part(part) => {
+                    if let Some(queue) = target {
+                        row.messages += part.messages.len() as u64;
+                        self.write(queue, part, call.keeps_expired).await?;
+                    }
+                }
+                Kind::End(_) => return Ok(vec![json(&row)]),
+                Kind::Header(_) => return Err(invalid()),
+            }
+        }
+    }
+
+    /// Refuses those of the queues that exist already, unless they are empty and of the same kind.
+    async fn check_targets(&self, catalog: &Catalog, queues: Vec<&backup::Queue>) -> Result<(), Failure> {
+        let mut existing = Vec::new();
+        for queue in queues {
+            let is_there = match queue.role() {
+                Role::Stream | Role::Queue => catalog.queue(&queue.vhost, &queue.name).is_some(),
+                Role::Delays | Role::History => catalog.exchange(&queue.vhost, &queue.name).is_some(),
+            };
+            match find(catalog, queue) {
+                Some(found) => existing.push((found.group, queue)),
+                None if is_there => {
+                    let text = format!("{} exists with another type, or is not durable", label(queue));
+                    return Err(unchanged(status::DATA, &text));
+                }
+                None => {}
+            }
+        }
+        if existing.is_empty() {
+            return Ok(());
+        }
+        let replicas = self
+            .replicas_of(existing.iter().map(|(group, _)| *group).collect())
+            .await;
+        for (group, queue) in existing {
+            let Some(leader) = replicas.get(&group).and_then(|replicas| leader_of(replicas)) else {
+                return Err(unchanged(status::TEMPORARY, &format!("{} has no leader", label(queue))));
+            };
+            if leader.ready + leader.unacked + leader.resting + leader.dead > 0 {
+                return Err(unchanged(status::DATA, &format!("{} is not empty", label(queue))));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a part into its queue, and waits until it is committed.
+    async fn write(&self, queue: &Queue, part: Part, keeps_expired: bool) -> Result<(), Failure> {
+        let failed = |status, why: &str| {
+            let text = format!("{} {why}. The restore is incomplete", label(&listed(queue)));
+            Failure::new(status, text)
+        };
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        while self.alarms.active().is_any() {
+            if Instant::now() >= deadline {
+                let why = format!("cannot be filled: a node is {}", self.alarms.active().reason());
+                return Err(failed(status::TEMPORARY, &why));
+            }
+            sleep(PAUSE).await;
+        }
+        let (mut batches, mut batch) = (Vec::new(), BatchWriter::new(SessionId::SYSTEM, 1));
+        for message in &part.messages {
+            if batch.len() >= BATCH_BYTES_MAX {
+                let next = BatchWriter::new(SessionId::SYSTEM, batch.next_seq());
+                batches.push(std::mem::replace(&mut batch, next));
+            }
+            let mut state = message.state.unwrap_or_default();
+            // A delayed message keeps its due time.
+            state.renews_expiry = keeps_expired && !queue.is_delay();
+            let payload = &message.payload;
+            batch.push(&Command::Restore {
+                offset: 0,
+                payload,
+                state,
+            });
+        }
+        batches.push(batch);
+        match one_shot::apply(self.directory.clone(), queue.group, batches, STEP_TIMEOUT).await {
+            Some(true) => Ok(()),
+            Some(false) if role(queue) == Role::Stream => Err(failed(
+                status::DATA,
+                "has got other messages meanwhile, so the offsets cannot be kept",
+            )),
+            Some(false) => Err(failed(status::DATA, "has refused a message")),
+            None => Err(failed(status::TEMPORARY, "was deleted, or its leader does not answer")),
+        }
+    }
+}
+
+/// The definitions to import. Fails if the backup lacks what `call` names.
+fn select_definitions(header: &Header, call: &RestoreCall, catalog: &Catalog) -> Result<Value, Failure> {
+    let mut definitions: Value = warren_admin_api::json::read(&header.definitions).map_err(|_| invalid())?;
+    if let Some(vhost) = &call.vhost {
+        keep_vhost(&mut definitions, vhost);
+        if definitions["vhosts"][0].is_null() {
+            return Err(unchanged(status::DATA, &format!("the backup has no vhost '{vhost}'")));
+        }
+    }
+    if let (Some(vhost), Some(queue)) = (&call.vhost, &call.queue) {
+        keep(&mut definitions, |section, entry| match section {
+            "vhosts" => catalog.vhost(vhost).is_none(),
+            "queues" => entry["name"] == *queue && entry["durable"] == true,
+            "bindings" => {
+                call.new_name.is_none() && entry["destination"] == *queue && entry["destination_type"] == "queue"
+            }
+            _ => false,
+        });
+        let Some(name) = definitions.pointer_mut("/queues/0/name") else {
+            let text = format!("the backup has no durable queue '{queue}' in vhost '{vhost}'");
+            return Err(unchanged(status::DATA, &text));
+        };
+        *name = call.new_name.as_ref().unwrap_or(queue).as_str().into();
+    }
+    // A vhost's definitions have no users, so its permissions are only for those of this cluster.
+    let users = definitions["users"].as_array().into_iter().flatten();
+    let users: BTreeSet<String> = users
+        .filter_map(|user| Some(user["name"].as_str()?.to_owned()))
+        .collect();
+    keep(&mut definitions, |_, entry| {
+        let user = entry["user"].as_str();
+        user.is_none_or(|user| users.contains(user) || catalog.user(user).is_some())
+    });
+    Ok(definitions)
+}
+
+/// The queue of this cluster that can take the messages of a backup's queue.
+fn find<'a>(catalog: &'a Catalog, queue: &backup::Queue) -> Option<&'a Arc<Queue>> {
+    let found = match queue.role() {
+        Role::Stream | Role::Queue => catalog.queue(&queue.vhost, &queue.name),
+        Role::Delays | Role::History => catalog.queue_by_group(catalog.exchange(&queue.vhost, &queue.name)?.id),
+    };
+    found.filter(|found| found.durable && role(found) == queue.role())
+}
+
+async fn receive(tool: &mut AdminAnswer) -> Result<Kind, Failure> {
+    let record = Record::decode(tool.receive_data().await.ok_or_else(tool_is_gone)?);
+    record.ok().and_then(|record| record.kind).ok_or_else(invalid)
+}
+
+async fn ask_for_next(tool: &AdminAnswer) -> Result<(), Failure> {
+    tool.row("{}".to_owned()).await.map_err(|_| tool_is_gone())
+}
+
+fn invalid() -> Failure {
+    Failure::new(status::DATA, "the node cannot read the records of this backup")
+}
+
+fn unchanged(status: u8, why: &str) -> Failure {
+    Failure::new(status, format!("{why}. Nothing was changed"))
+}

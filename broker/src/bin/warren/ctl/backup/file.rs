@@ -1,0 +1,118 @@
+//! The format of a backup file. All integers are little-endian.
+//!
+//! ```text
+//! file  = "WARRENBK" version:u32 frame*
+//! frame = len:u32 !len:u32 checksum:u32 record        (len bytes: a `Record` of backup.proto)
+//! ```
+//!
+//! A checksum is the CRC-32 of all records so far, so it also exposes a frame that is missing, repeated or misplaced. The
+//! last record is the end mark, and nothing follows it.
+
+use std::io::{self, Read, Write};
+
+use bytes::Bytes;
+use crc32fast::Hasher;
+use prost::Message as _;
+use warren_proto::backup::{Record, record::Kind};
+
+const MAGIC: [u8; 8] = *b"WARRENBK";
+const VERSION: u32 = 1;
+
+/// Why a file is not a usable backup. The texts follow the file's name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("cannot be read: {0}")]
+    Io(#[from] io::Error),
+    #[error("is not a backup")]
+    Foreign,
+    #[error("has format version {0}, but this build reads only version {VERSION}")]
+    Version(u32),
+    #[error("is cut short: it ends after {0} bytes, before its end mark")]
+    Cut(u64),
+    #[error("is damaged in the record at byte {0}")]
+    Damaged(u64),
+}
+
+pub(super) struct Writer<W> {
+    out: W,
+    checksum: Hasher,
+}
+
+impl<W: Write> Writer<W> {
+    pub(super) fn new(mut out: W) -> io::Result<Self> {
+        out.write_all(&MAGIC)?;
+        out.write_all(&VERSION.to_le_bytes())?;
+        let checksum = Hasher::new();
+        Ok(Self { out, checksum })
+    }
+
+    pub(super) fn write(&mut self, record: &[u8]) -> io::Result<()> {
+        let len = u32::try_from(record.len()).map_err(io::Error::other)?;
+        self.checksum.update(record);
+        let head = [len, !len, self.checksum.clone().finalize()];
+        self.out.write_all(head.map(u32::to_le_bytes).as_flattened())?;
+        self.out.write_all(record)
+    }
+}
+
+pub(super) struct Reader<R> {
+    input: R,
+    checksum: Hasher,
+    /// How many bytes were read.
+    position: u64,
+}
+
+impl<R: Read> Reader<R> {
+    pub(super) fn new(input: R) -> Result<Self, Error> {
+        let mut reader = Self {
+            input,
+            checksum: Hasher::new(),
+            position: 0,
+        };
+        if reader.bytes(MAGIC.len() as u32)? != MAGIC {
+            return Err(Error::Foreign);
+        }
+        match reader.number()? {
+            VERSION => Ok(reader),
+            other => Err(Error::Version(other)),
+        }
+    }
+
+    /// The next record, decoded and as it is stored. Must not be called after the end mark.
+    pub(super) fn read(&mut self) -> Result<(Kind, Bytes), Error> {
+        let start = self.position;
+        let (len, inverted, checksum) = (self.number()?, self.number()?, self.number()?);
+        if len != !inverted {
+            return Err(Error::Damaged(start));
+        }
+        let record = Bytes::from(self.bytes(len)?);
+        self.checksum.update(&record);
+        if self.checksum.clone().finalize() != checksum {
+            return Err(Error::Damaged(start));
+        }
+        let kind = decode(&record).ok_or(Error::Damaged(start))?;
+        if matches!(kind, Kind::End(_)) && self.input.read(&mut [0])? > 0 {
+            return Err(Error::Damaged(self.position));
+        }
+        Ok((kind, record))
+    }
+
+    fn number(&mut self) -> Result<u32, Error> {
+        let bytes = self.bytes(4)?.try_into().expect("four bytes were read");
+        Ok(u32::from_le_bytes(bytes))
+    }
+
+    fn bytes(&mut self, len: u32) -> Result<Vec<u8>, Error> {
+        // The buffer grows with what the file really has.
+        let mut bytes = Vec::new();
+        self.position += self.input.by_ref().take(len.into()).read_to_end(&mut bytes)? as u64;
+        match bytes.len() == len as usize {
+            true => Ok(bytes),
+            false => Err(Error::Cut(self.position)),
+        }
+    }
+}
+
+pub(super) fn decode(record: &Bytes) -> Option<Kind> {
+    Record::decode(record.clone()).ok()?.kind
+}

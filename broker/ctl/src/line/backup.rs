@@ -26,7 +26,7 @@ pub(crate) enum Backup {
         #[arg(long = "as", value_name = "NAME", requires = "queue")]
         new_name: Option<String>,
         /// Starts each message's time to live again, so that none has expired
-        #[arg(long)]
+        #[arg(long = "keep-expired")]
         keep_expired: bool,
     },
 }

@@ -46,6 +46,8 @@
 //! | `close_connections` | one [`ClosedRow`] for all reachable nodes |
 //! | `export_definitions` | pieces of one document, in order |
 //! | `import_definitions` | one [`ImportedRow`]; [`status::DATA`] names the invalid entry, and nothing is changed |
+//! | `backup` | no rows, but the records of `backup.proto` as binary items |
+//! | `restore` | see [`RestoreCall`] |
 //!
 //! Any verb may fail with [`status::UNAVAILABLE`] (no majority, or the queue's leader is unreachable). Fields have the
 //! names of rabbitmqctl's columns. Fields are only ever added: a reader ignores unknown ones and uses defaults for
@@ -60,6 +62,7 @@ use warren_core::model::ShortStr;
 use warren_core::model::table::{Table, Value as Field};
 
 mod actions;
+mod backup;
 mod bridges;
 mod checks;
 mod clients;
@@ -74,6 +77,7 @@ mod settings;
 mod tests;
 
 pub use self::actions::{Action, ActionCall};
+pub use self::backup::{RestoreCall, RestoredRow};
 pub use self::bridges::{BridgeCall, LINK_COLUMNS, SHOVEL_COLUMNS, bridge_columns};
 pub use self::checks::{CheckCall, ThreadRow};
 pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow, LinkRow, SessionRow};
@@ -438,6 +442,11 @@ pub enum Request {
         /// The definitions to import, as a JSON document.
         definitions: String,
     },
+    Backup {
+        /// The vhost to back up; `None`: the whole cluster.
+        vhost: Option<String>,
+    },
+    Restore(RestoreCall),
 }
 
 /// These functions are not generic, so the large code that serde derives is compiled once, in this crate.

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::{ArgAction, Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 
 mod actions;
+mod backup;
 mod bridges;
 mod checks;
 mod inspect;
@@ -15,6 +16,7 @@ mod settings;
 mod troubleshooting;
 
 pub(super) use self::actions::{BindingLine, ClientAction, ReplayLine, Subject};
+pub(super) use self::backup::Backup;
 pub(super) use self::bridges::Bridge;
 pub(super) use self::checks::{ByteUnit, Diagnostic, Query, SuiteFormat};
 pub(super) use self::inspect::Inspection;
@@ -387,6 +389,8 @@ pub(super) enum Command {
     Inspection(Inspection),
     #[command(flatten)]
     ClientAction(ClientAction),
+    #[command(flatten)]
+    Backup(Backup),
     #[command(flatten)]
     Membership(Membership),
     #[command(flatten)]

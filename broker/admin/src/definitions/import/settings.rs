@@ -13,7 +13,8 @@ impl Importer<'_> {
             component: String::new(),
             name: entry.name("name")?.to_owned(),
             value: entry.fields.get("value").unwrap_or(&Value::Null).to_string(),
-            ..Parameter::default()
+            is_stopped: entry.fields.get("stopped") == Some(&Value::Bool(true)),
+            user: None,
         };
         self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
         Ok(())

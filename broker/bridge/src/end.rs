@@ -114,6 +114,10 @@ pub(crate) fn prepend(table: &mut Table, name: &'static str, entry: Table) {
 }
 
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost an allocation for each delivery"
+)]
 pub(crate) enum Event {
     Delivered(Message),
     /// A delivery with a body of this size, which is more than this node accepts.

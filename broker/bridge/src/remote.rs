@@ -97,11 +97,8 @@ impl Connection {
                 result = own.write(writer, heartbeat) => result,
                 () = linger => Ok(()),
             };
-            let closed = || Error::new("the connection was closed");
-            own.state
-                .borrow_mut()
-                .failure
-                .get_or_insert(result.err().unwrap_or_else(closed));
+            let failure = result.err().unwrap_or_else(|| Error::new("the connection was closed"));
+            own.state.borrow_mut().fail(failure);
             own.wake_owner.notify_one();
             drop(permit);
         });

@@ -104,11 +104,17 @@ fn a_settled_link_that_ends_does_not_return_what_its_client_has_yet_to_read() {
         client.flow(of!(flow: handle = link, link_credit = 41u32));
         until_ready(&mut stage.old, 1, name(&queue), 0);
         client.send(last.clone());
-        let left = stage.old.until("the consumer ends", |old| {
-            let (ready, consumers) = counts(old, 1, name(&queue));
-            (consumers == 0).then_some(ready)
-        });
+        let mut ended = || {
+            stage.old.until("the consumer ends", |old| {
+                let (ready, consumers) = counts(old, 1, name(&queue));
+                (consumers == 0).then_some(ready)
+            })
+        };
+        if !differs("amqp10-detach-unread") {
+            ended();
+        }
         client.expect(last);
+        let left = ended();
         assert!(client.buffered("transfer") + left as usize <= 41, "{left}");
     }
 }

@@ -124,7 +124,7 @@ impl Pump {
         mut edit: impl FnMut(&mut Message) -> Result<bool>,
     ) -> Result<bool> {
         let now = Instant::now();
-        if self.prefetch.is_some() && self.backlog_due <= now {
+        if self.backlog_due <= now {
             self.backlog_due = now + BACKLOG_INTERVAL;
             let backlog = self.source.backlog(&self.consumer.queue).await;
             self.report.status().backlog = backlog;

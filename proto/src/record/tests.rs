@@ -78,7 +78,7 @@ fn a_publish_payload_has_a_fixed_encoding() {
     message(&body).encode(&mut payload);
     let numbers = [60_000_u64, 3, 2, 1].map(u64::to_le_bytes).concat();
     let rest = b"\x02\0\0\0\x01k\x02\0\0\0\x10\x01\x04logs\x0dkern.critical\x05\0\0\0\x90\0\x01x\x02body";
-    assert_eq!(payload, [&[0, 127, 4][..], &numbers, rest].concat());
+    assert_eq!(payload, [&[0, 255, 4][..], &numbers, rest].concat());
     assert_eq!(payload.len(), message(&body).payload_len());
     let stored = Stored::decode(&payload).expect("the payload decodes");
     assert_eq!((stored.with_body(&body), stored.body), (message(&body), &b"body"[..]));

@@ -13,8 +13,7 @@ impl Importer<'_> {
             component: String::new(),
             name: entry.name("name")?.to_owned(),
             value: entry.fields.get("value").unwrap_or(&Value::Null).to_string(),
-            is_stopped: entry.fields.get("stopped") == Some(&Value::Bool(true)),
-            user: None,
+            ..Parameter::default()
         };
         self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
         Ok(())
@@ -107,7 +106,7 @@ impl Importer<'_> {
                     name: name.to_owned(),
                     value: value.to_string(),
                     user: entry.fields.get("set_by").and_then(Value::as_str).map(Into::into),
-                    is_stopped: false,
+                    is_stopped: entry.fields.get("stopped") == Some(&Value::Bool(true)),
                 };
                 self.component_parameter(entry, parameter);
             }

@@ -129,7 +129,7 @@ impl Listed {
         row[kind] = json!(&*link.local);
         row[format!("upstream_{kind}")] = json!(&*link.remote);
         if self.state() == "running" {
-            row["local_connection"] = json!(format!("Federation link (upstream: {name}, policy: {})", link.policy));
+            row["local_connection"] = json!(self.bridge.connection_name());
             // Monitors read a link's figures from its channel.
             row["local_channel"] = json!({
                 "messages_unconfirmed": status.unconfirmed,

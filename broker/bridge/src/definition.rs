@@ -93,6 +93,14 @@ impl Bridge {
         }
     }
 
+    /// The name under which other brokers list the bridge's connections.
+    pub fn connection_name(&self) -> String {
+        match &self.job {
+            Job::Shovel(_) => format!("Shovel {}", self.name),
+            Job::Link(link) => format!("Federation link (upstream: {}, policy: {})", self.name, link.policy),
+        }
+    }
+
     /// A short form of the key: eight hexadecimal digits.
     pub fn id(&self) -> String {
         let digest = Sha256::digest(&self.key);

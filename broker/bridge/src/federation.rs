@@ -95,8 +95,7 @@ impl<'a> ExchangeLink<'a> {
         link: &'a Link,
         report: &Report,
     ) -> Result<(Pump, Self)> {
-        let destination = open_downstream(dial, bridge).await?;
-        let mut source = dial.open("upstream", &link.upstream.uris).await?;
+        let (mut source, destination) = open_ends(dial, bridge, link).await?;
         let mut this = Self::new(dial, bridge, link, &source)?;
         report.status().warning = match &this.cluster {
             _ if source.is_local() => String::new(),
@@ -336,7 +335,7 @@ impl Steps for ExchangeLink<'_> {
             hop.insert("cluster-name", self.upstream_cluster.clone());
             hop.insert("vhost", self.upstream_uri.vhost.clone());
             message.exchange = self.link.local.clone();
-            message.replace_properties(&NO_PROPERTIES, self.link.upstream.keeps_user_id)?;
+            drop_untrusted_user_id(message, self.link)?;
             message.edit_headers(|headers| {
                 let is_admitted = filter.admits(Some(headers), &Work::default());
                 prepend(headers, RECEIVED_FROM, hop);
@@ -362,8 +361,7 @@ impl<'a> QueueLink<'a> {
         link: &'a Link,
         report: &Report,
     ) -> Result<(Pump, Self)> {
-        let destination = open_downstream(dial, bridge).await?;
-        let mut source = dial.open("upstream", &link.upstream.uris).await?;
+        let (mut source, destination) = open_ends(dial, bridge, link).await?;
         if !source.has_capability("consumer_priorities") {
             return Err(Error::new("the upstream does not support consumer priorities"));
         }
@@ -408,7 +406,7 @@ impl<'a> QueueLink<'a> {
         let exchange = std::mem::take(&mut message.exchange);
         let routing_key = std::mem::replace(&mut message.routing_key, local.clone());
         message.queue = Some(local.clone());
-        message.replace_properties(&NO_PROPERTIES, self.link.upstream.keeps_user_id)?;
+        drop_untrusted_user_id(message, self.link)?;
         message.edit_headers(|headers| {
             if !headers.contains(RECEIVED_FROM) {
                 headers.insert("x-original-exchange", exchange);
@@ -460,9 +458,18 @@ impl Steps for QueueLink<'_> {
     }
 }
 
-async fn open_downstream(dial: Dial<'_>, bridge: &Bridge) -> Result<End> {
+/// The upstream and the downstream.
+async fn open_ends(dial: Dial<'_>, bridge: &Bridge, link: &Link) -> Result<(End, End)> {
     let here = Uri::parse("amqp://", &bridge.vhost).map_err(Error::new)?;
-    dial.open("downstream", &[here]).await
+    let downstream = dial.open("downstream", &[here]).await?;
+    Ok((dial.open("upstream", &link.upstream.uris).await?, downstream))
+}
+
+fn drop_untrusted_user_id(message: &mut Message, link: &Link) -> Result<()> {
+    match link.upstream.keeps_user_id {
+        true => Ok(()),
+        false => message.replace_properties(&NO_PROPERTIES, false),
+    }
 }
 
 fn has_text(table: &Table, name: &str, text: &str) -> bool {

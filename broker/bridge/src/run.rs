@@ -49,13 +49,7 @@ impl Run {
             self.stopped().await;
             return;
         }
-        let name = match &self.bridge.job {
-            Job::Shovel(_) => format!("Shovel {}", self.bridge.name),
-            Job::Link(link) => format!(
-                "Federation link (upstream: {}, policy: {})",
-                self.bridge.name, link.policy
-            ),
-        };
+        let name = self.bridge.connection_name();
         let dial = Dial {
             context: &self.context,
             user: self.bridge.user.as_ref(),

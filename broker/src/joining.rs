@@ -170,9 +170,11 @@ pub(crate) async fn ask(
 ) -> Result<JoinedRow, AdminError> {
     let rows = call(config, address, tls, request, JOIN_TIMEOUT).await?;
     let row = rows.first().and_then(|row| serde_json::from_str(row).ok());
-    row.ok_or_else(|| AdminError {
-        status: status::SOFTWARE.into(),
-        text: format!("the node at {address} does not support join requests"),
+    row.ok_or_else(|| {
+        AdminError::new(
+            status::SOFTWARE,
+            format!("the node at {address} does not support join requests"),
+        )
     })
 }
 
@@ -190,10 +192,7 @@ pub(crate) async fn call(
     };
     tokio::time::timeout(within, asked)
         .await
-        .map_err(|_elapsed| AdminError {
-            status: status::TEMPORARY.into(),
-            text: format!("the node at {address} takes too long"),
-        })?
+        .map_err(|_elapsed| AdminError::new(status::TEMPORARY, format!("the node at {address} takes too long")))?
 }
 
 /// Asks another node to remove this one from the cluster. This node then deletes its data at its next start.

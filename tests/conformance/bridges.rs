@@ -422,5 +422,18 @@ fn whoever_sets_a_local_end_needs_the_permissions_that_it_uses() {
     assert_eq!(put("valid", valid), 201);
     own.take("mine too", 1);
     own.await_ready("theirs", 1);
+
+    // A set's overrides do not get the permissions of whoever set the upstream.
+    own.set("federation-upstream", "admins", &json!({"uri": foreign.local()}));
+    let set = json!({"value": [{"upstream": "admins", "queue": "mine"}]});
+    let path = own.parameter("federation-upstream-set", "set");
+    assert_eq!(request(CREDENTIALS, "PUT", &path, &set).0, 201);
+    let policy = json!({"pattern": "^mine too$", "definition": {"federation-upstream-set": "set"}});
+    api("PUT", &format!("/policies/{}/federate", own.name), &policy);
+    let link = own.await_row("federation-links", &json!({"status": "error"}));
+    assert!(
+        link["error"].to_string().contains("another user's local upstream"),
+        "{link}"
+    );
     api("DELETE", &format!("/users/{SETTER}"), &Json::Null);
 }

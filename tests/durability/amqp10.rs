@@ -112,17 +112,27 @@ fn a_link_keeps_its_credit_and_deliveries_when_the_leader_dies_and_a_drain_is_an
 }
 
 #[test]
-fn without_a_quorum_credit_runs_out_and_messages_are_rejected() {
-    let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "3000")]);
+fn without_a_quorum_credit_runs_out() {
+    let mut cluster = cluster_with(&QUEUES[..1]);
+    let mut client = Client::connect(&cluster.login(0));
+    let link = client.sender(QUORUM);
+    cluster.kill_all(&[1, 2]);
+    for _ in 0..=2 * CREDIT {
+        client.post(link, &[data("")]);
+    }
+    client.detached(link).has_error("link:transfer-limit-exceeded", "");
+    cluster.kill(0);
+    cluster.finish();
+}
+
+#[test]
+fn without_a_quorum_messages_are_rejected() {
+    let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
     declare(&cluster, &QUEUES[..1]);
     let mut client = Client::connect(&cluster.login(0));
-    let (patient, greedy) = (client.sender(QUORUM), client.sender(QUORUM));
+    let link = client.sender(QUORUM);
     cluster.kill_all(&[1, 2]);
-    let id = client.post(patient, &[data("")]);
-    for _ in 0..=2 * CREDIT {
-        client.post(greedy, &[data("")]);
-    }
-    client.detached(greedy).has_error("link:transfer-limit-exceeded", "");
+    let id = client.post(link, &[data("")]);
     let outcome = client.outcome(id);
     outcome.has_error("precondition-failed", "queue 'quorum' is unavailable");
     outcome["error"]["info"].has(map! { symbol("queue") => "quorum", symbol("reason") => symbol("unavailable") });

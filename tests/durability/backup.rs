@@ -9,6 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use serde_json::json;
 use warren_tests::amqp::method::{BasicConsume, BasicReject, ExchangeDeclare};
 use warren_tests::amqp::shorthand::{ack, bind, consume, counts, drain, exchange, fill, prefetch, until_ready, with};
 use warren_tests::amqp::wire::{Properties, Table, Value};
@@ -358,6 +359,36 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     let link = other.receiver("/queues/sections");
     assert_eq!(other.take(link).bare, bare);
     drop((client, other));
+    cluster.finish();
+}
+
+#[test]
+fn a_restored_shovel_moves_nothing_until_it_is_restarted() {
+    let cluster = cluster_of_one();
+    let file = cluster.path(ALONE).join("backup");
+    let run = |arguments: &[&str]| ctl(&cluster, ALONE, arguments);
+    let set_shovel = |name, from, to| {
+        let ends = json!({"src-uri": "amqp://", "src-queue": from, "dest-uri": "amqp://", "dest-queue": to});
+        run(&["set_parameter", "shovel", name, &ends.to_string()]);
+    };
+    let mut client = connect(&cluster, ALONE);
+    for queue in ["from", "to", "earlier", "later"] {
+        client.call(1, &with(queue, "quorum", Table::default()));
+    }
+    set_shovel("restored", "from", "to");
+    run(&["backup", text(&file)]);
+    run(&["delete_shovel", "restored"]);
+    run(&["restore", text(&file)]);
+    fill(&mut client, "from", &["waits"]);
+    // Once a shovel that was set afterwards has moved a message, this one could have too.
+    fill(&mut client, "earlier", &["moves"]);
+    set_shovel("new", "earlier", "later");
+    until_ready(&mut client, 1, "later", 1);
+    assert_eq!(counts(&mut client, 1, "from"), (1, 0));
+    assert!(run(&["shovel_status"]).contains("restored from a backup"));
+    run(&["restart_shovel", "restored"]);
+    until_ready(&mut client, 1, "to", 1);
+    drop(client);
     cluster.finish();
 }
 

@@ -138,7 +138,7 @@ pub fn faults(catalog: &Catalog, parameter: &Parameter, setter: Option<&User>) -
     let mut fields = Fields::of(parameter);
     let check = |uris: &[Uri], needs: Option<(Access, String)>| -> Vec<String> {
         uris.iter()
-            .filter_map(|uri| check_uri(catalog, uri, setter, &needs).err())
+            .filter_map(|uri| check_uri(catalog, uri, setter?, &needs).err())
             .collect()
     };
     let refused: Vec<String> = match parameter.component.as_str() {
@@ -165,24 +165,17 @@ pub fn faults(catalog: &Catalog, parameter: &Parameter, setter: Option<&User>) -
 }
 
 /// Checks that `setter` may use a URI, and that the user of a local one has the permission that it `needs`.
-fn check_uri(
-    catalog: &Catalog,
-    uri: &Uri,
-    setter: Option<&User>,
-    needs: &Option<(Access, String)>,
-) -> Result<(), String> {
-    if setter.is_some_and(|user| !user.has_tag("administrator"))
+fn check_uri(catalog: &Catalog, uri: &Uri, setter: &User, needs: &Option<(Access, String)>) -> Result<(), String> {
+    if !setter.has_tag("administrator")
         && let Some(key) = FILE_OPTIONS.into_iter().find(|key| uri.option(key).is_some())
     {
         return Err(format!("only an administrator may set {key} in \"{}\"", uri.shown));
     }
+    if !uri.host.is_empty() {
+        return Ok(());
+    }
     let vhost = &uri.vhost;
-    let user = match setter {
-        _ if !uri.host.is_empty() => return Ok(()),
-        _ if uri.has_user => uri.user.as_str(),
-        Some(setter) => setter.name.as_str(),
-        None => return Ok(()),
-    };
+    let user = if uri.has_user { &uri.user } else { setter.name.as_str() };
     // The permissions of a user in the URI are not disclosed to somebody who may not know the password.
     let needs = needs.as_ref().filter(|_| !uri.has_user);
     match (catalog.permission(user, vhost), needs) {

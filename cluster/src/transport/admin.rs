@@ -62,13 +62,24 @@ pub struct AdminError {
     pub status: u32,
     /// The error message for the operator.
     pub text: String,
+    /// The node has not refused: it went away before its answer ended.
+    pub is_broken: bool,
 }
 
 impl AdminError {
-    fn new(status: u32, text: impl Into<String>) -> Self {
+    /// A refusal.
+    pub fn new(status: impl Into<u32>, text: impl Into<String>) -> Self {
         Self {
-            status,
+            status: status.into(),
             text: text.into(),
+            is_broken: false,
+        }
+    }
+
+    fn broken(cause: &str) -> Self {
+        Self {
+            is_broken: true,
+            ..Self::new(EX_UNAVAILABLE, format!("the node's answer broke: {cause}"))
         }
     }
 }
@@ -182,7 +193,7 @@ pub(super) async fn serve(
         Err(_) => Some(AdminError::new(EX_TEMPFAIL, "too many operator's calls are under way")),
     };
     let last = match error {
-        Some(AdminError { status, text }) => admin_response::Kind::Error(wire::AdminError { status, text }),
+        Some(AdminError { status, text, .. }) => admin_response::Kind::Error(wire::AdminError { status, text }),
         None => admin_response::Kind::Done(true),
     };
     if responses
@@ -307,11 +318,8 @@ impl AdminRows {
             Ok(Some(wire::AdminResponse {
                 kind: Some(admin_response::Kind::Error(error)),
             })) => Some(AdminError::new(error.status, error.text)),
-            Ok(_) => Some(AdminError::new(EX_UNAVAILABLE, "the node's answer ended early")),
-            Err(status) => Some(AdminError::new(
-                EX_UNAVAILABLE,
-                format!("the node's answer broke: {}", status.message()),
-            )),
+            Ok(_) => Some(AdminError::broken("it ended early")),
+            Err(status) => Some(AdminError::broken(status.message())),
         };
         self.ended = true;
         error.map(Err)

@@ -48,7 +48,7 @@ mod messages;
 mod modified;
 mod preview;
 mod ready;
-mod received_dead_letters;
+mod received_origins;
 mod slab;
 mod snapshot;
 mod stats;
@@ -79,7 +79,7 @@ use self::live_entries::LiveEntries;
 pub use self::modified::Modified;
 pub use self::preview::Preview;
 use self::ready::{Message, Ready};
-use self::received_dead_letters::ReceivedDeadLetters;
+use self::received_origins::ReceivedOrigins;
 use self::slab::Slab;
 pub use self::snapshot::Error as RestoreError;
 pub use self::stats::{ConsumerRow, LocalTotals, Stats, Totals};
@@ -342,7 +342,7 @@ pub struct QueueMachine {
     ended_with_node: BTreeMap<u64, SessionId>,
     attribute_index: AttributeIndex,
     dead_letters: DeadLetters,
-    received_dead_letters: ReceivedDeadLetters,
+    received_origins: ReceivedOrigins,
     /// The stream's messages; `None` if the queue is not a stream.
     stream: Option<Box<Stream>>,
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if the queue does not
@@ -391,7 +391,7 @@ impl QueueMachine {
             ended_with_node: BTreeMap::new(),
             attribute_index: AttributeIndex::new(),
             dead_letters: DeadLetters::new(),
-            received_dead_letters: ReceivedDeadLetters::new(),
+            received_origins: ReceivedOrigins::new(),
             last_used_ms: 0,
             term: 0,
             lease: 0,

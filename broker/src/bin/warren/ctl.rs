@@ -338,12 +338,7 @@ async fn call(
     request: &Request,
     banner: &mut Option<String>,
 ) -> Result<Vec<serde_json::Value>, Failure> {
-    let failed = |error: serde_json::Error| {
-        refused(&AdminError {
-            status: status::SOFTWARE.into(),
-            text: error.to_string(),
-        })
-    };
+    let failed = |error: serde_json::Error| refused(&AdminError::new(status::SOFTWARE, error.to_string()));
     let rows = connect(invocation, node, request).await?;
     show_banner(banner);
     let rows = rows.collect().await.map_err(|error| refused(&error))?;
@@ -367,6 +362,10 @@ async fn connect(invocation: &Invocation, node: &str, request: &Request) -> Resu
 }
 
 fn refused(error: &AdminError) -> Failure {
+    // A call can reach a process that is about to restart. Commands that wait for the restart repeat it.
+    if error.is_broken {
+        return Failure::Unreachable(error.text.clone());
+    }
     let status = u8::try_from(error.status).unwrap_or(status::SOFTWARE);
     Failure::Refused {
         status,

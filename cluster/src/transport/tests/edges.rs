@@ -265,22 +265,13 @@ fn an_operators_call_is_answered() {
     };
     let rows = call("s", "count").expect("answered");
     assert_eq!(rows, (0..1_000).map(|row| row.to_string()).collect::<Vec<_>>());
-    assert_eq!(
-        call("s", "fail"),
-        Err(AdminError {
-            status: 64,
-            text: "no such verb".to_owned()
-        })
-    );
-    let gave_up = AdminError {
-        status: 70,
-        text: "the node gave up on the call".to_owned(),
-    };
+    assert_eq!(call("s", "fail"), Err(AdminError::new(64u8, "no such verb")));
+    let gave_up = AdminError::new(70u8, "the node gave up on the call");
     assert_eq!(call("s", "drop"), Err(gave_up));
-    let denied = AdminError {
-        status: 77,
-        text: "node \"n1\" refuses a peer: \"warrenctl\" has another cluster secret".to_owned(),
-    };
+    let denied = AdminError::new(
+        77u8,
+        "node \"n1\" refuses a peer: \"warrenctl\" has another cluster secret",
+    );
     assert_eq!(call("other", "count"), Err(denied));
     h1.shutdown();
     assert_eq!(call("s", "count").expect_err("nobody listens").status, 69);

@@ -122,13 +122,8 @@ impl Importer<'_> {
         let kept = format!("{component} '{name}' in vhost '{vhost}' is kept, but");
         match faults(self.catalog, &parameter, None) {
             None => self.note(format!("{kept} has no effect: nothing here reads such parameters")),
-            Some(mut faults) => {
-                // The document may bring the user of a local URI, who is not in the catalog yet.
-                faults.retain(|fault| !fault.starts_with("user "));
-                if !faults.is_empty() {
-                    self.note(format!("{kept} is invalid: {}", faults.join("; ")));
-                }
-            }
+            Some(faults) if faults.is_empty() => {}
+            Some(faults) => self.note(format!("{kept} is invalid: {}", faults.join("; "))),
         }
         // An unchanged bridge keeps its setter's limits, and stays stopped if it comes from a backup.
         let known = self.catalog.parameter(vhost, component, name);

@@ -55,6 +55,13 @@ impl AttributeIndex {
         }
     }
 
+    /// A copy that only answers for single messages. It shares their attributes with this index.
+    pub(super) fn lookup_copy(&self) -> Self {
+        let mut copy = Self::new();
+        (copy.all, copy.modified) = (self.all.clone(), self.modified.clone());
+        copy
+    }
+
     /// Adds the attributes of a message that is not ready yet.
     pub(super) fn add(&mut self, seq: u64, attributes: Attributes) {
         if attributes != Attributes::default() {

@@ -60,7 +60,7 @@ impl QueueMachine {
             dead_letters: self.dead_letters.from(0).map(|(_, letter)| letter.clone()).collect(),
             messages,
             delayed: self.delayed.clone(),
-            attributes: self.attribute_index.clone(),
+            attributes: self.attribute_index.lookup_copy(),
             stream: None,
         }));
     }

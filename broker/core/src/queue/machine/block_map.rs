@@ -1,10 +1,12 @@
 //! A map from numbers to small records, for numbers that are added and removed in consecutive ranges.
 //!
 //! It stores blocks of 32 consecutive numbers. A range therefore costs one tree search per block and not one per
-//! number, and a single record that stays for long occupies only one block.
+//! number, and a single record that stays for long occupies only one block. A clone shares the blocks until they
+//! change.
 
 use std::collections::BTreeMap;
 use std::mem::size_of;
+use std::sync::Arc;
 
 use super::details::TREE_ENTRY;
 
@@ -13,7 +15,7 @@ const BLOCK_LEN: u64 = 32;
 #[derive(Clone, Debug)]
 pub(super) struct BlockMap<T> {
     /// The blocks, keyed by record number / 32. No block is empty.
-    blocks: BTreeMap<u64, Box<Block<T>>>,
+    blocks: BTreeMap<u64, Arc<Block<T>>>,
     len: usize,
 }
 
@@ -25,8 +27,8 @@ struct Block<T> {
 }
 
 impl<T: Copy + Default> Block<T> {
-    fn new() -> Box<Self> {
-        Box::new(Self {
+    fn new() -> Arc<Self> {
+        Arc::new(Self {
             present: 0,
             slots: [T::default(); BLOCK_LEN as usize],
         })
@@ -65,7 +67,7 @@ impl<T: Copy + Default> BlockMap<T> {
     /// Adds a record, or replaces the one with the same number.
     pub(super) fn insert(&mut self, number: u64, value: T) {
         let (key, slot) = split(number);
-        let block = self.blocks.entry(key).or_insert_with(Block::new);
+        let block = Arc::make_mut(self.blocks.entry(key).or_insert_with(Block::new));
         self.len += usize::from(block.present & (1 << slot) == 0);
         block.present |= 1 << slot;
         block.slots[slot as usize] = value;
@@ -79,13 +81,13 @@ impl<T: Copy + Default> BlockMap<T> {
 
     pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut T> {
         let (key, slot) = split(number);
-        let block = self.blocks.get_mut(&key)?;
+        let block = Arc::make_mut(self.blocks.get_mut(&key)?);
         (block.present & (1 << slot) != 0).then(|| &mut block.slots[slot as usize])
     }
 
     pub(super) fn remove(&mut self, number: u64) -> Option<T> {
         let (key, slot) = split(number);
-        let block = self.blocks.get_mut(&key)?;
+        let block = Arc::make_mut(self.blocks.get_mut(&key)?);
         if block.present & (1 << slot) == 0 {
             return None;
         }
@@ -104,7 +106,7 @@ impl<T: Copy + Default> BlockMap<T> {
         let slot = block.get().present.trailing_zeros();
         let number = block.key() * BLOCK_LEN + u64::from(slot);
         let value = block.get().slots[slot as usize];
-        block.get_mut().present &= !(1 << slot);
+        Arc::make_mut(block.get_mut()).present &= !(1 << slot);
         self.len -= 1;
         if block.get().present == 0 {
             block.remove();
@@ -131,6 +133,7 @@ impl<T: Copy + Default> BlockMap<T> {
             let Some((&key, block)) = self.blocks.range_mut(next..=last_key).next() else {
                 return;
             };
+            let block = Arc::make_mut(block);
             let mut inside = block.present;
             if key == first_key {
                 inside &= u32::MAX << first_slot;

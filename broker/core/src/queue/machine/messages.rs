@@ -71,13 +71,13 @@ impl QueueMachine {
     pub(super) fn publish(&mut self, log_ref: LogRef, message: &Stored<'_>, payload: &[u8]) -> bool {
         let origin = message.origin.filter(|_| !message.is_moved);
         if let Some(origin) = &origin
-            && self.received_dead_letters.contains(origin)
+            && self.received_origins.contains(origin)
         {
             return true;
         }
         if let Some(stream) = &mut self.stream {
             if let Some(origin) = &origin {
-                self.received_dead_letters.record(origin, log_ref.index);
+                self.received_origins.record(origin, log_ref.index);
             }
             stream.append(log_ref);
             self.totals.published += 1;
@@ -100,7 +100,7 @@ impl QueueMachine {
                 return false;
             }
             if let Some(origin) = &origin {
-                self.received_dead_letters.record(origin, log_ref.index);
+                self.received_origins.record(origin, log_ref.index);
             }
             return true;
         }
@@ -114,7 +114,7 @@ impl QueueMachine {
             return false;
         }
         if let Some(origin) = &origin {
-            self.received_dead_letters.record(origin, log_ref.index);
+            self.received_origins.record(origin, log_ref.index);
         }
         let priority = self.config.level(message.priority);
         let seq = self.ready.push(log_ref, priority);

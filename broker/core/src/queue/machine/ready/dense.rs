@@ -1,11 +1,12 @@
 //! A queue of consecutively numbered messages, stored in chunks: growing it copies no messages, and memory is freed as
-//! it drains.
+//! it drains. A clone shares the chunks until they change.
 //!
 //! A message that is removed from the middle leaves a tombstone, so that the positions of the others stay the same.
 //! Tombstones at the head are removed.
 
 use std::collections::VecDeque;
 use std::mem::size_of;
+use std::sync::Arc;
 
 use crate::queue::machine::LogRef;
 
@@ -25,7 +26,7 @@ const TOMBSTONE: LogRef = LogRef {
 #[derive(Clone, Debug)]
 pub(in crate::queue::machine) struct DenseQueue {
     /// All chunks but the last are full. Only the last can be empty.
-    chunks: VecDeque<Vec<LogRef>>,
+    chunks: VecDeque<Arc<Vec<LogRef>>>,
     /// How many positions at the start of the first chunk were removed already.
     head: usize,
     /// The number of messages.
@@ -74,13 +75,13 @@ impl DenseQueue {
     fn push_slot(&mut self, log_ref: LogRef) {
         self.span += 1;
         match self.chunks.back_mut() {
-            Some(chunk) if chunk.len() < CHUNK_LEN => chunk.push(log_ref),
+            Some(chunk) if chunk.len() < CHUNK_LEN => Arc::make_mut(chunk).push(log_ref),
             // The first chunk grows as needed, so that a short queue does not allocate a full chunk.
-            None => self.chunks.push_back(vec![log_ref]),
+            None => self.chunks.push_back(Arc::new(vec![log_ref])),
             Some(_) => {
                 let mut chunk = Vec::with_capacity(CHUNK_LEN);
                 chunk.push(log_ref);
-                self.chunks.push_back(chunk);
+                self.chunks.push_back(Arc::new(chunk));
             }
         }
     }
@@ -104,7 +105,7 @@ impl DenseQueue {
         if self.head == chunk.len() {
             self.head = 0;
             if last_chunk {
-                chunk.clear();
+                Arc::make_mut(chunk).clear();
             } else {
                 self.chunks.pop_front();
             }
@@ -124,7 +125,7 @@ impl DenseQueue {
     /// Removes and returns the message at a position, and leaves a tombstone. Positions count from the first message.
     pub(super) fn remove(&mut self, position: usize) -> Option<LogRef> {
         let (chunk, slot) = self.slot(position)?;
-        let log_ref = std::mem::replace(self.chunks.get_mut(chunk)?.get_mut(slot)?, TOMBSTONE);
+        let log_ref = std::mem::replace(Arc::make_mut(self.chunks.get_mut(chunk)?).get_mut(slot)?, TOMBSTONE);
         if log_ref == TOMBSTONE {
             return None;
         }
@@ -155,14 +156,14 @@ impl DenseQueue {
 
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        self.chunks.iter().map(Vec::capacity).sum::<usize>() * size_of::<LogRef>()
+        self.chunks.iter().map(|chunk| chunk.capacity()).sum::<usize>() * size_of::<LogRef>()
     }
 
     /// All positions in order; `None` for a tombstone.
     pub(super) fn positions(&self) -> impl Iterator<Item = Option<&LogRef>> {
         self.chunks
             .iter()
-            .flatten()
+            .flat_map(|chunk| chunk.iter())
             .skip(self.head)
             .map(|log_ref| Some(log_ref).filter(|log_ref| **log_ref != TOMBSTONE))
     }

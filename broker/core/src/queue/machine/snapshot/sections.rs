@@ -39,7 +39,7 @@ use crate::queue::machine::dead_letters::DeadLetters;
 use crate::queue::machine::delayed::DelayedMessage;
 use crate::queue::machine::handover::Handover;
 use crate::queue::machine::ready::Message;
-use crate::queue::machine::received_dead_letters::{RANGES_MAX, ReceivedFrom, SOURCES_MAX};
+use crate::queue::machine::received_origins::{RANGES_MAX, ReceivedFrom, SOURCES_MAX};
 use crate::queue::machine::stream::{Chunk, Stream};
 use crate::queue::machine::{DeadLetter, Modified, Reason, Totals};
 
@@ -48,7 +48,7 @@ const LEVELS: u8 = 2;
 const ATTRIBUTES: u8 = 3;
 const DEAD_LETTERS: u8 = 4;
 const REFUSED: u8 = 5;
-const RECEIVED_DEAD_LETTERS: u8 = 6;
+const RECEIVED_ORIGINS: u8 = 6;
 const LAST_USED: u8 = 7;
 const DELIVERY_TIMEOUTS: u8 = 8;
 const ACTIVE: u8 = 9;
@@ -154,10 +154,10 @@ impl QueueMachine {
                 }
             }
         }
-        if self.received_dead_letters.len() > 0 {
-            out.u8(RECEIVED_DEAD_LETTERS);
-            out.count(self.received_dead_letters.len());
-            for (group, seen) in self.received_dead_letters.iter() {
+        if self.received_origins.len() > 0 {
+            out.u8(RECEIVED_ORIGINS);
+            out.count(self.received_origins.len());
+            for (group, seen) in self.received_origins.iter() {
                 out.u64(group);
                 out.u64(seen.floor);
                 out.u64(seen.index);
@@ -277,7 +277,7 @@ impl QueueMachine {
                 ATTRIBUTES => self.read_attributes(reader)?,
                 DEAD_LETTERS => self.read_dead_letters(reader)?,
                 REFUSED => self.read_refused(reader, sessions)?,
-                RECEIVED_DEAD_LETTERS => self.read_received_dead_letters(reader)?,
+                RECEIVED_ORIGINS => self.read_received_origins(reader)?,
                 LAST_USED => self.last_used_ms = reader.u64()?,
                 TERM => (self.term, self.lease) = (reader.u64()?, reader.u32()?),
                 HANDOVER => self.read_handover(reader, sessions)?,
@@ -482,7 +482,7 @@ impl QueueMachine {
         Ok(())
     }
 
-    fn read_received_dead_letters(&mut self, reader: &mut Reader<'_>) -> Result<()> {
+    fn read_received_origins(&mut self, reader: &mut Reader<'_>) -> Result<()> {
         const INVALID: Error = Error::Invalid("received dead letters");
         let queues = reader.u32()?;
         if queues as usize > SOURCES_MAX {
@@ -508,7 +508,7 @@ impl QueueMachine {
                 ids.check(first, "received dead letters")?;
                 seen.ranges.insert(first, last);
             }
-            self.received_dead_letters.restore(group, seen);
+            self.received_origins.restore(group, seen);
         }
         Ok(())
     }

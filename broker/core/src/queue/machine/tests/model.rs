@@ -61,7 +61,7 @@ pub(super) struct Model {
     published: BTreeMap<u8, u64>,
     dead_letters: BTreeMap<u64, DeadLetter>,
     dead_letter_count: u64,
-    received_dead_letters: BTreeSet<(u64, u64)>,
+    received_origins: BTreeSet<(u64, u64)>,
     floors: BTreeMap<u64, u64>,
     refused: BTreeMap<SessionId, Vec<NumberRange>>,
     active: Option<(SessionId, u32)>,
@@ -365,7 +365,7 @@ impl Model {
     fn publish(&mut self, session: SessionId, number: u64, payload: &[u8], log_ref: LogRef) {
         let stored = Stored::decode(payload).expect("the test has encoded it");
         if let Some(Origin { group, id, .. }) = stored.origin
-            && (self.received_dead_letters.contains(&(group, id))
+            && (self.received_origins.contains(&(group, id))
                 || self.floors.get(&group).is_some_and(|floor| id < *floor))
         {
             return;
@@ -374,7 +374,7 @@ impl Model {
             (self.config.settings.deduplicates && stored.properties.len() > 2).then(|| stored.properties.to_vec());
         if key.is_some() && self.messages.values().any(|message| message.key == key) {
             if let Some(Origin { group, id, floor }) = stored.origin {
-                self.received_dead_letters.insert((group, id));
+                self.received_origins.insert((group, id));
                 let known = self.floors.entry(group).or_default();
                 *known = floor.max(*known);
             }
@@ -408,7 +408,7 @@ impl Model {
             return;
         }
         if let Some(Origin { group, id, floor }) = stored.origin {
-            self.received_dead_letters.insert((group, id));
+            self.received_origins.insert((group, id));
             let known = self.floors.entry(group).or_default();
             *known = floor.max(*known);
         }

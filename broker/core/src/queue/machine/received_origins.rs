@@ -10,23 +10,23 @@ pub(super) const SOURCES_MAX: usize = 1_024;
 /// The number of ranges to remember for each source queue. A queue never has more dead letters in flight.
 pub(super) const RANGES_MAX: usize = 4_096;
 
-/// The dead letters that were received from one queue.
+/// The messages that were received from one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReceivedFrom {
-    /// Dead letters with lower numbers will not be sent again.
+    /// Messages with lower numbers will not be sent again.
     pub(super) floor: u64,
     /// The received numbers, as the first and the last of each range.
     pub(super) ranges: BTreeMap<u64, u64>,
-    /// The index of the log entry with the latest dead letter from this source queue.
+    /// The index of the log entry with the latest message from this source queue.
     pub(super) index: u64,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct ReceivedDeadLetters {
+pub(super) struct ReceivedOrigins {
     queues: BTreeMap<u64, ReceivedFrom>,
 }
 
-impl ReceivedDeadLetters {
+impl ReceivedOrigins {
     pub(super) const fn new() -> Self {
         Self {
             queues: BTreeMap::new(),

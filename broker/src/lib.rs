@@ -6,7 +6,7 @@ pub mod boot;
 pub mod cluster_port;
 pub mod joining;
 pub mod manuals;
-mod process;
+pub mod process;
 pub mod recovery;
 pub mod renewal;
 pub mod startup;

@@ -6,7 +6,7 @@ pub(crate) fn test_switch(variable: &str) -> Option<String> {
 }
 
 /// Waits for SIGTERM or SIGINT.
-pub(crate) async fn terminated() -> anyhow::Result<()> {
+pub async fn terminated() -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
-use warren_tests::amqp::method::{BasicConsume, BasicReject, ExchangeDeclare};
-use warren_tests::amqp::shorthand::{ack, bind, consume, counts, drain, exchange, fill, prefetch, until_ready, with};
+use warren_tests::amqp::method::{BasicConsume, BasicReject, ExchangeDeclare, QueueBind};
+use warren_tests::amqp::shorthand::{
+    ack, bind, consume, counts, drain, durable, exchange, fill, prefetch, until_ready, with,
+};
 use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::amqp::{Client, Delivery};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
@@ -388,6 +390,53 @@ fn a_restored_shovel_moves_nothing_until_it_is_restarted() {
     assert!(run(&["shovel_status"]).contains("restored from a backup"));
     run(&["restart_shovel", "restored"]);
     until_ready(&mut client, 1, "to", 1);
+    drop(client);
+    cluster.finish();
+}
+
+#[test]
+fn a_restore_keeps_the_types_of_queues_and_arguments_and_says_what_it_leaves_as_it_is() {
+    let cluster = cluster_of_one();
+    let (file, link) = (cluster.path(ALONE).join("backup"), cluster.path(ALONE).join("link"));
+    let run = |arguments: &[&str]| ctl(&cluster, ALONE, arguments);
+    let mut client = connect(&cluster, ALONE);
+    client.call(1, &durable("plain"));
+    client.call(1, &exchange("changed", "topic"));
+    let headers = Table::from([("day", Value::Timestamp(7))]);
+    let binding = QueueBind {
+        arguments: headers.clone(),
+        ..bind("plain", "amq.headers", "")
+    };
+    client.call(1, &binding);
+    fill(&mut client, "plain", &["old"]);
+    run(&["update_vhost_metadata", "/", "--default-queue-type", "stream"]);
+    run(&["set_cluster_name", "original"]);
+    fs::write(&file, "").expect("the directory can be written");
+    std::os::unix::fs::symlink(&file, &link).expect("the directory can be written");
+    run(&["backup", text(&link)]);
+
+    run(&["set_cluster_name", "copy"]);
+    run(&["delete_queue", "plain"]);
+    run(&["delete_exchange", "changed"]);
+    client.call(1, &exchange("changed", "direct"));
+    let restored = tool(&cluster, ALONE, &["restore", text(&file)])
+        .output()
+        .expect("it runs");
+    let said = String::from_utf8_lossy(&restored.stdout);
+    for note in [
+        "exchange 'changed' in vhost '/' exists with another type",
+        "was called 'original'",
+    ] {
+        assert!(said.contains(note), "{restored:?}");
+    }
+    assert!(run(&["list_global_parameters"]).contains("copy"));
+    let properties = Properties {
+        headers: Some(headers),
+        ..Properties::persistent()
+    };
+    client.publish(1, "amq.headers", "", &properties, b"new");
+    client.confirmed(1);
+    assert_eq!(drain(&mut client, 1, "plain"), ["old", "new"]);
     drop(client);
     cluster.finish();
 }

@@ -17,6 +17,8 @@ use warren_tests::amqp::{Client, fallible};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, assert_kept, receipt};
 
+use crate::members::ctl;
+
 const CLUSTER_NAME: &str = "WARREN_CLUSTER_DISPLAY_NAME";
 /// The exchange that the load publishes to, with a source's name as the key.
 const EXCHANGE: &str = "amq.direct";
@@ -200,6 +202,40 @@ fn a_shovel_between_local_durable_queues_goes_on_at_once_and_repeats_nothing() {
         ..history
     };
     assert_kept("a local shovel, four kills", &history);
+    cluster.finish();
+}
+
+#[test]
+fn a_shovel_that_moves_a_queue_once_also_moves_what_a_silent_node_had_prefetched() {
+    let mut cluster = Cluster::start();
+    let ((mut first, _), (mut client, channel)) = (connect(&cluster, 1), connect(&cluster, 0));
+    first.call(1, &quorum("source"));
+    drop(first);
+    client.call(channel, &durable("target"));
+    fill(&mut client, "source", &["message"; 50]);
+    let limit = r#"{"max-length": 10, "overflow": "reject-publish"}"#;
+    ctl(&cluster, 0, &["set_policy", "full", "target", limit]);
+    let shovel = json!({
+        "src-uri": "amqp://", "src-queue": "source", "dest-uri": "amqp://", "dest-queue": "target",
+        "src-delete-after": "queue-length",
+    });
+    set(&cluster, "shovel", "s", &shovel);
+    let await_status = |cluster: &Cluster, text: &str| {
+        await_some(text, PATIENCE, || {
+            let rows = Json::from(cluster.rows(0, &["shovel_status"])?).to_string();
+            rows.contains(text).then_some(()).ok_or(rows)
+        });
+    };
+    await_status(&cluster, "the destination refuses");
+    cluster.lead(0, "source", 1);
+    until_ready(&mut client, channel, "source", 0);
+    cluster.signal(1, "STOP");
+    await_status(&cluster, "silent node");
+    cluster.kill(1);
+    ctl(&cluster, 0, &["clear_policy", "full"]);
+    until_ready(&mut client, channel, "target", 50);
+    drop(client);
+    cluster.start_node(1);
     cluster.finish();
 }
 

@@ -135,7 +135,7 @@ impl Backup<'_> {
         let empty = cuts.iter().filter(|cut| cut.messages == 0);
         self.release(empty.map(|cut| cut.queue.group).collect()).await;
 
-        let mut definitions = export::cluster(&catalog, &self.inner.info.cluster);
+        let mut definitions = export::for_backup(&catalog, &self.inner.info.cluster);
         if let Some(vhost) = self.vhost {
             keep_vhost(&mut definitions, vhost);
         }

@@ -94,7 +94,7 @@ impl Inner {
         if text.is_empty() {
             return Err(Failure::new(status::DATA, "the definitions are empty"));
         }
-        let row = self.import(vhost, text, None).await?;
+        let row = self.import(vhost, text, None, false).await?;
         // Log the import's notes, because the HTTP API's response has no body to carry them.
         for note in &row.notes {
             tracing::warn!("definitions import: {note}");
@@ -109,6 +109,7 @@ impl Inner {
         vhost: Option<&str>,
         text: &str,
         first: Option<&DefaultAccount>,
+        is_restore: bool,
     ) -> Result<ImportedRow, Failure> {
         let refused = |text: String| Failure::new(status::DATA, text);
         let (metadata, view) = (&self.metadata, self.view.clone());
@@ -131,6 +132,7 @@ impl Inner {
                 default_queue_type,
                 password_hashing,
                 first: first.as_ref(),
+                is_restore,
             };
             let plan = import::plan(&view.catalog(), &document, &target).map_err(refused)?;
             dry_run(&view.catalog(), &plan.phases).map(|()| plan)
@@ -211,7 +213,7 @@ impl Admin {
         for path in files(path).map_err(|error| failed(path, &error))? {
             let text = std::fs::read_to_string(&path).map_err(|error| failed(&path, &error))?;
             let row = loop {
-                match self.inner.import(None, &text, Some(first)).await {
+                match self.inner.import(None, &text, Some(first), false).await {
                     Ok(row) => break row,
                     Err(failure) if matches!(failure.status, status::UNAVAILABLE | status::TEMPORARY) => {
                         tracing::warn!(path = %path.display(), reason = failure.text, "definitions not imported yet");

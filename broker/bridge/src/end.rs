@@ -155,6 +155,8 @@ enum Side {
 #[derive(Clone, Copy)]
 pub(crate) struct Dial<'a> {
     pub(crate) context: &'a Rc<Context>,
+    /// The bridge's vhost.
+    pub(crate) vhost: &'a str,
     /// See [`Bridge::user`](crate::definition::Bridge::user).
     pub(crate) user: Option<&'a UserName>,
     /// The name of connections to other brokers.
@@ -188,9 +190,7 @@ impl Dial<'_> {
     async fn open_side(self, uri: &Uri) -> Result<Side> {
         let shared = &self.context.shared;
         if !uri.host.is_empty() {
-            let permit = Arc::clone(&self.context.sockets).try_acquire_owned();
-            let permit =
-                permit.map_err(|_| Error::new("this node's limit of open files allows no more connections"))?;
+            let permit = self.context.socket_permit(self.vhost)?;
             return Ok(Side::Remote {
                 connection: Connection::open(uri, self.name, shared.limits.message_size_max, permit).await?,
                 has_consumed: false,
@@ -450,6 +450,12 @@ impl End {
     pub(crate) fn publish(&mut self, message: &mut Message) -> Result<()> {
         match &mut self.side {
             Side::Local { client, has_return, .. } => {
+                // Consumers get the properties in one frame. Headers grow with each hop.
+                let (len, max) = (message.properties.len(), self.context.shared.limits.frame_max);
+                if message.sections.is_none() && len > max as usize {
+                    let text = format!("a message's properties have {len} bytes, more than frame_max ({max})");
+                    return Err(Error::new(text).at(&self.place));
+                }
                 let is_routed = client.publish_now(&Outgoing {
                     exchange: message.exchange.clone(),
                     routing_key: message.routing_key.clone(),

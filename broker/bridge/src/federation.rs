@@ -16,7 +16,7 @@ use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
 use warren_codec::uri::Uri;
 use warren_core::exchange::{self, HopFilter, RECEIVED_FROM, Work};
 
-use crate::definition::{Bridge, Link};
+use crate::definition::Link;
 use crate::end::{Dial, End, Error, Message, Result, declaration, flagged_declaration, prepend, queue_binding};
 use crate::pump::{Consumer, Pump};
 use crate::run::Steps;
@@ -42,7 +42,6 @@ type Binding = (ShortStr, Table);
 
 pub(crate) struct ExchangeLink<'a> {
     dial: Dial<'a>,
-    vhost: &'a str,
     link: &'a Link,
     cluster: String,
     upstream_cluster: String,
@@ -60,8 +59,8 @@ pub(crate) struct ExchangeLink<'a> {
 }
 
 impl<'a> ExchangeLink<'a> {
-    fn new(dial: Dial<'a>, bridge: &'a Bridge, link: &'a Link, upstream: &End) -> Result<Self> {
-        let (cluster, vhost, local) = (dial.context.cluster_name(), &*bridge.vhost, &link.local);
+    fn new(dial: Dial<'a>, link: &'a Link, upstream: &End) -> Result<Self> {
+        let (cluster, vhost, local) = (dial.context.cluster_name(), dial.vhost, &link.local);
         let suffix = match (upstream.uri.vhost == vhost, link.remote == *local) {
             (true, true) => String::new(),
             (true, false) => format!(":{local}"),
@@ -75,7 +74,6 @@ impl<'a> ExchangeLink<'a> {
         }
         Ok(Self {
             dial,
-            vhost,
             link,
             cluster,
             upstream_cluster: upstream.cluster_name(),
@@ -89,14 +87,9 @@ impl<'a> ExchangeLink<'a> {
         })
     }
 
-    pub(crate) async fn connect(
-        dial: Dial<'a>,
-        bridge: &'a Bridge,
-        link: &'a Link,
-        report: &Report,
-    ) -> Result<(Pump, Self)> {
-        let (mut source, destination) = open_ends(dial, bridge, link).await?;
-        let mut this = Self::new(dial, bridge, link, &source)?;
+    pub(crate) async fn connect(dial: Dial<'a>, link: &'a Link, report: &Report) -> Result<(Pump, Self)> {
+        let (mut source, destination) = open_ends(dial, link).await?;
+        let mut this = Self::new(dial, link, &source)?;
         report.status().warning = match &this.cluster {
             _ if source.is_local() => String::new(),
             name if *name == this.upstream_cluster || name == DEFAULT_CLUSTER_NAME => format!(
@@ -110,7 +103,7 @@ impl<'a> ExchangeLink<'a> {
             .await?;
         if source.find(exchange_declaration(&link.remote, None)).await?.is_none() {
             let catalog = dial.context.catalog();
-            let local = catalog.expect_exchange(this.vhost, &link.local)?;
+            let local = catalog.expect_exchange(dial.vhost, &link.local)?;
             let like_local = (
                 local.kind.name(),
                 (local.durable, local.auto_delete, false),
@@ -131,9 +124,9 @@ impl<'a> ExchangeLink<'a> {
     }
 
     /// Deletes what the link has declared at its upstream, with the messages that wait there.
-    pub(crate) async fn clean_up(dial: Dial<'a>, bridge: &'a Bridge, link: &'a Link) -> Result<()> {
+    pub(crate) async fn clean_up(dial: Dial<'a>, link: &'a Link) -> Result<()> {
         let mut upstream = dial.open("upstream", &link.upstream.uris).await?;
-        let this = Self::new(dial, bridge, link, &upstream)?;
+        let this = Self::new(dial, link, &upstream)?;
         for letter in ['A', 'B'] {
             upstream.call(exchange_deletion(this.inner(letter))).await?;
         }
@@ -168,7 +161,7 @@ impl<'a> ExchangeLink<'a> {
         let mut arguments = Table::new();
         arguments.insert("x-max-hops", i64::from(self.link.upstream.hops_max));
         arguments.insert("x-downstream-name", self.cluster.clone());
-        arguments.insert("x-downstream-vhost", self.vhost.to_owned());
+        arguments.insert("x-downstream-vhost", self.dial.vhost.to_owned());
         arguments.insert(PURPOSE, "federation");
         arguments
     }
@@ -230,7 +223,7 @@ impl<'a> ExchangeLink<'a> {
     fn wanted_bindings(&mut self) -> BTreeSet<Binding> {
         let catalog = self.dial.context.catalog();
         self.routing_version = catalog.routing_version();
-        let bindings = catalog.bindings_from(self.vhost, &self.link.local);
+        let bindings = catalog.bindings_from(self.dial.vhost, &self.link.local);
         bindings
             .filter_map(|binding| {
                 Some((
@@ -257,10 +250,10 @@ impl<'a> ExchangeLink<'a> {
         }
         let mut hop = Table::new();
         hop.insert("cluster-name", self.cluster.clone());
-        hop.insert("vhost", self.vhost.to_owned());
+        hop.insert("vhost", self.dial.vhost.to_owned());
         hop.insert(
             "exchange",
-            format!("{}:{} {}", self.vhost, self.link.local, self.letter),
+            format!("{}:{} {}", self.dial.vhost, self.link.local, self.letter),
         );
         hop.insert("hops", i16::try_from(hops).ok()?);
         prepend(&mut arguments, BOUND_FROM, hop);
@@ -348,26 +341,20 @@ impl Steps for ExchangeLink<'_> {
 
 pub(crate) struct QueueLink<'a> {
     dial: Dial<'a>,
-    vhost: &'a str,
     link: &'a Link,
     /// The time until the next look at the local queue. It grows while nothing happens.
     interval: Duration,
 }
 
 impl<'a> QueueLink<'a> {
-    pub(crate) async fn connect(
-        dial: Dial<'a>,
-        bridge: &'a Bridge,
-        link: &'a Link,
-        report: &Report,
-    ) -> Result<(Pump, Self)> {
-        let (mut source, destination) = open_ends(dial, bridge, link).await?;
+    pub(crate) async fn connect(dial: Dial<'a>, link: &'a Link, report: &Report) -> Result<(Pump, Self)> {
+        let (mut source, destination) = open_ends(dial, link).await?;
         if !source.has_capability("consumer_priorities") {
             return Err(Error::new("the upstream does not support consumer priorities"));
         }
         if source.find(declaration(&link.remote, None)).await?.is_none() {
             let catalog = dial.context.catalog();
-            let local = catalog.expect_queue(&bridge.vhost, &link.local)?;
+            let local = catalog.expect_queue(dial.vhost, &link.local)?;
             let flags = (local.declared_durable, false, local.auto_delete);
             source
                 .call(flagged_declaration(
@@ -386,7 +373,6 @@ impl<'a> QueueLink<'a> {
         };
         let this = Self {
             dial,
-            vhost: &bridge.vhost,
             link,
             interval: DEMAND_INTERVAL_MIN,
         };
@@ -395,7 +381,12 @@ impl<'a> QueueLink<'a> {
 
     /// Whether the local queue is empty, and has a consumer that could take a message.
     async fn has_demand(&self) -> Option<bool> {
-        let group = self.dial.context.catalog().queue(self.vhost, &self.link.local)?.group;
+        let group = self
+            .dial
+            .context
+            .catalog()
+            .queue(self.dial.vhost, &self.link.local)?
+            .group;
         let queue = self.dial.context.describe(group).await?;
         let mut consumers = queue.consumers.iter();
         Some(queue.stats.ready == 0 && consumers.any(|one| one.has_credit && one.is_active && one.attach.priority >= 0))
@@ -444,7 +435,10 @@ impl Steps for QueueLink<'_> {
     async fn step(&mut self, pump: &mut Pump) -> Result<bool> {
         // If the local queue is gone, the link is about to be removed.
         if std::mem::take(&mut pump.is_queue_missing) {
-            self.dial.context.catalog().expect_queue(self.vhost, &self.link.local)?;
+            self.dial
+                .context
+                .catalog()
+                .expect_queue(self.dial.vhost, &self.link.local)?;
         }
         pump.consume(self.has_demand().await == Some(true)).await?;
         let uri = pump.source.uri.shown.clone();
@@ -459,8 +453,8 @@ impl Steps for QueueLink<'_> {
 }
 
 /// The upstream and the downstream.
-async fn open_ends(dial: Dial<'_>, bridge: &Bridge, link: &Link) -> Result<(End, End)> {
-    let here = Uri::parse("amqp://", &bridge.vhost).map_err(Error::new)?;
+async fn open_ends(dial: Dial<'_>, link: &Link) -> Result<(End, End)> {
+    let here = Uri::parse("amqp://", dial.vhost).map_err(Error::new)?;
     let downstream = dial.open("downstream", &[here]).await?;
     Ok((dial.open("upstream", &link.upstream.uris).await?, downstream))
 }

@@ -29,7 +29,7 @@ const UNCONFIRMED_BYTES_MAX: usize = 16 << 20;
 const PAUSE: Duration = Duration::from_millis(250);
 const BACKLOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a pump that closes waits for its confirms, and then for its source.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The consumer of a pump.
 pub(crate) struct Consumer {

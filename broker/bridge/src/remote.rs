@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::{Header, Method, ShortStr, Table, put_content, put_method};
@@ -19,6 +19,7 @@ use warren_codec::uri::Uri;
 use self::dial::Dialed;
 pub(crate) use self::dial::Options;
 use crate::end::{Error, Event, Message, Result};
+use crate::supervisor::SocketPermit;
 
 mod dial;
 mod tls;
@@ -76,7 +77,7 @@ struct Arriving {
 impl Connection {
     /// Connects and logs in. The peer lists the connection under `name`. A larger body than `body_bytes_max` becomes an
     /// [`Event::Oversized`].
-    pub(crate) async fn open(uri: &Uri, name: &str, body_bytes_max: u64, permit: OwnedSemaphorePermit) -> Result<Self> {
+    pub(crate) async fn open(uri: &Uri, name: &str, body_bytes_max: u64, permit: SocketPermit) -> Result<Self> {
         let Dialed {
             stream,
             input,
@@ -330,9 +331,10 @@ impl State {
                     ..
                 } => Event::Delivered(Message {
                     tag: delivery_tag,
-                    exchange,
-                    routing_key,
-                    properties: header.properties,
+                    // Slices would keep the whole input buffer in memory, however small the message is.
+                    exchange: exchange.detach(),
+                    routing_key: routing_key.detach(),
+                    properties: Bytes::copy_from_slice(&header.properties),
                     body: body.freeze(),
                     is_repeat: redelivered,
                     ..Message::default()

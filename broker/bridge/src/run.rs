@@ -52,6 +52,7 @@ impl Run {
         let name = self.bridge.connection_name();
         let dial = Dial {
             context: &self.context,
+            vhost: &self.bridge.vhost,
             user: self.bridge.user.as_ref(),
             name: &name,
         };
@@ -76,11 +77,7 @@ impl Run {
             && link.kind == Kind::Exchange
             && link.upstream.cleans_up
             && *self.stop.borrow() == Some(Stop::Removed)
-            && let cleaned = timeout(
-                CLEAN_UP_TIMEOUT,
-                Box::pin(ExchangeLink::clean_up(dial, &self.bridge, link)),
-            )
-            .await
+            && let cleaned = timeout(CLEAN_UP_TIMEOUT, Box::pin(ExchangeLink::clean_up(dial, link))).await
             && let Err(error) = cleaned.unwrap_or_else(|elapsed| Err(elapsed.into()))
         {
             tracing::warn!(vhost = %self.bridge.vhost, bridge = name, reason = error.text, "a link's queue stays at its upstream");
@@ -96,13 +93,9 @@ impl Run {
                     .await
             }
             Job::Link(link) if link.kind == Kind::Exchange => {
-                self.drive(ExchangeLink::connect(dial, bridge, link, report), is_cautious)
-                    .await
+                self.drive(ExchangeLink::connect(dial, link, report), is_cautious).await
             }
-            Job::Link(link) => {
-                self.drive(QueueLink::connect(dial, bridge, link, report), is_cautious)
-                    .await
-            }
+            Job::Link(link) => self.drive(QueueLink::connect(dial, link, report), is_cautious).await,
         }
     }
 

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use warren_codec::amqp091::{ReplyCode, ShortStr, Table};
 use warren_runtime::clock;
 
 use crate::definition::{Address, Bridge, DeleteAfter, Shovel};
 use crate::end::{Dial, End, Message, Result, declaration, flagged_declaration, prepend, queue_binding};
-use crate::pump::{Consumer, Pump};
+use crate::pump::{CLOSE_TIMEOUT, Consumer, Pump};
 use crate::run::Steps;
-use crate::status::Report;
+use crate::status::{Report, State};
 use crate::supervisor::TICK;
 
 pub(crate) struct RunningShovel<'a> {
@@ -29,6 +29,18 @@ impl<'a> RunningShovel<'a> {
         shovel: &'a Shovel,
         report: &'a Report,
     ) -> Result<(Pump, Self)> {
+        // This shovel may have run on a silent node. The queue's length would lack what it has prefetched there.
+        let has_to_count = shovel.delete_after == DeleteAfter::QueueLength && report.status().remaining.is_none();
+        while has_to_count && dial.context.has_silent_node() {
+            report.enter(
+                State::Starting,
+                "it waits until a silent node is back or counts as down",
+            );
+            while dial.context.has_silent_node() {
+                sleep(TICK).await;
+            }
+            sleep(2 * CLOSE_TIMEOUT).await;
+        }
         // The destination comes first, so that no message is taken in vain.
         let destination = open_destination(dial, &shovel.destination).await?;
         let mut source = dial.open("source", &shovel.source.uris).await?;

@@ -4,15 +4,16 @@
 //! network less often. Any other belongs to one of the reachable nodes, by rendezvous hashing: when a node goes, only its
 //! own bridges move.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use actix_rt::Arbiter;
 use actix_rt::task::JoinHandle;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use warren_core::metadata::{Catalog, Change};
 use warren_proto::GroupId;
@@ -22,7 +23,7 @@ use warren_runtime::files::Sockets;
 use warren_runtime::session::host::Shared;
 
 use crate::definition::{self, Address, Bridge, Job, Kind};
-use crate::end::Result;
+use crate::end::{Error, Result};
 use crate::run::{Run, Stop};
 use crate::status::{Report, Status};
 
@@ -55,7 +56,8 @@ impl Bridges {
         Arbiter::new().spawn_fn(move || {
             let context = Rc::new(Context {
                 shared,
-                sockets: Arc::new(Semaphore::new(Sockets::of_process().bridges)),
+                sockets: RefCell::default(),
+                sockets_max: Sockets::of_process().bridges,
                 is_predeclared,
             });
             actix_rt::spawn(bridges.supervise(context));
@@ -151,11 +153,15 @@ struct Running {
     task: JoinHandle<()>,
 }
 
+/// Held for each connection to another broker.
+pub(crate) type SocketPermit = Rc<()>;
+
 /// What the bridges of a node use of it.
 pub(crate) struct Context {
     pub(crate) shared: Arc<Shared>,
-    /// One permit for each connection to another broker.
-    pub(crate) sockets: Arc<Semaphore>,
+    /// The permits that each vhost holds.
+    sockets: RefCell<BTreeMap<String, Weak<()>>>,
+    sockets_max: usize,
     pub(crate) is_predeclared: bool,
 }
 
@@ -167,6 +173,27 @@ impl Context {
     pub(crate) fn cluster_name(&self) -> String {
         let named = self.catalog().cluster_name();
         named.unwrap_or_else(|| self.shared.limits.cluster_name.clone())
+    }
+
+    /// A vhost leaves an eighth of what it holds to the others.
+    pub(crate) fn socket_permit(&self, vhost: &str) -> Result<SocketPermit> {
+        let mut sockets = self.sockets.borrow_mut();
+        sockets.retain(|_, held| held.strong_count() > 0);
+        let taken: usize = sockets.values().map(Weak::strong_count).sum();
+        let held = sockets.entry(vhost.to_owned()).or_default();
+        if taken + held.strong_count() / 8 >= self.sockets_max {
+            return Err(Error::new("this node's limit of open files allows no more connections"));
+        }
+        let permit = held.upgrade().unwrap_or_default();
+        *held = Rc::downgrade(&permit);
+        Ok(permit)
+    }
+
+    /// Whether a member cannot be reached, but does not count as down yet. Its consumers still hold their messages.
+    pub(crate) fn has_silent_node(&self) -> bool {
+        let (catalog, reachable) = (self.catalog(), self.shared.directory.reachable());
+        let mut nodes = catalog.nodes();
+        nodes.any(|(id, node)| node.live && !reachable.contains(&id))
     }
 
     /// Whether the bridge belongs to this node. A node without a majority has none.

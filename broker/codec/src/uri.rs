@@ -44,6 +44,10 @@ impl Uri {
             Some(vhost) if vhost.contains('/') => return Err("a slash in a vhost is written %2f".to_owned()),
             Some(vhost) => decode(vhost, "vhost")?,
         };
+        // Otherwise a user and the digits that begin a password would be taken for a host and its port.
+        if path.contains('@') && authority.contains(':') && !authority.contains('@') {
+            return Err("a slash in a password is written %2f, and an @ in a vhost %40".to_owned());
+        }
         let (credentials, place) = authority.rsplit_once('@').unwrap_or(("guest:guest", authority));
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let (host, port) = match place.strip_prefix('[') {
@@ -86,7 +90,8 @@ pub fn without_secrets(text: &str) -> String {
         return uri.shown;
     }
     let (scheme, rest) = text.split_at(text.find("://").map_or(0, |at| at + 3));
-    let place = rest.rsplit('@').next().and_then(|rest| rest.split('?').next());
+    // A password ends at the last `@`, and a query begins at the first `?`. Either may contain the other's sign.
+    let place = rest.get(rest.rfind('@').map_or(0, |at| at + 1)..rest.find('?').unwrap_or(rest.len()));
     format!("{scheme}{}", place.unwrap_or_default())
 }
 

@@ -18,6 +18,9 @@ use super::{PAUSE, STEP_TIMEOUT, keep, keep_vhost, label, listed, role, tool_is_
 use crate::members::leader_of;
 use crate::{Failure, Inner, Rows, json, one_shot};
 
+/// The global parameter that names a cluster.
+const CLUSTER_NAME: &str = "cluster_name";
+
 impl Inner {
     /// Restores what `call` selects from the records that the tool sends.
     pub(crate) async fn restore(&self, call: RestoreCall, tool: &mut AdminAnswer) -> Rows {
@@ -29,11 +32,16 @@ impl Inner {
         };
         let catalog = self.view.catalog();
         let mut definitions = select_definitions(&header, &call, &catalog)?;
-        // A copy's shovels and links must not take the messages that are meant for the original.
-        let parameters = definitions.get_mut("parameters").and_then(|all| all.as_array_mut());
-        for parameter in parameters.into_iter().flatten().filter_map(|one| one.as_object_mut()) {
-            parameter.insert("stopped".to_owned(), true.into());
-        }
+        // A copy with the original's name would share the original's queues at its federation upstreams.
+        let mut names = definitions["global_parameters"].as_array().into_iter().flatten();
+        let name = names.find(|parameter| parameter["name"] == CLUSTER_NAME);
+        let name = name.and_then(|name| name["value"].as_str());
+        let name_note = name
+            .filter(|name| catalog.cluster_name().as_deref() != Some(name))
+            .map(|name| format!("the backup's cluster was called '{name}', and this one keeps its name"));
+        keep(&mut definitions, |section, entry| {
+            section != "global_parameters" || entry["name"] != CLUSTER_NAME
+        });
         // The selected queues under their new names, at their positions in the header.
         let selected = header.queues.into_iter().map(|queue| {
             let is_selected = call.selects(&queue.vhost, &queue.name, queue.role() > Role::Queue);
@@ -44,7 +52,8 @@ impl Inner {
         self.check_targets(&catalog, selected.iter().flatten().collect())
             .await?;
 
-        let notes = self.import(None, &definitions.to_string(), None).await?.notes;
+        let mut notes = self.import(None, &definitions.to_string(), None, true).await?.notes;
+        notes.extend(name_note);
 
         let catalog = self.view.catalog();
         let mut row = RestoredRow {

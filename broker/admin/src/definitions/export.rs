@@ -1,8 +1,10 @@
 //! Exports definitions. Exclusive queues and predeclared exchanges are left out.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Map, Value, json};
 use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::metadata::{Access, Binding, Catalog, Exchange, Policy, Queue, Vhost};
+use warren_core::model::Table;
 
 use super::arguments::to_json;
 
@@ -10,10 +12,22 @@ use super::arguments::to_json;
 const FORMAT_VERSION: &str = warren_core::RABBITMQ_VERSION;
 const EXPLANATION: &str = "Definitions of a Warren cluster, in the form of RabbitMQ's. Passwords are salted hashes.";
 
+/// Writes the arguments of a queue, an exchange or a binding.
+type WriteArguments = fn(&Table) -> Value;
+
 /// The definitions of the whole cluster.
 pub(crate) fn cluster(catalog: &Catalog, name: &str) -> Value {
+    whole(catalog, name, to_json)
+}
+
+/// Like [`cluster`], but arguments are AMQP tables in base64: JSON would lose the types of their fields.
+pub(crate) fn for_backup(catalog: &Catalog, name: &str) -> Value {
+    whole(catalog, name, |table| BASE64_STANDARD.encode(table.to_bytes()).into())
+}
+
+fn whole(catalog: &Catalog, name: &str, write: WriteArguments) -> Value {
     let vhosts: Vec<&str> = catalog.vhosts().map(|vhost| vhost.name.as_str()).collect();
-    let all = |of: fn(&Catalog, &str) -> Vec<Value>| -> Vec<Value> {
+    let all = |of: &dyn Fn(&Catalog, &str) -> Vec<Value>| -> Vec<Value> {
         vhosts
             .iter()
             .flat_map(|vhost| in_vhost(of(catalog, vhost), vhost))
@@ -44,12 +58,12 @@ pub(crate) fn cluster(catalog: &Catalog, name: &str) -> Value {
         "vhosts": described_vhosts(catalog),
         "permissions": permissions.collect::<Vec<_>>(),
         "topic_permissions": topic_permissions(catalog),
-        "parameters": all(parameters),
+        "parameters": all(&parameters),
         "global_parameters": global.collect::<Vec<_>>(),
-        "policies": all(policies),
-        "queues": all(queues),
-        "exchanges": all(exchanges),
-        "bindings": all(bindings),
+        "policies": all(&policies),
+        "queues": all(&|catalog, vhost| queues(catalog, vhost, write)),
+        "exchanges": all(&|catalog, vhost| exchanges(catalog, vhost, write)),
+        "bindings": all(&|catalog, vhost| bindings(catalog, vhost, write)),
     });
     let is_foreign = |hash: &PasswordHash| hash.algorithm() == Algorithm::Argon2id;
     let foreign = catalog
@@ -82,9 +96,9 @@ pub(super) fn vhost(catalog: &Catalog, vhost: &str) -> Value {
         "explanation": EXPLANATION,
         "parameters": parameters(catalog, vhost),
         "policies": policies(catalog, vhost),
-        "queues": queues(catalog, vhost),
-        "exchanges": exchanges(catalog, vhost),
-        "bindings": bindings(catalog, vhost),
+        "queues": queues(catalog, vhost, to_json),
+        "exchanges": exchanges(catalog, vhost, to_json),
+        "bindings": bindings(catalog, vhost, to_json),
     })
 }
 
@@ -203,21 +217,21 @@ fn policies(catalog: &Catalog, vhost: &str) -> Vec<Value> {
     catalog.policies(vhost, false).map(row).collect()
 }
 
-fn queues(catalog: &Catalog, vhost: &str) -> Vec<Value> {
+fn queues(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value> {
     let row = |queue: &std::sync::Arc<Queue>| {
         json!({
             "name": queue.name.as_str(),
             "type": queue.kind.name(),
             "durable": queue.durable,
             "auto_delete": queue.auto_delete,
-            "arguments": to_json(&queue.arguments.unpack()),
+            "arguments": write(&queue.arguments.unpack()),
         })
     };
     let shared = catalog.queues(vhost).filter(|queue| queue.exclusive_owner.is_none());
     shared.map(row).collect()
 }
 
-fn exchanges(catalog: &Catalog, vhost: &str) -> Vec<Value> {
+fn exchanges(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value> {
     let row = |exchange: &std::sync::Arc<Exchange>| {
         json!({
             "name": exchange.name.as_str(),
@@ -225,7 +239,7 @@ fn exchanges(catalog: &Catalog, vhost: &str) -> Vec<Value> {
             "durable": exchange.durable,
             "auto_delete": exchange.auto_delete,
             "internal": exchange.internal,
-            "arguments": to_json(&exchange.arguments.unpack()),
+            "arguments": write(&exchange.arguments.unpack()),
         })
     };
     let own = |exchange: &&std::sync::Arc<Exchange>| !exchange.name.is_empty() && !exchange.name.starts_with("amq.");
@@ -242,14 +256,14 @@ fn is_of_link(catalog: &Catalog, vhost: &str, exchange: &str) -> bool {
     exchange.is_some_and(|exchange| exchange.kind == warren_core::exchange::Kind::FederationUpstream)
 }
 
-fn bindings(catalog: &Catalog, vhost: &str) -> Vec<Value> {
+fn bindings(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value> {
     let row = |binding: &std::sync::Arc<Binding>| {
         json!({
             "source": binding.source.as_str(),
             "destination": binding.destination.name(),
             "destination_type": binding.destination.kind(),
             "routing_key": binding.routing_key.as_str(),
-            "arguments": to_json(&binding.arguments.unpack()),
+            "arguments": write(&binding.arguments.unpack()),
         })
     };
     let to_shared = |binding: &&std::sync::Arc<Binding>| match &binding.destination {

@@ -32,6 +32,8 @@ pub(crate) struct Target<'a> {
     pub(super) password_hashing: Algorithm,
     /// The default user and vhost, if this import may be a new cluster's first change.
     pub(super) first: Option<&'a DefaultAccount>,
+    /// The document comes from a backup: see [`for_backup`](super::export::for_backup).
+    pub(super) is_restore: bool,
 }
 
 /// A new cluster's default user and vhost, which the definitions imported at boot replace. Until that import, the user

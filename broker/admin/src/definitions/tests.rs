@@ -97,6 +97,7 @@ impl World {
             default_queue_type: Kind::Classic,
             password_hashing: Algorithm::Sha512,
             first,
+            is_restore: false,
         };
         let plan = import::plan(self.catalog(), document, &target)?;
         dry_run(self.catalog(), &plan.phases).map_err(|failure| failure.text)?;

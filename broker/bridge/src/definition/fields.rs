@@ -10,6 +10,9 @@ use super::{AckMode, Flow};
 use crate::remote::Options;
 
 const PREFETCH_DEFAULT: u16 = 1_000;
+/// Every running link has copies of its URI, and compares all of its upstream's at each tick.
+const URI_LEN_MAX: usize = 2_048;
+const URIS_MAX: usize = 64;
 const RECONNECT_DELAY_MS_DEFAULT: u64 = 5_000;
 
 pub(super) struct Fields<'a> {
@@ -119,12 +122,19 @@ impl<'a> Fields<'a> {
         self.require(key);
         let items = match self.rest.shift_remove(key) {
             None => return Vec::new(),
+            Some(Value::Array(items)) if items.len() > URIS_MAX => {
+                self.faults.push(format!("{key} has more than {URIS_MAX} URIs"));
+                return Vec::new();
+            }
             Some(Value::Array(items)) if !items.is_empty() => items,
             Some(other) => vec![other],
         };
         let parse = |item: &Value| {
             let text = item.as_str();
             let text = text.ok_or_else(|| format!("{key} should be binary, actually was {}", term(item)))?;
+            if text.len() > URI_LEN_MAX {
+                return Err(format!("{key} is longer than {URI_LEN_MAX} bytes"));
+            }
             let uri = Uri::parse(text, default_vhost).and_then(|uri| Options::of(&uri).map(|_| uri));
             uri.map_err(|why| format!("\"{}\" not a valid URI: {why}", without_secrets(text)))
         };

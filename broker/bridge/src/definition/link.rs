@@ -1,6 +1,7 @@
 //! Upstreams, their sets, and the policies that link exchanges and queues to them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde_json::{Map, Value};
 use warren_codec::uri::Uri;
@@ -23,7 +24,7 @@ pub struct Link {
     pub remote: ShortStr,
     /// The name of the policy that causes the link.
     pub policy: String,
-    pub upstream: Upstream,
+    pub upstream: Arc<Upstream>,
 }
 
 /// What is federated.
@@ -33,7 +34,7 @@ pub enum Kind {
     Queue,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Upstream {
     /// Alternatives. A URI without a host is this cluster.
     pub uris: Vec<Uri>,
@@ -99,7 +100,7 @@ pub(super) fn set_faults(set: &Parameter) -> Vec<String> {
 }
 
 /// An upstream as a policy selects it, with the overrides of its set, and its faults.
-type Selected<'a> = (&'a Parameter, Upstream, Vec<String>);
+type Selected<'a> = (&'a Parameter, Arc<Upstream>, Vec<String>);
 
 /// Appends the links of a vhost.
 pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge>) {
@@ -135,7 +136,7 @@ pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge
                 local: ShortStr::cut(name),
                 remote: remote.clone().unwrap_or_else(|| ShortStr::cut(name)),
                 policy: policy.to_owned(),
-                upstream: upstream.clone(),
+                upstream: Arc::clone(upstream),
             };
             let bridge = Bridge::new(parameter, faults, Job::Link(Box::new(link)));
             // A set may list an upstream twice.
@@ -150,7 +151,7 @@ pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge
 fn select<'a>(catalog: &'a Catalog, vhost: &'a str, policy: &Policy) -> Vec<Selected<'a>> {
     let named = |key| policy.set.definition.get(key).and_then(Value::as_str);
     let all = catalog.parameters_of(vhost, UPSTREAM);
-    let plain = |upstream: &'a std::sync::Arc<Parameter>| with_overrides(upstream, Map::new());
+    let plain = |upstream: &'a Arc<Parameter>| with_overrides(upstream, Map::new());
     match (
         named(UPSTREAM),
         named(UPSTREAM_SET),
@@ -194,5 +195,5 @@ fn with_overrides(parameter: &Parameter, overrides: Map<String, Value>) -> Selec
     let mut fields = Fields::of(parameter);
     fields.replace(overrides);
     let upstream = Upstream::read(&mut fields, &parameter.vhost);
-    (parameter, upstream, fields.finish())
+    (parameter, Arc::new(upstream), fields.finish())
 }

@@ -43,6 +43,12 @@ fn each_fault_of_a_shovel_has_a_line() {
             r#""amqp://h" not a valid URI: heartbeat is not a number in its range"#,
         ),
         (
+            "src-uri",
+            json!("amqp://u:12/secret@h"),
+            r#""amqp://h" not a valid URI: a slash in a password is written %2f, and an @ in a vhost %40"#,
+        ),
+        ("src-uri", json!(vec!["amqp://"; 65]), "src-uri has more than 64 URIs"),
+        (
             "uri",
             json!("amqp://u:secret@h"),
             r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#,
@@ -73,6 +79,6 @@ fn a_set_cannot_override_the_uri() {
 #[test]
 fn secrets_are_removed_from_every_uri() {
     let value = json!({"src-uri": ["amqp://u:p@h/v?password=p", "amqp://u:p/q?@h"], "dest-uri": "amqps://u:p@[::1]:1"});
-    let expected = json!({"src-uri": ["amqp://h/v", "amqp://h"], "dest-uri": "amqps://[::1]:1"});
+    let expected = json!({"src-uri": ["amqp://h/v", "amqp://"], "dest-uri": "amqps://[::1]:1"});
     assert_eq!(without_secrets(value), expected);
 }

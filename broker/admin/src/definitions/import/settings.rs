@@ -106,7 +106,8 @@ impl Importer<'_> {
                     name: name.to_owned(),
                     value: value.to_string(),
                     user: entry.fields.get("set_by").and_then(Value::as_str).map(Into::into),
-                    is_stopped: entry.fields.get("stopped") == Some(&Value::Bool(true)),
+                    // A copy's shovels and links must not take the messages that are meant for the original.
+                    is_stopped: self.target.is_restore,
                 };
                 self.component_parameter(entry, parameter);
             }

@@ -1,22 +1,51 @@
 //! Plans the import of exchanges, queues and bindings.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use warren_core::exchange;
 use warren_core::metadata::{
     Bind, Change, DeclareExchange, DeclareQueue, Destination, Kind, Placement, Refusal, Resource, check_new_queue,
     fill_in_type, place_hidden_queue, predeclared, validate_exchange,
 };
-use warren_core::model::Value;
+use warren_core::model::{Table, Value};
 
 use super::{Checked, Entry, Importer, Phase, Target};
 use crate::definitions::entry::NAME_LEN_MAX;
 
 impl Importer<'_> {
+    fn arguments(&self, entry: &Entry<'_>) -> Checked<Table> {
+        if !self.target.is_restore {
+            return entry.table();
+        }
+        let encoded = BASE64_STANDARD.decode(entry.text("arguments")?);
+        Table::decode(&encoded.or_else(|error| entry.fault(error))?.into()).or_else(|error| entry.fault(error))
+    }
+
+    /// Tells the operator if a restore finds something in place that differs from the backup's.
+    fn note_difference(
+        &mut self,
+        entry: &Entry<'_>,
+        resource: &Resource,
+        kind: &str,
+        arguments: &Table,
+    ) -> Checked<()> {
+        if self.target.is_restore && (entry.text("type")? != kind || self.arguments(entry)? != *arguments) {
+            self.note(format!(
+                "{resource} exists with another type or other arguments, and keeps them"
+            ));
+        }
+        Ok(())
+    }
+
     pub(super) fn exchange(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
         // Skip existing exchanges. The default exchange and the `amq.*` exchanges are predeclared in every vhost.
-        if name.is_empty() || name.starts_with("amq.") || self.catalog.exchange(&vhost, name).is_some() {
+        if name.is_empty() || name.starts_with("amq.") {
             return Ok(());
+        }
+        if let Some(known) = self.catalog.exchange(&vhost, name) {
+            let resource = Resource::exchange(&vhost, name);
+            return self.note_difference(entry, &resource, known.kind.name(), &known.arguments.unpack());
         }
         let kind = entry.text("type")?;
         // Skip the exchanges that federation links declare for themselves, which some exports include.
@@ -29,7 +58,7 @@ impl Importer<'_> {
         let Ok(parsed) = kind.parse::<exchange::Kind>() else {
             return entry.fault(format_args!("unknown exchange type '{kind}'"));
         };
-        let arguments = entry.table()?;
+        let arguments = self.arguments(entry)?;
         validate_exchange(name, &vhost, &arguments).or_else(|refusal| entry.fault(refusal))?;
         exchange::validate_arguments(parsed, &arguments).or_else(|error| entry.fault(error))?;
         let matching = parsed.matching(&arguments);
@@ -60,7 +89,11 @@ impl Importer<'_> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
         let key = (vhost.clone(), name.to_owned());
-        if self.catalog.queue(&vhost, name).is_some() || self.queues.contains_key(&key) {
+        if let Some(known) = self.catalog.queue(&vhost, name) {
+            let resource = Resource::queue(&vhost, name);
+            return self.note_difference(entry, &resource, known.kind.name(), &known.arguments.unpack());
+        }
+        if self.queues.contains_key(&key) {
             return Ok(());
         }
         if name.is_empty() || name.starts_with("amq.") {
@@ -75,16 +108,19 @@ impl Importer<'_> {
             durable: entry.flag("durable", true)?,
             auto_delete: entry.flag("auto_delete", false)?,
             exclusive_owner: None,
-            arguments: entry.table()?,
+            arguments: self.arguments(entry)?,
             placement: Placement::Transient { home: self.target.home },
         };
         // RabbitMQ reads `undefined` as no type.
         if matches!(declare.arguments.get("x-queue-type"), Some(Value::LongStr(kind)) if kind == "undefined") {
             declare.arguments.remove("x-queue-type");
         }
-        // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides.
-        let default = self.vhosts.get(&vhost).map_or("", String::as_str);
-        fill_in_type(default, self.target.default_queue_type, &mut declare);
+        // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides. A restored queue
+        // without that argument was classic, whatever the defaults are now.
+        if !self.target.is_restore {
+            let default = self.vhosts.get(&vhost).map_or("", String::as_str);
+            fill_in_type(default, self.target.default_queue_type, &mut declare);
+        }
         match self.check_queue(&mut declare) {
             Ok(()) => {}
             // Skip a queue with an invalid property or size and continue, as RabbitMQ does.
@@ -194,7 +230,7 @@ impl Importer<'_> {
             *self.dangling_bindings.entry(missing.to_string()).or_default() += 1;
             return Ok(());
         };
-        let arguments = entry.table()?;
+        let arguments = self.arguments(entry)?;
         exchange::validate_binding(kind, routing_key, &arguments).or_else(|error| entry.fault(error.0))?;
         let bind = Bind {
             vhost: vhost.as_str().into(),

@@ -10,6 +10,7 @@ use std::path::Path;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::time::timeout;
 use warren_admin_api::{Request, RestoreCall, RestoredRow, status};
+use warren_broker::process::terminated;
 use warren_cluster::transport::{AdminItem, AdminRows};
 use warren_ctl::{BackupFile, Failure, Invocation};
 use warren_proto::backup::{Queue, Role, record::Kind};
@@ -55,11 +56,14 @@ impl Job<'_> {
                 self.download(File::from(out)).await?;
                 return Ok(String::new());
             }
-            // A pipe or a device must not be replaced.
+            // A pipe or a device must not be replaced. It may be standard output, so nothing is printed.
             Some(path) if path.exists() && !path.is_file() => {
-                self.download(File::create(path).map_err(failed)?).await?
+                self.download(File::create(path).map_err(failed)?).await?;
+                return Ok(String::new());
             }
             Some(path) => {
+                // A symbolic link stays one.
+                let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
                 let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
                 let directory = directory.unwrap_or_else(|| Path::new("."));
                 // Its mode is 0600, and it is deleted if the backup fails.
@@ -67,9 +71,12 @@ impl Job<'_> {
                     .prefix("partial-backup-")
                     .tempfile_in(directory);
                 let partial = partial.map_err(|error| failed(error.kind().into()))?;
-                let copied = self.download(partial.as_file()).await?;
+                let copied = tokio::select! {
+                    copied = self.download(partial.as_file()) => copied?,
+                    Ok(()) = terminated() => return Err(failed(io::ErrorKind::Interrupted.into())),
+                };
                 partial.as_file().sync_all().map_err(failed)?;
-                partial.persist(path).map_err(|error| failed(error.error))?;
+                partial.persist(&path).map_err(|error| failed(error.error))?;
                 File::open(directory)
                     .and_then(|directory| directory.sync_all())
                     .map_err(failed)?;
@@ -128,7 +135,11 @@ impl Job<'_> {
             }
             let sent = timeout(self.invocation.timeout, node.send_data(record)).await;
             sent.map_err(|_| Failure::TimedOut)?;
-            if let (AdminItem::Row(row), Kind::End(_)) = (self.receive(&mut node).await?, kind) {
+            let answer = self.receive(&mut node).await.map_err(|failure| match failure {
+                Failure::Unreachable(why) => Failure::Unreachable(format!("{why}. The restore may be incomplete")),
+                other => other,
+            });
+            if let (AdminItem::Row(row), Kind::End(_)) = (answer?, kind) {
                 let row: RestoredRow = serde_json::from_str(&row).map_err(|_| not_understood())?;
                 let message = format!("Restored {}", summary(row.messages, row.queues));
                 return Ok(self.invocation.done(&row.notes, &message));
@@ -212,7 +223,11 @@ impl Progress {
     }
 
     fn summary(&self) -> String {
-        summary(self.bar.position(), self.queues.as_ref().map_or(0, Vec::len) as u64)
+        let found = summary(self.bar.position(), self.queues.as_ref().map_or(0, Vec::len) as u64);
+        match self.bar.length().unwrap_or(0).saturating_sub(self.bar.position()) {
+            0 => found,
+            missing => format!("{found}, without {missing} whose queues were deleted during the backup"),
+        }
     }
 }
 

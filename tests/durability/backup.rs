@@ -378,8 +378,18 @@ fn a_restored_shovel_moves_nothing_until_it_is_restarted() {
         client.call(1, &with(queue, "quorum", Table::default()));
     }
     set_shovel("restored", "from", "to");
+    let mut await_consumers = |count| {
+        await_some("the shovel starts or stops", PATIENCE, || {
+            match counts(&mut client, 1, "from") {
+                (_, consumers) if consumers == count => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    };
+    await_consumers(1);
     run(&["backup", text(&file)]);
     run(&["delete_shovel", "restored"]);
+    await_consumers(0);
     run(&["restore", text(&file)]);
     fill(&mut client, "from", &["waits"]);
     // Once a shovel that was set afterwards has moved a message, this one could have too.
@@ -417,7 +427,7 @@ fn a_restore_keeps_the_types_of_queues_and_arguments_and_says_what_it_leaves_as_
 
     run(&["set_cluster_name", "copy"]);
     run(&["delete_queue", "plain"]);
-    run(&["delete_exchange", "changed"]);
+    run(&["delete_exchange", "changed", "--user", "guest"]);
     client.call(1, &exchange("changed", "direct"));
     let restored = tool(&cluster, ALONE, &["restore", text(&file)])
         .output()

@@ -2,12 +2,7 @@
 
 fn main() -> std::io::Result<()> {
     tonic_prost_build::configure().bytes(".").btree_map(".").compile_protos(
-        &[
-            "schema/transport.proto",
-            "schema/queue.proto",
-            "schema/node.proto",
-            "schema/backup.proto",
-        ],
+        &["schema/transport.proto", "schema/queue.proto", "schema/node.proto", "schema/backup.proto"],
         &["schema"],
     )
 }

@@ -64,10 +64,7 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     };
     let (actions_tx, actions_rx) = actions::channel();
     let node = Node::start(&config, &certificates, data, actions_tx)?;
-    let mut shutdown = ShutdownSignal {
-        signal,
-        admin: node.admin().clone(),
-    };
+    let mut shutdown = ShutdownSignal { signal, admin: node.admin().clone() };
     let joining = node.join(&config, &certificates, &stage, &mut shutdown).await?;
     impatience.abort();
     let next = match joining {
@@ -93,16 +90,7 @@ impl Certificates {
         let tls = &config.tls;
         let read = |is_used: bool, ca: Option<&PathBuf>, client_auth| {
             let pair = tls.cert_file.clone().zip(tls.key_file.clone()).filter(|_| is_used);
-            let read = pair.map(|(cert, key)| {
-                Credentials::read(
-                    Files {
-                        cert,
-                        key,
-                        ca: ca.cloned(),
-                    },
-                    client_auth,
-                )
-            });
+            let read = pair.map(|(cert, key)| Credentials::read(Files { cert, key, ca: ca.cloned() }, client_auth));
             read.transpose().context("tls.*")
         };
         let client_auth = match (tls.verify_peer, tls.fail_if_no_peer_cert) {

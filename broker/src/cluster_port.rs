@@ -19,9 +19,7 @@ pub fn credentials(cluster: &Cluster) -> Result<Option<Credentials>, tls::Error>
             ca: Some(cluster.tls_ca_file.clone()?),
         })
     };
-    files()
-        .map(|files| Credentials::read(files, ClientAuth::Verified))
-        .transpose()
+    files().map(|files| Credentials::read(files, ClientAuth::Verified)).transpose()
 }
 
 /// Sends a request to the node at `address`. Returns once the node has accepted the call.

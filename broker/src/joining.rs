@@ -123,11 +123,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
             match ask(config, &seed.address.to_string(), tls.cloned(), &request).await {
                 Ok(answer) => {
                     tracing::info!(by = seed.name, "the node has joined its cluster");
-                    let joined = Joined {
-                        data_dir_id,
-                        begun: false,
-                        answer,
-                    };
+                    let joined = Joined { data_dir_id, begun: false, answer };
                     write(data_dir, &joined)?;
                     return Ok(Some(joined));
                 }
@@ -156,9 +152,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
 }
 
 fn is_retryable(error: &AdminError) -> bool {
-    [status::UNAVAILABLE, status::TEMPORARY]
-        .map(u32::from)
-        .contains(&error.status)
+    [status::UNAVAILABLE, status::TEMPORARY].map(u32::from).contains(&error.status)
 }
 
 /// Sends this node's join request to the cluster member at the given address.
@@ -171,10 +165,7 @@ pub(crate) async fn ask(
     let rows = call(config, address, tls, request, JOIN_TIMEOUT).await?;
     let row = rows.first().and_then(|row| serde_json::from_str(row).ok());
     row.ok_or_else(|| {
-        AdminError::new(
-            status::SOFTWARE,
-            format!("the node at {address} does not support join requests"),
-        )
+        AdminError::new(status::SOFTWARE, format!("the node at {address} does not support join requests"))
     })
 }
 
@@ -198,10 +189,7 @@ pub(crate) async fn call(
 /// Asks another node to remove this one from the cluster. This node then deletes its data at its next start.
 pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, catalog: &Catalog) -> anyhow::Result<()> {
     let own = &config.node.name;
-    let request = Request::ForgetClusterNode {
-        node: own.clone(),
-        leaves: true,
-    };
+    let request = Request::ForgetClusterNode { node: own.clone(), leaves: true };
     let mut reason = "none of the others runs".to_owned();
     let others = catalog.nodes().filter(|(_, known)| known.live && known.name != *own);
     for (_, other) in others {

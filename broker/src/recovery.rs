@@ -109,15 +109,10 @@ impl Plan {
         let (cluster_id, placement_epoch) = recovered_cluster_id(catalog.cluster_id(), node_id(&names.join(",")));
         let own = node_id(&config.node.name);
         let gone = catalog.nodes().filter(|(node, _)| !left.contains(node));
-        let gone = gone
-            .map(|(_, known)| (known.name.clone(), known.address.clone()))
-            .collect();
+        let gone = gone.map(|(_, known)| (known.name.clone(), known.address.clone())).collect();
         Ok(Self {
             report: report(catalog, &left, &lost_here(&replicas, catalog, own)?),
-            kept: RecoveryRecord {
-                cluster_id,
-                survivors: names,
-            },
+            kept: RecoveryRecord { cluster_id, survivors: names },
             placement_epoch,
             replicas,
             voters: left,
@@ -144,9 +139,7 @@ impl Plan {
         let asked = self.gone.iter().map(|(_, address)| ask(address));
         let answers = runtime.block_on(futures_util::future::join_all(asked));
         let there = self.gone.iter().zip(answers);
-        Ok(there
-            .filter_map(|((name, _), answer)| Some(format!("{name} ({})", answer?)))
-            .collect())
+        Ok(there.filter_map(|((name, _), answer)| Some(format!("{name} ({})", answer?))).collect())
     }
 
     /// Performs the recovery. The node can be started afterwards.
@@ -170,10 +163,7 @@ fn check(own: &str, survivors: &[String], catalog: &Catalog) -> Result<(Vec<Stri
         return Err(Error::NotHere(own.to_owned()));
     }
     // A node that joined but never started has no vote.
-    let voters = catalog
-        .nodes()
-        .filter(|(_, known)| known.process.incarnation > 0)
-        .count();
+    let voters = catalog.nodes().filter(|(_, known)| known.process.incarnation > 0).count();
     if 2 * names.len() > voters {
         return Err(Error::Majority(names.len(), voters));
     }
@@ -207,16 +197,10 @@ fn report(catalog: &Catalog, left: &[NodeId], lost: &BTreeSet<GroupId>) -> Strin
     };
     let names = |there: bool| -> String {
         let nodes = catalog.nodes().filter(|(node, _)| left.contains(node) == there);
-        nodes
-            .map(|(_, known)| known.name.clone())
-            .collect::<Vec<_>>()
-            .join(", ")
+        nodes.map(|(_, known)| known.name.clone()).collect::<Vec<_>>().join(", ")
     };
     say(&format!("The cluster goes on with what is held by: {}", names(true)));
-    say(&format!(
-        "These nodes are removed from it for good, and refused if they return: {}",
-        names(false)
-    ));
+    say(&format!("These nodes are removed from it for good, and refused if they return: {}", names(false)));
     say("Users, permissions, policies, exchanges, bindings and queues that only the removed nodes know of are lost.");
     let there = |queue: &Queue| {
         let here = queue.replicas().iter().filter(|node| left.contains(node)).count();
@@ -242,14 +226,12 @@ fn report(catalog: &Catalog, left: &[NodeId], lost: &BTreeSet<GroupId>) -> Strin
         }
     };
     list("Queues of which nothing is lost", &is_whole);
-    list(
-        "Queues that lose what was confirmed or settled without these nodes, if anything was",
-        &|queue| there(queue) > 0 && !is_whole(queue),
-    );
-    list(
-        "Queues of which nothing is left; they can be deleted (delete_queue) and declared again",
-        &|queue| there(queue) == 0,
-    );
+    list("Queues that lose what was confirmed or settled without these nodes, if anything was", &|queue| {
+        there(queue) > 0 && !is_whole(queue)
+    });
+    list("Queues of which nothing is left; they can be deleted (delete_queue) and declared again", &|queue| {
+        there(queue) == 0
+    });
     if !lost.is_empty() {
         list(
             "Queues that are incomplete on this node, because it had lost its disk; their remaining data \

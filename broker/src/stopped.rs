@@ -95,10 +95,9 @@ impl StoppedNode {
         };
         match call {
             NodeCall::Process => Ok(vec![row(&ProcessRow::own(&self.config.node.name))]).into(),
-            NodeCall::Stop => Answer {
-                rows: Ok(vec![row(&ProcessRow::own(&self.config.node.name))]),
-                next: Some(None),
-            },
+            NodeCall::Stop => {
+                Answer { rows: Ok(vec![row(&ProcessRow::own(&self.config.node.name))]), next: Some(None) }
+            }
             NodeCall::Environment => Ok(vec![environment::of(&self.config).to_string()]).into(),
             NodeCall::StopApp | NodeCall::ForceBoot => done(),
             NodeCall::StartApp => self.order("the node is about to start", Stage::Serves),
@@ -149,15 +148,10 @@ impl StoppedNode {
     fn find_node(&self, wanted: &str) -> Result<Vec<String>, Failure> {
         let own = self.config.node.name.as_str();
         let others = others(&self.config, self.open_replicas).unwrap_or_default();
-        let known: Vec<naming::Known<'_>> = others
-            .iter()
-            .map(|other| naming::Known::new(&other.name, &other.address))
-            .collect();
+        let known: Vec<naming::Known<'_>> =
+            others.iter().map(|other| naming::Known::new(&other.name, &other.address)).collect();
         let host = warren_host::process::host_name();
-        let here = naming::Here {
-            host: &host,
-            node: Some(own),
-        };
+        let here = naming::Here { host: &host, node: Some(own) };
         let found = naming::find(wanted, here, &known);
         let name = found.ok_or_else(|| (status::UNAVAILABLE, format!("{wanted} is not a node that {own} knows")))?;
         let address = others.iter().find(|other| other.name == name);
@@ -172,10 +166,7 @@ impl StoppedNode {
     fn order(&mut self, text: &str, stage: Stage) -> Answer {
         match self.failed.take() {
             Some(reason) => Err((status::UNAVAILABLE, reason)).into(),
-            None => Answer {
-                rows: Err((status::TEMPORARY, text.to_owned())),
-                next: Some(Some(stage)),
-            },
+            None => Answer { rows: Err((status::TEMPORARY, text.to_owned())), next: Some(Some(stage)) },
         }
     }
 
@@ -197,10 +188,7 @@ impl StoppedNode {
         }
         if !others.is_empty() {
             let names: Vec<&str> = others.iter().map(|other| other.name.as_str()).collect();
-            anyhow::bail!(
-                "the node is part of a cluster with {}: reset it first",
-                names.join(", ")
-            );
+            anyhow::bail!("the node is part of a cluster with {}: reset it first", names.join(", "));
         }
         // The id of the new data directory. It tells the cluster that this node starts with empty data.
         let data_dir_id = next_incarnation(&data_dir.join(INCARNATION))?;
@@ -209,11 +197,7 @@ impl StoppedNode {
         let answer = answer.map_err(|error| anyhow::anyhow!("{}", error.text))?;
         reset::empty(data_dir)?;
         store_number(&data_dir.join(DIRECTORY), data_dir_id)?;
-        let joined = Joined {
-            data_dir_id,
-            begun: false,
-            answer,
-        };
+        let joined = Joined { data_dir_id, begun: false, answer };
         joining::write(data_dir, &joined)
     }
 }
@@ -232,18 +216,15 @@ fn row(row: &impl serde::Serialize) -> String {
 /// The other members of this node's cluster, according to its data directory.
 fn others(config: &Config, open_replicas: OpenReplicas) -> anyhow::Result<Vec<MemberRow>> {
     let data_dir = &config.node.data_dir;
-    let mut members = joining::read(data_dir)?
-        .map(|joined| joined.answer.members)
-        .unwrap_or_default();
+    let mut members = joining::read(data_dir)?.map(|joined| joined.answer.members).unwrap_or_default();
     if let Some(replicas) = open_replicas(config)? {
         let mut machine = MetadataMachine::new();
         if replicas.replay(GROUP, &mut machine)? {
             let catalog = machine.catalog();
             if !catalog.cluster_id().is_empty() {
-                let known = catalog.nodes().map(|(_, known)| MemberRow {
-                    name: known.name.clone(),
-                    address: known.address.clone(),
-                });
+                let known = catalog
+                    .nodes()
+                    .map(|(_, known)| MemberRow { name: known.name.clone(), address: known.address.clone() });
                 members = known.collect();
             }
         }

@@ -21,18 +21,12 @@ const CLUSTER: &str = "../cluster/src";
 /// Pairs of a crate and the only dependencies that it may have outside its tests.
 const MAY_DEPEND_ON: &[(&str, &str)] = &[
     // These four do not need the store, so they are built while RocksDB is.
-    (
-        "admin-api",
-        "warren-config warren-core warren-host serde serde_json thiserror",
-    ),
+    ("admin-api", "warren-config warren-core warren-host serde serde_json thiserror"),
     (
         "config",
         "warren-core warren-host warren-proto anyhow bytes clap rand regex rustix serde sha2 thiserror toml tracing-subscriber",
     ),
-    (
-        "ctl",
-        "warren-admin-api warren-config warren-core warren-host base64 clap rand serde serde_json sha2",
-    ),
+    ("ctl", "warren-admin-api warren-config warren-core warren-host base64 clap rand serde serde_json sha2"),
     ("host", "anyhow rustix serde serde_json"),
     (
         "core",
@@ -40,18 +34,9 @@ const MAY_DEPEND_ON: &[(&str, &str)] = &[
     ),
     ("codec", "warren-core warren-proto bytes thiserror"),
     // Without actix and tokio, a protocol stays a pure translation.
-    (
-        "amqp091",
-        "warren-codec warren-core warren-proto warren-runtime bytes rustc-hash tracing",
-    ),
-    (
-        "amqp10",
-        "warren-codec warren-core warren-proto warren-runtime bytes tracing",
-    ),
-    (
-        "perf",
-        "warren-codec warren-core bytes clap hdrhistogram serde thiserror tokio",
-    ),
+    ("amqp091", "warren-codec warren-core warren-proto warren-runtime bytes rustc-hash tracing"),
+    ("amqp10", "warren-codec warren-core warren-proto warren-runtime bytes tracing"),
+    ("perf", "warren-codec warren-core bytes clap hdrhistogram serde thiserror tokio"),
 ];
 
 /// Parts of a module that count as modules of their own, because they are a layer below or above the rest of it.
@@ -61,10 +46,7 @@ const CORES: [&str; 4] = ["amqp10/filter", "amqp10/message", "queue/client", "qu
 const MAY_USE: &[(&str, &str)] = &[
     ("alarms", "files"),
     ("budget", "metrics"),
-    (
-        "directory",
-        "budget direct_reply mailbox metadata metrics name queue/client queue/machine statistics",
-    ),
+    ("directory", "budget direct_reply mailbox metadata metrics name queue/client queue/machine statistics"),
     ("exchange", "like message model name"),
     ("contain", ""),
     ("fatal", "contain files reset stage"),
@@ -78,10 +60,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("queue/machine", "amqp10 amqp10/message message queue_settings"),
     ("queue_settings", "name"),
     ("recovery", "cluster_port metadata name replicas"),
-    (
-        "replicas",
-        "clock contain directory exchange fatal mailbox metadata queue",
-    ),
+    ("replicas", "clock contain directory exchange fatal mailbox metadata queue"),
     ("reset", "stage"),
     ("statistics", "alarms clock metadata name"),
     ("stopped", "joining metadata process recovery reset stage"),
@@ -176,9 +155,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 fn code(path: &Path) -> String {
     let text = std::fs::read_to_string(path).expect("the sources are text");
     let production = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-    let lines = production
-        .lines()
-        .map(|line| line.split("//").next().unwrap_or_default());
+    let lines = production.lines().map(|line| line.split("//").next().unwrap_or_default());
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 
@@ -192,19 +169,12 @@ fn used(text: &str) -> BTreeSet<String> {
             None => vec![rest],
         };
         for name in names {
-            let path: String = name
-                .trim_start()
-                .chars()
-                .take_while(|c| c.is_ascii_alphanumeric() || *c == '_' || *c == ':')
-                .collect();
+            let path: String =
+                name.trim_start().chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_' || *c == ':').collect();
             let mut parts = path.split("::");
             let (top, next) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
             let core = format!("{top}/{next}");
-            used.insert(if CORES.contains(&core.as_str()) {
-                core
-            } else {
-                top.to_owned()
-            });
+            used.insert(if CORES.contains(&core.as_str()) { core } else { top.to_owned() });
         }
     }
     used
@@ -301,11 +271,7 @@ fn modules_use_only_what_they_may() {
         let more = used.iter().filter(|other| !allowed.contains(other.as_str()));
         wrong.extend(more.map(|other| format!("{name} uses {other}")));
     }
-    assert!(
-        wrong.is_empty(),
-        "{}: see MAY_USE in broker/src/tidy.rs",
-        wrong.join(", ")
-    );
+    assert!(wrong.is_empty(), "{}: see MAY_USE in broker/src/tidy.rs", wrong.join(", "));
 }
 
 #[test]
@@ -337,10 +303,7 @@ fn crates_depend_only_on_what_they_may() {
         for (name, options) in manifest["dependencies"].as_table().expect("it has dependencies") {
             // A feature can add dependencies, as `grpc` of warren-proto does.
             let may = allowed.split(' ').any(|other| other == name) && options.get("features").is_none();
-            assert!(
-                may,
-                "{package} depends on {name}: see MAY_DEPEND_ON in broker/src/tidy.rs"
-            );
+            assert!(may, "{package} depends on {name}: see MAY_DEPEND_ON in broker/src/tidy.rs");
         }
     }
 }
@@ -349,9 +312,7 @@ fn crates_depend_only_on_what_they_may() {
 fn the_paths_in_the_readme_exist() {
     let readme = std::fs::read_to_string(broker().join("README.md")).expect("the README is there");
     let quoted = readme.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
-    let paths: Vec<&str> = quoted
-        .filter(|text| text.ends_with(".rs") || text.ends_with('/'))
-        .collect();
+    let paths: Vec<&str> = quoted.filter(|text| text.ends_with(".rs") || text.ends_with('/')).collect();
     assert!(!paths.is_empty(), "the README names no path");
     let exists = |path: &str| broker().join(path).exists() || broker().join("..").join(path).exists();
     let missing: Vec<&str> = paths.into_iter().filter(|path| !exists(path)).collect();
@@ -374,19 +335,12 @@ fn links_in_the_documents_lead_somewhere() {
     for folder in [".", ".github", "broker", "cluster", "deploy", "deploy/guide", "tests"] {
         let folder = broker().join("..").join(folder);
         let files = std::fs::read_dir(&folder).expect("the folder is there").flatten();
-        for page in files
-            .map(|file| file.path())
-            .filter(|path| path.extension() == Some("md".as_ref()))
-        {
+        for page in files.map(|file| file.path()).filter(|path| path.extension() == Some("md".as_ref())) {
             let text = std::fs::read_to_string(&page).expect("a page is text");
             let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
             for target in targets.filter(|target| !target.contains("://")) {
                 let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
-                let file = if file.is_empty() {
-                    page.clone()
-                } else {
-                    folder.join(file)
-                };
+                let file = if file.is_empty() { page.clone() } else { folder.join(file) };
                 let anchors = anchors(&std::fs::read_to_string(&file).unwrap_or_default());
                 if !file.exists() || !(anchor.is_empty() || anchors.iter().any(|known| known == anchor)) {
                     broken.push(format!("{}: {target}", page.display()));
@@ -401,10 +355,7 @@ fn links_in_the_documents_lead_somewhere() {
 #[test]
 fn the_runtime_knows_no_protocol() {
     let manifest = std::fs::read_to_string(broker().join("runtime/Cargo.toml")).expect("it has a manifest");
-    assert!(
-        !manifest.contains("warren-codec"),
-        "translate that in the protocol's crate"
-    );
+    assert!(!manifest.contains("warren-codec"), "translate that in the protocol's crate");
 }
 
 #[test]
@@ -417,28 +368,14 @@ fn impure_names_are_found_as_whole_words() {
 #[test]
 fn every_source_file_is_a_module() {
     let mut unused = Vec::new();
-    for package in [
-        ".",
-        "amqp091",
-        "amqp10",
-        "codec",
-        "core",
-        "perf",
-        "runtime",
-        "../cluster",
-        "../proto",
-    ]
-    .into_iter()
-    .chain(WHOLE_CRATES)
+    for package in [".", "amqp091", "amqp10", "codec", "core", "perf", "runtime", "../cluster", "../proto"]
+        .into_iter()
+        .chain(WHOLE_CRATES)
     {
         let root = broker().join(package).join("src");
         let mut folders = vec![root.clone()];
         while let Some(folder) = folders.pop() {
-            let parent = if folder == root {
-                root.join("lib.rs")
-            } else {
-                folder.with_extension("rs")
-            };
+            let parent = if folder == root { root.join("lib.rs") } else { folder.with_extension("rs") };
             let declared = std::fs::read_to_string(&parent).unwrap_or_default();
             for entry in std::fs::read_dir(&folder).expect("the sources are there") {
                 let path = entry.expect("the sources are there").path();

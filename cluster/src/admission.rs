@@ -62,11 +62,7 @@ pub type Eviction = oneshot::Receiver<()>;
 impl Admission {
     /// Admits at most `max` connections at a time.
     pub fn new(max: usize) -> Self {
-        Self {
-            max,
-            permits: Arc::new(Semaphore::new(max)),
-            state: Arc::default(),
-        }
+        Self { max, permits: Arc::new(Semaphore::new(max)), state: Arc::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -90,12 +86,7 @@ impl Admission {
         state.next_number += 1;
         let of_source = state.connections.entry(source).or_default();
         of_source.insert(number, Admitted { since, evict_tx });
-        let ticket = Ticket {
-            admission: self.clone(),
-            source,
-            number,
-            _permit: permit,
-        };
+        let ticket = Ticket { admission: self.clone(), source, number, _permit: permit };
         (ticket, eviction)
     }
 }
@@ -182,13 +173,9 @@ mod tests {
         }
         let later = Instant::now() + GRACE;
         // Two evictions in a row count as a flood here.
-        for (now, oldest, is_evicted) in [
-            (before, 0, false),
-            (later, 0, true),
-            (before, 1, false),
-            (later, 1, true),
-            (before, 2, true),
-        ] {
+        for (now, oldest, is_evicted) in
+            [(before, 0, false), (later, 0, true), (before, 1, false), (later, 1, true), (before, 2, true)]
+        {
             admission.state().evict(2, now);
             assert_eq!(connections[oldest].1.try_recv().is_ok(), is_evicted, "{oldest}");
         }

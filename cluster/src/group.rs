@@ -207,11 +207,7 @@ impl<M: Machine> GroupCore<M> {
                     Some(state) => ReplicaState {
                         removed: false,
                         // The initial voters may have left, so a replica with log loss must not bootstrap with them.
-                        voters: if state.may_have_lost_log {
-                            Vec::new()
-                        } else {
-                            members.to_vec()
-                        },
+                        voters: if state.may_have_lost_log { Vec::new() } else { members.to_vec() },
                         placement_epoch: options.placement_epoch,
                         recovery_epoch: options.recovery_epoch.max(state.recovery_epoch),
                         ..state
@@ -228,10 +224,7 @@ impl<M: Machine> GroupCore<M> {
                     },
                 };
                 out.push(Effect::Write {
-                    writes: vec![Write::State {
-                        group,
-                        state: state.clone(),
-                    }],
+                    writes: vec![Write::State { group, state: state.clone() }],
                     sync: true,
                     number: None,
                 });
@@ -247,11 +240,7 @@ impl<M: Machine> GroupCore<M> {
             .map(|generation| Write::DropGeneration { group, generation })
             .collect();
         if !left_over.is_empty() {
-            out.push(Effect::Write {
-                writes: left_over,
-                sync: false,
-                number: None,
-            });
+            out.push(Effect::Write { writes: left_over, sync: false, number: None });
         }
         let (snapshot_bytes, stamp) = restore(&*store, group, &state, &mut machine, &options.versions)?;
         let (members, learners) = (state.voters.clone(), state.learners.clone());
@@ -270,13 +259,7 @@ impl<M: Machine> GroupCore<M> {
         };
         let applied = state.snapshot_index;
         let freed = state.freed.clone();
-        let view = LogView::open(
-            store,
-            group,
-            state,
-            options.cache_bytes_max,
-            options.caches_size.clone(),
-        )?;
+        let view = LogView::open(store, group, state, options.cache_bytes_max, options.caches_size.clone())?;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, view, &logger).map_err(|source| Error::Raft { group, source })?;
         let mut core = Self {
@@ -446,15 +429,7 @@ impl<M: Machine> GroupCore<M> {
                 && version != log_loss::INTERNAL_VERSION
             {
                 let term = entry.term;
-                unapplied.push((
-                    Meta {
-                        index,
-                        term,
-                        time_ms,
-                        version,
-                    },
-                    entry.data.slice_ref(payload),
-                ));
+                unapplied.push((Meta { index, term, time_ms, version }, entry.data.slice_ref(payload)));
             }
         }
         Ok(unapplied)
@@ -498,10 +473,7 @@ impl<M: Machine> GroupCore<M> {
         }
         self.last_time_ms = time_ms;
         self.uncommitted_bytes += len as u64;
-        let entry_id = EntryId {
-            index: self.raw.raft.raft_log.last_index(),
-            term: self.raw.raft.term,
-        };
+        let entry_id = EntryId { index: self.raw.raft.raft_log.last_index(), term: self.raw.raft.term };
         self.raw.mut_store().hold_payload(entry_id, data.into());
         Ok(())
     }
@@ -519,11 +491,7 @@ impl<M: Machine> GroupCore<M> {
             }
             Event::PeerLinkReset(peer) => self.probe_peer(peer),
             Event::Campaign => self.campaign(),
-            Event::SnapshotStaged {
-                message,
-                generation,
-                chunks,
-            } => {
+            Event::SnapshotStaged { message, generation, chunks } => {
                 self.staged = Some((generation, chunks));
                 self.message(&message, true);
             }
@@ -531,14 +499,7 @@ impl<M: Machine> GroupCore<M> {
                 if !ok {
                     self.snapshots_in_flight.remove(&to);
                 }
-                self.raw.report_snapshot(
-                    to,
-                    if ok {
-                        SnapshotStatus::Finish
-                    } else {
-                        SnapshotStatus::Failure
-                    },
-                );
+                self.raw.report_snapshot(to, if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure });
                 self.active_ticks = ACTIVE_TICKS;
             }
             Event::TransferLeader(to) => self.transfer_leadership(to),
@@ -551,12 +512,7 @@ impl<M: Machine> GroupCore<M> {
             return;
         }
         let decoded = codec::decode(bytes.clone()).filter(|decoded| validation::is_well_formed(&decoded.message));
-        let Some(codec::Decoded {
-            mut message,
-            payloads,
-            recovery_epoch,
-        }) = decoded
-        else {
+        let Some(codec::Decoded { mut message, payloads, recovery_epoch }) = decoded else {
             tracing::warn!(group = self.group, "a peer sent a malformed Raft message");
             return;
         };
@@ -596,21 +552,14 @@ impl<M: Machine> GroupCore<M> {
                 return;
             }
             // A leader never sends a commit index beyond what its follower acknowledged, so this log has lost entries.
-            self.failed = Some(Error::Lost {
-                group: self.group,
-                last_index,
-                commit: message.commit,
-            });
+            self.failed = Some(Error::Lost { group: self.group, last_index, commit: message.commit });
             return;
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.may_campaign() {
             // Ignore the request to campaign. The leader transfer then times out, and the old leader continues.
             return;
         }
-        let stands = matches!(
-            message.get_msg_type(),
-            MessageType::MsgRequestPreVote | MessageType::MsgRequestVote
-        );
+        let stands = matches!(message.get_msg_type(), MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
         if stands && self.leader() == Some(message.from) {
             // A leader that campaigns has stepped down. An idle follower does not tick, so its lease would never
             // expire.
@@ -640,10 +589,7 @@ impl<M: Machine> GroupCore<M> {
             self.raw.mut_store().hold_payload(entry_id, payload);
         }
         let from = message.from;
-        if matches!(
-            message.get_msg_type(),
-            MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse
-        ) {
+        if matches!(message.get_msg_type(), MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse) {
             self.heartbeats.answered();
         }
         let is_candidate = message.get_msg_type() == MessageType::MsgRequestVote;
@@ -705,11 +651,7 @@ impl<M: Machine> GroupCore<M> {
                     progress.recent_active = true;
                 }
             }
-            let check = Message {
-                msg_type: MessageType::MsgCheckQuorum as i32,
-                from: self.node,
-                ..Message::default()
-            };
+            let check = Message { msg_type: MessageType::MsgCheckQuorum as i32, from: self.node, ..Message::default() };
             if let Err(error) = raft.step(check) {
                 tracing::debug!(group = self.group, %error, "cannot check the quorum");
             }
@@ -726,11 +668,7 @@ impl<M: Machine> GroupCore<M> {
         }
         if self.heartbeats.tick() {
             self.raw.ping();
-            self.active_ticks = if self.is_replicated() {
-                self.active_ticks.saturating_sub(1)
-            } else {
-                ACTIVE_TICKS
-            };
+            self.active_ticks = if self.is_replicated() { self.active_ticks.saturating_sub(1) } else { ACTIVE_TICKS };
         }
     }
 
@@ -898,10 +836,7 @@ impl<M: Machine> GroupCore<M> {
             // raft-rs has ignored the staged snapshot, because the log has caught up in the meantime.
             if let Some((generation, _)) = self.staged.take() {
                 out.push(Effect::Write {
-                    writes: vec![Write::DropGeneration {
-                        group: self.group,
-                        generation,
-                    }],
+                    writes: vec![Write::DropGeneration { group: self.group, generation }],
                     sync: false,
                     number: None,
                 });
@@ -929,11 +864,7 @@ impl<M: Machine> GroupCore<M> {
                 self.uncommitted_bytes = 0;
             }
             self.reported_role = Some(now);
-            out.push(Effect::Role {
-                role: self.role,
-                term: raft.term,
-                leader: self.leader(),
-            });
+            out.push(Effect::Role { role: self.role, term: raft.term, leader: self.leader() });
         }
     }
 

@@ -322,10 +322,7 @@ pub enum Error {
 impl Error {
     /// Whether stored data is corrupt or missing, so that opening the store again would not help.
     pub fn is_damage(&self) -> bool {
-        matches!(
-            self,
-            Self::Missing { .. } | Self::Damaged { .. } | Self::Corrupt { .. } | Self::CorruptRecord { .. }
-        )
+        matches!(self, Self::Missing { .. } | Self::Damaged { .. } | Self::Corrupt { .. } | Self::CorruptRecord { .. })
     }
 }
 

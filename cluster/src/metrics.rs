@@ -9,9 +9,8 @@ use prometheus::core::Collector;
 use prometheus::{Counter, Histogram, HistogramOpts, IntCounter, IntGauge};
 
 /// The bounds of histograms of times, in seconds.
-const SECONDS: [f64; 15] = [
-    0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
-];
+const SECONDS: [f64; 15] =
+    [0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 /// The newest time makes up one part in this many of [`Times::recent`].
 const RECENT: u64 = 16;
 
@@ -83,9 +82,7 @@ impl Times {
     /// Creates and registers the histogram.
     pub fn new(name: &str, help: &str) -> Self {
         Self {
-            histogram: register(Histogram::with_opts(
-                HistogramOpts::new(name, help).buckets(SECONDS.into()),
-            )),
+            histogram: register(Histogram::with_opts(HistogramOpts::new(name, help).buckets(SECONDS.into()))),
             recent_us: AtomicU64::new(0),
         }
     }
@@ -95,11 +92,7 @@ impl Times {
         self.histogram.observe(time.as_secs_f64());
         // If two threads do this at once, the average misses one of their times.
         let (us, before) = (time.as_micros() as u64, self.recent_us.load(Ordering::Relaxed));
-        let average = if before == 0 {
-            us
-        } else {
-            (before * (RECENT - 1) + us) / RECENT
-        };
+        let average = if before == 0 { us } else { (before * (RECENT - 1) + us) / RECENT };
         self.recent_us.store(average, Ordering::Relaxed);
     }
 

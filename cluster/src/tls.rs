@@ -64,10 +64,7 @@ pub enum Error {
 }
 
 fn unfit(path: &Path, reason: impl fmt::Display) -> Error {
-    Error::Unfit {
-        path: path.to_owned(),
-        reason: reason.to_string(),
-    }
+    Error::Unfit { path: path.to_owned(), reason: reason.to_string() }
 }
 
 /// Reloadable TLS configurations; see the module's documentation. Clones share them.
@@ -163,24 +160,15 @@ impl Credentials {
 
 impl Contents {
     fn read(files: &Files) -> Result<Self, Error> {
-        Ok(Self {
-            cert: read(&files.cert)?,
-            key: read(&files.key)?,
-            ca: files.ca.as_deref().map(read).transpose()?,
-        })
+        Ok(Self { cert: read(&files.cert)?, key: read(&files.key)?, ca: files.ca.as_deref().map(read).transpose()? })
     }
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    let unreadable = |source| Error::Unreadable {
-        path: path.to_owned(),
-        source,
-    };
+    let unreadable = |source| Error::Unreadable { path: path.to_owned(), source };
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(unreadable)?;
-    file.take(FILE_LEN_MAX + 1)
-        .read_to_end(&mut bytes)
-        .map_err(unreadable)?;
+    file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() as u64 > FILE_LEN_MAX {
         return Err(unfit(path, format_args!("is longer than {FILE_LEN_MAX} bytes")));
     }
@@ -200,10 +188,9 @@ impl Current {
         };
         let pair = |error: rustls::Error| match error {
             rustls::Error::InvalidCertificate(_) => unfit(&files.cert, format_args!("cannot be used: {error}")),
-            rustls::Error::InconsistentKeys(_) => unfit(
-                &files.key,
-                format_args!("is not the key of the certificate in {}", files.cert.display()),
-            ),
+            rustls::Error::InconsistentKeys(_) => {
+                unfit(&files.key, format_args!("is not the key of the certificate in {}", files.cert.display()))
+            }
             error => unfit(&files.key, format_args!("cannot be used: {error}")),
         };
         let versions = |error: rustls::Error| unfit(&files.cert, format_args!("cannot be used: {error}"));
@@ -222,21 +209,14 @@ impl Current {
                     ClientAuth::VerifiedIfPresented => verifier.allow_unauthenticated(),
                     ClientAuth::Anyone | ClientAuth::Verified => verifier,
                 };
-                let verifier = verifier
-                    .build()
-                    .map_err(|error| unfit(path, format_args!("cannot be used: {error}")))?;
+                let verifier =
+                    verifier.build().map_err(|error| unfit(path, format_args!("cannot be used: {error}")))?;
                 server.with_client_cert_verifier(verifier)
             }
         };
         let server = server.with_single_cert(chain.clone(), key.clone_key()).map_err(pair)?;
-        let client = roots
-            .map(|(_, roots)| client(provider, roots, chain, key).map_err(pair))
-            .transpose()?;
-        Ok(Self {
-            server: Arc::new(server),
-            client: client.map(Arc::new),
-            own,
-        })
+        let client = roots.map(|(_, roots)| client(provider, roots, chain, key).map_err(pair)).transpose()?;
+        Ok(Self { server: Arc::new(server), client: client.map(Arc::new), own })
     }
 }
 

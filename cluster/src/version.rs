@@ -18,10 +18,7 @@ struct Inner {
 impl Versions {
     /// For a node that supports versions up to `supported`. The agreed version starts at [`FIRST`].
     pub fn new(supported: u16) -> Self {
-        Self(Arc::new(Inner {
-            supported: supported.max(FIRST),
-            agreed: AtomicU16::new(FIRST),
-        }))
+        Self(Arc::new(Inner { supported: supported.max(FIRST), agreed: AtomicU16::new(FIRST) }))
     }
 
     /// The newest entry version that this node can apply.

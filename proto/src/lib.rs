@@ -32,33 +32,18 @@ pub mod transport {
 
 /// Generated from `schema/queue.proto`: the less frequent commands and replies of a queue's state machine.
 pub mod queue {
-    #![allow(
-        clippy::all,
-        clippy::allow_attributes_without_reason,
-        unreachable_pub,
-        reason = "generated code"
-    )]
+    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
     include!(concat!(env!("OUT_DIR"), "/warren.queue.rs"));
 }
 
 /// Generated from `schema/node.proto`: other messages between nodes.
 pub mod node {
-    #![allow(
-        clippy::all,
-        clippy::allow_attributes_without_reason,
-        unreachable_pub,
-        reason = "generated code"
-    )]
+    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
     include!(concat!(env!("OUT_DIR"), "/warren.node.rs"));
 }
 
 /// Generated from `schema/backup.proto`: the records of a backup.
 pub mod backup {
-    #![allow(
-        clippy::all,
-        clippy::allow_attributes_without_reason,
-        unreachable_pub,
-        reason = "generated code"
-    )]
+    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
     include!(concat!(env!("OUT_DIR"), "/warren.backup.rs"));
 }

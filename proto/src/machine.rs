@@ -30,10 +30,7 @@ pub struct Stamp {
 
 impl Default for Stamp {
     fn default() -> Self {
-        Self {
-            version: version::FIRST,
-            time_ms: 0,
-        }
+        Self { version: version::FIRST, time_ms: 0 }
     }
 }
 

@@ -44,21 +44,13 @@ pub struct SessionId {
 
 impl SessionId {
     /// The sender of commands that no client asked for, for example the end of a session or a change of settings.
-    pub const SYSTEM: Self = Self {
-        node: 0,
-        incarnation: 0,
-        id: 0,
-    };
+    pub const SYSTEM: Self = Self { node: 0, incarnation: 0, id: 0 };
 }
 
 impl queue::Resync {
     /// The session that asks for the resync.
     pub fn session(&self) -> SessionId {
-        SessionId {
-            node: self.node,
-            incarnation: self.incarnation,
-            id: self.id,
-        }
+        SessionId { node: self.node, incarnation: self.incarnation, id: self.id }
     }
 }
 
@@ -199,11 +191,7 @@ impl Origin {
 
     /// The origin of the message with the number `seq` in the queue that `group` identifies.
     pub fn forwarded(group: u64, seq: u64) -> Self {
-        Self {
-            group: group | Self::FORWARDED,
-            id: seq,
-            floor: 0,
-        }
+        Self { group: group | Self::FORWARDED, id: seq, floor: 0 }
     }
 
     /// Whether the source queue has dead-lettered the message.
@@ -505,12 +493,7 @@ impl BatchWriter {
     pub fn with_capacity(session: SessionId, first_seq: u64, capacity: usize) -> Self {
         let mut bytes = BytesMut::with_capacity(capacity.max(BATCH_CAPACITY_MIN));
         bytes.resize(BATCH_HEADER_LEN, 0);
-        Self {
-            session,
-            first_seq,
-            count: 0,
-            bytes,
-        }
+        Self { session, first_seq, count: 0, bytes }
     }
 
     /// Returns the same batch with another session as its sender.
@@ -601,29 +584,13 @@ impl BatchWriter {
             Command::Configure(configure) => self.message(KIND_CONFIGURE, configure),
             Command::SessionDown(session) => self.message(
                 KIND_SESSION_DOWN,
-                &queue::SessionDown {
-                    node: session.node,
-                    incarnation: session.incarnation,
-                    id: session.id,
-                },
+                &queue::SessionDown { node: session.node, incarnation: session.incarnation, id: session.id },
             ),
             Command::NodeDown { node, incarnation } => {
-                self.message(
-                    KIND_NODE_DOWN,
-                    &queue::NodeDown {
-                        node: *node,
-                        incarnation: *incarnation,
-                    },
-                );
+                self.message(KIND_NODE_DOWN, &queue::NodeDown { node: *node, incarnation: *incarnation });
             }
             Command::NodeUnreachable { node, incarnation } => {
-                self.message(
-                    KIND_NODE_UNREACHABLE,
-                    &queue::NodeUnreachable {
-                        node: *node,
-                        incarnation: *incarnation,
-                    },
-                );
+                self.message(KIND_NODE_UNREACHABLE, &queue::NodeUnreachable { node: *node, incarnation: *incarnation });
             }
             Command::Publish { .. } | Command::Settle { .. } => {
                 unreachable!("messages and settlements are pushed by their own methods")
@@ -654,8 +621,7 @@ impl BatchWriter {
     fn header(&mut self, kind: u8, len: usize) {
         self.count += 1;
         self.bytes.put_u8(kind);
-        self.bytes
-            .put_u32_le(u32::try_from(len).expect("a command is bounded by the message size limit"));
+        self.bytes.put_u32_le(u32::try_from(len).expect("a command is bounded by the message size limit"));
     }
 
     fn message<M: prost::Message>(&mut self, kind: u8, message: &M) {
@@ -687,21 +653,13 @@ pub struct Batch<'a> {
 impl<'a> Batch<'a> {
     /// Iterates over the commands in order. Stops after the first error.
     pub fn commands(&self) -> Commands<'a> {
-        Commands {
-            rest: self.commands,
-            offset: self.offset,
-            failed: false,
-        }
+        Commands { rest: self.commands, offset: self.offset, failed: false }
     }
 }
 
 /// Iterates over the batches in a log entry's payload, in order. Stops after the first error.
 pub fn batches(payload: &[u8]) -> Batches<'_> {
-    Batches {
-        whole: payload.len(),
-        rest: payload,
-        failed: false,
-    }
+    Batches { whole: payload.len(), rest: payload, failed: false }
 }
 
 /// Finds all publish payloads in a log entry's payload. Returns the offset and length of each, in bytes, in order.
@@ -766,13 +724,7 @@ impl<'a> Batches<'a> {
         let len = take_u32(rest, "batch length")? as usize;
         let offset = self.whole - rest.len();
         let commands = take(rest, len, "batch")?;
-        Ok(Batch {
-            session,
-            first_seq,
-            count,
-            offset,
-            commands,
-        })
+        Ok(Batch { session, first_seq, count, offset, commands })
     }
 }
 
@@ -822,10 +774,7 @@ impl<'a> Commands<'a> {
             }
             KIND_SETTLE => {
                 let outcome = Outcome::decode(take_u8(&mut payload, "outcome")?)?;
-                Command::Settle {
-                    outcome,
-                    ranges: take_ranges(payload)?,
-                }
+                Command::Settle { outcome, ranges: take_ranges(payload)? }
             }
             KIND_MODIFY => Command::Modify(queue::Modify::decode(payload).map_err(invalid("modify"))?),
             KIND_ATTACH => Command::Attach(queue::Attach::decode(payload).map_err(invalid("attach"))?),
@@ -850,25 +799,15 @@ impl<'a> Commands<'a> {
             KIND_CONFIGURE => Command::Configure(queue::Configure::decode(payload).map_err(invalid("configure"))?),
             KIND_SESSION_DOWN => {
                 let down = queue::SessionDown::decode(payload).map_err(invalid("session down"))?;
-                Command::SessionDown(SessionId {
-                    node: down.node,
-                    incarnation: down.incarnation,
-                    id: down.id,
-                })
+                Command::SessionDown(SessionId { node: down.node, incarnation: down.incarnation, id: down.id })
             }
             KIND_NODE_DOWN => {
                 let down = queue::NodeDown::decode(payload).map_err(invalid("node down"))?;
-                Command::NodeDown {
-                    node: down.node,
-                    incarnation: down.incarnation,
-                }
+                Command::NodeDown { node: down.node, incarnation: down.incarnation }
             }
             KIND_NODE_UNREACHABLE => {
                 let unreachable = queue::NodeUnreachable::decode(payload).map_err(invalid("node unreachable"))?;
-                Command::NodeUnreachable {
-                    node: unreachable.node,
-                    incarnation: unreachable.incarnation,
-                }
+                Command::NodeUnreachable { node: unreachable.node, incarnation: unreachable.incarnation }
             }
             _ => return Err(Error::Invalid("command kind")),
         })
@@ -925,15 +864,8 @@ fn take_ranges(mut rest: &[u8]) -> Result<Vec<NumberRange>> {
 }
 
 fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
-    let range = NumberRange {
-        first: take_u64(rest, "range")?,
-        len: take_u32(rest, "range")?,
-    };
-    if range.len == 0 {
-        Err(Error::Invalid("empty range"))
-    } else {
-        Ok(range)
-    }
+    let range = NumberRange { first: take_u64(rest, "range")?, len: take_u32(rest, "range")? };
+    if range.len == 0 { Err(Error::Invalid("empty range")) } else { Ok(range) }
 }
 
 mod events;

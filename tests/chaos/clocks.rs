@@ -48,14 +48,9 @@ impl Clocks {
 
     /// Sets a node's clock offset, in seconds.
     fn set(&self, node: usize, offset_s: i64) {
-        let file = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&self.files[node]);
+        let file = File::options().create(true).truncate(false).write(true).open(&self.files[node]);
         let file = file.expect("the node's directory can be written");
-        file.write_all_at(&offset_s.to_ne_bytes(), 0)
-            .expect("the node's directory can be written");
+        file.write_all_at(&offset_s.to_ne_bytes(), 0).expect("the node's directory can be written");
     }
 
     fn spawn(&self, cluster: &mut Cluster, node: usize) {
@@ -95,12 +90,7 @@ fn clocks_jump_forward_and_back_under_load() {
         }
     }
     for node in 0..NODES {
-        assert!(
-            cluster.runs(node),
-            "{} ended; its log:\n{}",
-            name(node),
-            cluster.tail(node)
-        );
+        assert!(cluster.runs(node), "{} ended; its log:\n{}", name(node), cluster.tail(node));
     }
     cluster.await_healthy();
     load.conclude("jumping clocks", &cluster, &queues);
@@ -122,11 +112,7 @@ fn a_node_restarts_with_its_clock_set_back_or_forward() {
         cluster.await_healthy();
         let after = cluster.log(node).split_off(before.len());
         let is_other = day(before.lines().last()) != day(after.lines().next());
-        assert!(
-            is_other || offset_s.abs() < DAYS,
-            "{} does not see the clock that it was given",
-            name(node)
-        );
+        assert!(is_other || offset_s.abs() < DAYS, "{} does not see the clock that it was given", name(node));
     }
     load.await_confirms(PROGRESS, PATIENCE);
     // Each node leads the queues in turn, and their deadlines must still fire.
@@ -151,13 +137,8 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
     let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     connection.confirm(PATIENCE).expect("a channel takes confirm.select");
     let publish = |connection: &mut Connection| {
-        let hour = Properties {
-            expiration: Some("3600000".into()),
-            ..Properties::persistent()
-        };
-        connection
-            .publish_to("", queue, &hour, b"keep")
-            .expect("a whole cluster serves");
+        let hour = Properties { expiration: Some("3600000".into()), ..Properties::persistent() };
+        connection.publish_to("", queue, &hour, b"keep").expect("a whole cluster serves");
         let event = connection.next(PATIENCE).expect("a whole cluster serves");
         assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
     };
@@ -170,15 +151,10 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
     assert!(log.contains("this node's clock differs"), "{log}");
     assert!(log.contains("this node leads no queue"), "{log}");
     let refused = cluster.ctl(0, &["transfer_leadership", queue, &name(2)]);
-    assert!(
-        refused.as_ref().is_err_and(|error| error.contains("clock is far")),
-        "{refused:?}"
-    );
+    assert!(refused.as_ref().is_err_and(|error| error.contains("clock is far")), "{refused:?}");
     // A queue's first leader is the node through which it is declared.
     let mut skewed = Connection::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
-    skewed
-        .declare("clocks.new", "quorum", PATIENCE)
-        .expect("a whole cluster serves");
+    skewed.declare("clocks.new", "quorum", PATIENCE).expect("a whole cluster serves");
     skewed.close(PATIENCE).expect("a whole cluster serves");
     await_some("another node leads", PATIENCE, || {
         let row = cluster.queue(0, "clocks.new")?;
@@ -187,9 +163,7 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
     });
     // The node with the wrong clock does lead a queue that has no other replica.
     for node in [0, 1] {
-        cluster
-            .ctl(0, &["delete_member", queue, &name(node)])
-            .unwrap_or_else(|error| panic!("{error}"));
+        cluster.ctl(0, &["delete_member", queue, &name(node)]).unwrap_or_else(|error| panic!("{error}"));
     }
     // This message's entry carries the new leader's timestamp.
     publish(&mut connection);
@@ -206,21 +180,15 @@ fn expires(cluster: &Cluster, node: usize) {
     declare(cluster, &[(&letters, "quorum")]);
     let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
     let policy = format!(r#"{{"message-ttl":2000,"dead-letter-exchange":"","dead-letter-routing-key":"{letters}"}}"#);
-    cluster
-        .ctl(node, &["set_policy", &queue, &format!("^{queue}$"), &policy])
-        .expect("a whole cluster serves");
-    connection
-        .declare(&queue, "quorum", PATIENCE)
-        .expect("a whole cluster serves");
+    cluster.ctl(node, &["set_policy", &queue, &format!("^{queue}$"), &policy]).expect("a whole cluster serves");
+    connection.declare(&queue, "quorum", PATIENCE).expect("a whole cluster serves");
     for leader in [(node + 1) % NODES, node] {
         cluster
             .ctl(0, &["transfer_leadership", &queue, &name(leader)])
             .unwrap_or_else(|error| panic!("{queue} to {}: {error}", name(leader)));
         if leader != node {
             connection.confirm(PATIENCE).expect("a channel takes confirm.select");
-            connection
-                .publish(&queue, b"soon over")
-                .expect("a whole cluster serves");
+            connection.publish(&queue, b"soon over").expect("a whole cluster serves");
             let event = connection.next(PATIENCE).expect("a whole cluster serves");
             assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
         }

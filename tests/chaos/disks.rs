@@ -36,10 +36,7 @@ fn run(command: &mut Command) {
 impl Disk {
     /// Creates a disk for a node that has not started yet.
     fn new(cluster: &Cluster, node: usize, size_mib: u64) -> Self {
-        let disk = Self {
-            image: cluster.path(node).join("disk"),
-            mounted: cluster.data(node),
-        };
+        let disk = Self { image: cluster.path(node).join("disk"), mounted: cluster.data(node) };
         let image = File::create(&disk.image).expect("the node's directory can be written");
         image.set_len(size_mib << 20).expect("the file may be long");
         run(Command::new("mkfs.ext4").arg("-q").arg(&disk.image));
@@ -49,16 +46,11 @@ impl Disk {
     }
 
     fn mount(&self) {
-        run(Command::new("mount")
-            .args(["-o", "loop"])
-            .arg(&self.image)
-            .arg(&self.mounted));
+        run(Command::new("mount").args(["-o", "loop"]).arg(&self.image).arg(&self.mounted));
     }
 
     fn remount(&self, option: &str) {
-        run(Command::new("mount")
-            .args(["-o", &format!("remount,{option}")])
-            .arg(&self.mounted));
+        run(Command::new("mount").args(["-o", &format!("remount,{option}")]).arg(&self.mounted));
     }
 
     fn filler(&self) -> PathBuf {
@@ -66,25 +58,16 @@ impl Disk {
     }
 
     fn free_mib(&self) -> u64 {
-        let output = Command::new("df")
-            .args(["--output=avail", "-B1M"])
-            .arg(&self.mounted)
-            .output()
-            .expect("df is there");
+        let output =
+            Command::new("df").args(["--output=avail", "-B1M"]).arg(&self.mounted).output().expect("df is there");
         let free = String::from_utf8_lossy(&output.stdout);
-        free.lines()
-            .nth(1)
-            .and_then(|line| line.trim().parse().ok())
-            .expect("df tells a number")
+        free.lines().nth(1).and_then(|line| line.trim().parse().ok()).expect("df tells a number")
     }
 
     /// Fills the disk until only `left_mib` MiB are free.
     fn fill(&self, left_mib: u64) {
         let taken = self.free_mib().saturating_sub(left_mib);
-        run(Command::new("fallocate")
-            .arg("-l")
-            .arg(format!("{taken}M"))
-            .arg(self.filler()));
+        run(Command::new("fallocate").arg("-l").arg(format!("{taken}M")).arg(self.filler()));
     }
 
     fn give_back(&self) {
@@ -122,9 +105,7 @@ fn start_with_disks(mut cluster: Cluster, nodes: &[usize], size_mib: u64) -> (Cl
     let disks = nodes.iter().map(|node| Disk::new(&cluster, *node, size_mib)).collect();
     cluster.start_all();
     let mut connection = Connection::open(&cluster.address(nodes[0]), PATIENCE).expect("a whole cluster serves");
-    connection
-        .declare(QUEUE, "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    connection.declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
     connection.close(PATIENCE).expect("a whole cluster serves");
     (cluster, disks)
 }
@@ -146,9 +127,7 @@ fn end(mut cluster: Cluster, disks: Vec<Disk>) {
 /// Writes more data than each node's store has preallocated.
 fn write_much(cluster: &Cluster) {
     let mut connection = Connection::open(&cluster.address(1), PATIENCE).expect("a majority serves");
-    connection
-        .declare("bulk", "quorum", PATIENCE)
-        .expect("a majority declares");
+    connection.declare("bulk", "quorum", PATIENCE).expect("a majority declares");
     connection.confirm(PATIENCE).expect("a channel takes confirm.select");
     let body = vec![0; 1 << 20];
     for _ in 0..64 {
@@ -213,13 +192,7 @@ fn a_node_whose_disk_is_full_starts_again_when_there_is_space() {
 
 #[test]
 fn a_disk_that_breaks_stops_its_node() {
-    one_fails(
-        "broken",
-        &[],
-        "the node stops: its store failed",
-        |_, disk| disk.shut_down(),
-        |(), disk| disk.replug(),
-    );
+    one_fails("broken", &[], "the node stops: its store failed", |_, disk| disk.shut_down(), |(), disk| disk.replug());
 }
 
 /// Makes every further sync of the process fail, without affecting other system calls.
@@ -323,12 +296,7 @@ fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
     disks[0].fill(800);
     let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     connection.confirm(PATIENCE).expect("a channel takes confirm.select");
-    let mut flood = Flood {
-        connection,
-        confirmed: 0,
-        is_blocked: false,
-        alarms: 0,
-    };
+    let mut flood = Flood { connection, confirmed: 0, is_blocked: false, alarms: 0 };
     let body = vec![0; 256 << 10];
     // A high write rate raises the alarm early. It clears once the pending writes finish, and this repeats until the
     // disk reaches its limit. On a slow machine the first alarm is close to the limit already, and may never clear.
@@ -343,10 +311,7 @@ fn publishers_at_full_speed_are_held_back_before_the_disk_is_full() {
     assert!(!cluster.log(2).contains("its disk is full"), "{}", cluster.tail(2));
     // An alarm only blocks publishers. They resume once space is freed.
     cluster.ctl(0, &["purge_queue", QUEUE]).expect("a whole cluster serves");
-    flood
-        .connection
-        .publish(QUEUE, b"message")
-        .expect("the connection goes on");
+    flood.connection.publish(QUEUE, b"message").expect("the connection goes on");
     while flood.confirmed < flood.connection.published() {
         flood.hear();
     }

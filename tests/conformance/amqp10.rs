@@ -32,10 +32,7 @@ fn begin() -> (Stage, Client) {
 }
 
 fn connect(endpoint: usize) -> Client {
-    Client::connect(&Login {
-        endpoint,
-        ..Login::default()
-    })
+    Client::connect(&Login { endpoint, ..Login::default() })
 }
 
 impl Stage {
@@ -53,29 +50,20 @@ impl Stage {
     /// Declares a queue, and another one for its dead letters.
     fn mortal(&mut self, kind: &str, mut arguments: Table) -> (String, String) {
         let dead = self.queue_with("dead", kind, Table::default());
-        let route = [
-            ("x-dead-letter-exchange", ""),
-            ("x-dead-letter-routing-key", name(&dead)),
-        ];
+        let route = [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", name(&dead))];
         arguments.0.extend(Table::from(route).0);
         (self.queue_with("mortal", kind, arguments), dead)
     }
 
     /// Declares an exchange of type `kind`, and returns its address.
     fn exchange(&mut self, kind: &str) -> String {
-        format!(
-            "/exchanges/{}",
-            self.case.declared_exchange(&mut self.old, 1, kind, kind)
-        )
+        format!("/exchanges/{}", self.case.declared_exchange(&mut self.old, 1, kind, kind))
     }
 
     /// Waits for a message, and takes it with AMQP 0-9-1.
     #[track_caller]
     fn get(&mut self, queue: &str) -> amqp::Content {
-        self.old
-            .until("a message", |old| old.get(1, name(queue), true))
-            .0
-            .content
+        self.old.until("a message", |old| old.get(1, name(queue), true)).0.content
     }
 }
 
@@ -106,8 +94,5 @@ fn remove(account: &Account) {
 }
 
 fn now_ms() -> i64 {
-    std::time::UNIX_EPOCH
-        .elapsed()
-        .expect("the clock is past 1970")
-        .as_millis() as i64
+    std::time::UNIX_EPOCH.elapsed().expect("the clock is past 1970").as_millis() as i64
 }

@@ -39,36 +39,13 @@ const RULES: &[(&str, &str, Rule)] = &[
     ("x-max-length", "cq", NATURAL),
     ("x-max-length-bytes", "cqs", NATURAL),
     ("x-max-priority", "c", Integer(0, 255, "{max_value_exceeded,N}")),
-    (
-        "x-queue-version",
-        "c",
-        Integer(2, 2, "\"unsupported queue version 'N'\""),
-    ),
+    ("x-queue-version", "c", Integer(2, 2, "\"unsupported queue version 'N'\"")),
     ("x-queue-mode", "c", Anything),
-    (
-        "x-overflow",
-        "cq",
-        Word(
-            &["drop-head", "reject-publish", "reject-publish-dlx"],
-            "invalid_overflow",
-        ),
-    ),
+    ("x-overflow", "cq", Word(&["drop-head", "reject-publish", "reject-publish-dlx"], "invalid_overflow")),
     ("x-single-active-consumer", "cq", Bool),
-    (
-        "x-dead-letter-routing-key",
-        "cq",
-        Word(&[], "routing_key_but_no_dlx_defined"),
-    ),
-    (
-        "x-dead-letter-strategy",
-        "q",
-        Word(&["at-most-once", "at-least-once"], "invalid_dlx_strategy"),
-    ),
-    (
-        "x-queue-leader-locator",
-        "cqs",
-        Word(LOCATORS, "invalid_queue_locator_arg"),
-    ),
+    ("x-dead-letter-routing-key", "cq", Word(&[], "routing_key_but_no_dlx_defined")),
+    ("x-dead-letter-strategy", "q", Word(&["at-most-once", "at-least-once"], "invalid_dlx_strategy")),
+    ("x-queue-leader-locator", "cqs", Word(LOCATORS, "invalid_queue_locator_arg")),
     ("x-delivery-limit", "q", Anything),
     ("x-quorum-initial-group-size", "q", POSITIVE),
     ("x-consumer-timeout", "q", NATURAL),
@@ -79,16 +56,8 @@ const RULES: &[(&str, &str, Rule)] = &[
     ("x-max-in-memory-length", "q", NATURAL),
     ("x-max-in-memory-bytes", "q", NATURAL),
     ("x-max-age", "s", Text(AGES, NO_AGES, "invalid_max_age")),
-    (
-        "x-stream-max-segment-size-bytes",
-        "s",
-        Integer(0, SEGMENT_MAX, "Exceeded max value for KEY"),
-    ),
-    (
-        "x-stream-filter-size-bytes",
-        "s",
-        Integer(16, 255, "Invalid value for KEY"),
-    ),
+    ("x-stream-max-segment-size-bytes", "s", Integer(0, SEGMENT_MAX, "Exceeded max value for KEY")),
+    ("x-stream-filter-size-bytes", "s", Integer(16, 255, "Invalid value for KEY")),
     ("x-initial-cluster-size", "s", POSITIVE),
 ];
 
@@ -146,10 +115,7 @@ fn expected(key: &str, rule: Rule) -> Vec<(Value, String)> {
         }
         Text(good, bad, term) => {
             let good = good.iter().map(|text| taken(Value::from(*text)));
-            let bad = bad
-                .iter()
-                .chain(&[""])
-                .map(|text| (Value::from(*text), term.to_owned()));
+            let bad = bad.iter().chain(&[""]).map(|text| (Value::from(*text), term.to_owned()));
             let of_type = others().into_iter().chain(integers(7)).map(unacceptable);
             good.chain(bad).chain(of_type).collect()
         }

@@ -15,23 +15,14 @@ fn declared(case: &Case, client: &mut Client, kind: &str, key: &str, value: Valu
     let channel = client.channel();
     let arguments = Table(vec![(key.into(), value)]);
     let declare = if key == "x-queue-type" {
-        QueueDeclare {
-            arguments,
-            ..durable(&queue)
-        }
+        QueueDeclare { arguments, ..durable(&queue) }
     } else {
         with(&queue, kind, arguments)
     };
     let refused = client.try_call(channel, &declare);
     if refused.is_ok() {
         client.call(channel, &crate::case::delete(&queue));
-        client.call(
-            channel,
-            &ChannelClose {
-                code: 200,
-                ..Default::default()
-            },
-        );
+        client.call(channel, &ChannelClose { code: 200, ..Default::default() });
     }
     refused.err().map(|closed| (in_queue(&queue), closed))
 }
@@ -93,11 +84,7 @@ fn integer_arguments_are_range_checked_and_may_have_any_width() {
         ("quorum", "x-max-length", vec![negative(-1)]),
         ("classic", "x-max-length-bytes", vec![negative(-1)]),
         ("quorum", "x-max-length-bytes", vec![negative(-1)]),
-        (
-            "classic",
-            "x-max-priority",
-            vec![negative(-1), (Value::I32(256), "{max_value_exceeded,256}".to_owned())],
-        ),
+        ("classic", "x-max-priority", vec![negative(-1), (Value::I32(256), "{max_value_exceeded,256}".to_owned())]),
         ("quorum", "x-quorum-initial-group-size", vec![negative(-1), zero()]),
         ("quorum", "x-consumer-timeout", vec![negative(-1)]),
         ("quorum", "x-consumer-disconnected-timeout", vec![negative(-1)]),
@@ -135,18 +122,8 @@ fn enumerated_arguments_accept_only_known_values() {
     let overflows = ["drop-head", "reject-publish", "reject-publish-dlx"];
     for (kinds, key, known, term) in [
         (&both[..], "x-overflow", &overflows[..], "invalid_overflow"),
-        (
-            &both[1..],
-            "x-dead-letter-strategy",
-            &strategies[..],
-            "invalid_dlx_strategy",
-        ),
-        (
-            &both[..],
-            "x-queue-leader-locator",
-            &locators[..],
-            "invalid_queue_locator_arg",
-        ),
+        (&both[1..], "x-dead-letter-strategy", &strategies[..], "invalid_dlx_strategy"),
+        (&both[..], "x-queue-leader-locator", &locators[..], "invalid_queue_locator_arg"),
     ] {
         for kind in kinds {
             for word in known {
@@ -154,43 +131,15 @@ fn enumerated_arguments_accept_only_known_values() {
             }
             check(&case, &mut client, kind, key, Value::from("sometimes"), term);
             check(&case, &mut client, kind, key, Value::from(""), term);
-            check(
-                &case,
-                &mut client,
-                kind,
-                key,
-                Value::I32(1),
-                "{unacceptable_type,signedint}",
-            );
-            check(
-                &case,
-                &mut client,
-                kind,
-                key,
-                Value::from(true),
-                "{unacceptable_type,bool}",
-            );
+            check(&case, &mut client, kind, key, Value::I32(1), "{unacceptable_type,signedint}");
+            check(&case, &mut client, kind, key, Value::from(true), "{unacceptable_type,bool}");
         }
     }
     for kind in both {
         let key = "x-single-active-consumer";
         check(&case, &mut client, kind, key, Value::from(false), "");
-        check(
-            &case,
-            &mut client,
-            kind,
-            key,
-            Value::from("true"),
-            "{unacceptable_type,longstr}",
-        );
-        check(
-            &case,
-            &mut client,
-            kind,
-            key,
-            Value::I32(1),
-            "{unacceptable_type,signedint}",
-        );
+        check(&case, &mut client, kind, key, Value::from("true"), "{unacceptable_type,longstr}");
+        check(&case, &mut client, kind, key, Value::I32(1), "{unacceptable_type,signedint}");
         let key = "x-dead-letter-exchange";
         check(&case, &mut client, kind, key, Value::from(""), "");
         check(&case, &mut client, kind, key, Value::from("nowhere at all"), "");
@@ -198,22 +147,8 @@ fn enumerated_arguments_accept_only_known_values() {
         check(&case, &mut client, kind, key, Value::I32(1), &text("signedint"));
         check(&case, &mut client, kind, key, Value::from(true), &text("bool"));
         let key = "x-dead-letter-routing-key";
-        check(
-            &case,
-            &mut client,
-            kind,
-            key,
-            Value::from("k"),
-            "routing_key_but_no_dlx_defined",
-        );
-        check(
-            &case,
-            &mut client,
-            kind,
-            key,
-            Value::I32(1),
-            "{unacceptable_type,signedint}",
-        );
+        check(&case, &mut client, kind, key, Value::from("k"), "routing_key_but_no_dlx_defined");
+        check(&case, &mut client, kind, key, Value::I32(1), "{unacceptable_type,signedint}");
     }
     for limit in [-1, 0, 5] {
         check(&case, &mut client, "quorum", "x-delivery-limit", Value::I32(limit), "");
@@ -226,22 +161,13 @@ fn unknown_queue_types_and_arguments_of_other_types_are_refused() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = case.queue("typed");
-    for (value, term) in [
-        (Value::from("fake"), "\"unsupported queue type 'fake'\""),
-        (Value::I32(1), "{unacceptable_type,signedint}"),
-    ] {
+    for (value, term) in
+        [(Value::from("fake"), "\"unsupported queue type 'fake'\""), (Value::I32(1), "{unacceptable_type,signedint}")]
+    {
         let channel = client.channel();
-        let declare = QueueDeclare {
-            arguments: Table(vec![("x-queue-type".into(), value)]),
-            ..durable(&queue)
-        };
-        let text = format!(
-            "PRECONDITION_FAILED - invalid arg 'x-queue-type' for {}: {term}",
-            in_queue(&queue)
-        );
-        client
-            .refused(channel, &declare)
-            .channel_error::<QueueDeclare>(406, &text);
+        let declare = QueueDeclare { arguments: Table(vec![("x-queue-type".into(), value)]), ..durable(&queue) };
+        let text = format!("PRECONDITION_FAILED - invalid arg 'x-queue-type' for {}: {term}", in_queue(&queue));
+        client.refused(channel, &declare).channel_error::<QueueDeclare>(406, &text);
     }
     let classic = "of queue type rabbit_classic_queue";
     for key in [
@@ -258,14 +184,7 @@ fn unknown_queue_types_and_arguments_of_other_types_are_refused() {
         check(&case, &mut client, "classic", key, Value::from("any"), classic);
     }
     let quorum = "of queue type rabbit_quorum_queue";
-    check(
-        &case,
-        &mut client,
-        "quorum",
-        "x-queue-mode",
-        Value::from("lazy"),
-        quorum,
-    );
+    check(&case, &mut client, "quorum", "x-queue-mode", Value::from("lazy"), quorum);
     check(&case, &mut client, "quorum", "x-max-age", Value::from("1D"), quorum);
     let levels = if differs("quorum-max-priority") { quorum } else { "" };
     check(&case, &mut client, "quorum", "x-max-priority", Value::I32(10), levels);
@@ -284,36 +203,13 @@ fn a_quorum_queue_cannot_be_transient_exclusive_or_auto_delete() {
     let queue = case.queue("shape");
     let good = crate::case::quorum(&queue);
     for (declare, property) in [
-        (
-            QueueDeclare {
-                durable: false,
-                ..good.clone()
-            },
-            "non-durable",
-        ),
-        (
-            QueueDeclare {
-                auto_delete: true,
-                ..good.clone()
-            },
-            "auto-delete",
-        ),
-        (
-            QueueDeclare {
-                exclusive: true,
-                ..good
-            },
-            "exclusive-owner",
-        ),
+        (QueueDeclare { durable: false, ..good.clone() }, "non-durable"),
+        (QueueDeclare { auto_delete: true, ..good.clone() }, "auto-delete"),
+        (QueueDeclare { exclusive: true, ..good }, "exclusive-owner"),
     ] {
         let channel = client.channel();
-        let text = format!(
-            "PRECONDITION_FAILED - invalid property '{property}' for {}",
-            in_queue(&queue)
-        );
-        client
-            .refused(channel, &declare)
-            .channel_error::<QueueDeclare>(406, &text);
+        let text = format!("PRECONDITION_FAILED - invalid property '{property}' for {}", in_queue(&queue));
+        client.refused(channel, &declare).channel_error::<QueueDeclare>(406, &text);
     }
     client.close();
 }
@@ -331,19 +227,11 @@ fn redeclaration_compares_integers_by_value_not_by_width() {
     }
     for (other, text) in [
         (declare(Value::I32(60_001)), "received '60001' but current is '60000'"),
-        (
-            durable(&queue),
-            "received none but current is the value '60000' of type 'signedint'",
-        ),
+        (durable(&queue), "received none but current is the value '60000' of type 'signedint'"),
     ] {
         let channel = client.channel();
-        let text = format!(
-            "PRECONDITION_FAILED - inequivalent arg 'x-expires' for {}: {text}",
-            in_queue(&queue)
-        );
-        client
-            .refused(channel, &other)
-            .channel_error::<QueueDeclare>(406, &text);
+        let text = format!("PRECONDITION_FAILED - inequivalent arg 'x-expires' for {}: {text}", in_queue(&queue));
+        client.refused(channel, &other).channel_error::<QueueDeclare>(406, &text);
     }
     client.close();
 }
@@ -366,9 +254,7 @@ fn consumer_and_exchange_arguments_are_checked() {
                 "PRECONDITION_FAILED - invalid arg 'x-priority' for {}: \"expected integer, got {name}\"",
                 in_queue(&queue)
             );
-            client
-                .refused(channel, &consume)
-                .channel_error::<BasicConsume>(406, &text);
+            client.refused(channel, &consume).channel_error::<BasicConsume>(406, &text);
         }
         let consume = BasicConsume {
             arguments: Table(vec![
@@ -391,9 +277,7 @@ fn consumer_and_exchange_arguments_are_checked() {
             "PRECONDITION_FAILED - invalid type '{name}' for arg 'alternate-exchange' in {}",
             in_exchange(&name_of)
         );
-        client
-            .refused(channel, &declare)
-            .channel_error::<ExchangeDeclare>(406, &text);
+        client.refused(channel, &declare).channel_error::<ExchangeDeclare>(406, &text);
     }
     client.close();
 }
@@ -405,10 +289,7 @@ fn cc_and_bcc_headers_must_be_arrays() {
     for key in ["CC", "BCC"] {
         let channel = client.channel();
         let queue = case.declared(&mut client, channel, key);
-        let properties = Properties {
-            headers: Some(Table::from([(key, 1)])),
-            ..Properties::persistent()
-        };
+        let properties = Properties { headers: Some(Table::from([(key, 1)])), ..Properties::persistent() };
         client.publish(channel, "", &queue, &properties, b"copied");
         let text =
             format!("PRECONDITION_FAILED - invalid message: {{unacceptable_type_in_header,\"{key}\",signedint}}");

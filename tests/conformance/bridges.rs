@@ -26,11 +26,7 @@ const UPSTREAM_TYPE: &str = "x-federation-upstream";
 fn request(credentials: &str, method: &str, path: &str, body: &Json) -> (u16, Json) {
     let mut stream = TcpStream::connect(&addresses("HTTP")[0]).expect("the API is served");
     stream.set_read_timeout(Some(PATIENCE)).expect("a time is given");
-    let body = if body.is_null() {
-        String::new()
-    } else {
-        body.to_string()
-    };
+    let body = if body.is_null() { String::new() } else { body.to_string() };
     let headers = format!("authorization: Basic {credentials}\r\ncontent-length: {}", body.len());
     let all = format!("{method} /api{path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n{headers}\r\n\r\n{body}");
     stream.write_all(all.as_bytes()).expect("the API takes a request");
@@ -81,10 +77,7 @@ fn texts(deliveries: &[Delivery]) -> Vec<String> {
 }
 
 fn with_headers(headers: Table) -> Properties {
-    Properties {
-        headers: Some(headers),
-        ..Properties::persistent()
-    }
+    Properties { headers: Some(headers), ..Properties::persistent() }
 }
 
 fn headers(delivery: &Delivery) -> Table {
@@ -95,9 +88,7 @@ fn headers(delivery: &Delivery) -> Table {
 #[track_caller]
 fn entries(delivery: &Delivery, header: &str) -> Vec<Table> {
     let all = headers(delivery);
-    let Some(Value::Array(entries)) = all.get(header) else {
-        panic!("no array {header} in {all:?}")
-    };
+    let Some(Value::Array(entries)) = all.get(header) else { panic!("no array {header} in {all:?}") };
     let table = |entry: &Value| match entry {
         Value::Table(table) => table.clone(),
         other => panic!("{other:?} in {header}"),
@@ -125,10 +116,7 @@ impl Vhost {
         let name = Case::new().prefix().to_owned();
         api("PUT", &format!("/vhosts/{name}"), &json!({}));
         permit(&name, "guest", [".*"; 3]);
-        let login = Login {
-            vhost: name.clone(),
-            ..Login::default()
-        };
+        let login = Login { vhost: name.clone(), ..Login::default() };
         let mut client = login.connect();
         let channel = client.channel();
         client.confirm(channel);
@@ -195,8 +183,7 @@ impl Vhost {
     /// Publishes a message and waits for its confirm.
     #[track_caller]
     fn publish(&mut self, exchange: &str, key: &str, properties: &Properties, body: &str) {
-        self.client
-            .publish(self.channel, exchange, key, properties, body.as_bytes());
+        self.client.publish(self.channel, exchange, key, properties, body.as_bytes());
         self.client.confirmed(self.channel);
     }
 
@@ -283,14 +270,10 @@ fn permit(vhost: &str, user: &str, [configure, write, read]: [&str; 3]) {
 #[test]
 fn an_upstream_exchange_is_a_fanout_that_stops_far_travelled_and_returning_messages() {
     let mut vhost = Vhost::new();
-    let declare = |arguments| ExchangeDeclare {
-        arguments,
-        ..exchange("up", UPSTREAM_TYPE)
-    };
-    for (arguments, fault) in [
-        (Table::default(), "missing"),
-        (Table::from([("x-max-hops", "2")]), "must be of type long"),
-    ] {
+    let declare = |arguments| ExchangeDeclare { arguments, ..exchange("up", UPSTREAM_TYPE) };
+    for (arguments, fault) in
+        [(Table::default(), "missing"), (Table::from([("x-max-hops", "2")]), "must be of type long")]
+    {
         let channel = vhost.client.channel();
         let closed = vhost.client.refused(channel, &declare(arguments));
         closed.channel_error::<ExchangeDeclare>(406, &format!("PRECONDITION_FAILED - Argument x-max-hops {fault}"));
@@ -315,10 +298,7 @@ fn an_upstream_exchange_is_a_fanout_that_stops_far_travelled_and_returning_messa
     }
     assert_eq!(texts(&vhost.take("q", 4)), ["new", "two hops", "no tables", "no array"]);
     let exported = api("GET", &format!("/definitions/{}", vhost.name), &Json::Null);
-    assert_eq!(
-        (&exported["exchanges"], &exported["bindings"]),
-        (&json!([]), &json!([]))
-    );
+    assert_eq!((&exported["exchanges"], &exported["bindings"]), (&json!([]), &json!([])));
 }
 
 /// A shovel's keys, which replace those of a valid one, and a line of the refusal.
@@ -359,11 +339,7 @@ fn invalid_parameters_and_policies_are_refused_in_rabbitmqs_words_and_without_pa
     refused("federation-upstream", json!([]), r#"Key "uri" not found in p"#);
     let upstream = json!({"uri": "amqp://host", "max-hops": "1"});
     refused("federation-upstream", upstream, "max-hops should be a number");
-    refused(
-        "federation-upstream-set",
-        json!([{}]),
-        r#"Key "upstream" not found in p"#,
-    );
+    refused("federation-upstream-set", json!([{}]), r#"Key "upstream" not found in p"#);
     assert_eq!(api("GET", &format!("/shovels/{}", vhost.name), &Json::Null), json!([]));
 
     let policy = json!({"pattern": "", "definition": {"federation-upstream": "u", "federation-upstream-set": "all"}});
@@ -394,10 +370,7 @@ fn whoever_sets_a_local_end_needs_the_permissions_that_it_uses() {
         (but(json!({"dest-uri": [own.local(), foreign.local()]})), &no_access),
         (but(json!({"src-queue": "theirs"})), "theirs"),
         (to_exchange, "amq.topic"),
-        (
-            but(json!({"dest-uri": "amqps://host?cacertfile=/etc/passwd"})),
-            "administrator",
-        ),
+        (but(json!({"dest-uri": "amqps://host?cacertfile=/etc/passwd"})), "administrator"),
     ] {
         let lines = own.refusal(CREDENTIALS, "shovel", &value);
         assert!(lines.contains(part), "{value}: {lines}");
@@ -407,13 +380,7 @@ fn whoever_sets_a_local_end_needs_the_permissions_that_it_uses() {
 
     // A user's name in a URI is no way around its password.
     let put = |name: &str, value: Json| {
-        request(
-            CREDENTIALS,
-            "PUT",
-            &own.parameter("shovel", name),
-            &json!({"value": value}),
-        )
-        .0
+        request(CREDENTIALS, "PUT", &own.parameter("shovel", name), &json!({"value": value})).0
     };
     let borrowed = json!({"src-uri": format!("amqp://guest:wrong@/{}", own.name), "src-queue": "theirs"});
     if put("borrowed", but(borrowed)) != 400 {
@@ -431,9 +398,6 @@ fn whoever_sets_a_local_end_needs_the_permissions_that_it_uses() {
     let policy = json!({"pattern": "^mine too$", "definition": {"federation-upstream-set": "set"}});
     api("PUT", &format!("/policies/{}/federate", own.name), &policy);
     let link = own.await_row("federation-links", &json!({"status": "error"}));
-    assert!(
-        link["error"].to_string().contains("another user's local upstream"),
-        "{link}"
-    );
+    assert!(link["error"].to_string().contains("another user's local upstream"), "{link}");
     api("DELETE", &format!("/users/{SETTER}"), &Json::Null);
 }

@@ -15,10 +15,7 @@ use crate::differences;
 /// Whether the broker under test is RabbitMQ. `row` names the entry in `differences-for-clients.md` that describes the deviation.
 #[track_caller]
 pub(crate) fn differs(row: &str) -> bool {
-    assert!(
-        differences::rows().contains(&row),
-        "no row {row} in differences-for-clients.md"
-    );
+    assert!(differences::rows().contains(&row), "no row {row} in differences-for-clients.md");
     std::env::var("WARREN_TEST_PEER").is_ok_and(|peer| peer == "rabbitmq")
 }
 
@@ -50,11 +47,7 @@ pub(crate) fn ctl_refused(arguments: &str) -> String {
 #[track_caller]
 pub(crate) fn attempt_ctl(arguments: &str) -> (i32, String) {
     let ctl = brokers::ctl();
-    let output = Command::new("sh")
-        .arg("-c")
-        .arg(format!("{ctl} {arguments}"))
-        .output()
-        .expect("sh runs");
+    let output = Command::new("sh").arg("-c").arg(format!("{ctl} {arguments}")).output().expect("sh runs");
     let status = output.status.code().expect("it ends by itself");
     let text = [output.stdout, output.stderr].concat();
     (status, String::from_utf8_lossy(&text).into_owned())
@@ -70,16 +63,10 @@ pub(crate) struct Case {
 impl Case {
     pub(crate) fn new() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .expect("the clock is past 1970");
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is past 1970");
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("conf.{:x}.{count}", now.as_millis());
-        Self {
-            prefix,
-            queues: RefCell::default(),
-            exchanges: RefCell::default(),
-        }
+        Self { prefix, queues: RefCell::default(), exchanges: RefCell::default() }
     }
 
     /// A name for a queue.
@@ -143,30 +130,12 @@ impl Drop for Case {
             };
             let mut channel = client.channel();
             for queue in queues {
-                if client
-                    .try_call(
-                        channel,
-                        &QueueDelete {
-                            queue,
-                            ..Default::default()
-                        },
-                    )
-                    .is_err()
-                {
+                if client.try_call(channel, &QueueDelete { queue, ..Default::default() }).is_err() {
                     channel = client.channel();
                 }
             }
             for exchange in exchanges {
-                if client
-                    .try_call(
-                        channel,
-                        &ExchangeDelete {
-                            exchange,
-                            ..Default::default()
-                        },
-                    )
-                    .is_err()
-                {
+                if client.try_call(channel, &ExchangeDelete { exchange, ..Default::default() }).is_err() {
                     channel = client.channel();
                 }
             }
@@ -180,9 +149,7 @@ impl Drop for Case {
 /// Asserts that a connection was closed because its virtual host was deleted.
 #[track_caller]
 pub(crate) fn vhost_deleted(end: End, vhost: &str) {
-    let End::Closed(closed) = end else {
-        panic!("dropped without a close")
-    };
+    let End::Closed(closed) = end else { panic!("dropped without a close") };
     assert_eq!(closed.code, 320);
     let text = |what: &str| format!("CONNECTION_FORCED - vhost '{vhost}' is {what}");
     let is_down = differs("vhost-deleted") && closed.text == text("down");
@@ -217,11 +184,6 @@ impl Account {
     }
 
     pub(crate) fn login(&self, endpoint: usize) -> Login {
-        Login {
-            endpoint,
-            response: plain(&self.name, "secret"),
-            vhost: self.name.clone(),
-            ..Login::default()
-        }
+        Login { endpoint, response: plain(&self.name, "secret"), vhost: self.name.clone(), ..Login::default() }
     }
 }

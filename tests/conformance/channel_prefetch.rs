@@ -8,19 +8,12 @@ use crate::case::{Case, ack, consume, counts, differs, fill, prefetch, until_rea
 
 /// A limit for the whole channel.
 fn together(prefetch_count: u16) -> BasicQos {
-    BasicQos {
-        global: true,
-        ..prefetch(prefetch_count)
-    }
+    BasicQos { global: true, ..prefetch(prefetch_count) }
 }
 
 /// The queue types to test. RabbitMQ supports channel-wide prefetch limits for classic queues only.
 fn kinds() -> &'static [&'static str] {
-    if differs("global-prefetch") {
-        &["classic"]
-    } else {
-        &["classic", "quorum"]
-    }
+    if differs("global-prefetch") { &["classic"] } else { &["classic", "quorum"] }
 }
 
 fn numbers(count: usize) -> Vec<String> {
@@ -54,10 +47,7 @@ fn a_new_global_prefetch_applies_to_an_existing_consumer_at_once() {
         }
         // Over the limit, deliveries stop until enough messages are settled.
         fill(&mut other, &queue, &["8"]);
-        let settle_six = BasicAck {
-            delivery_tag: tags[5],
-            multiple: true,
-        };
+        let settle_six = BasicAck { delivery_tag: tags[5], multiple: true };
         worker.send(channel, &settle_six);
         // Query on the same connection, so that the query is ordered after the ack.
         let asking = worker.channel();
@@ -120,13 +110,7 @@ fn no_message_waits_for_a_worker_that_is_busy_with_another_queue() {
             idle.send(free, &ack(delivery.tag));
         }
         assert_eq!(counts(&mut idle, setup, &second), (0, 2));
-        idle.call(
-            free,
-            &BasicCancel {
-                consumer_tag: (*kind).into(),
-                ..Default::default()
-            },
-        );
+        idle.call(free, &BasicCancel { consumer_tag: (*kind).into(), ..Default::default() });
         // After its ack, the busy worker can receive from both queues again.
         busy.send(held, &ack(long.tag));
         fill(&mut idle, &second, &["next"]);

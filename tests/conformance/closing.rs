@@ -8,20 +8,13 @@ use warren_tests::amqp::{Client, Frame, Input};
 use crate::case::{Case, bind, durable, exclusive, passive};
 
 fn close() -> ConnectionClose {
-    ConnectionClose {
-        code: 200,
-        text: "done".into(),
-        ..Default::default()
-    }
+    ConnectionClose { code: 200, text: "done".into(), ..Default::default() }
 }
 
 /// Whether a frame is connection.close-ok.
 fn is_close_ok(frame: &Frame) -> bool {
     let (class, method) = ConnectionCloseOk::ID;
-    frame.channel == 0
-        && frame
-            .payload
-            .starts_with(&[class.to_be_bytes(), method.to_be_bytes()].concat())
+    frame.channel == 0 && frame.payload.starts_with(&[class.to_be_bytes(), method.to_be_bytes()].concat())
 }
 
 /// Asserts that the broker keeps the TCP connection open while other clients connect and disconnect.
@@ -53,14 +46,8 @@ fn the_broker_leaves_the_socket_open_after_close_ok() {
 fn close_ok_arrives_even_if_frames_follow_the_close() {
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let mut message = Frame::method(
-        channel,
-        &BasicPublish {
-            routing_key: "nowhere".into(),
-            ..Default::default()
-        },
-    )
-    .bytes();
+    let mut message =
+        Frame::method(channel, &BasicPublish { routing_key: "nowhere".into(), ..Default::default() }).bytes();
     message.extend(Frame::header(channel, 60, 100, &[0, 0]).bytes());
     message.extend(Frame::new(3, channel, [b'x'; 100]).bytes());
     let burst = message.repeat(50);
@@ -100,11 +87,7 @@ fn connections_that_close_at_once_all_get_close_ok_and_leave_nothing_behind() {
     for (client, own) in &mut clients {
         client.expect::<ConnectionCloseOk>(0);
         let channel = other.channel();
-        assert_eq!(
-            other.refused(channel, &passive(own)).code,
-            404,
-            "{own} outlives its connection"
-        );
+        assert_eq!(other.refused(channel, &passive(own)).code, 404, "{own} outlives its connection");
     }
     let channel = other.channel();
     other.call(channel, &durable(&case.queue("still")));

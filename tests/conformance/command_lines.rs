@@ -36,18 +36,10 @@ fn command_lines_have_rabbitmqs_exit_statuses() {
     let first = &endpoints()[0];
     let port = first.rsplit_once(':').map_or("5672", |(_, port)| port);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("compatibility/command-lines.sh");
-    let output = Command::new(script)
-        .arg(&tools)
-        .arg(port)
-        .output()
-        .expect("the script runs");
+    let output = Command::new(script).arg(&tools).arg(port).output().expect("the script runs");
     fs::remove_dir_all(&tools).expect("the directory is ours");
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success(),
-        "{text}{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Command lines that RabbitMQ 4 refuses, but that scripts for older versions still use.
@@ -61,18 +53,9 @@ fn command_lines_for_older_rabbitmq_versions_succeed() {
     let policy = case.prefix();
     for (line, status) in [
         (format!("sync_queue {queue}"), ours_or_stock("old-commands", 0, 64)),
-        (
-            format!("cancel_sync_queue {queue}"),
-            ours_or_stock("old-commands", 0, 64),
-        ),
-        (
-            "change_cluster_node_type disc".to_owned(),
-            ours_or_stock("old-commands", 0, 64),
-        ),
-        (
-            format!(r#"set_policy {policy} '^none$' '{{"ha-mode":"all"}}'"#),
-            ours_or_stock("ha-policies", 0, 69),
-        ),
+        (format!("cancel_sync_queue {queue}"), ours_or_stock("old-commands", 0, 64)),
+        ("change_cluster_node_type disc".to_owned(), ours_or_stock("old-commands", 0, 64)),
+        (format!(r#"set_policy {policy} '^none$' '{{"ha-mode":"all"}}'"#), ours_or_stock("ha-policies", 0, 69)),
         (format!("clear_policy {policy}"), ours_or_stock("ha-policies", 0, 69)),
         (format!("peek {queue} 1"), ours_or_stock("peek-classic", 0, 64)),
     ] {

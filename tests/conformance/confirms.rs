@@ -38,44 +38,23 @@ fn many_publishes_are_all_confirmed_and_enqueued() {
             channel,
             &match kind {
                 "quorum" => quorum(&queue),
-                "transient" => QueueDeclare {
-                    durable: false,
-                    ..durable(&queue)
-                },
+                "transient" => QueueDeclare { durable: false, ..durable(&queue) },
                 _ => durable(&queue),
             },
         );
         publisher.confirm(channel);
         for number in 0..COUNT {
-            publisher.publish(
-                channel,
-                "",
-                &queue,
-                &Properties::persistent(),
-                number.to_string().as_bytes(),
-            );
+            publisher.publish(channel, "", &queue, &Properties::persistent(), number.to_string().as_bytes());
         }
         publisher.confirmed(channel);
         assert_eq!(counts(&mut publisher, channel, &queue).0 as usize, COUNT);
-        consumer.call(
-            receiving,
-            &BasicQos {
-                prefetch_count: 500,
-                ..Default::default()
-            },
-        );
+        consumer.call(receiving, &BasicQos { prefetch_count: 500, ..Default::default() });
         consumer.call(receiving, &consume(&queue, ""));
         for number in 0..COUNT {
             let delivery = consumer.delivery(receiving);
             assert_eq!(delivery.text(), number.to_string(), "{kind}");
             if number % 100 == 99 {
-                consumer.send(
-                    receiving,
-                    &BasicAck {
-                        delivery_tag: delivery.tag,
-                        multiple: true,
-                    },
-                );
+                consumer.send(receiving, &BasicAck { delivery_tag: delivery.tag, multiple: true });
             }
         }
         publisher.close();
@@ -116,13 +95,7 @@ fn several_publishers_at_once_lose_nothing() {
         // Each publisher's messages arrive in order and exactly once.
         assert_eq!(number, next[publisher].to_string(), "publisher {publisher}");
         next[publisher] += 1;
-        client.send(
-            channel,
-            &BasicAck {
-                delivery_tag: delivery.tag,
-                multiple: false,
-            },
-        );
+        client.send(channel, &BasicAck { delivery_tag: delivery.tag, multiple: false });
     }
     for thread in threads {
         thread.join().expect("every publish was confirmed");
@@ -141,13 +114,7 @@ fn a_message_to_several_queues_is_confirmed_once_all_have_it() {
         queues.push(case.bound(&mut client, channel, label, &fanout, ""));
     }
     let transient = case.queue("transient");
-    client.call(
-        channel,
-        &QueueDeclare {
-            durable: false,
-            ..durable(&transient)
-        },
-    );
+    client.call(channel, &QueueDeclare { durable: false, ..durable(&transient) });
     client.call(channel, &bind(&transient, &fanout, ""));
     queues.push(transient);
     client.confirm(channel);

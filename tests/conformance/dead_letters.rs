@@ -7,12 +7,7 @@ use warren_tests::amqp::{Client, Delivery};
 use crate::case::{Case, ack, bind, consume, counts, ctl_refused, differs, drain, fill, prefetch, until_ready, with};
 
 fn headers(pairs: Vec<(&str, Value)>) -> Table {
-    Table(
-        pairs
-            .into_iter()
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect(),
-    )
+    Table(pairs.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
 }
 
 fn dead_letters_to(exchange: &str, routing_key: Option<&str>) -> Table {
@@ -40,12 +35,8 @@ fn deaths(properties: &Properties) -> Vec<(String, String, i64, String, Value)> 
     deaths
         .iter()
         .map(|death| {
-            let Value::Table(death) = death else {
-                panic!("{death:?}")
-            };
-            let Some(Value::I64(count)) = death.get("count") else {
-                panic!("count is {:?}", death.get("count"))
-            };
+            let Value::Table(death) = death else { panic!("{death:?}") };
+            let Some(Value::I64(count)) = death.get("count") else { panic!("count is {:?}", death.get("count")) };
             assert!(matches!(death.get("time"), Some(Value::Timestamp(_))));
             (
                 text(death, "reason"),
@@ -79,24 +70,15 @@ fn a_rejected_message_is_dead_lettered_with_x_death_headers() {
         client.publish(channel, &exchange, "key", &properties, b"rejected");
         client.call(channel, &consume(&queue, "c"));
         let delivery = client.delivery(channel);
-        let reject = BasicReject {
-            delivery_tag: delivery.tag,
-            requeue: false,
-        };
+        let reject = BasicReject { delivery_tag: delivery.tag, requeue: false };
         client.send(channel, &reject);
         until_ready(&mut client, channel, &dead, 1);
         let (dead, _) = client.get(channel, &dead, true).expect("the dead letter");
         let redelivered = differs("dead-letter-redelivered");
         assert_eq!((dead.text().as_str(), dead.redelivered), ("rejected", redelivered));
-        assert_eq!(
-            (dead.exchange.as_str(), dead.routing_key.as_str()),
-            (dlx.as_str(), "key")
-        );
+        assert_eq!((dead.exchange.as_str(), dead.routing_key.as_str()), (dlx.as_str(), "key"));
         let properties = dead.content.properties();
-        assert_eq!(
-            (properties.message_id.as_deref(), properties.expiration.as_deref()),
-            (Some("id"), None)
-        );
+        assert_eq!((properties.message_id.as_deref(), properties.expiration.as_deref()), (Some("id"), None));
         let expected = ("rejected".into(), queue.clone(), 1, exchange.clone(), keys(&["key"]));
         assert_eq!(deaths(&properties), [expected]);
         let headers = properties.headers.expect("headers");
@@ -106,31 +88,13 @@ fn a_rejected_message_is_dead_lettered_with_x_death_headers() {
                 assert_eq!(headers.get(&format!("x-{which}-death-{name}")), Some(&value.into()));
             }
         }
-        let Some(Value::Array(death)) = headers.get("x-death") else {
-            panic!("checked above")
-        };
-        let Value::Table(death) = &death[0] else {
-            panic!("checked above")
-        };
+        let Some(Value::Array(death)) = headers.get("x-death") else { panic!("checked above") };
+        let Value::Table(death) = &death[0] else { panic!("checked above") };
         let names: Vec<&str> = death.0.iter().map(|(name, _)| name.as_str()).collect();
-        let order = [
-            "original-expiration",
-            "count",
-            "reason",
-            "queue",
-            "time",
-            "exchange",
-            "routing-keys",
-        ];
+        let order = ["original-expiration", "count", "reason", "queue", "time", "exchange", "routing-keys"];
         assert_eq!(names, order);
         assert_eq!(death.get("original-expiration"), Some(&"600000".into()));
-        client.call(
-            channel,
-            &BasicCancel {
-                consumer_tag: "c".into(),
-                ..Default::default()
-            },
-        );
+        client.call(channel, &BasicCancel { consumer_tag: "c".into(), ..Default::default() });
     }
     client.close();
 }
@@ -175,10 +139,7 @@ fn x_death_has_the_reason_for_each_cause_of_dead_lettering() {
         let expected = (attempt > 0).then_some(Value::I64(attempt));
         assert_eq!(count("x-delivery-count"), expected, "attempt {attempt}");
         assert_eq!(count("x-acquired-count"), expected, "attempt {attempt}");
-        let reject = BasicReject {
-            delivery_tag: delivery.tag,
-            requeue: true,
-        };
+        let reject = BasicReject { delivery_tag: delivery.tag, requeue: true };
         client.send(channel, &reject);
     }
     assert_eq!(next(&mut client), ("poison".into(), "delivery_limit".into()));
@@ -239,10 +200,7 @@ fn purge_and_delete_do_not_dead_letter() {
     let queue = case.queue("queue");
     client.call(channel, &with(&queue, "classic", dead_letters_to("", Some(&dead))));
     fill(&mut client, &queue, &["purged"]);
-    let purge = QueuePurge {
-        queue: queue.clone(),
-        ..Default::default()
-    };
+    let purge = QueuePurge { queue: queue.clone(), ..Default::default() };
     client.call(channel, &purge);
     fill(&mut client, &queue, &["deleted"]);
     client.call(channel, &crate::case::delete(&queue));
@@ -317,10 +275,7 @@ fn a_repeated_death_is_counted_and_comes_first_in_x_death() {
         ("reason", "rejected".into()),
         ("count", Value::I64(9)),
     ]))]);
-    let properties = Properties {
-        headers: Some(headers(vec![("x-death", made_up)])),
-        ..Properties::persistent()
-    };
+    let properties = Properties { headers: Some(headers(vec![("x-death", made_up)])), ..Properties::persistent() };
     client.publish(channel, "", &work, &properties, b"retried");
     for round in 0..4 {
         let delivery = client.delivery(channel);
@@ -329,24 +284,14 @@ fn a_repeated_death_is_counted_and_comes_first_in_x_death() {
             let history = deaths(&properties);
             let expected = [
                 ("expired".to_owned(), wait.clone(), round, String::new(), keys(&[&wait])),
-                (
-                    "rejected".to_owned(),
-                    work.clone(),
-                    round,
-                    String::new(),
-                    keys(&[&work]),
-                ),
+                ("rejected".to_owned(), work.clone(), round, String::new(), keys(&[&work])),
             ];
             assert_eq!(history, expected);
             let headers = properties.headers.expect("headers");
             assert_eq!(headers.get("x-first-death-queue"), Some(&work.as_str().into()));
             assert_eq!(headers.get("x-last-death-queue"), Some(&wait.as_str().into()));
         }
-        let nack = BasicNack {
-            delivery_tag: delivery.tag,
-            multiple: false,
-            requeue: false,
-        };
+        let nack = BasicNack { delivery_tag: delivery.tag, multiple: false, requeue: false };
         client.send(channel, &nack);
     }
     client.close();
@@ -371,10 +316,7 @@ fn a_dead_letter_cycle_without_a_rejection_ends() {
     fill(&mut client, &one, &["circling"]);
     fill(&mut client, &clock, &["later"]);
     until_ready(&mut client, channel, &dead, 1);
-    assert_eq!(
-        counts(&mut client, channel, &one).0 + counts(&mut client, channel, &two).0,
-        0
-    );
+    assert_eq!(counts(&mut client, channel, &one).0 + counts(&mut client, channel, &two).0, 0);
     client.close();
 }
 
@@ -386,20 +328,11 @@ fn at_least_once_dead_lettering_waits_for_a_target_queue() {
     let dlx = case.declared_exchange(&mut client, channel, "dlx", "fanout");
     let queue = case.queue("queue");
     let mut arguments = dead_letters_to(&dlx, None);
-    arguments.0.extend(
-        Table::from([
-            ("x-dead-letter-strategy", "at-least-once"),
-            ("x-overflow", "reject-publish"),
-        ])
-        .0,
-    );
+    arguments.0.extend(Table::from([("x-dead-letter-strategy", "at-least-once"), ("x-overflow", "reject-publish")]).0);
     client.call(channel, &with(&queue, "quorum", arguments));
     fill(&mut client, &queue, &["waits"]);
     let (taken, _) = client.get(channel, &queue, false).expect("it has just come");
-    let reject = BasicReject {
-        delivery_tag: taken.tag,
-        requeue: false,
-    };
+    let reject = BasicReject { delivery_tag: taken.tag, requeue: false };
     client.send(channel, &reject);
     assert_eq!(counts(&mut client, channel, &queue).0, 0);
     // No queue was bound when the message was dead-lettered, so the source queue retries. Bind two targets now: one
@@ -432,26 +365,16 @@ fn many_dead_letters_keep_their_order() {
         let dead = case.declared(&mut client, channel, &format!("dead-{strategy}"));
         let queue = case.queue(strategy);
         let mut arguments = dead_letters_to("", Some(&dead));
-        arguments
-            .0
-            .extend(Table::from([("x-dead-letter-strategy", strategy), ("x-overflow", overflow)]).0);
+        arguments.0.extend(Table::from([("x-dead-letter-strategy", strategy), ("x-overflow", overflow)]).0);
         client.call(channel, &with(&queue, "quorum", arguments));
         let bodies: Vec<String> = (0..COUNT).map(|number| number.to_string()).collect();
-        fill(
-            &mut client,
-            &queue,
-            &bodies.iter().map(String::as_str).collect::<Vec<_>>(),
-        );
+        fill(&mut client, &queue, &bodies.iter().map(String::as_str).collect::<Vec<_>>());
         client.call(consuming, &prefetch(100));
         client.call(consuming, &consume(&queue, ""));
         for number in 1..=COUNT {
             let delivery = client.delivery(consuming);
             if number % 50 == 0 {
-                let nack = BasicNack {
-                    delivery_tag: delivery.tag,
-                    multiple: true,
-                    requeue: false,
-                };
+                let nack = BasicNack { delivery_tag: delivery.tag, multiple: true, requeue: false };
                 client.send(consuming, &nack);
             }
         }
@@ -468,17 +391,11 @@ fn transient_queues_have_dead_letters_too() {
     let channel = client.channel();
     let dead = case.declared(&mut client, channel, "dead");
     let queue = case.queue("exclusive");
-    let declare = QueueDeclare {
-        arguments: dead_letters_to("", Some(&dead)),
-        ..crate::case::exclusive(&queue)
-    };
+    let declare = QueueDeclare { arguments: dead_letters_to("", Some(&dead)), ..crate::case::exclusive(&queue) };
     client.call(channel, &declare);
     client.publish(channel, "", &queue, &Properties::default(), b"passed on");
     let (taken, _) = client.get(channel, &queue, false).expect("it has just come");
-    let reject = BasicReject {
-        delivery_tag: taken.tag,
-        requeue: false,
-    };
+    let reject = BasicReject { delivery_tag: taken.tag, requeue: false };
     client.send(channel, &reject);
     client.call(channel, &consume(&dead, ""));
     let delivery = client.delivery(channel);
@@ -494,13 +411,8 @@ fn bad_arguments_are_refused() {
     let queue = case.queue("bad");
     let mut refused = |kind: &str, arguments: Table, text: &str| {
         let channel = client.channel();
-        let text = format!(
-            "PRECONDITION_FAILED - {}",
-            text.replace("{q}", &crate::case::in_queue(&queue))
-        );
-        client
-            .refused(channel, &with(&queue, kind, arguments))
-            .channel_error::<QueueDeclare>(406, &text);
+        let text = format!("PRECONDITION_FAILED - {}", text.replace("{q}", &crate::case::in_queue(&queue)));
+        client.refused(channel, &with(&queue, kind, arguments)).channel_error::<QueueDeclare>(406, &text);
     };
     refused(
         "classic",
@@ -551,9 +463,7 @@ fn the_routing_key_of_dead_letters_has_255_bytes_at_most() {
             "PRECONDITION_FAILED - invalid arg 'x-dead-letter-routing-key' for queue '{queue}' in vhost '/': \
              \"expected at most 255 bytes, got 256\""
         );
-        client
-            .refused(channel, &declare)
-            .channel_error::<QueueDeclare>(406, &text);
+        client.refused(channel, &declare).channel_error::<QueueDeclare>(406, &text);
     }
     let policy = format!("{{\"dead-letter-exchange\":\"x\",\"dead-letter-routing-key\":\"{too_long}\"}}");
     let refused = ctl_refused(&format!("set_policy {} '^none$' '{policy}'", case.prefix()));

@@ -25,11 +25,7 @@ impl Space {
     }
 
     fn connect(&self, endpoint: usize) -> Client {
-        let login = Login {
-            endpoint,
-            vhost: self.name.clone(),
-            ..Login::default()
-        };
+        let login = Login { endpoint, vhost: self.name.clone(), ..Login::default() };
         login.connect()
     }
 }
@@ -77,21 +73,11 @@ fn definitions_of_one_vhost_can_be_imported_into_another() {
     client.call(channel, &exchange("events", "topic"));
     client.call(channel, &bind("orders", "events", "order.#"));
     client.call(channel, &bind("audit", "events", "#"));
-    ctl(&format!(
-        r#"set_policy -p {} short '^audit$' '{{"max-length":1}}' --apply-to queues"#,
-        from.name
-    ));
-    ctl(&format!(
-        r#"set_operator_policy -p {} firm '.*' '{{"max-length":5}}'"#,
-        from.name
-    ));
+    ctl(&format!(r#"set_policy -p {} short '^audit$' '{{"max-length":1}}' --apply-to queues"#, from.name));
+    ctl(&format!(r#"set_operator_policy -p {} firm '.*' '{{"max-length":5}}'"#, from.name));
 
     let file = File::new(&case, "");
-    ctl(&format!(
-        "export_definitions --only-vhost -p {} {}",
-        from.name,
-        file.path()
-    ));
+    ctl(&format!("export_definitions --only-vhost -p {} {}", from.name, file.path()));
     ctl(&format!("import_definitions -p {} {}", to.name, file.path()));
     let mut far = to.connect(1);
     let other = far.channel();
@@ -105,10 +91,7 @@ fn definitions_of_one_vhost_can_be_imported_into_another() {
     // A second import leaves existing objects unchanged.
     ctl(&format!("import_definitions -p {} {}", to.name, file.path()));
     assert_eq!(counts(&mut far, other, "orders").0, 5);
-    let listed = ctl(&format!(
-        "-q list_bindings -p {} source_name destination_name routing_key",
-        to.name
-    ));
+    let listed = ctl(&format!("-q list_bindings -p {} source_name destination_name routing_key", to.name));
     assert!(listed.contains("events\torders\torder.#"), "{listed}");
     client.close();
     far.close();
@@ -125,10 +108,7 @@ fn a_whole_cluster_is_exported() {
     ctl(&format!("add_user {user} secret"));
     ctl(&format!("set_user_tags {user} monitoring"));
     ctl(&format!("set_permissions -p {} {user} 'c' 'w' 'r'", space.name));
-    ctl(&format!(
-        "set_topic_permissions -p {} {user} amq.topic 'w' 'r'",
-        space.name
-    ));
+    ctl(&format!("set_topic_permissions -p {} {user} amq.topic 'w' 'r'", space.name));
     let file = File::new(&case, "");
     ctl(&format!("export_definitions {}", file.path()));
     let text = std::fs::read_to_string(file.path()).expect("the tool has written it");
@@ -194,38 +174,22 @@ fn an_import_with_an_invalid_entry_names_it_and_changes_nothing() {
     let vhost = &space.name;
     let good = format!(r#"{{"name": "good", "vhost": "{vhost}", "durable": true, "arguments": {{}}}}"#);
     for (section, entry, reason) in [
-        (
-            "queues",
-            r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-max-length": -1}}"#,
-            "queues[1] 'q'",
-        ),
+        ("queues", r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-max-length": -1}}"#, "queues[1] 'q'"),
         (
             "queues",
             r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-queue-type": "fake"}}"#,
             "unsupported queue type",
         ),
-        (
-            "queues",
-            r#"{"name": "q", "vhost": "nowhere at all", "arguments": {}}"#,
-            "'nowhere at all' does not exist",
-        ),
+        ("queues", r#"{"name": "q", "vhost": "nowhere at all", "arguments": {}}"#, "'nowhere at all' does not exist"),
         ("queues", r#"{"vhost": "VHOST"}"#, "queues[1]: name is missing"),
         ("queues", r#"{"name": "q"}"#, "names no virtual host"),
-        (
-            "exchanges",
-            r#"{"name": "x", "vhost": "VHOST", "type": "fake"}"#,
-            "exchanges[0] 'x'",
-        ),
+        ("exchanges", r#"{"name": "x", "vhost": "VHOST", "type": "fake"}"#, "exchanges[0] 'x'"),
         (
             "bindings",
             r#"{"source": "amq.topic", "vhost": "VHOST", "destination": "good", "destination_type": "x"}"#,
             "bindings[0]",
         ),
-        (
-            "policies",
-            r#"{"name": "p", "vhost": "VHOST", "pattern": "", "definition": {"foo": 1}}"#,
-            "policies[0] 'p'",
-        ),
+        ("policies", r#"{"name": "p", "vhost": "VHOST", "pattern": "", "definition": {"foo": 1}}"#, "policies[0] 'p'"),
         ("users", r#"{"name": "u", "password_hash": "short"}"#, "users[0] 'u'"),
         (
             "permissions",
@@ -310,10 +274,7 @@ fn an_import_with_an_invalid_entry_names_it_and_changes_nothing() {
         let said = ctl_refused(&format!("import_definitions {}", file.path()));
         let reason = reason.replace("VHOST", vhost);
         assert!(said.contains(&reason), "{entry}: {said}");
-        assert!(
-            !ctl(&format!("-q list_queues -p {vhost} name")).contains("good"),
-            "{entry}"
-        );
+        assert!(!ctl(&format!("-q list_queues -p {vhost} name")).contains("good"), "{entry}");
     }
     for text in ["", "[]", "{", r#"{"queues": 1}"#] {
         let file = File::new(&case, text);
@@ -325,13 +286,7 @@ fn an_import_with_an_invalid_entry_names_it_and_changes_nothing() {
     let channel = client.channel();
     let answer = client.call(channel, &crate::case::passive("good"));
     assert_eq!(answer.messages, 0);
-    let purged = client.call(
-        channel,
-        &QueuePurge {
-            queue: "good".into(),
-            ..Default::default()
-        },
-    );
+    let purged = client.call(channel, &QueuePurge { queue: "good".into(), ..Default::default() });
     assert_eq!(purged.messages, 0);
     fill(&mut client, "good", &["1", "2"]);
     ctl(&format!("purge_queue -p {vhost} good"));

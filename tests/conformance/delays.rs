@@ -12,17 +12,11 @@ use crate::case::{Case, bind, consume, counts, ctl, differs, drain, exchange, pa
 const LONG_MS: i32 = 3_600_000;
 
 fn delayed(name: &str, kind: &str) -> ExchangeDeclare {
-    ExchangeDeclare {
-        arguments: Table::from([("x-delayed-type", kind)]),
-        ..exchange(name, "x-delayed-message")
-    }
+    ExchangeDeclare { arguments: Table::from([("x-delayed-type", kind)]), ..exchange(name, "x-delayed-message") }
 }
 
 fn after(delay: impl Into<Value>) -> Properties {
-    Properties {
-        headers: Some(Table::from([("x-delay", delay.into())])),
-        ..Properties::persistent()
-    }
+    Properties { headers: Some(Table::from([("x-delay", delay.into())])), ..Properties::persistent() }
 }
 
 /// Declares a delayed exchange of type `kind`, with a channel in confirm mode. Returns `None` for RabbitMQ, which lacks
@@ -57,11 +51,7 @@ fn a_delayed_message_arrives_after_its_delay_and_not_before() {
     let queue = case.bound(&mut client, channel, "q", &name, "k");
     client.call(channel, &consume(&queue, ""));
     let began = Instant::now();
-    for (delay, body) in [
-        (Value::F64(700.5), "second"),
-        ("1100".into(), "third"),
-        (Value::I32(300), "first"),
-    ] {
+    for (delay, body) in [(Value::F64(700.5), "second"), ("1100".into(), "third"), (Value::I32(300), "first")] {
         client.publish(channel, &name, "k", &after(delay), body.as_bytes());
     }
     client.confirmed(channel);
@@ -73,11 +63,7 @@ fn a_delayed_message_arrives_after_its_delay_and_not_before() {
         assert!(!delivery.redelivered);
         let headers = delivery.content.properties().headers.expect("it had some");
         let sign = Value::I64(-i64::try_from(delay).expect("small"));
-        assert_eq!(
-            headers.0,
-            [("x-delay".to_owned(), sign)],
-            "the sign says that it was held back"
-        );
+        assert_eq!(headers.0, [("x-delay".to_owned(), sign)], "the sign says that it was held back");
     }
     client.close();
 }
@@ -119,17 +105,9 @@ fn the_exchange_reports_its_number_of_delayed_messages() {
     assert!(!rows.lines().any(|line| line == name), "{rows}");
     let other = client.channel();
     let text = format!("NOT_FOUND - no queue '{name}' in vhost '/'");
-    client
-        .refused(other, &passive(&name))
-        .channel_error::<QueueDeclare>(404, &text);
+    client.refused(other, &passive(&name)).channel_error::<QueueDeclare>(404, &text);
     // Deleting the exchange deletes its delayed messages.
-    client.call(
-        channel,
-        &ExchangeDelete {
-            exchange: name.clone(),
-            ..Default::default()
-        },
-    );
+    client.call(channel, &ExchangeDelete { exchange: name.clone(), ..Default::default() });
     client.call(channel, &delayed(&name, "fanout"));
     assert_eq!(held(&name), "0");
     client.close();
@@ -163,14 +141,7 @@ fn delays_work_with_exchange_bindings_dead_letters_and_cc() {
     let copied = case.bound(&mut client, channel, "copied", &name, "c");
     let front = case.declared_exchange(&mut client, channel, "front", "fanout");
     let at_once = case.bound(&mut client, channel, "at once", &front, "");
-    client.call(
-        channel,
-        &ExchangeBind {
-            destination: name.clone(),
-            source: front.clone(),
-            ..Default::default()
-        },
-    );
+    client.call(channel, &ExchangeBind { destination: name.clone(), source: front.clone(), ..Default::default() });
     let source = case.queue("source");
     let arguments = Table::from([
         ("x-dead-letter-exchange", Value::from(name.as_str())),
@@ -181,12 +152,7 @@ fn delays_work_with_exchange_bindings_dead_letters_and_cc() {
 
     let mut properties = after(300);
     let copies = Value::Array(vec!["c".into()]);
-    properties
-        .headers
-        .as_mut()
-        .expect("given")
-        .0
-        .push(("CC".to_owned(), copies));
+    properties.headers.as_mut().expect("given").0.push(("CC".to_owned(), copies));
     client.publish(channel, &front, "k", &properties, b"by another");
     client.confirmed(channel);
     assert_eq!(drain(&mut client, channel, &at_once), ["by another"]);
@@ -209,10 +175,8 @@ fn the_ttl_of_a_delayed_message_starts_in_the_target_queue() {
         return;
     };
     let queue = case.bound(&mut client, channel, "q", &name, "k");
-    let properties = |delay: i32, expiration: i32| Properties {
-        expiration: Some(expiration.to_string()),
-        ..after(delay)
-    };
+    let properties =
+        |delay: i32, expiration: i32| Properties { expiration: Some(expiration.to_string()), ..after(delay) };
     client.publish(channel, &name, "k", &properties(300, 1), b"short");
     client.publish(channel, &name, "k", &properties(300, LONG_MS), b"long");
     client.confirmed(channel);
@@ -227,12 +191,8 @@ fn a_delayed_mandatory_message_counts_as_routed() {
     let Some((mut client, channel, name)) = begin(&case, "direct") else {
         return;
     };
-    let mandatory = BasicPublish {
-        exchange: name,
-        routing_key: "nobody".into(),
-        mandatory: true,
-        ..Default::default()
-    };
+    let mandatory =
+        BasicPublish { exchange: name, routing_key: "nobody".into(), mandatory: true, ..Default::default() };
     client.publish_with(channel, &mandatory, &after(LONG_MS), b"held");
     client.confirmed(channel);
     assert!(client.pending(channel).is_empty(), "nothing comes back");
@@ -253,10 +213,7 @@ fn the_delayed_type_and_bindings_are_checked() {
     let mut client = Client::connect(0);
     let name = case.exchange("refused");
     for (declare, text) in [
-        (
-            exchange(&name, "x-delayed-message"),
-            "Invalid argument, 'x-delayed-type' must be an existing exchange type",
-        ),
+        (exchange(&name, "x-delayed-message"), "Invalid argument, 'x-delayed-type' must be an existing exchange type"),
         (delayed(&name, "nope"), "unknown exchange type 'nope'"),
         (
             delayed(&name, "x-delayed-message"),
@@ -265,18 +222,14 @@ fn the_delayed_type_and_bindings_are_checked() {
     ] {
         let channel = client.channel();
         let text = format!("PRECONDITION_FAILED - {text}");
-        client
-            .refused(channel, &declare)
-            .channel_error::<ExchangeDeclare>(406, &text);
+        client.refused(channel, &declare).channel_error::<ExchangeDeclare>(406, &text);
     }
     let channel = client.channel();
     client.call(channel, &delayed(&name, "x-consistent-hash"));
     client.call(channel, &delayed(&name, "x-consistent-hash"));
     let queue = case.declared(&mut client, channel, "q");
     let text = "PRECONDITION_FAILED - The binding key must be an integer: <<\"k\">>";
-    client
-        .refused(channel, &bind(&queue, &name, "k"))
-        .channel_error::<QueueBind>(406, text);
+    client.refused(channel, &bind(&queue, &name, "k")).channel_error::<QueueBind>(406, text);
     client.close();
 }
 

@@ -26,10 +26,7 @@ fn named() -> BTreeSet<String> {
         for call in ["differs", "ours_or_stock"] {
             let call = format!("{call}(");
             for rest in text.split(&call).skip(1) {
-                let name = rest
-                    .trim_start()
-                    .strip_prefix('"')
-                    .and_then(|rest| rest.split_once('"'));
+                let name = rest.trim_start().strip_prefix('"').and_then(|rest| rest.split_once('"'));
                 named.extend(name.map(|(name, _)| name.to_owned()));
             }
         }

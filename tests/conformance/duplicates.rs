@@ -7,10 +7,7 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use crate::case::{Case, ack, counts, differs, drain, with};
 
 fn keyed(key: impl Into<Value>) -> Properties {
-    Properties {
-        headers: Some(Table::from([("x-deduplication-header", key.into())])),
-        ..Properties::persistent()
-    }
+    Properties { headers: Some(Table::from([("x-deduplication-header", key.into())])), ..Properties::persistent() }
 }
 
 /// Declares a de-duplicating queue of type `kind`, with a channel in confirm mode. `None` if the broker under test has
@@ -80,10 +77,7 @@ fn a_deduplication_key_can_be_used_again_once_its_message_is_gone() {
         publish(&mut client, "3");
         assert_eq!(drain(&mut client, channel, &queue), ["3"], "{kind}");
         publish(&mut client, "4");
-        let purge = QueuePurge {
-            queue: queue.clone(),
-            ..Default::default()
-        };
+        let purge = QueuePurge { queue: queue.clone(), ..Default::default() };
         assert_eq!(client.call(channel, &purge).messages, 1);
         publish(&mut client, "5");
         assert_eq!(drain(&mut client, channel, &queue), ["5"], "{kind}");

@@ -25,14 +25,7 @@ fn method_bytes(id: (u16, u16), arguments: &[u8]) -> Vec<u8> {
 }
 
 fn publish_frame() -> Vec<u8> {
-    Frame::method(
-        1,
-        &BasicPublish {
-            routing_key: "nowhere".into(),
-            ..Default::default()
-        },
-    )
-    .bytes()
+    Frame::method(1, &BasicPublish { routing_key: "nowhere".into(), ..Default::default() }).bytes()
 }
 
 fn header_frame(body_size: u64) -> Vec<u8> {
@@ -65,10 +58,8 @@ fn a_frame_of_unknown_type_is_refused() {
 #[test]
 fn content_without_a_method_is_unexpected() {
     for frame in [header_frame(3), Frame::new(BODY, 1, "abc").bytes()] {
-        answer(&frame).connection_error_like(
-            505,
-            &["UNEXPECTED_FRAME - expected method frame, got non method frame instead"],
-        );
+        answer(&frame)
+            .connection_error_like(505, &["UNEXPECTED_FRAME - expected method frame, got non method frame instead"]);
     }
 }
 
@@ -104,12 +95,8 @@ fn a_header_must_be_followed_by_its_body() {
 fn a_body_longer_than_announced_is_refused() {
     let bytes = [publish_frame(), header_frame(3), Frame::new(BODY, 1, "four").bytes()].concat();
     answer(&bytes).connection_error_like(501, &["FRAME_ERROR - "]);
-    let bytes = [
-        publish_frame(),
-        header_frame(3),
-        Frame::new(BODY, 1, "ab").bytes(),
-        Frame::new(BODY, 1, "cd").bytes(),
-    ];
+    let bytes =
+        [publish_frame(), header_frame(3), Frame::new(BODY, 1, "ab").bytes(), Frame::new(BODY, 1, "cd").bytes()];
     answer(&bytes.concat()).connection_error_like(501, &["FRAME_ERROR - "]);
 }
 
@@ -207,29 +194,13 @@ fn methods_only_a_broker_sends_are_refused() {
 fn features_that_rabbitmq_never_had_are_not_implemented() {
     let mut client = Client::connect(0);
     let channel = client.channel();
-    client.publish_with(
-        channel,
-        &BasicPublish {
-            immediate: true,
-            ..Default::default()
-        },
-        &Default::default(),
-        b"now",
-    );
-    client
-        .closed(channel)
-        .connection_error::<BasicPublish>(540, "NOT_IMPLEMENTED - immediate=true");
+    client.publish_with(channel, &BasicPublish { immediate: true, ..Default::default() }, &Default::default(), b"now");
+    client.closed(channel).connection_error::<BasicPublish>(540, "NOT_IMPLEMENTED - immediate=true");
 
     let mut client = Client::connect(0);
     let channel = client.channel();
     client
-        .refused(
-            channel,
-            &BasicQos {
-                prefetch_size: 10,
-                ..Default::default()
-            },
-        )
+        .refused(channel, &BasicQos { prefetch_size: 10, ..Default::default() })
         .connection_error::<BasicQos>(540, "NOT_IMPLEMENTED - prefetch_size!=0 (10)");
 
     let mut client = Client::connect(0);
@@ -241,9 +212,7 @@ fn features_that_rabbitmq_never_had_are_not_implemented() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     client.send(channel, &BasicRecoverAsync { requeue: false });
-    client
-        .closed(channel)
-        .connection_error::<BasicRecoverAsync>(540, "NOT_IMPLEMENTED - requeue=false");
+    client.closed(channel).connection_error::<BasicRecoverAsync>(540, "NOT_IMPLEMENTED - requeue=false");
 
     let mut client = Client::connect(0);
     let channel = client.channel();
@@ -260,10 +229,7 @@ fn frames_may_arrive_in_any_pieces() {
     let queue = case.queue("pieces");
     let mut bytes = Frame::method(channel, &durable(&queue)).bytes();
     bytes.extend(Frame::new(HEARTBEAT, 0, []).bytes());
-    let publish = BasicPublish {
-        routing_key: queue.clone(),
-        ..Default::default()
-    };
+    let publish = BasicPublish { routing_key: queue.clone(), ..Default::default() };
     bytes.extend(Frame::method(channel, &publish).bytes());
     bytes.extend(Frame::header(channel, 60, 6, &Properties::persistent().bytes()).bytes());
     // Body frames need not be full.
@@ -275,11 +241,7 @@ fn frames_may_arrive_in_any_pieces() {
     }
     assert_eq!(
         client.expect::<QueueDeclareOk>(channel),
-        QueueDeclareOk {
-            queue: queue.clone(),
-            messages: 0,
-            consumers: 0
-        }
+        QueueDeclareOk { queue: queue.clone(), messages: 0, consumers: 0 }
     );
     let (delivery, left) = client.get(channel, &queue, true).expect("the message just published");
     assert_eq!((delivery.text().as_str(), left), ("pieces", 0));
@@ -292,10 +254,7 @@ fn content_of_two_channels_may_be_interleaved() {
     let mut client = Client::connect(0);
     let (first, second) = (client.channel(), client.channel());
     let queue = case.declared(&mut client, first, "interleaved");
-    let publish = BasicPublish {
-        routing_key: queue.clone(),
-        ..Default::default()
-    };
+    let publish = BasicPublish { routing_key: queue.clone(), ..Default::default() };
     let mut bytes = Vec::new();
     for channel in [first, second] {
         bytes.extend(Frame::method(channel, &publish).bytes());
@@ -320,10 +279,7 @@ fn a_reply_text_too_long_is_cut_with_dots() {
     let channel = client.channel();
     let closed = client.refused(channel, &passive(&"n".repeat(255)));
     assert_eq!((closed.code, closed.text.len()), (404, 255), "{closed:?}");
-    assert!(
-        closed.text.starts_with("NOT_FOUND - no queue 'nnn") && closed.text.ends_with("n..."),
-        "{closed:?}"
-    );
+    assert!(closed.text.starts_with("NOT_FOUND - no queue 'nnn") && closed.text.ends_with("n..."), "{closed:?}");
     client.close();
 }
 

@@ -61,10 +61,7 @@ fn read(stream: &TcpStream, method: &str) -> Response {
     let mut reader = BufReader::new(stream);
     let mut headers = String::new();
     while !headers.ends_with("\r\n\r\n") {
-        assert!(
-            reader.read_line(&mut headers).expect("an answer in time") > 0,
-            "no answer: {headers}"
-        );
+        assert!(reader.read_line(&mut headers).expect("an answer in time") > 0, "no answer: {headers}");
     }
     let headers = headers.to_lowercase();
     let field = |name: &str| headers.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
@@ -72,11 +69,7 @@ fn read(stream: &TcpStream, method: &str) -> Response {
     let mut body = vec![0; if method == "HEAD" { 0 } else { len }];
     reader.read_exact(&mut body).expect("the whole body");
     Response {
-        status: headers
-            .split(' ')
-            .nth(1)
-            .and_then(|status| status.parse().ok())
-            .expect("a status"),
+        status: headers.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status"),
         body: String::from_utf8(body).expect("answers are text"),
         headers,
     }
@@ -106,11 +99,7 @@ fn get(path: &str) -> Value {
 fn until(path: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     await_some(&format!("{path} is {what}"), PATIENCE, || {
         let found = get(path);
-        if is_so(&found) {
-            Ok(found)
-        } else {
-            Err(found.to_string())
-        }
+        if is_so(&found) { Ok(found) } else { Err(found.to_string()) }
     })
 }
 
@@ -140,9 +129,7 @@ fn check(line: &str) -> Result<(), String> {
     }
     let is_as_expected = match (expected, expected.strip_prefix("location: ")) {
         ("", _) => true,
-        (_, Some(location)) => response
-            .headers
-            .contains(&format!("location: {}\r\n", location.to_lowercase())),
+        (_, Some(location)) => response.headers.contains(&format!("location: {}\r\n", location.to_lowercase())),
         (expected, None) => {
             let expected: Value = serde_json::from_str(expected).expect("the expected answer is JSON");
             serde_json::from_str(&response.body).is_ok_and(|found| has(&found, &expected))
@@ -160,11 +147,7 @@ fn requests_get_the_responses_listed_in_the_table() {
     let mut wrong = Vec::new();
     for (at, section) in CASES.split("\n## ").skip(1).enumerate() {
         let name = format!("{}.{at}", case.prefix());
-        for line in section
-            .lines()
-            .skip(1)
-            .filter(|line| !line.is_empty() && !line.starts_with('#'))
-        {
+        for line in section.lines().skip(1).filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let line = line.replace("$V", &name);
             match line.strip_prefix("! ") {
                 // Lines that start with `!` are skipped for RabbitMQ, which responds differently.
@@ -181,28 +164,16 @@ fn requests_get_the_responses_listed_in_the_table() {
             ask("DELETE", &path, "");
         }
     }
-    assert!(
-        wrong.is_empty(),
-        "{} answers are wrong:\n{}",
-        wrong.len(),
-        wrong.join("\n")
-    );
+    assert!(wrong.is_empty(), "{} answers are wrong:\n{}", wrong.len(), wrong.join("\n"));
 }
 
 #[test]
 fn requests_need_credentials_and_user_tags_decide_access() {
     let none = send("GET", "/api/overview", "", "");
     assert_eq!(none.status, 401);
-    assert!(
-        none.headers
-            .contains("www-authenticate: basic realm=\"rabbitmq management\""),
-        "{none:?}"
-    );
+    assert!(none.headers.contains("www-authenticate: basic realm=\"rabbitmq management\""), "{none:?}");
     let wrong = send("GET", "/api/overview", "authorization: Basic Z3Vlc3Q6eA==\r\n", "");
-    assert_eq!(
-        (wrong.status, wrong.body.as_str()),
-        (401, r#"{"error":"not_authorized","reason":"Not_Authorized"}"#)
-    );
+    assert_eq!((wrong.status, wrong.body.as_str()), (401, r#"{"error":"not_authorized","reason":"Not_Authorized"}"#));
     assert!(!wrong.headers.contains("www-authenticate"), "{wrong:?}");
 
     let case = Case::new();
@@ -215,21 +186,9 @@ fn requests_need_credentials_and_user_tags_decide_access() {
     let status = |path: &str| send("GET", &format!("/api{path}"), &header, "").status;
     for (tags, allowed, refused) in [
         ("", vec![], vec!["/whoami", "/overview"]),
-        (
-            "management",
-            vec!["/whoami", "/overview", "/queues"],
-            vec!["/nodes", "/users", "/parameters"],
-        ),
-        (
-            "monitoring",
-            vec!["/nodes", "/connections"],
-            vec!["/users", "/definitions"],
-        ),
-        (
-            "policymaker",
-            vec!["/parameters", "/overview"],
-            vec!["/nodes", "/users"],
-        ),
+        ("management", vec!["/whoami", "/overview", "/queues"], vec!["/nodes", "/users", "/parameters"]),
+        ("monitoring", vec!["/nodes", "/connections"], vec!["/users", "/definitions"]),
+        ("policymaker", vec!["/parameters", "/overview"], vec!["/nodes", "/users"]),
         ("administrator", vec!["/nodes", "/users", "/definitions"], vec![]),
     ] {
         ctl(&format!("set_user_tags {vhost} {tags}"));
@@ -249,10 +208,7 @@ fn requests_need_credentials_and_user_tags_decide_access() {
     // A user without permissions is refused, as over AMQP.
     ctl(&format!("set_permissions -p {vhost} {vhost} '' '' ''"));
     let put = send("PUT", &format!("/api/queues/{vhost}/other"), &header, "{}");
-    assert_eq!(
-        (put.status, put.body.as_str()),
-        (401, r#"{"error":"not_authorised","reason":"Access refused."}"#)
-    );
+    assert_eq!((put.status, put.body.as_str()), (401, r#"{"error":"not_authorised","reason":"Access refused."}"#));
 }
 
 fn base64(text: &str) -> String {
@@ -262,11 +218,7 @@ fn base64(text: &str) -> String {
         let bits = piece.iter().fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte)) << (8 * (3 - piece.len()));
         for digit in 0..4 {
             let index = (bits >> (18 - 6 * digit)) & 63;
-            out.push(if digit <= piece.len() {
-                DIGITS[index as usize].into()
-            } else {
-                '='
-            });
+            out.push(if digit <= piece.len() { DIGITS[index as usize].into() } else { '=' });
         }
     }
     out
@@ -286,19 +238,14 @@ fn connections_are_listed_with_their_channels_and_consumers() {
     client.confirmed(channel);
     let delivery = client.delivery(channel);
 
-    let queue = until(&format!("/queues/{vhost}/q"), "delivered", |queue| {
-        queue["messages_unacknowledged"] == 1
-    });
+    let queue = until(&format!("/queues/{vhost}/q"), "delivered", |queue| queue["messages_unacknowledged"] == 1);
     let consumer = &queue["consumer_details"][0];
     let expected = json!({
         "consumer_tag": "tag", "active": true, "activity_status": "up", "ack_required": true, "exclusive": false,
         "queue": {"name": "q", "vhost": vhost}, "channel_details": {"number": channel, "user": vhost},
     });
     assert!(has(consumer, &expected), "{queue}");
-    assert!(
-        consumer["consumer_timeout"].is_u64() && consumer["arguments"].is_object(),
-        "{consumer}"
-    );
+    assert!(consumer["consumer_timeout"].is_u64() && consumer["arguments"].is_object(), "{consumer}");
     let all = get(&format!("/consumers/{vhost}"));
     assert!(has(&all, &json!([expected])), "{all}");
 
@@ -320,28 +267,16 @@ fn connections_are_listed_with_their_channels_and_consumers() {
     client.send(channel, &ack(delivery.tag));
 
     assert_eq!(ask("DELETE", &path, "").status, 204);
-    until(&format!("/vhosts/{vhost}/connections"), "closed", |all| {
-        has(all, &json!([]))
-    });
+    until(&format!("/vhosts/{vhost}/connections"), "closed", |all| has(all, &json!([])));
     assert_eq!(ask("DELETE", &path, "").status, 404);
 }
 
 #[test]
 fn broken_requests_are_refused_and_harm_nobody() {
     let put = |body: &str| ask("PUT", "/queues/%2F/http.never", body);
-    for body in [
-        "{",
-        "[1]",
-        "{\"durable\":\"maybe\"}",
-        "{\"arguments\":7}",
-        "\"\\ud800\"",
-    ] {
+    for body in ["{", "[1]", "{\"durable\":\"maybe\"}", "{\"arguments\":7}", "\"\\ud800\""] {
         let response = put(body);
-        assert_eq!(
-            (response.status, &response.json()["error"]),
-            (400, &json!("bad_request")),
-            "{body}"
-        );
+        assert_eq!((response.status, &response.json()["error"]), (400, &json!("bad_request")), "{body}");
     }
     let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
     assert_eq!(put(&deep).status, 400);
@@ -356,9 +291,7 @@ fn broken_requests_are_refused_and_harm_nobody() {
     let silent: Vec<TcpStream> = (0..500).map(|_| next()).collect();
     for stream in &silent[..250] {
         let mut stream = stream;
-        stream
-            .write_all(b"GET /api/whoami HTTP/1.1\r\nx: ")
-            .expect("a request begins");
+        stream.write_all(b"GET /api/whoami HTTP/1.1\r\nx: ").expect("a request begins");
     }
     assert_eq!(get("/whoami")["name"], "guest");
     drop(silent);

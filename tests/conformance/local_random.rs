@@ -42,11 +42,7 @@ fn queues_of_other_nodes_get_nothing() {
     let mut far = Client::connect(1);
     let other = far.channel();
     far.confirm(other);
-    let mandatory = BasicPublish {
-        exchange: name,
-        mandatory: true,
-        ..Default::default()
-    };
+    let mandatory = BasicPublish { exchange: name, mandatory: true, ..Default::default() };
     far.publish_with(other, &mandatory, &Properties::default(), b"");
     far.confirmed(other);
     let returned = far.pending(other);
@@ -69,10 +65,7 @@ fn only_classic_queues_can_be_bound_and_only_with_an_empty_key() {
     client.call(channel, &quorum(&replicated));
     for (refused, text) in [
         (bind(&classic, &name, "k"), "Non empty binding 'k' key not permitted"),
-        (
-            bind(&replicated, &name, ""),
-            "Queue type rabbit_quorum_queue not valid for this exchange type",
-        ),
+        (bind(&replicated, &name, ""), "Queue type rabbit_quorum_queue not valid for this exchange type"),
     ] {
         let channel = client.channel();
         let text = format!("PRECONDITION_FAILED - {text}");

@@ -30,19 +30,12 @@ fn list_queues_has_all_columns() {
     client.call(channel, &durable("is empty"));
     client.call(channel, &exclusive("is transient"));
     for (queue, seconds) in [("waits", 1_700_000_000), ("waits", 1_700_000_001), ("is transient", 7)] {
-        let properties = Properties {
-            delivery_mode: Some(2),
-            timestamp: Some(seconds),
-            ..Properties::default()
-        };
+        let properties = Properties { delivery_mode: Some(2), timestamp: Some(seconds), ..Properties::default() };
         client.publish(channel, "", queue, &properties, b"body");
     }
     client.confirmed(channel);
     client.call(channel, &prefetch(1));
-    let alone = BasicConsume {
-        exclusive: true,
-        ..consume("waits", "alone")
-    };
+    let alone = BasicConsume { exclusive: true, ..consume("waits", "alone") };
     client.call(channel, &alone);
     client.delivery(channel);
     let expected = [
@@ -61,11 +54,7 @@ fn list_queues_has_all_columns() {
     // RabbitMQ updates its queue statistics only periodically.
     client.until("the queue's figures are known", |_| {
         let found = queue_row(vhost, "waits", &columns);
-        found
-            .iter()
-            .map(|(name, value)| (name.as_str(), value.as_str()))
-            .eq(expected)
-            .then_some(())
+        found.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(expected).then_some(())
     });
     let number = |queue: &str, column: &str| {
         let row = queue_row(vhost, queue, &[column]);
@@ -93,16 +82,8 @@ fn list_queues_has_all_columns() {
     });
     let pid = queue_row(vhost, "waits", &["exclusive_consumer_pid"]);
     assert!(pid[0].1.starts_with('<'), "{pid:?}");
-    let nothing = [
-        "head_message_timestamp",
-        "exclusive_consumer_tag",
-        "exclusive_consumer_pid",
-    ];
-    assert!(
-        queue_row(vhost, "is empty", &nothing)
-            .iter()
-            .all(|(_, value)| value.is_empty())
-    );
+    let nothing = ["head_message_timestamp", "exclusive_consumer_tag", "exclusive_consumer_pid"];
+    assert!(queue_row(vhost, "is empty", &nothing).iter().all(|(_, value)| value.is_empty()));
     let transient = queue_row(vhost, "is transient", &["messages", "messages_persistent", "exclusive"]);
     let values: Vec<&str> = transient.iter().map(|(_, value)| value.as_str()).collect();
     assert_eq!(values, ["1", "0", "true"]);
@@ -140,12 +121,7 @@ fn list_queues_filters_by_online_offline_and_local() {
 /// The routing key, body and headers of the next trace message.
 #[track_caller]
 fn copy(client: &mut Client, channel: u16) -> (String, Vec<u8>, Table) {
-    let Delivery {
-        routing_key,
-        content,
-        exchange,
-        ..
-    } = client.delivery(channel);
+    let Delivery { routing_key, content, exchange, .. } = client.delivery(channel);
     assert_eq!(exchange, "amq.rabbitmq.trace");
     let headers = content.properties().headers.expect("a copy says what it is of");
     (routing_key, content.body, headers)
@@ -160,10 +136,7 @@ fn the_firehose_copies_what_is_published_and_delivered() {
     let watching = watcher.channel();
     watcher.call(watching, &exclusive("copies"));
     watcher.call(watching, &bind("copies", "amq.rabbitmq.trace", "#"));
-    let free = BasicConsume {
-        no_ack: true,
-        ..consume("copies", "")
-    };
+    let free = BasicConsume { no_ack: true, ..consume("copies", "") };
     watcher.call(watching, &free);
 
     let mut client = account.login(0).connect();
@@ -200,15 +173,10 @@ fn the_firehose_copies_what_is_published_and_delivered() {
     let list = |word: &str| Some(Value::Array(vec![Value::Text(word.into())]));
     assert_eq!(headers.get("routed_queues").cloned(), list("q"));
     assert_eq!(headers.get("routing_keys").cloned(), list("q"));
-    assert_eq!(
-        (text(&headers, "vhost"), text(&headers, "user")),
-        (vhost.clone(), vhost.clone())
-    );
+    assert_eq!((text(&headers, "vhost"), text(&headers, "user")), (vhost.clone(), vhost.clone()));
     assert_eq!(headers.get("channel"), Some(&Value::I32(i32::from(channel))));
     assert!(text(&headers, "connection").contains(" -> ") && !text(&headers, "node").is_empty());
-    let Some(Value::Table(copied)) = headers.get("properties") else {
-        panic!("{headers:?}")
-    };
+    let Some(Value::Table(copied)) = headers.get("properties") else { panic!("{headers:?}") };
     assert_eq!(text(copied, "content_type"), "text/plain");
     assert_eq!(copied.get("delivery_mode"), Some(&Value::I32(2)));
     assert_eq!(copied.get("headers"), Some(&Value::Table(Table::from([("k", "v")]))));
@@ -223,10 +191,7 @@ fn the_firehose_copies_what_is_published_and_delivered() {
     client.confirmed(channel);
     client.delivery(channel);
     watcher.call(watching, &durable("q"));
-    assert!(
-        watcher.pending(watching).is_empty(),
-        "something was copied that should not be"
-    );
+    assert!(watcher.pending(watching).is_empty(), "something was copied that should not be");
     client.close();
     watcher.close();
     ctl(&format!("delete_vhost {vhost}"));
@@ -250,23 +215,12 @@ fn nobody_logs_in_with_a_password_that_was_cleared() {
 #[test]
 fn scripts_find_settings_flags_and_reports() {
     let environment = ctl("environment");
-    for line in [
-        "{rabbit,",
-        "{consumer_timeout,1800000}",
-        "{channel_max,2047}",
-        "{heartbeat,60}",
-    ] {
+    for line in ["{rabbit,", "{consumer_timeout,1800000}", "{channel_max,2047}", "{heartbeat,60}"] {
         assert!(environment.contains(line), "{line}: {environment}");
     }
     let flags = ctl("-q list_feature_flags name state stability provided_by desc doc_url");
-    assert!(
-        flags.starts_with("name\tstate\tstability\tprovided_by\tdesc\tdoc_url\n"),
-        "{flags}"
-    );
-    assert!(
-        flags.contains("\nmaintenance_mode_status\tenabled\trequired\trabbit\t"),
-        "{flags}"
-    );
+    assert!(flags.starts_with("name\tstate\tstability\tprovided_by\tdesc\tdoc_url\n"), "{flags}");
+    assert!(flags.contains("\nmaintenance_mode_status\tenabled\trequired\trabbit\t"), "{flags}");
     assert!(!flags.contains("\tdisabled\tstable\t"), "{flags}");
     // Retry, because RabbitMQ's report fails if another case deletes its virtual host meanwhile.
     let mut reports = std::iter::repeat_with(|| attempt_ctl("report")).take(10);

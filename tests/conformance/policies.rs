@@ -24,10 +24,7 @@ impl Policy {
     #[track_caller]
     fn with(case: &Case, label: &str, definition: &str, options: &str) -> Self {
         let name = format!("{}.{label}", case.prefix());
-        ctl(&format!(
-            "set_policy {options} {name} '^{}' '{definition}'",
-            case.prefix()
-        ));
+        ctl(&format!("set_policy {options} {name} '^{}' '{definition}'", case.prefix()));
         Self { name }
     }
 
@@ -85,20 +82,14 @@ fn policies_apply_to_unreplicated_queues_too() {
     let (mut near, mut far) = (Client::connect(0), Client::connect(2));
     let (channel, other) = (near.channel(), far.channel());
     let queue = case.queue("transient");
-    let declare = QueueDeclare {
-        queue: queue.clone(),
-        ..Default::default()
-    };
+    let declare = QueueDeclare { queue: queue.clone(), ..Default::default() };
     near.call(channel, &declare);
     fill(&mut far, &queue, &BODIES);
     let policy = Policy::set(&case, "short", r#"{"max-length":1}"#);
     until_ready(&mut far, other, &queue, 1);
     assert_eq!(drain(&mut far, other, &queue), ["5"]);
     let later = case.queue("later");
-    let declare = QueueDeclare {
-        queue: later.clone(),
-        ..Default::default()
-    };
+    let declare = QueueDeclare { queue: later.clone(), ..Default::default() };
     near.call(channel, &declare);
     fill(&mut far, &later, &BODIES);
     assert_eq!(drain(&mut far, other, &later), ["5"]);
@@ -122,16 +113,7 @@ fn messages_dropped_by_a_lower_limit_are_dead_lettered() {
     until_ready(&mut far, other, &queue, 1);
     let (delivery, _) = far.get(other, &graves, true).expect("four are there");
     assert_eq!(delivery.text(), "1");
-    assert!(
-        delivery
-            .content
-            .properties()
-            .headers
-            .expect("a history")
-            .0
-            .iter()
-            .any(|(name, _)| name == "x-death")
-    );
+    assert!(delivery.content.properties().headers.expect("a history").0.iter().any(|(name, _)| name == "x-death"));
     // Clearing the policy removes its length limit.
     drop(policy);
     far.until("the limit is gone", |far| {
@@ -141,10 +123,7 @@ fn messages_dropped_by_a_lower_limit_are_dead_lettered() {
     });
     let before = counts(&mut far, other, &graves).0;
     let (first, _) = far.get(other, &queue, false).expect("two are there");
-    let reject = BasicReject {
-        delivery_tag: first.tag,
-        requeue: false,
-    };
+    let reject = BasicReject { delivery_tag: first.tag, requeue: false };
     far.send(other, &reject);
     until_ready(&mut far, other, &queue, 1);
     assert_eq!(counts(&mut far, other, &graves).0, before);
@@ -163,10 +142,8 @@ fn a_policy_sets_an_alternate_exchange() {
     let caught = elsewhere.bound(&mut client, channel, "caught", &spare, "");
     let main = case.declared_exchange(&mut client, channel, "main", "direct");
     let own = case.exchange("own");
-    let declare = ExchangeDeclare {
-        arguments: Table::from([("alternate-exchange", "amq.headers")]),
-        ..exchange(&own, "direct")
-    };
+    let declare =
+        ExchangeDeclare { arguments: Table::from([("alternate-exchange", "amq.headers")]), ..exchange(&own, "direct") };
     client.call(channel, &declare);
     let definition = format!(r#"{{"alternate-exchange":"{spare}"}}"#);
     let policy = Policy::with(&case, "ae", &definition, "--apply-to exchanges");
@@ -205,9 +182,7 @@ fn a_policy_expires_an_unused_queue() {
     let policy = Policy::set(&case, "expires", r#"{"expires":300}"#);
     for queue in &queues {
         // Poll with `ctl`, because declaring the queue would reset its expiry.
-        client.until("the queue has ended", |_| {
-            (!ctl("-q list_queues name").contains(queue.as_str())).then_some(())
-        });
+        client.until("the queue has ended", |_| (!ctl("-q list_queues name").contains(queue.as_str())).then_some(()));
     }
     policy.clear();
     client.close();
@@ -227,10 +202,7 @@ fn a_policys_ttl_applies_to_new_messages() {
         fill(client, &queue, &["goes"]);
         (0..20).find_map(|_| (counts(client, channel, &queue).0 == 0).then_some(()))
     });
-    let give_back = BasicReject {
-        delivery_tag: held.tag,
-        requeue: true,
-    };
+    let give_back = BasicReject { delivery_tag: held.tag, requeue: true };
     client.send(channel, &give_back);
     until_ready(&mut client, channel, &queue, 1);
     assert_eq!(drain(&mut client, channel, &queue), ["stays"]);
@@ -251,10 +223,7 @@ fn a_policy_sets_a_delivery_limit() {
     client.call(consuming, &consume(&queue, ""));
     for _ in 0..2 {
         let delivery = client.delivery(consuming);
-        let reject = BasicReject {
-            delivery_tag: delivery.tag,
-            requeue: true,
-        };
+        let reject = BasicReject { delivery_tag: delivery.tag, requeue: true };
         client.send(consuming, &reject);
     }
     // The poison message has exceeded its delivery limit, so the next delivery is the message published now.
@@ -308,10 +277,7 @@ fn listings_say_which_policies_apply() {
     client.call(channel, &durable(&queue));
     let policy = Policy::set(&case, "user", r#"{"max-length":9,"message-ttl":7000}"#);
     let operator = format!("{}.operator", case.prefix());
-    ctl(&format!(
-        r#"set_operator_policy {operator} '^{}' '{{"max-length":4}}' --apply-to queues"#,
-        case.prefix()
-    ));
+    ctl(&format!(r#"set_operator_policy {operator} '^{}' '{{"max-length":4}}' --apply-to queues"#, case.prefix()));
     let listed = ctl("-q list_queues name policy operator_policy effective_policy_definition --formatter json");
     let row = listed.lines().find(|line| line.contains(&queue)).expect("it is listed");
     for part in [
@@ -323,22 +289,12 @@ fn listings_say_which_policies_apply() {
         assert!(row.contains(&part), "{part} in {row}");
     }
     let policies = ctl("-q list_policies");
-    let row = policies
-        .lines()
-        .find(|line| line.contains(&policy.name))
-        .expect("it is listed");
+    let row = policies.lines().find(|line| line.contains(&policy.name)).expect("it is listed");
     let fields: Vec<&str> = row.split('\t').collect();
     let pattern = format!("^{}", case.prefix());
     assert_eq!(
         (fields[0], fields[1], fields[2], fields[3], fields[4], fields[5]),
-        (
-            "/",
-            policy.name.as_str(),
-            pattern.as_str(),
-            "all",
-            r#"{"max-length":9,"message-ttl":7000}"#,
-            "0"
-        )
+        ("/", policy.name.as_str(), pattern.as_str(), "all", r#"{"max-length":9,"message-ttl":7000}"#, "0")
     );
     assert!(ctl("-q list_operator_policies").contains(&operator));
     ctl(&format!("clear_operator_policy {operator}"));
@@ -355,19 +311,13 @@ fn a_policys_delayed_retry_applies_to_later_requeues() {
     let (channel, other) = (near.channel(), far.channel());
     let queue = case.queue("retried");
     // No delivery limit, because the message is rejected repeatedly until the policy takes effect.
-    near.call(
-        channel,
-        &with(&queue, "quorum", Table::from([("x-delivery-limit", -1)])),
-    );
+    near.call(channel, &with(&queue, "quorum", Table::from([("x-delivery-limit", -1)])));
     fill(&mut far, &queue, &["m"]);
     // Measures the redelivery delay after a reject. Rejects are applied in order.
     let mut away = |near: &mut Client| {
         let (taken, _) = near.until("the message", |near| near.get(channel, &queue, false));
         let began = Instant::now();
-        let reject = BasicReject {
-            delivery_tag: taken.tag,
-            requeue: true,
-        };
+        let reject = BasicReject { delivery_tag: taken.tag, requeue: true };
         near.send(channel, &reject);
         until_ready(&mut far, other, &queue, 1);
         since(began)
@@ -376,13 +326,9 @@ fn a_policys_delayed_retry_applies_to_later_requeues() {
     at_once(away(&mut near));
     let definition = r#"{"delayed-retry-type":"all","delayed-retry-min":600,"delayed-retry-max":600}"#;
     let policy = Policy::with(&case, "rest", definition, "--apply-to quorum_queues");
-    near.until("the policy holds", |near| {
-        (away(near) >= Duration::from_millis(600)).then_some(())
-    });
+    near.until("the policy holds", |near| (away(near) >= Duration::from_millis(600)).then_some(()));
     policy.clear();
-    near.until("it holds no longer", |near| {
-        (away(near) < Duration::from_millis(500)).then_some(())
-    });
+    near.until("it holds no longer", |near| (away(near) < Duration::from_millis(500)).then_some(()));
     near.close();
     far.close();
 }

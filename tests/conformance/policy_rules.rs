@@ -22,29 +22,16 @@ fn the_lowest_limit_applies() {
     let case = Case::new();
     let mut client = Client::connect(1);
     let name = format!("{}.least", case.prefix());
-    ctl(&format!(
-        r#"set_policy {name} '^{}' '{{"max-length":3}}'"#,
-        case.prefix()
-    ));
+    ctl(&format!(r#"set_policy {name} '^{}' '{{"max-length":3}}'"#, case.prefix()));
     for (at, (own, expected)) in [(5, 3), (2, 2)].into_iter().enumerate() {
         for kind in ["classic", "quorum"] {
             let arguments = Table::from([("x-max-length", own)]);
-            assert_eq!(
-                kept(&case, &mut client, &format!("{kind}{at}"), kind, arguments),
-                expected,
-                "{kind} {own}"
-            );
+            assert_eq!(kept(&case, &mut client, &format!("{kind}{at}"), kind, arguments), expected, "{kind} {own}");
         }
     }
-    ctl(&format!(
-        r#"set_operator_policy {name} '^{}' '{{"max-length":1}}'"#,
-        case.prefix()
-    ));
+    ctl(&format!(r#"set_operator_policy {name} '^{}' '{{"max-length":1}}'"#, case.prefix()));
     assert_eq!(kept(&case, &mut client, "operator", "classic", Table::default()), 1);
-    ctl(&format!(
-        r#"set_operator_policy {name} '^{}' '{{"max-length":50}}'"#,
-        case.prefix()
-    ));
+    ctl(&format!(r#"set_operator_policy {name} '^{}' '{{"max-length":50}}'"#, case.prefix()));
     assert_eq!(kept(&case, &mut client, "generous", "classic", Table::default()), 3);
     ctl(&format!("clear_operator_policy {name}"));
     ctl(&format!("clear_policy {name}"));
@@ -61,10 +48,7 @@ fn for_overflow_the_policy_wins_on_quorum_queues_and_the_argument_on_classic_one
     for (kind, first) in [("classic", "1"), ("quorum", "4")] {
         let queue = case.queue(kind);
         let channel = client.channel();
-        client.call(
-            channel,
-            &with(&queue, kind, Table::from([("x-overflow", "reject-publish")])),
-        );
+        client.call(channel, &with(&queue, kind, Table::from([("x-overflow", "reject-publish")])));
         let publishing = client.channel();
         for body in BODIES {
             let properties = warren_tests::amqp::wire::Properties::persistent();
@@ -138,25 +122,13 @@ fn every_policy_setting_is_checked_for_type_and_range() {
     let rows: [Row<'_>; 24] = [
         ("alternate-exchange", "alternate exchange name", &text),
         ("consumer-timeout", "consumer timeout", &natural),
-        (
-            "consumer-disconnected-timeout",
-            "consumer disconnected timeout",
-            &natural,
-        ),
+        ("consumer-disconnected-timeout", "consumer disconnected timeout", &natural),
         ("dead-letter-exchange", "dead letter exchange name", &text),
         ("dead-letter-routing-key", "dead letter routing key", &text),
         ("dead-letter-strategy", "dead letter strategy", &word),
         ("delayed-retry-type", retry, &word),
-        (
-            "delayed-retry-min",
-            "delayed retry minimum delay. Must be a positive integer",
-            &positive,
-        ),
-        (
-            "delayed-retry-max",
-            "delayed retry maximum delay. Must be a positive integer",
-            &positive,
-        ),
+        ("delayed-retry-min", "delayed retry minimum delay. Must be a positive integer", &positive),
+        ("delayed-retry-max", "delayed retry maximum delay. Must be a positive integer", &positive),
         ("delivery-limit", "delivery limit", &integer),
         ("expires", "queue expiry", &positive),
         ("initial-cluster-size", "cluster size", &natural),
@@ -169,11 +141,7 @@ fn every_policy_setting_is_checked_for_type_and_range() {
         ("overflow", "overflow value", &word),
         ("queue-leader-locator", "queue leader locator value", &word),
         ("queue-version", "queue-version value", &positive),
-        (
-            "stream-filter-size-bytes",
-            "filter size. Valid range is 16-255",
-            &filter,
-        ),
+        ("stream-filter-size-bytes", "filter size. Valid range is 16-255", &filter),
         ("stream-max-segment-size-bytes", "segment size", &segment),
         ("target-group-size", "qq target count value", &positive),
     ];
@@ -200,11 +168,7 @@ fn a_bad_policy_is_refused_and_changes_nothing() {
     let apply_to = "apply-to 'everything' unrecognised; should be one of: 'queues', 'classic_queues',  'quorum_queues', \
                     'streams', 'exchanges', or 'all'";
     for (options, definition, reason) in [
-        (
-            "",
-            r#"{"foo":1}"#,
-            r#"[{<<"foo">>,1}] are not recognised policy settings"#,
-        ),
+        ("", r#"{"foo":1}"#, r#"[{<<"foo">>,1}] are not recognised policy settings"#),
         (
             "",
             r#"{"max-length":1,"foo":"a","bar":[]}"#,
@@ -240,9 +204,7 @@ fn a_bad_policy_is_refused_and_changes_nothing() {
         "delayed-retry-min",
         "delayed-retry-max",
     ] {
-        ctl(&format!(
-            r#"set_operator_policy {name} '^no such queue' '{{"{key}":5}}'"#
-        ));
+        ctl(&format!(r#"set_operator_policy {name} '^no such queue' '{{"{key}":5}}'"#));
     }
     ctl(&format!("clear_operator_policy {name}"));
     let others = [
@@ -254,19 +216,10 @@ fn a_bad_policy_is_refused_and_changes_nothing() {
     ];
     for (key, value, term) in others {
         let reason = format!(r#"[{{<<"{key}">>,{term}}}] are not recognised policy settings"#);
-        refused(
-            "set_operator_policy",
-            "",
-            &name,
-            &format!(r#"{{"{key}":{value}}}"#),
-            &reason,
-        );
+        refused("set_operator_policy", "", &name, &format!(r#"{{"{key}":{value}}}"#), &reason);
     }
     let text = ctl_refused(&format!(r#"set_policy {name} '(' '{{"max-length":1}}'"#));
-    assert!(
-        text.contains("pattern should be regular expression but is invalid"),
-        "{text}"
-    );
+    assert!(text.contains("pattern should be regular expression but is invalid"), "{text}");
     assert!(!ctl("-q list_policies").contains(&name));
     assert!(!ctl("-q list_operator_policies").contains(&name));
     let text = ctl_refused(&format!("clear_policy {name}"));

@@ -25,18 +25,14 @@ impl Tenant {
 
     #[track_caller]
     fn refused(&self, endpoint: usize, text: &str) {
-        let End::Closed(closed) = self.login(endpoint).refused() else {
-            panic!("dropped without a close")
-        };
+        let End::Closed(closed) = self.login(endpoint).refused() else { panic!("dropped without a close") };
         closed.connection_error::<ConnectionOpen>(530, &format!("NOT_ALLOWED - {text}"));
     }
 
     /// Waits until the last connection that was closed no longer counts.
     fn connect_again(&self, endpoint: usize) -> Client {
         let mut other = Client::connect(endpoint);
-        let client = other.until("a closed connection counts no longer", |_| {
-            self.login(endpoint).attempt().ok()
-        });
+        let client = other.until("a closed connection counts no longer", |_| self.login(endpoint).attempt().ok());
         other.close();
         client
     }
@@ -90,14 +86,10 @@ fn max_queues_limits_a_vhost() {
     let text = |queue: &str| {
         format!("PRECONDITION_FAILED - cannot declare queue '{queue}': queue limit in vhost '{name}' (2) is reached")
     };
-    one.refused(channel, &durable("third"))
-        .channel_error::<QueueDeclare>(406, &text("third"));
+    one.refused(channel, &durable("third")).channel_error::<QueueDeclare>(406, &text("third"));
     // Existing queues can be redeclared, and deleting one frees its quota.
     two.call(other, &durable("first"));
-    let delete = QueueDelete {
-        queue: "first".into(),
-        ..Default::default()
-    };
+    let delete = QueueDelete { queue: "first".into(), ..Default::default() };
     two.call(other, &delete);
     let channel = one.channel();
     one.call(channel, &durable("third"));
@@ -137,13 +129,7 @@ fn max_channels_limits_a_user() {
         "NOT_ALLOWED - number of channels opened for user '{name}' has reached the maximum allowed user limit of 2"
     );
     assert_eq!((refused.code, refused.text), (530, text));
-    one.call(
-        channel,
-        &ChannelClose {
-            code: 200,
-            ..Default::default()
-        },
-    );
+    one.call(channel, &ChannelClose { code: 200, ..Default::default() });
     // The other client's channel stopped counting when its connection closed.
     let mut two = tenant.connect_again(2);
     two.channel();

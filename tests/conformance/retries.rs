@@ -19,14 +19,7 @@ impl Back {
     fn send(self, client: &mut Client, channel: u16, delivery: &Delivery) {
         let (delivery_tag, requeue) = (delivery.tag, true);
         match self {
-            Self::Nack => client.send(
-                channel,
-                &BasicNack {
-                    delivery_tag,
-                    requeue,
-                    ..Default::default()
-                },
-            ),
+            Self::Nack => client.send(channel, &BasicNack { delivery_tag, requeue, ..Default::default() }),
             Self::Reject => client.send(channel, &BasicReject { delivery_tag, requeue }),
         }
     }
@@ -44,9 +37,7 @@ fn retrying(kind: &str, min_ms: i32, max_ms: i32) -> Table {
 #[track_caller]
 fn next(client: &mut Client, channel: u16, queue: &str) -> (Delivery, Duration) {
     let began = Instant::now();
-    let delivery = client.until("a message", |client| {
-        client.get(channel, queue, false).map(|(delivery, _)| delivery)
-    });
+    let delivery = client.until("a message", |client| client.get(channel, queue, false).map(|(delivery, _)| delivery));
     (delivery, since(began))
 }
 
@@ -74,15 +65,9 @@ fn the_retry_delay_grows_with_each_requeue_up_to_the_maximum() {
             back.send(&mut client, channel, &delivery);
             (delivery, _) = next(&mut client, channel, &queue);
             let rested = since(began);
-            assert!(
-                rested >= Duration::from_millis(rest_ms),
-                "{kind} {back:?} {number}: {rested:?}"
-            );
+            assert!(rested >= Duration::from_millis(rest_ms), "{kind} {back:?} {number}: {rested:?}");
             if rest_ms == 0 {
-                assert!(
-                    rested < Duration::from_millis(250),
-                    "{kind} {back:?} {number}: {rested:?}"
-                );
+                assert!(rested < Duration::from_millis(250), "{kind} {back:?} {number}: {rested:?}");
             }
             assert!(delivery.redelivered);
         }
@@ -127,10 +112,7 @@ fn a_message_awaiting_its_retry_is_not_ready_and_can_be_purged() {
     let (first, _) = next(&mut client, channel, &queue);
     Back::Reject.send(&mut client, channel, &first);
     until_ready(&mut client, channel, &queue, 1);
-    let purge = QueuePurge {
-        queue: queue.clone(),
-        ..Default::default()
-    };
+    let purge = QueuePurge { queue: queue.clone(), ..Default::default() };
     assert_eq!(client.call(channel, &purge).messages, 2);
     client.close();
 }
@@ -174,10 +156,7 @@ fn a_message_expires_during_its_retry_delay() {
     ]);
     client.call(channel, &with(&queue, "quorum", arguments));
     client.confirm(channel);
-    let properties = Properties {
-        expiration: Some("500".into()),
-        ..Properties::persistent()
-    };
+    let properties = Properties { expiration: Some("500".into()), ..Properties::persistent() };
     client.publish(channel, "", &queue, &properties, b"m");
     client.confirmed(channel);
     let (held, _) = next(&mut client, channel, &queue);

@@ -20,11 +20,7 @@ impl User {
     }
 
     fn login(&self, endpoint: usize, password: &str) -> Login {
-        Login {
-            endpoint,
-            response: plain(&self.name, password),
-            ..Login::default()
-        }
+        Login { endpoint, response: plain(&self.name, password), ..Login::default() }
     }
 }
 
@@ -55,9 +51,7 @@ fn topic_permissions_restrict_the_routing_keys_of_topic_exchanges() {
     client.call(channel, &bind(&queue, &topic, "free"));
     client.call(channel, &unbind(&queue, &topic, "free"));
     let name = &user.name;
-    ctl(&format!(
-        "set_topic_permissions {name} {topic} '^{{username}}\\.w' '^{{vhost}}\\.r'"
-    ));
+    ctl(&format!("set_topic_permissions {name} {topic} '^{{username}}\\.w' '^{{vhost}}\\.r'"));
     ctl(&format!("set_topic_permissions {name} {direct} '^never$' '^never$'"));
 
     client.call(channel, &bind(&queue, &topic, "/.read"));
@@ -75,9 +69,7 @@ fn topic_permissions_restrict_the_routing_keys_of_topic_exchanges() {
         routing_key: "other".into(),
         ..Default::default()
     };
-    client
-        .refused(channel, &bind_exchange)
-        .channel_error::<ExchangeBind>(403, &refusal("read", "other", &topic, name));
+    client.refused(channel, &bind_exchange).channel_error::<ExchangeBind>(403, &refusal("read", "other", &topic, name));
 
     let channel = client.channel();
     client.confirm(channel);
@@ -86,20 +78,13 @@ fn topic_permissions_restrict_the_routing_keys_of_topic_exchanges() {
     client.publish(channel, &direct, "anything", &Properties::default(), b"direct");
     client.confirmed(channel);
     client.publish(channel, &topic, "theirs", &Properties::default(), b"not mine");
-    client
-        .closed(channel)
-        .channel_error::<BasicPublish>(403, &refusal("write", "theirs", &topic, name));
+    client.closed(channel).channel_error::<BasicPublish>(403, &refusal("write", "theirs", &topic, name));
     // The routing keys in the CC header are checked too.
     let channel = client.channel();
     let headers = Table::from([("CC", Value::Array(vec!["copied".into()]))]);
-    let properties = Properties {
-        headers: Some(headers),
-        ..Properties::default()
-    };
+    let properties = Properties { headers: Some(headers), ..Properties::default() };
     client.publish(channel, &topic, &format!("{name}.w"), &properties, b"copied");
-    client
-        .closed(channel)
-        .channel_error::<BasicPublish>(403, &refusal("write", "copied", &topic, name));
+    client.closed(channel).channel_error::<BasicPublish>(403, &refusal("write", "copied", &topic, name));
 
     let listed = ctl("-q list_topic_permissions");
     assert!(listed.contains(&format!("{name}\t{topic}\t")), "{listed}");
@@ -135,9 +120,7 @@ fn changed_permissions_apply_to_open_connections() {
     client.call(channel, &exchange(&topic, "fanout"));
     ctl(&format!("set_permissions {name} '^$' '^$' '^$'"));
     let text = format!("ACCESS_REFUSED - configure access to queue '{queue}' in vhost '/' refused for user '{name}'");
-    client
-        .refused(channel, &durable(&queue))
-        .channel_error::<QueueDeclare>(403, &text);
+    client.refused(channel, &durable(&queue)).channel_error::<QueueDeclare>(403, &text);
     let channel = client.channel();
     client.publish(channel, &topic, "", &Properties::default(), b"no more");
     let text = format!("ACCESS_REFUSED - write access to exchange '{topic}' in vhost '/' refused for user '{name}'");
@@ -175,12 +158,7 @@ impl Asked {
 /// Asserts that the method is refused without the permission and accepted with it.
 #[track_caller]
 fn asks<C: Call>(client: &mut Client, user: &User, asked: &Asked, method: &C) {
-    let Asked {
-        configure,
-        write,
-        read,
-        text,
-    } = asked;
+    let Asked { configure, write, read, text } = asked;
     let name = &user.name;
     ctl(&format!("set_permissions {name} '{configure}' '{write}' '{read}'"));
     let channel = client.channel();
@@ -201,60 +179,28 @@ fn every_operation_checks_its_permissions() {
 
     asks(&mut client, &user, &but("configure", "queue", &queue), &durable(&queue));
     for exchange in [&source, &target] {
-        asks(
-            &mut client,
-            &user,
-            &but("configure", "exchange", exchange),
-            &crate::case::exchange(exchange, "direct"),
-        );
+        asks(&mut client, &user, &but("configure", "exchange", exchange), &crate::case::exchange(exchange, "direct"));
     }
     let (letters, alternate) = (case.queue("d1"), case.exchange("a2"));
-    let with_letters = QueueDeclare {
-        arguments: Table::from([("x-dead-letter-exchange", source.as_str())]),
-        ..durable(&letters)
-    };
+    let with_letters =
+        QueueDeclare { arguments: Table::from([("x-dead-letter-exchange", source.as_str())]), ..durable(&letters) };
     asks(&mut client, &user, &but("read", "queue", &letters), &with_letters);
     let letters = case.queue("d2");
-    let with_letters = QueueDeclare {
-        queue: letters,
-        ..with_letters
-    };
+    let with_letters = QueueDeclare { queue: letters, ..with_letters };
     asks(&mut client, &user, &but("write", "exchange", &source), &with_letters);
     let with_alternate = ExchangeDeclare {
         arguments: Table::from([("alternate-exchange", source.as_str())]),
         ..crate::case::exchange(&alternate, "direct")
     };
-    asks(
-        &mut client,
-        &user,
-        &but("read", "exchange", &alternate),
-        &with_alternate,
-    );
-    let delete_alternate = ExchangeDelete {
-        exchange: alternate,
-        ..Default::default()
-    };
-    asks(
-        &mut client,
-        &user,
-        &but("configure", "exchange", &delete_alternate.exchange),
-        &delete_alternate,
-    );
+    asks(&mut client, &user, &but("read", "exchange", &alternate), &with_alternate);
+    let delete_alternate = ExchangeDelete { exchange: alternate, ..Default::default() };
+    asks(&mut client, &user, &but("configure", "exchange", &delete_alternate.exchange), &delete_alternate);
     asks(&mut client, &user, &but("write", "exchange", &source), &with_alternate);
 
     for access in ["write", "read"] {
-        let (kind, of) = if access == "write" {
-            ("queue", &queue)
-        } else {
-            ("exchange", &source)
-        };
+        let (kind, of) = if access == "write" { ("queue", &queue) } else { ("exchange", &source) };
         asks(&mut client, &user, &but(access, kind, of), &bind(&queue, &source, "k"));
-        asks(
-            &mut client,
-            &user,
-            &but(access, kind, of),
-            &unbind(&queue, &source, "k"),
-        );
+        asks(&mut client, &user, &but(access, kind, of), &unbind(&queue, &source, "k"));
         let of = if access == "write" { &target } else { &source };
         let bound = ExchangeBind {
             destination: target.clone(),
@@ -273,21 +219,12 @@ fn every_operation_checks_its_permissions() {
     }
 
     let of = but("read", "queue", &queue);
-    let purge = QueuePurge {
-        queue: queue.clone(),
-        ..Default::default()
-    };
+    let purge = QueuePurge { queue: queue.clone(), ..Default::default() };
     asks(&mut client, &user, &of, &purge);
     asks(&mut client, &user, &of, &crate::case::consume(&queue, ""));
-    ctl(&format!(
-        "set_permissions {name} '{}' '{}' '{}'",
-        of.configure, of.write, of.read
-    ));
+    ctl(&format!("set_permissions {name} '{}' '{}' '{}'", of.configure, of.write, of.read));
     let channel = client.channel();
-    let get = BasicGet {
-        queue: queue.clone(),
-        ..Default::default()
-    };
+    let get = BasicGet { queue: queue.clone(), ..Default::default() };
     client.send(channel, &get);
     client.closed(channel).channel_error::<BasicGet>(403, &of.text);
 
@@ -295,17 +232,13 @@ fn every_operation_checks_its_permissions() {
     ctl(&format!("set_permissions {name} '^$' '^$' '^$'"));
     let text = format!("ACCESS_REFUSED - configure access to queue '{queue}' in vhost '/' refused for user '{name}'");
     let channel = client.channel();
-    client
-        .refused(channel, &crate::case::passive(&queue))
-        .channel_error::<QueueDeclare>(403, &text);
+    client.refused(channel, &crate::case::passive(&queue)).channel_error::<QueueDeclare>(403, &text);
     ctl(&format!("set_permissions {name} '^$' '^$' '{queue}'"));
     let channel = client.channel();
     client.call(channel, &crate::case::passive(&queue));
     let delete = crate::case::delete(&queue);
     let text = format!("ACCESS_REFUSED - configure access to queue '{queue}' in vhost '/' refused for user '{name}'");
-    client
-        .refused(channel, &delete)
-        .channel_error::<QueueDelete>(403, &text);
+    client.refused(channel, &delete).channel_error::<QueueDelete>(403, &text);
     client.close();
 }
 
@@ -325,9 +258,7 @@ fn a_password_can_be_set_as_a_hash() {
         ctl(&format!("add_user {name} '{hash}' --pre-hashed-password"));
         ctl(&format!("set_permissions {name} '.*' '.*' '.*'"));
         user.login(1, "secret").connect().close();
-        let End::Closed(closed) = user.login(1, "wrong").refused() else {
-            panic!("dropped without a close")
-        };
+        let End::Closed(closed) = user.login(1, "wrong").refused() else { panic!("dropped without a close") };
         assert_eq!(closed.code, 403);
     }
     ctl(&format!("authenticate_user {name} secret"));
@@ -348,20 +279,12 @@ fn operators_close_connections() {
     let user = User::new(&case);
     let name = &user.name;
     let forced = |mut client: Client, reason: &str| {
-        let End::Closed(closed) = client.ended() else {
-            panic!("dropped without a close")
-        };
-        assert_eq!(
-            (closed.code, closed.text),
-            (320, format!("CONNECTION_FORCED - {reason}"))
-        );
+        let End::Closed(closed) = client.ended() else { panic!("dropped without a close") };
+        assert_eq!((closed.code, closed.text), (320, format!("CONNECTION_FORCED - {reason}")));
     };
     let client = user.login(1, "secret").connect();
     let listed = ctl("-q list_connections pid user");
-    let row = listed
-        .lines()
-        .find(|row| row.ends_with(name.as_str()))
-        .expect("it is listed");
+    let row = listed.lines().find(|row| row.ends_with(name.as_str())).expect("it is listed");
     let pid = row.split('\t').next().expect("a pid");
     ctl(&format!("close_connection '{pid}' 'enough of it'"));
     forced(client, "enough of it");
@@ -372,10 +295,7 @@ fn operators_close_connections() {
     let vhost = format!("{}.vhost", case.prefix());
     ctl(&format!("add_vhost {vhost}"));
     ctl(&format!("set_permissions -p {vhost} {name} '.*' '.*' '.*'"));
-    let login = Login {
-        vhost: vhost.clone(),
-        ..user.login(1, "secret")
-    };
+    let login = Login { vhost: vhost.clone(), ..user.login(1, "secret") };
     let (inside, mut outside) = (login.connect(), user.login(1, "secret").connect());
     ctl(&format!("close_all_connections -p {vhost} 'vhost is tidied'"));
     forced(inside, "vhost is tidied");
@@ -383,13 +303,8 @@ fn operators_close_connections() {
     outside.close();
     ctl_refused("close_connection '<nobody.1>' 'not there'");
     ctl(&format!("set_vhost_tags {vhost} one two"));
-    ctl(&format!(
-        "update_vhost_metadata {vhost} --description described --default-queue-type quorum"
-    ));
+    ctl(&format!("update_vhost_metadata {vhost} --description described --default-queue-type quorum"));
     let row = ctl("-q list_vhosts name description tags default_queue_type");
-    assert!(
-        row.contains(&format!("{vhost}\tdescribed\t[one, two]\tquorum")),
-        "{row}"
-    );
+    assert!(row.contains(&format!("{vhost}\tdescribed\t[one, two]\tquorum")), "{row}");
     ctl(&format!("delete_vhost {vhost}"));
 }

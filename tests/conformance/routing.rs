@@ -28,18 +28,9 @@ fn the_default_exchange_routes_to_the_queue_of_that_name() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     client.confirm(channel);
-    let (one, two) = (
-        case.declared(&mut client, channel, "one"),
-        case.declared(&mut client, channel, "two"),
-    );
+    let (one, two) = (case.declared(&mut client, channel, "one"), case.declared(&mut client, channel, "two"));
     publish(&mut client, channel, "", &two, &Properties::default());
-    assert_eq!(
-        (
-            counts(&mut client, channel, &one).0,
-            counts(&mut client, channel, &two).0
-        ),
-        (0, 1)
-    );
+    assert_eq!((counts(&mut client, channel, &one).0, counts(&mut client, channel, &two).0), (0, 1));
     client.close();
 }
 
@@ -79,10 +70,7 @@ fn a_queue_gets_one_copy_however_many_bindings_match() {
         client.call(channel, &bind(&queue, &topic, key));
     }
     // The same key with other arguments is a binding of its own.
-    let noted = QueueBind {
-        arguments: Table::from([("note", "second")]),
-        ..bind(&queue, &topic, "a.b")
-    };
+    let noted = QueueBind { arguments: Table::from([("note", "second")]), ..bind(&queue, &topic, "a.b") };
     client.call(channel, &noted);
     publish(&mut client, channel, &topic, "a.b", &Properties::default());
     assert_eq!(drain(&mut client, channel, &queue), ["a.b"]);
@@ -91,18 +79,8 @@ fn a_queue_gets_one_copy_however_many_bindings_match() {
         client.call(channel, &unbind(&queue, &topic, key));
     }
     publish(&mut client, channel, &topic, "a.b", &Properties::default());
-    assert_eq!(
-        drain(&mut client, channel, &queue),
-        ["a.b"],
-        "the binding with arguments is left"
-    );
-    client.call(
-        channel,
-        &QueueUnbind {
-            arguments: noted.arguments,
-            ..unbind(&queue, &topic, "a.b")
-        },
-    );
+    assert_eq!(drain(&mut client, channel, &queue), ["a.b"], "the binding with arguments is left");
+    client.call(channel, &QueueUnbind { arguments: noted.arguments, ..unbind(&queue, &topic, "a.b") });
     publish(&mut client, channel, &topic, "a.b", &Properties::default());
     assert!(drain(&mut client, channel, &queue).is_empty());
     client.close();
@@ -111,16 +89,8 @@ fn a_queue_gets_one_copy_however_many_bindings_match() {
 #[test]
 fn topic_patterns_match_by_words() {
     let table: [(&str, &[&str], &[&str]); 16] = [
-        (
-            "*.orange.*",
-            &["quick.orange.rabbit", "lazy.orange.elephant"],
-            &["orange", "quick.orange", "a.orange.b.c"],
-        ),
-        (
-            "lazy.#",
-            &["lazy", "lazy.fox", "lazy.pink.rabbit"],
-            &["quick.lazy", "lazyfox"],
-        ),
+        ("*.orange.*", &["quick.orange.rabbit", "lazy.orange.elephant"], &["orange", "quick.orange", "a.orange.b.c"]),
+        ("lazy.#", &["lazy", "lazy.fox", "lazy.pink.rabbit"], &["quick.lazy", "lazyfox"]),
         ("*.*.rabbit", &["a.b.rabbit"], &["rabbit", "a.rabbit", "a.b.c.rabbit"]),
         ("#", &["", "a", "a.b.c"], &[]),
         // An empty key has no words, but an empty string between dots counts as a word.
@@ -149,17 +119,10 @@ fn topic_patterns_match_by_words() {
         for key in matching.iter().chain(others) {
             publish(&mut client, channel, &topic, key, &Properties::default());
         }
-        assert_eq!(
-            drain(&mut client, channel, &queue),
-            matching,
-            "what {pattern} let through"
-        );
+        assert_eq!(drain(&mut client, channel, &queue), matching, "what {pattern} let through");
         client.call(channel, &unbind(&queue, &topic, pattern));
     }
-    let published: usize = table
-        .iter()
-        .map(|(_, matching, others)| matching.len() + others.len())
-        .sum();
+    let published: usize = table.iter().map(|(_, matching, others)| matching.len() + others.len()).sum();
     assert_eq!(drain(&mut client, channel, &all).len(), published);
     client.close();
 }
@@ -171,26 +134,17 @@ fn a_topic_pattern_may_hold_two_hashes_at_most() {
     let channel = client.channel();
     let topic = case.declared_exchange(&mut client, channel, "topic", "topic");
     let queue = case.bound(&mut client, channel, "queue", &topic, "#.a.#");
-    client
-        .refused(channel, &bind(&queue, &topic, "#.a.#.b.#"))
-        .channel_error::<QueueBind>(
-            406,
-            "PRECONDITION_FAILED - Topic binding key '#.a.#.b.#' uses 3 '#' wildcards, at most 2 are allowed",
-        );
+    client.refused(channel, &bind(&queue, &topic, "#.a.#.b.#")).channel_error::<QueueBind>(
+        406,
+        "PRECONDITION_FAILED - Topic binding key '#.a.#.b.#' uses 3 '#' wildcards, at most 2 are allowed",
+    );
     client.close();
 }
 
 #[test]
 fn headers_are_matched_as_the_binding_asks() {
     type Pairs = Vec<(&'static str, Value)>;
-    let table = |pairs: &Pairs| {
-        Table(
-            pairs
-                .iter()
-                .map(|(key, value)| ((*key).to_owned(), value.clone()))
-                .collect(),
-        )
-    };
+    let table = |pairs: &Pairs| Table(pairs.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect());
     let (red, five) = (Value::from("red"), Value::I32(5));
     let binding = |mode: Option<&str>, pairs: Pairs| -> Table {
         let mut arguments = table(&pairs);
@@ -211,34 +165,16 @@ fn headers_are_matched_as_the_binding_asks() {
     // Binding arguments, and whether each message matches them.
     let messages = [&both, &colour, &size, &wide, &blue, &dashed, &none];
     let cases: [(Table, [bool; 7]); 10] = [
-        (
-            binding(Some("all"), both.clone()),
-            [true, false, false, true, false, false, false],
-        ),
-        (
-            binding(None, both.clone()),
-            [true, false, false, true, false, false, false],
-        ),
-        (
-            binding(Some("any"), both.clone()),
-            [true, true, true, true, true, false, false],
-        ),
+        (binding(Some("all"), both.clone()), [true, false, false, true, false, false, false]),
+        (binding(None, both.clone()), [true, false, false, true, false, false, false]),
+        (binding(Some("any"), both.clone()), [true, true, true, true, true, false, false]),
         (binding(Some("all"), none.clone()), [true; 7]),
         (binding(Some("any"), none.clone()), [false; 7]),
-        (
-            binding(Some("all"), present.clone()),
-            [true, true, false, true, true, false, false],
-        ),
+        (binding(Some("all"), present.clone()), [true, true, false, true, true, false, false]),
         (binding(Some("all"), dashed.clone()), [true; 7]),
         (binding(Some("any"), dashed.clone()), [false; 7]),
-        (
-            binding(Some("all-with-x"), dashed.clone()),
-            [false, false, false, false, false, true, false],
-        ),
-        (
-            binding(Some("any-with-x"), dashed.clone()),
-            [false, false, false, false, false, true, false],
-        ),
+        (binding(Some("all-with-x"), dashed.clone()), [false, false, false, false, false, true, false]),
+        (binding(Some("any-with-x"), dashed.clone()), [false, false, false, false, false, true, false]),
     ];
     let case = Case::new();
     let mut client = Client::connect(0);
@@ -247,42 +183,19 @@ fn headers_are_matched_as_the_binding_asks() {
     let exchange = case.declared_exchange(&mut client, channel, "headers", "headers");
     let queue = case.declared(&mut client, channel, "queue");
     for (arguments, passes) in cases {
-        client.call(
-            channel,
-            &QueueBind {
-                arguments: arguments.clone(),
-                ..bind(&queue, &exchange, "ignored")
-            },
-        );
+        client.call(channel, &QueueBind { arguments: arguments.clone(), ..bind(&queue, &exchange, "ignored") });
         for (index, headers) in messages.iter().enumerate() {
-            let properties = Properties {
-                headers: Some(table(headers)),
-                ..Default::default()
-            };
+            let properties = Properties { headers: Some(table(headers)), ..Default::default() };
             client.publish(channel, &exchange, "", &properties, index.to_string().as_bytes());
         }
         client.confirmed(channel);
-        let expected: Vec<String> = (0..passes.len())
-            .filter(|index| passes[*index])
-            .map(|index| index.to_string())
-            .collect();
+        let expected: Vec<String> =
+            (0..passes.len()).filter(|index| passes[*index]).map(|index| index.to_string()).collect();
         assert_eq!(drain(&mut client, channel, &queue), expected, "{arguments:?}");
-        client.call(
-            channel,
-            &QueueUnbind {
-                arguments,
-                ..unbind(&queue, &exchange, "ignored")
-            },
-        );
+        client.call(channel, &QueueUnbind { arguments, ..unbind(&queue, &exchange, "ignored") });
     }
     // A message without headers matches an `all` binding that has no conditions.
-    client.call(
-        channel,
-        &QueueBind {
-            arguments: binding(Some("all"), none),
-            ..bind(&queue, &exchange, "")
-        },
-    );
+    client.call(channel, &QueueBind { arguments: binding(Some("all"), none), ..bind(&queue, &exchange, "") });
     publish(&mut client, channel, &exchange, "bare", &Properties::default());
     assert_eq!(drain(&mut client, channel, &queue), ["bare"]);
     client.close();
@@ -294,10 +207,8 @@ fn a_headers_binding_with_a_wrong_mode_is_refused() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.declared(&mut client, channel, "queue");
-    let with = |mode: Value| QueueBind {
-        arguments: Table::from([("x-match", mode)]),
-        ..bind(&queue, "amq.headers", "")
-    };
+    let with =
+        |mode: Value| QueueBind { arguments: Table::from([("x-match", mode)]), ..bind(&queue, "amq.headers", "") };
     let no_word =
         |term: &str| format!("Invalid x-match field value {term}; expected all, any, all-with-x, or any-with-x");
     let no_text =
@@ -313,9 +224,7 @@ fn a_headers_binding_with_a_wrong_mode_is_refused() {
     ] {
         let text = format!("PRECONDITION_FAILED - {text}");
         let channel = client.channel();
-        client
-            .refused(channel, &with(mode))
-            .channel_error::<QueueBind>(406, &text);
+        client.refused(channel, &with(mode)).channel_error::<QueueBind>(406, &text);
     }
     client.close();
 }
@@ -386,13 +295,7 @@ fn an_unroutable_message_goes_to_the_alternate_exchange() {
     assert_eq!(drain(&mut client, channel, &taken), ["taken"]);
     assert_eq!(drain(&mut client, channel, &rest), ["other"]);
     // If the alternate exchange does not exist, the message is unroutable, which is not an error.
-    client.call(
-        channel,
-        &ExchangeDelete {
-            exchange: middle,
-            ..Default::default()
-        },
-    );
+    client.call(channel, &ExchangeDelete { exchange: middle, ..Default::default() });
     client.publish_with(channel, &mandatory("other"), &Properties::default(), b"lost");
     assert_eq!(client.expect::<BasicReturn>(channel).code, 312);
     client.confirmed(channel);
@@ -416,10 +319,7 @@ fn an_unroutable_mandatory_message_comes_back_before_its_confirm() {
         client.publish_with(channel, &publish, &Properties::persistent(), b"unroutable");
         let (returned, content) = client.expect_content::<BasicReturn>(channel);
         assert_eq!((returned.code, returned.text.as_str()), (312, "NO_ROUTE"));
-        assert_eq!(
-            (returned.exchange, returned.routing_key),
-            (fanout.clone(), format!("key {round}"))
-        );
+        assert_eq!((returned.exchange, returned.routing_key), (fanout.clone(), format!("key {round}")));
         assert_eq!(content.text(), "unroutable");
         assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, round);
     }
@@ -428,11 +328,7 @@ fn an_unroutable_mandatory_message_comes_back_before_its_confirm() {
     assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, 21);
     // A mandatory message that reaches a queue is not returned.
     let queue = case.bound(&mut client, channel, "queue", &fanout, "");
-    let publish = BasicPublish {
-        exchange: fanout,
-        mandatory: true,
-        ..Default::default()
-    };
+    let publish = BasicPublish { exchange: fanout, mandatory: true, ..Default::default() };
     client.publish_with(channel, &publish, &Properties::persistent(), b"routed");
     assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, 22);
     assert_eq!(drain(&mut client, channel, &queue), ["routed"]);
@@ -441,10 +337,7 @@ fn an_unroutable_mandatory_message_comes_back_before_its_confirm() {
 
 fn copies(header: &str, keys: &[&str]) -> Properties {
     let keys = keys.iter().map(|key| Value::from(*key)).collect();
-    Properties {
-        headers: Some(Table(vec![(header.to_owned(), Value::Array(keys))])),
-        ..Properties::default()
-    }
+    Properties { headers: Some(Table(vec![(header.to_owned(), Value::Array(keys))])), ..Properties::default() }
 }
 
 #[test]

@@ -26,10 +26,7 @@ fn the_next_consumer_is_served_when_the_active_one_ends() {
             assert_eq!(delivery.text(), number, "{kind}");
             first.send(active, &ack(delivery.tag));
         }
-        let cancel = BasicCancel {
-            consumer_tag: "active".into(),
-            ..Default::default()
-        };
+        let cancel = BasicCancel { consumer_tag: "active".into(), ..Default::default() };
         first.call(active, &cancel);
         fill(&mut first, &queue, &["4"]);
         let delivery = second.delivery(waiting);
@@ -71,10 +68,7 @@ fn a_higher_priority_takes_over_from_an_idle_consumer() {
     fill(&mut client, &queue, &["1", "2"]);
     let delivery = client.delivery(low);
     assert_eq!(delivery.text(), "1");
-    let consume = BasicConsume {
-        arguments: Table::from([("x-priority", 10)]),
-        ..consume(&queue, "high")
-    };
+    let consume = BasicConsume { arguments: Table::from([("x-priority", 10)]), ..consume(&queue, "high") };
     client.call(high, &consume);
     // The higher-priority consumer takes over only after the active one has settled its deliveries.
     client.send(low, &ack(delivery.tag));
@@ -93,10 +87,7 @@ fn basic_get_is_refused_on_a_quorum_queue_with_single_active_consumer() {
     assert!(client.get(channel, &classic, true).is_some());
     let queue = case.queue("quorum");
     client.call(channel, &with(&queue, "quorum", single()));
-    let get = BasicGet {
-        queue: queue.clone(),
-        ..Default::default()
-    };
+    let get = BasicGet { queue: queue.clone(), ..Default::default() };
     client.send(channel, &get);
     let text = format!(
         "RESOURCE_LOCKED - cannot obtain access to locked {}. basic.get operations are not supported by <<\"quorum\">> queues \
@@ -118,8 +109,6 @@ fn the_argument_must_be_a_boolean() {
         in_queue(&queue)
     );
     let arguments = Table::from([("x-single-active-consumer", "yes")]);
-    client
-        .refused(channel, &with(&queue, "classic", arguments))
-        .channel_error::<QueueDeclare>(406, &text);
+    client.refused(channel, &with(&queue, "classic", arguments)).channel_error::<QueueDeclare>(406, &text);
     client.close();
 }

@@ -34,10 +34,8 @@ fn a_stream_over_its_size_limit_drops_whole_segments() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.queue("bytes");
-    let arguments = Table::from([
-        ("x-max-length-bytes", Value::from(100_000)),
-        ("x-stream-max-segment-size-bytes", 20_000.into()),
-    ]);
+    let arguments =
+        Table::from([("x-max-length-bytes", Value::from(100_000)), ("x-stream-max-segment-size-bytes", 20_000.into())]);
     client.call(channel, &stream(&queue, arguments));
     publish_bytes(&mut client, &queue, 400_000);
     let first = client.until("the first messages are gone", |client| {
@@ -48,9 +46,7 @@ fn a_stream_over_its_size_limit_drops_whole_segments() {
     if !differs("stream-retention") {
         // The stream retains at least as much as its limit.
         assert!(first <= 300, "{first}");
-        client.until("little more than may be held is", |client| {
-            (first_offset(client, &queue) >= 150).then_some(())
-        });
+        client.until("little more than may be held is", |client| (first_offset(client, &queue) >= 150).then_some(()));
     }
     // A reader with an earlier offset starts at the oldest retained message.
     let channel = read(&mut client, &queue, 1, from(0));
@@ -84,10 +80,7 @@ fn a_policys_max_age_drops_old_segments() {
     publish_bytes(&mut client, &queue, 50_000);
     assert_eq!(first_offset(&mut client, &queue), 0);
     let name = format!("{}.age", case.prefix());
-    ctl(&format!(
-        "set_policy --apply-to streams {name} '^{}' '{{\"max-age\":\"1s\"}}'",
-        case.prefix()
-    ));
+    ctl(&format!("set_policy --apply-to streams {name} '^{}' '{{\"max-age\":\"1s\"}}'", case.prefix()));
     client.until("the first messages are gone", |client| {
         if differs("stream-retention") {
             publish_bytes(client, &queue, 10_000);
@@ -114,10 +107,8 @@ fn a_policy_bounds_a_stream_whatever_its_arguments_say() {
     let channel = client.channel();
     let (wide, narrow) = (case.queue("wide"), case.queue("narrow"));
     for (queue, size) in [(&wide, 5_000), (&narrow, 100_000_000)] {
-        let arguments = Table::from([
-            ("x-max-length-bytes", Value::from(size)),
-            ("x-stream-max-segment-size-bytes", 5_000.into()),
-        ]);
+        let arguments =
+            Table::from([("x-max-length-bytes", Value::from(size)), ("x-stream-max-segment-size-bytes", 5_000.into())]);
         client.call(channel, &stream(queue, arguments));
     }
     for queue in [&wide, &narrow] {

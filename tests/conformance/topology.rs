@@ -25,9 +25,8 @@ fn queue_leaders_are_on_the_nodes_that_the_suite_asks_for() {
         .collect();
     // A queue's leader is the node it was declared on, or the next node if they are kept apart.
     let first = usize::from(is_apart());
-    let expected: Vec<String> = (0..leaders.len())
-        .map(|node| format!("{}", (node + first) % leaders.len() + 1))
-        .collect();
+    let expected: Vec<String> =
+        (0..leaders.len()).map(|node| format!("{}", (node + first) % leaders.len() + 1)).collect();
     for (leader, number) in leaders.iter().zip(expected) {
         assert!(leader.ends_with(&number), "{leaders:?}");
     }

@@ -82,33 +82,14 @@ fn settlements_take_effect_at_commit() {
     }
     fill(&mut client, &queue, &["5"]);
     client.send(channel, &ack(1));
-    client.send(
-        channel,
-        &BasicNack {
-            delivery_tag: 2,
-            multiple: false,
-            requeue: false,
-        },
-    );
+    client.send(channel, &BasicNack { delivery_tag: 2, multiple: false, requeue: false });
     client.call(channel, &prefetch(4));
     // Uncommitted settlements free no prefetch slots.
     assert_eq!(counts(&mut client, looking, &queue).0, 1);
     client.call(channel, &TxCommit::default());
     assert_eq!(client.delivery(channel).text(), "5");
-    client.call(
-        channel,
-        &BasicCancel {
-            consumer_tag: "t".into(),
-            ..Default::default()
-        },
-    );
-    client.send(
-        channel,
-        &BasicReject {
-            delivery_tag: 4,
-            requeue: true,
-        },
-    );
+    client.call(channel, &BasicCancel { consumer_tag: "t".into(), ..Default::default() });
+    client.send(channel, &BasicReject { delivery_tag: 4, requeue: true });
     client.call(channel, &prefetch(4));
     assert_eq!(counts(&mut client, looking, &queue).0, 0);
     client.call(channel, &TxCommit::default());
@@ -127,25 +108,13 @@ fn a_rollback_leaves_deliveries_unacked() {
     for _ in 0..3 {
         client.get(channel, &queue, false).expect("there are three");
     }
-    client.send(
-        channel,
-        &BasicAck {
-            delivery_tag: 2,
-            multiple: true,
-        },
-    );
+    client.send(channel, &BasicAck { delivery_tag: 2, multiple: true });
     client.call(channel, &TxRollback::default());
     // After the rollback the messages are unacked, not requeued, and their tags stay valid.
     assert_eq!(counts(&mut client, looking, &queue).0, 0);
     client.send(channel, &ack(2));
     client.call(channel, &TxCommit::default());
-    client.call(
-        channel,
-        &ChannelClose {
-            code: 200,
-            ..Default::default()
-        },
-    );
+    client.call(channel, &ChannelClose { code: 200, ..Default::default() });
     until_ready(&mut client, looking, &queue, 2);
     assert_eq!(drain(&mut client, looking, &queue), ["1", "3"]);
     client.close();
@@ -161,9 +130,7 @@ fn a_message_is_settled_once_in_a_transaction() {
     client.get(channel, &queue, false).expect("there is one");
     client.send(channel, &ack(1));
     client.send(channel, &ack(1));
-    client
-        .closed(channel)
-        .channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");
+    client.closed(channel).channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");
     // The uncommitted ack had no effect.
     until_ready(&mut client, looking, &queue, 1);
     client.close();
@@ -179,13 +146,7 @@ fn a_channel_that_closes_commits_nothing() {
     client.get(channel, &queue, false).expect("there is one");
     client.send(channel, &ack(1));
     client.publish(channel, "", &queue, &Properties::persistent(), b"new");
-    client.call(
-        channel,
-        &ChannelClose {
-            code: 200,
-            ..Default::default()
-        },
-    );
+    client.call(channel, &ChannelClose { code: 200, ..Default::default() });
     until_ready(&mut client, looking, &queue, 1);
     assert_eq!(drain(&mut client, looking, &queue), ["old"]);
     client.close();
@@ -197,11 +158,7 @@ fn messages_are_routed_at_publish_and_returned_at_commit() {
     let mut client = Client::connect(0);
     let (channel, looking) = (transactional(&mut client), client.channel());
     let queue = case.queue("late");
-    let mandatory = BasicPublish {
-        routing_key: queue.clone(),
-        mandatory: true,
-        ..Default::default()
-    };
+    let mandatory = BasicPublish { routing_key: queue.clone(), mandatory: true, ..Default::default() };
     client.publish_with(channel, &mandatory, &Properties::persistent(), b"too early");
     client.call(channel, &prefetch(0));
     client.call(looking, &durable(&queue));
@@ -229,11 +186,7 @@ fn a_queue_that_is_deleted_before_the_commit_fails_it() {
     client.call(channel, &prefetch(0));
     client.call(looking, &delete(&queue));
     let closed = client.refused(channel, &TxCommit::default());
-    let expected = if differs("tx-deleted-queue") {
-        (true, 506)
-    } else {
-        (false, 406)
-    };
+    let expected = if differs("tx-deleted-queue") { (true, 506) } else { (false, 406) };
     assert_eq!((closed.hard, closed.code), expected);
 }
 
@@ -243,10 +196,7 @@ fn a_message_that_its_queue_refuses_fails_the_commit() {
     let mut client = Client::connect(0);
     let (channel, looking) = (transactional(&mut client), client.channel());
     let (full, other) = (case.queue("full"), case.declared(&mut client, looking, "other"));
-    let arguments = Table(vec![
-        ("x-max-length".into(), Value::I32(1)),
-        ("x-overflow".into(), "reject-publish".into()),
-    ]);
+    let arguments = Table(vec![("x-max-length".into(), Value::I32(1)), ("x-overflow".into(), "reject-publish".into())]);
     client.call(looking, &with(&full, "classic", arguments));
     fill(&mut client, &full, &["first"]);
     client.publish(channel, "", &full, &Properties::persistent(), b"refused");

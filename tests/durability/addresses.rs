@@ -29,11 +29,7 @@ fn limits_and_listings_see_the_address_that_a_proxy_announces() {
         let mut socket = Socket::dial_to(&cluster.address(0));
         socket.send(b"PROXY TCP4 192.0.2.1 192.0.2.9 40000 5672\r\n");
         let response = plain(user, password);
-        Login {
-            response,
-            ..Login::default()
-        }
-        .attempt_over(socket)
+        Login { response, ..Login::default() }.attempt_over(socket)
     };
     assert!(from_afar("guest", "guest").is_err(), "guest is for this machine only");
     let _client = from_afar("app", "secret").expect("it may log in");

@@ -9,10 +9,7 @@ use crate::members::ctl;
 const QUEUE: &str = "alarms";
 
 fn next(connection: &mut Connection) -> Event {
-    connection
-        .next(PATIENCE)
-        .expect("the connection goes on")
-        .expect("something is said in time")
+    connection.next(PATIENCE).expect("the connection goes on").expect("something is said in time")
 }
 
 fn check(limits: (&str, &str), reason: &str) {
@@ -20,9 +17,7 @@ fn check(limits: (&str, &str), reason: &str) {
     // The publisher and the alarm are on different nodes.
     let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     connection.confirm(PATIENCE).expect("a channel takes confirm.select");
-    connection
-        .declare(QUEUE, "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    connection.declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
     cluster.kill(2);
     cluster.spawn_with(2, &[limits]);
     cluster.await_ready(2);
@@ -91,17 +86,11 @@ fn a_purge_gives_the_disk_space_back_without_further_traffic() {
     let cluster = cluster_with(&[(QUEUE, "quorum")]);
     let largest_mib = || {
         let files = |node| std::fs::read_dir(cluster.data(node).join("log")).expect("a store");
-        let size = |node| -> u64 {
-            files(node)
-                .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
-                .sum()
-        };
+        let size = |node| -> u64 { files(node).filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum() };
         (0..NODES).map(size).max().unwrap_or(0) >> 20
     };
     let body = |number: u64| {
-        (0..8_192)
-            .flat_map(|at: u64| (at ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes())
-            .collect()
+        (0..8_192).flat_map(|at: u64| (at ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()).collect()
     };
     publish(&mut publisher(&cluster, 0), QUEUE, (0..1_000).map(body));
     assert!(largest_mib() >= 60);

@@ -76,13 +76,7 @@ fn a_link_keeps_its_credit_and_deliveries_when_the_leader_dies_and_a_drain_is_an
     // A transient queue is lost with its node.
     let (mut old, mut unlucky) = (cluster.login(1).connect(), Client::connect(&cluster.login(0)));
     let (channel, queue) = (old.channel(), "transient".into());
-    old.call(
-        channel,
-        &QueueDeclare {
-            queue,
-            ..Default::default()
-        },
-    );
+    old.call(channel, &QueueDeclare { queue, ..Default::default() });
     let (lost, anonymous) = (unlucky.receiver("/queues/transient"), unlucky.sender(Value::Null));
     // The leader dies with the drains unanswered.
     cluster.freeze(1);
@@ -193,10 +187,7 @@ fn a_client_is_told_why_its_node_closes_it() {
     assert!(cluster.await_exit(0).success());
 
     silent.open["idle_time_out"].has(500u32);
-    silent.rest()[0].has_error(
-        "resource-limit-exceeded",
-        "no frame received from client within idle timeout",
-    );
+    silent.rest()[0].has_error("resource-limit-exceeded", "no frame received from client within idle timeout");
     surplus.rest()[1].has_error("not-allowed", "node connection limit (1) is reached");
     drop(only);
     cluster.finish();

@@ -44,14 +44,8 @@ fn connect(cluster: &Cluster, node: usize) -> Client {
 
 fn tool(cluster: &Cluster, node: usize, arguments: &[&str]) -> Command {
     let mut command = own(warren());
-    command
-        .args(["ctl", "--config"])
-        .arg(cluster.file(node))
-        .args(arguments);
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    command.args(["ctl", "--config"]).arg(cluster.file(node)).args(arguments);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
@@ -72,25 +66,16 @@ fn dead_letters_to(queue: &str, mut arguments: Table) -> Table {
 }
 
 fn at_least_once_to(queue: &str) -> Table {
-    let arguments = Table::from([
-        ("x-dead-letter-strategy", "at-least-once"),
-        ("x-overflow", "reject-publish"),
-    ]);
+    let arguments = Table::from([("x-dead-letter-strategy", "at-least-once"), ("x-overflow", "reject-publish")]);
     dead_letters_to(queue, arguments)
 }
 
 fn expiring(ttl_ms: u64) -> Properties {
-    Properties {
-        expiration: Some(ttl_ms.to_string()),
-        ..Properties::persistent()
-    }
+    Properties { expiration: Some(ttl_ms.to_string()), ..Properties::persistent() }
 }
 
 fn delayed(delay_ms: u64) -> Properties {
-    Properties {
-        headers: Some(Table::from([("x-delay", Value::I64(delay_ms as i64))])),
-        ..Properties::persistent()
-    }
+    Properties { headers: Some(Table::from([("x-delay", Value::I64(delay_ms as i64))])), ..Properties::persistent() }
 }
 
 fn declare_delayed_exchange(client: &mut Client, name: &str, queue: &str) {
@@ -107,10 +92,7 @@ fn read(client: &mut Client, queue: &str, start: Option<Value>) -> u16 {
     let channel = client.channel();
     client.call(channel, &prefetch(u16::MAX));
     let arguments = start.map_or_else(Table::default, |start| Table::from([("x-stream-offset", start)]));
-    let consume = BasicConsume {
-        arguments,
-        ..consume(queue, "")
-    };
+    let consume = BasicConsume { arguments, ..consume(queue, "") };
     client.call(channel, &consume);
     channel
 }
@@ -219,10 +201,7 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     let (file, bad) = (text(&file), text(&bad));
     let refused = |arguments: &[&str], why| assert_refused(&cluster, ALONE, arguments, why);
     let mut client = connect(&cluster, ALONE);
-    let retention = Table::from([
-        ("x-max-length-bytes", 2_000),
-        ("x-stream-max-segment-size-bytes", 1_000),
-    ]);
+    let retention = Table::from([("x-max-length-bytes", 2_000), ("x-stream-max-segment-size-bytes", 1_000)]);
     for (queue, kind, arguments) in [
         ("orders", "quorum", Table::default()),
         ("sections", "classic", Table::default()),
@@ -238,11 +217,7 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     client.publish(1, "recent", "", &Properties::persistent(), b"news");
     client.publish(1, "", "stuck", &expiring(0), b"unsent");
     client.call(1, &bind("orders", "amq.topic", "order.#"));
-    let urgent = Properties {
-        priority: Some(9),
-        user_id: Some("guest".into()),
-        ..Properties::persistent()
-    };
+    let urgent = Properties { priority: Some(9), user_id: Some("guest".into()), ..Properties::persistent() };
     client.publish(1, "", "orders", &Properties::persistent(), b"usual");
     client.publish(1, "amq.topic", "order.new", &urgent, b"urgent");
     client.confirmed(1);
@@ -256,17 +231,9 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     for number in 0..6 {
         fill(&mut client, "log", &[&format!("{number:01000}")]);
     }
-    let now_s = || {
-        SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .expect("it is after 1970")
-            .as_secs()
-    };
-    let await_second = |second| {
-        await_some("time passes", PATIENCE, || {
-            (now_s() >= second).then_some(()).ok_or_else(String::new)
-        })
-    };
+    let now_s = || SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_secs();
+    let await_second =
+        |second| await_some("time passes", PATIENCE, || (now_s() >= second).then_some(()).ok_or_else(String::new));
     let second = now_s() + 1;
     await_second(second);
     fill(&mut client, "log", &["last"]);
@@ -275,9 +242,7 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     client.publish(1, "", "brief", &expiring(3_000), b"brief");
     client.confirmed(1);
     ctl(&cluster, ALONE, &["backup", file, "-p", "/"]);
-    let verified = tool(&cluster, ALONE, &["backup", "--verify", file])
-        .output()
-        .expect("it runs");
+    let verified = tool(&cluster, ALONE, &["backup", "--verify", file]).output().expect("it runs");
     let expected = format!("{file} is whole: {} messages in 7 queues\n", 7 + stream.len());
     assert_eq!(String::from_utf8_lossy(&verified.stdout), expected);
 
@@ -288,18 +253,11 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     refused(&["restore", file, "-p", "nowhere"], "no vhost 'nowhere'");
     refused(&["restore", file, "--queue", "later"], "no durable queue 'later'");
     refused(&["restore", file, "--queue", "orders", "--as", "log"], "another type");
-    refused(
-        &["restore", file, "--queue", "orders", "--as", "amq.x"],
-        "'amq.x' in vhost '/' cannot be declared",
-    );
+    refused(&["restore", file, "--queue", "orders", "--as", "amq.x"], "'amq.x' in vhost '/' cannot be declared");
     ctl(&cluster, ALONE, &["restore", file, "--queue", "orders", "--as", "copy"]);
     assert_eq!(drain(&mut client, 1, "copy"), ["urgent", "usual"]);
     until_ready(&mut client, 1, "brief", 0);
-    ctl(
-        &cluster,
-        ALONE,
-        &["restore", file, "--queue", "brief", "--keep-expired"],
-    );
+    ctl(&cluster, ALONE, &["restore", file, "--queue", "brief", "--keep-expired"]);
     assert_eq!(drain(&mut client, 1, "brief"), ["brief"]);
 
     drop((client, other));
@@ -327,12 +285,7 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     assert_eq!(cluster.rows(ALONE, &["list_vhosts"]), Ok(Vec::new()));
 
     let mut restore = tool(&cluster, ALONE, &["restore", "-"]).spawn().expect("it runs");
-    restore
-        .stdin
-        .take()
-        .expect("it is a pipe")
-        .write_all(&whole)
-        .expect("it reads");
+    restore.stdin.take().expect("it is a pipe").write_all(&whole).expect("it reads");
     let output = restore.wait_with_output().expect("it ends");
     assert!(output.status.success(), "{output:?}");
     let mut client = connect(&cluster, ALONE);
@@ -343,15 +296,9 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     client.send(1, &ack(got.tag));
     assert_eq!(counts(&mut client, 1, "brief"), (0, 0));
     assert_eq!(read_stream(&mut client, "first".into()), stream);
-    assert_eq!(
-        read_stream(&mut client, Value::Timestamp(second)),
-        stream[stream.len() - 1..]
-    );
+    assert_eq!(read_stream(&mut client, Value::Timestamp(second)), stream[stream.len() - 1..]);
     let exchanges = cluster.rows(ALONE, &["list_exchanges", "name", "messages_delayed"]);
-    let later = exchanges
-        .expect("it lists")
-        .into_iter()
-        .find(|row| row["name"] == "later");
+    let later = exchanges.expect("it lists").into_iter().find(|row| row["name"] == "later");
     assert_eq!(later.expect("it is restored")["messages_delayed"], 1);
     client.call(1, &with("absent", "quorum", Table::default()));
     until_ready(&mut client, 1, "absent", 1);
@@ -379,11 +326,9 @@ fn a_restored_shovel_moves_nothing_until_it_is_restarted() {
     }
     set_shovel("restored", "from", "to");
     let mut await_consumers = |count| {
-        await_some("the shovel starts or stops", PATIENCE, || {
-            match counts(&mut client, 1, "from") {
-                (_, consumers) if consumers == count => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
+        await_some("the shovel starts or stops", PATIENCE, || match counts(&mut client, 1, "from") {
+            (_, consumers) if consumers == count => Ok(()),
+            other => Err(format!("{other:?}")),
         });
     };
     await_consumers(1);
@@ -413,10 +358,7 @@ fn a_restore_keeps_the_types_of_queues_and_arguments_and_says_what_it_leaves_as_
     client.call(1, &durable("plain"));
     client.call(1, &exchange("changed", "topic"));
     let headers = Table::from([("day", Value::Timestamp(7))]);
-    let binding = QueueBind {
-        arguments: headers.clone(),
-        ..bind("plain", "amq.headers", "")
-    };
+    let binding = QueueBind { arguments: headers.clone(), ..bind("plain", "amq.headers", "") };
     client.call(1, &binding);
     fill(&mut client, "plain", &["old"]);
     run(&["update_vhost_metadata", "/", "--default-queue-type", "stream"]);
@@ -429,21 +371,13 @@ fn a_restore_keeps_the_types_of_queues_and_arguments_and_says_what_it_leaves_as_
     run(&["delete_queue", "plain"]);
     run(&["delete_exchange", "changed", "--user", "guest"]);
     client.call(1, &exchange("changed", "direct"));
-    let restored = tool(&cluster, ALONE, &["restore", text(&file)])
-        .output()
-        .expect("it runs");
+    let restored = tool(&cluster, ALONE, &["restore", text(&file)]).output().expect("it runs");
     let said = String::from_utf8_lossy(&restored.stdout);
-    for note in [
-        "exchange 'changed' in vhost '/' exists with another type",
-        "was called 'original'",
-    ] {
+    for note in ["exchange 'changed' in vhost '/' exists with another type", "was called 'original'"] {
         assert!(said.contains(note), "{restored:?}");
     }
     assert!(run(&["list_global_parameters"]).contains("copy"));
-    let properties = Properties {
-        headers: Some(headers),
-        ..Properties::persistent()
-    };
+    let properties = Properties { headers: Some(headers), ..Properties::persistent() };
     client.publish(1, "amq.headers", "", &properties, b"new");
     client.confirmed(1);
     assert_eq!(drain(&mut client, 1, "plain"), ["old", "new"]);
@@ -485,20 +419,12 @@ fn a_slow_backup_keeps_what_is_settled_meanwhile_and_fails_if_a_leader_changes()
     cluster.lead(0, "large", 1);
 
     let backup = Stalled::start(&cluster);
-    assert_refused(
-        &cluster,
-        2,
-        &["backup", text(&file)],
-        "another backup is copying queue 'large'",
-    );
+    assert_refused(&cluster, 2, &["backup", text(&file)], "another backup is copying queue 'large'");
     cluster.lead(0, "large", 2);
     let output = backup.finish();
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(75), "{error}");
-    assert!(
-        error.contains("the leader of queue 'large' in vhost '/' changed"),
-        "{error}"
-    );
+    assert!(error.contains("the leader of queue 'large' in vhost '/' changed"), "{error}");
     assert!(!file.exists());
 
     let backup = Stalled::start(&cluster);
@@ -510,19 +436,14 @@ fn a_slow_backup_keeps_what_is_settled_meanwhile_and_fails_if_a_leader_changes()
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     fs::write(&file, output.stdout).expect("the directory can be written");
     let mut restore = tool(&cluster, 0, &["restore", "-"]);
-    let output = restore
-        .stdin(File::open(&file).expect("it was written"))
-        .output()
-        .expect("it runs");
+    let output = restore.stdin(File::open(&file).expect("it was written")).output().expect("it runs");
     assert!(output.status.success(), "{output:?}");
     assert!(drain(&mut client, 1, "large") == bodies);
 
     ctl(&cluster, 0, &["set_disk_free_limit", "1000000GB"]);
-    await_some("a disk alarm fails a backup", PATIENCE, || {
-        match cluster.ctl(0, &["backup", "/dev/null"]) {
-            Err(error) if error.contains("has a disk alarm") => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    await_some("a disk alarm fails a backup", PATIENCE, || match cluster.ctl(0, &["backup", "/dev/null"]) {
+        Err(error) if error.contains("has a disk alarm") => Ok(()),
+        other => Err(format!("{other:?}")),
     });
     drop(client);
     cluster.finish();

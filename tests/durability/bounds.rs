@@ -32,8 +32,7 @@ fn a_node_enforces_its_configured_limits() {
     let node = name(0);
     let text =
         format!("NOT_ALLOWED - number of channels opened on node '{node}' has reached the maximum allowed limit of 3");
-    two.refused(2, &ChannelOpen::default())
-        .connection_error_like(530, &[&text]);
+    two.refused(2, &ChannelOpen::default()).connection_error_like(530, &[&text]);
     let mut far = with_channels(&cluster, 1, 3);
     one.close();
     await_some("room for channels again", PATIENCE, || {
@@ -50,23 +49,17 @@ fn a_node_enforces_its_configured_limits() {
 
     // Without an explicit queue type the node's default applies; an explicit type overrides it.
     far.call(1, &durable("first"));
-    let classic = QueueDeclare {
-        arguments: Table::from([("x-queue-type", Value::from("classic"))]),
-        ..durable("first")
-    };
+    let classic =
+        QueueDeclare { arguments: Table::from([("x-queue-type", Value::from("classic"))]), ..durable("first") };
     let text = "PRECONDITION_FAILED - inequivalent arg 'x-queue-type' for queue 'first' in vhost '/': received 'classic' \
                 but current is 'quorum'";
     far.refused(1, &classic).channel_error::<QueueDeclare>(406, text);
     far.call(
         2,
-        &QueueDeclare {
-            arguments: Table::from([("x-queue-type", Value::from("classic"))]),
-            ..durable("second")
-        },
+        &QueueDeclare { arguments: Table::from([("x-queue-type", Value::from("classic"))]), ..durable("second") },
     );
     let text = "PRECONDITION_FAILED - cannot declare queue 'third': queue limit in cluster (2) is reached";
-    far.refused(3, &durable("third"))
-        .channel_error::<QueueDeclare>(406, text);
+    far.refused(3, &durable("third")).channel_error::<QueueDeclare>(406, text);
     // An existing queue can still be redeclared.
     far.call(2, &durable("first"));
 
@@ -74,15 +67,11 @@ fn a_node_enforces_its_configured_limits() {
     far.call(2, &exchange("eighth", "direct"));
     let channel = far.channel();
     let text = "PRECONDITION_FAILED - cannot declare exchange 'ninth' in vhost '/': exchange limit of 8 is reached";
-    far.refused(channel, &exchange("ninth", "direct"))
-        .channel_error::<ExchangeDeclare>(406, text);
+    far.refused(channel, &exchange("ninth", "direct")).channel_error::<ExchangeDeclare>(406, text);
     far.call(2, &exchange("eighth", "direct"));
 
     let refused = cluster.ctl(0, &["add_vhost", "more"]).expect_err("one is enough");
-    assert!(
-        refused.contains("cannot create vhost 'more': vhost limit of 1 is reached"),
-        "{refused}"
-    );
+    assert!(refused.contains("cannot create vhost 'more': vhost limit of 1 is reached"), "{refused}");
 
     far.call(2, &consume("first", "one"));
     far.refused(2, &consume("first", "two"))

@@ -89,10 +89,7 @@ fn await_growth(cluster: &Cluster, node: usize, queues: &[&str]) {
 fn take_all(cluster: &Cluster, queue: &str, source: &str) -> Vec<Receipt> {
     let (mut client, channel) = connect(cluster, 0);
     let (ready, _) = counts(&mut client, channel, queue);
-    let consume = BasicConsume {
-        no_ack: true,
-        ..consume(queue, "")
-    };
+    let consume = BasicConsume { no_ack: true, ..consume(queue, "") };
     client.call(channel, &consume);
     let take = |_| {
         let delivery = client.delivery(channel);
@@ -122,10 +119,9 @@ fn nothing_confirmed_is_lost_and_repeats_are_marked_while_nodes_of_both_clusters
         }
         client.call(channel, &bind(queue, EXCHANGE, queue));
     }
-    for (cluster, queue, source, destination) in [
-        (&from, "pushed", json!("amqp://"), uris(&to)),
-        (&to, "pulled", uris(&from), json!("amqp://")),
-    ] {
+    for (cluster, queue, source, destination) in
+        [(&from, "pushed", json!("amqp://"), uris(&to)), (&to, "pulled", uris(&from), json!("amqp://"))]
+    {
         let shovel = json!({
             "src-uri": source, "src-queue": queue, "dest-uri": destination, "dest-queue": queue,
             "src-prefetch-count": PREFETCH, "reconnect-delay": 1,
@@ -153,11 +149,7 @@ fn nothing_confirmed_is_lost_and_repeats_are_marked_while_nodes_of_both_clusters
     let receipts = QUEUES.into_iter().flat_map(|queue| take_all(&to, queue, queue));
     history.receipts = receipts.map(|receipt| vec![receipt]).collect();
     assert_kept("three bridges, six kills", &history);
-    for (cluster, command) in [
-        (&from, "shovel_status"),
-        (&to, "shovel_status"),
-        (&to, "federation_status"),
-    ] {
+    for (cluster, command) in [(&from, "shovel_status"), (&to, "shovel_status"), (&to, "federation_status")] {
         let rows = cluster.rows(0, &[command]).expect("a whole cluster answers");
         assert_eq!(rows.len(), 1, "{rows:?}");
     }
@@ -186,21 +178,14 @@ fn a_shovel_between_local_durable_queues_goes_on_at_once_and_repeats_nothing() {
         cluster.kill(leader);
         let killed = Instant::now();
         await_growth(&cluster, (leader + 1) % NODES, &["target"]);
-        println!(
-            "{} led {queue}; the shovel went on within {:.1?}",
-            name(leader),
-            killed.elapsed()
-        );
+        println!("{} led {queue}; the shovel went on within {:.1?}", name(leader), killed.elapsed());
         cluster.start_node(leader);
     }
     let (history, _) = load.finish(&cluster, &["source"], PATIENCE);
     let receipts = take_all(&cluster, "target", "source");
     let distinct: BTreeSet<_> = receipts.iter().map(|receipt| receipt.key).collect();
     assert_eq!(receipts.len(), distinct.len(), "the shovel repeated messages");
-    let history = History {
-        receipts: vec![receipts],
-        ..history
-    };
+    let history = History { receipts: vec![receipts], ..history };
     assert_kept("a local shovel, four kills", &history);
     cluster.finish();
 }
@@ -278,10 +263,7 @@ fn three_clusters_in_a_ring_get_each_message_once() {
     a.publish(*channel, "ring", "b", &Properties::persistent(), b"by way of c");
     let (far, _) = b.until("two hops", |b| b.get(*channel, "q", true));
     let headers = far.content.properties().headers.unwrap_or_default();
-    assert!(
-        matches!(headers.get("x-received-from"), Some(Value::Array(hops)) if hops.len() == 2),
-        "{headers:?}"
-    );
+    assert!(matches!(headers.get("x-received-from"), Some(Value::Array(hops)) if hops.len() == 2), "{headers:?}");
     // Bindings do not go around either: each key is bound once for the own queue and for each other cluster's.
     for cluster in &ring {
         let rows = cluster.rows(0, &["list_bindings", "source_name"]).expect("it answers");
@@ -324,18 +306,8 @@ fn a_shovel_over_tls_checks_its_peer_and_logs_in_with_a_certificate() {
         ("external", "nobody:nothing", external, true),
         ("unverified", "guest:guest", "verify=verify_none".into(), true),
         ("system's roots", "guest:guest", String::new(), false),
-        (
-            "other authority",
-            "guest:guest",
-            format!("cacertfile={guest}.pem"),
-            false,
-        ),
-        (
-            "other name",
-            "guest:guest",
-            format!("{trusted}&server_name_indication=other"),
-            false,
-        ),
+        ("other authority", "guest:guest", format!("cacertfile={guest}.pem"), false),
+        ("other name", "guest:guest", format!("{trusted}&server_name_indication=other"), false),
     ] {
         source.call(channel, &durable(queue));
         target.call(channel, &durable(queue));

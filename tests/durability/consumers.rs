@@ -39,78 +39,47 @@ fn deliveries(connection: &mut Connection, count: usize) -> Vec<Delivery> {
 fn await_empty(cluster: &Cluster, node: usize) {
     await_some("the queue is empty", PATIENCE, || {
         let row = cluster.queue(node, QUEUE)?;
-        if row["state"] == "running" && row["messages"] == 0 {
-            Ok(())
-        } else {
-            Err(row.to_string())
-        }
+        if row["state"] == "running" && row["messages"] == 0 { Ok(()) } else { Err(row.to_string()) }
     });
 }
 
 fn numbers(deliveries: &[Delivery]) -> Vec<u64> {
-    deliveries
-        .iter()
-        .map(|delivery| receipt(QUEUE, delivery).key.1)
-        .collect()
+    deliveries.iter().map(|delivery| receipt(QUEUE, delivery).key.1).collect()
 }
 
 /// Tests redelivery after a consumer's node is killed. `at` picks that node, given the queue's leader.
 fn consumer_dies(what: &str, kind: &str, at: impl Fn(usize) -> usize) {
     let mut cluster = Cluster::start();
-    open(&cluster, 0)
-        .declare(QUEUE, kind, PATIENCE)
-        .expect("a whole cluster declares");
+    open(&cluster, 0).declare(QUEUE, kind, PATIENCE).expect("a whole cluster declares");
     let leader = cluster.leader(0, QUEUE);
     let node = at(leader);
-    let other = (0..NODES)
-        .find(|other| *other != node && *other != leader)
-        .expect("three nodes");
+    let other = (0..NODES).find(|other| *other != node && *other != leader).expect("three nodes");
     let mut publisher = publisher(&cluster, other);
     let (held, count) = (HELD as u64, 2 * HELD as u64);
     publish_these(&mut publisher, 0..count);
 
     let mut dying = open(&cluster, node);
-    dying
-        .consume(QUEUE, HELD as u16, PATIENCE)
-        .expect("a whole cluster serves consumers");
+    dying.consume(QUEUE, HELD as u16, PATIENCE).expect("a whole cluster serves consumers");
     let first = deliveries(&mut dying, HELD);
     assert_eq!(numbers(&first), Vec::from_iter(0..held));
-    assert!(
-        first.iter().all(|delivery| !delivery.redelivered),
-        "{what}: a first delivery is flagged"
-    );
+    assert!(first.iter().all(|delivery| !delivery.redelivered), "{what}: a first delivery is flagged");
 
     let mut living = open(&cluster, other);
-    living
-        .consume(QUEUE, 0, PATIENCE)
-        .expect("a whole cluster serves consumers");
+    living.consume(QUEUE, 0, PATIENCE).expect("a whole cluster serves consumers");
     let fresh = deliveries(&mut living, HELD);
     assert_eq!(numbers(&fresh), Vec::from_iter(held..count));
     let killed = Instant::now();
     cluster.kill(node);
     let returned = deliveries(&mut living, HELD);
     let took = killed.elapsed();
-    assert_eq!(
-        numbers(&returned),
-        Vec::from_iter(0..held),
-        "{what}: not what the dead consumer held"
-    );
-    assert!(
-        returned.iter().all(|delivery| delivery.redelivered),
-        "{what}: redelivered without the flag"
-    );
-    let tags = Tags {
-        tag: returned[HELD - 1].tag,
-        multiple: true,
-    };
+    assert_eq!(numbers(&returned), Vec::from_iter(0..held), "{what}: not what the dead consumer held");
+    assert!(returned.iter().all(|delivery| delivery.redelivered), "{what}: redelivered without the flag");
+    let tags = Tags { tag: returned[HELD - 1].tag, multiple: true };
     living.ack(tags).expect("the consumer's node lives");
     await_empty(&cluster, other);
     let more = living.next(QUIET).expect("the consumer's node lives");
     assert_eq!(more, None, "{what}: delivered once too often");
-    println!(
-        "{what}: {HELD} unacked messages of a dead consumer were back after {:.2} s",
-        took.as_secs_f32()
-    );
+    println!("{what}: {HELD} unacked messages of a dead consumer were back after {:.2} s", took.as_secs_f32());
     drop((publisher, living));
     cluster.start_node(node);
     cluster.await_healthy();
@@ -132,13 +101,9 @@ fn a_quick_worker_gets_each_job_once_and_in_order_while_leaders_are_killed() {
     const JOBS: u64 = 1_000;
     let mut cluster = Cluster::start();
     let mut worker = open(&cluster, 0);
-    worker
-        .declare(QUEUE, "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    worker.declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
     publish_these(&mut publisher(&cluster, 0), 0..2 * JOBS);
-    worker
-        .consume(QUEUE, 1, PATIENCE)
-        .expect("a whole cluster serves consumers");
+    worker.consume(QUEUE, 1, PATIENCE).expect("a whole cluster serves consumers");
     for (leader, first) in [(1, 0), (2, JOBS)] {
         cluster.lead(0, QUEUE, leader);
         for job in first..first + JOBS {
@@ -162,16 +127,12 @@ fn a_quick_worker_gets_each_job_once_and_in_order_while_leaders_are_killed() {
 /// Takes the leader down and restores it with the given functions.
 fn leader_changes(what: &str, kind: &str, take: impl Fn(&mut Cluster, usize), back: impl Fn(&mut Cluster, usize)) {
     let mut cluster = Cluster::start();
-    open(&cluster, 0)
-        .declare(QUEUE, kind, PATIENCE)
-        .expect("a whole cluster declares");
+    open(&cluster, 0).declare(QUEUE, kind, PATIENCE).expect("a whole cluster declares");
     let leader = cluster.leader(0, QUEUE);
     let (at, other) = ((leader + 1) % NODES, (leader + 2) % NODES);
     let mut publisher = publisher(&cluster, other);
     let mut consumer = open(&cluster, at);
-    consumer
-        .consume(QUEUE, 100, PATIENCE)
-        .expect("a whole cluster serves consumers");
+    consumer.consume(QUEUE, 100, PATIENCE).expect("a whole cluster serves consumers");
     let held = HELD as u64;
     let mut receipts = Vec::new();
 
@@ -185,60 +146,28 @@ fn leader_changes(what: &str, kind: &str, take: impl Fn(&mut Cluster, usize), ba
     let after = deliveries(&mut consumer, HELD);
     let delivered = gone.elapsed();
     for delivery in &before {
-        let tags = Tags {
-            tag: delivery.tag,
-            multiple: false,
-        };
+        let tags = Tags { tag: delivery.tag, multiple: false };
         consumer.ack(tags).expect("the consumer's node lives");
     }
-    let tags = Tags {
-        tag: after[HELD - 1].tag,
-        multiple: true,
-    };
+    let tags = Tags { tag: after[HELD - 1].tag, multiple: true };
     consumer.ack(tags).expect("the consumer's node lives");
     await_empty(&cluster, at);
     back(&mut cluster, leader);
     cluster.await_healthy();
     publish_these(&mut publisher, 2 * held..3 * held);
     let last = deliveries(&mut consumer, HELD);
-    let tags = Tags {
-        tag: last[HELD - 1].tag,
-        multiple: true,
-    };
+    let tags = Tags { tag: last[HELD - 1].tag, multiple: true };
     consumer.ack(tags).expect("the consumer's node lives");
     await_empty(&cluster, at);
-    assert_eq!(
-        consumer.next(QUIET).expect("the consumer's node lives"),
-        None,
-        "{what}: the consumer noticed"
-    );
+    assert_eq!(consumer.next(QUIET).expect("the consumer's node lives"), None, "{what}: the consumer noticed");
     let consumers = cluster.queue(at, QUEUE).map(|row| row["consumers"].clone());
     assert_eq!(consumers, Ok(1.into()), "{what}: consumers at the end");
 
-    receipts.extend(
-        before
-            .iter()
-            .chain(&after)
-            .chain(&last)
-            .map(|delivery| receipt(QUEUE, delivery)),
-    );
-    let sendings = (0..3 * held)
-        .map(|message| Sending {
-            message,
-            channel: 0,
-            confirmed: true,
-        })
-        .collect();
-    let history = History {
-        sendings: [(0, sendings)].into(),
-        receipts: vec![receipts],
-    };
+    receipts.extend(before.iter().chain(&after).chain(&last).map(|delivery| receipt(QUEUE, delivery)));
+    let sendings = (0..3 * held).map(|message| Sending { message, channel: 0, confirmed: true }).collect();
+    let history = History { sendings: [(0, sendings)].into(), receipts: vec![receipts] };
     let account = assert_kept(what, &history);
-    assert_eq!(
-        (account.delivered, account.redelivered),
-        (3 * HELD, 0),
-        "{what}: delivered again"
-    );
+    assert_eq!((account.delivered, account.redelivered), (3 * HELD, 0), "{what}: delivered again");
     println!(
         "{what}: {} led; confirms again after {:.2} s, deliveries after {:.2} s",
         name(leader),
@@ -275,24 +204,18 @@ fn unacked_messages_of_a_consumer_on_an_unreachable_node_are_redelivered_after_t
         ]),
         ..Default::default()
     };
-    open(&cluster, 0)
-        .call(&declare, PATIENCE)
-        .expect("a whole cluster declares");
+    open(&cluster, 0).call(&declare, PATIENCE).expect("a whole cluster declares");
     let leader = cluster.leader(0, QUEUE);
     let (node, other) = ((leader + 1) % NODES, (leader + 2) % NODES);
     let mut publisher = publisher(&cluster, other);
     let held = HELD as u64;
     publish_these(&mut publisher, 0..held);
     let mut silent = open(&cluster, node);
-    silent
-        .consume(QUEUE, HELD as u16, PATIENCE)
-        .expect("a whole cluster serves consumers");
+    silent.consume(QUEUE, HELD as u16, PATIENCE).expect("a whole cluster serves consumers");
     let first = deliveries(&mut silent, HELD);
     assert_eq!(numbers(&first), Vec::from_iter(0..held));
     let mut living = open(&cluster, other);
-    living
-        .consume(QUEUE, 0, PATIENCE)
-        .expect("a whole cluster serves consumers");
+    living.consume(QUEUE, 0, PATIENCE).expect("a whole cluster serves consumers");
     let began = Instant::now();
     cluster.freeze(node);
     let returned = deliveries(&mut living, HELD);
@@ -306,22 +229,14 @@ fn unacked_messages_of_a_consumer_on_an_unreachable_node_are_redelivered_after_t
         Some(Event::Cancelled(_)) => {}
         other => panic!("instead of the consumer's end: {other:?}"),
     }
-    let all = |deliveries: &[Delivery]| Tags {
-        tag: deliveries[HELD - 1].tag,
-        multiple: true,
-    };
+    let all = |deliveries: &[Delivery]| Tags { tag: deliveries[HELD - 1].tag, multiple: true };
     silent.ack(all(&first)).expect("its connection goes on");
-    silent
-        .declare("another", "quorum", PATIENCE)
-        .expect("its connection goes on");
+    silent.declare("another", "quorum", PATIENCE).expect("its connection goes on");
     let row = cluster.queue(other, QUEUE).expect("a whole cluster lists");
     assert_eq!(row["messages"], held, "{row}");
     living.ack(all(&returned)).expect("the consumer's node lives");
     await_empty(&cluster, other);
-    println!(
-        "a second and {:.2} s until a silent node's messages were back",
-        took.as_secs_f32() - 1.0
-    );
+    println!("a second and {:.2} s until a silent node's messages were back", took.as_secs_f32() - 1.0);
     drop((publisher, silent, living));
     cluster.finish();
 }

@@ -25,9 +25,7 @@ fn state(cluster: &Cluster, node: usize, queue: &str) -> Result<(String, String)
 fn await_crash(cluster: &Cluster, node: usize, queue: &str) -> u64 {
     await_some("the queue has crashed", PATIENCE, || {
         let (state, reason) = state(cluster, node, queue)?;
-        let entry = reason
-            .strip_prefix("log entry ")
-            .and_then(|rest| rest.split(':').next());
+        let entry = reason.strip_prefix("log entry ").and_then(|rest| rest.split(':').next());
         match entry.and_then(|entry| entry.parse().ok()) {
             Some(entry) if state == "crashed" => Ok(entry),
             _ => Err(format!("state {state:?}, reason {reason:?}")),
@@ -43,11 +41,7 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
     for queue in ["sick", "healthy"] {
         bystander.declare(queue, "quorum", PATIENCE).expect("it serves");
     }
-    publish(
-        &mut bystander,
-        "sick",
-        (0..3).map(|number| format!("{number}").into_bytes()),
-    );
+    publish(&mut bystander, "sick", (0..3).map(|number| format!("{number}").into_bytes()));
 
     // The publisher of the poison message is told why its connection is closed.
     let mut careless = publisher(&cluster, 1);
@@ -60,25 +54,14 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
         }
     };
     let text = "queue 'sick' in vhost '/' has crashed and failed to restart";
-    assert!(
-        matches!(&end, End::Closed { code: 541, text: found } if found.contains(text)),
-        "{end}"
-    );
+    assert!(matches!(&end, End::Closed { code: 541, text: found } if found.contains(text)), "{end}");
     let entry = await_crash(&cluster, 2, "sick");
     let status = ctl(&cluster, 0, &["quorum_status", "sick"]);
     assert!(status.contains("crashed: log entry"), "{status}");
 
     // Other queues keep working, even on a connection that has used the crashed queue.
-    publish(
-        &mut bystander,
-        "healthy",
-        (0..100).map(|number| format!("{number}").into_bytes()),
-    );
-    assert_eq!(
-        (0..NODES).map(|node| cluster.pid(node)).collect::<Vec<_>>(),
-        pids,
-        "no node ended"
-    );
+    publish(&mut bystander, "healthy", (0..100).map(|number| format!("{number}").into_bytes()));
+    assert_eq!((0..NODES).map(|node| cluster.pid(node)).collect::<Vec<_>>(), pids, "no node ended");
 
     // A publish on a new connection is nacked immediately, and the connection stays open.
     let mut late = publisher(&cluster, 2);
@@ -86,10 +69,7 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
     let event = late.next(PATIENCE).expect("the connection stays open");
     assert!(matches!(event, Some(Event::Nacked(_))), "{event:?}");
     let refusal = late.consume("sick", 1, PATIENCE).expect_err("nobody can consume");
-    assert!(
-        matches!(&refusal, End::Closed { code: 404, text: found } if found.contains(text)),
-        "{refusal}"
-    );
+    assert!(matches!(&refusal, End::Closed { code: 404, text: found } if found.contains(text)), "{refusal}");
 
     // After a restart, the queue crashes on the same entry.
     cluster.kill(1);
@@ -97,22 +77,9 @@ fn a_queue_that_crashes_stops_alone_until_its_entry_is_skipped() {
     assert_eq!(await_crash(&cluster, 1, "sick"), entry);
     refused(&cluster, 0, &["resume_queue", "sick"], "has crashed again: log entry");
     let other = (entry + 1).to_string();
-    refused(
-        &cluster,
-        0,
-        &["resume_queue", "sick", "--skip-entry", &other],
-        "has crashed on log entry",
-    );
-    ctl(
-        &cluster,
-        0,
-        &["resume_queue", "sick", "--skip-entry", &entry.to_string()],
-    );
-    publish(
-        &mut bystander,
-        "sick",
-        (3..6).map(|number| format!("{number}").into_bytes()),
-    );
+    refused(&cluster, 0, &["resume_queue", "sick", "--skip-entry", &other], "has crashed on log entry");
+    ctl(&cluster, 0, &["resume_queue", "sick", "--skip-entry", &entry.to_string()]);
+    publish(&mut bystander, "sick", (3..6).map(|number| format!("{number}").into_bytes()));
 
     // The entry stays skipped after a full cluster restart, under any leader.
     cluster.kill_all(&[0, 1, 2]);
@@ -145,11 +112,7 @@ fn a_crashed_queue_can_be_deleted_and_declared_again() {
 fn a_transient_queue_that_crashes_is_deleted_and_its_publish_nacked() {
     let cluster = Cluster::start_with(&[("WARREN_TEST_PANICS_ON", POISON)]);
     let mut connection = publisher(&cluster, 0);
-    let declare = QueueDeclare {
-        queue: "sick".to_owned(),
-        exclusive: true,
-        ..QueueDeclare::default()
-    };
+    let declare = QueueDeclare { queue: "sick".to_owned(), exclusive: true, ..QueueDeclare::default() };
     connection.call(&declare, PATIENCE).expect("it serves");
     connection.publish("sick", POISON.as_bytes()).expect("it is written");
     let event = connection.next(PATIENCE).expect("the connection stays open");
@@ -172,10 +135,7 @@ fn a_connection_that_crashes_ends_alone_and_returns_its_messages() {
     let mut victim = cluster.login(0).connect();
     let channel = victim.channel();
     assert!(victim.get(channel, "held", false).is_some());
-    let poison = ConnectionUpdateSecret {
-        secret: POISON.as_bytes().to_vec(),
-        reason: String::new(),
-    };
+    let poison = ConnectionUpdateSecret { secret: POISON.as_bytes().to_vec(), reason: String::new() };
     victim.send(0, &poison);
     assert_eq!(victim.ended(), amqp::End::Dropped);
 
@@ -195,18 +155,14 @@ fn an_entry_that_breaks_the_metadata_can_be_skipped() {
     publish(&mut connection, "healthy", [b"kept".to_vec()]);
     let leader = await_some("the metadata have a leader", PATIENCE, || {
         let rows = cluster.rows(0, &["metadata_store_status"])?;
-        let leads = |node: &usize| {
-            rows.iter()
-                .any(|row| row["Raft State"] == "leader" && row["Node Name"] == name(*node))
-        };
+        let leads =
+            |node: &usize| rows.iter().any(|row| row["Raft State"] == "leader" && row["Node Name"] == name(*node));
         (0..NODES).find(leads).ok_or_else(|| format!("{rows:?}"))
     });
     assert!(cluster.ctl(leader, &["add_vhost", POISON]).is_err());
     assert_eq!(cluster.await_exit(leader).code(), Some(70));
     let log = cluster.log(leader);
-    let (_, advice) = log
-        .split_once("cluster.skip_metadata_entries")
-        .expect("the log names the option");
+    let (_, advice) = log.split_once("cluster.skip_metadata_entries").expect("the log names the option");
     let (list, _) = advice.split_once(']').expect("and the entry");
     for node in 0..NODES {
         if cluster.runs(node) {

@@ -18,15 +18,11 @@ const ALONE: Duration = Duration::from_secs(5);
 
 fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
     let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a majority serves");
-    connection
-        .declare(QUEUE, "quorum", PATIENCE)
-        .expect("a majority declares");
+    connection.declare(QUEUE, "quorum", PATIENCE).expect("a majority declares");
     connection.confirm(PATIENCE).expect("a majority serves");
     for number in numbers {
         // Publish one at a time, so that each message is a separate write on every disk.
-        connection
-            .publish(QUEUE, &body(QUEUE, (0, number)))
-            .expect("a majority serves");
+        connection.publish(QUEUE, &body(QUEUE, (0, number))).expect("a majority serves");
         match connection.next(PATIENCE).expect("a majority serves") {
             Some(Event::Confirmed(_)) => {}
             other => panic!("instead of a confirm: {other:?}"),
@@ -39,17 +35,8 @@ fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
 #[track_caller]
 fn all_there(what: &str, cluster: &Cluster, node: usize, count: u64) {
     let receipts = take_until_empty(cluster, node, QUEUE, 100);
-    let sendings = (0..count)
-        .map(|message| Sending {
-            message,
-            channel: 0,
-            confirmed: true,
-        })
-        .collect();
-    let history = History {
-        sendings: [(0, sendings)].into(),
-        receipts: vec![receipts],
-    };
+    let sendings = (0..count).map(|message| Sending { message, channel: 0, confirmed: true }).collect();
+    let history = History { sendings: [(0, sendings)].into(), receipts: vec![receipts] };
     assert_kept(what, &history);
 }
 
@@ -139,9 +126,7 @@ fn a_node_recovers_from_a_truncated_or_missing_log() {
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
         fs::write(log(cluster), &bytes[..used / 2]).expect("the store can be written");
     });
-    one_of_three("log, missing", |cluster| {
-        fs::remove_file(log(cluster)).expect("it exists")
-    });
+    one_of_three("log, missing", |cluster| fs::remove_file(log(cluster)).expect("it exists"));
 }
 
 #[test]
@@ -221,11 +206,7 @@ fn forgetful(what: &str, injure: impl Fn(&Cluster)) {
     while cluster.runs(1) && Instant::now() < deadline && cluster.is_ready(1).is_err() {
         pause();
     }
-    println!(
-        "{what}: without {}: {}",
-        name(0),
-        if cluster.runs(1) { "runs" } else { "refused" }
-    );
+    println!("{what}: without {}: {}", name(0), if cluster.runs(1) { "runs" } else { "refused" });
     cluster.start_node(0);
     cluster.await_ready(2);
     all_there(what, &cluster, 0, COUNT);

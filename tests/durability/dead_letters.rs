@@ -18,9 +18,7 @@ const EACH: u64 = 400;
 fn publish(connection: &mut Connection, messages: u64) {
     for _ in 0..messages {
         let body = (connection.published() + 1).to_string();
-        connection
-            .publish(SOURCE, body.as_bytes())
-            .expect("its node is not killed");
+        connection.publish(SOURCE, body.as_bytes()).expect("its node is not killed");
     }
 }
 
@@ -60,11 +58,7 @@ fn each_dead_letter_arrives_once_across_leader_changes() {
         cluster.kill(node);
         publish(&mut connection, EACH / 2);
         await_confirms(&mut connection, before);
-        println!(
-            "round {round}: {} killed, {} confirmed",
-            name(node),
-            connection.published()
-        );
+        println!("round {round}: {} killed, {} confirmed", name(node), connection.published());
         cluster.start_node(node);
         cluster.await_healthy();
     }
@@ -76,11 +70,7 @@ fn each_dead_letter_arrives_once_across_leader_changes() {
     for queue in [SOURCE, TARGET] {
         await_some(&format!("{queue} is empty"), PATIENCE, || {
             let row = cluster.queue(0, queue)?;
-            if row["messages"] == 0 {
-                Ok(())
-            } else {
-                Err(row.to_string())
-            }
+            if row["messages"] == 0 { Ok(()) } else { Err(row.to_string()) }
         });
     }
     println!("{total} dead letters in {:.1} s", began.elapsed().as_secs_f32());

@@ -26,12 +26,8 @@ fn declare(cluster: &Cluster, node: usize, exchange: &str) {
         ..Default::default()
     };
     connection.call(&declare, PATIENCE).expect("a whole cluster declares");
-    let bind = QueueBind {
-        queue: TARGET.into(),
-        exchange: exchange.into(),
-        routing_key: "k".into(),
-        ..Default::default()
-    };
+    let bind =
+        QueueBind { queue: TARGET.into(), exchange: exchange.into(), routing_key: "k".into(), ..Default::default() };
     connection.call(&bind, PATIENCE).expect("a whole cluster binds");
     connection.close(PATIENCE).expect("a whole cluster closes");
 }
@@ -41,9 +37,7 @@ fn each_delayed_message_arrives_once_and_on_time_across_leader_changes() {
     let mut cluster = Cluster::start();
     let began = Instant::now();
     let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    connection
-        .declare(TARGET, "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    connection.declare(TARGET, "quorum", PATIENCE).expect("a whole cluster declares");
     connection.confirm(PATIENCE).expect("confirms");
     for round in 0..ROUNDS {
         // Clients use only the first node. The others lead in turn, and are killed while they hold delayed messages.
@@ -54,17 +48,12 @@ fn each_delayed_message_arrives_once_and_on_time_across_leader_changes() {
         for number in 0..EACH {
             let delay = DELAY_MS + 2 * number;
             let properties = Properties {
-                headers: Some(Table::from([(
-                    "x-delay",
-                    Value::I64(i64::try_from(delay).expect("small")),
-                )])),
+                headers: Some(Table::from([("x-delay", Value::I64(i64::try_from(delay).expect("small")))])),
                 ..Properties::persistent()
             };
             let due_ms = u64::try_from(began.elapsed().as_millis()).expect("a short test") + delay;
             let body = format!("{} {due_ms}", connection.published() + 1);
-            connection
-                .publish_to(&exchange, "k", &properties, body.as_bytes())
-                .expect("its node is not killed");
+            connection.publish_to(&exchange, "k", &properties, body.as_bytes()).expect("its node is not killed");
         }
         await_confirms(&mut connection, before);
         cluster.kill(victim);
@@ -79,14 +68,9 @@ fn each_delayed_message_arrives_once_and_on_time_across_leader_changes() {
     let total = connection.published();
     take_each_once(&mut connection, TARGET, total, |delivery| {
         let text = String::from_utf8_lossy(&delivery.body).into_owned();
-        let mut numbers = text
-            .split(' ')
-            .map(|word| word.parse::<u64>().expect("numbers were published"));
+        let mut numbers = text.split(' ').map(|word| word.parse::<u64>().expect("numbers were published"));
         let (number, due_ms) = (numbers.next().expect("two"), numbers.next().expect("two"));
-        assert!(
-            began.elapsed() >= Duration::from_millis(due_ms),
-            "{number} came before its time"
-        );
+        assert!(began.elapsed() >= Duration::from_millis(due_ms), "{number} came before its time");
         number
     });
     println!("{total} delayed messages in {:.1} s", began.elapsed().as_secs_f32());

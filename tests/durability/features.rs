@@ -76,9 +76,7 @@ impl World {
     /// Polls the queue until it returns a message.
     #[track_caller]
     fn next(&mut self, channel: u16, queue: &str) -> warren_tests::amqp::Delivery {
-        self.client.until("a message", |client| {
-            client.get(channel, queue, false).map(|(delivery, _)| delivery)
-        })
+        self.client.until("a message", |client| client.get(channel, queue, false).map(|(delivery, _)| delivery))
     }
 
     /// Drains the ready messages.
@@ -103,17 +101,11 @@ fn plain() -> Properties {
 }
 
 fn reject(tag: u64) -> BasicReject {
-    BasicReject {
-        delivery_tag: tag,
-        requeue: true,
-    }
+    BasicReject { delivery_tag: tag, requeue: true }
 }
 
 fn letters_to(target: &str) -> [(&'static str, Value); 2] {
-    [
-        ("x-dead-letter-exchange", Value::from("")),
-        ("x-dead-letter-routing-key", Value::from(target)),
-    ]
+    [("x-dead-letter-exchange", Value::from("")), ("x-dead-letter-routing-key", Value::from(target))]
 }
 
 #[test]
@@ -168,11 +160,9 @@ fn pending_ttls_timeouts_and_delays_survive_the_leaders_death() {
         assert_eq!(world.drain(queue), [""; 0], "{queue}");
     }
     // The queue expires under any leader. Poll with `ctl`, because checking over AMQP would count as a use.
-    await_some("the unused queue is gone", PATIENCE, || {
-        match world.cluster.queue(HOME, &unused) {
-            Ok(row) => Err(row.to_string()),
-            Err(_) => Ok(()),
-        }
+    await_some("the unused queue is gone", PATIENCE, || match world.cluster.queue(HOME, &unused) {
+        Ok(row) => Err(row.to_string()),
+        Err(_) => Ok(()),
     });
     not_before(began, "the end of the unused queue");
     world.finish();
@@ -187,14 +177,8 @@ fn delivery_counts_priorities_and_deduplication_keys_survive_the_leaders_death()
     let levels = world.queue("levels", &[]);
     let single = world.queue("unique", &[("x-message-deduplication", Value::from(true))]);
 
-    let of = |priority| Properties {
-        priority: Some(priority),
-        ..plain()
-    };
-    let keyed = || Properties {
-        headers: Some(Table::from([("x-deduplication-header", "a")])),
-        ..plain()
-    };
+    let of = |priority| Properties { priority: Some(priority), ..plain() };
+    let keyed = || Properties { headers: Some(Table::from([("x-deduplication-header", "a")])), ..plain() };
     world.fill(&levels, &[("1", of(1)), ("9", of(9)), ("5", of(5)), ("10", of(9))]);
     world.fill(&single, &[("first", keyed())]);
     world.fill(&limited, &[("fails", plain())]);
@@ -251,10 +235,7 @@ fn an_open_transaction_is_committed_whole_or_not_at_all() {
     world.client.call(dropped, &TxRollback::default());
     world.client.call(committed, &TxCommit::default());
     for channel in [dropped, abandoned] {
-        let close = ChannelClose {
-            code: 200,
-            ..Default::default()
-        };
+        let close = ChannelClose { code: 200, ..Default::default() };
         world.client.call(channel, &close);
     }
     let expected: Vec<String> = (0..50).map(|number| format!("{committed}.{number}")).collect();
@@ -286,15 +267,9 @@ fn single_active_consumer_and_direct_replies_survive_the_leaders_death() {
 
     // A request is waiting in the queue; both the requester and the replier survive.
     let asking = world.client.channel();
-    let replies = BasicConsume {
-        no_ack: true,
-        ..consume("amq.rabbitmq.reply-to", "replies")
-    };
+    let replies = BasicConsume { no_ack: true, ..consume("amq.rabbitmq.reply-to", "replies") };
     world.client.call(asking, &replies);
-    let request = Properties {
-        reply_to: Some("amq.rabbitmq.reply-to".into()),
-        ..plain()
-    };
+    let request = Properties { reply_to: Some("amq.rabbitmq.reply-to".into()), ..plain() };
     world.client.confirm(asking);
     world.client.publish(asking, "", &requests, &request, b"request");
     world.client.confirmed(asking);
@@ -316,10 +291,7 @@ fn single_active_consumer_and_direct_replies_survive_the_leaders_death() {
     let taken = world.client.delivery(second);
     assert_eq!((taken.text().as_str(), taken.redelivered), ("three", false));
     world.client.send(second, &ack(taken.tag));
-    let cancel = BasicCancel {
-        consumer_tag: "second".into(),
-        nowait: false,
-    };
+    let cancel = BasicCancel { consumer_tag: "second".into(), nowait: false };
     world.client.call(second, &cancel);
     world.fill(&single, &[("four", plain())]);
     let taken = world.client.delivery(third);

@@ -84,17 +84,8 @@ fn a_node_stops_gracefully_under_load() {
         load.await_confirms(PROGRESS, PATIENCE);
         let at = Instant::now();
         let status = cluster.stop(node);
-        assert!(
-            status.success(),
-            "{} ended with {status}: {}",
-            name(node),
-            cluster.tail(node)
-        );
-        assert!(
-            at.elapsed() < Duration::from_secs(20),
-            "it took {:?} to stop",
-            at.elapsed()
-        );
+        assert!(status.success(), "{} ended with {status}: {}", name(node), cluster.tail(node));
+        assert!(at.elapsed() < Duration::from_secs(20), "it took {:?} to stop", at.elapsed());
         load.await_confirms(PROGRESS, PATIENCE);
         cluster.start_node(node);
         cluster.await_healthy();
@@ -116,11 +107,7 @@ fn a_frozen_leader_is_replaced_and_its_node_rejoins() {
         let at = Instant::now();
         cluster.freeze(leader);
         load.await_confirms(PROGRESS, PATIENCE);
-        println!(
-            "{} frozen, publishers went on after {:.2} s",
-            name(leader),
-            at.elapsed().as_secs_f32()
-        );
+        println!("{} frozen, publishers went on after {:.2} s", name(leader), at.elapsed().as_secs_f32());
         cluster.thaw(leader);
         load.await_confirms(PROGRESS, PATIENCE);
         cluster.await_healthy();

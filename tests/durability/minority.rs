@@ -33,21 +33,12 @@ struct Answers {
 
 impl Book {
     fn publish(&mut self, connection: &mut Connection, count: u64) -> Result<Answers, End> {
-        let mut answers = Answers {
-            first: self.sendings.len(),
-            ..Answers::default()
-        };
+        let mut answers = Answers { first: self.sendings.len(), ..Answers::default() };
         for _ in 0..count {
             let number = self.sendings.len() as u64;
-            let sending = Sending {
-                message: number,
-                channel: 0,
-                confirmed: false,
-            };
+            let sending = Sending { message: number, channel: 0, confirmed: false };
             self.sendings.push(sending);
-            answers
-                .open
-                .insert(connection.publish(QUEUE, &body(QUEUE, (self.publisher, number)))?);
+            answers.open.insert(connection.publish(QUEUE, &body(QUEUE, (self.publisher, number)))?);
         }
         Ok(answers)
     }
@@ -66,21 +57,13 @@ impl Book {
                 Event::Nacked(tags) => (tags, false),
                 other => return Err(End::Lost(format!("to a publisher: {other:?}"))),
             };
-            let answered: Vec<u64> = answers
-                .open
-                .iter()
-                .copied()
-                .filter(|open| *open == tag || multiple && *open < tag)
-                .collect();
+            let answered: Vec<u64> =
+                answers.open.iter().copied().filter(|open| *open == tag || multiple && *open < tag).collect();
             for one in answered {
                 answers.open.remove(&one);
                 let sending = answers.first + (one - base) as usize;
                 self.sendings[sending].confirmed = confirmed;
-                *(if confirmed {
-                    &mut answers.confirmed
-                } else {
-                    &mut answers.nacked
-                }) += 1;
+                *(if confirmed { &mut answers.confirmed } else { &mut answers.nacked }) += 1;
             }
         }
         Ok(())
@@ -91,42 +74,24 @@ impl Book {
 fn case(what: &str, alone: impl Fn(usize) -> usize) {
     let timeout = PUBLISH_TIMEOUT.as_millis().to_string();
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", &timeout)]);
-    publisher(&cluster, 0)
-        .declare(QUEUE, "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    publisher(&cluster, 0).declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
     let alone = alone(cluster.leader(0, QUEUE));
     let dead: Vec<usize> = (0..NODES).filter(|node| *node != alone).collect();
-    let mut book = Book {
-        publisher: 0,
-        sendings: Vec::new(),
-    };
-    let mut other = Book {
-        publisher: 1,
-        sendings: Vec::new(),
-    };
+    let mut book = Book { publisher: 0, sendings: Vec::new() };
+    let mut other = Book { publisher: 1, sendings: Vec::new() };
 
     let mut connection = publisher(&cluster, alone);
-    let mut before = book
-        .publish(&mut connection, COUNT)
-        .expect("a whole cluster takes publishes");
-    book.listen(&mut connection, &mut before, PATIENCE)
-        .expect("a whole cluster confirms");
-    assert_eq!(
-        (before.confirmed, before.open.len()),
-        (COUNT as usize, 0),
-        "{what}: of a whole cluster"
-    );
+    let mut before = book.publish(&mut connection, COUNT).expect("a whole cluster takes publishes");
+    book.listen(&mut connection, &mut before, PATIENCE).expect("a whole cluster confirms");
+    assert_eq!((before.confirmed, before.open.len()), (COUNT as usize, 0), "{what}: of a whole cluster");
 
     cluster.kill_all(&dead);
     // Neither the existing channel nor a new one may get an ack.
     let mut fresh = publisher(&cluster, alone);
     let at = Instant::now();
-    let mut old = book
-        .publish(&mut connection, COUNT)
-        .expect("a lone node takes publishes");
+    let mut old = book.publish(&mut connection, COUNT).expect("a lone node takes publishes");
     let mut new = other.publish(&mut fresh, COUNT).expect("a lone node takes publishes");
-    book.listen(&mut connection, &mut old, PUBLISH_TIMEOUT + SLACK)
-        .expect("the connection stays");
+    book.listen(&mut connection, &mut old, PUBLISH_TIMEOUT + SLACK).expect("the connection stays");
     other.listen(&mut fresh, &mut new, SLACK).expect("the connection stays");
     println!(
         "{what}: {} alone: {} + {} of {COUNT} + {COUNT} nacked and {} + {} confirmed within {:.1} s",
@@ -137,16 +102,8 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
         new.confirmed,
         at.elapsed().as_secs_f32()
     );
-    assert_eq!(
-        (old.confirmed, new.confirmed),
-        (0, 0),
-        "{what}: confirmed by a minority"
-    );
-    assert_eq!(
-        (old.nacked, new.nacked),
-        (COUNT as usize, COUNT as usize),
-        "{what}: not nacked in time"
-    );
+    assert_eq!((old.confirmed, new.confirmed), (0, 0), "{what}: confirmed by a minority");
+    assert_eq!((old.nacked, new.nacked), (COUNT as usize, COUNT as usize), "{what}: not nacked in time");
 
     // Operations that need a quorum fail in bounded time or wait for it; the node keeps running.
     let declared = publisher(&cluster, alone).declare("minority.new", "quorum", ANSWER);
@@ -154,33 +111,21 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     assert!(declared.is_err(), "{what}: a minority declared a queue");
 
     // These publishes stay unconfirmed until the killed nodes restart, which is before the publish timeout.
-    let mut waiting = book
-        .publish(&mut connection, COUNT)
-        .expect("a lone node takes publishes");
+    let mut waiting = book.publish(&mut connection, COUNT).expect("a lone node takes publishes");
     for node in &dead {
         cluster.spawn(*node);
     }
     cluster.await_healthy();
-    book.listen(&mut connection, &mut waiting, PATIENCE)
-        .expect("the connection stays");
+    book.listen(&mut connection, &mut waiting, PATIENCE).expect("the connection stays");
     assert_eq!(waiting.open.len(), 0, "{what}: without an answer");
-    let mut after = book
-        .publish(&mut connection, COUNT)
-        .expect("a whole cluster takes publishes");
-    book.listen(&mut connection, &mut after, PATIENCE)
-        .expect("a whole cluster confirms");
+    let mut after = book.publish(&mut connection, COUNT).expect("a whole cluster takes publishes");
+    book.listen(&mut connection, &mut after, PATIENCE).expect("a whole cluster confirms");
     assert_eq!(after.confirmed, COUNT as usize, "{what}: of a whole cluster again");
 
     let receipts = take_until_empty(&cluster, dead[0], QUEUE, 0);
-    let history = History {
-        sendings: [(0, book.sendings), (1, other.sendings)].into(),
-        receipts: vec![receipts],
-    };
+    let history = History { sendings: [(0, book.sendings), (1, other.sendings)].into(), receipts: vec![receipts] };
     let account = assert_kept(what, &history);
-    println!(
-        "{what}: back again: of {COUNT} waiting {} confirmed and {} nacked",
-        waiting.confirmed, waiting.nacked
-    );
+    println!("{what}: back again: of {COUNT} waiting {} confirmed and {} nacked", waiting.confirmed, waiting.nacked);
     assert_eq!(account.redelivered, 0, "{what}: nothing was delivered before");
     drop((connection, fresh));
     cluster.finish();
@@ -200,9 +145,7 @@ fn a_follower_alone_confirms_nothing_and_loses_nothing() {
 #[test]
 fn the_idle_leader_of_an_expiring_queue_steps_down_without_a_quorum() {
     let mut cluster = Cluster::start();
-    cluster
-        .ctl(0, &["set_policy", "expiry", QUEUE, r#"{"expires":3600000}"#])
-        .expect("a whole cluster serves");
+    cluster.ctl(0, &["set_policy", "expiry", QUEUE, r#"{"expires":3600000}"#]).expect("a whole cluster serves");
     warren_tests::load::declare(&cluster, &[(QUEUE, "quorum")]);
     cluster.lead(0, QUEUE, 0);
     cluster.kill_all(&[1, 2]);
@@ -224,9 +167,7 @@ fn a_queue_does_not_expire_while_the_whole_cluster_is_frozen() {
     const EXPIRES: Duration = Duration::from_secs(10);
     let mut cluster = Cluster::start();
     let policy = format!(r#"{{"expires":{}}}"#, EXPIRES.as_millis());
-    cluster
-        .ctl(0, &["set_policy", "expiry", QUEUE, &policy])
-        .expect("a whole cluster serves");
+    cluster.ctl(0, &["set_policy", "expiry", QUEUE, &policy]).expect("a whole cluster serves");
     let mut connection = publisher(&cluster, 0);
     connection.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
     warren_tests::load::publish(&mut connection, QUEUE, [b"kept".to_vec()]);

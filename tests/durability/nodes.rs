@@ -61,9 +61,7 @@ fn a_fourth_node_joins_under_load_and_carries_queues() {
     load.await_deliveries(PROGRESS, PATIENCE);
     // A queue declared through the new node gets a replica there, and node 0 sees the new node lead it.
     let mut connection = Connection::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
-    connection
-        .declare("nodes.new", "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    connection.declare("nodes.new", "quorum", PATIENCE).expect("a whole cluster declares");
     cluster.lead(0, "nodes.new", NEW);
     // Peers know the new node only from the metadata. Restart it and one peer with unchanged configuration.
     cluster.kill_all(&[1, NEW]);
@@ -118,11 +116,7 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
     // The node exits on the first refusal from any peer.
     await_some("one of the others says whom it refused", PATIENCE, || {
         let says = |node: usize| cluster.log(node).contains("is not part of the cluster any more");
-        [0, 1, NEW]
-            .into_iter()
-            .any(says)
-            .then_some(())
-            .ok_or_else(|| cluster.tail(0))
+        [0, 1, NEW].into_iter().any(says).then_some(()).ok_or_else(|| cluster.tail(0))
     });
     load.await_confirms(PROGRESS, PATIENCE);
     // With an empty data directory, the forgotten node joins again under its old name.
@@ -147,12 +141,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     // The joining node's data directory is not empty.
     let data = cluster.data(NEW);
     fs::create_dir_all(data.join("log")).expect("the directory can be written");
-    refused(
-        &cluster,
-        NEW,
-        &["join_cluster", &seed],
-        "is not that of a new node, it holds log",
-    );
+    refused(&cluster, NEW, &["join_cluster", &seed], "is not that of a new node, it holds log");
     fs::remove_dir_all(&data).expect("it is there");
     // With the wrong cluster secret, the node logs the reason and exits.
     cluster.configure(NEW, "cluster", "join = true");
@@ -169,11 +158,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     // The joining node's advertised address belongs to another node.
     let seeds = format!("warren1={other},warren4={}", cluster.cluster_address(1));
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SEEDS", &seeds)]);
-    assert!(
-        failed.log.contains("is that of node 'warren2' already"),
-        "{}",
-        failed.log
-    );
+    assert!(failed.log.contains("is that of node 'warren2' already"), "{}", failed.log);
     // Running `join_cluster` locally on the stopped node needs no configuration change.
     fs::remove_dir_all(&data).expect("it is there");
     cluster.prepare_new(NEW);
@@ -184,9 +169,7 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     await_members(&cluster);
     // A stopped node cannot be forgotten while it holds a queue's only replica.
     let mut connection = Connection::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
-    connection
-        .declare("nodes.only", "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    connection.declare("nodes.only", "quorum", PATIENCE).expect("a whole cluster declares");
     for other in cluster.rows(0, &["quorum_status", "nodes.only"]).expect("it answers") {
         let other = other["Node Name"].as_str().unwrap_or_default().to_owned();
         if other != name(NEW) {
@@ -197,18 +180,14 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     connection.close(PATIENCE).expect("the new node serves");
     assert!(cluster.stop(NEW).success());
     let reason = "1 queue(s) have their only replica on node warren4";
-    await_some("it is down", PATIENCE, || {
-        match cluster.ctl(0, &["forget_cluster_node", "warren4"]) {
-            Err(error) if error.contains(reason) && error.contains("'nodes.only'") => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    await_some("it is down", PATIENCE, || match cluster.ctl(0, &["forget_cluster_node", "warren4"]) {
+        Err(error) if error.contains(reason) && error.contains("'nodes.only'") => Ok(()),
+        other => Err(format!("{other:?}")),
     });
     cluster.start_node(NEW);
     ctl(&cluster, 0, &["delete_queue", "nodes.only"]);
     assert!(cluster.stop(NEW).success());
-    await_some("it can be forgotten", PATIENCE, || {
-        cluster.ctl_within(0, 40, &["forget_cluster_node", "warren4"])
-    });
+    await_some("it can be forgotten", PATIENCE, || cluster.ctl_within(0, 40, &["forget_cluster_node", "warren4"]));
     cluster.has_members(&[0, 1, 2]);
     await_members(&cluster);
     cluster.finish();

@@ -26,12 +26,7 @@ fn apart(nodes: usize) -> Cluster {
 fn join(cluster: &mut Cluster, node: usize, existing: usize) {
     let pid = cluster.pid(node);
     let address = cluster.cluster_address(existing);
-    for line in [
-        &["stop_app"][..],
-        &["reset"],
-        &["join_cluster", &address],
-        &["start_app"],
-    ] {
+    for line in [&["stop_app"][..], &["reset"], &["join_cluster", &address], &["start_app"]] {
         ctl(cluster, node, line);
     }
     assert_eq!(cluster.pid(node), pid, "the process went on");
@@ -56,9 +51,7 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
         assert_eq!(vhosts(&cluster, node), "/\nof warren1\n");
     }
     let mut connection = Connection::open(&cluster.address(2), PATIENCE).expect("it serves clients");
-    connection
-        .declare("kept", "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    connection.declare("kept", "quorum", PATIENCE).expect("a whole cluster declares");
     connection.confirm(PATIENCE).expect("a channel takes confirm.select");
     connection.publish("kept", b"message").expect("the connection goes on");
     assert!(matches!(connection.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
@@ -108,9 +101,7 @@ fn a_stopped_node_answers_ctl_and_serves_no_clients() {
         }
     });
     let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("the others serve");
-    connection
-        .declare("meanwhile", "quorum", PATIENCE)
-        .expect("the others declare");
+    connection.declare("meanwhile", "quorum", PATIENCE).expect("the others declare");
     connection.close(PATIENCE).expect("the others serve");
     ctl(&cluster, 2, &["start_app"]);
     assert_eq!(cluster.pid(2), pid, "the process went on");
@@ -153,26 +144,18 @@ fn settings_changed_with_ctl_apply_at_once() {
     let mut cluster = apart(1);
     let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients");
     connection.confirm(PATIENCE).expect("a channel takes confirm.select");
-    connection
-        .declare("alarms", "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    connection.declare("alarms", "quorum", PATIENCE).expect("a whole cluster declares");
     for (tight, wide, reason) in [
         (
             &["set_vm_memory_high_watermark", "absolute", "1MB"][..],
             &["set_vm_memory_high_watermark", "0.9"][..],
             "low on memory",
         ),
-        (
-            &["set_disk_free_limit", "1000TB"],
-            &["set_disk_free_limit", "1MB"],
-            "low on disk",
-        ),
+        (&["set_disk_free_limit", "1000TB"], &["set_disk_free_limit", "1MB"], "low on disk"),
     ] {
         ctl(&cluster, 0, tight);
         loop {
-            connection
-                .publish("alarms", b"message")
-                .expect("the connection goes on");
+            connection.publish("alarms", b"message").expect("the connection goes on");
             match connection.next(PATIENCE) {
                 Ok(Some(Event::Confirmed(_))) => {}
                 Ok(Some(Event::Blocked(text))) => {
@@ -193,9 +176,7 @@ fn settings_changed_with_ctl_apply_at_once() {
     ctl(&cluster, 0, &["suspend_listeners"]);
     assert!(TcpStream::connect(cluster.address(0)).is_err());
     // Existing connections stay open.
-    connection
-        .publish("alarms", b"message")
-        .expect("the connection goes on");
+    connection.publish("alarms", b"message").expect("the connection goes on");
     assert!(matches!(connection.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
     ctl(&cluster, 0, &["resume_listeners"]);
     let another = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients again");
@@ -206,9 +187,7 @@ fn settings_changed_with_ctl_apply_at_once() {
     assert_eq!(debugs(&cluster), 0);
     ctl(&cluster, 0, &["set_log_level", "debug"]);
     let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients");
-    connection
-        .declare("told", "quorum", PATIENCE)
-        .expect("a whole cluster declares");
+    connection.declare("told", "quorum", PATIENCE).expect("a whole cluster declares");
     await_some("the node logs more", PATIENCE, || match debugs(&cluster) {
         0 => Err("nothing yet".to_owned()),
         _ => Ok(()),
@@ -216,11 +195,7 @@ fn settings_changed_with_ctl_apply_at_once() {
     connection.close(PATIENCE).expect("it serves clients");
 
     ctl(&cluster, 0, &["set_cluster_name", "prod-mq"]);
-    ctl(
-        &cluster,
-        0,
-        &["set_global_parameter", "cluster_tags", r#"{"env":"prod"}"#],
-    );
+    ctl(&cluster, 0, &["set_global_parameter", "cluster_tags", r#"{"env":"prod"}"#]);
     let status = ctl(&cluster, 0, &["cluster_status"]);
     assert!(
         status.contains("\nCluster name: prod-mq\n") && status.contains("\nCluster Tags\n\nenv: prod\n"),

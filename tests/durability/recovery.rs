@@ -20,11 +20,7 @@ fn number(body: &[u8]) -> u64 {
 #[track_caller]
 fn publish_numbers(cluster: &Cluster, node: usize, queue: &str, numbers: std::ops::Range<u64>) {
     let mut connection = publisher(cluster, node);
-    publish(
-        &mut connection,
-        queue,
-        numbers.map(|number| number.to_string().into_bytes()),
-    );
+    publish(&mut connection, queue, numbers.map(|number| number.to_string().into_bytes()));
     connection.close(PATIENCE).expect("it serves");
 }
 
@@ -43,9 +39,7 @@ fn place(cluster: &Cluster, queue: &str, all: &[usize], replicas: &[usize]) {
         ctl(cluster, replicas[0], &["add_member", queue, &name(*node)]);
     }
     await_voters(cluster, replicas[0], queue, &{
-        let rows = cluster
-            .rows(replicas[0], &["quorum_status", queue])
-            .expect("it answers");
+        let rows = cluster.rows(replicas[0], &["quorum_status", queue]).expect("it answers");
         let there = |node: &&usize| rows.iter().any(|row| row["Node Name"] == name(**node));
         all.iter().filter(there).copied().collect::<Vec<usize>>()
     });
@@ -68,24 +62,9 @@ fn forced_recovery_keeps_the_messages_of_the_only_survivor_of_three() {
     let accepted = ["recover_lost_majority", "--survivors", "warren1", "--accept-loss"];
     refused(&cluster, 0, &accepted, "in use by another process");
     cluster.kill_all(&[0, 1, 2]);
-    refused(
-        &cluster,
-        0,
-        &["recover_lost_majority", "--survivors", "warren1,warren2"],
-        "2 of 3 nodes are a majority",
-    );
-    refused(
-        &cluster,
-        0,
-        &["recover_lost_majority", "--survivors", "warren2"],
-        "'warren1' itself must be among",
-    );
-    refused(
-        &cluster,
-        0,
-        &["recover_lost_majority", "--survivors", "warren1,hare"],
-        "'hare' is not one of",
-    );
+    refused(&cluster, 0, &["recover_lost_majority", "--survivors", "warren1,warren2"], "2 of 3 nodes are a majority");
+    refused(&cluster, 0, &["recover_lost_majority", "--survivors", "warren2"], "'warren1' itself must be among");
+    refused(&cluster, 0, &["recover_lost_majority", "--survivors", "warren1,hare"], "'hare' is not one of");
     let report = cluster.ctl(0, &alone).expect_err("nothing is done without a word");
     for part in [
         "refused if they return: warren2, warren3",
@@ -121,10 +100,7 @@ fn forced_recovery_keeps_the_messages_of_the_only_survivor_of_three() {
         assert_eq!(cluster.await_exit(node).code(), Some(78), "{}", cluster.tail(node));
         // The node learns of the refusal on an outgoing or an incoming link, whichever comes first.
         let log = cluster.log(node);
-        let reasons = [
-            "it was removed from the cluster",
-            "went through a forced recovery in which",
-        ];
+        let reasons = ["it was removed from the cluster", "went through a forced recovery in which"];
         assert!(reasons.iter().any(|reason| log.contains(reason)), "{log}");
     }
     // The survivor restarts with its data, and others join with empty disks.
@@ -167,19 +143,10 @@ fn forced_recovery_works_with_two_survivors_of_five() {
     cluster.has_members(&[2, 3, 4]);
     await_some("it is without a leader", PATIENCE, || {
         let row = cluster.queue(3, "one")?;
-        if row["state"] == "running" {
-            Err(row.to_string())
-        } else {
-            Ok(())
-        }
+        if row["state"] == "running" { Err(row.to_string()) } else { Ok(()) }
     });
     refused(&cluster, 2, &["forget_cluster_node", "warren1"], "'one' in vhost '/'");
-    refused(
-        &cluster,
-        2,
-        &["force_shrink_member_to_current_member", "one"],
-        "the node has no replica of it",
-    );
+    refused(&cluster, 2, &["force_shrink_member_to_current_member", "one"], "the node has no replica of it");
     refused(
         &cluster,
         3,
@@ -192,16 +159,7 @@ fn forced_recovery_works_with_two_survivors_of_five() {
     // Then the metadata group loses its quorum too.
     cluster.kill_all(&[2, 3, 4]);
     for node in [3, 4] {
-        ctl(
-            &cluster,
-            node,
-            &[
-                "recover_lost_majority",
-                "--survivors",
-                "warren4,warren5",
-                "--accept-loss",
-            ],
-        );
+        ctl(&cluster, node, &["recover_lost_majority", "--survivors", "warren4,warren5", "--accept-loss"]);
     }
     cluster.has_members(&[3, 4]);
     for node in [3, 4] {
@@ -211,11 +169,9 @@ fn forced_recovery_works_with_two_survivors_of_five() {
         cluster.await_ready(node);
     }
     await_members(&cluster);
-    for (queue, replicas, total) in [
-        ("one", &[3][..], 2 * MESSAGES),
-        ("two", &[3, 4], MESSAGES),
-        ("most", &[3, 4], MESSAGES),
-    ] {
+    for (queue, replicas, total) in
+        [("one", &[3][..], 2 * MESSAGES), ("two", &[3, 4], MESSAGES), ("most", &[3, 4], MESSAGES)]
+    {
         await_voters(&cluster, 4, queue, replicas);
         take_all(&cluster, 4, queue, total);
     }

@@ -17,9 +17,7 @@ const EACH: u64 = 600;
 fn publish(connection: &mut Connection, messages: u64) {
     for _ in 0..messages {
         let body = (connection.published() + 1).to_string();
-        connection
-            .publish(QUEUE, body.as_bytes())
-            .expect("its node is not killed");
+        connection.publish(QUEUE, body.as_bytes()).expect("its node is not killed");
     }
 }
 
@@ -79,11 +77,7 @@ fn a_nacked_publish_stays_refused_across_leader_changes() {
         publish(&mut connection, EACH / 2);
         let taken = answered(&mut connection, from);
         println!("round {round}: {} killed, {} taken of {EACH}", name(node), taken.len());
-        assert_eq!(
-            taken.len(),
-            LEN_MAX as usize,
-            "the queue was empty and has so much room"
-        );
+        assert_eq!(taken.len(), LEN_MAX as usize, "the queue was empty and has so much room");
         let mut consumer = Connection::open(&cluster.address(0), PATIENCE).expect("its node is not killed");
         consumer.consume(QUEUE, 0, PATIENCE).expect("the queue has a leader");
         let mut there = BTreeSet::new();
@@ -92,14 +86,9 @@ fn a_nacked_publish_stays_refused_across_leader_changes() {
             let Some(Event::Delivered(delivery)) = event else {
                 panic!("{} of {} messages, then {event:?}", there.len(), taken.len())
             };
-            let number = std::str::from_utf8(&delivery.body)
-                .ok()
-                .and_then(|text| text.parse().ok());
+            let number = std::str::from_utf8(&delivery.body).ok().and_then(|text| text.parse().ok());
             assert!(there.insert(number.expect("a number was published")), "twice there");
-            let tags = Tags {
-                tag: delivery.tag,
-                multiple: false,
-            };
+            let tags = Tags { tag: delivery.tag, multiple: false };
             consumer.ack(tags).expect("its node is not killed");
         }
         assert_eq!(there, taken);

@@ -17,9 +17,7 @@ const BAD: usize = 2;
 fn others_serve(cluster: &Cluster) {
     for node in 0..BAD {
         let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("the others serve");
-        connection
-            .declare(QUEUE, "quorum", PATIENCE)
-            .expect("the others are a majority");
+        connection.declare(QUEUE, "quorum", PATIENCE).expect("the others are a majority");
         connection.confirm(PATIENCE).expect("the others serve");
         let tag = connection.publish(QUEUE, b"a message").expect("the others serve");
         match connection.next(PATIENCE).expect("the others serve") {
@@ -35,19 +33,10 @@ fn others_serve(cluster: &Cluster) {
 fn names(what: &str, failed: &Failed, parts: &[&str]) {
     let last = failed.log.lines().last().unwrap_or_default();
     println!("{what}: {}: {last}", failed.status);
-    assert!(
-        failed.status.code().is_some_and(|code| code != 0),
-        "{what}: {}: {}",
-        failed.status,
-        failed.log
-    );
+    assert!(failed.status.code().is_some_and(|code| code != 0), "{what}: {}: {}", failed.status, failed.log);
     assert!(!failed.log.contains("panicked at"), "{what}: {}", failed.log);
     for part in parts {
-        assert!(
-            failed.log.contains(part),
-            "{what}: nothing of {part:?} in: {}",
-            failed.log
-        );
+        assert!(failed.log.contains(part), "{what}: nothing of {part:?} in: {}", failed.log);
     }
 }
 
@@ -85,11 +74,7 @@ fn a_misconfigured_node_says_why_it_cannot_start_and_the_others_keep_running() {
     cluster.kill(1);
     let others = cluster.data(1).display().to_string();
     let failed = cluster.refused(BAD, &[("WARREN_NODE_DATA_DIR", &others)]);
-    names(
-        "data directory of another node",
-        &failed,
-        &[&others, &name(1), &name(BAD)],
-    );
+    names("data directory of another node", &failed, &[&others, &name(1), &name(BAD)]);
     cluster.start_node(1);
 
     let failed = cluster.refused(BAD, &[("WARREN_CLUSTER_NAMES", "warren")]);
@@ -98,11 +83,7 @@ fn a_misconfigured_node_says_why_it_cannot_start_and_the_others_keep_running() {
     fs::write(cluster.file(BAD), format!("{good}hartbeat_s = 5\n")).expect("the file can be written");
     let failed = cluster.refused(BAD, &[]);
     names("unknown key", &failed, &["hartbeat_s", "warren.toml"]);
-    assert_eq!(
-        failed.status.code(),
-        Some(78),
-        "a bad configuration has a status of its own"
-    );
+    assert_eq!(failed.status.code(), Some(78), "a bad configuration has a status of its own");
     fs::write(cluster.file(BAD), good).expect("the file can be written");
 
     for address in [cluster.cluster_address(BAD), cluster.address(BAD)] {
@@ -144,11 +125,7 @@ fn a_node_with_another_secret_is_refused_and_both_sides_say_so() {
     let mut cluster = Cluster::start();
     others_serve(&cluster);
     let bad = "the secret of another cluster";
-    stranger(
-        &mut cluster,
-        &[("WARREN_CLUSTER_SECRET", bad)],
-        "another cluster secret",
-    );
+    stranger(&mut cluster, &[("WARREN_CLUSTER_SECRET", bad)], "another cluster secret");
     stranger(&mut cluster, &[("WARREN_CLUSTER_NAME", "hares")], "belongs to");
     cluster.await_healthy();
     for node in 0..=BAD {
@@ -174,12 +151,7 @@ fn stranger(cluster: &mut Cluster, variables: &[(&str, &str)], reason: &str) {
             if log.contains(reason) { Ok(()) } else { Err(log) }
         });
     }
-    let line = cluster
-        .log(0)
-        .split_off(before[0])
-        .lines()
-        .find(|line| line.contains(reason))
-        .map(str::to_owned);
+    let line = cluster.log(0).split_off(before[0]).lines().find(|line| line.contains(reason)).map(str::to_owned);
     println!("{variables:?}: {}", line.unwrap_or_default());
     others_serve(cluster);
     let served = Connection::open(&cluster.address(BAD), Duration::from_millis(200));
@@ -187,16 +159,8 @@ fn stranger(cluster: &mut Cluster, variables: &[(&str, &str)], reason: &str) {
     let lines = cluster.log(0).split_off(before[0]).matches(reason).count();
     assert!(lines < 20, "the log is flooded: {lines} lines about one stranger");
     let seen = cluster.rows(0, &["cluster_status"]).expect("the others answer");
-    assert_eq!(
-        seen[0]["running_nodes"].as_array().map(Vec::len),
-        Some(BAD),
-        "the stranger counts as a node"
-    );
-    assert!(
-        cluster.runs(BAD),
-        "it may be given the right one later, and waits: {}",
-        cluster.tail(BAD)
-    );
+    assert_eq!(seen[0]["running_nodes"].as_array().map(Vec::len), Some(BAD), "the stranger counts as a node");
+    assert!(cluster.runs(BAD), "it may be given the right one later, and waits: {}", cluster.tail(BAD));
     assert!(cluster.stop(BAD).success());
     cluster.start_node(BAD);
     cluster.await_healthy();
@@ -215,14 +179,10 @@ fn definitions_are_imported_before_clients_are_accepted() {
     let mut cluster = Cluster::start_with(&[("WARREN_DEFINITIONS_PATH", &path)]);
     for node in 0..2 {
         let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
-        connection
-            .declare("defined", "quorum", PATIENCE)
-            .expect("it was defined alike");
+        connection.declare("defined", "quorum", PATIENCE).expect("it was defined alike");
         connection.confirm(PATIENCE).expect("a whole cluster serves");
         for _ in 0..4 {
-            connection
-                .publish("defined", b"a message")
-                .expect("a whole cluster serves");
+            connection.publish("defined", b"a message").expect("a whole cluster serves");
         }
         connection.close(PATIENCE).expect("a whole cluster serves");
     }
@@ -240,11 +200,7 @@ fn definitions_are_imported_before_clients_are_accepted() {
     let bad = definitions.replace("max-length", "max-apples");
     fs::write(&file, bad).expect("a temporary file can be written");
     let failed = cluster.refused(BAD, &[]);
-    names(
-        "bad definitions",
-        &failed,
-        &[&path, "policies[0] 'short'", "max-apples"],
-    );
+    names("bad definitions", &failed, &[&path, "policies[0] 'short'", "max-apples"]);
     fs::write(&file, definitions).expect("a temporary file can be written");
     cluster.start_node(BAD);
     cluster.finish();

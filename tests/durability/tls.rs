@@ -31,10 +31,7 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, "an authority");
         let key = KeyPair::generate().expect("a key");
         let certificate = params.self_signed(&key).expect("a certificate");
-        let authority = Self {
-            issuer: Issuer::new(params, key),
-            directory,
-        };
+        let authority = Self { issuer: Issuer::new(params, key), directory };
         fs::write(authority.file("ca.pem"), certificate.pem()).expect("the directory can be written");
         authority
     }
@@ -94,12 +91,7 @@ fn dial(cluster: &Cluster, node: usize, config: Arc<ClientConfig>) -> Socket {
 }
 
 fn external() -> Login {
-    Login {
-        mechanism: "EXTERNAL".into(),
-        response: Vec::new(),
-        properties: Table::default(),
-        ..Login::default()
-    }
+    Login { mechanism: "EXTERNAL".into(), response: Vec::new(), properties: Table::default(), ..Login::default() }
 }
 
 /// Logs in with the socket's client certificate.
@@ -135,18 +127,11 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     let connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     connection.close(PATIENCE).expect("a whole cluster closes");
     let client = log_in(dial(&cluster, 1, authority.client(Some("client"))));
-    let rows = cluster.rows(
-        0,
-        &["list_connections", "user", "ssl", "peer_cert_subject", "auth_mechanism"],
-    );
+    let rows = cluster.rows(0, &["list_connections", "user", "ssl", "peer_cert_subject", "auth_mechanism"]);
     let rows = rows.expect("a whole cluster answers");
     assert_eq!(rows.len(), 1, "{rows:?}");
     assert_eq!(
-        (
-            &rows[0]["ssl"],
-            &rows[0]["peer_cert_subject"],
-            &rows[0]["auth_mechanism"]
-        ),
+        (&rows[0]["ssl"], &rows[0]["peer_cert_subject"], &rows[0]["auth_mechanism"]),
         (&true.into(), &"CN=guest,O=warren".into(), &"EXTERNAL".into())
     );
 
@@ -204,38 +189,23 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     cluster.kill(2);
     let failed = cluster.refused(2, &[]);
     assert_eq!(failed.status.code(), Some(78), "{}", failed.log);
-    assert!(
-        failed.log.contains("node.pem holds no certificate in PEM"),
-        "{}",
-        failed.log
-    );
+    assert!(failed.log.contains("node.pem holds no certificate in PEM"), "{}", failed.log);
     fs::write(authority.file("node.pem"), good).expect("the directory can be written");
     let missing = authority.file("missing.key").display().to_string();
     let failed = cluster.refused(2, &[("WARREN_CLUSTER_TLS_KEY_FILE", &missing)]);
     assert_eq!(failed.status.code(), Some(78), "{}", failed.log);
-    assert!(
-        failed.log.contains(&format!("{missing} cannot be read")),
-        "{}",
-        failed.log
-    );
+    assert!(failed.log.contains(&format!("{missing} cannot be read")), "{}", failed.log);
 
     // The peers refuse a node without TLS, and log it.
     let mark = cluster.log(0).len();
-    let plain = [
-        ("WARREN_CLUSTER_TLS_CERT_FILE", ""),
-        ("WARREN_CLUSTER_TLS_KEY_FILE", ""),
-        ("WARREN_CLUSTER_TLS_CA_FILE", ""),
-    ];
+    let plain =
+        [("WARREN_CLUSTER_TLS_CERT_FILE", ""), ("WARREN_CLUSTER_TLS_KEY_FILE", ""), ("WARREN_CLUSTER_TLS_CA_FILE", "")];
     cluster.spawn_with(2, &plain);
     await_some("it is named", PATIENCE, || {
         let log = cluster.log(0).split_off(mark);
         let text = format!("has no TLS connection to \\\"{}\\\"", name(2));
         let plain = text.replace('\\', "");
-        if log.contains(&text) || log.contains(&plain) {
-            Ok(())
-        } else {
-            Err(log)
-        }
+        if log.contains(&text) || log.contains(&plain) { Ok(()) } else { Err(log) }
     });
     cluster.kill(2);
     cluster.start_node(2);

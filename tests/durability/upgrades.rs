@@ -15,9 +15,7 @@ const LEFT_BEHIND: i32 = 76;
 /// Whether a node reports that the cluster has switched to the newer entry version.
 fn went_over(cluster: &Cluster, node: usize) -> Result<bool, String> {
     let flags = cluster.rows(node, &["list_feature_flags"])?;
-    Ok(flags
-        .iter()
-        .any(|flag| flag["name"] == "entries_v2" && flag["state"] == "enabled"))
+    Ok(flags.iter().any(|flag| flag["name"] == "entries_v2" && flag["state"] == "enabled"))
 }
 
 #[test]
@@ -32,12 +30,7 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
     for node in 0..NODES {
         load.await_confirms(PROGRESS, PATIENCE);
         for asked in 0..NODES {
-            assert_eq!(
-                went_over(&cluster, asked),
-                Ok(false),
-                "{} is not the last one",
-                name(node)
-            );
+            assert_eq!(went_over(&cluster, asked), Ok(false), "{} is not the last one", name(node));
         }
         assert!(cluster.stop(node).success());
         load.await_confirms(PROGRESS, PATIENCE);
@@ -62,10 +55,7 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
     cluster.spawn(0);
     await_some("it is told why", PATIENCE, || {
         let log = cluster.log(0).split_off(before);
-        let texts = [
-            "the cluster has agreed on version ",
-            "this node supports versions up to 1",
-        ];
+        let texts = ["the cluster has agreed on version ", "this node supports versions up to 1"];
         match texts.iter().any(|text| log.contains(text)) {
             true => Ok(()),
             false => Err(log),
@@ -95,9 +85,7 @@ fn one_pinned_node_keeps_the_whole_cluster_at_the_old_version() {
     let load = Load::start(&cluster, &[QUEUE], 2);
     // Let each node lead the queue in turn. The entry version must not be raised under any leader.
     for node in 0..NODES {
-        cluster
-            .ctl(0, &["transfer_leadership", QUEUE, &name(node)])
-            .expect("all nodes are there");
+        cluster.ctl(0, &["transfer_leadership", QUEUE, &name(node)]).expect("all nodes are there");
         load.await_confirms(PROGRESS, PATIENCE);
         assert_eq!(went_over(&cluster, node), Ok(false));
     }

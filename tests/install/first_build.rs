@@ -40,12 +40,7 @@ impl Machine {
         machine.put("dpkg", "");
         machine.put("id", r#"echo "${USER_ID:-0}""#);
         machine.put("find", r#"touch "$HOME/looked"; PATH=/usr/bin:/bin exec find "$@""#);
-        for program in ["/usr/bin", "/bin"]
-            .into_iter()
-            .flat_map(fs::read_dir)
-            .flatten()
-            .flatten()
-        {
+        for program in ["/usr/bin", "/bin"].into_iter().flat_map(fs::read_dir).flatten().flatten() {
             let name = program.file_name();
             if name != "sudo" && !TOOLS.iter().any(|tool| name == *tool) {
                 // This fails where a stand-in has the name.
@@ -68,10 +63,7 @@ impl Machine {
         // A process that another test forks while this one has the file open would keep it from being executed.
         let (file, draft) = (self.path("bin").join(name), self.path("draft"));
         fs::write(&draft, format!("#!/bin/sh\n{text}\n")).expect("the directory is ours");
-        let copied = Command::new("cp")
-            .arg("--remove-destination")
-            .args([&draft, &file])
-            .status();
+        let copied = Command::new("cp").arg("--remove-destination").args([&draft, &file]).status();
         assert!(copied.is_ok_and(|status| status.success()));
         fs::set_permissions(file, fs::Permissions::from_mode(0o755)).expect("the file was written");
     }
@@ -133,16 +125,8 @@ fn a_user_installs_through_sudo_or_is_told_why_not() {
 #[test]
 fn each_failure_is_explained() {
     let machine = Machine::new("echo 'error: no space left' >&2; exit 101");
-    expect(
-        &mut machine.up(),
-        1,
-        &["error: no space left", "failed with status 101"],
-    );
-    expect(
-        machine.up().env("VERSION", "1.65.0"),
-        1,
-        &["needs Rust 1.", "is 1.65.0"],
-    );
+    expect(&mut machine.up(), 1, &["error: no space left", "failed with status 101"]);
+    expect(machine.up().env("VERSION", "1.65.0"), 1, &["needs Rust 1.", "is 1.65.0"]);
     // A failure that the script does not foresee.
     machine.put("mkdir", "exit 7");
     expect(&mut machine.up(), 7, &["prepare.sh:", "status 7: mkdir -p"]);
@@ -170,9 +154,7 @@ fn an_interrupted_build_leaves_no_process_and_goes_on_the_next_time() {
         for pid in pids.split_whitespace() {
             await_some("the build ends", PATIENCE, || {
                 let status = fs::read_to_string(format!("/proc/{pid}/status")).ok();
-                status
-                    .filter(|status| !status.contains("State:\tZ"))
-                    .map_or(Ok(()), Err)
+                status.filter(|status| !status.contains("State:\tZ")).map_or(Ok(()), Err)
             });
         }
     }

@@ -48,17 +48,11 @@ pub(crate) struct Boxes {
 
 impl Boxes {
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
-        Arc::new(Self {
-            capacity,
-            state: Mutex::default(),
-        })
+        Arc::new(Self { capacity, state: Mutex::default() })
     }
 
     pub(crate) fn slot(self: &Arc<Self>, target: Target) -> Slot {
-        Slot {
-            boxes: self.clone(),
-            target,
-        }
+        Slot { boxes: self.clone(), target }
     }
 
     /// Takes the oldest item, and returns whether more are waiting.
@@ -75,11 +69,7 @@ impl Boxes {
     pub(crate) fn begin(&self, queue: Arc<Queue>) {
         let target = Target::Queue(queue.group);
         // Reopen the mailbox: the queue may have moved away from this node and back.
-        self.state
-            .lock()
-            .expect("one thread")
-            .closed
-            .retain(|closed| *closed != target);
+        self.state.lock().expect("one thread").closed.retain(|closed| *closed != target);
         let _ = self.put(target, Letter::Begin(queue), false);
     }
 

@@ -90,19 +90,12 @@ pub(crate) fn body(id: MessageId, len: usize) -> Vec<u8> {
 /// Reads the id from a message body.
 pub(crate) fn name(body: &[u8]) -> Option<MessageId> {
     let part = |at: usize| Some(u64::from_le_bytes(body.get(at * 8..at * 8 + 8)?.try_into().ok()?));
-    Some(MessageId {
-        queue: usize::try_from(part(0)?).ok()?,
-        publisher: part(1)?,
-        number: part(2)?,
-    })
+    Some(MessageId { queue: usize::try_from(part(0)?).ok()?, publisher: part(1)?, number: part(2)? })
 }
 
 impl Checker {
     pub(crate) fn new(verbose: bool) -> Self {
-        Self {
-            verbose,
-            ..Self::default()
-        }
+        Self { verbose, ..Self::default() }
     }
 
     pub(crate) fn say(&self, what: impl FnOnce() -> String) {
@@ -117,14 +110,7 @@ impl Checker {
 
     pub(crate) fn published(&mut self, id: MessageId, connection: u64, len: usize) {
         self.say(|| format!("published {id:?}"));
-        self.messages.insert(
-            id,
-            Message {
-                len,
-                connection,
-                ..Message::default()
-            },
-        );
+        self.messages.insert(id, Message { len, connection, ..Message::default() });
     }
 
     /// Records a permanent quorum loss. Earlier messages may be lost, or reappear after being settled; later messages
@@ -182,18 +168,10 @@ impl Checker {
         redelivered: bool,
         letter: bool,
     ) -> Option<(MessageId, u64)> {
-        self.say(|| {
-            format!(
-                "client {client} gets {:?}, redelivered: {redelivered}, letter: {letter}",
-                name(bytes)
-            )
-        });
+        self.say(|| format!("client {client} gets {:?}, redelivered: {redelivered}, letter: {letter}", name(bytes)));
         let found = name(bytes).and_then(|id| Some((id, self.messages.get_mut(&id)?)));
         let Some((id, message)) = found else {
-            self.fail(format!(
-                "a message was delivered that nobody published ({} bytes)",
-                bytes.len()
-            ));
+            self.fail(format!("a message was delivered that nobody published ({} bytes)", bytes.len()));
             return None;
         };
         self.delivered += 1;
@@ -225,9 +203,7 @@ impl Checker {
     /// Checks that a consumer holds no more messages than its prefetch limit.
     pub(crate) fn holds(&mut self, client: u64, id: MessageId, held: usize, prefetch: u16) {
         if prefetch > 0 && held > usize::from(prefetch) && !self.doubted.contains(&client) && !self.is_pardoned(id) {
-            self.fail(format!(
-                "client {client} holds {held} messages with a prefetch limit of {prefetch}"
-            ));
+            self.fail(format!("client {client} holds {held} messages with a prefetch limit of {prefetch}"));
         }
     }
 
@@ -267,9 +243,7 @@ impl Checker {
         let known = *self.stream.entry(offset).or_insert(id);
         let at = *self.offsets.entry(id).or_insert(offset);
         if (known, at) != (id, offset) {
-            self.fail(format!(
-                "{id:?} is at offset {offset} of the stream, and at {at}; {known:?} was there"
-            ));
+            self.fail(format!("{id:?} is at offset {offset} of the stream, and at {at}; {known:?} was there"));
         }
         Some(id)
     }
@@ -295,9 +269,7 @@ impl Checker {
         let settled = totals.acked + totals.discarded + totals.purged;
         let gone = settled + totals.over_delivery_limit + totals.expired + totals.overflowed;
         if !stats.ended && totals.published != stats.ready + stats.unacked + gone {
-            self.fail(format!(
-                "node {node}, group {group}: a message is in no place or in two: {stats:?}"
-            ));
+            self.fail(format!("node {node}, group {group}: a message is in no place or in two: {stats:?}"));
         }
         if stats.ended {
             self.ended.insert(group);
@@ -314,10 +286,7 @@ impl Checker {
             let key = (group, core.recovery_epoch(), status.term);
             let leader = *self.leaders.entry(key).or_insert(node);
             if leader != node {
-                self.fail(format!(
-                    "nodes {leader} and {node} both lead group {group} in term {}",
-                    status.term
-                ));
+                self.fail(format!("nodes {leader} and {node} both lead group {group} in term {}", status.term));
             }
         }
         self.state(node, group, core.recovery_epoch(), status.applied, core.machine());
@@ -345,9 +314,7 @@ impl Checker {
         let key = (group, core.recovery_epoch(), index);
         let (first, known) = *self.states.entry(key).or_insert((node, digest));
         if known != digest {
-            self.fail(format!(
-                "nodes {first} and {node} differ in group {group} after entry {index}"
-            ));
+            self.fail(format!("nodes {first} and {node} differ in group {group} after entry {index}"));
         }
     }
 
@@ -377,25 +344,17 @@ impl Checker {
         for (id, message) in &self.messages {
             let queue = &options.queues[id.queue];
             // Expired messages may be lost unless dead-lettering is at-least-once.
-            let may_vanish = queue
-                .letters
-                .is_some_and(|letters| letters.ttl_ms > 0 && !letters.at_least_once);
+            let may_vanish = queue.letters.is_some_and(|letters| letters.ttl_ms > 0 && !letters.at_least_once);
             let is_missed = !message.pardoned && !self.pardoned.contains(&id.queue);
             if is_missed && message.confirmed && !message.settled && !queue.deleted && !may_vanish {
                 lost.entry(id.queue).or_default().push(*id);
             }
         }
         for (queue, lost) in lost {
-            let goes_on = options.queues[queue]
-                .letters
-                .is_some_and(|letters| letters.at_least_once);
+            let goes_on = options.queues[queue].letters.is_some_and(|letters| letters.at_least_once);
             let dropped = self.dropped.get(&queue).copied().filter(|_| !goes_on).unwrap_or(0);
             if lost.len() as u64 > dropped {
-                self.fail(format!(
-                    "{} confirmed messages are lost, such as {:?}",
-                    lost.len(),
-                    lost[0]
-                ));
+                self.fail(format!("{} confirmed messages are lost, such as {:?}", lost.len(), lost[0]));
             }
         }
     }

@@ -176,11 +176,7 @@ impl Client {
         if std::mem::take(&mut self.starts_over) {
             self.position = 0;
         }
-        self.out.extend_from_slice(if self.is_amqp10 {
-            frame10::SASL_HEADER
-        } else {
-            &frame::PROTOCOL_HEADER
-        });
+        self.out.extend_from_slice(if self.is_amqp10 { frame10::SASL_HEADER } else { &frame::PROTOCOL_HEADER });
     }
 
     /// Handles the loss of the socket.
@@ -272,16 +268,10 @@ impl Client {
             return;
         }
         match method {
-            Method::BasicDeliver {
-                delivery_tag,
-                redelivered,
-                ..
-            } => self.delivered(delivery_tag, redelivered, || offset(&header), &body, checker),
-            Method::BasicGetOk {
-                delivery_tag,
-                redelivered,
-                ..
-            } => {
+            Method::BasicDeliver { delivery_tag, redelivered, .. } => {
+                self.delivered(delivery_tag, redelivered, || offset(&header), &body, checker)
+            }
+            Method::BasicGetOk { delivery_tag, redelivered, .. } => {
                 self.getting = false;
                 if let Some((id, _)) = checker.delivered(self.id, &body, redelivered, false) {
                     self.held.insert(delivery_tag, id);
@@ -304,9 +294,7 @@ impl Client {
             let offset = offset();
             if redelivered || offset != Some(self.position) {
                 let (id, wanted) = (self.id, self.position);
-                return checker.fail(format!(
-                    "reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"
-                ));
+                return checker.fail(format!("reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"));
             }
             if let Some(id) = checker.read(self.id, self.position, body) {
                 self.position += 1;
@@ -360,20 +348,8 @@ impl Client {
                 self.put(0, &method);
             }
             Method::ConnectionTune { .. } => {
-                self.put(
-                    0,
-                    &Method::ConnectionTuneOk {
-                        channel_max: 10,
-                        frame_max: 4_096,
-                        heartbeat: 0,
-                    },
-                );
-                self.put(
-                    0,
-                    &Method::ConnectionOpen {
-                        virtual_host: short("/"),
-                    },
-                );
+                self.put(0, &Method::ConnectionTuneOk { channel_max: 10, frame_max: 4_096, heartbeat: 0 });
+                self.put(0, &Method::ConnectionOpen { virtual_host: short("/") });
             }
             Method::ConnectionOpenOk {} => self.put(1, &Method::ChannelOpen {}),
             Method::ChannelOpenOk {} if self.is_routing() => {
@@ -426,9 +402,7 @@ impl Client {
                     }
                 }
             }
-            Method::BasicNack {
-                delivery_tag, multiple, ..
-            } => {
+            Method::BasicNack { delivery_tag, multiple, .. } => {
                 self.answered(*delivery_tag, *multiple, checker);
             }
             Method::BasicGetEmpty {} => self.getting = false,
@@ -455,10 +429,7 @@ impl Client {
     /// Removes and returns the unconfirmed publishes covered by an ack or nack.
     fn answered(&mut self, tag: u64, multiple: bool, checker: &mut Checker) -> Vec<MessageId> {
         if tag == 0 || tag >= self.next_tag {
-            checker.fail(format!(
-                "client {}: a confirm for publish {tag}, which was not made",
-                self.id
-            ));
+            checker.fail(format!("client {}: a confirm for publish {tag}, which was not made", self.id));
             return Vec::new();
         }
         if !multiple {
@@ -537,14 +508,7 @@ impl Client {
                         STREAM.to_owned()
                     }
                 };
-                self.put(
-                    1,
-                    &Method::BasicQos {
-                        prefetch_size: 0,
-                        prefetch_count: self.prefetch,
-                        global: false,
-                    },
-                );
+                self.put(1, &Method::BasicQos { prefetch_size: 0, prefetch_count: self.prefetch, global: false });
                 self.put(
                     1,
                     &Method::BasicConsume {
@@ -586,13 +550,7 @@ impl Client {
                 self.settle(options, random, checker);
                 if !self.getting && self.held.len() < 5 && !self.draining {
                     self.getting = true;
-                    self.put(
-                        1,
-                        &Method::BasicGet {
-                            queue: short(&queue_name(queue)),
-                            no_ack: false,
-                        },
-                    );
+                    self.put(1, &Method::BasicGet { queue: short(&queue_name(queue)), no_ack: false });
                 }
             }
             Purpose::Delete(queue) => {
@@ -662,11 +620,7 @@ impl Client {
             headers.insert("CC", Value::Array(vec![text(STREAM)]));
             headers
         });
-        let properties = Properties {
-            delivery_mode: Some(2),
-            headers,
-            ..Properties::default()
-        };
+        let properties = Properties { delivery_mode: Some(2), headers, ..Properties::default() };
         let body = Bytes::from(body(id, len));
         put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
     }
@@ -678,16 +632,10 @@ impl Client {
         }
         for _ in 0..random.from(1, 4) {
             self.published += 1;
-            let id = MessageId {
-                queue: 0,
-                publisher: self.id,
-                number: self.published,
-            };
+            let id = MessageId { queue: 0, publisher: self.id, number: self.published };
             let route = Route::draw(random);
             checker.say(|| format!("published {id:?} to {route:?}"));
-            checker
-                .routing
-                .published(id, self.connections, route, self.catalog.clone());
+            checker.routing.published(id, self.connections, route, self.catalog.clone());
             let method = Method::BasicPublish {
                 exchange: short(route.exchange),
                 routing_key: short(route.key),
@@ -695,10 +643,7 @@ impl Client {
                 immediate: false,
             };
             self.put(1, &method);
-            let properties = Properties {
-                delivery_mode: Some(2),
-                ..Properties::default()
-            };
+            let properties = Properties { delivery_mode: Some(2), ..Properties::default() };
             let body = Bytes::from(body(id, routing::FILLER_LEN));
             put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
             self.unconfirmed.insert(self.next_tag, id);
@@ -713,23 +658,13 @@ impl Client {
         if self.draining || random.below(4) == 0 {
             // Ack all deliveries up to a chosen tag.
             let tags: Vec<u64> = self.held.keys().copied().collect();
-            let upto = if self.draining {
-                tags[tags.len() - 1]
-            } else {
-                *random.pick(&tags)
-            };
+            let upto = if self.draining { tags[tags.len() - 1] } else { *random.pick(&tags) };
             let rest = self.held.split_off(&(upto + 1));
             for id in std::mem::replace(&mut self.held, rest).into_values() {
                 checker.gave_up(self.id, id);
                 checker.settled(id);
             }
-            self.put(
-                1,
-                &Method::BasicAck {
-                    delivery_tag: upto,
-                    multiple: true,
-                },
-            );
+            self.put(1, &Method::BasicAck { delivery_tag: upto, multiple: true });
             return;
         }
         for _ in 0..random.from(1, 5) {
@@ -744,44 +679,19 @@ impl Client {
             checker.gave_up(self.id, id);
             let (mix, drawn) = (options.mix, random.below(100));
             if drawn < mix.requeue {
-                self.put(
-                    1,
-                    &Method::BasicNack {
-                        delivery_tag,
-                        multiple: false,
-                        requeue: true,
-                    },
-                );
+                self.put(1, &Method::BasicNack { delivery_tag, multiple: false, requeue: true });
             } else if drawn < mix.requeue + mix.reject {
-                self.put(
-                    1,
-                    &Method::BasicReject {
-                        delivery_tag,
-                        requeue: true,
-                    },
-                );
+                self.put(1, &Method::BasicReject { delivery_tag, requeue: true });
             } else if drawn < mix.requeue + mix.reject + mix.discard {
                 let letters = options.queues[id.queue].letters;
                 let goes_on = letters.is_some_and(|letters| letters.at_least_once);
                 if !goes_on || matches!(self.purpose, Purpose::Letters(_)) {
                     checker.settled(id);
                 }
-                self.put(
-                    1,
-                    &Method::BasicReject {
-                        delivery_tag,
-                        requeue: false,
-                    },
-                );
+                self.put(1, &Method::BasicReject { delivery_tag, requeue: false });
             } else {
                 checker.settled(id);
-                self.put(
-                    1,
-                    &Method::BasicAck {
-                        delivery_tag,
-                        multiple: false,
-                    },
-                );
+                self.put(1, &Method::BasicAck { delivery_tag, multiple: false });
             }
         }
     }

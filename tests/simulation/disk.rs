@@ -93,9 +93,7 @@ impl Store {
         let group = *random.pick(&self.memory.groups().expect(HEALTHY));
         let state = self.memory.state(group).expect(HEALTHY)?;
         let generation = state.generation;
-        let entries = self
-            .memory
-            .entries(group, generation, state.snapshot_index + 1..u64::MAX, usize::MAX);
+        let entries = self.memory.entries(group, generation, state.snapshot_index + 1..u64::MAX, usize::MAX);
         let mut entries = entries.expect(HEALTHY);
         let stored_last = entries.last()?.index;
         if entries.len() < 2 {
@@ -105,17 +103,8 @@ impl Store {
         let (index, hole) = (entries[0].index, entries[0].index..entries[0].index + 1);
         entries[0].data = Bytes::new();
         let write = match self.mutation {
-            Some(Mutation::FillsHoles) => Write::Append {
-                group,
-                generation,
-                entries,
-                stored_last,
-            },
-            _ => Write::Remove {
-                group,
-                generation,
-                ranges: vec![hole],
-            },
+            Some(Mutation::FillsHoles) => Write::Append { group, generation, entries, stored_last },
+            _ => Write::Remove { group, generation, ranges: vec![hole] },
         };
         self.memory.write(&[write], true).expect(HEALTHY);
         self.has_forgotten.store(true, Ordering::Relaxed);
@@ -166,17 +155,10 @@ impl Store {
                     writes.push(Write::State { group, state });
                 }
                 Some(Mutation::ForgetsTail) => {
-                    let last = self
-                        .memory
-                        .last_index(group, state.generation)
-                        .expect("a healthy store");
+                    let last = self.memory.last_index(group, state.generation).expect("a healthy store");
                     if let Some(last) = last.filter(|last| *last > state.snapshot_index + 1) {
                         let forgotten = last..last + 1;
-                        writes.push(Write::Remove {
-                            group,
-                            generation: state.generation,
-                            ranges: vec![forgotten],
-                        });
+                        writes.push(Write::Remove { group, generation: state.generation, ranges: vec![forgotten] });
                     }
                 }
                 _ => {}
@@ -215,10 +197,7 @@ impl LogStore for Store {
         let read = self.memory.entries(group, generation, range.clone(), bytes_max);
         if let (Some(Mutation::SkipsCorrupt), Err(Error::Corrupt { index, .. })) = (self.mutation, &read) {
             let mut entries = self.memory.entries(group, generation, range.start..*index, bytes_max)?;
-            entries.extend(
-                self.memory
-                    .entries(group, generation, index + 1..range.end, bytes_max)?,
-            );
+            entries.extend(self.memory.entries(group, generation, index + 1..range.end, bytes_max)?);
             return Ok(entries);
         }
         self.note_rot(read)
@@ -244,8 +223,7 @@ impl LogStore for Store {
         if let Some(mutation) = self.mutation {
             mutation.spoil_writes(&mut writes);
         }
-        self.memory
-            .write(&writes, sync && self.mutation != Some(Mutation::NeverSyncs))
+        self.memory.write(&writes, sync && self.mutation != Some(Mutation::NeverSyncs))
     }
 
     fn disk_usage(&self) -> Result<u64, Error> {

@@ -19,11 +19,7 @@ impl World {
             return envelope;
         }
         let mut payload = envelope.payload;
-        let session = SessionId {
-            node: to,
-            incarnation: payload.get_u64_le(),
-            id: envelope.to,
-        };
+        let session = SessionId { node: to, incarnation: payload.get_u64_le(), id: envelope.to };
         let mut events = Events::decode(&payload).expect("a leader has encoded them");
         let early = events.deliveries.iter().filter(|delivery| delivery.is_early).count();
         let mut replies = events.replies.iter();
@@ -66,10 +62,7 @@ impl World {
         let peers = process.net.peers();
         for seat in &self.seats {
             let Some((node, number, _)) = seat.server else { continue };
-            let runs = self.nodes[&node]
-                .process
-                .as_ref()
-                .is_some_and(|there| there.number == number);
+            let runs = self.nodes[&node].process.as_ref().is_some_and(|there| there.number == number);
             let is_up = node == id || peers.iter().any(|(peer, state)| *peer == node && state.is_up());
             if !runs || !is_up {
                 self.checker.doubt(seat.client.id);

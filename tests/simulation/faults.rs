@@ -214,10 +214,7 @@ impl World {
         if replica.replica().is_none() || replica.crashes().count() > 1 {
             return;
         }
-        let panic = Panic {
-            reason: CRASH.to_owned(),
-            location: String::new(),
-        };
+        let panic = Panic { reason: CRASH.to_owned(), location: String::new() };
         replica.crashed(&panic, wall_ms);
         self.summary.panics += 1;
         self.say(|| format!("node {id}'s replica of group {group} panics"));
@@ -320,11 +317,7 @@ impl World {
         let Some(process) = node.process.take() else { return };
         process.disk.abandon(written);
         let unsynced = node.store.memory().unsynced() as u64;
-        let kept = if killed {
-            unsynced
-        } else {
-            self.faults.from(0, unsynced)
-        };
+        let kept = if killed { unsynced } else { self.faults.from(0, unsynced) };
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.store.reopen(kept as usize);
         node.host_up = killed;
@@ -339,11 +332,7 @@ impl World {
             }
             for (from, to) in [(id, peer), (peer, id)] {
                 let len = self.links[&(from, to)].flying.len() as u64;
-                let kept = if from == id {
-                    self.faults.from(0, len) as usize
-                } else {
-                    0
-                };
+                let kept = if from == id { self.faults.from(0, len) as usize } else { 0 };
                 let Some(link) = self.links.get_mut(&(from, to)) else {
                     continue;
                 };
@@ -365,14 +354,7 @@ impl World {
                 } else {
                     self.faults.from(1_000_000, 3_000_000)
                 };
-                let ended = Ended {
-                    node: peer,
-                    process,
-                    from,
-                    to,
-                    stream,
-                    by_peer: killed,
-                };
+                let ended = Ended { node: peer, process, from, to, stream, by_peer: killed };
                 self.after(delay, Event::Ended(ended));
             }
         }
@@ -383,11 +365,7 @@ impl World {
                 self.after(delay, Event::ToClient(at, connection, None));
             }
         }
-        let down_ms = if self.healed {
-            50
-        } else {
-            *self.faults.pick(&[5, 50, 300, 2_000, 6_000])
-        };
+        let down_ms = if self.healed { 50 } else { *self.faults.pick(&[5, 50, 300, 2_000, 6_000]) };
         self.after(1_000 * down_ms, Event::Start(id));
     }
 
@@ -410,9 +388,7 @@ impl World {
             return;
         }
         match bytes {
-            Some(bytes) => seat
-                .client
-                .hear(&bytes, now_ms, &self.options, &mut self.work, &mut self.checker),
+            Some(bytes) => seat.client.hear(&bytes, now_ms, &self.options, &mut self.work, &mut self.checker),
             None => {
                 seat.client.disconnected(now_ms);
                 self.checker.disconnected(seat.client.id);
@@ -453,14 +429,7 @@ impl World {
     pub(crate) fn act(&mut self, at: usize) {
         let client = &self.seats[at].client;
         let is_worker = matches!(client.purpose, Purpose::Consume(_) | Purpose::Get(_)) && !client.is_at_rest();
-        let pause = self.work.from(
-            1_000,
-            if self.options.workers && is_worker {
-                8_000
-            } else {
-                40_000
-            },
-        );
+        let pause = self.work.from(1_000, if self.options.workers && is_worker { 8_000 } else { 40_000 });
         self.after(pause, Event::Act(at));
         let now_ms = self.now_ms();
         if self.seats[at].client.is_offline() {
@@ -471,8 +440,7 @@ impl World {
         }
         self.refresh_catalog(at);
         let seat = &mut self.seats[at];
-        seat.client
-            .act(now_ms, &self.options, &mut self.work, &mut self.checker);
+        seat.client.act(now_ms, &self.options, &mut self.work, &mut self.checker);
         self.say_out(at);
     }
 
@@ -535,11 +503,7 @@ impl World {
                     let mut payload = BytesMut::new();
                     payload.put_u64_le(batch.session.incarnation);
                     events.encode(&mut payload);
-                    let early = Envelope {
-                        port: Port::SESSION,
-                        to: batch.session.id,
-                        payload: payload.freeze(),
-                    };
+                    let early = Envelope { port: Port::SESSION, to: batch.session.id, payload: payload.freeze() };
                     self.after(10, Event::Stray(from, number, from, early));
                 }
             }
@@ -547,18 +511,13 @@ impl World {
                 if let Some((batch, _)) = Mutation::early(envelope.to, &envelope.payload)
                     && batch.first_seq == 1
                 {
-                    let doubled = Envelope {
-                        payload: Mutation::renamed(&envelope.payload),
-                        ..envelope.clone()
-                    };
+                    let doubled = Envelope { payload: Mutation::renamed(&envelope.payload), ..envelope.clone() };
                     self.after(10, Event::Stray(from, number, from, doubled));
                     // Send the duplicate to every member, since any of them may be the leader.
                     for peer in self.members.clone() {
                         if let Some(process) = self.nodes[&peer].process.as_ref().map(|process| process.number) {
-                            let doubled = Envelope {
-                                payload: Mutation::renamed(&envelope.payload),
-                                ..envelope.clone()
-                            };
+                            let doubled =
+                                Envelope { payload: Mutation::renamed(&envelope.payload), ..envelope.clone() };
                             self.after(10, Event::Stray(peer, process, from, doubled));
                         }
                     }
@@ -587,10 +546,7 @@ impl World {
                     payload.put_u64_le(epoch);
                     payload.extend_from_slice(&message.encode_to_vec());
                     payload.extend_from_slice(payloads);
-                    return Envelope {
-                        payload: payload.freeze(),
-                        ..envelope
-                    };
+                    return Envelope { payload: payload.freeze(), ..envelope };
                 }
             }
             _ => {}

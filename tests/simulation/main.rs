@@ -58,19 +58,13 @@ const CAUGHT_WITHIN: u64 = 2_000;
 
 fn number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
-    Some(
-        text.parse()
-            .unwrap_or_else(|_| panic!("{variable} is not a number: {text}")),
-    )
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is not a number: {text}")))
 }
 
 fn simulate(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
     let run = || World::new(seed, mutation, verbose).run();
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-        let text = panic
-            .downcast_ref::<String>()
-            .map(String::as_str)
-            .or_else(|| panic.downcast_ref::<&str>().copied());
+        let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
         Err(Violation(format!("a panic: {}", text.unwrap_or("of an unknown kind"))))
     })
 }
@@ -148,10 +142,7 @@ fn random_seeds_violate_no_invariant() {
     let begun = Instant::now();
     let (done, violations, sum) = seeds(first, count, limit);
     let seconds = begun.elapsed().as_secs_f64();
-    println!(
-        "{done} seeds from {first} on in {seconds:.1} s ({:.1}/s): {sum:?}",
-        done as f64 / seconds
-    );
+    println!("{done} seeds from {first} on in {seconds:.1} s ({:.1}/s): {sum:?}", done as f64 / seconds);
     assert!(
         violations.is_empty(),
         "{} of {done} seeds found something; the first: seed {}: {}\n{}",
@@ -178,10 +169,7 @@ fn random_seeds_violate_no_invariant() {
         sum.shrunk,
     ];
     assert!(done < 100 || !each.contains(&0), "half of it did not happen: {sum:?}");
-    assert!(
-        done < 100 || sum.routing.is_complete(),
-        "some routing rules were never checked: {sum:?}"
-    );
+    assert!(done < 100 || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");
     let least = number("SIMULATION_MIN").unwrap_or(1);
     assert!(done >= least, "only {done} seeds in time, not {least}");
 }
@@ -205,10 +193,7 @@ fn one_seed() {
     }
     if std::env::var_os("SIMULATION_TRACE").is_some() {
         let filter = tracing_subscriber::EnvFilter::from_env("SIMULATION_TRACE");
-        let subscriber = tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_ansi(false)
-            .with_timer(SimulatedTime);
+        let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_timer(SimulatedTime);
         subscriber.with_writer(std::io::stdout).init();
     }
     let result = simulate(seed, mistake(), wanted.is_some());
@@ -217,12 +202,7 @@ fn one_seed() {
 
 #[test]
 fn regression_seeds_violate_no_invariant() {
-    for seed in KEPT
-        .iter()
-        .chain(KEPT_AS_DRAWN)
-        .chain(KEPT_UNCHANGED)
-        .chain(KEPT_AMQP10)
-    {
+    for seed in KEPT.iter().chain(KEPT_AS_DRAWN).chain(KEPT_UNCHANGED).chain(KEPT_AMQP10) {
         let result = simulate(*seed, None, false);
         assert!(result.is_ok(), "seed {seed}: {result:?}\n{}", replay(*seed));
     }
@@ -263,9 +243,7 @@ fn caught_by(mutation: Mutation, within: u64) -> Option<(u64, Violation)> {
                 .map(|seed| (seed, scope.spawn(move || simulate(seed, Some(mutation), false).err())))
                 .collect();
             let ended = begun.into_iter();
-            ended
-                .map(|(seed, run)| (seed, run.join().expect("no panic is let out")))
-                .collect()
+            ended.map(|(seed, run)| (seed, run.join().expect("no panic is let out"))).collect()
         });
         let found = violations.into_iter().find_map(|(seed, found)| Some((seed, found?)));
         if found.is_some() {

@@ -120,10 +120,7 @@ impl Mutation {
 
     /// Whether this mutation only affects the routing workload. Other mutations run without that workload.
     pub(crate) fn needs_routing(self) -> bool {
-        matches!(
-            self,
-            Self::IgnoresBind | Self::IgnoresUnbind | Self::PurgesTransient | Self::KeepsDeadSessions
-        )
+        matches!(self, Self::IgnoresBind | Self::IgnoresUnbind | Self::PurgesTransient | Self::KeepsDeadSessions)
     }
 
     /// Whether this mutation only affects early deliveries. Other mutations run without the workers that get many.
@@ -146,10 +143,7 @@ impl Mutation {
 
     /// Whether an exchange misses this change of its bindings.
     pub(crate) fn drops_update(self, update: &Update) -> bool {
-        matches!(
-            (self, update),
-            (Self::IgnoresBind, Update::Bound(_)) | (Self::IgnoresUnbind, Update::Unbound(_))
-        )
+        matches!((self, update), (Self::IgnoresBind, Update::Bound(_)) | (Self::IgnoresUnbind, Update::Unbound(_)))
     }
 
     /// Passes a message to a transient queue on that incarnation of a node, and applies this mutation.
@@ -165,14 +159,7 @@ impl Mutation {
             (Self::PurgesTransient, Inbound::Batch { .. }) => {
                 // Inject a purge from a made-up session. The queue ends that session at once, so each purge needs a new
                 // session id.
-                let mut batch = BatchWriter::new(
-                    SessionId {
-                        node,
-                        incarnation,
-                        id: wall_ms,
-                    },
-                    1,
-                );
+                let mut batch = BatchWriter::new(SessionId { node, incarnation, id: wall_ms }, 1);
                 batch.push(&Command::Purge);
                 queue.handle(Inbound::batch(node, batch.finish()), wall_ms);
             }
@@ -207,11 +194,7 @@ impl Mutation {
     /// Forges events that report this batch as applied as soon as it is sent, before it is committed.
     pub(crate) fn early(group: u64, batch: &Bytes) -> Option<(Batch<'_>, Events)> {
         let batch = batches(batch).next()?.ok()?;
-        let events = Events {
-            group,
-            applied: batch.first_seq + u64::from(batch.count) - 1,
-            ..Events::default()
-        };
+        let events = Events { group, applied: batch.first_seq + u64::from(batch.count) - 1, ..Events::default() };
         Some((batch, events))
     }
 
@@ -234,10 +217,7 @@ impl Mutation {
                 Self::ForgetsSessions => system(&Command::SessionDown(session)),
                 Self::DropsHeld => {
                     let mut batch = BatchWriter::new(session, machine.last_seq(session) + 1);
-                    let all = NumberRange {
-                        first: 1,
-                        len: u32::MAX,
-                    };
+                    let all = NumberRange { first: 1, len: u32::MAX };
                     batch.settle(Outcome::Ack, &[all]);
                     batch.finish()
                 }

@@ -211,11 +211,8 @@ impl NodeProcess {
         // Ignore the lost nodes until their removal is committed.
         let recovery = node.recovery.as_ref();
         let is_left = |other: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(other));
-        let peer = |other: &NodeId| Peer {
-            node: *other,
-            name: format!("node-{other}"),
-            address: format!("node-{other}:1"),
-        };
+        let peer =
+            |other: &NodeId| Peer { node: *other, name: format!("node-{other}"), address: format!("node-{other}:1") };
         let peers: Vec<Peer> = known.iter().filter(|other| **other != id).map(peer).collect();
         let first: Vec<Peer> = peers.iter().filter(|peer| is_left(&peer.node)).cloned().collect();
         let net = Net::new(options.link, id, node.data_dir_id, &first);
@@ -259,25 +256,15 @@ impl NodeProcess {
             recovery_epoch: node.joined.map_or(0, |joined| joined.recovery_epoch),
             founds_alone_after_ticks: 10,
             membership: net.membership.clone(),
-            recovery: node.recovery.clone().map(|recovery| Recovery {
-                until: incarnation,
-                ..recovery
-            }),
+            recovery: node.recovery.clone().map(|recovery| Recovery { until: incarnation, ..recovery }),
             bootstrap: bootstrap(number),
             announce: (own, format!("node-{id}"), format!("node-{id}:1")),
             down_after_ticks: options.down_after_ticks,
-            options: GroupOptions {
-                skipped_entries: node.skipped_entries.clone(),
-                ..group.clone()
-            },
+            options: GroupOptions { skipped_entries: node.skipped_entries.clone(), ..group.clone() },
         };
         let metadata = MetadataReplica::open(setup)?;
         // Resource shortages are not simulated.
-        let bounds = Bounds {
-            memory: Watermark::Part(1_000),
-            disk_free: 0,
-            data_dir: std::path::PathBuf::new(),
-        };
+        let bounds = Bounds { memory: Watermark::Part(1_000), disk_free: 0, data_dir: std::path::PathBuf::new() };
         let inbox = Arc::new(NodeInbox {
             directory: directory.clone(),
             metadata: Arc::new(slot.clone()),
@@ -286,14 +273,8 @@ impl NodeProcess {
             stager: SnapshotStager::new(node.store.clone(), disk.clone(), incarnation),
         });
         directory.register(GROUP, Arc::new(slot.clone()));
-        let owner = Owner::new(
-            own,
-            Starter(boxes.clone()),
-            directory.clone(),
-            view.clone(),
-            io.clone(),
-            Arc::new(slot),
-        );
+        let owner =
+            Owner::new(own, Starter(boxes.clone()), directory.clone(), view.clone(), io.clone(), Arc::new(slot));
         let mut process = Self {
             number,
             incarnation,
@@ -419,9 +400,7 @@ impl NodeProcess {
     /// The queue groups that have a replica on this node, according to its own catalog.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
         let catalog = self.view.catalog();
-        let here = catalog
-            .queues("/")
-            .filter(|queue| queue.replicas().contains(&self.io.node));
+        let here = catalog.queues("/").filter(|queue| queue.replicas().contains(&self.io.node));
         here.map(|queue| queue.group).collect()
     }
 
@@ -462,11 +441,7 @@ impl NodeProcess {
             false if known.process.incarnation > 0 && !catalog.is_forgotten(node, data_dir_id) => u64::MAX,
             false => return None,
         };
-        Some(Joined {
-            data_dir_id,
-            placement_epoch,
-            recovery_epoch: self.metadata.core().recovery_epoch(),
-        })
+        Some(Joined { data_dir_id, placement_epoch, recovery_epoch: self.metadata.core().recovery_epoch() })
     }
 
     /// The metadata's applied index, and the catalog at that index.
@@ -504,17 +479,10 @@ impl NodeProcess {
     /// Requests a move of one replicated queue, if there is any, and returns its group id.
     pub(crate) fn place_any_queue(&self, drawn: u64, replicas: Vec<NodeId>, leader: NodeId) -> Option<GroupId> {
         let catalog = self.view.catalog();
-        let groups: Vec<GroupId> = catalog
-            .all_queues()
-            .filter(|queue| !queue.is_transient())
-            .map(|queue| queue.group)
-            .collect();
+        let groups: Vec<GroupId> =
+            catalog.all_queues().filter(|queue| !queue.is_transient()).map(|queue| queue.group).collect();
         let group = *groups.get(drawn as usize % groups.len().max(1))?;
-        self.client.submit_later(Change::PlaceQueue {
-            group,
-            replicas,
-            leader,
-        });
+        self.client.submit_later(Change::PlaceQueue { group, replicas, leader });
         Some(group)
     }
 
@@ -559,19 +527,10 @@ impl NodeProcess {
 
     /// Arms the queues' timers. Returns the deadline and group of each new one.
     pub(crate) fn alarms(&mut self, wall_ms: u64, now_us: u64) -> Vec<(u64, GroupId)> {
-        let Self {
-            queues,
-            transients,
-            alarms,
-            ..
-        } = self;
+        let Self { queues, transients, alarms, .. } = self;
         let mut rings = Vec::new();
-        let replicas = queues
-            .iter_mut()
-            .map(|(group, replica)| (group, replica.next_wake(wall_ms)));
-        let transients = transients
-            .iter()
-            .map(|(group, queue)| (group, Some(queue.next_wake(wall_ms))));
+        let replicas = queues.iter_mut().map(|(group, replica)| (group, replica.next_wake(wall_ms)));
+        let transients = transients.iter().map(|(group, queue)| (group, Some(queue.next_wake(wall_ms))));
         for (group, wake) in replicas.chain(transients) {
             let Some((due, look)) = wake else {
                 alarms.remove(group);
@@ -583,10 +542,7 @@ impl NodeProcess {
             };
             let due_us = now_us + 1_000 * due_ms.saturating_sub(wall_ms).max(1);
             // If the queue already has a timer that fires earlier, this deadline is armed only after that timer fires.
-            if alarm
-                .armed_us
-                .is_none_or(|armed_us| armed_us <= now_us || due_us < armed_us)
-            {
+            if alarm.armed_us.is_none_or(|armed_us| armed_us <= now_us || due_us < armed_us) {
                 alarm.armed_us = Some(due_us);
                 rings.push((due_us, *group));
             }
@@ -624,11 +580,7 @@ impl NodeProcess {
     pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), is_amqp10: bool, now_us: u64) {
         let id = self.directory.open_session(self.boxes.slot(Target::Session(key)));
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let origin = Origin {
-            peer: address(40_000),
-            local: address(5672),
-            connected_at_ms: 0,
-        };
+        let origin = Origin { peer: address(40_000), local: address(5672), connected_at_ms: 0 };
         let limits = Limits {
             unapplied_bytes_max: 100_000,
             unapplied_commands_max: 1_000,
@@ -639,25 +591,10 @@ impl NodeProcess {
             members: self.members.clone(),
             ..Limits::default()
         };
-        let neighbours = Neighbours {
-            replies: self.directory.replies().clone(),
-            ..Neighbours::default()
-        };
+        let neighbours = Neighbours { replies: self.directory.replies().clone(), ..Neighbours::default() };
         let (view, rng) = (self.view.clone(), StdRng::seed_from_u64(key));
-        let offer = if is_amqp10 {
-            warren_amqp10::OFFER
-        } else {
-            warren_amqp091::OFFER
-        };
-        let core = (offer.start)(session::Session::new(
-            Arc::new(limits),
-            &neighbours,
-            id,
-            origin,
-            view,
-            rng,
-            1,
-        ));
+        let offer = if is_amqp10 { warren_amqp10::OFFER } else { warren_amqp091::OFFER };
+        let core = (offer.start)(session::Session::new(Arc::new(limits), &neighbours, id, origin, view, rng, 1));
         let session = Session {
             leaders: Leaders::new(self.directory.clone(), self.view.clone(), id),
             core,
@@ -674,12 +611,7 @@ impl NodeProcess {
 
     /// Stands in for the connection's socket and mailbox: passes on `input`, and ends the turn.
     pub(crate) fn turn(&mut self, key: u64, input: Turn, now_us: u64) -> Turned {
-        let Self {
-            sessions,
-            directory,
-            boxes,
-            ..
-        } = self;
+        let Self { sessions, directory, boxes, .. } = self;
         let Some(session) = sessions.get_mut(&key) else {
             return Turned::default();
         };
@@ -723,9 +655,7 @@ impl NodeProcess {
                 break;
             }
             for group in gone {
-                session
-                    .core
-                    .act(|session| session.on_event(SessionEvent::QueueGone { group }));
+                session.core.act(|session| session.on_event(SessionEvent::QueueGone { group }));
             }
         }
         turned.hung_up = session.core.session().phase() == Phase::Lost;
@@ -744,11 +674,7 @@ impl NodeProcess {
     /// Sessions that wait for the metadata to change.
     pub(crate) fn waiting_sessions(&self) -> Vec<u64> {
         let waits = |session: &Session| !session.outcomes.is_empty();
-        self.sessions
-            .iter()
-            .filter(|(_, session)| waits(session))
-            .map(|(key, _)| *key)
-            .collect()
+        self.sessions.iter().filter(|(_, session)| waits(session)).map(|(key, _)| *key).collect()
     }
 }
 
@@ -766,9 +692,7 @@ impl Session {
     /// Whether the outcome of one of this session's metadata changes has arrived.
     pub(crate) fn has_answer(&self) -> bool {
         // Only peeks: an outcome that is taken off its channel has to be passed to the core at once.
-        self.outcomes
-            .iter()
-            .any(|(_, outcome)| !outcome.is_empty() || outcome.is_terminated())
+        self.outcomes.iter().any(|(_, outcome)| !outcome.is_empty() || outcome.is_terminated())
     }
 
     fn outcomes_to_core(&mut self) {

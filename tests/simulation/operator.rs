@@ -155,11 +155,7 @@ impl World {
             return;
         }
         let others: Vec<NodeId> = self.members.iter().copied().filter(|other| *other != id).collect();
-        let queues: Vec<_> = catalog
-            .all_queues()
-            .filter(|queue| queue.replicas().contains(&id))
-            .cloned()
-            .collect();
+        let queues: Vec<_> = catalog.all_queues().filter(|queue| queue.replicas().contains(&id)).cloned().collect();
         let stays = queues.is_empty();
         for queue in queues.iter().filter(|queue| queue.wanted().contains(&id)) {
             let mut wanted: Vec<NodeId> = queue.wanted().iter().copied().filter(|node| *node != id).collect();
@@ -170,14 +166,7 @@ impl World {
             let leader = wanted[0];
             let group = queue.group;
             let replicas = wanted;
-            self.ask(
-                asked,
-                Change::PlaceQueue {
-                    group,
-                    replicas,
-                    leader,
-                },
-            );
+            self.ask(asked, Change::PlaceQueue { group, replicas, leader });
         }
         if stays {
             self.nodes.get_mut(&id).expect("a known node").may_be_expelled = true;
@@ -209,30 +198,20 @@ impl World {
         let mut decided = Vec::new();
         for id in &left {
             let store = self.nodes[id].store.clone();
-            let state = store
-                .state(GROUP)
-                .expect("a healthy store")
-                .filter(|state| !state.may_have_lost_log && !state.removed);
+            let state =
+                store.state(GROUP).expect("a healthy store").filter(|state| !state.may_have_lost_log && !state.removed);
             let Some(state) = state else { break };
             let mut machine = MetadataMachine::new();
             replay(&*store, GROUP, &state, &mut machine, &Versions::new(version::NEXT)).expect("a healthy store");
             let catalog = machine.catalog();
-            let voters = catalog
-                .nodes()
-                .filter(|(_, known)| known.process.incarnation > 0)
-                .count();
+            let voters = catalog.nodes().filter(|(_, known)| known.process.incarnation > 0).count();
             let knows = left.iter().all(|other| catalog.node(*other).is_some());
             if catalog.cluster_id().is_empty() || 2 * left.len() > voters || !knows {
                 break;
             }
             let (cluster_id, placement_epoch) =
                 recovered_cluster_id(catalog.cluster_id(), left.iter().fold(0, |id, node| id << 8 | node));
-            decided.push((
-                *id,
-                store,
-                recovery_writes(&state, GROUP, &left, placement_epoch),
-                cluster_id,
-            ));
+            decided.push((*id, store, recovery_writes(&state, GROUP, &left, placement_epoch), cluster_id));
         }
         let is_one = decided.iter().all(|(.., cluster_id)| *cluster_id == decided[0].3);
         if decided.len() < left.len() || !is_one {
@@ -246,11 +225,8 @@ impl World {
         self.summary.recoveries += 1;
         for (id, store, writes, cluster_id) in decided {
             store.write(&writes, true).expect("a healthy store");
-            self.nodes.get_mut(&id).expect("a known node").recovery = Some(Recovery {
-                survivors: left.clone(),
-                until: 0,
-                cluster_id,
-            });
+            self.nodes.get_mut(&id).expect("a known node").recovery =
+                Some(Recovery { survivors: left.clone(), until: 0, cluster_id });
             let pause = self.operations.from(1_000, 500_000);
             self.nodes.get_mut(&id).expect("a known node").held = false;
             self.after(pause, Event::Start(id));
@@ -298,14 +274,7 @@ impl World {
             let replicas: Vec<NodeId> = self.members.iter().copied().take(3).collect();
             let leader = replicas[0];
             let group = *group;
-            self.ask(
-                asked,
-                Change::PlaceQueue {
-                    group,
-                    replicas,
-                    leader,
-                },
-            );
+            self.ask(asked, Change::PlaceQueue { group, replicas, leader });
         }
         if lost.is_empty() && few.is_empty() {
             self.task = Task::Idle;
@@ -317,10 +286,7 @@ impl World {
     /// them. The metadata cannot know that; `warrenctl delete_queue` asks the replicas in the same way.
     fn has_no_usable_replica(&self, queue: &Queue) -> bool {
         let waits = |id: &NodeId| {
-            let replica = self.nodes[id]
-                .process
-                .as_ref()
-                .and_then(|process| process.replica(queue.group));
+            let replica = self.nodes[id].process.as_ref().and_then(|process| process.replica(queue.group));
             replica.map(QueueReplica::core).is_some_and(|core| {
                 let is_new = core.status().last_index == 0 && !core.members().contains(id);
                 core.recovery_epoch() == queue.recovery_epoch() && (core.may_have_lost_log() || is_new)
@@ -388,18 +354,13 @@ impl World {
         }
         let hears = |node: NodeId| node == own || process.liveness.state(node).is_some_and(|state| state.is_up());
         let heard = queue.replicas().iter().filter(|node| hears(**node)).count();
-        let here = process
-            .replica(group)
-            .filter(|replica| !replica.core().may_have_lost_log());
+        let here = process.replica(group).filter(|replica| !replica.core().may_have_lost_log());
         let Some(here) = here.filter(|_| 2 * heard <= queue.replicas().len()) else {
             return;
         };
         let (last_index, known_epoch) = (here.core().status().last_index, here.core().recovery_epoch());
         let holds_more = |node: &&NodeId| {
-            let other = self.nodes[node]
-                .process
-                .as_ref()
-                .and_then(|process| process.replica(group));
+            let other = self.nodes[node].process.as_ref().and_then(|process| process.replica(group));
             hears(**node) && other.is_some_and(|other| other.core().status().commit > last_index)
         };
         if queue.replicas().iter().find(holds_more).is_some() {
@@ -409,19 +370,11 @@ impl World {
             // Retry only on every eighth poll: the previous request may still be in flight.
             return;
         }
-        let at = queue
-            .name
-            .as_str()
-            .strip_prefix("queue-")
-            .and_then(|at| at.parse().ok());
+        let at = queue.name.as_str().strip_prefix("queue-").and_then(|at| at.parse().ok());
         let at: usize = at.expect("a queue of the workload");
         self.asked.insert(at, known_epoch);
         self.checker.pardon(at);
-        let change = Change::ForceQueueRecovery {
-            group,
-            survivors: vec![own],
-            known_epoch,
-        };
+        let change = Change::ForceQueueRecovery { group, survivors: vec![own], known_epoch };
         self.ask(own, change);
     }
 
@@ -446,10 +399,7 @@ impl World {
                 })
             };
             let is_whole = queue.moves().is_none() && queue.replicas().len() >= 3 && queue.recovery_epoch() > 0;
-            let is_done = self
-                .asked
-                .get(at)
-                .is_none_or(|known_epoch| queue.recovery_epoch() > *known_epoch);
+            let is_done = self.asked.get(at).is_none_or(|known_epoch| queue.recovery_epoch() > *known_epoch);
             is_done && is_whole && self.members.iter().all(obeys)
         };
         let mended: Vec<usize> = self.checker.pardoned().filter(is_mended).collect();
@@ -499,9 +449,7 @@ impl World {
         };
         let queues = leads.applied().1.all_queues().filter(|queue| !queue.is_transient());
         let is_led = |queue: &Arc<Queue>| {
-            let replicas = processes()
-                .filter_map(|process| process.replica(queue.group))
-                .map(|replica| replica.core());
+            let replicas = processes().filter_map(|process| process.replica(queue.group)).map(|replica| replica.core());
             let mut leaders = replicas.filter(|core| core.role() == Role::Leader).peekable();
             let is_settled = queue.moves().is_none() && queue.replicas().len() >= least;
             // Abandoned replicas may not know of the forced recovery yet.

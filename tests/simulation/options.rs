@@ -150,11 +150,7 @@ impl Options {
         let random = &mut Random::new(seed, 1);
         // Most runs enable only some kinds of fault, because one kind can mask bugs that another exposes.
         let some = |random: &mut Random, odds: u64, most: u64| {
-            if random.below(100) < odds {
-                random.from(1, most)
-            } else {
-                0
-            }
+            if random.below(100) < odds { random.from(1, most) } else { 0 }
         };
         let faults = Faults {
             kills: some(random, 60, 30),
@@ -179,11 +175,7 @@ impl Options {
             broken_snapshots: some(random, 30, 5_000),
         };
         let mut queues: Vec<QueueOptions> = (0..random.from(1, 3))
-            .map(|_| QueueOptions {
-                quorum: random.below(2) == 0,
-                deleted: random.below(6) == 0,
-                letters: None,
-            })
+            .map(|_| QueueOptions { quorum: random.below(2) == 0, deleted: random.below(6) == 0, letters: None })
             .collect();
         let apart = &mut Random::new(seed, 7);
         for queue in queues.iter_mut().filter(|queue| !queue.deleted) {
@@ -204,11 +196,7 @@ impl Options {
             window: *random.pick(&[1, 10, 50, 500]),
             burst: random.from(1, 20),
             prefetch: (0..3).map(|_| *random.pick(&[0, 1, 2, 10, 50, 500])).collect(),
-            mix: Mix {
-                requeue: some(random, 50, 30),
-                reject: some(random, 30, 10),
-                discard: some(random, 40, 20),
-            },
+            mix: Mix { requeue: some(random, 50, 30), reject: some(random, 30, 10), discard: some(random, 40, 20) },
             faulty_ms: random.from(3_000, 30_000),
             faults,
             mailbox: *random.pick(&[3, 16, 128, 1_024, 1_024, 1_024]),

@@ -149,14 +149,10 @@ impl World {
     /// Applies the active mutation to a snapshot's machine state.
     fn spoil_snapshot(&self, from: NodeId, group: u64, parts: &mut Vec<Part>) {
         let Some(mutation) = self.mutation else { return };
-        let replica = self.nodes[&from]
-            .process
-            .as_ref()
-            .and_then(|process| process.replica(group));
+        let replica = self.nodes[&from].process.as_ref().and_then(|process| process.replica(group));
         let Some(replica) = replica else { return };
-        let (state, entries): (Vec<Part>, Vec<Part>) = std::mem::take(parts)
-            .into_iter()
-            .partition(|part| matches!(part, Ok(SnapshotPart::State(_))));
+        let (state, entries): (Vec<Part>, Vec<Part>) =
+            std::mem::take(parts).into_iter().partition(|part| matches!(part, Ok(SnapshotPart::State(_))));
         let chunks: Vec<_> = state
             .iter()
             .filter_map(|part| match part {
@@ -174,18 +170,12 @@ impl World {
     /// Tries to open a node's stream to a peer.
     pub(crate) fn open(&mut self, id: NodeId, peer: NodeId) {
         let number = self.nodes[&id].process.as_ref().map_or(0, |process| process.number);
-        let is_peer = self.nodes[&id]
-            .process
-            .as_ref()
-            .is_some_and(|process| process.net.is_peer(peer));
+        let is_peer = self.nodes[&id].process.as_ref().is_some_and(|process| process.net.is_peer(peer));
         if self.links[&(id, peer)].sender != 0 || !is_peer {
             return;
         }
         let blocked = self.links[&(id, peer)].blocked || self.links[&(peer, id)].blocked;
-        let there = self.nodes[&peer]
-            .process
-            .as_ref()
-            .map(|process| (process.number, process.incarnation));
+        let there = self.nodes[&peer].process.as_ref().map(|process| (process.number, process.incarnation));
         let frozen = self.nodes[&peer].frozen_until_us > self.now_us;
         let retry = self.network.from(20_000, 400_000);
         if blocked || frozen || !self.nodes[&peer].host_up {
@@ -196,15 +186,9 @@ impl World {
             self.after_step(id, Ok(()));
             return self.after(retry, Event::Open(id, number, peer));
         };
-        let own = self.nodes[&id]
-            .process
-            .as_ref()
-            .map_or(0, |process| process.incarnation);
+        let own = self.nodes[&id].process.as_ref().map_or(0, |process| process.incarnation);
         let admits = |world: &Self, node: NodeId, of: NodeId, incarnation: u64| {
-            world.nodes[&node]
-                .process
-                .as_ref()
-                .is_some_and(|process| process.liveness.admit(of, incarnation).is_ok())
+            world.nodes[&node].process.as_ref().is_some_and(|process| process.liveness.admit(of, incarnation).is_ok())
         };
         if !admits(self, id, peer, incarnation) || !admits(self, peer, id, own) {
             return self.after(retry, Event::Open(id, number, peer));
@@ -215,10 +199,7 @@ impl World {
             return self.after(retry, Event::Open(id, number, peer));
         }
         // Notify the callee first and then the caller, as in the real handshake.
-        let opened = liveness::Event::Opened {
-            node: id,
-            incarnation: own,
-        };
+        let opened = liveness::Event::Opened { node: id, incarnation: own };
         self.live(peer, opened);
         let now_us = self.now_us;
         let link = self.links.get_mut(&(id, peer)).expect("all pairs have peer links");
@@ -234,23 +215,10 @@ impl World {
         }
         if before != 0 {
             // The new stream supersedes one that this end still considered open.
-            self.live(
-                peer,
-                liveness::Event::Closed {
-                    node: id,
-                    incarnation: own,
-                    by_peer: false,
-                },
-            );
+            self.live(peer, liveness::Event::Closed { node: id, incarnation: own, by_peer: false });
         }
         self.after_step(peer, Ok(()));
-        self.live(
-            id,
-            liveness::Event::Opened {
-                node: peer,
-                incarnation,
-            },
-        );
+        self.live(id, liveness::Event::Opened { node: peer, incarnation });
         let link = self.links.get_mut(&(id, peer)).expect("all pairs have peer links");
         link.sender = stream;
         let waiting = std::mem::take(&mut link.waiting);
@@ -307,14 +275,7 @@ impl World {
                 };
                 let other = self.nodes[&peer].process.as_ref().map(|process| process.number);
                 if let Some(process) = other.filter(|_| stream != 0) {
-                    let ended = Ended {
-                        node: peer,
-                        process,
-                        from,
-                        to,
-                        stream,
-                        by_peer: false,
-                    };
+                    let ended = Ended { node: peer, process, from, to, stream, by_peer: false };
                     let delay = self.network.from(200, 10_000);
                     self.after(delay, Event::Ended(ended));
                 }
@@ -356,37 +317,19 @@ impl World {
                 continue;
             };
             let delay = self.faults.from(100, notice_us);
-            let ended = Ended {
-                node,
-                process,
-                from,
-                to,
-                stream,
-                by_peer,
-            };
+            let ended = Ended { node, process, from, to, stream, by_peer };
             self.after(delay, Event::Ended(ended));
         }
     }
 
     /// Handles one end noticing that a stream has closed.
     pub(crate) fn ended(&mut self, ended: &Ended) {
-        let Ended {
-            node,
-            process,
-            from,
-            to,
-            stream,
-            by_peer,
-        } = *ended;
+        let Ended { node, process, from, to, stream, by_peer } = *ended;
         let peer = if node == from { to } else { from };
         let Some(link) = self.links.get_mut(&(from, to)) else {
             return;
         };
-        let end = if node == from {
-            &mut link.sender
-        } else {
-            &mut link.receiver
-        };
+        let end = if node == from { &mut link.sender } else { &mut link.receiver };
         if *end != stream {
             return;
         }
@@ -396,14 +339,7 @@ impl World {
             .as_ref()
             .and_then(|process| process.liveness.state(peer))
             .map_or(0, PeerState::incarnation);
-        self.live(
-            node,
-            liveness::Event::Closed {
-                node: peer,
-                incarnation,
-                by_peer,
-            },
-        );
+        self.live(node, liveness::Event::Closed { node: peer, incarnation, by_peer });
         if let Some(present) = self.nodes[&node].process.as_ref() {
             if node == from {
                 present.net.reset(peer);
@@ -451,24 +387,10 @@ impl World {
                 }
             }
             if open && let Some(incarnation) = incarnation {
-                self.live(
-                    id,
-                    liveness::Event::Heard {
-                        node: peer,
-                        incarnation,
-                        at_ms: heard_us / 1_000,
-                    },
-                );
+                self.live(id, liveness::Event::Heard { node: peer, incarnation, at_ms: heard_us / 1_000 });
             }
             for (from, to, stream) in given_up {
-                self.ended(&Ended {
-                    node: id,
-                    process: number,
-                    from,
-                    to,
-                    stream,
-                    by_peer: false,
-                });
+                self.ended(&Ended { node: id, process: number, from, to, stream, by_peer: false });
             }
         }
         self.live(id, liveness::Event::Tick);
@@ -495,12 +417,7 @@ impl World {
 
     /// Transfers a snapshot between two nodes.
     pub(crate) fn snapshot(&mut self, from: NodeId, to: NodeId, snapshot: OutgoingSnapshot) {
-        let OutgoingSnapshot {
-            group,
-            message,
-            chunks,
-            done,
-        } = snapshot;
+        let OutgoingSnapshot { group, message, chunks, done } = snapshot;
         let name = || format!("node-{to}");
         let broken = |text: &str| Err(SnapshotError::Broken(name(), text.into()));
         let blocked = self.links[&(from, to)].blocked || self.links[&(to, from)].blocked;
@@ -543,9 +460,9 @@ impl World {
                             }
                         }
                         match result {
-                            Ok(()) => sink
-                                .finish(end)
-                                .map_err(|error| SnapshotError::Refused(name(), error.to_string())),
+                            Ok(()) => {
+                                sink.finish(end).map_err(|error| SnapshotError::Refused(name(), error.to_string()))
+                            }
                             failed => failed,
                         }
                     }

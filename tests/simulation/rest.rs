@@ -22,9 +22,7 @@ impl World {
             state.is_some_and(|state| !state.may_have_lost_log)
         };
         let waits = process.metadata.core().may_have_lost_log()
-            || process
-                .replicas()
-                .any(|(_, replica)| replica.core().may_have_lost_log());
+            || process.replicas().any(|(_, replica)| replica.core().may_have_lost_log());
         !node.store.memory().is_corrupt()
             && process.is_ready()
             && !waits
@@ -38,40 +36,27 @@ impl World {
             return false;
         }
         // Use the newest catalog of any node: a node may not know yet that it has been assigned a replica.
-        let catalogs = self
-            .nodes
-            .values()
-            .filter_map(|node| node.process.as_ref())
-            .map(NodeProcess::applied);
+        let catalogs = self.nodes.values().filter_map(|node| node.process.as_ref()).map(NodeProcess::applied);
         let latest = catalogs.max_by_key(|(applied, _)| *applied);
         let missing = latest.is_some_and(|(_, catalog)| {
             catalog.all_queues().filter(|queue| !queue.is_transient()).any(|queue| {
                 let is_whole = |node: &NodeId| {
-                    let state = self.nodes[node]
-                        .store
-                        .memory()
-                        .state(queue.group)
-                        .expect("a healthy store");
+                    let state = self.nodes[node].store.memory().state(queue.group).expect("a healthy store");
                     state.is_some_and(|state| !state.may_have_lost_log && !state.removed)
                 };
                 !queue.is_lost() && !queue.replicas().iter().all(is_whole)
             })
         });
         !missing
-            && self
-                .nodes
-                .values()
-                .filter(|node| self.members.contains(&node.id))
-                .all(|node| {
-                    if node.process.is_some() {
-                        return self.has_all(node.id);
-                    }
-                    let groups = node.store.groups().expect("a healthy store");
-                    let states = groups
-                        .iter()
-                        .filter_map(|group| node.store.memory().state(*group).expect("a healthy store"));
-                    !groups.is_empty() && states.into_iter().all(|state| !state.may_have_lost_log)
-                })
+            && self.nodes.values().filter(|node| self.members.contains(&node.id)).all(|node| {
+                if node.process.is_some() {
+                    return self.has_all(node.id);
+                }
+                let groups = node.store.groups().expect("a healthy store");
+                let states =
+                    groups.iter().filter_map(|group| node.store.memory().state(*group).expect("a healthy store"));
+                !groups.is_empty() && states.into_iter().all(|state| !state.may_have_lost_log)
+            })
     }
 
     pub(super) fn is_at_rest(&self) -> bool {
@@ -86,17 +71,12 @@ impl World {
         }
         let machines = self.nodes.values().filter_map(|node| node.process.as_ref());
         let machines = machines.flat_map(|process| process.replicas().map(|(_, replica)| replica.core().machine()));
-        let read_to = machines
-            .filter_map(|machine| machine.stream())
-            .map(|stream| stream.next())
-            .max();
+        let read_to = machines.filter_map(|machine| machine.stream()).map(|stream| stream.next()).max();
         for seat in &self.seats {
             let reads = seat.client.purpose == Purpose::Read && Some(seat.client.position) < read_to;
             if !seat.client.is_at_rest() || reads {
                 unrest += &format!("{}; ", seat.client.describe());
-                let session = seat
-                    .server
-                    .and_then(|(id, _, key)| self.nodes[&id].process.as_ref()?.sessions.get(&key));
+                let session = seat.server.and_then(|(id, _, key)| self.nodes[&id].process.as_ref()?.sessions.get(&key));
                 if let Some(session) = session {
                     unrest += &format!("its connection: {:?}; ", session.core.describe());
                 }
@@ -116,11 +96,7 @@ impl World {
             let core = process.metadata.core();
             let is_leader = core.role() == warren_cluster::group::Role::Leader;
             if is_leader && self.gone.is_none() && core.members().len() != self.nodes.len() {
-                unrest += &format!(
-                    "the metadata are kept by {:?} and {:?}; ",
-                    core.members(),
-                    core.learners()
-                );
+                unrest += &format!("the metadata are kept by {:?} and {:?}; ", core.members(), core.learners());
             }
             unrest += &self.transient_unrest(*id, process);
             for group in process.left_over() {
@@ -158,10 +134,7 @@ impl World {
                 }
                 let core = replica.core();
                 // The replica's recovery epoch must equal the one in its own node's catalog.
-                let recovery_epoch = process
-                    .catalog()
-                    .queue_by_group(group)
-                    .map_or(0, |queue| queue.recovery_epoch());
+                let recovery_epoch = process.catalog().queue_by_group(group).map_or(0, |queue| queue.recovery_epoch());
                 if core.recovery_epoch() != recovery_epoch {
                     unrest += &format!(
                         "node {id} group {group} obeys decision {}, and not {recovery_epoch}; ",
@@ -174,14 +147,7 @@ impl World {
                     let peers: Vec<_> = core
                         .members()
                         .iter()
-                        .map(|peer| {
-                            (
-                                *peer,
-                                core.is_down(*peer),
-                                core.has_caught_up(*peer),
-                                replica.needs_ticks(),
-                            )
-                        })
+                        .map(|peer| (*peer, core.is_down(*peer), core.has_caught_up(*peer), replica.needs_ticks()))
                         .collect();
                     unrest += &format!("node {id} leads group {group}: {status:?}, peers {peers:?}; ");
                 }
@@ -258,16 +224,11 @@ impl World {
 
     pub(super) fn leader_of(&self, group: u64) -> usize {
         use warren_cluster::group::Role;
-        self.replicas(group)
-            .filter(|replica| replica.core().role() == Role::Leader)
-            .count()
+        self.replicas(group).filter(|replica| replica.core().role() == Role::Leader).count()
     }
 
     pub(super) fn commit_of(&self, group: u64) -> u64 {
-        self.replicas(group)
-            .map(|replica| replica.core().status().last_index)
-            .max()
-            .unwrap_or(0)
+        self.replicas(group).map(|replica| replica.core().status().last_index).max().unwrap_or(0)
     }
 
     /// Checks the invariants of the quiescent cluster.
@@ -279,12 +240,7 @@ impl World {
                 self.checker.compare(group, *id, core);
                 self.checker.round_trip(group, core.machine());
                 let dropped = core.machine().stats().totals.over_delivery_limit;
-                let queue = replica
-                    .queue()
-                    .name
-                    .as_str()
-                    .strip_prefix("queue-")
-                    .and_then(|at| at.parse().ok());
+                let queue = replica.queue().name.as_str().strip_prefix("queue-").and_then(|at| at.parse().ok());
                 if let Some(queue) = queue {
                     self.checker.dropped.insert(queue, dropped);
                 }

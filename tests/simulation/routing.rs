@@ -127,13 +127,7 @@ impl Coverage {
 
     /// Whether every counter is non-zero, so that each routing rule was checked at least once.
     pub(crate) fn is_complete(&self) -> bool {
-        let others = [
-            self.durable,
-            self.transient,
-            self.fanned_out,
-            self.unroutable,
-            self.transient_ended,
-        ];
+        let others = [self.durable, self.transient, self.fanned_out, self.unroutable, self.transient_ended];
         !self.by_exchange.contains(&0) && !others.contains(&0)
     }
 }
@@ -196,9 +190,7 @@ impl RoutingChecker {
                 && let Destination::Queue(name) = &binding.destination
                 && let Some(queue) = before.queue("/", name.as_str())
             {
-                message
-                    .required
-                    .insert(name.as_str().to_owned(), (queue.group, queue.is_transient()));
+                message.required.insert(name.as_str().to_owned(), (queue.group, queue.is_transient()));
             }
         }
     }
@@ -212,18 +204,14 @@ impl RoutingChecker {
         redelivered: bool,
     ) -> Result<MessageId, String> {
         let unknown = || format!("subscriber {subscriber} got a message that nobody published");
-        let id = name(bytes)
-            .filter(|id| bytes == body(*id, FILLER_LEN))
-            .ok_or_else(unknown)?;
+        let id = name(bytes).filter(|id| bytes == body(*id, FILLER_LEN)).ok_or_else(unknown)?;
         let message = self.messages.get_mut(&id).ok_or_else(unknown)?;
         message.reached.insert(queue_name(subscriber));
         if redelivered || message.pardoned {
             return Ok(id);
         }
         if !message.first_deliveries.insert(subscriber) {
-            return Err(format!(
-                "subscriber {subscriber} got {id:?} twice without the redelivered flag"
-            ));
+            return Err(format!("subscriber {subscriber} got {id:?} twice without the redelivered flag"));
         }
         let key = (subscriber, connection, id.publisher, message.connection);
         match self.last.insert(key, id.number) {
@@ -260,14 +248,9 @@ impl RoutingChecker {
                 coverage.durable += u64::from(!is_transient);
             }
             if message.is_exact
-                && let Some(queue) = message
-                    .reached
-                    .iter()
-                    .find(|queue| !message.required.contains_key(*queue))
+                && let Some(queue) = message.reached.iter().find(|queue| !message.required.contains_key(*queue))
             {
-                return Err(format!(
-                    "{id:?} to {route:?} reached {queue} without a matching binding"
-                ));
+                return Err(format!("{id:?} to {route:?} reached {queue} without a matching binding"));
             }
             let exchange = EXCHANGES.iter().position(|exchange| *exchange == route.exchange);
             coverage.by_exchange[exchange.expect("a known exchange")] += copies;

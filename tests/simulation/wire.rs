@@ -38,17 +38,8 @@ pub(crate) struct Net {
 impl Net {
     pub(crate) fn new(len_max: usize, own: NodeId, data_dir_id: u64, peers: &[Peer]) -> Arc<Self> {
         let told = peers.iter().map(|peer| peer.node).collect();
-        let state = State {
-            told,
-            ..State::default()
-        };
-        Arc::new(Self {
-            len_max,
-            own,
-            data_dir_id,
-            membership: Membership::default(),
-            state: Mutex::new(state),
-        })
+        let state = State { told, ..State::default() };
+        Arc::new(Self { len_max, own, data_dir_id, membership: Membership::default(), state: Mutex::new(state) })
     }
 
     pub(crate) fn is_peer(&self, node: NodeId) -> bool {
@@ -142,11 +133,7 @@ impl Transport for Net {
 
     fn set_peers(&self, peers: Vec<Peer>) {
         let mut state = self.state.lock().expect("one thread");
-        let now: BTreeSet<NodeId> = peers
-            .iter()
-            .map(|peer| peer.node)
-            .filter(|node| *node != self.own)
-            .collect();
+        let now: BTreeSet<NodeId> = peers.iter().map(|peer| peer.node).filter(|node| *node != self.own).collect();
         let before = std::mem::replace(&mut state.told, now.clone());
         state.changes.0.extend(now.difference(&before));
         state.changes.1.extend(before.difference(&now));

@@ -371,10 +371,7 @@ impl World {
             Event::Wake(node, _, target) => self.wake(node, target),
             Event::Tick(node, _, target) => self.tick(node, target),
             Event::Timer(node, _, key) => {
-                let due = self.nodes[&node]
-                    .process
-                    .as_ref()
-                    .and_then(|process| process.sessions.get(&key)?.timer_us);
+                let due = self.nodes[&node].process.as_ref().and_then(|process| process.sessions.get(&key)?.timer_us);
                 // The timer may have been re-armed meanwhile.
                 if due.is_some_and(|due| due <= self.now_us) {
                     self.turn(node, key, Turn::Tick);
@@ -470,13 +467,7 @@ impl World {
 
     /// A rebooted machine has forgotten its streams, and resets them when peers still send on them.
     fn reset_streams(&mut self, id: NodeId) {
-        for peer in self
-            .nodes
-            .keys()
-            .copied()
-            .filter(|peer| *peer != id)
-            .collect::<Vec<_>>()
-        {
+        for peer in self.nodes.keys().copied().filter(|peer| *peer != id).collect::<Vec<_>>() {
             let Some(process) = self.nodes[&peer].process.as_ref().map(|process| process.number) else {
                 continue;
             };
@@ -489,14 +480,7 @@ impl World {
                 if stream == 0 {
                     continue;
                 }
-                let ended = Ended {
-                    node: peer,
-                    process,
-                    from,
-                    to,
-                    stream,
-                    by_peer: true,
-                };
+                let ended = Ended { node: peer, process, from, to, stream, by_peer: true };
                 let delay = self.network.from(1_000, 150_000);
                 self.after(delay, Event::Ended(ended));
             }
@@ -522,12 +506,7 @@ impl World {
         }
         // A corrupt disk will be lost, and two voters do not survive that while they promote a third: see `is_spread`.
         let is_third = self.members.len() == 2 && !self.members.contains(&id);
-        if is_third
-            && self
-                .members
-                .iter()
-                .any(|member| self.nodes[member].store.memory().is_corrupt())
-        {
+        if is_third && self.members.iter().any(|member| self.nodes[member].store.memory().is_corrupt()) {
             return false;
         }
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
@@ -637,8 +616,7 @@ impl World {
                     return;
                 };
                 if let Some(crash) = supervised.crashes().find(|crash| crash.reason != CRASH) {
-                    self.checker
-                        .fail(format!("node {id}, group {group} has crashed: {crash:?}"));
+                    self.checker.fail(format!("node {id}, group {group} has crashed: {crash:?}"));
                 }
                 if let Some(replica) = supervised.replica() {
                     role = replica.core().role();
@@ -712,11 +690,7 @@ impl World {
         let slow = node.slow_until_us > now_us;
         let wall_ms = node.wall_ms(now_us);
         let Some(process) = &mut node.process else { return };
-        if let Some(conflict) = process
-            .metadata
-            .conflict()
-            .filter(|_| self.mutation != Some(Mutation::DoesNotFence))
-        {
+        if let Some(conflict) = process.metadata.conflict().filter(|_| self.mutation != Some(Mutation::DoesNotFence)) {
             let why = format!("ends: {conflict}");
             return self.expel(id, &why);
         }
@@ -745,9 +719,7 @@ impl World {
         let writes = process.disk.begin();
         let wall_ms = node.wall_ms(now_us);
         let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
-        let rings = process
-            .map(|process| process.alarms(wall_ms, now_us))
-            .unwrap_or_default();
+        let rings = process.map(|process| process.alarms(wall_ms, now_us)).unwrap_or_default();
         for (at_us, group) in rings {
             self.at(at_us, Event::Ring(id, number, group));
         }
@@ -759,11 +731,7 @@ impl World {
             self.after(delay, Event::Snapshot(id, number, to, Box::new(snapshot)));
         }
         for target in filled {
-            let delay = if self.pace.chance(200) {
-                self.pace.from(1_000, 20_000)
-            } else {
-                self.pace.from(2, 60)
-            };
+            let delay = if self.pace.chance(200) { self.pace.from(1_000, 20_000) } else { self.pace.from(2, 60) };
             self.after(delay, Event::Wake(id, number, target));
         }
         for key in waiting {
@@ -781,11 +749,7 @@ impl World {
         }
         if writes {
             let (low, high) = self.options.disk_us;
-            let delay = if slow {
-                self.pace.from(20_000, 400_000)
-            } else {
-                self.pace.from(low, high)
-            };
+            let delay = if slow { self.pace.from(20_000, 400_000) } else { self.pace.from(low, high) };
             self.after(delay, Event::Written(id, number));
         }
     }
@@ -866,11 +830,7 @@ impl World {
     fn lose_node(&mut self) {
         let members = self.members.clone();
         let mut id = *self.faults.pick(&members);
-        let broken: Vec<NodeId> = members
-            .iter()
-            .copied()
-            .filter(|member| !self.has_all(*member))
-            .collect();
+        let broken: Vec<NodeId> = members.iter().copied().filter(|member| !self.has_all(*member)).collect();
         match broken[..] {
             [] => {}
             // Pick the node with the damaged disk: the others hold all of its data.

@@ -75,12 +75,7 @@ impl Incoming {
         (self.id == M::ID).then(|| {
             let mut reader = Reader::new(&self.arguments);
             let method = M::take(&mut reader).unwrap_or_else(|| panic!("malformed {}: {:?}", M::NAME, self.arguments));
-            assert!(
-                reader.is_empty(),
-                "{} has bytes left over: {:?}",
-                M::NAME,
-                self.arguments
-            );
+            assert!(reader.is_empty(), "{} has bytes left over: {:?}", M::NAME, self.arguments);
             method
         })
     }
@@ -101,29 +96,11 @@ impl Incoming {
         let (hard, close) = match self.get::<ConnectionClose>() {
             Some(close) => (true, close),
             None => {
-                let ChannelClose {
-                    code,
-                    text,
-                    class,
-                    method,
-                } = self.get()?;
-                (
-                    false,
-                    ConnectionClose {
-                        code,
-                        text,
-                        class,
-                        method,
-                    },
-                )
+                let ChannelClose { code, text, class, method } = self.get()?;
+                (false, ConnectionClose { code, text, class, method })
             }
         };
-        Some(Closed {
-            hard,
-            code: close.code,
-            text: close.text,
-            id: (close.class, close.method),
-        })
+        Some(Closed { hard, code: close.code, text: close.text, id: (close.class, close.method) })
     }
 }
 
@@ -298,20 +275,13 @@ impl Login {
         };
         client.frame_max = chosen.frame_max;
         client.send(0, &chosen);
-        client.send(
-            0,
-            &ConnectionOpen {
-                vhost: self.vhost.clone(),
-                ..Default::default()
-            },
-        );
+        client.send(0, &ConnectionOpen { vhost: self.vhost.clone(), ..Default::default() });
     }
 
     /// Connects and performs the handshake; panics if that fails.
     #[track_caller]
     pub fn connect(&self) -> Client {
-        self.attempt()
-            .unwrap_or_else(|end| panic!("the broker refused the connection: {end:?}"))
+        self.attempt().unwrap_or_else(|end| panic!("the broker refused the connection: {end:?}"))
     }
 
     /// Attempts a handshake that must fail, and returns how the connection ended.
@@ -400,11 +370,7 @@ impl Client {
     /// A connection to endpoint number `index`, with the defaults.
     #[track_caller]
     pub fn connect(index: usize) -> Self {
-        Login {
-            endpoint: index,
-            ..Login::default()
-        }
-        .connect()
+        Login { endpoint: index, ..Login::default() }.connect()
     }
 
     /// Opens the next channel.
@@ -424,8 +390,7 @@ impl Client {
     /// buffered.
     #[track_caller]
     pub fn call<C: Call>(&mut self, channel: u16, method: &C) -> C::Reply {
-        self.try_call(channel, method)
-            .unwrap_or_else(|closed| panic!("{} was refused: {closed:?}", C::NAME))
+        self.try_call(channel, method).unwrap_or_else(|closed| panic!("{} was refused: {closed:?}", C::NAME))
     }
 
     /// Sends a method that the broker must answer with a close of the channel or connection.
@@ -470,9 +435,7 @@ impl Client {
 
     #[track_caller]
     fn settle_close(&mut self, answer: &Incoming, wanted: &str) -> Closed {
-        let Some(closed) = answer.closed() else {
-            panic!("expected {wanted}, got {}", answer.describe())
-        };
+        let Some(closed) = answer.closed() else { panic!("expected {wanted}, got {}", answer.describe()) };
         if closed.hard {
             self.send(0, &ConnectionCloseOk::default());
             self.socket.rest(PATIENCE);
@@ -516,21 +479,12 @@ impl Client {
     /// Takes one message, if there is one.
     #[track_caller]
     pub fn get(&mut self, channel: u16, queue: &str, no_ack: bool) -> Option<(Delivery, u32)> {
-        self.send(
-            channel,
-            &BasicGet {
-                queue: queue.into(),
-                no_ack,
-                ..Default::default()
-            },
-        );
+        self.send(channel, &BasicGet { queue: queue.into(), no_ack, ..Default::default() });
         let answer = self.wait(|incoming| incoming.answers(channel));
         if answer.get::<BasicGetEmpty>().is_some() {
             return None;
         }
-        let Some(got) = answer.get::<BasicGetOk>() else {
-            panic!("expected basic.get-ok, got {}", answer.describe())
-        };
+        let Some(got) = answer.get::<BasicGetOk>() else { panic!("expected basic.get-ok, got {}", answer.describe()) };
         let delivery = Delivery {
             consumer_tag: String::new(),
             tag: got.delivery_tag,
@@ -571,11 +525,7 @@ impl Client {
 
     /// Publishes a message.
     pub fn publish(&mut self, channel: u16, exchange: &str, routing_key: &str, properties: &Properties, body: &[u8]) {
-        let method = BasicPublish {
-            exchange: exchange.into(),
-            routing_key: routing_key.into(),
-            ..Default::default()
-        };
+        let method = BasicPublish { exchange: exchange.into(), routing_key: routing_key.into(), ..Default::default() };
         self.publish_with(channel, &method, properties, body);
     }
 
@@ -612,10 +562,7 @@ impl Client {
             };
             let open = &mut self.confirming.get_mut(&channel).expect("looked up above").open;
             let answered = if multiple {
-                assert!(
-                    open.last().is_some_and(|last| *last >= tag),
-                    "a confirm of what was not published"
-                );
+                assert!(open.last().is_some_and(|last| *last >= tag), "a confirm of what was not published");
                 let later = open.split_off(&(tag + 1));
                 std::mem::replace(open, later)
             } else {
@@ -659,14 +606,7 @@ impl Client {
     /// Closes the connection gracefully; the receiver of close-ok closes the socket.
     #[track_caller]
     pub fn close(mut self) {
-        self.call(
-            0,
-            &ConnectionClose {
-                code: 200,
-                text: "done".into(),
-                ..Default::default()
-            },
-        );
+        self.call(0, &ConnectionClose { code: 200, text: "done".into(), ..Default::default() });
     }
 
     #[track_caller]
@@ -728,20 +668,9 @@ impl Client {
         let channel = frame.channel;
         match frame.kind {
             METHOD => {
-                let id = u16::take(&mut reader)
-                    .zip(u16::take(&mut reader))
-                    .expect("a method frame names its method");
-                let incoming = Incoming {
-                    channel,
-                    id,
-                    arguments: frame.payload[4..].to_vec(),
-                    content: None,
-                };
-                assert!(
-                    !self.unfinished.contains_key(&channel),
-                    "{} inside a message",
-                    incoming.describe()
-                );
+                let id = u16::take(&mut reader).zip(u16::take(&mut reader)).expect("a method frame names its method");
+                let incoming = Incoming { channel, id, arguments: frame.payload[4..].to_vec(), content: None };
+                assert!(!self.unfinished.contains_key(&channel), "{} inside a message", incoming.describe());
                 if [BasicDeliver::ID, BasicGetOk::ID, BasicReturn::ID].contains(&id) {
                     self.unfinished.insert(channel, (incoming, None));
                 } else {
@@ -752,18 +681,11 @@ impl Client {
                 let (incoming, missing) = self.unfinished.get_mut(&channel).expect("a header follows its method");
                 assert!(missing.is_none(), "a second content header");
                 let (class, weight) = (u16::take(&mut reader), u16::take(&mut reader));
-                assert_eq!(
-                    (class, weight),
-                    (Some(60), Some(0)),
-                    "class and weight of a content header"
-                );
+                assert_eq!((class, weight), (Some(60), Some(0)), "class and weight of a content header");
                 let size = u64::take(&mut reader).expect("a content header states the body's size");
                 *missing = Some(size);
                 let raw_properties = frame.payload[12..].to_vec();
-                incoming.content = Some(Content {
-                    raw_properties,
-                    ..Content::default()
-                });
+                incoming.content = Some(Content { raw_properties, ..Content::default() });
                 self.finish(channel);
             }
             BODY => {
@@ -771,19 +693,13 @@ impl Client {
                 let missing = missing.as_mut().expect("a body follows its header");
                 let content = incoming.content.as_mut().expect("the header made the content");
                 assert!(!frame.payload.is_empty(), "an empty body frame");
-                *missing = missing
-                    .checked_sub(frame.payload.len() as u64)
-                    .expect("no more body than announced");
+                *missing = missing.checked_sub(frame.payload.len() as u64).expect("no more body than announced");
                 content.body.extend_from_slice(&frame.payload);
                 content.body_frames += 1;
                 self.finish(channel);
             }
             HEARTBEAT => {
-                assert_eq!(
-                    (channel, frame.payload.len()),
-                    (0, 0),
-                    "a heartbeat is empty and on channel 0"
-                );
+                assert_eq!((channel, frame.payload.len()), (0, 0), "a heartbeat is empty and on channel 0");
                 self.heartbeats += 1;
             }
             kind => panic!("the broker sent a frame of unknown type {kind}"),

@@ -159,9 +159,7 @@ impl Client {
     pub fn log_in(&mut self, login: &Login) -> Option<u8> {
         let init = of!(sasl_init: mechanism = symbol(&login.mechanism), initial_response = binary(&login.response));
         self.socket.send(&frame(1, 0, &init.bytes()));
-        let Value::U8(code) = self.read()?.performative["code"] else {
-            panic!("an outcome has a code")
-        };
+        let Value::U8(code) = self.read()?.performative["code"] else { panic!("an outcome has a code") };
         if code == 0 {
             self.exchange_headers(AMQP_HEADER);
         }
@@ -203,21 +201,12 @@ impl Client {
         let size = u32::from_be_bytes([head[0], head[1], head[2], head[3]]) as usize;
         let channel = u16::from_be_bytes([head[6], head[7]]);
         let mut body = &self.socket.exactly(size - 8, PATIENCE)?[usize::from(head[4]) * 4 - 8..];
-        let performative = if body.is_empty() {
-            Value::Null
-        } else {
-            Value::take(&mut body)
-        };
+        let performative = if body.is_empty() { Value::Null } else { Value::take(&mut body) };
         if let (Some(session), "transfer") = (self.sessions.get_mut(&channel), performative.name()) {
             session.next_incoming_id = session.next_incoming_id.wrapping_add(1);
         }
         let payload = body.to_vec();
-        Some(Frame {
-            size,
-            channel,
-            performative,
-            payload,
-        })
+        Some(Frame { size, channel, performative, payload })
     }
 
     /// All performatives up to the end of the connection. It answers a close.
@@ -247,10 +236,7 @@ impl Client {
                 if wanted(found) {
                     return at;
                 }
-                assert!(
-                    !matches!(found.name(), "detach" | "end" | "close"),
-                    "unexpected {found:?}"
-                );
+                assert!(!matches!(found.name(), "detach" | "end" | "close"), "unexpected {found:?}");
             }
             at += 1;
         }
@@ -336,9 +322,7 @@ impl Client {
     /// Sends a flow with the state of the session, and the delivery count of the link that it names.
     pub fn flow(&mut self, flow: Value) {
         let (window, session) = (self.window, self.session());
-        let count = flow["handle"]
-            .uint()
-            .and_then(|link| session.delivery_counts.get(link as usize));
+        let count = flow["handle"].uint().and_then(|link| session.delivery_counts.get(link as usize));
         let state = of!(flow: next_incoming_id = session.next_incoming_id, incoming_window = window,
             next_outgoing_id = FIRST.wrapping_add(session.frames_sent), outgoing_window = u32::MAX,
             delivery_count = count.map_or(Value::Null, |count| Value::U32(*count)));
@@ -348,8 +332,7 @@ impl Client {
     /// Sends one transfer frame as it is.
     pub fn transfer(&mut self, transfer: Value, payload: &[u8]) {
         self.session().frames_sent += 1;
-        self.socket
-            .send(&frame(0, self.channel, &[&transfer.bytes(), payload].concat()));
+        self.socket.send(&frame(0, self.channel, &[&transfer.bytes(), payload].concat()));
     }
 
     /// Sends the first transfer frame of a delivery, and returns the delivery id.
@@ -482,10 +465,7 @@ impl Delivery {
                 },
                 other => panic!("not a section: {other:?}"),
             };
-            assert!(
-                last < Some(code) || (last, code) == (Some(0x75), 0x75),
-                "{section:?} is out of order"
-            );
+            assert!(last < Some(code) || (last, code) == (Some(0x75), 0x75), "{section:?} is out of order");
             last = Some(code);
             sections[code as usize - 0x70] = section;
             if code < 0x73 {

@@ -59,9 +59,5 @@ fn own_cluster() -> Option<&'static Scripted> {
         }));
         catch_unwind(|| Scripted::start(nodes)).ok()
     });
-    Some(
-        started
-            .as_ref()
-            .expect("the cluster starts; the first case says why not"),
-    )
+    Some(started.as_ref().expect("the cluster starts; the first case says why not"))
 }

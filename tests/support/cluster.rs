@@ -118,10 +118,7 @@ impl Cluster {
             ports,
             nodes: [const { None }; SLOTS],
             members: (0..NODES).collect(),
-            variables: options
-                .iter()
-                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-                .collect(),
+            variables: options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
             finished: false,
             _running: running,
         };
@@ -166,10 +163,8 @@ impl Cluster {
     }
 
     fn configuration(&self, node: usize, seeds: &[usize]) -> String {
-        let seeds: Vec<String> = seeds
-            .iter()
-            .map(|other| format!("\"{}={}\"", name(*other), self.cluster_address(*other)))
-            .collect();
+        let seeds: Vec<String> =
+            seeds.iter().map(|other| format!("\"{}={}\"", name(*other), self.cluster_address(*other))).collect();
         format!(
             "[node]\nname = {:?}\ndata_dir = {:?}\n[cluster]\nlisten = {:?}\nseeds = [{}]\nsecret = {SECRET:?}\n\
              [amqp]\nlisten = [{:?}]\n[management]\nlisten = []\n[prometheus]\nlisten = []\n[runtime]\nworkers = 2\n",
@@ -204,10 +199,7 @@ impl Cluster {
 
     /// The default handshake parameters for a client of this node.
     pub fn login(&self, node: usize) -> Login {
-        Login {
-            address: Some(self.address(node)),
-            ..Login::default()
-        }
+        Login { address: Some(self.address(node)), ..Login::default() }
     }
 
     /// A node's address for peer links from other nodes.
@@ -267,9 +259,7 @@ impl Cluster {
     pub fn spawn_with(&mut self, node: usize, variables: &[(&str, &str)]) {
         assert!(self.nodes[node].is_none(), "node {} runs already", name(node));
         let mut command = self.command(node, variables);
-        let child = command
-            .spawn()
-            .unwrap_or_else(|error| panic!("{}: {error}", warren().display()));
+        let child = command.spawn().unwrap_or_else(|error| panic!("{}: {error}", warren().display()));
         self.nodes[node] = Some(child);
     }
 
@@ -309,11 +299,7 @@ impl Cluster {
                 return status;
             }
             if Instant::now() >= deadline {
-                panic!(
-                    "{} did not end within {PATIENCE:?}; its log:\n{}",
-                    name(node),
-                    self.tail(node)
-                );
+                panic!("{} did not end within {PATIENCE:?}; its log:\n{}", name(node), self.tail(node));
             }
             pause();
         }
@@ -321,10 +307,7 @@ impl Cluster {
 
     /// A node's exit status, if it has exited.
     pub fn exited(&mut self, node: usize) -> Option<ExitStatus> {
-        let status = self.nodes[node]
-            .as_mut()?
-            .try_wait()
-            .expect("a child can be waited for")?;
+        let status = self.nodes[node].as_mut()?.try_wait().expect("a child can be waited for")?;
         self.nodes[node] = None;
         Some(status)
     }
@@ -358,15 +341,9 @@ impl Cluster {
     #[track_caller]
     fn running(&mut self, node: usize) -> Child {
         if let Some(status) = self.exited(node) {
-            panic!(
-                "{} had ended by itself ({status}); its log:\n{}",
-                name(node),
-                self.tail(node)
-            );
+            panic!("{} had ended by itself ({status}); its log:\n{}", name(node), self.tail(node));
         }
-        self.nodes[node]
-            .take()
-            .unwrap_or_else(|| panic!("{} does not run", name(node)))
+        self.nodes[node].take().unwrap_or_else(|| panic!("{} does not run", name(node)))
     }
 
     /// Stops a node with SIGTERM, and returns its exit status.
@@ -391,12 +368,7 @@ impl Cluster {
     /// The pid of a running node.
     #[track_caller]
     pub fn pid(&mut self, node: usize) -> u32 {
-        assert!(
-            self.runs(node),
-            "{} does not run; its log:\n{}",
-            name(node),
-            self.tail(node)
-        );
+        assert!(self.runs(node), "{} does not run; its log:\n{}", name(node), self.tail(node));
         self.nodes[node].as_ref().map_or(0, Child::id)
     }
 
@@ -446,16 +418,8 @@ impl Cluster {
 
     /// A queue's `list_queues` row on the given node, with the columns that tests need.
     pub fn queue(&self, node: usize, queue: &str) -> Result<Value, String> {
-        let columns = [
-            "name",
-            "state",
-            "leader",
-            "online",
-            "messages",
-            "messages_ready",
-            "messages_unacknowledged",
-            "consumers",
-        ];
+        let columns =
+            ["name", "state", "leader", "online", "messages", "messages_ready", "messages_unacknowledged", "consumers"];
         let mut arguments = vec!["list_queues"];
         arguments.extend(columns);
         let rows = self.rows(node, &arguments)?;
@@ -468,9 +432,7 @@ impl Cluster {
     pub fn leader(&self, asked: usize, queue: &str) -> usize {
         await_some(&format!("{queue} has a leader"), PATIENCE, || {
             let row = self.queue(asked, queue)?;
-            (0..SLOTS)
-                .find(|node| row["leader"] == name(*node))
-                .ok_or_else(|| row.to_string())
+            (0..SLOTS).find(|node| row["leader"] == name(*node)).ok_or_else(|| row.to_string())
         })
     }
 
@@ -479,11 +441,9 @@ impl Cluster {
     #[track_caller]
     pub fn lead(&self, asked: usize, queue: &str, node: usize) {
         let to = name(node);
-        await_some(&format!("{to} leads {queue}"), PATIENCE, || {
-            match self.leader(asked, queue) {
-                led if led == node => Ok(()),
-                _ => self.ctl(asked, &["transfer_leadership", queue, &to]).map(drop),
-            }
+        await_some(&format!("{to} leads {queue}"), PATIENCE, || match self.leader(asked, queue) {
+            led if led == node => Ok(()),
+            _ => self.ctl(asked, &["transfer_leadership", queue, &to]).map(drop),
         });
     }
 
@@ -506,11 +466,7 @@ impl Cluster {
             }
             if Instant::now() >= deadline {
                 let why = answer.err().unwrap_or_default();
-                panic!(
-                    "{} not ready within {PATIENCE:?}: {why}; its log:\n{}",
-                    name(node),
-                    self.tail(node)
-                );
+                panic!("{} not ready within {PATIENCE:?}: {why}; its log:\n{}", name(node), self.tail(node));
             }
         }
     }
@@ -536,9 +492,7 @@ impl Cluster {
 
     fn sees_all(&self, node: usize) -> Result<(), String> {
         let status = self.rows(node, &["cluster_status"])?;
-        let running = status
-            .first()
-            .and_then(|row| row["running_nodes"].as_array().map(Vec::len));
+        let running = status.first().and_then(|row| row["running_nodes"].as_array().map(Vec::len));
         if running != Some(self.members.len()) {
             return Err(format!("{} sees {status:?}", name(node)));
         }
@@ -557,11 +511,7 @@ impl Cluster {
             let replicas = self.rows(asked, &["quorum_status", queue])?;
             let number = |row: &Value, key: &str| row[key].as_u64().unwrap_or(0);
             // Traffic continues meanwhile, so tolerate a small replication lag.
-            let commit = replicas
-                .iter()
-                .map(|row| number(row, "Commit Index"))
-                .max()
-                .unwrap_or(0);
+            let commit = replicas.iter().map(|row| number(row, "Commit Index")).max().unwrap_or(0);
             if let Some(late) = replicas.iter().find(|row| number(row, "Last Applied") + 1000 < commit) {
                 return Err(format!("{queue}: a replica at {late}, others at {commit}"));
             }
@@ -594,12 +544,7 @@ impl Cluster {
         for node in 0..SLOTS {
             if self.nodes[node].is_some() {
                 let status = self.await_exit(node);
-                assert!(
-                    status.success(),
-                    "{} stopped with {status}:\n{}",
-                    name(node),
-                    self.tail(node)
-                );
+                assert!(status.success(), "{} stopped with {status}:\n{}", name(node), self.tail(node));
             }
         }
         self.assert_no_panic();
@@ -660,10 +605,7 @@ pub fn pause() {
 
 /// Sends a signal, such as `TERM`, to a process. Returns whether there was one.
 pub fn send(pid: u32, signal: &str) -> bool {
-    let status = Command::new("sh")
-        .arg("-c")
-        .arg(format!("kill -{signal} {pid}"))
-        .status();
+    let status = Command::new("sh").arg("-c").arg(format!("kill -{signal} {pid}")).status();
     status.is_ok_and(|status| status.success())
 }
 

@@ -135,32 +135,18 @@ impl Load {
             let shared = shared.clone();
             consumers.push(std::thread::spawn(move || consume(&shared, &queue, number + 1)));
         }
-        Self {
-            shared,
-            publishers,
-            consumers,
-        }
+        Self { shared, publishers, consumers }
     }
 
     /// Waits until every publisher has received the given number of further confirms.
     #[track_caller]
     pub fn await_confirms(&self, more: u64, within: Duration) {
-        let now = || -> Vec<u64> {
-            self.shared
-                .confirmed
-                .iter()
-                .map(|count| count.load(Ordering::Relaxed))
-                .collect()
-        };
+        let now = || -> Vec<u64> { self.shared.confirmed.iter().map(|count| count.load(Ordering::Relaxed)).collect() };
         let goal: Vec<u64> = now().iter().map(|count| count + more).collect();
         await_some("every publisher goes on", within, || {
             let current = now();
             let reached = current.iter().zip(&goal).all(|(current, goal)| current >= goal);
-            if reached {
-                Ok(())
-            } else {
-                Err(format!("confirmed {current:?}, not yet {goal:?}; {:?}", self.notes()))
-            }
+            if reached { Ok(()) } else { Err(format!("confirmed {current:?}, not yet {goal:?}; {:?}", self.notes())) }
         });
     }
 
@@ -170,11 +156,7 @@ impl Load {
         let goal = self.shared.delivered.load(Ordering::Relaxed) + more;
         await_some("consumers go on", within, || {
             let current = self.shared.delivered.load(Ordering::Relaxed);
-            if current >= goal {
-                Ok(())
-            } else {
-                Err(format!("{current} of {goal} delivered; {:?}", self.notes()))
-            }
+            if current >= goal { Ok(()) } else { Err(format!("{current} of {goal} delivered; {:?}", self.notes())) }
         });
     }
 
@@ -189,26 +171,17 @@ impl Load {
         self.shared.publishing.store(false, Ordering::Relaxed);
         await_some("publishers are done", within, || {
             let busy = self.publishers.iter().filter(|thread| !thread.is_finished()).count();
-            if busy == 0 {
-                Ok(())
-            } else {
-                Err(format!("{busy} are not; {:?}", self.notes()))
-            }
+            if busy == 0 { Ok(()) } else { Err(format!("{busy} are not; {:?}", self.notes())) }
         });
         let mut history = History::default();
         for (id, thread) in (0..).zip(self.publishers) {
-            history
-                .sendings
-                .insert(id, thread.join().expect("a publisher does not panic"));
+            history.sendings.insert(id, thread.join().expect("a publisher does not panic"));
         }
         for queue in queues {
             let left = deadline.saturating_duration_since(Instant::now());
             await_some(&format!("{queue} is empty"), left, || {
                 let members = cluster.members().iter().copied();
-                let node = members
-                    .into_iter()
-                    .find(|node| cluster.ctl(*node, &["ping"]).is_ok())
-                    .unwrap_or(0);
+                let node = members.into_iter().find(|node| cluster.ctl(*node, &["ping"]).is_ok()).unwrap_or(0);
                 let row = cluster.queue(node, queue)?;
                 let empty = row["state"] == "running" && row["messages"] == 0;
                 if empty { Ok(()) } else { Err(row.to_string()) }
@@ -216,9 +189,7 @@ impl Load {
         }
         self.shared.consuming.store(false, Ordering::Relaxed);
         for thread in self.consumers {
-            history
-                .receipts
-                .extend(thread.join().expect("a consumer does not panic"));
+            history.receipts.extend(thread.join().expect("a consumer does not panic"));
         }
         let notes = self.shared.notes.lock().unwrap_or_else(PoisonError::into_inner).clone();
         (history, notes)
@@ -257,9 +228,7 @@ pub fn declare(cluster: &Cluster, queues: &[(&str, &str)]) {
     for (node, (queue, kind)) in queues.iter().enumerate() {
         let mut connection =
             Connection::open(&cluster.address(node % NODES), PATIENCE).expect("a whole cluster serves");
-        connection
-            .declare(queue, kind, PATIENCE)
-            .expect("a whole cluster declares");
+        connection.declare(queue, kind, PATIENCE).expect("a whole cluster declares");
     }
 }
 
@@ -316,22 +285,11 @@ pub fn take_each_once(connection: &mut Connection, queue: &str, total: u64, mut 
             panic!("{} of {total} messages of {queue}, then {event:?}", seen.len())
         };
         *seen.entry(number(&delivery)).or_default() += 1;
-        let tags = Tags {
-            tag: delivery.tag,
-            multiple: false,
-        };
+        let tags = Tags { tag: delivery.tag, multiple: false };
         connection.ack(tags).expect("its node is not killed");
-        assert!(
-            Instant::now() < deadline,
-            "{} of {total} messages of {queue}",
-            seen.len()
-        );
+        assert!(Instant::now() < deadline, "{} of {total} messages of {queue}", seen.len());
     }
-    assert_eq!(
-        connection.next(Duration::from_millis(500)),
-        Ok(None),
-        "more than was published"
-    );
+    assert_eq!(connection.next(Duration::from_millis(500)), Ok(None), "more than was published");
     let twice: Vec<_> = seen.iter().filter(|(_, times)| **times > 1).collect();
     assert!(twice.is_empty(), "came more than once: {twice:?}");
 }
@@ -340,20 +298,13 @@ pub fn take_each_once(connection: &mut Connection, queue: &str, total: u64, mut 
 #[track_caller]
 pub fn take_until_empty(cluster: &Cluster, node: usize, queue: &str, prefetch: u16) -> Vec<Receipt> {
     let mut connection = open(cluster, node);
-    connection
-        .consume(queue, prefetch, PATIENCE)
-        .expect("the queue is served");
+    connection.consume(queue, prefetch, PATIENCE).expect("the queue is served");
     let mut receipts = Vec::new();
     await_some(&format!("{queue} is empty"), PATIENCE, || {
         while let Some(event) = connection.next(Duration::from_millis(200)).expect("the consumer stays") {
-            let Event::Delivered(delivery) = event else {
-                panic!("to a consumer: {event:?}")
-            };
+            let Event::Delivered(delivery) = event else { panic!("to a consumer: {event:?}") };
             receipts.push(receipt(queue, &delivery));
-            let tags = Tags {
-                tag: delivery.tag,
-                multiple: false,
-            };
+            let tags = Tags { tag: delivery.tag, multiple: false };
             connection.ack(tags).expect("the consumer stays");
         }
         let row = cluster.queue(node, queue)?;
@@ -394,10 +345,8 @@ impl Publisher {
                 Err(end) => {
                     shared.ended(&end);
                     at += 1;
-                    let mut unconfirmed: Vec<u64> = open
-                        .into_values()
-                        .map(|sending: usize| self.sendings[sending].message)
-                        .collect();
+                    let mut unconfirmed: Vec<u64> =
+                        open.into_values().map(|sending: usize| self.sendings[sending].message).collect();
                     unconfirmed.extend(self.again.drain(..));
                     unconfirmed.sort_unstable();
                     self.again = unconfirmed.into();
@@ -433,11 +382,7 @@ impl Publisher {
                     heard = Instant::now();
                 }
                 let key = (self.id, self.sendings.len() as u64);
-                self.sendings.push(Sending {
-                    message,
-                    channel,
-                    confirmed: false,
-                });
+                self.sendings.push(Sending { message, channel, confirmed: false });
                 // Record the publish first: it may arrive even if the write fails.
                 open.insert(connection.published() + 1, self.sendings.len() - 1);
                 let body = body(&self.queue, key);
@@ -454,14 +399,12 @@ impl Publisher {
                     Event::Nacked(tags) => (tags, false),
                     other => return Err(End::Lost(format!("to a publisher: {other:?}"))),
                 };
-                self.shared
-                    .note(|notes| notes.longest_wait = notes.longest_wait.max(heard.elapsed()));
+                self.shared.note(|notes| notes.longest_wait = notes.longest_wait.max(heard.elapsed()));
                 heard = Instant::now();
                 self.answered(open, tags, confirmed);
             }
             if !open.is_empty() && heard.elapsed() > SILENCE {
-                self.shared
-                    .note(|notes| notes.longest_wait = notes.longest_wait.max(heard.elapsed()));
+                self.shared.note(|notes| notes.longest_wait = notes.longest_wait.max(heard.elapsed()));
                 return Err(End::Late("a confirm"));
             }
         }
@@ -522,10 +465,7 @@ fn take(shared: &Shared, mut connection: Connection, queue: &str, receipts: &mut
             None if unacked == 0 => continue,
             None => {}
         }
-        connection.ack(Tags {
-            tag: last,
-            multiple: true,
-        })?;
+        connection.ack(Tags { tag: last, multiple: true })?;
         unacked = 0;
     }
     connection.close(CALL)
@@ -551,16 +491,8 @@ pub fn receipt(queue: &str, delivery: &Delivery) -> Receipt {
     let head = String::from_utf8_lossy(&delivery.body[..delivery.body.len().min(120)]).into_owned();
     let mut words = head.split(' ').skip(1);
     let mut number = || words.next().and_then(|word| word.parse::<u64>().ok());
-    let key = number()
-        .zip(number())
-        .map(|(publisher, number)| (publisher as u32, number));
+    let key = number().zip(number()).map(|(publisher, number)| (publisher as u32, number));
     let key = key.unwrap_or_else(|| panic!("a delivery that nobody sent: {head}"));
-    assert!(
-        delivery.body == body(queue, key),
-        "a delivery that was changed on its way: {head}"
-    );
-    Receipt {
-        key,
-        redelivered: delivery.redelivered,
-    }
+    assert!(delivery.body == body(queue, key), "a delivery that was changed on its way: {head}");
+    Receipt { key, redelivered: delivery.redelivered }
 }

@@ -84,9 +84,7 @@ impl Scripted {
     /// The nodes' addresses for a service: `AMQP`, `HTTP` or `METRICS`.
     pub fn addresses(&self, service: &str) -> Vec<String> {
         let first = self.port(service);
-        (first..first + self.nodes)
-            .map(|port| format!("127.0.0.1:{port}"))
-            .collect()
+        (first..first + self.nodes).map(|port| format!("127.0.0.1:{port}")).collect()
     }
 
     fn port(&self, service: &str) -> u16 {

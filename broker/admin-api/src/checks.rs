@@ -35,11 +35,7 @@ pub enum CheckCall {
     /// A row per size bucket, with the messages published on all nodes that answer.
     MessageSizes,
     /// A [`PolicyRow`](super::PolicyRow) per policy that matches the queue or exchange, the effective one first.
-    MatchingPolicies {
-        vhost: String,
-        name: String,
-        is_exchange: bool,
-    },
+    MatchingPolicies { vhost: String, name: String, is_exchange: bool },
 }
 
 /// A thread of the node's process. Times are CPU time since it started.

@@ -34,12 +34,7 @@ pub enum InspectCall {
     /// One [`NodeLossRow`]: how losing `node` would affect the queues.
     NodeLoss { node: String },
     /// A [`RouteRow`] for each queue that a message with this key and these headers would go to. Nothing is published.
-    Route {
-        vhost: String,
-        exchange: String,
-        routing_key: String,
-        headers: Map<String, Value>,
-    },
+    Route { vhost: String, exchange: String, routing_key: String, headers: Map<String, Value> },
     /// A [`ReplayRow`] for each running or recently finished replay.
     Replays,
     /// Stops a replay after its current message. The answer has no rows.

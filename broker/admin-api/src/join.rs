@@ -18,20 +18,8 @@ impl Request {
             return Err(NoAddress(address));
         }
         // The cluster checks that it knows the seeds. RabbitMQ's list may also name nodes that have left or are yet to come.
-        let seeds = config
-            .cluster
-            .seeds
-            .iter()
-            .filter(|_| config.rabbitmq.config_dir.is_none());
-        let seeds = seeds.map(|seed| MemberRow {
-            name: seed.name.clone(),
-            address: seed.address.to_string(),
-        });
-        Ok(Self::JoinCluster {
-            name,
-            address: address.to_string(),
-            data_dir_id,
-            seeds: seeds.collect(),
-        })
+        let seeds = config.cluster.seeds.iter().filter(|_| config.rabbitmq.config_dir.is_none());
+        let seeds = seeds.map(|seed| MemberRow { name: seed.name.clone(), address: seed.address.to_string() });
+        Ok(Self::JoinCluster { name, address: address.to_string(), data_dir_id, seeds: seeds.collect() })
     }
 }

@@ -71,13 +71,7 @@ mod tests {
 
     #[test]
     fn brackets_in_strings_nest_nothing() {
-        for (text, expected) in [
-            ("[]", 1),
-            (r#"{"a":[{}]}"#, 3),
-            (r#"["[{\"[{","{"]"#, 1),
-            ("]][", 1),
-            ("1", 0),
-        ] {
+        for (text, expected) in [("[]", 1), (r#"{"a":[{}]}"#, 3), (r#"["[{\"[{","{"]"#, 1), ("]][", 1), ("1", 0)] {
             assert_eq!(shape(text).levels, expected, "{text}");
         }
     }

@@ -526,25 +526,8 @@ macro_rules! rows {
     ($($row:ty),+ $(,)?) => { $(impl Row for $row {})+ };
 }
 
-rows!(
-    QueueRow,
-    ExchangeRow,
-    BindingRow,
-    ConsumerRow,
-    ConnectionRow,
-    ChannelRow,
-    UserRow,
-    VhostRow,
-    PermissionRow
-);
-rows!(
-    PolicyRow,
-    VhostLimitsRow,
-    UserLimitsRow,
-    TopicPermissionRow,
-    ParameterRow,
-    ImportedRow
-);
+rows!(QueueRow, ExchangeRow, BindingRow, ConsumerRow, ConnectionRow, ChannelRow, UserRow, VhostRow, PermissionRow);
+rows!(PolicyRow, VhostLimitsRow, UserLimitsRow, TopicPermissionRow, ParameterRow, ImportedRow);
 rows!(
     ReplicaRow,
     StatusRow,

@@ -39,10 +39,7 @@ pub fn find<'a>(wanted: &str, here: Here<'a>, nodes: &[Known<'a>]) -> Option<&'a
         return Some(name);
     }
     let (name, host) = wanted.split_once('@').unwrap_or((wanted, here.host));
-    let is_named = |node: &&str| {
-        node.split_once('@')
-            .is_some_and(|(own, at)| own == name && is_same(at, host))
-    };
+    let is_named = |node: &&str| node.split_once('@').is_some_and(|(own, at)| own == name && is_same(at, host));
     if let Some(found) = names().find(is_named) {
         return Some(found);
     }
@@ -53,9 +50,8 @@ pub fn find<'a>(wanted: &str, here: Here<'a>, nodes: &[Known<'a>]) -> Option<&'a
     if is_local(host) || is_same(host, here.host) {
         return here.node.filter(|node| is_plain(node));
     }
-    let mut there = nodes
-        .iter()
-        .filter(|node| is_plain(node.name) && (is_same(node.name, host) || is_same(node.host, host)));
+    let mut there =
+        nodes.iter().filter(|node| is_plain(node.name) && (is_same(node.name, host) || is_same(node.host, host)));
     match (there.next(), there.next()) {
         (Some(node), None) => Some(node.name),
         _ => None,
@@ -65,8 +61,7 @@ pub fn find<'a>(wanted: &str, here: Here<'a>, nodes: &[Known<'a>]) -> Option<&'a
 /// Whether two host names are the same, one of them possibly without its domain: `mq2` and `mq2.example.com`.
 fn is_same(one: &str, other: &str) -> bool {
     let extends = |long: &str, short: &str| {
-        long.strip_prefix(short)
-            .is_some_and(|rest| rest.starts_with('.') && !short.contains('.'))
+        long.strip_prefix(short).is_some_and(|rest| rest.starts_with('.') && !short.contains('.'))
     };
     let is_address = |host: &str| host.parse::<std::net::IpAddr>().is_ok();
     one == other || !is_address(one) && !is_address(other) && (extends(one, other) || extends(other, one))
@@ -86,39 +81,12 @@ mod tests {
     #[test]
     fn a_name_resolves_to_one_node_or_none() {
         let ours = [
-            Known {
-                name: "warren1",
-                host: "mq1",
-            },
-            Known {
-                name: "warren2",
-                host: "mq2.example.com",
-            },
-            Known {
-                name: "mq3",
-                host: "10.0.0.3",
-            },
+            Known { name: "warren1", host: "mq1" },
+            Known { name: "warren2", host: "mq2.example.com" },
+            Known { name: "mq3", host: "10.0.0.3" },
         ];
-        let moved = [
-            Known {
-                name: "rabbit@mq1",
-                host: "mq1",
-            },
-            Known {
-                name: "rabbit@mq2",
-                host: "mq2",
-            },
-        ];
-        let one_machine = [
-            Known {
-                name: "warren1",
-                host: "127.0.0.1",
-            },
-            Known {
-                name: "warren2",
-                host: "127.0.0.1",
-            },
-        ];
+        let moved = [Known { name: "rabbit@mq1", host: "mq1" }, Known { name: "rabbit@mq2", host: "mq2" }];
+        let one_machine = [Known { name: "warren1", host: "127.0.0.1" }, Known { name: "warren2", host: "127.0.0.1" }];
         let here = |node| Here { host: "mq1", node };
         let cases: [Case<'_>; 20] = [
             ("warren2", Some("warren1"), &ours, Some("warren2")),

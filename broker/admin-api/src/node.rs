@@ -91,11 +91,7 @@ impl ProcessRow {
     /// Describes the current process.
     pub fn own(node: &str) -> Self {
         let pid = std::process::id();
-        Self {
-            node: node.to_owned(),
-            pid,
-            started: warren_host::process::started(pid).unwrap_or(0),
-        }
+        Self { node: node.to_owned(), pid, started: warren_host::process::started(pid).unwrap_or(0) }
     }
 
     /// Whether the process runs on this machine.

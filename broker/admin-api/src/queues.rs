@@ -113,9 +113,7 @@ impl QueueRow {
 
     /// Whether a request with these columns has to ask the queues' leaders.
     pub fn asks_leaders(columns: &[String]) -> bool {
-        columns
-            .iter()
-            .any(|column| !Self::METADATA_COLUMNS.contains(&column.as_str()))
+        columns.iter().any(|column| !Self::METADATA_COLUMNS.contains(&column.as_str()))
     }
 
     /// Fills in RabbitMQ's columns for mirrored queues, with the queue's followers as its mirrors.
@@ -136,8 +134,6 @@ impl QueueRow {
 
     /// Whether the queues' leaders have to scan their messages for these columns.
     pub fn asks_in_detail(columns: &[String]) -> bool {
-        columns
-            .iter()
-            .any(|column| Self::DETAIL_COLUMNS.contains(&column.as_str()))
+        columns.iter().any(|column| Self::DETAIL_COLUMNS.contains(&column.as_str()))
     }
 }

@@ -7,30 +7,18 @@ fn requests_round_trip_through_json() {
     let cases = [
         (Request::Ping, r#""ping""#),
         (
-            Request::ListQueues {
-                vhost: "/".into(),
-                columns: vec!["name".into()],
-                only: None,
-            },
+            Request::ListQueues { vhost: "/".into(), columns: vec!["name".into()], only: None },
             r#"{"list_queues":{"vhost":"/","columns":["name"]}}"#,
         ),
         (Request::ListConnections, r#""list_connections""#),
         (
-            Request::DeleteQueue {
-                vhost: "v".into(),
-                queue: "q".into(),
-                if_unused: true,
-                if_empty: false,
-            },
+            Request::DeleteQueue { vhost: "v".into(), queue: "q".into(), if_unused: true, if_empty: false },
             r#"{"delete_queue":{"vhost":"v","queue":"q","if_unused":true,"if_empty":false}}"#,
         ),
     ];
     for (request, text) in cases {
         assert_eq!(serde_json::to_string(&request).expect("requests are plain data"), text);
-        assert_eq!(
-            serde_json::from_str::<Request>(text).expect("it was just written"),
-            request
-        );
+        assert_eq!(serde_json::from_str::<Request>(text).expect("it was just written"), request);
     }
     assert!(serde_json::from_str::<Request>(r#""eval""#).is_err());
     assert!(serde_json::from_str::<Request>("17").is_err());
@@ -39,29 +27,14 @@ fn requests_round_trip_through_json() {
 #[test]
 fn rows_of_another_version_are_read() {
     let row: QueueRow = serde_json::from_str(r#"{"name":"q","messages":3,"added_later":[1]}"#).expect("compatible");
-    assert_eq!(
-        row,
-        QueueRow {
-            name: "q".into(),
-            messages: 3,
-            ..QueueRow::default()
-        }
-    );
+    assert_eq!(row, QueueRow { name: "q".into(), messages: 3, ..QueueRow::default() });
 }
 
 #[test]
 fn columns_have_rabbitmqctls_names() {
     let columns = QueueRow::columns();
-    for name in [
-        "name",
-        "type",
-        "messages",
-        "messages_ready",
-        "messages_unacknowledged",
-        "policy",
-        "leader",
-        "online",
-    ] {
+    for name in ["name", "type", "messages", "messages_ready", "messages_unacknowledged", "policy", "leader", "online"]
+    {
         assert!(columns.iter().any(|column| column == name), "{name}");
     }
     assert_eq!(ReplicaRow::columns()[..3], ["Node Name", "Raft State", "Membership"]);
@@ -88,13 +61,7 @@ fn arguments_keep_their_types() {
     let table = Table(vec![
         (name("x-max-length"), Field::I32(5)),
         (name("x-queue-type"), Field::LongStr(Bytes::from_static(b"quorum"))),
-        (
-            name("t"),
-            Field::Table(Table(vec![(
-                name("a"),
-                Field::Array(vec![Field::Bool(true), Field::Void]),
-            )])),
-        ),
+        (name("t"), Field::Table(Table(vec![(name("a"), Field::Array(vec![Field::Bool(true), Field::Void]))]))),
         (name("b"), Field::ByteArray(Bytes::from_static(b"\xff"))),
     ]);
     assert_eq!(

@@ -28,10 +28,7 @@ impl Inner {
             return Err(not_serving());
         }
         let (result_tx, result_rx) = oneshot::channel();
-        self.actions_tx
-            .send((call, result_tx))
-            .await
-            .map_err(|_| not_serving())?;
+        self.actions_tx.send((call, result_tx)).await.map_err(|_| not_serving())?;
         let result = result_rx.await;
         result.map_err(|_| Failure::new(status::SOFTWARE, "the request ended without a result"))?
     }

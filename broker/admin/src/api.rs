@@ -97,19 +97,13 @@ impl Inner {
 
     async fn read_all<T: for<'a> Deserialize<'a>>(&self, question: Question) -> Vec<T> {
         let rows = self.rows_of_all(question).await;
-        rows.iter()
-            .filter_map(|row| warren_admin_api::json::read(row).ok())
-            .collect()
+        rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok()).collect()
     }
 }
 
 /// Divides the resident memory into what is used of the node's budgets, and the rest.
 pub(super) fn memory_parts(resident: u64) -> Vec<MemoryPart> {
-    let part = |name: &str, bytes, budget| MemoryPart {
-        name: name.to_owned(),
-        bytes,
-        budget,
-    };
+    let part = |name: &str, bytes, budget| MemoryPart { name: name.to_owned(), bytes, budget };
     let budgets = [
         ("connection_readers", Budget::Input),
         ("connection_writers", Budget::Output),
@@ -248,10 +242,7 @@ impl Admin {
     /// [`ConnectionRow::DOWN`].
     pub async fn connections(&self) -> Vec<ConnectionRow> {
         let seen = &self.inner.last_connections;
-        let (mut rows, stale) = self
-            .inner
-            .current_and_stale::<ConnectionRow>(Question::Connections, seen)
-            .await;
+        let (mut rows, stale) = self.inner.current_and_stale::<ConnectionRow>(Question::Connections, seen).await;
         rows.extend(stale.into_iter().map(|row| ConnectionRow {
             state: ConnectionRow::DOWN.to_owned(),
             flow_reason: String::new(),
@@ -263,10 +254,7 @@ impl Admin {
     /// The cluster's channels. Includes the last known channels of nodes that do not answer.
     pub async fn channels(&self) -> Vec<ChannelRow> {
         let seen = &self.inner.last_channels;
-        let (mut rows, stale) = self
-            .inner
-            .current_and_stale::<ChannelRow>(Question::Channels, seen)
-            .await;
+        let (mut rows, stale) = self.inner.current_and_stale::<ChannelRow>(Question::Channels, seen).await;
         rows.extend(stale);
         rows
     }
@@ -274,9 +262,7 @@ impl Admin {
     /// The AMQP 1.0 sessions of a connection.
     pub async fn sessions(&self, pid: String) -> Vec<SessionRow> {
         let rows = self.inner.rows_of_all(Question::Sessions { pid: Some(pid) }).await;
-        rows.iter()
-            .filter_map(|row| warren_admin_api::json::read(row).ok())
-            .collect()
+        rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok()).collect()
     }
 
     /// The queues that would lose their quorum without this node.

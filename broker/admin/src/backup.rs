@@ -67,12 +67,7 @@ impl Inner {
         if !self.directory.is_up_to_date() {
             return Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster"));
         }
-        let backup = Backup {
-            inner: self,
-            id: rand::random(),
-            vhost: vhost.as_deref(),
-            held: Mutex::default(),
-        };
+        let backup = Backup { inner: self, id: rand::random(), vhost: vhost.as_deref(), held: Mutex::default() };
         let copied = tokio::select! {
             biased;
             failure = backup.keep_cuts() => Err(failure),
@@ -88,9 +83,7 @@ impl Inner {
         let asked = groups.iter().filter_map(|group| {
             let (answer, answered) = oneshot::channel();
             // The mailbox bound can be ignored: a backup waits for the answer before its next step.
-            self.directory
-                .mailbox(*group)?
-                .force_send(Inbound::Backup { id, step, answer });
+            self.directory.mailbox(*group)?.force_send(Inbound::Backup { id, step, answer });
             Some((*group, answered))
         });
         let deadline = Instant::now() + STEP_TIMEOUT;
@@ -139,15 +132,8 @@ impl Backup<'_> {
         if let Some(vhost) = self.vhost {
             keep_vhost(&mut definitions, vhost);
         }
-        let listed = cuts.iter().map(|cut| backup::Queue {
-            messages: cut.messages,
-            ..listed(&cut.queue)
-        });
-        let header = Header {
-            time_ms,
-            definitions: definitions.to_string(),
-            queues: listed.collect(),
-        };
+        let listed = cuts.iter().map(|cut| backup::Queue { messages: cut.messages, ..listed(&cut.queue) });
+        let header = Header { time_ms, definitions: definitions.to_string(), queues: listed.collect() };
         send(tool, encode(record::Kind::Header(header))).await?;
         for (cut, position) in cuts.iter().zip(0..) {
             if cut.messages > 0 {
@@ -178,11 +164,7 @@ impl Backup<'_> {
                 match answer {
                     BackupAnswer::Done { messages_left } => done.extend(waiting.remove(&group).map(|queue| {
                         deadline = Instant::now() + STEP_TIMEOUT;
-                        Closed {
-                            queue,
-                            leader,
-                            messages: messages_left,
-                        }
+                        Closed { queue, leader, messages: messages_left }
                     })),
                     BackupAnswer::Waiting => {}
                     failed => self.fail_unless_deleted(group, failed).await?,
@@ -327,9 +309,7 @@ fn label(queue: &backup::Queue) -> String {
 
 /// Removes from a cluster's definitions all that does not belong to `vhost`, which includes the users.
 fn keep_vhost(definitions: &mut Value, vhost: &str) {
-    keep(definitions, |section, entry| {
-        entry[if section == "vhosts" { "name" } else { "vhost" }] == vhost
-    });
+    keep(definitions, |section, entry| entry[if section == "vhosts" { "name" } else { "vhost" }] == vhost);
 }
 
 /// Keeps the entries of the definitions for which `is_wanted` returns true. It gets the name of the entry's section.

@@ -92,10 +92,9 @@ impl Listed {
             "remaining": remaining,
             "remaining_unacked": remaining,
         });
-        for (side, address, connected) in [
-            ("src", &shovel.source, &status.source_uri),
-            ("dest", &shovel.destination, &status.destination_uri),
-        ] {
+        for (side, address, connected) in
+            [("src", &shovel.source, &status.source_uri), ("dest", &shovel.destination, &status.destination_uri)]
+        {
             let first = address.uris.first().map(|uri| uri.shown.as_str());
             for (name, value) in [
                 ("uri", non_empty(connected).or(first)),

@@ -120,9 +120,7 @@ impl Contents<'_> {
         }
         let properties = Json::Object(properties_to_json(self.properties)).to_string();
         let [sections, body] = [self.sections(), self.body].map(String::from_utf8_lossy);
-        let text = [self.exchange, self.routing_key, &properties, &sections, &body]
-            .join("\n")
-            .to_lowercase();
+        let text = [self.exchange, self.routing_key, &properties, &sections, &body].join("\n").to_lowercase();
         words.iter().all(|word| text.contains(word))
     }
 }
@@ -135,10 +133,7 @@ pub fn words(scan: &Scan) -> Vec<String> {
 /// Refuses a search with too many terms.
 pub fn check_search(search: &str) -> Result<&str, Failure> {
     if search.split_whitespace().count() > WORDS_MAX {
-        return Err(Failure::new(
-            status::DATA,
-            format!("a search may have {WORDS_MAX} words"),
-        ));
+        return Err(Failure::new(status::DATA, format!("a search may have {WORDS_MAX} words")));
     }
     Ok(search)
 }
@@ -150,10 +145,9 @@ fn row(message: &BrowsedMessage, contents: &Contents<'_>, body_max: usize) -> Me
     // A body that was truncated in the middle of a UTF-8 character still counts as text.
     let (payload, encoding) = match std::str::from_utf8(shown) {
         Ok(text) => (text.to_owned(), "string"),
-        Err(error) if error.error_len().is_none() && shown.len() < body_len => (
-            String::from_utf8_lossy(&shown[..error.valid_up_to()]).into_owned(),
-            "string",
-        ),
+        Err(error) if error.error_len().is_none() && shown.len() < body_len => {
+            (String::from_utf8_lossy(&shown[..error.valid_up_to()]).into_owned(), "string")
+        }
         Err(_) => (BASE64.encode(shown), "base64"),
     };
     let (state, consumer) = match &message.state {
@@ -190,16 +184,8 @@ fn memory_of(value: &Json) -> usize {
 
 /// Accumulates the result of a scan.
 enum Found {
-    Messages {
-        row: BrowsedRow,
-        count: usize,
-        body_max: usize,
-        bytes: usize,
-    },
-    Origins {
-        row: DeadLettersRow,
-        bytes: usize,
-    },
+    Messages { row: BrowsedRow, count: usize, body_max: usize, bytes: usize },
+    Origins { row: DeadLettersRow, bytes: usize },
 }
 
 impl Found {
@@ -208,26 +194,16 @@ impl Found {
             Projection::Messages { count, body_max } => Self::Messages {
                 row: BrowsedRow::default(),
                 count: usize::try_from(count.min(COUNT_MAX)).unwrap_or(0),
-                body_max: usize::try_from(body_max)
-                    .unwrap_or(SHOWN_BYTES_MAX)
-                    .min(SHOWN_BYTES_MAX),
+                body_max: usize::try_from(body_max).unwrap_or(SHOWN_BYTES_MAX).min(SHOWN_BYTES_MAX),
                 bytes: 0,
             },
-            Projection::Origins => Self::Origins {
-                row: DeadLettersRow::default(),
-                bytes: 0,
-            },
+            Projection::Origins => Self::Origins { row: DeadLettersRow::default(), bytes: 0 },
         }
     }
 
     fn add(&mut self, message: &BrowsedMessage, contents: &Contents<'_>) {
         match self {
-            Self::Messages {
-                row: found,
-                body_max,
-                bytes,
-                ..
-            } => {
+            Self::Messages { row: found, body_max, bytes, .. } => {
                 let shown = row(message, contents, *body_max);
                 // A header value of one byte takes far more memory as JSON.
                 let values = contents.properties.headers.as_ref().map_or(0, Table::count_values);
@@ -244,11 +220,7 @@ impl Found {
                 let known = row.groups.iter().position(|group| group.origin == origin);
                 let place = known.unwrap_or_else(|| {
                     *bytes += origin.reason.len() + origin.queue.len() + origin.exchange.len();
-                    row.groups.push(DeadLetterGroup {
-                        origin,
-                        oldest: time,
-                        ..DeadLetterGroup::default()
-                    });
+                    row.groups.push(DeadLetterGroup { origin, oldest: time, ..DeadLetterGroup::default() });
                     row.groups.len() - 1
                 });
                 let group = &mut row.groups[place];
@@ -331,8 +303,7 @@ impl Worker {
             contain(step)
         });
         let done = running.await.ok()?;
-        done.inspect_err(|panic| tracing::error!(%panic, "a scan of a queue has crashed"))
-            .ok()
+        done.inspect_err(|panic| tracing::error!(%panic, "a scan of a queue has crashed")).ok()
     }
 }
 
@@ -340,18 +311,9 @@ impl Inner {
     /// Scans a queue's messages. Queries all nodes; only the node of the queue's leader returns a row.
     pub(super) async fn browse(&self, vhost: &str, queue: &str, scan: Scan, projection: Projection) -> Rows {
         let group = self.queue(vhost, queue, status::DATA)?.group;
-        let rows = self
-            .rows_of_all(Question::Browse {
-                group,
-                scan,
-                projection,
-            })
-            .await;
+        let rows = self.rows_of_all(Question::Browse { group, scan, projection }).await;
         if rows.is_empty() {
-            return Err(Failure::new(
-                status::TEMPORARY,
-                "the queue's leader did not answer in time",
-            ));
+            return Err(Failure::new(status::TEMPORARY, "the queue's leader did not answer in time"));
         }
         Ok(rows)
     }
@@ -360,14 +322,8 @@ impl Inner {
         let (answer_tx, answer) = oneshot::channel();
         let mailbox = self.directory.mailbox(group)?;
         mailbox.force_send(match scan.tail {
-            true => Inbound::Tail {
-                from: scan.from.unwrap_or(u64::MAX),
-                answer: answer_tx,
-            },
-            false => Inbound::Browse {
-                from,
-                answer: answer_tx,
-            },
+            true => Inbound::Tail { from: scan.from.unwrap_or(u64::MAX), answer: answer_tx },
+            false => Inbound::Browse { from, answer: answer_tx },
         });
         tokio::time::timeout(SCAN_TIMEOUT, answer).await.ok()?.ok()
     }
@@ -380,12 +336,7 @@ impl Inner {
             (None, Some(count)) => BrowseFrom::End(count),
             (None, None) => BrowseFrom::Number(0),
         };
-        let mut scanner = Scanner {
-            scan: scan.clone(),
-            words: words(scan),
-            found: Found::new(projection),
-            scanned: 0,
-        };
+        let mut scanner = Scanner { scan: scan.clone(), words: words(scan), found: Found::new(projection), scanned: 0 };
         let next = loop {
             let part = match (self.part(group, scan, from).await, from) {
                 (Some(part), _) => part,
@@ -420,15 +371,9 @@ mod tests {
     fn headers(fields: &[(&str, &str)]) -> Properties {
         let mut headers = Table::new();
         for (name, text) in fields {
-            headers.insert(
-                warren_core::model::ShortStr::cut(name),
-                Value::LongStr((*text).to_owned().into()),
-            );
+            headers.insert(warren_core::model::ShortStr::cut(name), Value::LongStr((*text).to_owned().into()));
         }
-        Properties {
-            headers: Some(headers),
-            ..Properties::default()
-        }
+        Properties { headers: Some(headers), ..Properties::default() }
     }
 
     #[test]
@@ -441,27 +386,15 @@ mod tests {
             properties: &properties,
             body: b"{\"total\": 12}",
         };
-        for (search, is_found) in [
-            ("", true),
-            ("SHOP order", true),
-            ("m\u{fc}ller total", true),
-            ("customer 13", false),
-        ] {
-            let scan = Scan {
-                search: search.to_owned(),
-                ..Scan::default()
-            };
+        for (search, is_found) in
+            [("", true), ("SHOP order", true), ("m\u{fc}ller total", true), ("customer 13", false)]
+        {
+            let scan = Scan { search: search.to_owned(), ..Scan::default() };
             assert_eq!(contents.is_meant(&scan, &words(&scan)), is_found, "{search}");
         }
         for (queue, is_found) in [("orders", true), ("others", false)] {
-            let origin = Origin {
-                queue: queue.to_owned(),
-                ..Origin::default()
-            };
-            let scan = Scan {
-                origin: Some(origin),
-                ..Scan::default()
-            };
+            let origin = Origin { queue: queue.to_owned(), ..Origin::default() };
+            let scan = Scan { origin: Some(origin), ..Scan::default() };
             assert_eq!(contents.is_meant(&scan, &[]), is_found, "{queue}");
         }
     }
@@ -494,13 +427,8 @@ mod tests {
             assert!(found.is_full(), "{projection:?}");
         }
         let body = vec![0; SHOWN_BYTES_MAX / 5];
-        let contents = Contents {
-            stored: &[],
-            exchange: "e",
-            routing_key: "k",
-            properties: &Properties::default(),
-            body: &body,
-        };
+        let contents =
+            Contents { stored: &[], exchange: "e", routing_key: "k", properties: &Properties::default(), body: &body };
         let body_max = u64::MAX;
         let mut found = Found::new(Projection::Messages { count, body_max });
         found.add(&message, &contents);
@@ -525,14 +453,7 @@ mod tests {
     fn a_digest_tells_messages_apart_but_not_their_deliveries() {
         let digest = |properties: &Properties, body: &[u8]| {
             let (exchange, routing_key) = ("e", "k");
-            Contents {
-                stored: &[],
-                exchange,
-                routing_key,
-                properties,
-                body,
-            }
-            .digest()
+            Contents { stored: &[], exchange, routing_key, properties, body }.digest()
         };
         let plain = digest(&Properties::default(), b"x");
         assert_eq!(plain, digest(&headers(&[("x-delivery-count", "1")]), b"x"));

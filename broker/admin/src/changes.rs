@@ -26,10 +26,7 @@ impl Inner {
                 if self.passwords.check(attempt).await {
                     Ok(Vec::new())
                 } else {
-                    Err(Failure::new(
-                        status::DATA,
-                        format!("Error: failed to authenticate user \"{user}\""),
-                    ))
+                    Err(Failure::new(status::DATA, format!("Error: failed to authenticate user \"{user}\"")))
                 }
             }
             Request::AddUser { user, password, hashed } => {
@@ -46,22 +43,14 @@ impl Inner {
                 self.submit(Change::ChangePassword { name, password }).await
             }
             Request::PurgeQueue { vhost, queue } => self.purge(&vhost, &queue).await,
-            Request::DeleteQueue {
-                vhost,
-                queue,
-                if_unused,
-                if_empty,
-            } => self.delete(&vhost, &queue, queue::Delete { if_unused, if_empty }).await,
-            Request::DeleteVhost { vhost } if !self.view.vhost_exists(&vhost) => Err(Failure::new(
-                status::DATA,
-                format!("virtual host '{vhost}' does not exist"),
-            )),
+            Request::DeleteQueue { vhost, queue, if_unused, if_empty } => {
+                self.delete(&vhost, &queue, queue::Delete { if_unused, if_empty }).await
+            }
+            Request::DeleteVhost { vhost } if !self.view.vhost_exists(&vhost) => {
+                Err(Failure::new(status::DATA, format!("virtual host '{vhost}' does not exist")))
+            }
             Request::AddVhost { ref vhost, .. } if self.view.vhost_exists(vhost) => Ok(Vec::new()),
-            Request::AddVhost {
-                ref vhost,
-                ref default_queue_type,
-                ..
-            } => {
+            Request::AddVhost { ref vhost, ref default_queue_type, .. } => {
                 check_queue_type(default_queue_type)?;
                 let room = self.view.catalog().check_vhosts_max(vhost, self.info.vhosts_max);
                 room.map_err(|refusal| Failure::new(status::USAGE, refusal.to_string()))?;
@@ -70,21 +59,13 @@ impl Inner {
             Request::DeleteUser { ref user } if self.view.user(user).is_none() => Ok(Vec::new()),
             // A missing user or vhost has no permissions to clear: as in RabbitMQ, this succeeds.
             Request::ClearPermissions { ref vhost, ref user }
-            | Request::ClearTopicPermissions {
-                ref vhost, ref user, ..
-            } if self.view.user(user).is_none() || !self.view.vhost_exists(vhost) => Ok(Vec::new()),
-            Request::SetPermissionsGlobally {
-                user,
-                configure,
-                write,
-                read,
-            } => {
-                let vhosts: Vec<String> = self
-                    .view
-                    .catalog()
-                    .vhosts()
-                    .map(|vhost| vhost.name.to_string())
-                    .collect();
+            | Request::ClearTopicPermissions { ref vhost, ref user, .. }
+                if self.view.user(user).is_none() || !self.view.vhost_exists(vhost) =>
+            {
+                Ok(Vec::new())
+            }
+            Request::SetPermissionsGlobally { user, configure, write, read } => {
+                let vhosts: Vec<String> = self.view.catalog().vhosts().map(|vhost| vhost.name.to_string()).collect();
                 for vhost in vhosts {
                     let request = Request::SetPermissions {
                         vhost: vhost.clone(),
@@ -101,12 +82,9 @@ impl Inner {
                 }
                 Ok(Vec::new())
             }
-            Request::SetPermissions {
-                ref configure,
-                ref write,
-                ref read,
-                ..
-            } if let Err(refusal) = Permission::new(configure, write, read).check() => {
+            Request::SetPermissions { ref configure, ref write, ref read, .. }
+                if let Err(refusal) = Permission::new(configure, write, read).check() =>
+            {
                 Err(Failure::new(status::UNAVAILABLE, refusal.to_string()))
             }
             other => self.carry_out(other).await,
@@ -119,10 +97,7 @@ impl Inner {
             return Ok(self.hash_password(password).await);
         }
         PasswordHash::of_any_algorithm(password).ok_or_else(|| {
-            Failure::new(
-                status::DATA,
-                "the password is no salted hash of sha256, sha512, md5 or argon2id in base64",
-            )
+            Failure::new(status::DATA, "the password is no salted hash of sha256, sha512, md5 or argon2id in base64")
         })
     }
 
@@ -171,11 +146,7 @@ impl Inner {
     async fn has_no_usable_replica(&self, queue: &Queue) -> bool {
         let replicas = self.replicas_of(vec![queue.group]).await.remove(&queue.group);
         let replicas = replicas.unwrap_or_default();
-        let waits = |node: &u64| {
-            replicas
-                .iter()
-                .any(|replica| replica.node == *node && waits_for_leader(replica))
-        };
+        let waits = |node: &u64| replicas.iter().any(|replica| replica.node == *node && waits_for_leader(replica));
         let crashed = replicas.iter().filter(|replica| replica.crash.is_some()).count();
         queue.replicas().iter().all(waits) || 2 * crashed > queue.replicas().len()
     }
@@ -193,16 +164,11 @@ impl Inner {
         match ask_queue(self.directory.clone(), queue.group, &Command::Delete(delete)).await {
             Some(Reply::Deleted(deleted)) => {
                 self.submit(Change::DeleteQueue { group: queue.group }).await?;
-                Ok(vec![json(&DeletedRow {
-                    messages: deleted.count,
-                })])
+                Ok(vec![json(&DeletedRow { messages: deleted.count })])
             }
             Some(Reply::DeleteRefused(refused)) => {
                 let why = if refused.in_use { "in use" } else { "not empty" };
-                Err(Failure::new(
-                    status::UNAVAILABLE,
-                    format!("queue '{name}' in vhost '{vhost}' {why}"),
-                ))
+                Err(Failure::new(status::UNAVAILABLE, format!("queue '{name}' in vhost '{vhost}' {why}")))
             }
             _ => Err(Failure::unavailable()),
         }
@@ -218,33 +184,14 @@ fn waits_for_leader(replica: &Replica) -> bool {
 fn change(request: Request) -> Option<Change> {
     Some(match request {
         Request::DeleteUser { user } => Change::DeleteUser { name: user.into() },
-        Request::SetUserTags { user, tags } => Change::SetTags {
-            name: user.into(),
-            tags,
-        },
-        Request::SetPermissions {
-            vhost,
-            user,
-            configure,
-            write,
-            read,
-        } => Change::SetPermissions(SetPermissions {
-            user: user.into(),
-            vhost: vhost.into(),
-            configure,
-            write,
-            read,
-        }),
-        Request::ClearPermissions { vhost, user } => Change::ClearPermissions {
-            user: user.into(),
-            vhost: vhost.into(),
-        },
-        Request::AddVhost {
-            vhost,
-            description,
-            tags,
-            default_queue_type,
-        } => Change::AddVhost(DescribeVhost {
+        Request::SetUserTags { user, tags } => Change::SetTags { name: user.into(), tags },
+        Request::SetPermissions { vhost, user, configure, write, read } => {
+            Change::SetPermissions(SetPermissions { user: user.into(), vhost: vhost.into(), configure, write, read })
+        }
+        Request::ClearPermissions { vhost, user } => {
+            Change::ClearPermissions { user: user.into(), vhost: vhost.into() }
+        }
+        Request::AddVhost { vhost, description, tags, default_queue_type } => Change::AddVhost(DescribeVhost {
             name: vhost.into(),
             description,
             tags,
@@ -262,16 +209,8 @@ mod tests {
 
     #[test]
     fn a_replica_that_was_never_added_to_its_group_waits_for_a_leader() {
-        let replica = |node, last_index| Replica {
-            node,
-            last_index,
-            voters: vec![1],
-            ..Replica::default()
-        };
-        assert!(waits_for_leader(&Replica {
-            may_have_lost_log: true,
-            ..replica(1, Some(0))
-        }));
+        let replica = |node, last_index| Replica { node, last_index, voters: vec![1], ..Replica::default() };
+        assert!(waits_for_leader(&Replica { may_have_lost_log: true, ..replica(1, Some(0)) }));
         assert!(waits_for_leader(&replica(2, Some(0))));
         assert!(!waits_for_leader(&replica(1, Some(0))), "a voter of a new group");
         assert!(!waits_for_leader(&replica(2, Some(7))), "it has entries");

@@ -42,11 +42,9 @@ impl Inner {
                 Ok(Vec::new())
             }
             CheckCall::MessageSizes => Ok(self.message_sizes().await),
-            CheckCall::MatchingPolicies {
-                vhost,
-                name,
-                is_exchange,
-            } => self.matching_policies(&vhost, &name, is_exchange),
+            CheckCall::MatchingPolicies { vhost, name, is_exchange } => {
+                self.matching_policies(&vhost, &name, is_exchange)
+            }
         }
     }
 
@@ -59,15 +57,10 @@ impl Inner {
             .map(|(_, node)| (node.name.as_str(), node.address.as_str()))
             .filter(|(name, _)| *name != own)
             .collect();
-        let known: Vec<naming::Known<'_>> = members
-            .iter()
-            .map(|(name, address)| naming::Known::new(name, address))
-            .collect();
+        let known: Vec<naming::Known<'_>> =
+            members.iter().map(|(name, address)| naming::Known::new(name, address)).collect();
         let host = warren_host::process::host_name();
-        let here = naming::Here {
-            host: &host,
-            node: Some(own),
-        };
+        let here = naming::Here { host: &host, node: Some(own) };
         let name = naming::find(wanted, here, &known)?;
         let address = members.iter().find(|(member, _)| *member == name);
         Some(MemberRow {
@@ -115,16 +108,10 @@ impl Inner {
         let late = catalog.all_queues().filter(|queue| {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             let learns = leader_of(found).is_some_and(|leader| leader.learners.contains(&own));
-            learns
-                || found
-                    .iter()
-                    .any(|replica| replica.node == own && replica.may_have_lost_log)
+            learns || found.iter().any(|replica| replica.node == own && replica.may_have_lost_log)
         });
         let names = late.map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost));
-        self.fail_if_any(
-            names.collect(),
-            "queue(s) whose replica on this node is still catching up",
-        )
+        self.fail_if_any(names.collect(), "queue(s) whose replica on this node is still catching up")
     }
 
     fn fail_if_any(&self, names: Vec<String>, what: &str) -> Rows {
@@ -141,9 +128,8 @@ impl Inner {
 /// The threads of this process.
 fn list_threads() -> Vec<String> {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
-    let mut rows: Vec<ThreadRow> = tasks
-        .filter_map(|task| thread(&fs::read_to_string(task.path().join("stat")).ok()?))
-        .collect();
+    let mut rows: Vec<ThreadRow> =
+        tasks.filter_map(|task| thread(&fs::read_to_string(task.path().join("stat")).ok()?)).collect();
     rows.sort_by(|one, other| (&one.name, one.id).cmp(&(&other.name, other.id)));
     rows.iter().map(json).collect()
 }
@@ -154,12 +140,7 @@ fn thread(stat: &str) -> Option<ThreadRow> {
     let (name, rest) = rest.rsplit_once(") ")?;
     let mut ticks = rest.split_whitespace().skip(11).map(str::parse::<u64>);
     let mut ms = || Some(ticks.next()?.ok()? * 1_000 / TICKS_PER_S);
-    Some(ThreadRow {
-        id: id.parse().ok()?,
-        name: name.to_owned(),
-        user_ms: ms()?,
-        system_ms: ms()?,
-    })
+    Some(ThreadRow { id: id.parse().ok()?, name: name.to_owned(), user_ms: ms()?, system_ms: ms()? })
 }
 
 #[cfg(test)]

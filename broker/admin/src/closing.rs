@@ -20,10 +20,7 @@ pub(super) struct ConnectionFilter {
 
 impl Inner {
     pub(super) async fn close_connection(&self, pid: &str, reason: &str) -> Rows {
-        let meant = ConnectionFilter {
-            pid: Some(pid.to_owned()),
-            ..ConnectionFilter::default()
-        };
+        let meant = ConnectionFilter { pid: Some(pid.to_owned()), ..ConnectionFilter::default() };
         let reason = reason.to_owned();
         let closed = self.rows_of_all(Question::Close { meant, reason }).await;
         if closed.is_empty() {
@@ -41,12 +38,7 @@ impl Inner {
         limit: Option<u64>,
     ) -> Rows {
         let pid = None;
-        let meant = ConnectionFilter {
-            pid,
-            vhost,
-            user,
-            limit,
-        };
+        let meant = ConnectionFilter { pid, vhost, user, limit };
         let closed = match limit {
             Some(_) => self.close_here(&meant, &reason).await,
             None => self.rows_of_all(Question::Close { meant, reason }).await,
@@ -61,14 +53,8 @@ impl Inner {
         for description in self.registry.describe().await {
             let connection = &description.connection;
             let pid = self.pid(connection.session);
-            let is_meant = meant
-                .pid
-                .as_ref()
-                .is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
-                && meant
-                    .vhost
-                    .as_ref()
-                    .is_none_or(|vhost| connection.vhost == vhost.as_str())
+            let is_meant = meant.pid.as_ref().is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
+                && meant.vhost.as_ref().is_none_or(|vhost| connection.vhost == vhost.as_str())
                 && meant.user.as_ref().is_none_or(|user| connection.user == user.as_str());
             // A connection that is still in its handshake has no vhost yet, so no vhost filter matches it.
             let is_enough = meant.limit.is_some_and(|limit| closed.len() as u64 >= limit);

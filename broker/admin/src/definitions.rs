@@ -114,10 +114,7 @@ impl Inner {
         let refused = |text: String| Failure::new(status::DATA, text);
         let (metadata, view) = (&self.metadata, self.view.clone());
         let (vhost, text, first) = (vhost.map(str::to_owned), text.to_owned(), first.cloned());
-        let home = NodeIncarnation {
-            node: self.directory.node(),
-            incarnation: self.directory.incarnation(),
-        };
+        let home = NodeIncarnation { node: self.directory.node(), incarnation: self.directory.incarnation() };
         let members: Vec<_> = self.names().into_keys().collect();
         let (group_size, default_queue_type) = (self.info.group_size, self.info.default_queue_type);
         let password_hashing = self.info.password_hashing;
@@ -144,11 +141,7 @@ impl Inner {
             Failure::new(status::SOFTWARE, format!("the import has crashed: {panic}"))
         })??;
         let mut changed = 0;
-        for changes in plan
-            .phases
-            .values()
-            .flat_map(|phase| phase.chunks(CONCURRENT_CHANGES_MAX))
-        {
+        for changes in plan.phases.values().flat_map(|phase| phase.chunks(CONCURRENT_CHANGES_MAX)) {
             self.make(metadata, changes).await?;
             changed += changes.len() as u64;
         }

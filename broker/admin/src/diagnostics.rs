@@ -24,37 +24,28 @@ pub(super) fn variables(env: impl Iterator<Item = (String, String)>) -> BTreeMap
 /// The host's addresses of one family; empty if it does not resolve.
 pub async fn resolve(hostname: &str, ipv6: bool) -> BTreeSet<String> {
     let found = tokio::net::lookup_host((hostname, 0_u16)).await.into_iter().flatten();
-    found
-        .filter(|address| address.is_ipv6() == ipv6)
-        .map(|address| address.ip().to_string())
-        .collect()
+    found.filter(|address| address.is_ipv6() == ipv6).map(|address| address.ip().to_string()).collect()
 }
 
 impl Inner {
     pub(super) fn login_attempts(&self, by_source: bool) -> Vec<String> {
         let mut sums = BTreeMap::<_, (u64, u64)>::new();
         for row in self.directory.statistics().logins() {
-            let source = if by_source {
-                (row.address, row.user)
-            } else {
-                (String::new(), String::new())
-            };
+            let source = if by_source { (row.address, row.user) } else { (String::new(), String::new()) };
             let sum = sums.entry((row.protocol, source)).or_default();
             sum.0 += row.failed;
             sum.1 += row.succeeded;
         }
-        let rows = sums
-            .into_iter()
-            .map(|((protocol, (address, user)), (failed, succeeded))| {
-                json!({
-                    "remote_address": address,
-                    "username": user,
-                    "protocol": protocol,
-                    "auth_attempts": failed + succeeded,
-                    "auth_attempts_failed": failed,
-                    "auth_attempts_succeeded": succeeded,
-                })
-            });
+        let rows = sums.into_iter().map(|((protocol, (address, user)), (failed, succeeded))| {
+            json!({
+                "remote_address": address,
+                "username": user,
+                "protocol": protocol,
+                "auth_attempts": failed + succeeded,
+                "auth_attempts_failed": failed,
+                "auth_attempts_succeeded": succeeded,
+            })
+        });
         rows.map(|row| row.to_string()).collect()
     }
 
@@ -68,9 +59,7 @@ impl Inner {
         }
         let total = sums.iter().sum::<u64>().max(1);
         let rows = sums.into_iter().enumerate().map(|(at, count)| {
-            let size = SIZES
-                .get(at)
-                .map_or_else(|| "larger".to_owned(), |bound| format!("up to {bound} B"));
+            let size = SIZES.get(at).map_or_else(|| "larger".to_owned(), |bound| format!("up to {bound} B"));
             let percentage = format!("{:.2}", 100.0 * count as f64 / total as f64);
             json!({"Message Size": size, "Count": count, "Percentage": percentage}).to_string()
         });
@@ -84,12 +73,7 @@ mod tests {
 
     #[test]
     fn only_the_brokers_variables_are_shown_and_secrets_are_masked() {
-        let names = [
-            "HOME",
-            "RABBITMQ_DEFAULT_PASS",
-            "WARREN_CLUSTER_SECRET",
-            "WARREN_NODE_NAME",
-        ];
+        let names = ["HOME", "RABBITMQ_DEFAULT_PASS", "WARREN_CLUSTER_SECRET", "WARREN_NODE_NAME"];
         let shown = variables(names.into_iter().map(|name| (name.to_owned(), "x".to_owned())));
         assert_eq!(shown.into_values().collect::<Vec<_>>(), ["********", "********", "x"]);
     }

@@ -38,11 +38,7 @@ impl Events {
         if events.len() == KEPT_MAX {
             events.pop_front();
         }
-        events.push_back(EventRow {
-            at: clock::wall_ms(),
-            kind: kind.to_owned(),
-            text,
-        });
+        events.push_back(EventRow { at: clock::wall_ms(), kind: kind.to_owned(), text });
     }
 
     pub(super) fn rows(&self) -> Vec<String> {
@@ -81,11 +77,7 @@ fn declared(catalog: &Catalog) -> Declared {
     for vhost in catalog.vhosts() {
         seen.vhosts.insert(vhost.name.to_string());
         for is_operator_policy in [false, true] {
-            let kind = if is_operator_policy {
-                "Operator policy"
-            } else {
-                "Policy"
-            };
+            let kind = if is_operator_policy { "Operator policy" } else { "Policy" };
             for policy in catalog.policies(&vhost.name, is_operator_policy) {
                 let name = format!("{kind} '{}' in virtual host '{}'", policy.set.name, vhost.name);
                 seen.policies.insert(name, format!("{:?}", policy.set));
@@ -136,19 +128,9 @@ fn differences(before: &Observation, now: &Observation) -> Vec<(&'static str, St
             ("vhost", "Virtual host '{}' was created"),
             ("vhost", "Virtual host '{}' was deleted"),
         );
-        changed(
-            &old.users,
-            &new.users,
-            ("user", "User '{}' was created"),
-            ("user", "User '{}' was deleted"),
-        );
+        changed(&old.users, &new.users, ("user", "User '{}' was created"), ("user", "User '{}' was deleted"));
         let names = |policies: &BTreeMap<String, String>| policies.keys().cloned().collect();
-        changed(
-            &names(&old.policies),
-            &names(&new.policies),
-            ("policy", "{} was set"),
-            ("policy", "{} was deleted"),
-        );
+        changed(&names(&old.policies), &names(&new.policies), ("policy", "{} was set"), ("policy", "{} was deleted"));
         let is_changed =
             |(name, version): &(&String, &String)| old.policies.get(*name).is_some_and(|old| old != *version);
         let policies = new.policies.iter().filter(is_changed);
@@ -171,9 +153,7 @@ fn took_over(node: &str, mut queues: Vec<String>) -> Option<String> {
 
 /// Merges the histories of all nodes. An event that several nodes recorded appears once.
 fn merge(histories: Vec<(NodeId, Vec<EventRow>)>) -> Vec<EventRow> {
-    let reports = histories
-        .into_iter()
-        .flat_map(|(node, events)| events.into_iter().map(move |event| (node, event)));
+    let reports = histories.into_iter().flat_map(|(node, events)| events.into_iter().map(move |event| (node, event)));
     let mut reports: Vec<(NodeId, EventRow)> = reports.collect();
     reports.sort_by_key(|(_, event)| event.at);
     let mut merged: Vec<(Vec<NodeId>, EventRow)> = Vec::new();
@@ -201,11 +181,7 @@ impl Inner {
                 }
             }
         }
-        Observation {
-            running: self.running().into_iter().map(|node| self.name_of(node)).collect(),
-            alarms,
-            declared,
-        }
+        Observation { running: self.running().into_iter().map(|node| self.name_of(node)).collect(), alarms, declared }
     }
 
     async fn watch_events(&self) {
@@ -230,9 +206,7 @@ impl Inner {
             let leads_now = led();
             // A new queue's first election, which may take some seconds, is not reported.
             let settled = catalogs.front().unwrap_or(&catalog);
-            let taken = leads_now
-                .difference(&leads)
-                .filter_map(|group| settled.queue_by_group(*group));
+            let taken = leads_now.difference(&leads).filter_map(|group| settled.queue_by_group(*group));
             let taken = taken.map(|queue| queue.resource().to_string()).collect();
             if let Some(text) = took_over(&self.info.name, taken) {
                 self.events.note("leader", text);
@@ -266,11 +240,7 @@ impl Inner {
     }
 
     pub(super) async fn list_events(&self) -> Rows {
-        let read = |rows: Vec<String>| {
-            rows.iter()
-                .filter_map(|row| warren_admin_api::json::read(row).ok())
-                .collect()
-        };
+        let read = |rows: Vec<String>| rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok()).collect();
         let histories = self.ask_all(Question::Events).await;
         let histories = histories.into_iter().map(|(node, rows)| (node, read(rows))).collect();
         Ok(merge(histories).iter().map(json).collect())
@@ -338,47 +308,18 @@ mod tests {
         let queues = |count: usize| (0..count).map(|number| format!("q{number}")).collect();
         assert_eq!(took_over("a", queues(0)), None);
         assert_eq!(took_over("a", queues(2)).as_deref(), Some("Node a now leads q0, q1"));
-        assert_eq!(
-            took_over("a", queues(9)).as_deref(),
-            Some("Node a now leads 9 more queues")
-        );
+        assert_eq!(took_over("a", queues(9)).as_deref(), Some("Node a now leads 9 more queues"));
     }
 
     #[test]
     fn duplicate_events_are_merged() {
-        let event = |at, text: &str| EventRow {
-            at,
-            text: text.to_owned(),
-            ..EventRow::default()
-        };
+        let event = |at, text: &str| EventRow { at, text: text.to_owned(), ..EventRow::default() };
         let merged = merge(vec![
-            (
-                1,
-                vec![
-                    event(1_000, "c is down"),
-                    event(5_000, "c is up"),
-                    event(9_000, "c is down"),
-                ],
-            ),
-            (
-                2,
-                vec![
-                    event(1_900, "c is down"),
-                    event(5_200, "c is up"),
-                    event(9_100, "c is down"),
-                ],
-            ),
+            (1, vec![event(1_000, "c is down"), event(5_000, "c is up"), event(9_000, "c is down")]),
+            (2, vec![event(1_900, "c is down"), event(5_200, "c is up"), event(9_100, "c is down")]),
             (3, vec![event(90_000, "c is down")]),
         ]);
         let told: Vec<(u64, &str)> = merged.iter().map(|event| (event.at, event.text.as_str())).collect();
-        assert_eq!(
-            told,
-            [
-                (1_000, "c is down"),
-                (5_000, "c is up"),
-                (9_000, "c is down"),
-                (90_000, "c is down")
-            ]
-        );
+        assert_eq!(told, [(1_000, "c is down"), (5_000, "c is up"), (9_000, "c is down"), (90_000, "c is down")]);
     }
 }

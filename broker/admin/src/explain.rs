@@ -92,19 +92,14 @@ fn duration(seconds: f64) -> String {
 fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     let mut findings = Vec::new();
     let mut add = |severity, finding: String, advice: &str| {
-        findings.push(FindingRow {
-            severity,
-            finding,
-            advice: advice.to_owned(),
-        });
+        findings.push(FindingRow { severity, finding, advice: advice.to_owned() });
     };
     if !diagnostics.has_leader {
         let missing = diagnostics.missing.join(", ");
         let (finding, advice) = match diagnostics.missing.len() {
-            0 => (
-                "The queue has no leader at the moment".to_owned(),
-                "Its replicas elect one within seconds".to_owned(),
-            ),
+            0 => {
+                ("The queue has no leader at the moment".to_owned(), "Its replicas elect one within seconds".to_owned())
+            }
             down if down * 2 >= diagnostics.replicas => (
                 format!(
                     "The queue has lost its majority: {missing} of {} replicas do not answer",
@@ -131,24 +126,15 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         let exchange = diagnostics.settings.dead_letter_exchange.as_deref().unwrap_or_default();
         add(
             Severity::Warning,
-            format!(
-                "{} for the dead-letter exchange '{exchange}'",
-                messages(diagnostics.dead, "wait")
-            ),
+            format!("{} for the dead-letter exchange '{exchange}'", messages(diagnostics.dead, "wait")),
             "Look whether that exchange exists and leads to a queue that has room",
         );
     }
     let limits = [
         (diagnostics.settings.len_max, diagnostics.ready, "max-length"),
-        (
-            diagnostics.settings.bytes_max,
-            diagnostics.ready_bytes,
-            "max-length-bytes",
-        ),
+        (diagnostics.settings.bytes_max, diagnostics.ready_bytes, "max-length-bytes"),
     ];
-    let full = limits
-        .into_iter()
-        .find(|(max, now, _)| max.is_some_and(|max| *now >= max && max > 0));
+    let full = limits.into_iter().find(|(max, now, _)| max.is_some_and(|max| *now >= max && max > 0));
     if let Some((Some(max), _, limit)) = full
         && !diagnostics.is_stream
     {
@@ -168,11 +154,7 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     }
     if diagnostics.is_stream {
         let readers = diagnostics.consumers.len();
-        add(
-            Severity::Info,
-            format!("A stream keeps its messages when they are read; it has {readers} readers"),
-            "",
-        );
+        add(Severity::Info, format!("A stream keeps its messages when they are read; it has {readers} readers"), "");
         return sorted(findings);
     }
     if !diagnostics.missing.is_empty() {
@@ -186,10 +168,7 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     if diagnostics.delayed > 0 {
         add(
             Severity::Info,
-            format!(
-                "{} to be delivered again after a delay",
-                messages(diagnostics.delayed, "wait")
-            ),
+            format!("{} to be delivered again after a delay", messages(diagnostics.delayed, "wait")),
             "The setting delayed-retry-min says for how long",
         );
     }
@@ -200,17 +179,9 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
 /// Adds the findings about consumers and the delivery rate.
 fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
     let mut add = |severity, finding: String, advice: &str| {
-        findings.push(FindingRow {
-            severity,
-            finding,
-            advice: advice.to_owned(),
-        });
+        findings.push(FindingRow { severity, finding, advice: advice.to_owned() });
     };
-    let active: Vec<&ConsumerFacts> = diagnostics
-        .consumers
-        .iter()
-        .filter(|consumer| !consumer.waits)
-        .collect();
+    let active: Vec<&ConsumerFacts> = diagnostics.consumers.iter().filter(|consumer| !consumer.waits).collect();
     let is_full = |consumer: &&&ConsumerFacts| {
         consumer.lacks_link_credit || (consumer.prefetch > 0 && consumer.unsettled >= consumer.prefetch)
     };
@@ -221,21 +192,14 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
         (0, 0) => add(Severity::Info, "The queue is empty: nothing waits".to_owned(), ""),
         (0, unacked) => {
             let whose = most.filter(|consumer| consumer.unsettled > 0);
-            let whose = whose.map_or(String::new(), |consumer| {
-                format!("; {} holds {}", consumer.name, grouped(consumer.unsettled))
-            });
-            let finding = format!(
-                "{} with consumers and not acknowledged yet{whose}",
-                messages(unacked, "are")
-            );
+            let whose = whose
+                .map_or(String::new(), |consumer| format!("; {} holds {}", consumer.name, grouped(consumer.unsettled)));
+            let finding = format!("{} with consumers and not acknowledged yet{whose}", messages(unacked, "are"));
             add(Severity::Info, finding, "");
         }
         (ready, _) if diagnostics.consumers.is_empty() => add(
             Severity::Problem,
-            format!(
-                "Nobody consumes: {} and the queue has no consumer",
-                messages(ready, "wait")
-            ),
+            format!("Nobody consumes: {} and the queue has no consumer", messages(ready, "wait")),
             "Start a consumer, or look why it lost its connection",
         ),
         (ready, _)
@@ -289,20 +253,10 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
             let blocked = active.iter().find(|consumer| consumer.is_blocked);
             let (finding, advice) = match blocked {
                 Some(consumer) => (
-                    format!(
-                        "{}, and the connection of {} does not read",
-                        messages(ready, "wait"),
-                        consumer.name
-                    ),
+                    format!("{}, and the connection of {} does not read", messages(ready, "wait"), consumer.name),
                     "The client is busy or hangs: what it was sent waits in the network",
                 ),
-                None => (
-                    format!(
-                        "{}, and none was delivered in the last seconds",
-                        messages(ready, "wait")
-                    ),
-                    "",
-                ),
+                None => (format!("{}, and none was delivered in the last seconds", messages(ready, "wait")), ""),
             };
             add(Severity::Warning, finding, advice);
         }
@@ -310,11 +264,7 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
     let waiting = diagnostics.consumers.len() - active.len();
     if diagnostics.settings.single_active_consumer && waiting > 0 {
         let who = active.first().map_or("none", |consumer| consumer.name.as_str());
-        add(
-            Severity::Info,
-            format!("Single active consumer: only {who} is served, {waiting} wait for it to end"),
-            "",
-        );
+        add(Severity::Info, format!("Single active consumer: only {who} is served, {waiting} wait for it to end"), "");
     }
 }
 
@@ -325,10 +275,7 @@ fn sorted(mut findings: Vec<FindingRow>) -> Vec<FindingRow> {
 
 fn settings(queue: &Queue) -> Vec<SettingRow> {
     let arguments = to_json(&queue.arguments.unpack());
-    let policies = [
-        ("policy", &queue.policies.user),
-        ("operator policy", &queue.policies.operator),
-    ];
+    let policies = [("policy", &queue.policies.user), ("operator policy", &queue.policies.operator)];
     let row = |(name, value): (&str, Value)| {
         let mut said = Vec::new();
         if let Some(value) = arguments.get(format!("x-{name}")) {
@@ -347,18 +294,9 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
         let winner = said.iter().position(|(_, _, said)| is_it(said));
         let (source, policy, _) =
             winner.map_or_else(|| ("default", String::new(), Value::Null), |place| said.remove(place));
-        let overruled = said.into_iter().map(|(source, policy, value)| OverruledRow {
-            source: source.to_owned(),
-            policy,
-            value,
-        });
-        SettingRow {
-            name: name.to_owned(),
-            value,
-            source: source.to_owned(),
-            policy,
-            overruled: overruled.collect(),
-        }
+        let overruled =
+            said.into_iter().map(|(source, policy, value)| OverruledRow { source: source.to_owned(), policy, value });
+        SettingRow { name: name.to_owned(), value, source: source.to_owned(), policy, overruled: overruled.collect() }
     };
     queue.settings.effective(queue.kind).into_iter().map(row).collect()
 }
@@ -378,23 +316,13 @@ impl Inner {
                 let queue = self.queue(&vhost, &queue, status::DATA)?;
                 Ok(settings(&queue).iter().map(json).collect())
             }
-            InspectCall::Browse {
-                vhost,
-                queue,
-                scan,
-                count,
-                body_max,
-            } => {
-                self.browse(&vhost, &queue, scan, Projection::Messages { count, body_max })
-                    .await
+            InspectCall::Browse { vhost, queue, scan, count, body_max } => {
+                self.browse(&vhost, &queue, scan, Projection::Messages { count, body_max }).await
             }
             InspectCall::NodeLoss { node } => self.node_loss(&node).await,
-            InspectCall::Route {
-                vhost,
-                exchange,
-                routing_key,
-                headers,
-            } => self.route(&vhost, &exchange, &routing_key, &headers),
+            InspectCall::Route { vhost, exchange, routing_key, headers } => {
+                self.route(&vhost, &exchange, &routing_key, &headers)
+            }
             InspectCall::Replays => self.list_replays().await,
             InspectCall::StopReplay { id } => self.stop_replay(id).await,
             InspectCall::DeadLetters { vhost, queue, scan } => {
@@ -454,9 +382,7 @@ impl Inner {
             return Vec::new();
         }
         let connections = self.rows_of_all(Question::Connections).await;
-        let connections = connections
-            .iter()
-            .filter_map(|row| warren_admin_api::json::read(row).ok());
+        let connections = connections.iter().filter_map(|row| warren_admin_api::json::read(row).ok());
         let connections: Vec<ConnectionRow> = connections.collect();
         let facts = leader.consumers.iter().map(|consumer| {
             let (node, incarnation, id) = consumer.session;
@@ -481,12 +407,7 @@ mod tests {
     use super::*;
 
     fn consumer(prefetch: u64, unsettled: u64) -> ConsumerFacts {
-        ConsumerFacts {
-            name: "c".to_owned(),
-            prefetch,
-            unsettled,
-            ..ConsumerFacts::default()
-        }
+        ConsumerFacts { name: "c".to_owned(), prefetch, unsettled, ..ConsumerFacts::default() }
     }
 
     #[test]
@@ -498,35 +419,21 @@ mod tests {
             consumers: vec![consumer(10, 10)],
             ..QueueDiagnostics::default()
         };
-        let full = Arguments {
-            len_max: Some(1_000),
-            overflow: Overflow::RejectPublish,
-            ..Arguments::default()
-        };
+        let full = Arguments { len_max: Some(1_000), overflow: Overflow::RejectPublish, ..Arguments::default() };
         let cases = [
             (
-                QueueDiagnostics {
-                    has_leader: false,
-                    missing: vec!["b".to_owned(), "c".to_owned()],
-                    ..moving.clone()
-                },
+                QueueDiagnostics { has_leader: false, missing: vec!["b".to_owned(), "c".to_owned()], ..moving.clone() },
                 Severity::Problem,
                 "The queue has lost its majority: b, c of 3 replicas do not answer",
             ),
             (
-                QueueDiagnostics {
-                    consumers: Vec::new(),
-                    ..moving.clone()
-                },
+                QueueDiagnostics { consumers: Vec::new(), ..moving.clone() },
                 Severity::Problem,
                 "Nobody consumes: 1,200 messages wait and the queue has no consumer",
             ),
             (
                 QueueDiagnostics {
-                    consumers: vec![ConsumerFacts {
-                        lacks_link_credit: true,
-                        ..consumer(0, 0)
-                    }],
+                    consumers: vec![ConsumerFacts { lacks_link_credit: true, ..consumer(0, 0) }],
                     ..moving.clone()
                 },
                 Severity::Problem,
@@ -539,55 +446,28 @@ mod tests {
                  messages wait",
             ),
             (
-                QueueDiagnostics {
-                    rate_in: 10.0,
-                    rate_out: 30.0,
-                    ..moving.clone()
-                },
+                QueueDiagnostics { rate_in: 10.0, rate_out: 30.0, ..moving.clone() },
                 Severity::Info,
                 "1,200 messages wait; 10/s arrive, 30/s are delivered: at this pace the queue is empty in 60 seconds",
             ),
             (
-                QueueDiagnostics {
-                    rate_in: 30.0,
-                    rate_out: 10.0,
-                    ..moving.clone()
-                },
+                QueueDiagnostics { rate_in: 30.0, rate_out: 10.0, ..moving.clone() },
                 Severity::Warning,
                 "1,200 messages wait; 30/s arrive, 10/s are delivered: more arrive than leave",
             ),
             (
-                QueueDiagnostics {
-                    settings: full,
-                    rate_out: 1.0,
-                    ..moving.clone()
-                },
+                QueueDiagnostics { settings: full, rate_out: 1.0, ..moving.clone() },
                 Severity::Problem,
                 "The queue is full (max-length 1,000) and refuses new messages",
             ),
             (
-                QueueDiagnostics {
-                    ready: 0,
-                    unacked: 1,
-                    ..moving.clone()
-                },
+                QueueDiagnostics { ready: 0, unacked: 1, ..moving.clone() },
                 Severity::Info,
                 "1 message is with consumers and not acknowledged yet; c holds 10",
             ),
+            (QueueDiagnostics { ready: 0, ..moving.clone() }, Severity::Info, "The queue is empty: nothing waits"),
             (
-                QueueDiagnostics {
-                    ready: 0,
-                    ..moving.clone()
-                },
-                Severity::Info,
-                "The queue is empty: nothing waits",
-            ),
-            (
-                QueueDiagnostics {
-                    alarms: vec!["node a is low on memory".to_owned()],
-                    ready: 0,
-                    ..moving
-                },
+                QueueDiagnostics { alarms: vec!["node a is low on memory".to_owned()], ready: 0, ..moving },
                 Severity::Problem,
                 "Publishers are blocked, because node a is low on memory",
             ),
@@ -603,12 +483,7 @@ mod tests {
         for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000"), (1_234_567, "1,234,567")] {
             assert_eq!(grouped(number), text);
         }
-        for (seconds, text) in [
-            (0.1, "1 second"),
-            (100.0, "2 minutes"),
-            (7_200.0, "2 hours"),
-            (1e6, "12 days"),
-        ] {
+        for (seconds, text) in [(0.1, "1 second"), (100.0, "2 minutes"), (7_200.0, "2 hours"), (1e6, "12 days")] {
             assert_eq!(duration(seconds), text);
         }
     }

@@ -7,81 +7,39 @@ use super::{Failure, Inner, Rows};
 
 /// RabbitMQ's flags, with their meaning here. Tools and playbooks check them before they use a feature.
 const RABBITMQ: [(&str, &str); 33] = [
-    (
-        "classic_mirrored_queue_version",
-        "Policies set the version of classic queues, without effect",
-    ),
-    (
-        "classic_queue_type_delivery_support",
-        "Classic queues deliver to clients of every node",
-    ),
+    ("classic_mirrored_queue_version", "Policies set the version of classic queues, without effect"),
+    ("classic_queue_type_delivery_support", "Classic queues deliver to clients of every node"),
     ("detailed_queues_endpoint", "The HTTP API lists queues in detail"),
     ("direct_exchange_routing_v2", "Direct exchanges route by an index"),
     ("drop_unroutable_metric", "Unroutable messages are counted"),
     ("empty_basic_get_metric", "Gets from empty queues are counted"),
     ("feature_flags_v2", "Feature flags are agreed on by the whole cluster"),
-    (
-        "implicit_default_bindings",
-        "Every queue is bound to the default exchange",
-    ),
+    ("implicit_default_bindings", "Every queue is bound to the default exchange"),
     ("khepri_db", "Metadata are replicated by Raft"),
     ("listener_records_in_ets", "Listeners are kept in memory"),
     ("maintenance_mode_status", "Nodes can be drained and revived"),
     ("message_containers", "Messages keep their protocol's properties"),
-    (
-        "message_containers_deaths_v2",
-        "Histories of dead letters tell cycles apart",
-    ),
+    ("message_containers_deaths_v2", "Histories of dead letters tell cycles apart"),
     ("quorum_queue", "Queues of the type quorum"),
     ("quorum_queue_non_voters", "A new replica votes once it has caught up"),
-    (
-        "rabbit_exchange_type_local_random",
-        "Exchanges of the type x-local-random",
-    ),
+    ("rabbit_exchange_type_local_random", "Exchanges of the type x-local-random"),
     ("rabbitmq_4.0.0", "What clients of RabbitMQ 4.0 count on"),
     ("rabbitmq_4.1.0", "What clients of RabbitMQ 4.1 count on"),
     ("rabbitmq_4.2.0", "What clients of RabbitMQ 4.2 count on"),
     ("rabbitmq_4.3.0", "What clients of RabbitMQ 4.3 count on"),
     ("restart_streams", "Leaders of streams can be moved"),
-    (
-        "stream_filtering",
-        "Readers of a stream can ask for some of its messages",
-    ),
+    ("stream_filtering", "Readers of a stream can ask for some of its messages"),
     ("stream_queue", "Queues of the type stream"),
-    (
-        "stream_sac_coordinator_unblock_group",
-        "Of RabbitMQ's stream protocol, which is not served",
-    ),
-    (
-        "stream_single_active_consumer",
-        "Of RabbitMQ's stream protocol, which is not served",
-    ),
-    (
-        "stream_update_config_command",
-        "Policies change the retention of streams",
-    ),
-    (
-        "tie_binding_to_dest_with_keep_while_cond",
-        "Bindings go with their destination",
-    ),
+    ("stream_sac_coordinator_unblock_group", "Of RabbitMQ's stream protocol, which is not served"),
+    ("stream_single_active_consumer", "Of RabbitMQ's stream protocol, which is not served"),
+    ("stream_update_config_command", "Policies change the retention of streams"),
+    ("tie_binding_to_dest_with_keep_while_cond", "Bindings go with their destination"),
     ("topic_binding_projection_v4", "Topic exchanges route by an index"),
-    (
-        "topic_binding_projection_v5",
-        "Topic exchanges tell an empty routing key from others",
-    ),
-    (
-        "track_qq_members_uids",
-        "A replica that lost its disk is told from the one before",
-    ),
-    (
-        "tracking_records_in_ets",
-        "Connections and channels are counted in memory",
-    ),
+    ("topic_binding_projection_v5", "Topic exchanges tell an empty routing key from others"),
+    ("track_qq_members_uids", "A replica that lost its disk is told from the one before"),
+    ("tracking_records_in_ets", "Connections and channels are counted in memory"),
     ("user_limits", "Users have limits of connections and channels"),
-    (
-        "virtual_host_metadata",
-        "Virtual hosts have a description, tags and a default queue type",
-    ),
+    ("virtual_host_metadata", "Virtual hosts have a description, tags and a default queue type"),
 ];
 
 /// The flags that are stable in RabbitMQ 4.3; the others are required. Here all are enabled automatically.
@@ -97,12 +55,7 @@ impl Inner {
     /// RabbitMQ's flags, plus one for each entry version after the first, enabled once the cluster uses that version.
     pub(super) fn feature_flags(&self) -> Vec<FeatureFlag> {
         let flag = |name: String, is_enabled: bool, by: &str, desc: &str| FeatureFlag {
-            stability: if STABLE.contains(&name.as_str()) {
-                "stable"
-            } else {
-                "required"
-            }
-            .to_owned(),
+            stability: if STABLE.contains(&name.as_str()) { "stable" } else { "required" }.to_owned(),
             name,
             state: if is_enabled { "enabled" } else { "disabled" }.to_owned(),
             provided_by: by.to_owned(),
@@ -112,12 +65,7 @@ impl Inner {
         let agreed = self.view.catalog().version();
         let own = (version::FIRST + 1..=self.newest_version()).map(|version| {
             let name = format!("entries_v{version}");
-            flag(
-                name,
-                version <= agreed,
-                "warren",
-                "Log entries that older builds do not know",
-            )
+            flag(name, version <= agreed, "warren", "Log entries that older builds do not know")
         });
         let known = RABBITMQ.iter();
         let known = known.map(|(name, desc)| flag((*name).to_owned(), true, "rabbit", desc));
@@ -136,10 +84,7 @@ impl Inner {
     /// The cluster raises its entry version automatically as soon as it can, so a disabled flag cannot be enabled yet.
     pub(super) fn enable_feature_flag(&self, name: &str) -> Rows {
         let flags = self.feature_flags();
-        let mut wanted = flags
-            .iter()
-            .filter(|flag| name == "all" || flag.name == name)
-            .peekable();
+        let mut wanted = flags.iter().filter(|flag| name == "all" || flag.name == name).peekable();
         if wanted.peek().is_none() {
             let own = &self.info.name;
             let text = format!("This feature flag is not supported by node {own}");

@@ -17,10 +17,7 @@ const NAMED_MAX: usize = 100;
 
 fn name(queue: &Queue, names: &mut Vec<ResourceRow>) {
     if names.len() < NAMED_MAX {
-        names.push(ResourceRow {
-            vhost: queue.vhost.to_string(),
-            name: queue.name.to_string(),
-        });
+        names.push(ResourceRow { vhost: queue.vhost.to_string(), name: queue.name.to_string() });
     }
 }
 
@@ -61,9 +58,7 @@ impl Inner {
         let named = successors.into_iter().map(|(node, count)| (self.name_of(node), count));
         row.successors = named.collect();
         let name = self.name_of(node);
-        let connections = connections
-            .iter()
-            .filter_map(|row| warren_admin_api::json::read(row).ok());
+        let connections = connections.iter().filter_map(|row| warren_admin_api::json::read(row).ok());
         row.connections = connections.filter(|row: &ConnectionRow| row.node == name).count() as u64;
         Ok(vec![json(&row)])
     }
@@ -71,10 +66,7 @@ impl Inner {
     pub(super) fn route(&self, vhost: &str, exchange: &str, routing_key: &str, headers: &Map<String, Value>) -> Rows {
         let wrong = |text: String| Failure::new(status::DATA, text);
         let headers = from_json(headers).map_err(wrong)?;
-        let properties = Properties {
-            headers: Some(headers.clone()),
-            ..Properties::default()
-        };
+        let properties = Properties { headers: Some(headers.clone()), ..Properties::default() };
         let keys = [routing_key];
         let arrival = RoutingInput {
             routing_keys: &keys,

@@ -68,10 +68,7 @@ mod tests {
             (Vec::new(), true, AGE_MAX),
         ] {
             let (seen, start) = (LastSeen::default(), Instant::now());
-            assert!(
-                seen.update(vec![(2, vec!["row".to_owned()])], |_| true, start)
-                    .is_empty()
-            );
+            assert!(seen.update(vec![(2, vec!["row".to_owned()])], |_| true, start).is_empty());
             assert_eq!(seen.update(Vec::new(), |_| true, start), ["row"]);
             assert!(seen.update(answers, |_| is_live, start + age).is_empty());
         }

@@ -101,10 +101,7 @@ pub struct Failure {
 
 impl Failure {
     fn new(status: u8, text: impl Into<String>) -> Self {
-        Self {
-            status,
-            text: text.into(),
-        }
+        Self { status, text: text.into() }
     }
 
     fn unavailable() -> Self {
@@ -227,15 +224,7 @@ struct Inner {
 impl Admin {
     /// Creates the handler of admin requests. It runs them on the current arbiter.
     pub fn new(config: &Config, parts: Parts) -> Self {
-        let Parts {
-            directory,
-            metadata,
-            transport,
-            alarms,
-            counts,
-            certificates,
-            actions_tx,
-        } = parts;
+        let Parts { directory, metadata, transport, alarms, counts, certificates, actions_tx } = parts;
         let mut names: BTreeMap<NodeId, String> = config
             .cluster
             .seeds
@@ -358,12 +347,7 @@ impl Inner {
         let known = catalog.node(node).map(|known| known.name.clone());
         known
             .or_else(|| self.info.names.get(&node).cloned())
-            .or_else(|| {
-                catalog
-                    .forgotten()
-                    .find(|(id, _)| *id == node)
-                    .map(|(_, gone)| gone.name.clone())
-            })
+            .or_else(|| catalog.forgotten().find(|(id, _)| *id == node).map(|(_, gone)| gone.name.clone()))
             .unwrap_or_else(|| node.to_string())
     }
 
@@ -404,11 +388,7 @@ impl Inner {
         }
         for open in self.open_listeners() {
             let titles: Vec<_> = open.protocols.iter().map(|offer| offer.name.title).collect();
-            let (protocol, over) = if open.is_tls {
-                ("amqp/ssl", " over TLS")
-            } else {
-                ("amqp", "")
-            };
+            let (protocol, over) = if open.is_tls { ("amqp/ssl", " over TLS") } else { ("amqp", "") };
             rows.push(row(
                 protocol,
                 open.address.ip().to_string(),
@@ -438,13 +418,7 @@ impl Inner {
         let (request, mut answers) = self.begin_round();
         let call = json(&question);
         for node in &others {
-            self.directory.tell(
-                *node,
-                Kind::AdminForward(AdminForward {
-                    request,
-                    call: call.clone(),
-                }),
-            );
+            self.directory.tell(*node, Kind::AdminForward(AdminForward { request, call: call.clone() }));
         }
         let mut gathered = vec![(own, self.answer_locally(&question).await)];
         let deadline = tokio::time::Instant::now() + NODES_TIMEOUT;
@@ -488,48 +462,27 @@ impl Inner {
             Request::AddMember { vhost, queue, node } => self.add_member(&vhost, &queue, &node).await,
             Request::DeleteMember { vhost, queue, node } => self.delete_member(&vhost, &queue, &node).await,
             Request::TransferLeadership { vhost, queue, node } => self.transfer_leadership(&vhost, &queue, &node).await,
-            Request::Grow {
-                node,
-                growth,
-                vhost_pattern,
-                queue_pattern,
-                errors_only,
-            } => {
-                self.grow(&node, growth, &vhost_pattern, &queue_pattern, errors_only)
-                    .await
+            Request::Grow { node, growth, vhost_pattern, queue_pattern, errors_only } => {
+                self.grow(&node, growth, &vhost_pattern, &queue_pattern, errors_only).await
             }
-            Request::GrowToCount {
-                count,
-                growth,
-                vhost_pattern,
-                queue_pattern,
-                errors_only,
-            } => {
-                self.grow_to_count(count.into(), growth, &vhost_pattern, &queue_pattern, errors_only)
-                    .await
+            Request::GrowToCount { count, growth, vhost_pattern, queue_pattern, errors_only } => {
+                self.grow_to_count(count.into(), growth, &vhost_pattern, &queue_pattern, errors_only).await
             }
             Request::Shrink { node, errors_only } => self.shrink(&node, errors_only).await,
-            Request::Rebalance {
-                kind,
-                vhost_pattern,
-                queue_pattern,
-            } => self.rebalance(kind, &vhost_pattern, &queue_pattern).await,
+            Request::Rebalance { kind, vhost_pattern, queue_pattern } => {
+                self.rebalance(kind, &vhost_pattern, &queue_pattern).await
+            }
             Request::Drain => self.drain(true).await,
             Request::Revive => self.drain(false).await,
             Request::CheckQuorum => self.check_quorum().await,
-            Request::JoinCluster {
-                name,
-                address,
-                data_dir_id,
-                seeds,
-            } => self.join(name, address, data_dir_id, &seeds).await,
+            Request::JoinCluster { name, address, data_dir_id, seeds } => {
+                self.join(name, address, data_dir_id, &seeds).await
+            }
             Request::ForgetClusterNode { node, leaves } => self.forget(&node, leaves).await,
             Request::Peek { vhost, queue, position } => self.peek(&vhost, &queue, position).await,
-            Request::ResumeQueue {
-                vhost,
-                queue,
-                skipped_entry,
-            } => self.resume_queue(&vhost, &queue, skipped_entry).await,
+            Request::ResumeQueue { vhost, queue, skipped_entry } => {
+                self.resume_queue(&vhost, &queue, skipped_entry).await
+            }
             Request::ForceShrink { vhost, queue } => self.force_shrink(&vhost, &queue).await,
             Request::ListQueues { vhost, columns, only } => self.list_queues(&vhost, &columns, only).await,
             Request::Node(call) => self.answer_node(call).await,
@@ -563,12 +516,9 @@ impl Inner {
             }
             Request::ListParameters { vhost } => self.list_parameters(&vhost),
             Request::CloseConnection { pid, reason } => self.close_connection(&pid, &reason).await,
-            Request::CloseConnections {
-                vhost,
-                user,
-                reason,
-                limit,
-            } => self.close_connections(vhost, user, reason, limit).await,
+            Request::CloseConnections { vhost, user, reason, limit } => {
+                self.close_connections(vhost, user, reason, limit).await
+            }
             Request::ExportDefinitions { vhost } => self.export_definitions(vhost.as_deref()),
             Request::ImportDefinitions { vhost, definitions } => {
                 self.import_definitions(vhost.as_deref(), &definitions).await
@@ -578,11 +528,7 @@ impl Inner {
     }
 
     async fn rows_of_all(&self, question: local::Question) -> Vec<String> {
-        self.ask_all(question)
-            .await
-            .into_iter()
-            .flat_map(|(_, rows)| rows)
-            .collect()
+        self.ask_all(question).await.into_iter().flat_map(|(_, rows)| rows).collect()
     }
 }
 
@@ -591,10 +537,7 @@ impl AdminHandler for Admin {
         let request = match Request::decode(&call) {
             Ok(request) => request,
             Err(error) => {
-                answer.fail(
-                    u32::from(status::USAGE),
-                    format!("the node does not understand the call: {error}"),
-                );
+                answer.fail(u32::from(status::USAGE), format!("the node does not understand the call: {error}"));
                 return;
             }
         };
@@ -629,10 +572,7 @@ impl AdminHandler for Admin {
 impl OtherNodes for Admin {
     fn count(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage> {
         let inner = self.inner.clone();
-        let question = local::Question::Count {
-            vhost: (&vhost).into(),
-            user: (&user).into(),
-        };
+        let question = local::Question::Count { vhost: (&vhost).into(), user: (&user).into() };
         Box::pin(async move {
             let own = inner.directory.node();
             let answers = inner.ask_all(question).await;
@@ -658,9 +598,7 @@ impl Forwarded for Admin {
                 Default::default()
             });
             let request = forward.request;
-            inner
-                .directory
-                .tell(from, Kind::AdminRows(AdminRows { request, rows, data }));
+            inner.directory.tell(from, Kind::AdminRows(AdminRows { request, rows, data }));
         });
     }
 

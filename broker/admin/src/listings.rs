@@ -25,10 +25,7 @@ const PRODUCT: &str = "Warren";
 
 /// The policy's name; empty if there is no policy.
 pub(super) fn name_of(policy: &Option<Arc<Policy>>) -> String {
-    policy
-        .as_ref()
-        .map(|policy| policy.set.name.clone())
-        .unwrap_or_default()
+    policy.as_ref().map(|policy| policy.set.name.clone()).unwrap_or_default()
 }
 
 impl Inner {
@@ -68,15 +65,10 @@ impl Inner {
     /// A status row for each of `nodes`, on which the group's replicas are placed.
     pub(super) async fn replica_rows(&self, group: u64, nodes: Vec<u64>) -> Vec<String> {
         let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
-        let leader = replicas
-            .iter()
-            .filter(|replica| replica.role == "leader")
-            .max_by_key(|replica| replica.term);
+        let leader = replicas.iter().filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term);
         // Without a leader, only the placement is known, not the actual membership.
         let membership = |node| {
-            let may_have_lost_log = replicas
-                .iter()
-                .any(|replica| replica.node == node && replica.may_have_lost_log);
+            let may_have_lost_log = replicas.iter().any(|replica| replica.node == node && replica.may_have_lost_log);
             match leader {
                 Some(leader) if leader.learners.contains(&node) => "promotable",
                 Some(leader) if !leader.voters.is_empty() && !leader.voters.contains(&node) => "non_voter",
@@ -118,9 +110,7 @@ impl Inner {
         let mut rows = Vec::new();
         for queue in catalog.queues(vhost) {
             let found = replicas.get(&queue.group).into_iter().flatten();
-            let Some(leader) = found
-                .filter(|replica| replica.role == "leader")
-                .max_by_key(|replica| replica.term)
+            let Some(leader) = found.filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term)
             else {
                 continue;
             };
@@ -144,10 +134,7 @@ impl Inner {
 
     pub(super) async fn list_exchanges(&self, vhost: &str, columns: &[String]) -> Vec<String> {
         let catalog = self.view.catalog();
-        let delayed: Vec<u64> = catalog
-            .exchanges(vhost)
-            .filter_map(|exchange| exchange.delay_group())
-            .collect();
+        let delayed: Vec<u64> = catalog.exchanges(vhost).filter_map(|exchange| exchange.delay_group()).collect();
         let replicas = if delayed.is_empty() || !columns.iter().any(|column| column == "messages_delayed") {
             BTreeMap::new()
         } else {
@@ -155,9 +142,7 @@ impl Inner {
         };
         let held = |group| {
             let found = replicas.get(&group).into_iter().flatten();
-            let leader = found
-                .filter(|replica| replica.role == "leader")
-                .max_by_key(|replica| replica.term);
+            let leader = found.filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term);
             leader.map_or(0, |leader| leader.ready + leader.dead)
         };
         let rows = catalog.exchanges(vhost).map(|exchange| ExchangeRow {
@@ -210,15 +195,7 @@ impl Inner {
 
     pub(super) fn list_users(&self) -> Vec<String> {
         let catalog = self.view.catalog();
-        catalog
-            .users()
-            .map(|user| {
-                json(&UserRow {
-                    user: user.name.to_string(),
-                    tags: user.tags.clone(),
-                })
-            })
-            .collect()
+        catalog.users().map(|user| json(&UserRow { user: user.name.to_string(), tags: user.tags.clone() })).collect()
     }
 
     pub(super) fn list_vhosts(&self) -> Vec<String> {
@@ -301,20 +278,13 @@ impl Inner {
             net_ticktime: self.info.silence_s,
             tags: Vec::new(),
             away: away.map(|(_, name)| name).collect(),
-            processes: Processes {
-                used: load.threads,
-                limit: load.threads_max,
-            },
+            processes: Processes { used: load.threads, limit: load.threads_max },
             run_queue: load.run_queue,
             active_plugins: BUILT_IN.iter().map(|(name, _)| (*name).to_owned()).collect(),
             enabled_plugin_file: String::new(),
             log_files: vec!["<stderr>".to_owned()],
             memory: Memory {
-                total: MemoryTotal {
-                    erlang: memory_used,
-                    rss: memory_used,
-                    allocated: memory_used,
-                },
+                total: MemoryTotal { erlang: memory_used, rss: memory_used, allocated: memory_used },
                 strategy: "rss".to_owned(),
             },
             uptime: self.info.started.elapsed().as_secs(),
@@ -342,11 +312,7 @@ impl Inner {
     fn maintenance(&self) -> BTreeMap<String, String> {
         let catalog = self.view.catalog();
         let text = |draining| {
-            if draining {
-                "marked for maintenance"
-            } else {
-                "not under maintenance"
-            }
+            if draining { "marked for maintenance" } else { "not under maintenance" }
         };
         let row =
             |(id, node): (u64, &Arc<warren_core::metadata::Node>)| (self.name_of(id), text(node.draining).to_owned());
@@ -374,11 +340,7 @@ impl Inner {
             running_nodes: running,
             maintenance_status: self.maintenance(),
             alarms: self.alarm_lines(),
-            partitions: if unheard.is_empty() {
-                BTreeMap::new()
-            } else {
-                BTreeMap::from([(name.clone(), unheard)])
-            },
+            partitions: if unheard.is_empty() { BTreeMap::new() } else { BTreeMap::from([(name.clone(), unheard)]) },
             listeners: BTreeMap::from([(name.clone(), self.listeners())]),
             versions: BTreeMap::from([(name.clone(), version)]),
             cpu_cores: BTreeMap::from([(name, cores as u64)]),

@@ -61,17 +61,9 @@ pub(super) enum Question {
     /// Tells the node to restart this shovel or federation link, if it runs it. The answer has no rows.
     RestartBridge { key: String },
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
-    Browse {
-        group: u64,
-        scan: Scan,
-        projection: Projection,
-    },
+    Browse { group: u64, scan: Scan, projection: Projection },
     /// Asks those of these queues that the node leads to perform a step of the backup `id`: one row for each.
-    Backup {
-        id: u64,
-        step: BackupStep,
-        groups: Vec<u64>,
-    },
+    Backup { id: u64, step: BackupStep, groups: Vec<u64> },
     /// Asks for the part of the node's statistics that [`StatsQuery`] selects.
     Statistics(StatsQuery),
     /// Asks for the node's histogram of published message sizes: one row with the count of each bucket.
@@ -133,9 +125,7 @@ impl Replica {
 
     /// The replica whose counts are closest to the truth while a queue has no leader, if any knows the queue's contents.
     pub fn best_informed(replicas: &[Self]) -> Option<&Self> {
-        let informed = replicas
-            .iter()
-            .filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
+        let informed = replicas.iter().filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
         informed.max_by_key(|replica| replica.applied)
     }
 }
@@ -251,15 +241,10 @@ impl From<Description> for Replica {
             detail: details.map(|details| Detail {
                 head_timestamp: details.head_timestamp,
                 head_age_ms: details.head_age_ms,
-                cached: details
-                    .cached
-                    .map(|cached| (cached.ready, cached.unacked, cached.bytes)),
+                cached: details.cached.map(|cached| (cached.ready, cached.unacked, cached.bytes)),
                 memory: details.memory,
             }),
-            crash: crash.map(|crash| Crash {
-                reason: crash.reason,
-                entry: crash.entry,
-            }),
+            crash: crash.map(|crash| Crash { reason: crash.reason, entry: crash.entry }),
         }
     }
 }
@@ -293,12 +278,9 @@ impl Inner {
                 Vec::new()
             }
             Question::Node => vec![json(&self.node_facts())],
-            Question::Connections => self
-                .connections()
-                .await
-                .iter()
-                .map(|connection| json(&self.connection_row(connection)))
-                .collect(),
+            Question::Connections => {
+                self.connections().await.iter().map(|connection| json(&self.connection_row(connection))).collect()
+            }
             Question::Close { meant, reason } => self.close_here(meant, reason).await,
             Question::Trace { vhost, on } => {
                 self.info.traces.set(vhost.as_str().into(), *on);
@@ -321,11 +303,7 @@ impl Inner {
                 self.bridges.restart(key);
                 Vec::new()
             }
-            Question::Browse {
-                group,
-                scan,
-                projection,
-            } => self.browse_here(*group, scan, *projection).await,
+            Question::Browse { group, scan, projection } => self.browse_here(*group, scan, *projection).await,
             Question::Backup { id, step, groups } => self.back_up_here(*id, *step, groups).await.0,
             Question::ForgetLogins { node } => {
                 if *node == self.directory.node() {
@@ -339,26 +317,15 @@ impl Inner {
             Question::Sessions { pid } => {
                 let mut described = self.connections().await;
                 described.retain(|one| pid.as_ref().is_none_or(|pid| *pid == self.pid(one.connection.session)));
-                described
-                    .iter()
-                    .flat_map(sessions::sessions)
-                    .map(|row| json(&row))
-                    .collect()
+                described.iter().flat_map(sessions::sessions).map(|row| json(&row)).collect()
             }
             Question::Links => {
                 let described = self.connections().await;
-                described
-                    .iter()
-                    .flat_map(sessions::links)
-                    .map(|row| json(&row))
-                    .collect()
+                described.iter().flat_map(sessions::links).map(|row| json(&row)).collect()
             }
             Question::Channels => {
                 let described = self.connections().await;
-                described
-                    .iter()
-                    .flat_map(|connection| self.channel_rows(connection))
-                    .collect()
+                described.iter().flat_map(|connection| self.channel_rows(connection)).collect()
             }
         }
     }
@@ -367,19 +334,13 @@ impl Inner {
         let mailboxes: Vec<MailboxRef<Inbound>> = if groups.is_empty() {
             self.directory.mailboxes()
         } else {
-            groups
-                .iter()
-                .filter_map(|group| self.directory.mailbox(*group))
-                .collect()
+            groups.iter().filter_map(|group| self.directory.mailbox(*group)).collect()
         };
         let mut waiting = Vec::with_capacity(mailboxes.len());
         for mailbox in mailboxes {
             let (answer_tx, answer) = oneshot::channel();
             // The mailbox bound can be ignored: one message per group and admin call, and few calls run concurrently.
-            mailbox.force_send(Inbound::Describe {
-                in_detail,
-                answer: answer_tx,
-            });
+            mailbox.force_send(Inbound::Describe { in_detail, answer: answer_tx });
             waiting.push(answer);
         }
         let deadline = tokio::time::Instant::now() + NODES_TIMEOUT / 2;

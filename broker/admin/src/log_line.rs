@@ -30,10 +30,7 @@ pub fn since(position: u64) -> (u64, Vec<String>) {
     let kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
     let logged = LOGGED.load(Ordering::Relaxed);
     let new = usize::try_from(logged.saturating_sub(position)).unwrap_or(usize::MAX);
-    (
-        logged,
-        kept.iter().skip(kept.len().saturating_sub(new)).cloned().collect(),
-    )
+    (logged, kept.iter().skip(kept.len().saturating_sub(new)).cloned().collect())
 }
 
 fn keep(line: &str) {

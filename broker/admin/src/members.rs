@@ -43,10 +43,7 @@ impl Selection {
         let compile = |pattern: &str| {
             Pattern::new(pattern).map_err(|error| Failure::new(status::DATA, format!("not a pattern: {error}")))
         };
-        Ok(Self {
-            vhost: compile(vhost)?,
-            queue: compile(queue)?,
-        })
+        Ok(Self { vhost: compile(vhost)?, queue: compile(queue)? })
     }
 
     fn holds(&self, queue: &Queue) -> bool {
@@ -82,10 +79,7 @@ impl Inner {
         if self.running().contains(&node) {
             return Ok(node);
         }
-        Err(Failure::new(
-            status::UNAVAILABLE,
-            format!("node '{name}' is not running"),
-        ))
+        Err(Failure::new(status::UNAVAILABLE, format!("node '{name}' is not running")))
     }
 
     pub(super) fn replicated(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
@@ -134,15 +128,7 @@ impl Inner {
         }
         let wanted = queue.wanted().to_vec();
         let group = queue.group;
-        self.place(
-            Move {
-                queue,
-                wanted,
-                leader: node,
-            },
-            false,
-        )
-        .await?;
+        self.place(Move { queue, wanted, leader: node }, false).await?;
         let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
         loop {
             let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
@@ -159,10 +145,7 @@ impl Inner {
 
     pub(super) async fn grow(&self, node: &str, growth: Growth, vhost: &str, queue: &str, errors_only: bool) -> Rows {
         let node = self.running_node(node)?;
-        self.grow_selected(Selection::new(vhost, queue)?, growth, errors_only, |queue| {
-            grown(queue, node)
-        })
-        .await
+        self.grow_selected(Selection::new(vhost, queue)?, growth, errors_only, |queue| grown(queue, node)).await
     }
 
     pub(super) async fn grow_to_count(
@@ -175,10 +158,7 @@ impl Inner {
     ) -> Rows {
         let selection = Selection::new(vhost, queue)?;
         let mut load = self.replica_counts(&self.view.catalog());
-        self.grow_selected(selection, growth, errors_only, |queue| {
-            grown_to(queue, count, &mut load)
-        })
-        .await
+        self.grow_selected(selection, growth, errors_only, |queue| grown_to(queue, count, &mut load)).await
     }
 
     async fn grow_selected(
@@ -190,9 +170,7 @@ impl Inner {
     ) -> Rows {
         let fits = |queue: &Queue| growth == Growth::All || queue.wanted().len().is_multiple_of(2);
         let catalog = self.view.catalog();
-        let chosen = catalog
-            .all_queues()
-            .filter(|queue| selection.holds(queue) && fits(queue));
+        let chosen = catalog.all_queues().filter(|queue| selection.holds(queue) && fits(queue));
         let moves = chosen.filter_map(plan).collect();
         let placed = self.place_all(moves, false).await.into_iter();
         let shown = placed.filter(|(is_done, _)| !(errors_only && *is_done));
@@ -213,12 +191,7 @@ impl Inner {
             }
         }
         let placed = self.place_all(moves, true).await;
-        rows.extend(
-            placed
-                .into_iter()
-                .filter(|(is_done, _)| !(errors_only && *is_done))
-                .map(|(_, row)| row),
-        );
+        rows.extend(placed.into_iter().filter(|(is_done, _)| !(errors_only && *is_done)).map(|(_, row)| row));
         Ok(rows)
     }
 
@@ -281,10 +254,7 @@ impl Inner {
             }
             if tokio::time::Instant::now() > until {
                 // The node keeps leading the queues that no other node can take over.
-                tracing::warn!(
-                    led,
-                    "this node is draining, but still leads queues that no other node can lead"
-                );
+                tracing::warn!(led, "this node is draining, but still leads queues that no other node can lead");
                 return Ok(Vec::new());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -348,19 +318,9 @@ impl Inner {
 
     pub(super) async fn place_one(&self, change: &Move, waits: bool) -> Result<(), Failure> {
         let group = change.queue.group;
-        self.submit(Change::PlaceQueue {
-            group,
-            replicas: change.wanted.clone(),
-            leader: change.leader,
-        })
-        .await?;
+        self.submit(Change::PlaceQueue { group, replicas: change.wanted.clone(), leader: change.leader }).await?;
         let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
-        while waits
-            && self
-                .view
-                .queue_by_group(group)
-                .is_some_and(|queue| queue.moves().is_some())
-        {
+        while waits && self.view.queue_by_group(group).is_some_and(|queue| queue.moves().is_some()) {
             if tokio::time::Instant::now() > until {
                 let text = "the queue has not moved yet; it will once its replicas can be reached";
                 return Err(Failure::new(status::TEMPORARY, text));
@@ -400,11 +360,7 @@ fn grown(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
         return None;
     }
     wanted.push(node);
-    Some(Move {
-        wanted,
-        leader: queue.preferred_leader(),
-        queue: queue.clone(),
-    })
+    Some(Move { wanted, leader: queue.preferred_leader(), queue: queue.clone() })
 }
 
 /// The queue's placement with up to `count` replicas, the new ones on the least loaded nodes; `None` if it gains none.
@@ -433,11 +389,7 @@ fn shrunk(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
         leader if leader == node => first,
         leader => leader,
     };
-    Some(Move {
-        wanted,
-        leader,
-        queue: queue.clone(),
-    })
+    Some(Move { wanted, leader, queue: queue.clone() })
 }
 
 /// Whether the queue that `leader` leads would still have a quorum without `node`.

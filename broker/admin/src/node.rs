@@ -28,10 +28,9 @@ impl Inner {
             }
             NodeCall::StartApp if self.started.load(Ordering::Acquire) => Ok(Vec::new()),
             NodeCall::StartApp => Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster")),
-            NodeCall::Reset { .. } if Stage::of_process() == Stage::Leaves => Err(Failure::new(
-                status::TEMPORARY,
-                "the node is about to leave its cluster",
-            )),
+            NodeCall::Reset { .. } if Stage::of_process() == Stage::Leaves => {
+                Err(Failure::new(status::TEMPORARY, "the node is about to leave its cluster"))
+            }
             NodeCall::Reset { .. } | NodeCall::Join { .. } | NodeCall::ForceBoot => {
                 let text = "this command requires the 'rabbit' app to be stopped on the target node. \
                     Stop it with 'rabbitmqctl stop_app'.";
@@ -50,10 +49,7 @@ impl Inner {
                 Ok(Vec::new())
             }
             NodeCall::ClearPassword { user } => {
-                let change = Change::ChangePassword {
-                    name: user.into(),
-                    password: None,
-                };
+                let change = Change::ChangePassword { name: user.into(), password: None };
                 self.submit(change).await
             }
             NodeCall::SetMemoryPart { thousandths } => {
@@ -91,11 +87,9 @@ impl Inner {
                 self.info.traces.set(vhost.into(), on);
                 Ok(Vec::new())
             }
-            NodeCall::ListUnresponsiveQueues {
-                vhost,
-                timeout_ms,
-                local,
-            } => self.list_unresponsive(&vhost, timeout_ms, local).await,
+            NodeCall::ListUnresponsiveQueues { vhost, timeout_ms, local } => {
+                self.list_unresponsive(&vhost, timeout_ms, local).await
+            }
         }
     }
 
@@ -111,10 +105,7 @@ impl Inner {
     }
 
     async fn suspend_listeners(&self, suspends: bool) -> Rows {
-        tracing::warn!(
-            suspends,
-            "an operator suspends or resumes this node's listeners for clients"
-        );
+        tracing::warn!(suspends, "an operator suspends or resumes this node's listeners for clients");
         for open in self.open_listeners() {
             open.door.suspend(suspends).await;
         }

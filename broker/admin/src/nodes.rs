@@ -31,25 +31,16 @@ impl Inner {
         if !is_needed && !self.directory.is_up_to_date() {
             return Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster"));
         }
-        if address
-            .parse::<Address>()
-            .map_or(true, |address| address.is_unspecified())
-        {
+        if address.parse::<Address>().map_or(true, |address| address.is_unspecified()) {
             return refused(format!("{address} is not an address that other nodes can reach"));
         }
         let names = self.names();
         if let Some(known) = names.get(&node).filter(|known| **known != name) {
-            return refused(format!(
-                "the name {name} has the id of node '{known}': choose another one"
-            ));
+            return refused(format!("the name {name} has the id of node '{known}': choose another one"));
         }
         let catalog = self.view.catalog();
         for (_, known) in catalog.nodes() {
-            if known
-                .address
-                .parse::<Address>()
-                .is_ok_and(|address| address.is_unspecified())
-            {
+            if known.address.parse::<Address>().is_ok_and(|address| address.is_unspecified()) {
                 return refused(format!(
                     "node '{}' has no advertised address: name it in its cluster.seeds, and start it again",
                     known.name
@@ -78,29 +69,17 @@ impl Inner {
         // Commit the join even for a returning member: this node's catalog may be stale, and only the commit shows
         // whether the member was removed meanwhile.
         if !is_needed || !catalog.node(node).is_some_and(is_there) {
-            self.submit(Change::JoinNode {
-                node,
-                name: name.clone(),
-                address,
-                data_dir_id,
-            })
-            .await?;
+            self.submit(Change::JoinNode { node, name: name.clone(), address, data_dir_id }).await?;
         }
         let catalog = self.view.catalog();
         let known = catalog.node(node).ok_or_else(Failure::unavailable)?;
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
-        let members = catalog.nodes().map(|(_, known)| MemberRow {
-            name: known.name.clone(),
-            address: known.address.clone(),
-        });
+        let members =
+            catalog.nodes().map(|(_, known)| MemberRow { name: known.name.clone(), address: known.address.clone() });
         tracing::info!(node = name, data_dir_id, "a node joins the cluster");
         Ok(vec![json(&JoinedRow {
             cluster_id: catalog.cluster_id().to_owned(),
-            placement_epoch: if known.data_dir_id == data_dir_id && known.joined > 0 {
-                known.joined
-            } else {
-                u64::MAX
-            },
+            placement_epoch: if known.data_dir_id == data_dir_id && known.joined > 0 { known.joined } else { u64::MAX },
             recovery_epoch: group.recovery_epoch,
             members: members.collect(),
         })])
@@ -109,10 +88,7 @@ impl Inner {
     /// Describes the local metadata replica.
     pub(super) async fn describe_group(&self) -> Option<Description> {
         let (answer_tx, answer) = oneshot::channel();
-        self.directory.mailbox(GROUP)?.force_send(Inbound::Describe {
-            in_detail: false,
-            answer: answer_tx,
-        });
+        self.directory.mailbox(GROUP)?.force_send(Inbound::Describe { in_detail: false, answer: answer_tx });
         answer.await.ok()
     }
 
@@ -131,9 +107,7 @@ impl Inner {
             return self.remove_running_node(node, name).await;
         }
         if self.running().contains(&node) {
-            return refused(format!(
-                "Warren on node {name} must be stopped before it can be removed"
-            ));
+            return refused(format!("Warren on node {name} must be stopped before it can be removed"));
         }
         let group = self.describe_group().await;
         if group.is_some_and(|group| group.is_pair && group.voters.contains(&node)) {
@@ -149,11 +123,7 @@ impl Inner {
         self.submit(Change::NodeForgotten { node }).await?;
         tracing::warn!(node = name, "the node was removed from the cluster");
         let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
-        while self
-            .describe_group()
-            .await
-            .is_some_and(|group| group.voters.contains(&node))
-        {
+        while self.describe_group().await.is_some_and(|group| group.voters.contains(&node)) {
             if tokio::time::Instant::now() > until {
                 let text = "the node is forgotten, and votes on the metadata until more of the others can be reached";
                 return Err(Failure::new(status::TEMPORARY, text));
@@ -180,11 +150,8 @@ impl Inner {
 
     /// Moves all replicas off `node`. Fails if any of them cannot be moved.
     pub(super) async fn move_away(&self, catalog: &Catalog, node: NodeId, name: &str, runs: bool) -> Rows {
-        let there: Vec<Arc<Queue>> = catalog
-            .all_queues()
-            .filter(|queue| queue.replicas().contains(&node))
-            .cloned()
-            .collect();
+        let there: Vec<Arc<Queue>> =
+            catalog.all_queues().filter(|queue| queue.replicas().contains(&node)).cloned().collect();
         let named = |queue: &&Arc<Queue>| format!("'{}' in vhost '{}'", queue.name, queue.vhost);
         let list = |queues: &[&Arc<Queue>]| {
             let some: Vec<String> = queues.iter().take(20).map(named).collect();
@@ -216,10 +183,7 @@ impl Inner {
             return Err(Failure::new(status::SOFTWARE, text));
         }
         let mut load = self.replica_counts(catalog);
-        let moves: Vec<Move> = there
-            .iter()
-            .map(|queue| replace_replica(queue, node, &mut load))
-            .collect();
+        let moves: Vec<Move> = there.iter().map(|queue| replace_replica(queue, node, &mut load)).collect();
         let mut rows = Vec::new();
         let mut failed = None;
         for batch in moves.chunks(BATCH) {
@@ -233,11 +197,7 @@ impl Inner {
             None => Ok(rows),
             Some((queue, failure)) => Err(Failure::new(
                 failure.status,
-                format!(
-                    "the node is not forgotten yet; call again. Queue {}: {}",
-                    named(&&queue),
-                    failure.text
-                ),
+                format!("the node is not forgotten yet; call again. Queue {}: {}", named(&&queue), failure.text),
             )),
         }
     }
@@ -267,10 +227,7 @@ impl Inner {
         shrink::check(own, queue.replicas(), &running, &replicas).map_err(|refusal| {
             let why = match refusal {
                 shrink::Refusal::HeldElsewhere(node) => {
-                    format!(
-                        "node {} has a more recent replica: run the command there",
-                        self.name_of(node)
-                    )
+                    format!("node {} has a more recent replica: run the command there", self.name_of(node))
                 }
                 other => other.to_string(),
             };
@@ -281,10 +238,7 @@ impl Inner {
         self.submit(Change::ForceQueueRecovery {
             group,
             survivors: vec![own],
-            known_epoch: replicas
-                .iter()
-                .find(|replica| replica.node == own)
-                .map_or(0, |here| here.recovery_epoch),
+            known_epoch: replicas.iter().find(|replica| replica.node == own).map_or(0, |here| here.recovery_epoch),
         })
         .await
     }
@@ -295,9 +249,7 @@ fn replace_replica(queue: &Arc<Queue>, node: NodeId, load: &mut BTreeMap<NodeId,
     let mut wanted: Vec<NodeId> = queue.wanted().iter().copied().filter(|other| *other != node).collect();
     if queue.wanted().contains(&node) {
         let others = load.iter().filter(|(other, _)| !wanted.contains(other));
-        let next = others
-            .min_by_key(|(other, replicas)| (**replicas, **other))
-            .map(|(other, _)| *other);
+        let next = others.min_by_key(|(other, replicas)| (**replicas, **other)).map(|(other, _)| *other);
         if let Some(next) = next {
             *load.entry(next).or_default() += 1;
             wanted.push(next);
@@ -307,9 +259,5 @@ fn replace_replica(queue: &Arc<Queue>, node: NodeId, load: &mut BTreeMap<NodeId,
         leader if wanted.contains(&leader) => leader,
         _ => wanted.first().copied().unwrap_or(0),
     };
-    Move {
-        queue: queue.clone(),
-        wanted,
-        leader,
-    }
+    Move { queue: queue.clone(), wanted, leader }
 }

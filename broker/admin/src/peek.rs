@@ -23,10 +23,7 @@ impl Inner {
         if queue.kind == Kind::Stream {
             return Err(refused("Cannot peek into a stream"));
         }
-        let get = Command::Get(queue::Get {
-            no_ack: true,
-            peek_position: position,
-        });
+        let get = Command::Get(queue::Get { no_ack: true, peek_position: position });
         match ask_for_message(self.directory.clone(), queue.group, &get).await {
             Some((Reply::GetOk(_), Some(delivery))) => {
                 let message = Message::read(&delivery.payload).map_err(|_| refused("the message cannot be read"))?;
@@ -43,11 +40,7 @@ fn fields(message: &Message<'_>, delivery: &Delivery) -> Map<String, Value> {
     let text = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
     let mut fields = properties_to_json(&message.properties().unwrap_or_default());
     if let Some(Value::Object(headers)) = fields.remove("headers") {
-        fields.extend(
-            headers
-                .into_iter()
-                .map(|(name, value)| (format!("header.{name}"), value)),
-        );
+        fields.extend(headers.into_iter().map(|(name, value)| (format!("header.{name}"), value)));
     }
     fields.extend(super::sections::to_json(&delivery.payload, SHOWN).map(|sections| ("amqp10".to_owned(), sections)));
     let body = message.body(&delivery.payload);

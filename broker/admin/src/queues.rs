@@ -16,9 +16,7 @@ use super::{Inner, NODES_TIMEOUT, Rows, json};
 fn without_counts(row: &QueueRow) -> Value {
     let mut row = serde_json::json!(row);
     let fields = row.as_object_mut().into_iter().flat_map(|fields| fields.values_mut());
-    fields
-        .filter(|value| value.is_number())
-        .for_each(|value| *value = "".into());
+    fields.filter(|value| value.is_number()).for_each(|value| *value = "".into());
     row
 }
 

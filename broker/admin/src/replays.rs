@@ -69,13 +69,7 @@ impl Replays {
 
 /// Keeps the most recent row of each replay.
 fn merge(mut rows: Vec<ReplayRow>) -> Vec<ReplayRow> {
-    rows.sort_by_key(|row| {
-        (
-            row.id,
-            row.state == ReplayState::Interrupted,
-            std::cmp::Reverse(row.moved),
-        )
-    });
+    rows.sort_by_key(|row| (row.id, row.state == ReplayState::Interrupted, std::cmp::Reverse(row.moved)));
     rows.dedup_by_key(|row| row.id);
     rows
 }
@@ -127,10 +121,7 @@ mod tests {
 
     #[test]
     fn a_replay_is_interrupted_only_if_its_node_does_not_report_it() {
-        let own = |moved| ReplayRow {
-            moved,
-            ..ReplayRow::default()
-        };
+        let own = |moved| ReplayRow { moved, ..ReplayRow::default() };
         let copy = |moved| {
             let replays = Replays::default();
             replays.insert_copy(own(moved));

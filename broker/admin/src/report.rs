@@ -20,11 +20,7 @@ fn listing<R: Row>(title: String, request: Request, columns: &[&str]) -> Listing
         [] => R::columns(),
         named => named.iter().map(|name| (*name).to_owned()).collect(),
     };
-    Listing {
-        title,
-        request,
-        columns,
-    }
+    Listing { title, request, columns }
 }
 
 /// Listings of the whole cluster.
@@ -35,11 +31,7 @@ fn of_cluster() -> Vec<Listing> {
         listing::<ChannelRow>("Listing channels ...".into(), Request::ListChannels, &[]),
         listing::<UserRow>("Listing users ...".into(), Request::ListUsers, &[]),
         listing::<VhostRow>("Listing vhosts ...".into(), Request::ListVhosts, &[]),
-        listing::<ParameterRow>(
-            "Listing global runtime parameters ...".into(),
-            parameters,
-            &["name", "value"],
-        ),
+        listing::<ParameterRow>("Listing global runtime parameters ...".into(), parameters, &["name", "value"]),
     ]
 }
 
@@ -64,36 +56,14 @@ fn of_vhost(vhost: &str) -> Vec<Listing> {
         "consumers",
         "consumer_utilisation",
     ];
-    let queues = Request::ListQueues {
-        vhost: name(),
-        columns: of_queues.map(str::to_owned).to_vec(),
-        only: None,
-    };
-    let exchanges = Request::ListExchanges {
-        vhost: name(),
-        columns: Vec::new(),
-    };
-    let of_exchanges = [
-        "name",
-        "type",
-        "durable",
-        "auto_delete",
-        "internal",
-        "arguments",
-        "policy",
-    ];
-    let policies = Request::ListPolicies {
-        vhost: name(),
-        operator: false,
-    };
+    let queues = Request::ListQueues { vhost: name(), columns: of_queues.map(str::to_owned).to_vec(), only: None };
+    let exchanges = Request::ListExchanges { vhost: name(), columns: Vec::new() };
+    let of_exchanges = ["name", "type", "durable", "auto_delete", "internal", "arguments", "policy"];
+    let policies = Request::ListPolicies { vhost: name(), operator: false };
     let permissions = ["user", "configure", "write", "read"];
     vec![
         listing::<QueueRow>(format!("Listing queues for vhost {vhost} ..."), queues, &of_queues),
-        listing::<ExchangeRow>(
-            format!("Listing exchanges for vhost {vhost} ..."),
-            exchanges,
-            &of_exchanges,
-        ),
+        listing::<ExchangeRow>(format!("Listing exchanges for vhost {vhost} ..."), exchanges, &of_exchanges),
         listing::<BindingRow>(
             format!("Listing bindings for vhost {vhost} ..."),
             Request::ListBindings { vhost: name() },
@@ -119,8 +89,7 @@ impl Inner {
         let mut parts = Vec::new();
         let single = async |request| {
             let rows = self.perform(request).await.unwrap_or_default();
-            rows.first()
-                .and_then(|row| warren_admin_api::json::read::<Value>(row).ok())
+            rows.first().and_then(|row| warren_admin_api::json::read::<Value>(row).ok())
         };
         parts.extend(single(Request::Status).await.map(ReportPart::Status));
         parts.extend(single(Request::ClusterStatus).await.map(ReportPart::ClusterStatus));
@@ -128,12 +97,7 @@ impl Inner {
         parts.extend(environment.map(ReportPart::Environment));
         let catalog = self.view.catalog();
         let vhosts = catalog.vhosts().flat_map(|vhost| of_vhost(&vhost.name));
-        for Listing {
-            title,
-            request,
-            columns,
-        } in of_cluster().into_iter().chain(vhosts)
-        {
+        for Listing { title, request, columns } in of_cluster().into_iter().chain(vhosts) {
             parts.push(ReportPart::Listing { title, columns });
             let rows = self.perform(request).await.unwrap_or_default();
             let rows = rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok());

@@ -18,9 +18,7 @@ const DECODED_MAX: usize = 64 << 10;
 /// The sections of a publish payload as they were published; `None` for a message of another protocol. `value` has a
 /// body that is not data. Of one with more than `len_max` bytes, only the start of a string is shown.
 pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
-    let stored = Stored::decode(payload)
-        .ok()
-        .filter(|stored| stored.protocol == Protocol::Amqp10)?;
+    let stored = Stored::decode(payload).ok().filter(|stored| stored.protocol == Protocol::Amqp10)?;
     let sections = Sections::of(stored.properties, stored.body);
     let (header, body, len_max) = (sections.header(), sections.body, len_max.min(DECODED_MAX));
     let mut left = DECODED_MAX;
@@ -37,11 +35,8 @@ pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
         SEQUENCE => ("amqp-sequence", body.all(SEQUENCE).map(&mut decode).collect()),
         _ => ("amqp-value", body.all(VALUE).next().and_then(&mut decode)),
     };
-    let header = [
-        ("durable", json!(header.durable)),
-        ("priority", json!(header.priority)),
-        ("ttl", json!(header.ttl_ms)),
-    ];
+    let header =
+        [("durable", json!(header.durable)), ("priority", json!(header.priority)), ("ttl", json!(header.ttl_ms))];
     let properties = Property::ALL.map(|(property, name)| (name, show(sections.property(property))));
     Some(without_nulls([
         ("header", without_nulls(header)),
@@ -96,17 +91,8 @@ pub fn from_json(mut sections: Map<String, Json>, payload: &[u8]) -> Result<Byte
     let mut message = BytesMut::new();
     let out = &mut Writer::new(&mut message);
     put_fields(out, HEADER, &["durable", "priority", "ttl"], &take("header")?)?;
-    put_map(
-        out.described(MESSAGE_ANNOTATIONS),
-        &take("message_annotations")?,
-        Value::Symbol,
-    );
-    put_fields(
-        out,
-        PROPERTIES,
-        &Property::ALL.map(|(_, name)| name),
-        &take("properties")?,
-    )?;
+    put_map(out.described(MESSAGE_ANNOTATIONS), &take("message_annotations")?, Value::Symbol);
+    put_fields(out, PROPERTIES, &Property::ALL.map(|(_, name)| name), &take("properties")?)?;
     let own = take("application_properties")?;
     if own.values().any(|value| value.is_array() || value.is_object()) {
         return Err("application_properties must have simple values".to_owned());
@@ -114,9 +100,9 @@ pub fn from_json(mut sections: Map<String, Json>, payload: &[u8]) -> Result<Byte
     put_map(out.described(APPLICATION_PROPERTIES), &own, Value::String);
     match sections.remove("body").as_ref().map(Json::as_str) {
         None | Some(Some("data")) => out.described(DATA).put(payload),
-        Some(Some("amqp-value")) => out
-            .described(VALUE)
-            .put(str::from_utf8(payload).map_err(|_| "an amqp-value must be text")?),
+        Some(Some("amqp-value")) => {
+            out.described(VALUE).put(str::from_utf8(payload).map_err(|_| "an amqp-value must be text")?)
+        }
         Some(_) => return Err("body must be data or amqp-value".to_owned()),
     }
     match sections.keys().next() {
@@ -133,8 +119,7 @@ fn put_fields(out: &mut Writer<'_>, code: u8, names: &[&str], given: &Map<String
         let at = at.ok_or_else(|| format!("there is no field {name}"))?;
         fields[at] = field(name, value).ok_or_else(|| format!("{name} cannot be {value}"))?;
     }
-    out.described(code)
-        .list(|list| fields.into_iter().for_each(|field| list.put(field)));
+    out.described(code).list(|list| fields.into_iter().for_each(|field| list.put(field)));
     Ok(())
 }
 
@@ -197,13 +182,8 @@ mod tests {
         let message = encode(&sections).expect("valid sections");
         let Incoming { properties, body, .. } = Incoming::read(&message).expect("a message");
         let mut payload = BytesMut::new();
-        Publish {
-            protocol: Protocol::Amqp10,
-            properties: &properties,
-            body: &[body],
-            ..Publish::default()
-        }
-        .encode(&mut payload);
+        Publish { protocol: Protocol::Amqp10, properties: &properties, body: &[body], ..Publish::default() }
+            .encode(&mut payload);
         sections["value"] = "grö".into();
         assert_eq!(to_json(&payload, 5), Some(sections));
     }

@@ -33,10 +33,7 @@ pub(super) fn links(description: &Description) -> Vec<LinkRow> {
     let mut rows = Vec::new();
     for channel in &description.channels {
         let Some(session) = &channel.amqp10 else { continue };
-        for (direction, links) in [
-            ("incoming", &session.incoming_links),
-            ("outgoing", &session.outgoing_links),
-        ] {
+        for (direction, links) in [("incoming", &session.incoming_links), ("outgoing", &session.outgoing_links)] {
             rows.extend(links.iter().map(|link| LinkRow {
                 connection: description.connection.name.clone(),
                 channel_number: channel.number,

@@ -18,15 +18,7 @@ impl Inner {
     /// The metadata change for the request; `None` if this module does not handle the request.
     pub(super) fn setting(&self, request: Request) -> Result<Option<Change>, Failure> {
         Ok(Some(match request {
-            Request::SetPolicy {
-                vhost,
-                name,
-                operator,
-                pattern,
-                apply_to,
-                priority,
-                definition,
-            } => {
+            Request::SetPolicy { vhost, name, operator, pattern, apply_to, priority, definition } => {
                 let definition = match document(&definition)? {
                     Value::Object(definition) => definition,
                     other => return Err(invalid(format!("definition must be a dictionary: {other}"))),
@@ -42,43 +34,27 @@ impl Inner {
                     priority,
                     definition,
                 };
-                set.check()
-                    .map_err(|refusal| Failure::new(status::UNAVAILABLE, refusal.to_string()))?;
+                set.check().map_err(|refusal| Failure::new(status::UNAVAILABLE, refusal.to_string()))?;
                 self.check_room_for(&set)?;
                 Change::SetPolicy(set)
             }
-            Request::ClearPolicy { vhost, name, operator } => Change::ClearPolicy {
-                vhost: self.known_vhost(&vhost)?,
-                name,
-                operator,
-            },
-            Request::SetVhostLimits { vhost, limits } => Change::SetVhostLimits {
-                vhost: self.known_vhost(&vhost)?,
-                limits: limits_of(&limits, VHOST_LIMITS)?,
-            },
+            Request::ClearPolicy { vhost, name, operator } => {
+                Change::ClearPolicy { vhost: self.known_vhost(&vhost)?, name, operator }
+            }
+            Request::SetVhostLimits { vhost, limits } => {
+                Change::SetVhostLimits { vhost: self.known_vhost(&vhost)?, limits: limits_of(&limits, VHOST_LIMITS)? }
+            }
             Request::SetUserLimits { user, limits } => {
                 let mut all = self.known_limits(&user)?;
                 all.0.extend(limits_of(&limits, USER_LIMITS)?.0);
-                Change::SetUserLimits {
-                    user: user.into(),
-                    limits: all,
-                }
+                Change::SetUserLimits { user: user.into(), limits: all }
             }
             Request::ClearUserLimits { user, limit } => {
                 let mut limits = self.known_limits(&user)?;
                 limits.0.retain(|name, _| limit != "all" && *name != limit);
-                Change::SetUserLimits {
-                    user: user.into(),
-                    limits,
-                }
+                Change::SetUserLimits { user: user.into(), limits }
             }
-            Request::SetTopicPermissions {
-                vhost,
-                user,
-                exchange,
-                write,
-                read,
-            } => {
+            Request::SetTopicPermissions { vhost, user, exchange, write, read } => {
                 TopicPermission::new(&user, &vhost, &write, &read)
                     .check()
                     .map_err(|refusal| Failure::new(status::DATA, refusal.to_string()))?;
@@ -95,13 +71,7 @@ impl Inner {
                 vhost: self.known_vhost(&vhost)?,
                 exchange: exchange.map(Into::into),
             },
-            Request::UpdateVhost {
-                vhost,
-                description,
-                tags,
-                default_queue_type,
-                protected,
-            } => {
+            Request::UpdateVhost { vhost, description, tags, default_queue_type, protected } => {
                 let known = self.view.vhost(&vhost).ok_or_else(|| no_vhost(&vhost))?;
                 let default_queue_type = default_queue_type.unwrap_or_else(|| known.default_queue_type.clone());
                 check_queue_type(&default_queue_type)?;
@@ -114,31 +84,17 @@ impl Inner {
                 })
             }
             // In RabbitMQ a vhost's limits are a runtime parameter, and can be set as one.
-            Request::SetParameter {
-                vhost,
-                component,
-                name,
-                value,
-                ..
-            } if component == LIMITS_OF_VHOST.0 && name == LIMITS_OF_VHOST.1 => Change::SetVhostLimits {
-                vhost: self.known_vhost(&vhost)?,
-                limits: limits_of(&value, VHOST_LIMITS)?,
-            },
+            Request::SetParameter { vhost, component, name, value, .. }
+                if component == LIMITS_OF_VHOST.0 && name == LIMITS_OF_VHOST.1 =>
+            {
+                Change::SetVhostLimits { vhost: self.known_vhost(&vhost)?, limits: limits_of(&value, VHOST_LIMITS)? }
+            }
             Request::ClearParameter { vhost, component, name }
                 if component == LIMITS_OF_VHOST.0 && name == LIMITS_OF_VHOST.1 && self.has_limits(&vhost) =>
             {
-                Change::SetVhostLimits {
-                    vhost: vhost.into(),
-                    limits: Limits::default(),
-                }
+                Change::SetVhostLimits { vhost: vhost.into(), limits: Limits::default() }
             }
-            Request::SetParameter {
-                vhost,
-                component,
-                name,
-                value,
-                setter,
-            } => {
+            Request::SetParameter { vhost, component, name, value, setter } => {
                 let mut parameter = Parameter {
                     vhost: vhost.into(),
                     component,
@@ -155,11 +111,7 @@ impl Inner {
                 if component == SHOVEL {
                     self.check_not_internal(&vhost, &name)?;
                 }
-                Change::ClearParameter {
-                    vhost: vhost.into(),
-                    component,
-                    name,
-                }
+                Change::ClearParameter { vhost: vhost.into(), component, name }
             }
             _ => return Ok(None),
         }))
@@ -169,11 +121,7 @@ impl Inner {
     /// administrator. Refuses other components, because nothing would read their parameters.
     fn check_bridge(&self, parameter: &mut Parameter, setter: Option<&str>) -> Result<(), Failure> {
         self.known_vhost(&parameter.vhost)?;
-        let user = |name| {
-            self.view
-                .user(name)
-                .ok_or_else(|| invalid(format!("user {name} not found")))
-        };
+        let user = |name| self.view.user(name).ok_or_else(|| invalid(format!("user {name} not found")));
         let setter = setter.map(user).transpose()?;
         let setter = setter.filter(|user| !user.has_tag("administrator"));
         parameter.user = setter.as_ref().map(|user| user.name.clone());
@@ -209,9 +157,7 @@ impl Inner {
     pub(super) fn known_user(&self, user: &str) -> Result<(), Failure> {
         let missing = || format!("User \"{user}\" does not exist (no_such_user)");
         let known = self.view.user(user);
-        known
-            .map(|_| ())
-            .ok_or_else(|| Failure::new(status::UNAVAILABLE, missing()))
+        known.map(|_| ()).ok_or_else(|| Failure::new(status::UNAVAILABLE, missing()))
     }
 
     fn known_limits(&self, user: &str) -> Result<Limits, Failure> {
@@ -230,10 +176,7 @@ impl Inner {
     pub(super) fn matching_policies(&self, vhost: &str, name: &str, is_exchange: bool) -> Rows {
         let mut rows = if is_exchange {
             if self.view.catalog().exchange(vhost, name).is_none() {
-                return Err(Failure::new(
-                    status::DATA,
-                    format!("no exchange '{name}' in vhost '{vhost}'"),
-                ));
+                return Err(Failure::new(status::DATA, format!("no exchange '{name}' in vhost '{vhost}'")));
             }
             self.policy_rows(vhost, false, |policy| policy.matches_exchange(name))
         } else {
@@ -259,11 +202,7 @@ impl Inner {
             definition: json(&policy.set.definition),
             priority: policy.set.priority,
         };
-        catalog
-            .policies(vhost, operator)
-            .filter(|policy| is_wanted(policy))
-            .map(row)
-            .collect()
+        catalog.policies(vhost, operator).filter(|policy| is_wanted(policy)).map(row).collect()
     }
 
     pub(super) fn list_vhost_limits(&self, vhost: Option<&str>) -> Rows {
@@ -290,10 +229,7 @@ impl Inner {
             None => !known.limits.0.is_empty(),
         };
         let users = catalog.users().filter(|user| wanted(user));
-        let rows = users.map(|user| UserLimitsRow {
-            user: user.name.to_string(),
-            limits: json(&user.limits.0),
-        });
+        let rows = users.map(|user| UserLimitsRow { user: user.name.to_string(), limits: json(&user.limits.0) });
         Ok(rows.map(|row| json(&row)).collect())
     }
 
@@ -325,11 +261,7 @@ impl Inner {
         }
         let catalog = self.view.catalog();
         let row = |component: &str, name: &str, value: String| {
-            json(&ParameterRow {
-                component: component.to_owned(),
-                name: name.to_owned(),
-                value,
-            })
+            json(&ParameterRow { component: component.to_owned(), name: name.to_owned(), value })
         };
         let kept = catalog.parameters().filter(|(of, ..)| *of == vhost);
         let kept = kept.map(|(_, component, name, value)| row(component, name, value.to_owned()));
@@ -345,10 +277,7 @@ pub(super) fn check_queue_type(name: &str) -> Result<(), Failure> {
     if name.is_empty() || warren_core::metadata::Kind::from_name(name).is_some() {
         return Ok(());
     }
-    Err(Failure::new(
-        status::DATA,
-        format!("unsupported queue type '{name}': there are classic, quorum and stream"),
-    ))
+    Err(Failure::new(status::DATA, format!("unsupported queue type '{name}': there are classic, quorum and stream")))
 }
 
 fn document(text: &str) -> Result<Value, Failure> {
@@ -373,8 +302,6 @@ fn limits_of(text: &str, known: &[&str]) -> Result<Limits, Failure> {
         None => Err(invalid(format!("{name} should be an integer, actually was {value}"))),
     };
     let limits: Limits = fields.into_iter().map(number).collect::<Result<_, _>>()?;
-    limits
-        .check(known)
-        .map_err(|refusal| Failure::new(status::UNAVAILABLE, refusal.to_string()))?;
+    limits.check(known).map_err(|refusal| Failure::new(status::UNAVAILABLE, refusal.to_string()))?;
     Ok(limits)
 }

@@ -62,12 +62,7 @@ mod tests {
     use super::*;
 
     fn replica(node: NodeId, last_index: u64, commit: u64) -> Replica {
-        Replica {
-            node,
-            last_index: Some(last_index),
-            commit: Some(commit),
-            ..Replica::default()
-        }
+        Replica { node, last_index: Some(last_index), commit: Some(commit), ..Replica::default() }
     }
 
     #[test]
@@ -90,10 +85,7 @@ mod tests {
 
     #[test]
     fn recovery_is_refused_after_log_loss() {
-        let fresh = Replica {
-            may_have_lost_log: true,
-            ..replica(1, 0, 0)
-        };
+        let fresh = Replica { may_have_lost_log: true, ..replica(1, 0, 0) };
         assert_eq!(check(1, &[1, 2, 3], &[1], &[fresh]), Err(Refusal::LostHere));
         assert_eq!(check(1, &[1, 2, 3], &[1], &[]), Err(Refusal::LostHere));
         assert_eq!(check(4, &[1, 2, 3], &[4], &[]), Err(Refusal::NotHere));

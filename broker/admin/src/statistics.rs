@@ -26,11 +26,7 @@ impl Inner {
     pub(super) async fn statistics<T: DeserializeOwned>(&self, ask: StatsQuery) -> BTreeMap<NodeId, Vec<T>> {
         let answers = self.ask_all(Question::Statistics(ask)).await;
         // A node with another version may send different rows: skip those that cannot be parsed.
-        let read = |rows: Vec<String>| {
-            rows.iter()
-                .filter_map(|row| warren_admin_api::json::read(row).ok())
-                .collect()
-        };
+        let read = |rows: Vec<String>| rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok()).collect();
         answers.into_iter().map(|(node, rows)| (node, read(rows))).collect()
     }
 }

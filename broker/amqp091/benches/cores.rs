@@ -29,11 +29,7 @@ use harness::{Broker, consume, declare, publishes};
 const COUNT: usize = 100;
 const SIZES: [usize; 2] = [16, 1024];
 
-const SESSION: SessionId = SessionId {
-    node: 1,
-    incarnation: 1,
-    id: 1,
-};
+const SESSION: SessionId = SessionId { node: 1, incarnation: 1, id: 1 };
 
 fn publish_batch(first_seq: u64, body_len: usize) -> Bytes {
     let body = [Bytes::from(vec![b'm'; body_len])];
@@ -76,18 +72,7 @@ fn codec(criterion: &mut Criterion) {
             bencher.iter(|| {
                 for tag in 0..COUNT as u64 {
                     let (body, properties) = (body.clone(), [0x10, 0, 2]);
-                    output::put_deliver(
-                        &mut out,
-                        1,
-                        b"tag",
-                        tag,
-                        false,
-                        b"",
-                        b"queue",
-                        &properties,
-                        body,
-                        131_072,
-                    );
+                    output::put_deliver(&mut out, 1, b"tag", tag, false, b"", b"queue", &properties, body, 131_072);
                 }
                 out.clear();
             });
@@ -127,32 +112,20 @@ fn queues(criterion: &mut Criterion) {
         let mut freed = Vec::new();
         let mut apply = |machine: &mut QueueMachine, batch: &Bytes| {
             index += 1;
-            let meta = Meta {
-                index,
-                term: 1,
-                time_ms: 1,
-                version: 1,
-            };
+            let meta = Meta { index, term: 1, time_ms: 1, version: 1 };
             machine.apply(&meta, batch, &mut effects);
             machine.take_freed(&mut freed);
             black_box((effects.drain(..).count(), freed.drain(..).count()));
         };
         let mut attach = BatchWriter::new(SESSION, seq);
-        attach.push(&Command::Attach(Attach {
-            consumer: 1,
-            prefetch: 0,
-            ..Attach::default()
-        }));
+        attach.push(&Command::Attach(Attach { consumer: 1, prefetch: 0, ..Attach::default() }));
         seq += 1;
         apply(&mut machine, &attach.finish());
         let mut delivered = 0;
         bencher.iter(|| {
             apply(&mut machine, &publish_batch(seq, 16));
             seq += COUNT as u64;
-            let run = NumberRange {
-                first: delivered + 1,
-                len: COUNT as u32,
-            };
+            let run = NumberRange { first: delivered + 1, len: COUNT as u32 };
             delivered += COUNT as u64;
             let mut settle = BatchWriter::new(SESSION, seq);
             settle.settle(Outcome::Ack, &[run]);
@@ -168,12 +141,7 @@ fn queues(criterion: &mut Criterion) {
 fn long_entries(criterion: &mut Criterion) {
     const ENTRIES: u64 = 10_000;
     let apply = |machine: &mut QueueMachine, index, time_ms, batch: &Bytes| {
-        let meta = Meta {
-            index,
-            term: 1,
-            time_ms,
-            version: LATEST,
-        };
+        let meta = Meta { index, term: 1, time_ms, version: LATEST };
         let mut effects = Vec::new();
         machine.apply(&meta, batch, &mut effects);
         let mut freed = Vec::new();
@@ -191,13 +159,8 @@ fn long_entries(criterion: &mut Criterion) {
     purge.push(&Command::Purge);
     let purge = purge.finish();
     let tick = system(&Command::Tick);
-    let with_ttl = Config {
-        settings: Arguments {
-            message_ttl_ms: Some(1_000),
-            ..Arguments::default()
-        },
-        ..Config::default()
-    };
+    let with_ttl =
+        Config { settings: Arguments { message_ttl_ms: Some(1_000), ..Arguments::default() }, ..Config::default() };
     let dead_letters = Config {
         settings: Arguments {
             dead_letter_exchange: Some("dead".into()),
@@ -243,10 +206,9 @@ fn connections(criterion: &mut Criterion) {
         assert_eq!(broker.stats("queue").consumers, 1);
         broker.clients[consumer].discards = true;
         let bytes = publishes(COUNT, "queue", size);
-        group.bench_function(
-            format!("publishes of {size} B, through a queue that keeps none"),
-            |bencher| bencher.iter(|| broker.bytes(publisher, &bytes)),
-        );
+        group.bench_function(format!("publishes of {size} B, through a queue that keeps none"), |bencher| {
+            bencher.iter(|| broker.bytes(publisher, &bytes))
+        });
     }
     group.finish();
 }

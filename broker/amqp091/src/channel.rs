@@ -83,11 +83,7 @@ enum Assembly {
     /// basic.publish was received, the content header is next.
     Header(Address),
     /// Body frames with `missing` more bytes are next. `cost` is this message's part of [`Client::unfinished_bytes`].
-    Body {
-        message: Message,
-        missing: u64,
-        cost: usize,
-    },
+    Body { message: Message, missing: u64, cost: usize },
 }
 
 /// The state of one AMQP channel.
@@ -248,16 +244,16 @@ impl Channel {
                 self.on_method(client, method).map_err(|fault| fault.of(self.method))
             }
             (None, _) => unexpected("expected method frame, got non method frame instead"),
-            (Some(Assembly::Header(address)), Kind::Header) => self
-                .on_header(client, address, &frame.payload)
-                .map_err(|fault| fault.of(self.method)),
+            (Some(Assembly::Header(address)), Kind::Header) => {
+                self.on_header(client, address, &frame.payload).map_err(|fault| fault.of(self.method))
+            }
             (Some(Assembly::Header(_)), _) => {
                 unexpected("expected content header for class 60, got non content header frame instead")
                     .map_err(|fault| fault.of(self.method))
             }
-            (Some(Assembly::Body { message, missing, cost }), Kind::Body) => self
-                .on_body(client, message, (missing, cost), frame.payload)
-                .map_err(|fault| fault.of(self.method)),
+            (Some(Assembly::Body { message, missing, cost }), Kind::Body) => {
+                self.on_body(client, message, (missing, cost), frame.payload).map_err(|fault| fault.of(self.method))
+            }
             (Some(Assembly::Body { .. }), _) => unexpected("expected content body, got non content body frame instead")
                 .map_err(|fault| fault.of(self.method)),
         }
@@ -266,10 +262,7 @@ impl Channel {
     fn on_header(&mut self, client: &mut Client, address: Address, payload: &Bytes) -> Result<Step, Fault> {
         let header = Header::decode(payload)?;
         if header.class != BASIC_CLASS {
-            let text = format!(
-                "expected content header for class 60, got one for class {} instead",
-                header.class
-            );
+            let text = format!("expected content header for class 60, got one for class {} instead", header.class);
             return Err(Fault::new(ReplyCode::UnexpectedFrame, text));
         }
         let size = header.body_size;
@@ -280,11 +273,7 @@ impl Channel {
         client.session.check_body_size(size)?;
         self.is_detached = false;
         client.session.announce(size);
-        let message = Message {
-            address,
-            properties: header.properties,
-            parts: std::mem::take(&mut client.parts),
-        };
+        let message = Message { address, properties: header.properties, parts: std::mem::take(&mut client.parts) };
         self.on_part(client, message, size, payload.len())
     }
 
@@ -297,10 +286,7 @@ impl Channel {
     ) -> Result<Step, Fault> {
         client.unfinished_bytes = client.unfinished_bytes.saturating_sub(cost);
         let Some(missing) = missing.checked_sub(part.len() as u64) else {
-            let text = format!(
-                "content body exceeds the announced size by {} bytes",
-                part.len() as u64 - missing
-            );
+            let text = format!("content body exceeds the announced size by {} bytes", part.len() as u64 - missing);
             return Err(Fault::new(ReplyCode::FrameError, text));
         };
         let cost = cost + part.len() + PART_COST;
@@ -335,39 +321,18 @@ impl Channel {
         let not_implemented = |text: &str| Err(Fault::new(ReplyCode::NotImplemented, text));
         match method {
             Method::BasicPublish { immediate: true, .. } => return not_implemented("immediate=true"),
-            Method::BasicPublish {
-                exchange,
-                routing_key,
-                mandatory,
-                ..
-            } => {
-                self.assembly = Some(Assembly::Header(Address {
-                    exchange,
-                    routing_key,
-                    mandatory,
-                }));
+            Method::BasicPublish { exchange, routing_key, mandatory, .. } => {
+                self.assembly = Some(Assembly::Header(Address { exchange, routing_key, mandatory }));
             }
             Method::BasicAck { delivery_tag, multiple } => {
                 self.settle(client, delivery_tag, multiple, Settlement::Ack)?;
             }
-            Method::BasicNack {
-                delivery_tag,
-                multiple,
-                requeue,
-            } => {
-                let outcome = if requeue {
-                    Settlement::Release
-                } else {
-                    Settlement::Decline
-                };
+            Method::BasicNack { delivery_tag, multiple, requeue } => {
+                let outcome = if requeue { Settlement::Release } else { Settlement::Decline };
                 self.settle(client, delivery_tag, multiple, outcome)?;
             }
             Method::BasicReject { delivery_tag, requeue } => {
-                let outcome = if requeue {
-                    Settlement::Reject
-                } else {
-                    Settlement::Discard
-                };
+                let outcome = if requeue { Settlement::Reject } else { Settlement::Discard };
                 self.settle(client, delivery_tag, false, outcome)?;
             }
             Method::BasicRecover { requeue: false } | Method::BasicRecoverAsync { requeue: false } => {
@@ -378,33 +343,14 @@ impl Channel {
                 client.reply(self.id.number, &Method::BasicRecoverOk {});
             }
             Method::BasicRecoverAsync { .. } => self.recover(client)?,
-            Method::BasicQos {
-                prefetch_size,
-                prefetch_count,
-                global,
-            } => {
+            Method::BasicQos { prefetch_size, prefetch_count, global } => {
                 if prefetch_size != 0 {
                     return not_implemented(&format!("prefetch_size!=0 ({prefetch_size})"));
                 }
                 self.set_prefetch(client, prefetch_count, global);
             }
-            Method::BasicConsume {
-                queue,
-                consumer_tag,
-                no_ack,
-                exclusive,
-                no_wait,
-                arguments,
-                ..
-            } => {
-                let consume = consume::Consume {
-                    queue,
-                    consumer_tag,
-                    no_ack,
-                    exclusive,
-                    no_wait,
-                    arguments,
-                };
+            Method::BasicConsume { queue, consumer_tag, no_ack, exclusive, no_wait, arguments, .. } => {
+                let consume = consume::Consume { queue, consumer_tag, no_ack, exclusive, no_wait, arguments };
                 self.consume(client, consume)?;
             }
             Method::BasicCancel { consumer_tag, no_wait } => self.cancel(client, &consumer_tag, no_wait),
@@ -454,9 +400,7 @@ impl Channel {
         if !name.is_empty() {
             return Ok(QueueName::from(name));
         }
-        self.last_queue
-            .clone()
-            .ok_or_else(|| Fault::new(ReplyCode::NotFound, "no previously declared queue"))
+        self.last_queue.clone().ok_or_else(|| Fault::new(ReplyCode::NotFound, "no previously declared queue"))
     }
 
     /// Handles one queue's acceptance or refusal of the publishes with these sequence numbers.
@@ -484,15 +428,8 @@ impl Channel {
         self.ledger.take_confirms(&mut client.session, &mut self.confirm_frames);
         for frame in self.confirm_frames.drain(..) {
             let method = match frame {
-                Confirm::Ack { tag, multiple } => Method::BasicAck {
-                    delivery_tag: tag,
-                    multiple,
-                },
-                Confirm::Nack { tag, .. } => Method::BasicNack {
-                    delivery_tag: tag,
-                    multiple: false,
-                    requeue: true,
-                },
+                Confirm::Ack { tag, multiple } => Method::BasicAck { delivery_tag: tag, multiple },
+                Confirm::Nack { tag, .. } => Method::BasicNack { delivery_tag: tag, multiple: false, requeue: true },
             };
             client.reply(self.id.number, &method);
         }
@@ -550,9 +487,5 @@ impl Channel {
 
 /// Copies `bytes` if they are shorter than [`KEPT_SLICE_MIN`], so that they do not keep a whole read buffer in memory.
 fn for_keeping(bytes: Bytes) -> Bytes {
-    if bytes.len() < KEPT_SLICE_MIN {
-        Bytes::copy_from_slice(&bytes)
-    } else {
-        bytes
-    }
+    if bytes.len() < KEPT_SLICE_MIN { Bytes::copy_from_slice(&bytes) } else { bytes }
 }

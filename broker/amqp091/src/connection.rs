@@ -181,10 +181,7 @@ impl Protocol for Connection {
     }
 
     fn report(&mut self, quota: &mut SessionQuota) -> Vec<ChannelReport> {
-        self.channels
-            .values_mut()
-            .map(|channel| channel.report(quota))
-            .collect()
+        self.channels.values_mut().map(|channel| channel.report(quota)).collect()
     }
 }
 
@@ -213,9 +210,7 @@ impl Connection {
     /// Like [`Connection::on_channel`], for what may end the channel's wait or close it.
     fn resume(&mut self, id: ChannelId, act: impl FnOnce(&mut Channel, &mut Client) -> Result<(), Fault>) {
         let mut result = Ok(false);
-        self.on_channel(id, |channel, client| {
-            result = act(channel, client).map(|()| channel.can_resume())
-        });
+        self.on_channel(id, |channel, client| result = act(channel, client).map(|()| channel.can_resume()));
         match result {
             Ok(true) => self.resumable.push(id.number),
             Ok(false) => {}
@@ -228,11 +223,7 @@ impl Connection {
         for (_, channel) in self.channels.drain() {
             channel.into_held(&mut self.client);
         }
-        (
-            self.held_bytes,
-            self.client.unfinished_bytes,
-            self.client.transaction_bytes,
-        ) = (0, 0, 0);
+        (self.held_bytes, self.client.unfinished_bytes, self.client.transaction_bytes) = (0, 0, 0);
     }
 
     fn on_frame(&mut self, frame: Frame) {
@@ -259,10 +250,7 @@ impl Connection {
                 self.on_channel_frame(frame);
             }
             Phase::Closing => {}
-            _ => self.fault(
-                0,
-                Fault::new(ReplyCode::ChannelError, "frame on a channel before connection.open"),
-            ),
+            _ => self.fault(0, Fault::new(ReplyCode::ChannelError, "frame on a channel before connection.open")),
         }
     }
 
@@ -335,13 +323,8 @@ impl Connection {
         let is_open =
             frame.kind == Kind::Method && matches!(Method::decode(&frame.payload), Ok(Method::ChannelOpen {}));
         if !is_open {
-            let seen = peek_id(&frame.payload)
-                .filter(|_| frame.kind == Kind::Method)
-                .unwrap_or_default();
-            return self.fault(
-                0,
-                Fault::new(ReplyCode::ChannelError, "expected 'channel.open'").of(seen),
-            );
+            let seen = peek_id(&frame.payload).filter(|_| frame.kind == Kind::Method).unwrap_or_default();
+            return self.fault(0, Fault::new(ReplyCode::ChannelError, "expected 'channel.open'").of(seen));
         }
         if self.channels.len() >= usize::from(self.channel_max) {
             let text = format!(

@@ -226,10 +226,7 @@ impl Channel {
         request: Result<Progress, Refusal>,
         waiting: Waiting,
     ) -> Result<(), Fault> {
-        match request
-            .map(|progress| client.session.wait_for(self.id(), progress))
-            .transpose()
-        {
+        match request.map(|progress| client.session.wait_for(self.id(), progress)).transpose() {
             Some(result) => return self.on_answer(client, waiting, result),
             None => self.waiting = Some(waiting),
         }
@@ -309,18 +306,12 @@ impl Channel {
     }
 
     pub(crate) fn report(&mut self, quota: &mut SessionQuota) -> ChannelReport {
-        let gauges = ChannelGauges {
-            consumers: self.consumers.len() as u64,
-            ..ChannelGauges::default()
-        };
+        let gauges = ChannelGauges { consumers: self.consumers.len() as u64, ..ChannelGauges::default() };
         self.ledger.report(quota, gauges)
     }
 
     pub(crate) fn describe(&self, client: &Client) -> ChannelInfo {
-        let mut info = SessionInfo {
-            handle_max: self.handle_max,
-            ..self.windows.describe()
-        };
+        let mut info = SessionInfo { handle_max: self.handle_max, ..self.windows.describe() };
         for link in self.links.values() {
             let (links, own) = match &link.role {
                 Role::Incoming(incoming) => (&mut info.incoming_links, incoming.describe(client)),

@@ -146,10 +146,7 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        self.channels
-            .values()
-            .any(|channel| channel.awaits_reader())
-            .then_some(READER_POLL_MS)
+        self.channels.values().any(|channel| channel.awaits_reader()).then_some(READER_POLL_MS)
     }
 
     fn buffered(&self) -> Buffered {
@@ -205,20 +202,13 @@ impl Connection {
 
     fn on_frame(&mut self, frame: &Frame) {
         self.client.session.count_frame();
-        let expected = if self.stage == Stage::Login {
-            frame::SASL
-        } else {
-            frame::AMQP
-        };
+        let expected = if self.stage == Stage::Login { frame::SASL } else { frame::AMQP };
         if frame.body.is_empty() {
             // A heartbeat.
         } else if frame.kind == expected {
             self.run(frame.channel, &frame.body, true);
         } else {
-            self.close(&Fault::new(
-                FRAMING_ERROR,
-                format!("unexpected frame type {}", frame.kind),
-            ));
+            self.close(&Fault::new(FRAMING_ERROR, format!("unexpected frame type {}", frame.kind)));
         }
     }
 
@@ -267,10 +257,7 @@ impl Connection {
     fn on_open(&mut self, open: &Open<'_>) -> Result<(), Fault> {
         let (frame_max, idle_ms) = (open.max_frame_size.unwrap_or(u32::MAX), open.idle_time_out.unwrap_or(0));
         if frame_max < frame::SIZE_MIN {
-            let text = format!(
-                "max-frame-size ({frame_max} bytes) < minimum ({} bytes)",
-                frame::SIZE_MIN
-            );
+            let text = format!("max-frame-size ({frame_max} bytes) < minimum ({} bytes)", frame::SIZE_MIN);
             return Err(Fault::new(FRAME_SIZE_TOO_SMALL, text));
         }
         if (1..IDLE_TIMEOUT_MS_MIN).contains(&idle_ms) {
@@ -315,10 +302,7 @@ impl Connection {
 
     fn begin(&mut self, number: u16, begin: &Begin) -> Result<(), Fault> {
         if number > self.channel_max {
-            let text = format!(
-                "channel number ({number}) exceeds maximum channel number ({})",
-                self.channel_max
-            );
+            let text = format!("channel number ({number}) exceeds maximum channel number ({})", self.channel_max);
             return Err(Fault::new(FRAMING_ERROR, text));
         }
         let channel = Channel::begin(&mut self.client, number, begin)?;

@@ -164,8 +164,7 @@ impl Request {
             (Ok(Answer::Queue { name, ready, consumers }), asked) => {
                 out.map(|map| {
                     map.string_key("message_count").put(ready);
-                    map.string_key("consumer_count")
-                        .put(u32::try_from(consumers).unwrap_or(u32::MAX));
+                    map.string_key("consumer_count").put(u32::try_from(consumers).unwrap_or(u32::MAX));
                     put_queue(map, session, &name);
                 });
                 if matches!(asked, Asked::NewQueue) { "201" } else { "200" }
@@ -175,11 +174,7 @@ impl Request {
                 "200"
             }
             (Ok(_), Asked::Bindings(bindings)) => {
-                out.list(|list| {
-                    bindings
-                        .iter()
-                        .for_each(|binding| list.map(|map| put_binding(map, binding)))
-                });
+                out.list(|list| bindings.iter().for_each(|binding| list.map(|map| put_binding(map, binding))));
                 "200"
             }
             (Ok(_), _) => "204",
@@ -187,10 +182,8 @@ impl Request {
         let none = Value::Null;
         let properties = [none, none, none, status.into(), none, Value::of(&self.id)];
         let message = Writer::collect(|out| {
-            out.described(PROPERTIES)
-                .list(|list| properties.into_iter().for_each(|field| list.put(field)));
-            out.described(APPLICATION_PROPERTIES)
-                .map(|map| map.string_key("http:response").put("1.1"));
+            out.described(PROPERTIES).list(|list| properties.into_iter().for_each(|field| list.put(field)));
+            out.described(APPLICATION_PROPERTIES).map(|map| map.string_key("http:response").put("1.1"));
             out.described(VALUE).put(Value::of(&body));
         });
         Ok(message.freeze())
@@ -251,11 +244,7 @@ impl<'a> Fields<'a> {
 
 fn decode(segment: &str) -> Result<String, Refusal> {
     let name = percent_decode(segment).filter(|name| name.len() <= LEN_MAX);
-    name.ok_or_else(|| {
-        bad(format!(
-            "'{segment}' is not a percent-encoded name of up to {LEN_MAX} bytes"
-        ))
-    })
+    name.ok_or_else(|| bad(format!("'{segment}' is not a percent-encoded name of up to {LEN_MAX} bytes")))
 }
 
 fn check_prefix(name: &str, resource: Resource) -> Result<(), Refusal> {
@@ -268,9 +257,7 @@ fn check_prefix(name: &str, resource: Resource) -> Result<(), Refusal> {
 
 fn one_line(name: &str) -> Result<&str, Refusal> {
     match name.contains(['\r', '\n']) {
-        true => Err(bad(format!(
-            "Bad name '{name}': line feed and carriage return characters not allowed"
-        ))),
+        true => Err(bad(format!("Bad name '{name}': line feed and carriage return characters not allowed"))),
         false => Ok(name),
     }
 }
@@ -282,11 +269,7 @@ fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str) {
     let (kind, [durable, auto_delete, exclusive], mut arguments) = match &queue {
         Some(queue) => (
             queue.kind,
-            [
-                queue.declared_durable,
-                queue.auto_delete,
-                queue.exclusive_owner.is_some(),
-            ],
+            [queue.declared_durable, queue.auto_delete, queue.exclusive_owner.is_some()],
             queue.arguments.unpack(),
         ),
         None => (Kind::Classic, [false, true, true], Table::new()),
@@ -309,12 +292,7 @@ fn declare_exchange(
     name: &str,
     body: Value<'_>,
 ) -> Result<Progress, Refusal> {
-    let fields = Fields::of(
-        body,
-        "exchange property",
-        &["durable", "auto_delete", "internal"],
-        &["type"],
-    )?;
+    let fields = Fields::of(body, "exchange property", &["durable", "auto_delete", "internal"], &["type"])?;
     let new = NewExchange {
         name: one_line(name)?,
         kind: fields.text("type").unwrap_or("direct"),
@@ -358,10 +336,7 @@ fn find_bindings(session: &mut Session, parameters: &str, separator: char) -> Re
     let (source, destination, key) = ends(names.each_ref().map(Option::as_deref))?;
     let found = session.bindings(source, &destination, key)?;
     // They are all decoded in one step, and go into one answer.
-    let bytes: usize = found
-        .iter()
-        .map(|binding| parameters.len() + binding.arguments.encoded_len())
-        .sum();
+    let bytes: usize = found.iter().map(|binding| parameters.len() + binding.arguments.encoded_len()).sum();
     let max = session.limits().output_bytes_max;
     if bytes > max {
         let text =
@@ -397,17 +372,11 @@ fn digest(arguments: &Table) -> String {
 fn put_binding(map: &mut Writer<'_>, binding: &Binding) {
     let (kind, arguments) = (binding.destination.kind(), binding.arguments.unpack());
     let names = [&*binding.source, binding.destination.name(), &*binding.routing_key];
-    for (key, name) in ["source", &format!("destination_{kind}"), "binding_key"]
-        .into_iter()
-        .zip(names)
-    {
+    for (key, name) in ["source", &format!("destination_{kind}"), "binding_key"].into_iter().zip(names) {
         map.string_key(key).put(name);
     }
     convert::put_table(map.string_key("arguments"), &arguments);
     let ([source, destination, key], digest) = (names.map(address::encode), digest(&arguments));
-    let location = format!(
-        "/bindings/src={source};dst{}={destination};key={key};args={digest}",
-        &kind[..1]
-    );
+    let location = format!("/bindings/src={source};dst{}={destination};key={key};args={digest}", &kind[..1]);
     map.string_key("location").put(&*location);
 }

@@ -104,10 +104,7 @@ impl Bridge {
     /// A short form of the key: eight hexadecimal digits.
     pub fn id(&self) -> String {
         let digest = Sha256::digest(&self.key);
-        format!(
-            "{:08x}",
-            u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
-        )
+        format!("{:08x}", u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]))
     }
 
     pub(crate) fn flow(&self) -> Flow {
@@ -137,9 +134,7 @@ pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
 pub fn faults(catalog: &Catalog, parameter: &Parameter, setter: Option<&User>) -> Option<Vec<String>> {
     let mut fields = Fields::of(parameter);
     let check = |uris: &[Uri], needs: Option<(Access, String)>| -> Vec<String> {
-        uris.iter()
-            .filter_map(|uri| check_uri(catalog, uri, setter?, &needs).err())
-            .collect()
+        uris.iter().filter_map(|uri| check_uri(catalog, uri, setter?, &needs).err()).collect()
     };
     let refused: Vec<String> = match parameter.component.as_str() {
         SHOVEL => {
@@ -151,10 +146,7 @@ pub fn faults(catalog: &Catalog, parameter: &Parameter, setter: Option<&User>) -
             let destination = is_addressed.then_some(exchange.unwrap_or("amq.default"));
             let mut refused: Vec<String> =
                 check(&shovel.source.uris, source.map(|name| (Access::Read, name.to_owned())));
-            refused.extend(check(
-                &shovel.destination.uris,
-                destination.map(|name| (Access::Write, name.to_owned())),
-            ));
+            refused.extend(check(&shovel.destination.uris, destination.map(|name| (Access::Write, name.to_owned()))));
             refused
         }
         UPSTREAM => check(&Upstream::read(&mut fields, &parameter.vhost).uris, None),
@@ -180,9 +172,9 @@ fn check_uri(catalog: &Catalog, uri: &Uri, setter: &User, needs: &Option<(Access
     let needs = needs.as_ref().filter(|_| !uri.has_user);
     match (catalog.permission(user, vhost), needs) {
         (None, _) => Err(format!("user \"{user}\" may not connect to vhost \"{vhost}\"")),
-        (Some(permission), Some((access, name))) if !permission.allows(*access, name) => Err(format!(
-            "{access} access to '{name}' in vhost '{vhost}' refused for user '{user}'"
-        )),
+        (Some(permission), Some((access, name))) if !permission.allows(*access, name) => {
+            Err(format!("{access} access to '{name}' in vhost '{vhost}' refused for user '{user}'"))
+        }
         _ => Ok(()),
     }
 }

@@ -114,10 +114,7 @@ pub(crate) fn prepend(table: &mut Table, name: &'static str, entry: Table) {
 }
 
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost an allocation for each delivery"
-)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each delivery")]
 pub(crate) enum Event {
     Delivered(Message),
     /// A delivery with a body of this size, which is more than this node accepts.
@@ -174,12 +171,7 @@ impl Dial<'_> {
             match self.open_side(uri).await {
                 Ok(side) => {
                     let (uri, context) = (uri.clone(), Rc::clone(self.context));
-                    return Ok(End {
-                        side,
-                        place,
-                        uri,
-                        context,
-                    });
+                    return Ok(End { side, place, uri, context });
                 }
                 Err(error) => failure = error.at(&place),
             }
@@ -199,24 +191,14 @@ impl Dial<'_> {
         }
         let mut user = self.user.cloned();
         if uri.has_user {
-            let attempt = self
-                .context
-                .catalog()
-                .login_attempt(LOOPBACK, &uri.user, uri.password.as_bytes());
+            let attempt = self.context.catalog().login_attempt(LOOPBACK, &uri.user, uri.password.as_bytes());
             if !shared.limits.passwords.check(attempt).await {
-                return Err(Error::of_peer(
-                    ReplyCode::AccessRefused.code(),
-                    "ACCESS_REFUSED - Login was refused",
-                ));
+                return Err(Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused"));
             }
             user = Some(uri.user.as_str().into());
         }
         let client = Client::open(shared, (user, LOOPBACK), &uri.vhost, None).await;
-        Ok(Side::Local {
-            client: client.map_err(Error::of_session)?,
-            queue: None,
-            has_return: false,
-        })
+        Ok(Side::Local { client: client.map_err(Error::of_session)?, queue: None, has_return: false })
     }
 }
 
@@ -270,10 +252,7 @@ impl End {
         let Side::Remote { connection, .. } = &self.side else {
             return true;
         };
-        let capabilities = connection
-            .server_properties
-            .get("capabilities")
-            .and_then(Value::as_table);
+        let capabilities = connection.server_properties.get("capabilities").and_then(Value::as_table);
         capabilities.and_then(|all| all.get(name)?.as_bool()) == Some(true)
     }
 
@@ -283,9 +262,7 @@ impl End {
         let answer = match &mut self.side {
             Side::Local { client, .. } => call_session(client, &method).await.map_err(Error::of_session),
             Side::Remote { connection, .. } => connection.call(&method).await.map(|answer| match answer {
-                Method::QueueDeclareOk {
-                    queue, message_count, ..
-                } => (queue.detach(), message_count.into()),
+                Method::QueueDeclareOk { queue, message_count, .. } => (queue.detach(), message_count.into()),
                 _ => Default::default(),
             }),
         };
@@ -308,11 +285,7 @@ impl End {
         no_ack: bool,
     ) -> Result<()> {
         let result = match &mut self.side {
-            Side::Local {
-                client,
-                queue: consumed,
-                ..
-            } => {
+            Side::Local { client, queue: consumed, .. } => {
                 let find = |context: &Context| context.catalog().queue(&self.uri.vhost, queue).cloned();
                 let before = find(&self.context);
                 let result = client.consume(queue, tag, (prefetch, arguments), false).await;
@@ -322,16 +295,8 @@ impl End {
                 });
                 result.map_err(Error::of_session)
             }
-            Side::Remote {
-                connection,
-                has_consumed,
-                is_no_ack,
-            } => {
-                let qos = Method::BasicQos {
-                    prefetch_size: 0,
-                    prefetch_count: prefetch,
-                    global: false,
-                };
+            Side::Remote { connection, has_consumed, is_no_ack } => {
+                let qos = Method::BasicQos { prefetch_size: 0, prefetch_count: prefetch, global: false };
                 // An answer would wait behind the deliveries of the earlier consumer.
                 let no_wait = std::mem::replace(has_consumed, true);
                 *is_no_ack = no_ack;
@@ -363,15 +328,11 @@ impl End {
     /// Ends the consumer. What it was sent still arrives.
     pub(crate) async fn cancel(&mut self, tag: &ShortStr) -> Result<()> {
         match &mut self.side {
-            Side::Local { client, .. } => client
-                .cancel()
-                .await
-                .map_err(|refusal| Error::of_session(refusal).at(&self.place)),
+            Side::Local { client, .. } => {
+                client.cancel().await.map_err(|refusal| Error::of_session(refusal).at(&self.place))
+            }
             Side::Remote { connection, .. } => {
-                connection.send(&Method::BasicCancel {
-                    consumer_tag: tag.clone(),
-                    no_wait: true,
-                });
+                connection.send(&Method::BasicCancel { consumer_tag: tag.clone(), no_wait: true });
                 Ok(())
             }
         }
@@ -390,10 +351,7 @@ impl End {
     pub(crate) fn next_event(&mut self) -> Option<Event> {
         match &mut self.side {
             Side::Remote { connection, .. } => connection.next_event(),
-            Side::Local {
-                has_return: has_return @ true,
-                ..
-            } => {
+            Side::Local { has_return: has_return @ true, .. } => {
                 *has_return = false;
                 Some(Event::Returned)
             }
@@ -419,11 +377,7 @@ impl End {
     pub(crate) fn ack(&mut self, delivery_tag: u64, multiple: bool) {
         match &mut self.side {
             Side::Local { client, .. } => {
-                let tags = if multiple {
-                    Tags::Through(delivery_tag)
-                } else {
-                    Tags::One(delivery_tag)
-                };
+                let tags = if multiple { Tags::Through(delivery_tag) } else { Tags::One(delivery_tag) };
                 drop(client.settle(tags, Settlement::Ack));
             }
             Side::Remote { is_no_ack: true, .. } => {}
@@ -500,11 +454,7 @@ impl End {
         match self.side {
             Side::Local { client, .. } => client.requeue_and_close().await.map_err(Error::of_session),
             Side::Remote { connection, .. } => {
-                connection.send(&Method::BasicNack {
-                    delivery_tag: 0,
-                    multiple: true,
-                    requeue: true,
-                });
+                connection.send(&Method::BasicNack { delivery_tag: 0, multiple: true, requeue: true });
                 connection.close().await
             }
         }
@@ -541,84 +491,28 @@ fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
 
 async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr, u64), Refusal> {
     let answer = client.ask(|session, channel| match method {
-        Method::QueueDeclare {
-            queue, passive: true, ..
-        } => session.inspect_queue(channel, queue.as_str().into(), true),
-        &Method::QueueDeclare {
-            ref queue,
-            durable,
-            exclusive,
-            auto_delete,
-            ref arguments,
-            ..
-        } => {
-            let new = NewQueue {
-                name: queue,
-                durable,
-                exclusive,
-                auto_delete,
-                arguments,
-            };
+        Method::QueueDeclare { queue, passive: true, .. } => {
+            session.inspect_queue(channel, queue.as_str().into(), true)
+        }
+        &Method::QueueDeclare { ref queue, durable, exclusive, auto_delete, ref arguments, .. } => {
+            let new = NewQueue { name: queue, durable, exclusive, auto_delete, arguments };
             session.declare_queue(channel, &new, true)
         }
-        Method::QueueBind {
-            queue,
-            exchange,
-            routing_key,
-            arguments,
-            ..
-        } => session.bind(
-            channel,
-            exchange,
-            Destination::Queue(queue.as_str().into()),
-            (routing_key, arguments),
-            true,
-        ),
+        Method::QueueBind { queue, exchange, routing_key, arguments, .. } => {
+            session.bind(channel, exchange, Destination::Queue(queue.as_str().into()), (routing_key, arguments), true)
+        }
         Method::QueueDelete { queue, .. } => session.delete_queue(channel, queue, Default::default()),
-        Method::ExchangeDeclare {
-            exchange,
-            passive: true,
-            ..
-        } => session
-            .inspect_exchange(exchange)
-            .map(|()| Progress::Done(Answer::Changed)),
-        &Method::ExchangeDeclare {
-            ref exchange,
-            ref kind,
-            durable,
-            auto_delete,
-            internal,
-            ref arguments,
-            ..
-        } => {
-            let new = NewExchange {
-                name: exchange,
-                kind,
-                durable,
-                auto_delete,
-                internal,
-                arguments,
-            };
+        Method::ExchangeDeclare { exchange, passive: true, .. } => {
+            session.inspect_exchange(exchange).map(|()| Progress::Done(Answer::Changed))
+        }
+        &Method::ExchangeDeclare { ref exchange, ref kind, durable, auto_delete, internal, ref arguments, .. } => {
+            let new = NewExchange { name: exchange, kind, durable, auto_delete, internal, arguments };
             session.declare_exchange(channel, &new)
         }
-        Method::ExchangeBind {
-            destination,
-            source,
-            routing_key,
-            arguments,
-            ..
-        }
-        | Method::ExchangeUnbind {
-            destination,
-            source,
-            routing_key,
-            arguments,
-            ..
-        } => {
-            let (destination, is_bound) = (
-                Destination::Exchange(destination.as_str().into()),
-                matches!(method, Method::ExchangeBind { .. }),
-            );
+        Method::ExchangeBind { destination, source, routing_key, arguments, .. }
+        | Method::ExchangeUnbind { destination, source, routing_key, arguments, .. } => {
+            let (destination, is_bound) =
+                (Destination::Exchange(destination.as_str().into()), matches!(method, Method::ExchangeBind { .. }));
             session.bind(channel, source, destination, (routing_key, arguments), is_bound)
         }
         Method::ExchangeDelete { exchange, .. } => session.delete_exchange(channel, exchange, false),

@@ -68,9 +68,7 @@ impl<'a> ExchangeLink<'a> {
         };
         let queue = format!("federation: {} -> {cluster}{suffix}", link.remote);
         if ShortStr::new(&format!("{queue} A")).is_err() {
-            return Err(Error::new(format!(
-                "the name '{queue}' is too long for the upstream's queue and exchange"
-            )));
+            return Err(Error::new(format!("the name '{queue}' is too long for the upstream's queue and exchange")));
         }
         Ok(Self {
             dial,
@@ -98,20 +96,12 @@ impl<'a> ExchangeLink<'a> {
             ),
             _ => String::new(),
         };
-        source
-            .call(declaration(&this.queue, Some(&this.queue_arguments())))
-            .await?;
+        source.call(declaration(&this.queue, Some(&this.queue_arguments()))).await?;
         if source.find(exchange_declaration(&link.remote, None)).await?.is_none() {
             let catalog = dial.context.catalog();
             let local = catalog.expect_exchange(dial.vhost, &link.local)?;
-            let like_local = (
-                local.kind.name(),
-                (local.durable, local.auto_delete, false),
-                local.arguments.unpack(),
-            );
-            source
-                .call(exchange_declaration(&link.remote, Some(like_local)))
-                .await?;
+            let like_local = (local.kind.name(), (local.durable, local.auto_delete, false), local.arguments.unpack());
+            source.call(exchange_declaration(&link.remote, Some(like_local))).await?;
         }
         this.replace_inner(&mut source).await?;
         let consumer = Consumer {
@@ -130,12 +120,7 @@ impl<'a> ExchangeLink<'a> {
         for letter in ['A', 'B'] {
             upstream.call(exchange_deletion(this.inner(letter))).await?;
         }
-        let deletion = Method::QueueDelete {
-            queue: this.queue,
-            if_unused: false,
-            if_empty: false,
-            no_wait: false,
-        };
+        let deletion = Method::QueueDelete { queue: this.queue, if_unused: false, if_empty: false, no_wait: false };
         upstream.call(deletion).await.map(drop)
     }
 
@@ -147,12 +132,8 @@ impl<'a> ExchangeLink<'a> {
         let (upstream, mut arguments) = (&self.link.upstream, Table::new());
         arguments.insert(PURPOSE, "federation");
         arguments.insert("x-queue-type", upstream.queue_type);
-        for (name, ms) in [
-            ("x-expires", upstream.expires_ms),
-            ("x-message-ttl", upstream.message_ttl_ms),
-        ] {
-            ms.into_iter()
-                .for_each(|ms| arguments.insert(name, i64::try_from(ms).unwrap_or(i64::MAX)));
+        for (name, ms) in [("x-expires", upstream.expires_ms), ("x-message-ttl", upstream.message_ttl_ms)] {
+            ms.into_iter().for_each(|ms| arguments.insert(name, i64::try_from(ms).unwrap_or(i64::MAX)));
         }
         arguments
     }
@@ -167,14 +148,8 @@ impl<'a> ExchangeLink<'a> {
     }
 
     async fn replace_inner(&mut self, upstream: &mut End) -> Result<()> {
-        let has_a = upstream
-            .find(exchange_declaration(&self.inner('A'), None))
-            .await?
-            .is_some();
-        let has_b = upstream
-            .find(exchange_declaration(&self.inner('B'), None))
-            .await?
-            .is_some();
+        let has_a = upstream.find(exchange_declaration(&self.inner('A'), None)).await?.is_some();
+        let has_b = upstream.find(exchange_declaration(&self.inner('B'), None)).await?.is_some();
         if has_a && has_b {
             // A start was interrupted, and either may lack bindings. B gets them all, so that A can go.
             self.bind_inner(upstream).await?;
@@ -189,12 +164,7 @@ impl<'a> ExchangeLink<'a> {
             )
         };
         // An old RabbitMQ without its plugin refuses the type by closing the connection.
-        match self
-            .open_upstream()
-            .await?
-            .call(inner(exchange::Kind::FederationUpstream))
-            .await
-        {
+        match self.open_upstream().await?.call(inner(exchange::Kind::FederationUpstream)).await {
             Err(error) if error.is(ReplyCode::CommandInvalid) || error.is(ReplyCode::PreconditionFailed) => {
                 upstream.call(inner(exchange::Kind::Fanout)).await?
             }
@@ -205,18 +175,14 @@ impl<'a> ExchangeLink<'a> {
     }
 
     async fn bind_inner(&mut self, upstream: &mut End) -> Result<()> {
-        upstream
-            .call(queue_binding(&self.queue, &self.inner(self.letter), ShortStr::empty()))
-            .await?;
+        upstream.call(queue_binding(&self.queue, &self.inner(self.letter), ShortStr::empty())).await?;
         self.bound.clear();
         let wanted = self.wanted_bindings();
         self.rebind(upstream, wanted).await
     }
 
     async fn open_upstream(&self) -> Result<End> {
-        self.dial
-            .open("upstream", std::slice::from_ref(&self.upstream_uri))
-            .await
+        self.dial.open("upstream", std::slice::from_ref(&self.upstream_uri)).await
     }
 
     /// The local exchange's bindings as the upstream gets them.
@@ -226,10 +192,7 @@ impl<'a> ExchangeLink<'a> {
         let bindings = catalog.bindings_from(self.dial.vhost, &self.link.local);
         bindings
             .filter_map(|binding| {
-                Some((
-                    ShortStr::cut(&binding.routing_key),
-                    self.passed_on(binding.arguments.unpack())?,
-                ))
+                Some((ShortStr::cut(&binding.routing_key), self.passed_on(binding.arguments.unpack())?))
             })
             .collect()
     }
@@ -239,9 +202,7 @@ impl<'a> ExchangeLink<'a> {
         let earlier = arguments.get(BOUND_FROM).and_then(Value::as_array).unwrap_or_default();
         let mut earlier = earlier.iter().filter_map(Value::as_table).peekable();
         let left = earlier.peek().and_then(|last| last.get("hops")?.as_i64());
-        let hops = left
-            .map_or(i64::MAX, |left| left.saturating_sub(1))
-            .min(self.link.upstream.hops_max.into());
+        let hops = left.map_or(i64::MAX, |left| left.saturating_sub(1)).min(self.link.upstream.hops_max.into());
         let is_upstream = |hop: &Table| {
             has_text(hop, "cluster-name", &self.upstream_cluster) && has_text(hop, "vhost", &self.upstream_uri.vhost)
         };
@@ -251,10 +212,7 @@ impl<'a> ExchangeLink<'a> {
         let mut hop = Table::new();
         hop.insert("cluster-name", self.cluster.clone());
         hop.insert("vhost", self.dial.vhost.to_owned());
-        hop.insert(
-            "exchange",
-            format!("{}:{} {}", self.dial.vhost, self.link.local, self.letter),
-        );
+        hop.insert("exchange", format!("{}:{} {}", self.dial.vhost, self.link.local, self.letter));
         hop.insert("hops", i16::try_from(hops).ok()?);
         prepend(&mut arguments, BOUND_FROM, hop);
         Some(arguments)
@@ -266,20 +224,8 @@ impl<'a> ExchangeLink<'a> {
             let (routing_key, arguments) = binding.clone();
             let (destination, source, no_wait) = (self.inner(self.letter), self.link.remote.clone(), false);
             let method = match is_added {
-                true => Method::ExchangeBind {
-                    destination,
-                    source,
-                    routing_key,
-                    no_wait,
-                    arguments,
-                },
-                false => Method::ExchangeUnbind {
-                    destination,
-                    source,
-                    routing_key,
-                    no_wait,
-                    arguments,
-                },
+                true => Method::ExchangeBind { destination, source, routing_key, no_wait, arguments },
+                false => Method::ExchangeUnbind { destination, source, routing_key, no_wait, arguments },
             };
             upstream.call(method).await?;
         }
@@ -289,9 +235,7 @@ impl<'a> ExchangeLink<'a> {
 
     async fn follow_bindings(&mut self) -> Result<()> {
         let has_changed = self.routing_version != self.dial.context.catalog().routing_version();
-        let wanted = has_changed
-            .then(|| self.wanted_bindings())
-            .filter(|wanted| *wanted != self.bound);
+        let wanted = has_changed.then(|| self.wanted_bindings()).filter(|wanted| *wanted != self.bound);
         self.control.take_if(|(_, used_at)| used_at.elapsed() > CONTROL_IDLE);
         if wanted.is_none() && Instant::now() < self.check_due {
             return Ok(());
@@ -304,9 +248,7 @@ impl<'a> ExchangeLink<'a> {
             Some(wanted) => self.rebind(&mut control, wanted).await?,
             None => {
                 self.check_due = Instant::now() + CHECK_INTERVAL;
-                control
-                    .call(exchange_declaration(&self.inner(self.letter), None))
-                    .await?;
+                control.call(exchange_declaration(&self.inner(self.letter), None)).await?;
             }
         }
         self.control = Some((control, Instant::now()));
@@ -356,13 +298,7 @@ impl<'a> QueueLink<'a> {
             let catalog = dial.context.catalog();
             let local = catalog.expect_queue(dial.vhost, &link.local)?;
             let flags = (local.declared_durable, false, local.auto_delete);
-            source
-                .call(flagged_declaration(
-                    &link.remote,
-                    Some(&local.arguments.unpack()),
-                    flags,
-                ))
-                .await?;
+            source.call(flagged_declaration(&link.remote, Some(&local.arguments.unpack()), flags)).await?;
         }
         let consumer = Consumer {
             queue: link.remote.clone(),
@@ -371,22 +307,13 @@ impl<'a> QueueLink<'a> {
             arguments: Table(vec![("x-priority".into(), Value::I64(-1))]),
             flow: link.upstream.flow,
         };
-        let this = Self {
-            dial,
-            link,
-            interval: DEMAND_INTERVAL_MIN,
-        };
+        let this = Self { dial, link, interval: DEMAND_INTERVAL_MIN };
         Ok((Pump::new(source, destination, consumer, report).await?, this))
     }
 
     /// Whether the local queue is empty, and has a consumer that could take a message.
     async fn has_demand(&self) -> Option<bool> {
-        let group = self
-            .dial
-            .context
-            .catalog()
-            .queue(self.dial.vhost, &self.link.local)?
-            .group;
+        let group = self.dial.context.catalog().queue(self.dial.vhost, &self.link.local)?.group;
         let queue = self.dial.context.describe(group).await?;
         let mut consumers = queue.consumers.iter();
         Some(queue.stats.ready == 0 && consumers.any(|one| one.has_credit && one.is_active && one.attach.priority >= 0))
@@ -406,19 +333,12 @@ impl<'a> QueueLink<'a> {
             if let Some(keys) = headers.remove("CC") {
                 headers.insert("x-original-cc", keys);
             }
-            let mut hops = headers
-                .get(RECEIVED_FROM)
-                .and_then(Value::as_array)
-                .unwrap_or_default()
-                .to_vec();
+            let mut hops = headers.get(RECEIVED_FROM).and_then(Value::as_array).unwrap_or_default().to_vec();
             let is_same = |hop: &mut Value| {
-                hop.as_table()
-                    .is_some_and(|hop| has_text(hop, "uri", uri) && has_text(hop, "queue", remote))
+                hop.as_table().is_some_and(|hop| has_text(hop, "uri", uri) && has_text(hop, "queue", remote))
             };
-            let visits = hops
-                .extract_if(.., is_same)
-                .filter_map(|hop| hop.as_table()?.get("visit-count")?.as_i64())
-                .max();
+            let visits =
+                hops.extract_if(.., is_same).filter_map(|hop| hop.as_table()?.get("visit-count")?.as_i64()).max();
             let mut hop = Table::new();
             hop.insert("uri", uri.to_owned());
             hop.insert("queue", remote.clone());
@@ -435,19 +355,12 @@ impl Steps for QueueLink<'_> {
     async fn step(&mut self, pump: &mut Pump) -> Result<bool> {
         // If the local queue is gone, the link is about to be removed.
         if std::mem::take(&mut pump.is_queue_missing) {
-            self.dial
-                .context
-                .catalog()
-                .expect_queue(self.dial.vhost, &self.link.local)?;
+            self.dial.context.catalog().expect_queue(self.dial.vhost, &self.link.local)?;
         }
         pump.consume(self.has_demand().await == Some(true)).await?;
         let uri = pump.source.uri.shown.clone();
         let has_moved = pump.turn(self.interval, |message| self.edit(message, &uri)).await?;
-        self.interval = if has_moved {
-            DEMAND_INTERVAL_MIN
-        } else {
-            TICK.min(self.interval + self.interval / 4)
-        };
+        self.interval = if has_moved { DEMAND_INTERVAL_MIN } else { TICK.min(self.interval + self.interval / 4) };
         Ok(true)
     }
 }
@@ -490,9 +403,5 @@ fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> Meth
 }
 
 fn exchange_deletion(exchange: ShortStr) -> Method {
-    Method::ExchangeDelete {
-        exchange,
-        if_unused: false,
-        no_wait: false,
-    }
+    Method::ExchangeDelete { exchange, if_unused: false, no_wait: false }
 }

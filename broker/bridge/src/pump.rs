@@ -93,12 +93,7 @@ impl Pump {
 
     /// Starts or cancels the consumer, unless it is as wanted.
     pub(crate) async fn consume(&mut self, is_wanted: bool) -> Result<()> {
-        let Consumer {
-            queue,
-            tag,
-            arguments,
-            flow,
-        } = &self.consumer;
+        let Consumer { queue, tag, arguments, flow } = &self.consumer;
         let wanted = is_wanted.then_some(if self.is_cautious { 1 } else { flow.prefetch });
         if self.prefetch == wanted {
             return Ok(());
@@ -108,9 +103,7 @@ impl Pump {
         }
         if let Some(prefetch) = wanted {
             let no_ack = flow.ack_mode == AckMode::NoAck;
-            self.source
-                .consume(queue, tag, (prefetch, arguments.clone()), no_ack)
-                .await?;
+            self.source.consume(queue, tag, (prefetch, arguments.clone()), no_ack).await?;
         }
         self.prefetch = wanted;
         Ok(())
@@ -133,8 +126,7 @@ impl Pump {
         loop {
             self.take_confirms().inspect_err(|_| self.is_cautious = true)?;
             self.source.check()?;
-            self.send(&mut taken, &mut edit)
-                .inspect_err(|_| self.is_cautious = true)?;
+            self.send(&mut taken, &mut edit).inspect_err(|_| self.is_cautious = true)?;
             self.update_status();
             if taken >= TURN_MESSAGES_MAX || self.is_queue_missing {
                 tokio::task::yield_now().await;
@@ -164,22 +156,13 @@ impl Pump {
                 let mut message = match self.source.next_event() {
                     Some(Event::Delivered(message)) => message,
                     Some(Event::Oversized(size)) => {
-                        return Err(Error::new(format!(
-                            "a message has {size} bytes, more than amqp.message_size_max"
-                        )));
+                        return Err(Error::new(format!("a message has {size} bytes, more than amqp.message_size_max")));
                     }
                     Some(_) => return Err(Error::new("the source has answered a publish that was not made")),
                     None => break,
                 };
                 if edit(&mut message)? {
-                    self.waiting.insert(
-                        message.tag,
-                        Pending {
-                            message,
-                            taken_at: now,
-                            is_acked: false,
-                        },
-                    );
+                    self.waiting.insert(message.tag, Pending { message, taken_at: now, is_acked: false });
                 } else {
                     self.source.ack(message.tag, false);
                     *taken += 1;
@@ -216,18 +199,12 @@ impl Pump {
                         self.is_cautious = false;
                     }
                 }
-                Event::Refused(number, multiple) => self.retry(
-                    number,
-                    multiple,
-                    "the destination refuses messages: a queue may be full",
-                ),
+                Event::Refused(number, multiple) => {
+                    self.retry(number, multiple, "the destination refuses messages: a queue may be full")
+                }
                 // A return does not say which message it is about, so no confirm can be trusted.
                 Event::Returned
-                    if self
-                        .unconfirmed
-                        .iter()
-                        .next()
-                        .is_some_and(|first| first.message.queue.is_some()) =>
+                    if self.unconfirmed.iter().next().is_some_and(|first| first.message.queue.is_some()) =>
                 {
                     self.retry(u64::MAX, true, "the destination queue does not exist");
                     self.is_queue_missing = true;
@@ -262,22 +239,12 @@ impl Pump {
 
     fn update_status(&self) {
         match (self.destination.blocked(), self.refusal) {
-            (Some(alarm), _) => self
-                .report
-                .enter(State::Blocked, &format!("the destination is blocked: {alarm}")),
+            (Some(alarm), _) => self.report.enter(State::Blocked, &format!("the destination is blocked: {alarm}")),
             (None, Some((reason, _))) => self.report.enter(State::Blocked, reason),
             (None, None) => self.report.enter(State::Running, ""),
         };
-        let firsts = self
-            .unconfirmed
-            .iter()
-            .next()
-            .into_iter()
-            .chain(self.waiting.values().next());
-        let oldest = firsts
-            .map(|pending| pending.taken_at.elapsed())
-            .max()
-            .unwrap_or_default();
+        let firsts = self.unconfirmed.iter().next().into_iter().chain(self.waiting.values().next());
+        let oldest = firsts.map(|pending| pending.taken_at.elapsed()).max().unwrap_or_default();
         let mut status = self.report.status();
         status.unconfirmed = (self.unconfirmed.iter().len() + self.waiting.len()) as u64;
         status.oldest_unconfirmed_ms = u64::try_from(oldest.as_millis()).unwrap_or(u64::MAX);

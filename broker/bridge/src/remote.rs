@@ -78,13 +78,7 @@ impl Connection {
     /// Connects and logs in. The peer lists the connection under `name`. A larger body than `body_bytes_max` becomes an
     /// [`Event::Oversized`].
     pub(crate) async fn open(uri: &Uri, name: &str, body_bytes_max: u64, permit: SocketPermit) -> Result<Self> {
-        let Dialed {
-            stream,
-            input,
-            server_properties,
-            frame_max,
-            heartbeat,
-        } = dial::dial(uri, name).await?;
+        let Dialed { stream, input, server_properties, frame_max, heartbeat } = dial::dial(uri, name).await?;
         let (shared, (linger_tx, linger_rx)) = (Rc::<Shared>::default(), oneshot::channel());
         let own = Rc::clone(&shared);
         actix_rt::spawn(async move {
@@ -103,12 +97,7 @@ impl Connection {
             own.wake_owner.notify_one();
             drop(permit);
         });
-        Ok(Self {
-            shared,
-            frame_max,
-            server_properties,
-            _linger_tx: linger_tx,
-        })
+        Ok(Self { shared, frame_max, server_properties, _linger_tx: linger_tx })
     }
 
     /// Sends a method and waits for its answer. A refusal closes the channel, and the next call opens it again. So calls
@@ -150,12 +139,7 @@ impl Connection {
 
     /// Publishes a message as mandatory.
     pub(crate) fn publish(&self, (exchange, routing_key): (ShortStr, ShortStr), properties: &[u8], body: &Bytes) {
-        self.send(&Method::BasicPublish {
-            exchange,
-            routing_key,
-            mandatory: true,
-            immediate: false,
-        });
+        self.send(&Method::BasicPublish { exchange, routing_key, mandatory: true, immediate: false });
         let output = &mut self.shared.state.borrow_mut().output;
         put_content(output, CHANNEL, properties, body, self.frame_max);
     }
@@ -197,12 +181,7 @@ impl Connection {
     /// Returns once the peer has handled everything that was sent.
     pub(crate) async fn close(self) -> Result<()> {
         self.drop_events();
-        let close = Method::ChannelClose {
-            reply_code: 200,
-            reply_text: "OK".into(),
-            class_id: 0,
-            method_id: 0,
-        };
+        let close = Method::ChannelClose { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
         self.request(&close).await.map(drop)
     }
 
@@ -217,12 +196,7 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.drop_events();
-        let close = Method::ConnectionClose {
-            reply_code: 200,
-            reply_text: "OK".into(),
-            class_id: 0,
-            method_id: 0,
-        };
+        let close = Method::ConnectionClose { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
         put_method(&mut self.shared.state.borrow_mut().output, 0, &close);
         self.shared.wake_writer.notify_one();
     }
@@ -285,12 +259,7 @@ impl State {
             (Kind::Method, _) => match Method::decode(&frame.payload)? {
                 Method::ConnectionCloseOk {} => return Ok(false),
                 method if method.has_content() => {
-                    *arriving = Some(Arriving {
-                        method,
-                        header: None,
-                        body: BytesMut::new(),
-                        missing: u64::MAX,
-                    });
+                    *arriving = Some(Arriving { method, header: None, body: BytesMut::new(), missing: u64::MAX });
                 }
                 method => self.on_method(method)?,
             },
@@ -298,15 +267,9 @@ impl State {
                 let header = Header::decode(&frame.payload)?;
                 (message.missing, message.header) = (header.body_size, Some(header));
             }
-            (
-                Kind::Body,
-                Some(Arriving {
-                    header: Some(header),
-                    body,
-                    missing,
-                    ..
-                }),
-            ) if frame.payload.len() as u64 <= *missing => {
+            (Kind::Body, Some(Arriving { header: Some(header), body, missing, .. }))
+                if frame.payload.len() as u64 <= *missing =>
+            {
                 *missing -= frame.payload.len() as u64;
                 if header.body_size <= body_bytes_max {
                     body.extend_from_slice(&frame.payload);
@@ -314,31 +277,23 @@ impl State {
             }
             (kind, _) => return Err(Error::new(format!("an unexpected {kind:?} frame has arrived"))),
         }
-        if let Some(Arriving {
-            method,
-            header: Some(header),
-            body,
-            ..
-        }) = arriving.take_if(|message| message.missing == 0)
+        if let Some(Arriving { method, header: Some(header), body, .. }) =
+            arriving.take_if(|message| message.missing == 0)
         {
             self.push(match method {
                 Method::BasicDeliver { .. } if header.body_size > body_bytes_max => Event::Oversized(header.body_size),
-                Method::BasicDeliver {
-                    delivery_tag,
-                    redelivered,
-                    exchange,
-                    routing_key,
-                    ..
-                } => Event::Delivered(Message {
-                    tag: delivery_tag,
-                    // Slices would keep the whole input buffer in memory, however small the message is.
-                    exchange: exchange.detach(),
-                    routing_key: routing_key.detach(),
-                    properties: Bytes::copy_from_slice(&header.properties),
-                    body: body.freeze(),
-                    is_repeat: redelivered,
-                    ..Message::default()
-                }),
+                Method::BasicDeliver { delivery_tag, redelivered, exchange, routing_key, .. } => {
+                    Event::Delivered(Message {
+                        tag: delivery_tag,
+                        // Slices would keep the whole input buffer in memory, however small the message is.
+                        exchange: exchange.detach(),
+                        routing_key: routing_key.detach(),
+                        properties: Bytes::copy_from_slice(&header.properties),
+                        body: body.freeze(),
+                        is_repeat: redelivered,
+                        ..Message::default()
+                    })
+                }
                 _ => Event::Returned,
             });
         }
@@ -351,15 +306,11 @@ impl State {
         }
         match method {
             Method::BasicAck { delivery_tag, multiple } => self.push(Event::Confirmed(delivery_tag, multiple)),
-            Method::BasicNack {
-                delivery_tag, multiple, ..
-            } => self.push(Event::Refused(delivery_tag, multiple)),
+            Method::BasicNack { delivery_tag, multiple, .. } => self.push(Event::Refused(delivery_tag, multiple)),
             Method::ConnectionBlocked { reason } => self.blocked = Some(reason.detach()),
             Method::ConnectionUnblocked {} => self.blocked = None,
             Method::BasicCancel { .. } => self.fail(Error::new("the consumer was cancelled: its queue may be deleted")),
-            Method::ChannelClose {
-                reply_code, reply_text, ..
-            } if self.failure.is_none() => {
+            Method::ChannelClose { reply_code, reply_text, .. } if self.failure.is_none() => {
                 if !std::mem::take(&mut self.is_channel_open) {
                     return Err(Error::of_peer(reply_code, &reply_text));
                 }
@@ -369,9 +320,7 @@ impl State {
                     None => self.fail(Error::of_peer(reply_code, &reply_text)),
                 }
             }
-            Method::ConnectionClose {
-                reply_code, reply_text, ..
-            } if self.failure.is_none() => {
+            Method::ConnectionClose { reply_code, reply_text, .. } if self.failure.is_none() => {
                 put_method(&mut self.output, 0, &Method::ConnectionCloseOk {});
                 self.fail(Error::of_peer(reply_code, &reply_text));
             }

@@ -50,12 +50,8 @@ impl Run {
             return;
         }
         let name = self.bridge.connection_name();
-        let dial = Dial {
-            context: &self.context,
-            vhost: &self.bridge.vhost,
-            user: self.bridge.user.as_ref(),
-            name: &name,
-        };
+        let dial =
+            Dial { context: &self.context, vhost: &self.bridge.vhost, user: self.bridge.user.as_ref(), name: &name };
         self.report.enter(State::Starting, "");
         let mut is_cautious = false;
         loop {
@@ -88,10 +84,7 @@ impl Run {
     async fn attempt(&self, dial: Dial<'_>, is_cautious: &mut bool) -> Result<()> {
         let (bridge, report) = (&self.bridge, &self.report);
         match &bridge.job {
-            Job::Shovel(shovel) => {
-                self.drive(RunningShovel::connect(dial, bridge, shovel, report), is_cautious)
-                    .await
-            }
+            Job::Shovel(shovel) => self.drive(RunningShovel::connect(dial, bridge, shovel, report), is_cautious).await,
             Job::Link(link) if link.kind == Kind::Exchange => {
                 self.drive(ExchangeLink::connect(dial, link, report), is_cautious).await
             }

@@ -32,10 +32,7 @@ impl<'a> RunningShovel<'a> {
         // This shovel may have run on a silent node. The queue's length would lack what it has prefetched there.
         let has_to_count = shovel.delete_after == DeleteAfter::QueueLength && report.status().remaining.is_none();
         while has_to_count && dial.context.has_silent_node() {
-            report.enter(
-                State::Starting,
-                "it waits until a silent node is back or counts as down",
-            );
+            report.enter(State::Starting, "it waits until a silent node is back or counts as down");
             while dial.context.has_silent_node() {
                 sleep(TICK).await;
             }
@@ -49,9 +46,7 @@ impl<'a> RunningShovel<'a> {
             None => {
                 let private = flagged_declaration(&ShortStr::empty(), Some(&Table::new()), (false, true, false));
                 let (queue, _) = source.call(private).await?;
-                let Address {
-                    exchange, routing_key, ..
-                } = shovel.source.clone();
+                let Address { exchange, routing_key, .. } = shovel.source.clone();
                 let binding = queue_binding(&queue, &exchange.unwrap_or_default(), routing_key.unwrap_or_default());
                 source.call(binding).await?;
                 (queue, 0)
@@ -73,10 +68,7 @@ impl<'a> RunningShovel<'a> {
         }
         let consumer = Consumer {
             queue,
-            tag: shovel
-                .consumer_tag
-                .clone()
-                .unwrap_or_else(|| ShortStr::cut(&format!("shovel-{}", bridge.name))),
+            tag: shovel.consumer_tag.clone().unwrap_or_else(|| ShortStr::cut(&format!("shovel-{}", bridge.name))),
             arguments: shovel.consumer_arguments.clone(),
             flow,
         };
@@ -106,10 +98,7 @@ impl<'a> RunningShovel<'a> {
         }
         if shovel.adds_forward_headers {
             message.edit_headers(|headers| match is_local {
-                true => self
-                    .trace
-                    .iter()
-                    .for_each(|(name, value)| headers.insert(name.clone(), value.clone())),
+                true => self.trace.iter().for_each(|(name, value)| headers.insert(name.clone(), value.clone())),
                 false => prepend(headers, "x-shovelled", self.trace.clone()),
             })?;
         }
@@ -165,11 +154,7 @@ async fn declare(dial: Dial<'_>, end: &mut End, queue: &ShortStr, address: &Addr
 }
 
 fn trace(cluster: String, bridge: &Bridge, shovel: &Shovel, ends: [&End; 2]) -> Table {
-    let prefix = if shovel.destination.protocol == "local" {
-        "x-opt-"
-    } else {
-        ""
-    };
+    let prefix = if shovel.destination.protocol == "local" { "x-opt-" } else { "" };
     let mut table = Table::new();
     let mut insert = |name: String, value: &str| table.insert(ShortStr::cut(&name), value.to_owned());
     insert(format!("{prefix}shovelled-by"), &cluster);
@@ -177,16 +162,11 @@ fn trace(cluster: String, bridge: &Bridge, shovel: &Shovel, ends: [&End; 2]) -> 
     insert(format!("{prefix}shovel-name"), &bridge.name);
     if prefix.is_empty() {
         insert("shovel-vhost".to_owned(), &bridge.vhost);
-        for ((side, address), end) in [("src", &shovel.source), ("dest", &shovel.destination)]
-            .into_iter()
-            .zip(ends)
-        {
+        for ((side, address), end) in [("src", &shovel.source), ("dest", &shovel.destination)].into_iter().zip(ends) {
             insert(format!("{side}-uri"), &end.uri.shown);
-            for (key, value) in [
-                ("queue", &address.queue),
-                ("exchange", &address.exchange),
-                ("exchange-key", &address.routing_key),
-            ] {
+            for (key, value) in
+                [("queue", &address.queue), ("exchange", &address.exchange), ("exchange-key", &address.routing_key)]
+            {
                 value.iter().for_each(|value| insert(format!("{side}-{key}"), value));
             }
         }

@@ -77,11 +77,7 @@ impl Bridges {
 
     /// The statuses of the bridges that belong to this node.
     pub fn statuses(&self) -> Vec<Status> {
-        self.board()
-            .reports
-            .values()
-            .map(|report| report.status().clone())
-            .collect()
+        self.board().reports.values().map(|report| report.status().clone()).collect()
     }
 
     /// Restarts the bridge with this key, if it belongs to this node.
@@ -99,10 +95,8 @@ impl Bridges {
             let latest = context.catalog();
             if !Arc::ptr_eq(&catalog, &latest) {
                 catalog = latest;
-                defined = definition::bridges(&catalog)
-                    .into_iter()
-                    .map(|bridge| (bridge.key.clone(), bridge))
-                    .collect();
+                defined =
+                    definition::bridges(&catalog).into_iter().map(|bridge| (bridge.key.clone(), bridge)).collect();
             }
             self.reconcile(&context, &defined, &mut running);
             sleep(TICK).await;
@@ -135,12 +129,7 @@ impl Bridges {
             let (report, (stop, stop_rx)) = (Report::default(), watch::channel(None));
             report.status().key.clone_from(key);
             board.reports.insert(key.clone(), report.clone());
-            let run = Run {
-                context: Rc::clone(context),
-                bridge: bridge.clone(),
-                report,
-                stop: stop_rx,
-            };
+            let run = Run { context: Rc::clone(context), bridge: bridge.clone(), report, stop: stop_rx };
             let (bridge, task) = (bridge.clone(), actix_rt::spawn(run.run()));
             running.insert(key.clone(), Running { bridge, stop, task });
         }
@@ -207,10 +196,7 @@ impl Context {
         }
         let candidates = directory.reachable().into_iter().filter_map(|id| {
             let node = catalog.node(id).filter(|node| node.live)?;
-            let weight = Sha256::new()
-                .chain_update(&bridge.key)
-                .chain_update(id.to_le_bytes())
-                .finalize();
+            let weight = Sha256::new().chain_update(&bridge.key).chain_update(id.to_le_bytes()).finalize();
             Some((!node.draining, weight, id))
         });
         candidates.max().is_some_and(|(.., id)| id == directory.node())
@@ -219,10 +205,7 @@ impl Context {
     /// This node's replica of a queue; `None` if it has none, or that does not answer.
     pub(crate) async fn describe(&self, group: GroupId) -> Option<Description> {
         let (answer, description) = oneshot::channel();
-        let question = Inbound::Describe {
-            in_detail: false,
-            answer,
-        };
+        let question = Inbound::Describe { in_detail: false, answer };
         self.shared.directory.deliver(group, question);
         timeout(DESCRIBE_TIMEOUT, description).await.ok()?.ok()
     }

@@ -55,9 +55,7 @@ impl Uri {
                 let (host, after) = bracketed.split_once(']').ok_or("a bracket is not closed")?;
                 (host, after.strip_prefix(':'))
             }
-            None => place
-                .split_once(':')
-                .map_or((place, None), |(host, port)| (host, Some(port))),
+            None => place.split_once(':').map_or((place, None), |(host, port)| (host, Some(port))),
         };
         let port = port.map_or(Ok(default_port), str::parse);
         let pair = |pair: &str| {

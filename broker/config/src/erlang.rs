@@ -78,9 +78,7 @@ impl<'a> Reader<'a> {
 
     /// Consumes and returns the leading characters for which `is_part` is true.
     fn run(&mut self, is_part: impl Fn(char) -> bool) -> &'a str {
-        let (run, after) = self
-            .rest
-            .split_at(self.rest.find(|c| !is_part(c)).unwrap_or(self.rest.len()));
+        let (run, after) = self.rest.split_at(self.rest.find(|c| !is_part(c)).unwrap_or(self.rest.len()));
         self.rest = after;
         run
     }
@@ -88,11 +86,7 @@ impl<'a> Reader<'a> {
     /// Expressions up to `end`, which is consumed; up to the end of the code if `end` is empty.
     fn items(&mut self, end: &str) -> Option<Vec<Expr>> {
         let is_over = |reader: &mut Self| {
-            if end.is_empty() {
-                reader.rest.trim_start().is_empty()
-            } else {
-                reader.skip(end)
-            }
+            if end.is_empty() { reader.rest.trim_start().is_empty() } else { reader.skip(end) }
         };
         let mut items = Vec::new();
         if is_over(self) {
@@ -124,11 +118,7 @@ impl<'a> Reader<'a> {
 
     fn nested(&mut self) -> Option<Expr> {
         if self.skip("<<") {
-            let text = if self.skip("\"") {
-                self.quoted('"')?
-            } else {
-                String::new()
-            };
+            let text = if self.skip("\"") { self.quoted('"')? } else { String::new() };
             if self.skip("/utf8") || self.skip(">>") {
                 let _is_end = self.skip(">>");
                 return Some(Expr::Text(text));
@@ -159,10 +149,7 @@ impl<'a> Reader<'a> {
         }
         if self.skip("(") {
             let arguments = self.items(")")?;
-            return Some(Expr::Call {
-                function: name,
-                arguments,
-            });
+            return Some(Expr::Call { function: name, arguments });
         }
         (!name.contains(':')).then_some(Expr::Atom(name))
     }
@@ -173,8 +160,7 @@ impl<'a> Reader<'a> {
         }
         let name = self.run(|c| c.is_ascii_alphanumeric() || c == '_' || c == '@');
         // Accept only atoms: a name that begins with a capital letter is a variable.
-        name.starts_with(|c: char| c.is_ascii_lowercase())
-            .then(|| name.to_owned())
+        name.starts_with(|c: char| c.is_ascii_lowercase()).then(|| name.to_owned())
     }
 
     /// The text up to the closing quote, which is consumed.
@@ -200,20 +186,11 @@ mod tests {
     fn calls_with_literals_are_read() {
         let text = |text: &str| Expr::Text(text.to_owned());
         let atom = |name: &str| Expr::Atom(name.to_owned());
-        let call = |function: &str, arguments: Vec<Expr>| Expr::Call {
-            function: function.to_owned(),
-            arguments,
-        };
+        let call = |function: &str, arguments: Vec<Expr>| Expr::Call { function: function.to_owned(), arguments };
         let resource = Expr::Tuple(vec![atom("resource"), text("/"), atom("queue"), text("a \"b\"")]);
         for (code, expected) in [
             ("node().", vec![call("node", vec![])]),
-            (
-                "a:b( 1 , -2.5, [] ) .",
-                vec![call(
-                    "a:b",
-                    vec![Expr::Integer(1), Expr::Float(-2.5), Expr::List(vec![])],
-                )],
-            ),
+            ("a:b( 1 , -2.5, [] ) .", vec![call("a:b", vec![Expr::Integer(1), Expr::Float(-2.5), Expr::List(vec![])])]),
             (
                 "'x-y':declare({resource, <<\"/\">>, queue, <<\"a \\\"b\\\"\">>}), ok.",
                 vec![call("x-y:declare", vec![resource]), atom("ok")],
@@ -223,17 +200,7 @@ mod tests {
             assert_eq!(parse(code), Ok(expected), "{code}");
         }
         let deep = format!("{}{}.", "[".repeat(10_000), "]".repeat(10_000));
-        for code in [
-            "",
-            ".",
-            "node()",
-            "node(.",
-            "X = 1.",
-            "[a || a <- b].",
-            "\"open.",
-            "1 + 1.",
-            &deep,
-        ] {
+        for code in ["", ".", "node()", "node(.", "X = 1.", "[a || a <- b].", "\"open.", "1 + 1.", &deep] {
             assert!(parse(code).is_err(), "{code:.20}");
         }
     }

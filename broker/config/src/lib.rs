@@ -72,11 +72,7 @@ pub struct RabbitMq {
 
 impl Default for RabbitMq {
     fn default() -> Self {
-        Self {
-            config_dir: None,
-            home: "/var/lib/rabbitmq".into(),
-            found: Findings::default(),
-        }
+        Self { config_dir: None, home: "/var/lib/rabbitmq".into(), found: Findings::default() }
     }
 }
 
@@ -250,10 +246,7 @@ pub struct Runtime {
 
 impl Default for Node {
     fn default() -> Self {
-        Self {
-            name: "warren".into(),
-            data_dir: "/var/lib/warren".into(),
-        }
+        Self { name: "warren".into(), data_dir: "/var/lib/warren".into() }
     }
 }
 
@@ -325,11 +318,7 @@ impl Default for Management {
 
 impl Default for Prometheus {
     fn default() -> Self {
-        Self {
-            listen: vec![Address::loopback(15692)],
-            tls_listen: Vec::new(),
-            return_per_object_metrics: false,
-        }
+        Self { listen: vec![Address::loopback(15692)], tls_listen: Vec::new(), return_per_object_metrics: false }
     }
 }
 
@@ -371,10 +360,7 @@ impl Default for Limits {
 
 impl Default for Log {
     fn default() -> Self {
-        Self {
-            filter: "info".into(),
-            format: LogFormat::Text,
-        }
+        Self { filter: "info".into(), format: LogFormat::Text }
     }
 }
 
@@ -388,11 +374,7 @@ impl Cluster {
     /// The shared secret that authenticates peer links and `warrenctl`. A cluster of one without a secret uses a
     /// placeholder; it then listens only on loopback.
     pub fn shared_secret(&self) -> &str {
-        if self.secret.is_empty() {
-            "alone"
-        } else {
-            self.secret.reveal()
-        }
+        if self.secret.is_empty() { "alone" } else { self.secret.reveal() }
     }
 
     /// This node's advertised address: its entry in `seeds`, or else `listen`. A wildcard host is replaced by the host
@@ -406,10 +388,7 @@ impl Cluster {
 
     /// Where other nodes reach the node called `name`.
     pub fn address_of(&self, name: &str) -> Option<&Address> {
-        self.seeds
-            .iter()
-            .find(|member| member.name == name)
-            .map(|member| &member.address)
+        self.seeds.iter().find(|member| member.name == name).map(|member| &member.address)
     }
 }
 
@@ -426,10 +405,7 @@ impl Tls {
             return Err(("tls.ca_file", needed("tls.verify_peer")));
         }
         if self.fail_if_no_peer_cert && !self.verify_peer {
-            return Err((
-                "tls.fail_if_no_peer_cert",
-                "has no meaning without tls.verify_peer".into(),
-            ));
+            return Err(("tls.fail_if_no_peer_cert", "has no meaning without tls.verify_peer".into()));
         }
         Ok(())
     }
@@ -444,22 +420,16 @@ impl Config {
         env: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, Error> {
         let read = |path: &Path| std::fs::read_to_string(path);
-        Self::gather(
-            sources::flags(args)?,
-            env,
-            Reader::Node,
-            read,
-            |config, secret_origin| {
-                if let Some(path) = &config.cluster.secret_file {
-                    check_secret(path).map_err(|reason| ("cluster.secret_file", reason))?;
-                } else if let Origin::File { path, .. } = secret_origin
-                    && !config.cluster.secret.is_empty()
-                {
-                    check_secret(Path::new(path)).map_err(|reason| ("cluster.secret", reason))?;
-                }
-                config.check()
-            },
-        )
+        Self::gather(sources::flags(args)?, env, Reader::Node, read, |config, secret_origin| {
+            if let Some(path) = &config.cluster.secret_file {
+                check_secret(path).map_err(|reason| ("cluster.secret_file", reason))?;
+            } else if let Origin::File { path, .. } = secret_origin
+                && !config.cluster.secret.is_empty()
+            {
+                check_secret(Path::new(path)).map_err(|reason| ("cluster.secret", reason))?;
+            }
+            config.check()
+        })
     }
 
     /// Loads the configuration from this process's arguments and environment. Non-Unicode variables are ignored.
@@ -473,9 +443,7 @@ impl Config {
         env: impl IntoIterator<Item = (String, String)>,
         read: impl Fn(&Path) -> io::Result<String>,
     ) -> Result<Self, Error> {
-        Self::gather(sources::flags(args)?, env, Reader::Node, read, |config, _| {
-            config.check()
-        })
+        Self::gather(sources::flags(args)?, env, Reader::Node, read, |config, _| config.check())
     }
 
     /// The configuration that `warrenctl` needs to call a node. Like [`Config::load_with`], but does not check the
@@ -485,16 +453,9 @@ impl Config {
         env: impl IntoIterator<Item = (String, String)>,
         read: impl Fn(&Path) -> io::Result<String>,
     ) -> Result<Self, Error> {
-        Self::gather(
-            sources::Flags {
-                config: file,
-                ..sources::Flags::default()
-            },
-            env,
-            Reader::Tool,
-            read,
-            |_, _| Ok(()),
-        )
+        Self::gather(sources::Flags { config: file, ..sources::Flags::default() }, env, Reader::Tool, read, |_, _| {
+            Ok(())
+        })
     }
 
     /// Merges defaults, file, environment variables and flags into one configuration. `check` validates it, and is also
@@ -507,9 +468,7 @@ impl Config {
         check: impl Fn(&Self, &Origin) -> Result<(), (&'static str, String)>,
     ) -> Result<Self, Error> {
         let mut env: BTreeMap<String, String> = env.into_iter().collect();
-        let file = flags
-            .config
-            .or_else(|| env.remove(sources::CONFIG_VARIABLE).filter(|path| !path.is_empty()));
+        let file = flags.config.or_else(|| env.remove(sources::CONFIG_VARIABLE).filter(|path| !path.is_empty()));
 
         let mut settings = Vec::new();
         let is_named = file.is_some();
@@ -541,17 +500,10 @@ impl Config {
 
         let blame = |(key, reason): (&'static str, String)| {
             let (origin, value) = given.get(key).cloned().unwrap_or((Origin::Default, String::new()));
-            Error::Value {
-                origin,
-                key: key.to_owned(),
-                value,
-                reason,
-            }
+            Error::Value { origin, key: key.to_owned(), value, reason }
         };
         config.read_secret(&read).map_err(blame)?;
-        let secret_origin = given
-            .get("cluster.secret")
-            .map_or(&Origin::Default, |(origin, _)| origin);
+        let secret_origin = given.get("cluster.secret").map_or(&Origin::Default, |(origin, _)| origin);
         check(&config, secret_origin).map_err(blame)?;
         Ok(config)
     }
@@ -561,18 +513,9 @@ impl Config {
         let mut config = Self::default();
         let mut given = BTreeMap::new();
         for sources::Setting { option, value, origin } in settings {
-            let shown = if option.secret {
-                "***".to_owned()
-            } else {
-                value.to_string()
-            };
+            let shown = if option.secret { "***".to_owned() } else { value.to_string() };
             if let Err(reason) = (option.set)(&mut config, value) {
-                return Err(Error::Value {
-                    origin: origin.clone(),
-                    key: option.key(),
-                    value: shown,
-                    reason,
-                });
+                return Err(Error::Value { origin: origin.clone(), key: option.key(), value: shown, reason });
             }
             given.insert(option.key(), (origin.clone(), shown));
         }
@@ -584,10 +527,7 @@ impl Config {
             return Ok(());
         };
         if !self.cluster.secret.is_empty() {
-            return Err((
-                "cluster.secret_file",
-                "cluster.secret is given too; give one of them".into(),
-            ));
+            return Err(("cluster.secret_file", "cluster.secret is given too; give one of them".into()));
         }
         let text = read(path).map_err(|error| ("cluster.secret_file", format!("cannot be read: {error}")))?;
         self.cluster.secret = Secret::new(text.trim_end_matches(['\r', '\n']));
@@ -596,13 +536,7 @@ impl Config {
 
     /// Checks the constraints between options. The error has the key that should be changed.
     fn check(&self) -> Result<(), (&'static str, String)> {
-        let Cluster {
-            seeds,
-            listen,
-            secret,
-            secret_file,
-            ..
-        } = &self.cluster;
+        let Cluster { seeds, listen, secret, secret_file, .. } = &self.cluster;
         for (i, member) in seeds.iter().enumerate() {
             let earlier = || seeds.iter().take(i);
             if earlier().any(|other| other.name == member.name) {
@@ -619,18 +553,11 @@ impl Config {
             ));
         }
         if self.cluster.join && seeds.len() < 2 {
-            return Err((
-                "cluster.join",
-                "cluster.seeds must name a node of the cluster to join, and this one".into(),
-            ));
+            return Err(("cluster.join", "cluster.seeds must name a node of the cluster to join, and this one".into()));
         }
         let alone = seeds.len() <= 1 && listen.is_loopback();
         if secret.len() < SECRET_LEN_MIN && !(alone && secret.is_empty()) {
-            let key = if secret_file.is_some() {
-                "cluster.secret_file"
-            } else {
-                "cluster.secret"
-            };
+            let key = if secret_file.is_some() { "cluster.secret_file" } else { "cluster.secret" };
             let reason = format!(
                 "the secret must have {SECRET_LEN_MIN} bytes or more; only a cluster of one that listens on loopback may do without"
             );
@@ -657,10 +584,7 @@ impl Config {
             }
         }
         if u64::from(self.amqp.frame_max) > self.limits.unapplied_bytes_max {
-            return Err((
-                "limits.unapplied_bytes_max",
-                "must not be less than amqp.frame_max".into(),
-            ));
+            return Err(("limits.unapplied_bytes_max", "must not be less than amqp.frame_max".into()));
         }
         Ok(())
     }
@@ -717,12 +641,7 @@ pub enum Error {
     #[error("{origin}: there is no option {key}; {known}")]
     Unknown { origin: Origin, key: String, known: String },
     #[error("{origin}: {key}{}: {reason}", shown(value))]
-    Value {
-        origin: Origin,
-        key: String,
-        value: String,
-        reason: String,
-    },
+    Value { origin: Origin, key: String, value: String, reason: String },
     #[error("{path}:{line}: {reason}")]
     Syntax { path: String, line: usize, reason: String },
     #[error("{path}: cannot be read: {error}")]
@@ -735,11 +654,7 @@ pub enum Error {
 }
 
 fn shown(value: &str) -> String {
-    if value.is_empty() {
-        String::new()
-    } else {
-        format!(" = {value}")
-    }
+    if value.is_empty() { String::new() } else { format!(" = {value}") }
 }
 
 impl Error {

@@ -42,12 +42,8 @@ impl Opt {
 }
 
 /// Each option's command-line flag, such as `amqp-heartbeat-s`, in the order of [`OPTIONS`].
-pub(super) static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
-    OPTIONS
-        .iter()
-        .map(|option| option.key().replace(['.', '_'], "-"))
-        .collect()
-});
+pub(super) static FLAGS: LazyLock<Vec<String>> =
+    LazyLock::new(|| OPTIONS.iter().map(|option| option.key().replace(['.', '_'], "-")).collect());
 
 const fn option(
     section: &'static str,
@@ -56,14 +52,7 @@ const fn option(
     help: &'static str,
     set: fn(&mut Config, &Value) -> Result<(), String>,
 ) -> Opt {
-    Opt {
-        section,
-        name,
-        shape,
-        help,
-        secret: false,
-        set,
-    }
+    Opt { section, name, shape, help, secret: false, set }
 }
 
 const fn hidden(option: Opt) -> Opt {
@@ -71,27 +60,15 @@ const fn hidden(option: Opt) -> Opt {
 }
 
 pub(super) static OPTIONS: &[Opt] = &[
-    option(
-        "node",
-        "name",
-        "NAME",
-        "This node's name: unique in the cluster, never changed",
-        |c, v| put(&mut c.node.name, name(v)),
-    ),
-    option(
-        "node",
-        "data_dir",
-        "DIR",
-        "The directory for all persistent data",
-        |c, v| put(&mut c.node.data_dir, non_empty(v).map(PathBuf::from)),
-    ),
-    option(
-        "cluster",
-        "name",
-        "NAME",
-        "The cluster's name: nodes of another are refused",
-        |c, v| put(&mut c.cluster.name, name(v)),
-    ),
+    option("node", "name", "NAME", "This node's name: unique in the cluster, never changed", |c, v| {
+        put(&mut c.node.name, name(v))
+    }),
+    option("node", "data_dir", "DIR", "The directory for all persistent data", |c, v| {
+        put(&mut c.node.data_dir, non_empty(v).map(PathBuf::from))
+    }),
+    option("cluster", "name", "NAME", "The cluster's name: nodes of another are refused", |c, v| {
+        put(&mut c.cluster.name, name(v))
+    }),
     option(
         "cluster",
         "display_name",
@@ -99,85 +76,41 @@ pub(super) static OPTIONS: &[Opt] = &[
         "The cluster's name for clients and operators; empty: cluster.name",
         |c, v| put(&mut c.cluster.display_name, v.text().map(str::to_owned)),
     ),
-    option(
-        "cluster",
-        "target_size",
-        "N",
-        "Definitions are imported when so many nodes have joined",
-        |c, v| put(&mut c.cluster.target_size, number(v, 0..=COUNT_MAX)),
-    ),
-    option(
-        "cluster",
-        "listen",
-        "HOST:PORT",
-        "Where other nodes and warrenctl connect",
-        |c, v| put(&mut c.cluster.listen, v.text().and_then(str::parse)),
-    ),
+    option("cluster", "target_size", "N", "Definitions are imported when so many nodes have joined", |c, v| {
+        put(&mut c.cluster.target_size, number(v, 0..=COUNT_MAX))
+    }),
+    option("cluster", "listen", "HOST:PORT", "Where other nodes and warrenctl connect", |c, v| {
+        put(&mut c.cluster.listen, v.text().and_then(str::parse))
+    }),
     option(
         "cluster",
         "seeds",
         "NAME=HOST:PORT,...",
         "All nodes, including this one; empty: a single-node cluster",
-        |c, v| {
-            put(
-                &mut c.cluster.seeds,
-                v.list()
-                    .and_then(|items| items.iter().map(|item| item.parse()).collect()),
-            )
-        },
+        |c, v| put(&mut c.cluster.seeds, v.list().and_then(|items| items.iter().map(|item| item.parse()).collect())),
     ),
-    option(
-        "cluster",
-        "join",
-        "true|false",
-        "A new node joins the cluster of the other seeds",
-        |c, v| put(&mut c.cluster.join, v.boolean()),
-    ),
-    hidden(option(
-        "cluster",
-        "secret",
-        "TEXT",
-        "The shared secret that authenticates nodes and warrenctl",
-        |c, v| put(&mut c.cluster.secret, v.text().map(Secret::new)),
-    )),
-    option(
-        "cluster",
-        "secret_file",
-        "FILE",
-        "The file that holds the secret",
-        |c, v| put(&mut c.cluster.secret_file, path(v)),
-    ),
-    option(
-        "cluster",
-        "tls_cert_file",
-        "FILE",
-        "The certificate that nodes and warrenctl show each other",
-        |c, v| put(&mut c.cluster.tls_cert_file, path(v)),
-    ),
-    option("cluster", "tls_key_file", "FILE", "Its private key", |c, v| {
-        put(&mut c.cluster.tls_key_file, path(v))
+    option("cluster", "join", "true|false", "A new node joins the cluster of the other seeds", |c, v| {
+        put(&mut c.cluster.join, v.boolean())
     }),
-    option(
-        "cluster",
-        "tls_ca_file",
-        "FILE",
-        "The CA certificates that nodes and warrenctl trust",
-        |c, v| put(&mut c.cluster.tls_ca_file, path(v)),
-    ),
-    option(
-        "cluster",
-        "silence_ms",
-        "MS",
-        "A node not heard from for this long is down",
-        |c, v| put(&mut c.cluster.silence_ms, number(v, 200..=60_000)),
-    ),
-    option(
-        "cluster",
-        "group_size",
-        "N",
-        "Replicas of a new durable queue",
-        |c, v| put(&mut c.cluster.group_size, number(v, 1..=7)),
-    ),
+    hidden(option("cluster", "secret", "TEXT", "The shared secret that authenticates nodes and warrenctl", |c, v| {
+        put(&mut c.cluster.secret, v.text().map(Secret::new))
+    })),
+    option("cluster", "secret_file", "FILE", "The file that holds the secret", |c, v| {
+        put(&mut c.cluster.secret_file, path(v))
+    }),
+    option("cluster", "tls_cert_file", "FILE", "The certificate that nodes and warrenctl show each other", |c, v| {
+        put(&mut c.cluster.tls_cert_file, path(v))
+    }),
+    option("cluster", "tls_key_file", "FILE", "Its private key", |c, v| put(&mut c.cluster.tls_key_file, path(v))),
+    option("cluster", "tls_ca_file", "FILE", "The CA certificates that nodes and warrenctl trust", |c, v| {
+        put(&mut c.cluster.tls_ca_file, path(v))
+    }),
+    option("cluster", "silence_ms", "MS", "A node not heard from for this long is down", |c, v| {
+        put(&mut c.cluster.silence_ms, number(v, 200..=60_000))
+    }),
+    option("cluster", "group_size", "N", "Replicas of a new durable queue", |c, v| {
+        put(&mut c.cluster.group_size, number(v, 1..=7))
+    }),
     option(
         "cluster",
         "queue_leader_locator",
@@ -220,66 +153,36 @@ pub(super) static OPTIONS: &[Opt] = &[
     option("cluster", "exchanges_max", "N", "The same for exchanges", |c, v| {
         put(&mut c.cluster.exchanges_max, number(v, 0..=COUNT_MAX))
     }),
-    option(
-        "cluster",
-        "vhosts_max",
-        "N",
-        "The same for virtual hosts, through this node",
-        |c, v| put(&mut c.cluster.vhosts_max, number(v, 0..=COUNT_MAX)),
-    ),
-    option("amqp", "listen", "HOST:PORT,...", "Where clients connect", |c, v| {
-        put(
-            &mut c.amqp.listen,
-            v.list()
-                .and_then(|items| items.iter().map(|item| item.parse()).collect()),
-        )
+    option("cluster", "vhosts_max", "N", "The same for virtual hosts, through this node", |c, v| {
+        put(&mut c.cluster.vhosts_max, number(v, 0..=COUNT_MAX))
     }),
-    option(
-        "amqp",
-        "auth_mechanisms",
-        "NAME,...",
-        "The SASL mechanisms that clients may use",
-        |c, v| {
-            let find = |name: &String| Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == name);
-            let mechanisms: Option<_> = v.list()?.iter().map(find).collect();
-            let reason = || "must be some of PLAIN, AMQPLAIN, EXTERNAL and ANONYMOUS".to_owned();
-            put(&mut c.amqp.auth_mechanisms, mechanisms.ok_or_else(reason))
-        },
-    ),
+    option("amqp", "listen", "HOST:PORT,...", "Where clients connect", |c, v| {
+        put(&mut c.amqp.listen, v.list().and_then(|items| items.iter().map(|item| item.parse()).collect()))
+    }),
+    option("amqp", "auth_mechanisms", "NAME,...", "The SASL mechanisms that clients may use", |c, v| {
+        let find = |name: &String| Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == name);
+        let mechanisms: Option<_> = v.list()?.iter().map(find).collect();
+        let reason = || "must be some of PLAIN, AMQPLAIN, EXTERNAL and ANONYMOUS".to_owned();
+        put(&mut c.amqp.auth_mechanisms, mechanisms.ok_or_else(reason))
+    }),
     option("amqp", "channel_max", "N", "Channels per connection", |c, v| {
         put(&mut c.amqp.channel_max, number(v, 1..=65_535))
     }),
     option("amqp", "frame_max", "SIZE", "The largest frame", |c, v| {
         put(&mut c.amqp.frame_max, bytes(v, 4_096..=16 << 20))
     }),
-    option(
-        "amqp",
-        "heartbeat_s",
-        "S",
-        "Heartbeat proposed to clients; 0: none",
-        |c, v| put(&mut c.amqp.heartbeat_s, number(v, 0..=65_535)),
-    ),
-    option(
-        "amqp",
-        "connections_max",
-        "N",
-        "Maximum client connections on this node",
-        |c, v| put(&mut c.amqp.connections_max, number(v, 1..=1_000_000)),
-    ),
-    option(
-        "amqp",
-        "channels_max",
-        "N",
-        "Maximum channels on this node; 0: no limit",
-        |c, v| put(&mut c.amqp.channels_max, number(v, 0..=COUNT_MAX)),
-    ),
-    option(
-        "amqp",
-        "consumers_max",
-        "N",
-        "Maximum consumers per channel; 0: no limit",
-        |c, v| put(&mut c.amqp.consumers_max, number(v, 0..=COUNT_MAX)),
-    ),
+    option("amqp", "heartbeat_s", "S", "Heartbeat proposed to clients; 0: none", |c, v| {
+        put(&mut c.amqp.heartbeat_s, number(v, 0..=65_535))
+    }),
+    option("amqp", "connections_max", "N", "Maximum client connections on this node", |c, v| {
+        put(&mut c.amqp.connections_max, number(v, 1..=1_000_000))
+    }),
+    option("amqp", "channels_max", "N", "Maximum channels on this node; 0: no limit", |c, v| {
+        put(&mut c.amqp.channels_max, number(v, 0..=COUNT_MAX))
+    }),
+    option("amqp", "consumers_max", "N", "Maximum consumers per channel; 0: no limit", |c, v| {
+        put(&mut c.amqp.consumers_max, number(v, 0..=COUNT_MAX))
+    }),
     option(
         "amqp",
         "default_queue_type",
@@ -290,20 +193,12 @@ pub(super) static OPTIONS: &[Opt] = &[
             put(&mut c.amqp.default_queue_type, kind)
         },
     ),
-    option(
-        "amqp",
-        "message_size_max",
-        "SIZE",
-        "The largest message body",
-        |c, v| put(&mut c.amqp.message_size_max, bytes(v, 1_024..=512 << 20)),
-    ),
-    option(
-        "amqp",
-        "handshake_timeout_ms",
-        "MS",
-        "Time a client has to log in",
-        |c, v| put(&mut c.amqp.handshake_timeout_ms, number(v, 100..=600_000)),
-    ),
+    option("amqp", "message_size_max", "SIZE", "The largest message body", |c, v| {
+        put(&mut c.amqp.message_size_max, bytes(v, 1_024..=512 << 20))
+    }),
+    option("amqp", "handshake_timeout_ms", "MS", "Time a client has to log in", |c, v| {
+        put(&mut c.amqp.handshake_timeout_ms, number(v, 100..=600_000))
+    }),
     option(
         "amqp",
         "consumer_timeout_ms",
@@ -311,13 +206,9 @@ pub(super) static OPTIONS: &[Opt] = &[
         "How long a consumer of a quorum queue may hold a message; 0: for ever",
         |c, v| put(&mut c.amqp.consumer_timeout_ms, number(v, 0..=315_360_000_000)),
     ),
-    option(
-        "amqp",
-        "publish_timeout_ms",
-        "MS",
-        "A publish that cannot be committed for this long is nacked",
-        |c, v| put(&mut c.amqp.publish_timeout_ms, number(v, 1_000..=3_600_000)),
-    ),
+    option("amqp", "publish_timeout_ms", "MS", "A publish that cannot be committed for this long is nacked", |c, v| {
+        put(&mut c.amqp.publish_timeout_ms, number(v, 1_000..=3_600_000))
+    }),
     option(
         "amqp",
         "proxy_protocol",
@@ -325,36 +216,14 @@ pub(super) static OPTIONS: &[Opt] = &[
         "Clients come through a proxy that announces their addresses with the PROXY protocol",
         |c, v| put(&mut c.amqp.proxy_protocol, v.boolean()),
     ),
-    option(
-        "tls",
-        "listen",
-        "HOST:PORT,...",
-        "Where clients connect with TLS; empty: disabled",
-        |c, v| {
-            put(
-                &mut c.tls.listen,
-                v.list()
-                    .and_then(|items| items.iter().map(|item| item.parse()).collect()),
-            )
-        },
-    ),
-    option(
-        "tls",
-        "cert_file",
-        "FILE",
-        "The certificate that clients see",
-        |c, v| put(&mut c.tls.cert_file, path(v)),
-    ),
-    option("tls", "key_file", "FILE", "Its private key", |c, v| {
-        put(&mut c.tls.key_file, path(v))
+    option("tls", "listen", "HOST:PORT,...", "Where clients connect with TLS; empty: disabled", |c, v| {
+        put(&mut c.tls.listen, v.list().and_then(|items| items.iter().map(|item| item.parse()).collect()))
     }),
-    option(
-        "tls",
-        "ca_file",
-        "FILE",
-        "The CA certificates that client certificates are verified against",
-        |c, v| put(&mut c.tls.ca_file, path(v)),
-    ),
+    option("tls", "cert_file", "FILE", "The certificate that clients see", |c, v| put(&mut c.tls.cert_file, path(v))),
+    option("tls", "key_file", "FILE", "Its private key", |c, v| put(&mut c.tls.key_file, path(v))),
+    option("tls", "ca_file", "FILE", "The CA certificates that client certificates are verified against", |c, v| {
+        put(&mut c.tls.ca_file, path(v))
+    }),
     option(
         "tls",
         "verify_peer",
@@ -362,13 +231,9 @@ pub(super) static OPTIONS: &[Opt] = &[
         "Whether clients are asked for a certificate, which a trusted CA must have signed",
         |c, v| put(&mut c.tls.verify_peer, v.boolean()),
     ),
-    option(
-        "tls",
-        "fail_if_no_peer_cert",
-        "true|false",
-        "Whether clients without a certificate are refused",
-        |c, v| put(&mut c.tls.fail_if_no_peer_cert, v.boolean()),
-    ),
+    option("tls", "fail_if_no_peer_cert", "true|false", "Whether clients without a certificate are refused", |c, v| {
+        put(&mut c.tls.fail_if_no_peer_cert, v.boolean())
+    }),
     option(
         "tls",
         "cert_login_from",
@@ -383,27 +248,15 @@ pub(super) static OPTIONS: &[Opt] = &[
         "The type of subject alternative name that holds the user name",
         |c, v| put(&mut c.tls.cert_name.san_type, v.text().and_then(str::parse)),
     ),
-    option(
-        "tls",
-        "cert_login_san_index",
-        "N",
-        "Which one of that type, from 0",
-        |c, v| put(&mut c.tls.cert_name.san_index, number(v, 0..=1000)),
-    ),
-    option(
-        "management",
-        "listen",
-        "HOST:PORT,...",
-        "Where the HTTP API is served; empty: disabled",
-        |c, v| put(&mut c.management.listen, addresses(v)),
-    ),
-    option(
-        "management",
-        "tls_listen",
-        "HOST:PORT,...",
-        "The same with TLS",
-        |c, v| put(&mut c.management.tls_listen, addresses(v)),
-    ),
+    option("tls", "cert_login_san_index", "N", "Which one of that type, from 0", |c, v| {
+        put(&mut c.tls.cert_name.san_index, number(v, 0..=1000))
+    }),
+    option("management", "listen", "HOST:PORT,...", "Where the HTTP API is served; empty: disabled", |c, v| {
+        put(&mut c.management.listen, addresses(v))
+    }),
+    option("management", "tls_listen", "HOST:PORT,...", "The same with TLS", |c, v| {
+        put(&mut c.management.tls_listen, addresses(v))
+    }),
     option(
         "management",
         "path_prefix",
@@ -418,20 +271,12 @@ pub(super) static OPTIONS: &[Opt] = &[
         "Requests come through a proxy that announces their addresses with the PROXY protocol",
         |c, v| put(&mut c.management.proxy_protocol, v.boolean()),
     ),
-    option(
-        "prometheus",
-        "listen",
-        "HOST:PORT,...",
-        "Where metrics are served; empty: disabled",
-        |c, v| put(&mut c.prometheus.listen, addresses(v)),
-    ),
-    option(
-        "prometheus",
-        "tls_listen",
-        "HOST:PORT,...",
-        "The same with TLS",
-        |c, v| put(&mut c.prometheus.tls_listen, addresses(v)),
-    ),
+    option("prometheus", "listen", "HOST:PORT,...", "Where metrics are served; empty: disabled", |c, v| {
+        put(&mut c.prometheus.listen, addresses(v))
+    }),
+    option("prometheus", "tls_listen", "HOST:PORT,...", "The same with TLS", |c, v| {
+        put(&mut c.prometheus.tls_listen, addresses(v))
+    }),
     option(
         "prometheus",
         "return_per_object_metrics",
@@ -439,72 +284,36 @@ pub(super) static OPTIONS: &[Opt] = &[
         "Whether /metrics has each queue and connection, and not their sums",
         |c, v| put(&mut c.prometheus.return_per_object_metrics, v.boolean()),
     ),
-    option(
-        "users",
-        "default_user",
-        "NAME",
-        "The administrator that the first start creates",
-        |c, v| put(&mut c.users.default_user, non_empty(v)),
-    ),
+    option("users", "default_user", "NAME", "The administrator that the first start creates", |c, v| {
+        put(&mut c.users.default_user, non_empty(v))
+    }),
     hidden(option("users", "default_pass", "TEXT", "Its password", |c, v| {
         put(&mut c.users.default_pass, non_empty(v).map(|text| Secret::new(&text)))
     })),
-    option(
-        "users",
-        "default_vhost",
-        "NAME",
-        "The vhost that the first start creates",
-        |c, v| put(&mut c.users.default_vhost, non_empty(v)),
-    ),
-    option(
-        "users",
-        "default_configure",
-        "REGEX",
-        "What the default user may configure in that vhost",
-        |c, v| put(&mut c.users.default_permissions[0], permission(v)),
-    ),
-    option(
-        "users",
-        "default_write",
-        "REGEX",
-        "What the default user may write in that vhost",
-        |c, v| put(&mut c.users.default_permissions[1], permission(v)),
-    ),
-    option(
-        "users",
-        "default_read",
-        "REGEX",
-        "What the default user may read in that vhost",
-        |c, v| put(&mut c.users.default_permissions[2], permission(v)),
-    ),
-    option(
-        "users",
-        "password_hashing",
-        "argon2id|sha256|sha512",
-        "How new passwords are hashed",
-        |c, v| put(&mut c.users.password_hashing, v.text().and_then(str::parse)),
-    ),
-    option(
-        "users",
-        "loopback_users",
-        "NAME,...",
-        "Users who may only connect from this machine",
-        |c, v| put(&mut c.users.loopback_users, v.list()),
-    ),
-    option(
-        "users",
-        "anonymous_login_user",
-        "NAME",
-        "The user for ANONYMOUS logins; empty: disabled",
-        |c, v| put(&mut c.users.anonymous_login_user, v.text().map(str::to_owned)),
-    ),
-    hidden(option(
-        "users",
-        "anonymous_login_pass",
-        "TEXT",
-        "That user's password",
-        |c, v| put(&mut c.users.anonymous_login_pass, v.text().map(Secret::new)),
-    )),
+    option("users", "default_vhost", "NAME", "The vhost that the first start creates", |c, v| {
+        put(&mut c.users.default_vhost, non_empty(v))
+    }),
+    option("users", "default_configure", "REGEX", "What the default user may configure in that vhost", |c, v| {
+        put(&mut c.users.default_permissions[0], permission(v))
+    }),
+    option("users", "default_write", "REGEX", "What the default user may write in that vhost", |c, v| {
+        put(&mut c.users.default_permissions[1], permission(v))
+    }),
+    option("users", "default_read", "REGEX", "What the default user may read in that vhost", |c, v| {
+        put(&mut c.users.default_permissions[2], permission(v))
+    }),
+    option("users", "password_hashing", "argon2id|sha256|sha512", "How new passwords are hashed", |c, v| {
+        put(&mut c.users.password_hashing, v.text().and_then(str::parse))
+    }),
+    option("users", "loopback_users", "NAME,...", "Users who may only connect from this machine", |c, v| {
+        put(&mut c.users.loopback_users, v.list())
+    }),
+    option("users", "anonymous_login_user", "NAME", "The user for ANONYMOUS logins; empty: disabled", |c, v| {
+        put(&mut c.users.anonymous_login_user, v.text().map(str::to_owned))
+    }),
+    hidden(option("users", "anonymous_login_pass", "TEXT", "That user's password", |c, v| {
+        put(&mut c.users.anonymous_login_pass, v.text().map(Secret::new))
+    })),
     option(
         "definitions",
         "path",
@@ -556,38 +365,24 @@ pub(super) static OPTIONS: &[Opt] = &[
             put(&mut c.limits.memory_high_watermark, watermark)
         },
     ),
-    option(
-        "limits",
-        "disk_free_limit",
-        "SIZE",
-        "Free disk space below which publishers are blocked",
-        |c, v| put(&mut c.limits.disk_free_limit, bytes(v, 0..=i64::MAX)),
-    ),
-    option(
-        "log",
-        "filter",
-        "DIRECTIVES",
-        "What is logged: info, or warn,warren_cluster=debug",
-        |c, v| {
-            put(
-                &mut c.log.filter,
-                non_empty(v).and_then(|text| match EnvFilter::try_new(&text) {
-                    Ok(_) => Ok(text),
-                    Err(error) => Err(error.to_string()),
-                }),
-            )
-        },
-    ),
+    option("limits", "disk_free_limit", "SIZE", "Free disk space below which publishers are blocked", |c, v| {
+        put(&mut c.limits.disk_free_limit, bytes(v, 0..=i64::MAX))
+    }),
+    option("log", "filter", "DIRECTIVES", "What is logged: info, or warn,warren_cluster=debug", |c, v| {
+        put(
+            &mut c.log.filter,
+            non_empty(v).and_then(|text| match EnvFilter::try_new(&text) {
+                Ok(_) => Ok(text),
+                Err(error) => Err(error.to_string()),
+            }),
+        )
+    }),
     option("log", "format", "text|json", "How it is logged", |c, v| {
         put(&mut c.log.format, v.text().and_then(str::parse))
     }),
-    option(
-        "runtime",
-        "workers",
-        "N",
-        "Threads that run actors; 0: one per processor",
-        |c, v| put(&mut c.runtime.workers, number(v, 0..=256)),
-    ),
+    option("runtime", "workers", "N", "Threads that run actors; 0: one per processor", |c, v| {
+        put(&mut c.runtime.workers, number(v, 0..=256))
+    }),
     option(
         "rabbitmq",
         "config_dir",
@@ -595,33 +390,19 @@ pub(super) static OPTIONS: &[Opt] = &[
         "Read RabbitMQ's configuration from there, and take its defaults and its variables",
         |c, v| put(&mut c.rabbitmq.config_dir, path(v)),
     ),
-    option(
-        "rabbitmq",
-        "home",
-        "DIR",
-        "With config_dir: where the cookie and the data are",
-        |c, v| put(&mut c.rabbitmq.home, non_empty(v).map(PathBuf::from)),
-    ),
+    option("rabbitmq", "home", "DIR", "With config_dir: where the cookie and the data are", |c, v| {
+        put(&mut c.rabbitmq.home, non_empty(v).map(PathBuf::from))
+    }),
 ];
 
 /// The option with this key. The error lists the valid alternatives.
 pub(super) fn find(section: &str, name: &str) -> Result<&'static Opt, String> {
-    if let Some(found) = OPTIONS
-        .iter()
-        .find(|option| option.section == section && option.name == name)
-    {
+    if let Some(found) = OPTIONS.iter().find(|option| option.section == section && option.name == name) {
         return Ok(found);
     }
-    let siblings: Vec<&str> = OPTIONS
-        .iter()
-        .filter(|option| option.section == section)
-        .map(|option| option.name)
-        .collect();
-    Err(if siblings.is_empty() {
-        sections()
-    } else {
-        format!("[{section}] has {}", siblings.join(", "))
-    })
+    let siblings: Vec<&str> =
+        OPTIONS.iter().filter(|option| option.section == section).map(|option| option.name).collect();
+    Err(if siblings.is_empty() { sections() } else { format!("[{section}] has {}", siblings.join(", ")) })
 }
 
 /// Lists the valid sections, for error messages.

@@ -12,18 +12,9 @@ pub const FILE: &str = "enabled_plugins";
 /// Name and description of each built-in plugin, sorted by name.
 pub const BUILT_IN: [(&str, &str); 24] = [
     ("rabbitmq_amqp1_0", "AMQP 1.0"),
-    (
-        "rabbitmq_auth_mechanism_ssl",
-        "Login by a client's certificate (EXTERNAL)",
-    ),
-    (
-        "rabbitmq_consistent_hash_exchange",
-        "Exchanges of type x-consistent-hash",
-    ),
-    (
-        "rabbitmq_delayed_message_exchange",
-        "Exchanges of type x-delayed-message",
-    ),
+    ("rabbitmq_auth_mechanism_ssl", "Login by a client's certificate (EXTERNAL)"),
+    ("rabbitmq_consistent_hash_exchange", "Exchanges of type x-consistent-hash"),
+    ("rabbitmq_delayed_message_exchange", "Exchanges of type x-delayed-message"),
     ("rabbitmq_exchange_federation", "Federated exchanges"),
     ("rabbitmq_federation", "Federation"),
     ("rabbitmq_federation_common", "Upstreams of federation"),
@@ -34,10 +25,7 @@ pub const BUILT_IN: [(&str, &str); 24] = [
     ("rabbitmq_management_agent", "Management of this node"),
     ("rabbitmq_message_deduplication", "De-duplication of messages in queues"),
     ("rabbitmq_peer_discovery_common", "Peer discovery"),
-    (
-        "rabbitmq_peer_discovery_k8s",
-        "Peer discovery among the pods of a StatefulSet",
-    ),
+    ("rabbitmq_peer_discovery_k8s", "Peer discovery among the pods of a StatefulSet"),
     ("rabbitmq_prometheus", "Metrics"),
     ("rabbitmq_queue_federation", "Federated queues"),
     ("rabbitmq_random_exchange", "Exchanges of type x-random"),

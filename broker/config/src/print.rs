@@ -36,11 +36,8 @@ pub(super) fn toml(settings: &[Setting], notes: &[Note], shows_secrets: bool) ->
 /// The setting's value in TOML. Text from a variable or a flag gets the first type that the option accepts.
 fn value(setting: &Setting) -> toml::Value {
     let given = &setting.value;
-    let typed = [
-        given.integer().map(Value::Integer),
-        given.boolean().map(Value::Boolean),
-        given.loose_text().map(Value::Text),
-    ];
+    let typed =
+        [given.integer().map(Value::Integer), given.boolean().map(Value::Boolean), given.loose_text().map(Value::Text)];
     let is_accepted = |value: &Value| (setting.option.set)(&mut Config::default(), value).is_ok();
     match typed.into_iter().flatten().find(is_accepted) {
         Some(Value::Integer(number)) => number.into(),

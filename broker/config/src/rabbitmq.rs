@@ -110,9 +110,6 @@ fn note_missing_plugins(config_dir: &Path, variables: &mut Variables<'_>, out: &
     let path = named.map_or_else(|| config_dir.join(plugins::FILE), |entry| entry.value.into());
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     for name in plugins::listed(&text).iter().filter(|name| !plugins::is_built_in(name)) {
-        out.error(format!(
-            "{}: Warren has no plugin {name}, so what needs it will not work",
-            path.display()
-        ));
+        out.error(format!("{}: Warren has no plugin {name}, so what needs it will not work", path.display()));
     }
 }

@@ -22,13 +22,8 @@ const RABBITMQ_VARIABLES: [(&str, &str, &str); 4] = [
 ];
 
 /// Variables of our scripts. They are not options, but processes started by the scripts inherit them.
-const SCRIPT_VARIABLES: [&str; 5] = [
-    "WARREN_CLUSTER_DIR",
-    "WARREN_CLUSTER_BASE",
-    "WARREN_AMQP_BASE",
-    "WARREN_HTTP_BASE",
-    "WARREN_TLS_BASE",
-];
+const SCRIPT_VARIABLES: [&str; 5] =
+    ["WARREN_CLUSTER_DIR", "WARREN_CLUSTER_BASE", "WARREN_AMQP_BASE", "WARREN_HTTP_BASE", "WARREN_TLS_BASE"];
 
 pub(super) struct Setting {
     pub(super) option: &'static Opt,
@@ -92,12 +87,9 @@ impl Value {
     pub(super) fn list(&self) -> Result<Vec<String>, String> {
         match self {
             Self::List(items) => Ok(items.clone()),
-            Self::Untyped(text) => Ok(text
-                .split(',')
-                .map(str::trim)
-                .filter(|item| !item.is_empty())
-                .map(str::to_owned)
-                .collect()),
+            Self::Untyped(text) => {
+                Ok(text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect())
+            }
             Self::Integer(_) | Self::Fraction(_) | Self::Text(_) | Self::Boolean(_) | Self::Other(_) => {
                 Err("must be a list of texts: [\"..\", \"..\"]".into())
             }
@@ -121,10 +113,7 @@ impl fmt::Display for Value {
 /// The settings of a file, in its order.
 pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
     let line_at = |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-    let origin = |offset| Origin::File {
-        path: path.to_owned(),
-        line: line_at(offset),
-    };
+    let origin = |offset| Origin::File { path: path.to_owned(), line: line_at(offset) };
     let document = DeTable::parse(text).map_err(|error| Error::Syntax {
         path: path.to_owned(),
         line: line_at(error.span().map_or(0, |span| span.start)),
@@ -136,22 +125,11 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
         let at = section.span().start;
         let DeValue::Table(table) = body.get_ref() else {
             let key = section.get_ref().to_string();
-            return Err(Error::Unknown {
-                origin: origin(at),
-                key,
-                known: options::sections(),
-            });
+            return Err(Error::Unknown { origin: origin(at), key, known: options::sections() });
         };
-        if !OPTIONS
-            .iter()
-            .any(|option| option.section == section.get_ref().as_ref())
-        {
+        if !OPTIONS.iter().any(|option| option.section == section.get_ref().as_ref()) {
             let key = format!("[{}]", section.get_ref());
-            return Err(Error::Unknown {
-                origin: origin(at),
-                key,
-                known: options::sections(),
-            });
+            return Err(Error::Unknown { origin: origin(at), key, known: options::sections() });
         }
         for (name, given) in table {
             let (at, value) = (name.span().start, value(given.get_ref()));
@@ -160,14 +138,7 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
                 key: format!("{}.{}", section.get_ref(), name.get_ref()),
                 known,
             })?;
-            settings.push((
-                at,
-                Setting {
-                    option,
-                    value,
-                    origin: origin(at),
-                },
-            ));
+            settings.push((at, Setting { option, value, origin: origin(at) }));
         }
     }
     settings.sort_by_key(|(at, _)| *at);
@@ -203,21 +174,13 @@ fn value(given: &DeValue<'_>) -> Value {
 }
 
 fn setting(option: &'static Opt, variable: &str, text: &str) -> Setting {
-    Setting {
-        option,
-        value: Value::Untyped(text.to_owned()),
-        origin: Origin::Variable(variable.to_owned()),
-    }
+    Setting { option, value: Value::Untyped(text.to_owned()), origin: Origin::Variable(variable.to_owned()) }
 }
 
 /// The settings of [`RABBITMQ_VARIABLES`]. They override the file; our own variables override them.
 pub(super) fn rabbitmq_variables(env: &BTreeMap<String, String>) -> impl Iterator<Item = Setting> {
     RABBITMQ_VARIABLES.into_iter().filter_map(|(variable, section, name)| {
-        Some(setting(
-            options::find(section, name).ok()?,
-            variable,
-            env.get(variable)?,
-        ))
+        Some(setting(options::find(section, name).ok()?, variable, env.get(variable)?))
     })
 }
 
@@ -229,10 +192,7 @@ pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>
         match OPTIONS.iter().find(|option| option.variable() == *variable) {
             Some(option) => settings.push(setting(option, variable, text)),
             None => {
-                let names = OPTIONS
-                    .iter()
-                    .filter(|option| option.section == section)
-                    .map(Opt::variable);
+                let names = OPTIONS.iter().filter(|option| option.section == section).map(Opt::variable);
                 return Err(Error::Unknown {
                     origin: Origin::Variable(variable.clone()),
                     key: "of this name".into(),
@@ -248,10 +208,10 @@ pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>
 /// variables, and for those that Kubernetes sets for a service named like a section.
 fn section_of(variable: &str) -> Option<&'static str> {
     let rest = variable.strip_prefix("WARREN_")?;
-    let section = OPTIONS.iter().map(|option| option.section).find(|section| {
-        rest.strip_prefix(section.to_uppercase().as_str())
-            .is_some_and(|tail| tail.starts_with('_'))
-    })?;
+    let section = OPTIONS
+        .iter()
+        .map(|option| option.section)
+        .find(|section| rest.strip_prefix(section.to_uppercase().as_str()).is_some_and(|tail| tail.starts_with('_')))?;
     let of_service = rest.ends_with("_SERVICE_HOST")
         || rest.contains("_SERVICE_PORT")
         || rest.ends_with("_PORT")
@@ -270,26 +230,18 @@ pub(super) struct Flags {
 
 /// Parses the command-line flags. `args` excludes the program's name.
 pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, Error> {
-    let mut matches = command()
-        .try_get_matches_from(args)
-        .map_err(|error| match error.kind() {
-            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Error::Help(error.to_string()),
-            _ => Error::Usage(error.to_string().trim_end().trim_start_matches("error: ").to_owned()),
-        })?;
+    let mut matches = command().try_get_matches_from(args).map_err(|error| match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Error::Help(error.to_string()),
+        _ => Error::Usage(error.to_string().trim_end().trim_start_matches("error: ").to_owned()),
+    })?;
     let mut settings = Vec::new();
     for (option, flag) in OPTIONS.iter().zip(FLAGS.iter()) {
         if let Some(text) = matches.remove_one::<String>(flag) {
-            settings.push(Setting {
-                option,
-                value: Value::Untyped(text),
-                origin: Origin::Flag(format!("--{flag}")),
-            });
+            settings.push(Setting { option, value: Value::Untyped(text), origin: Origin::Flag(format!("--{flag}")) });
         }
     }
     Ok(Flags {
-        print: matches
-            .remove_one::<String>("print-config")
-            .map(|how| how == "with-secrets"),
+        print: matches.remove_one::<String>("print-config").map(|how| how == "with-secrets"),
         config: matches.remove_one("config"),
         settings,
     })
@@ -322,10 +274,7 @@ pub fn command() -> Command {
             .help("Prints what files, variables and flags have set, RabbitMQ's included, as one warren.toml"),
     );
     for (option, flag) in OPTIONS.iter().zip(FLAGS.iter()) {
-        let arg = Arg::new(flag.as_str())
-            .long(flag.as_str())
-            .value_name(option.shape)
-            .help(option.help);
+        let arg = Arg::new(flag.as_str()).long(flag.as_str()).value_name(option.shape).help(option.help);
         command = command.arg(arg.action(ArgAction::Set).allow_negative_numbers(true));
     }
     command

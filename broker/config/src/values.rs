@@ -16,10 +16,7 @@ pub struct Address {
 
 impl Address {
     pub(super) fn loopback(port: u16) -> Self {
-        Self {
-            host: "127.0.0.1".into(),
-            port,
-        }
+        Self { host: "127.0.0.1".into(), port }
     }
 
     /// The host, without the brackets of an IPv6 address.
@@ -34,9 +31,7 @@ impl Address {
     /// Resolves the address with the system's resolver.
     pub fn resolve(&self) -> anyhow::Result<SocketAddr> {
         let text = self.to_string();
-        let mut found = text
-            .to_socket_addrs()
-            .with_context(|| format!("the address {text} cannot be looked up"))?;
+        let mut found = text.to_socket_addrs().with_context(|| format!("the address {text} cannot be looked up"))?;
         found.next().with_context(|| format!("the address {text} is unknown"))
     }
 
@@ -81,10 +76,7 @@ impl FromStr for Address {
         if host.is_empty() || host.len() > 253 || bare_v6 || !host.chars().all(legal) {
             return Err(wrong());
         }
-        Ok(Self {
-            host: host.to_owned(),
-            port,
-        })
+        Ok(Self { host: host.to_owned(), port })
     }
 }
 
@@ -99,14 +91,9 @@ impl FromStr for Member {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, address) = text
-            .split_once('=')
-            .ok_or_else(|| format!("{text} is not NAME=HOST:PORT"))?;
+        let (name, address) = text.split_once('=').ok_or_else(|| format!("{text} is not NAME=HOST:PORT"))?;
         check_name(name)?;
-        Ok(Self {
-            name: name.to_owned(),
-            address: address.parse()?,
-        })
+        Ok(Self { name: name.to_owned(), address: address.parse()? })
     }
 }
 
@@ -194,11 +181,7 @@ pub(super) fn watermark(text: &str) -> Result<Watermark, String> {
     }
     let part = text.parse::<f64>().ok().filter(|part| (0.0..=1.0).contains(part));
     let part = part.ok_or("must be a part from 0.0 to 1.0, or a size such as 2GiB")?;
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "at most a thousand"
-    )]
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most a thousand")]
     Ok(Watermark::Part((part * 1_000.0).round() as u16))
 }
 

@@ -128,10 +128,7 @@ impl PasswordHash {
         let salt = &salt[..algorithm.salt_len()];
         let mut salted = salt.to_vec();
         salted.extend_from_slice(&algorithm.digest(salt, password));
-        Self {
-            algorithm,
-            salted: salted.into(),
-        }
+        Self { algorithm, salted: salted.into() }
     }
 
     /// Builds a hash from its stored salt and digest; `None` if the length is wrong for the algorithm.
@@ -153,16 +150,12 @@ impl PasswordHash {
             Some(algorithm) => std::slice::from_ref(algorithm),
             None => &Algorithm::ALL,
         };
-        Ok(candidates
-            .iter()
-            .find_map(|algorithm| Self::from_bytes(*algorithm, salted.clone())))
+        Ok(candidates.iter().find_map(|algorithm| Self::from_bytes(*algorithm, salted.clone())))
     }
 
     /// Parses a base64 hash, inferring the algorithm from its length.
     pub fn of_any_algorithm(text: &str) -> Option<Self> {
-        Algorithm::ALL
-            .into_iter()
-            .find_map(|algorithm| Self::from_base64(algorithm, text))
+        Algorithm::ALL.into_iter().find_map(|algorithm| Self::from_base64(algorithm, text))
     }
 
     pub fn algorithm(&self) -> Algorithm {
@@ -200,10 +193,7 @@ pub struct LoginAttempt {
 
 impl std::fmt::Debug for LoginAttempt {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LoginAttempt")
-            .field("peer", &self.peer)
-            .field("user", &self.user)
-            .finish_non_exhaustive()
+        f.debug_struct("LoginAttempt").field("peer", &self.peer).field("user", &self.user).finish_non_exhaustive()
     }
 }
 
@@ -309,9 +299,7 @@ pub struct Credentials {
 
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Credentials")
-            .field("user", &self.user)
-            .finish_non_exhaustive()
+        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
@@ -338,10 +326,7 @@ impl Credentials {
         if !authzid.is_empty() || password.contains(&0) {
             return None;
         }
-        Some(Self {
-            user: std::str::from_utf8(user).ok()?.to_owned(),
-            password: Bytes::copy_from_slice(password),
-        })
+        Some(Self { user: std::str::from_utf8(user).ok()?.to_owned(), password: Bytes::copy_from_slice(password) })
     }
 
     /// Parses an AMQPLAIN response: a field table without its length prefix, with the fields LOGIN and PASSWORD.
@@ -352,10 +337,7 @@ impl Credentials {
             _ => None,
         };
         let user = std::str::from_utf8(text("LOGIN")?).ok()?.to_owned();
-        Some(Self {
-            user,
-            password: Bytes::copy_from_slice(text("PASSWORD")?),
-        })
+        Some(Self { user, password: Bytes::copy_from_slice(text("PASSWORD")?) })
     }
 }
 

@@ -130,8 +130,7 @@ const HISTORY_NO_STORE: &str = "x-recent-history-no-store";
 /// The number of messages that a recent-history exchange with these arguments stores.
 pub fn history_len(arguments: &Table) -> u64 {
     let len = arguments.get(HISTORY_LEN).and_then(Value::as_i64);
-    len.and_then(|len| u64::try_from(len).ok())
-        .unwrap_or(HISTORY_LEN_DEFAULT)
+    len.and_then(|len| u64::try_from(len).ok()).unwrap_or(HISTORY_LEN_DEFAULT)
 }
 
 /// The argument with the type whose routing rules a delayed exchange uses.
@@ -146,10 +145,7 @@ impl FromStr for Kind {
     type Err = UnknownKind;
 
     fn from_str(name: &str) -> Result<Self, UnknownKind> {
-        Self::ALL
-            .into_iter()
-            .find(|kind| kind.name() == name)
-            .ok_or(UnknownKind)
+        Self::ALL.into_iter().find(|kind| kind.name() == name).ok_or(UnknownKind)
     }
 }
 
@@ -200,10 +196,7 @@ impl<'a> RoutingInput<'a> {
     /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. An `x-delay` header
     /// that is zero or negative marks a message whose delay has passed already.
     pub fn delay_ms(&self) -> Option<u64> {
-        u64::try_from(delay_of(self.headers?)?)
-            .ok()
-            .filter(|delay| *delay > 0)
-            .map(|delay| delay.min(DELAY_MS_MAX))
+        u64::try_from(delay_of(self.headers?)?).ok().filter(|delay| *delay > 0).map(|delay| delay.min(DELAY_MS_MAX))
     }
 
     /// Whether the message must not be added to an exchange's history.
@@ -215,14 +208,7 @@ impl<'a> RoutingInput<'a> {
     #[inline]
     pub fn by_key(routing_keys: &'a [&'a str]) -> Self {
         static NOTHING: Bytes = Bytes::new();
-        Self {
-            routing_keys,
-            headers: None,
-            properties: &NOTHING,
-            draw: 0,
-            work: Work::default(),
-            node: 0,
-        }
+        Self { routing_keys, headers: None, properties: &NOTHING, draw: 0, work: Work::default(), node: 0 }
     }
 }
 
@@ -369,14 +355,14 @@ pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidAr
         Kind::FederationUpstream => federation::validate_arguments(arguments),
         Kind::ConsistentHash => hashed::validate_arguments(arguments),
         Kind::Delayed => match arguments.get(DELAYED_TYPE).and_then(Value::as_str) {
-            None => Err(InvalidArguments(format!(
-                "Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type"
-            ))),
+            None => {
+                Err(InvalidArguments(format!("Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type")))
+            }
             Some(name) => match name.parse::<Kind>() {
                 Err(UnknownKind) => Err(InvalidArguments(format!("unknown exchange type '{name}'"))),
-                Ok(kind) if kind.keeps_messages() => Err(InvalidArguments(format!(
-                    "Invalid argument, '{name}' can't be used for '{DELAYED_TYPE}'"
-                ))),
+                Ok(kind) if kind.keeps_messages() => {
+                    Err(InvalidArguments(format!("Invalid argument, '{name}' can't be used for '{DELAYED_TYPE}'")))
+                }
                 Ok(kind) => validate_arguments(kind, arguments),
             },
         },
@@ -399,9 +385,7 @@ pub fn validate_binding(kind: Kind, routing_key: &str, arguments: &Table) -> Res
         | Kind::Delayed
         | Kind::FederationUpstream => Ok(()),
         Kind::LocalRandom if routing_key.is_empty() => Ok(()),
-        Kind::LocalRandom => Err(InvalidBinding(format!(
-            "Non empty binding '{routing_key}' key not permitted"
-        ))),
+        Kind::LocalRandom => Err(InvalidBinding(format!("Non empty binding '{routing_key}' key not permitted"))),
         Kind::Topic => topic::validate(routing_key),
         Kind::Headers => headers::validate(arguments),
         Kind::JmsTopic => jms_topic::validate(arguments),

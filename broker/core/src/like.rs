@@ -52,14 +52,9 @@ impl Like {
         let skip = |at: usize| match (self.1, *text.get(at)?) {
             (Dialect::Jms, b'\n') => None,
             (Dialect::Jms, _) => Some(at + 1),
-            (Dialect::Sql, _) => Some(
-                at + 1
-                    + text[at + 1..]
-                        .iter()
-                        .take(3)
-                        .take_while(|byte| **byte >> 6 == 2)
-                        .count(),
-            ),
+            (Dialect::Sql, _) => {
+                Some(at + 1 + text[at + 1..].iter().take(3).take_while(|byte| **byte >> 6 == 2).count())
+            }
         };
         let (mut in_pattern, mut in_text) = (0, 0);
         // The positions after the latest `%` and after the bytes that it has matched. Backtracking to an earlier `%`

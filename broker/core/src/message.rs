@@ -82,9 +82,7 @@ impl<'a> Message<'a> {
         };
         if self.annotations != Annotations::default() {
             annotations::write_headers(&self.annotations, properties.headers.get_or_insert_default());
-            properties
-                .expiration
-                .take_if(|_| self.annotations.is_expiration_removed);
+            properties.expiration.take_if(|_| self.annotations.is_expiration_removed);
         }
         if let Some(delivery) = delivery {
             delivery.write_headers(properties.headers.get_or_insert_default());
@@ -100,8 +98,7 @@ impl<'a> Message<'a> {
         if stored.protocol == Protocol::Amqp091 && stored.annotations.is_empty() && delivery.is_none() {
             return Cow::Borrowed(stored.properties);
         }
-        self.encode(delivery)
-            .map_or(Cow::Borrowed(stored.properties), |encoded| Cow::Owned(encoded.into()))
+        self.encode(delivery).map_or(Cow::Borrowed(stored.properties), |encoded| Cow::Owned(encoded.into()))
     }
 
     fn encode(&self, delivery: Option<DeliveryAnnotation>) -> Option<Bytes> {
@@ -200,9 +197,7 @@ impl MessageAttributes {
 
 /// Parses the expiration property, a decimal number of milliseconds.
 pub fn expiration_ms(text: &str) -> Result<u64, Invalid> {
-    let refused = |term: String| Invalid {
-        text: format!("invalid expiration '{text}': {term}"),
-    };
+    let refused = |term: String| Invalid { text: format!("invalid expiration '{text}': {term}") };
     let sign_len = usize::from(text.starts_with(['-', '+']));
     let digits_len = text[sign_len..].bytes().take_while(u8::is_ascii_digit).count();
     if digits_len == 0 {
@@ -215,19 +210,10 @@ pub fn expiration_ms(text: &str) -> Result<u64, Invalid> {
     let is_negative = number.starts_with('-');
     let value = number.parse::<i128>();
     let fits = |value: &i128| (0..=EXPIRATION_MS_MAX).contains(value);
-    match value
-        .as_ref()
-        .ok()
-        .filter(|value| fits(value))
-        .map(|value| u64::try_from(*value))
-    {
+    match value.as_ref().ok().filter(|value| fits(value)).map(|value| u64::try_from(*value)) {
         Some(Ok(value)) => Ok(value),
         _ => {
-            let why = if is_negative {
-                "value_negative"
-            } else {
-                "value_too_large"
-            };
+            let why = if is_negative { "value_negative" } else { "value_too_large" };
             let value = value.map_or_else(|_| number.to_owned(), |value| value.to_string());
             Err(refused(format!("{{{why},{value}}}")))
         }
@@ -275,10 +261,7 @@ pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copie
     for name in ["CC", "BCC"] {
         let Some(value) = table.get(name) else { continue };
         let Some(keys) = value.as_array() else {
-            let text = format!(
-                "invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}",
-                value.type_name()
-            );
+            let text = format!("invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}", value.type_name());
             return Err(Invalid { text });
         };
         // Entries that are not strings are ignored.
@@ -299,11 +282,7 @@ pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copie
         Some(_) => with_headers(properties, Some(&table), true)?,
         None => properties.clone(),
     };
-    Ok(Some(Copies {
-        routing_keys,
-        bcc,
-        properties,
-    }))
+    Ok(Some(Copies { routing_keys, bcc, properties }))
 }
 
 /// The header with the deduplication key, for queues that deduplicate.
@@ -316,18 +295,13 @@ pub(crate) fn may_have_deduplication_key(properties: &[u8]) -> bool {
 
 #[inline]
 fn may_have(properties: &[u8], header: &str) -> bool {
-    properties
-        .windows(header.len())
-        .any(|window| window == header.as_bytes())
+    properties.windows(header.len()).any(|window| window == header.as_bytes())
 }
 
 /// A digest of the deduplication key in a publish payload; 0 if it has none. The same in every build. Equal numbers
 /// have the same digest, whatever their integer type.
 pub(crate) fn deduplication_key(payload: &[u8]) -> u128 {
-    let Some(value) = Message::read(payload)
-        .ok()
-        .and_then(|message| message.header(DEDUPLICATION))
-    else {
+    let Some(value) = Message::read(payload).ok().and_then(|message| message.header(DEDUPLICATION)) else {
         return 0;
     };
     let digest = match (value.as_i64(), value.as_str()) {

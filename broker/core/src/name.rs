@@ -121,9 +121,9 @@ names! {
 
 /// Derives a node's id from its name with FNV-1a; never 0. Every node and every build must compute the same id.
 pub fn node_id(name: &str) -> warren_proto::NodeId {
-    let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    });
+    let hash = name
+        .bytes()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
     hash.max(1)
 }
 

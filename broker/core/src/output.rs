@@ -75,11 +75,7 @@ impl Output {
     pub fn chunks<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let tail = Some(&self.tail[..]).filter(|tail| !tail.is_empty());
         let waiting = self.chunks.iter().map(|chunk| &chunk[..]).chain(tail);
-        slices
-            .iter_mut()
-            .zip(waiting)
-            .map(|(slice, chunk)| *slice = IoSlice::new(chunk))
-            .count()
+        slices.iter_mut().zip(waiting).map(|(slice, chunk)| *slice = IoSlice::new(chunk)).count()
     }
 
     /// Drops `written` bytes off the front. Panics if fewer are buffered.

@@ -53,10 +53,7 @@ impl From<pcre2::Error> for Invalid {
     fn from(error: pcre2::Error) -> Self {
         let text = error.to_string();
         let reason = text.rsplit_once(": ").map_or(text.as_str(), |(_, reason)| reason);
-        Self {
-            reason: reason.to_owned(),
-            offset: error.offset().unwrap_or(0),
-        }
+        Self { reason: reason.to_owned(), offset: error.offset().unwrap_or(0) }
     }
 }
 
@@ -79,18 +76,14 @@ impl Pattern {
 
     /// Whether the expression matches anywhere in `name`.
     pub fn matches(&self, name: &str) -> bool {
-        self.0
-            .as_ref()
-            .is_none_or(|limited| limited.run(LAST, name) == Some(true))
+        self.0.as_ref().is_none_or(|limited| limited.run(LAST, name) == Some(true))
     }
 
     /// Like [`Pattern::matches`], for an expression that is not trusted. Also returns the cost in steps, rounded up.
     /// `None` if that would be more than `steps_max`.
     pub fn try_match(&self, name: &str, steps_max: usize) -> Option<(bool, usize)> {
         let Some(limited) = &self.0 else { return Some((true, 1)) };
-        let costs = STEP_LIMITS
-            .iter()
-            .map(|steps| limited.weight.saturating_mul(*steps as usize));
+        let costs = STEP_LIMITS.iter().map(|steps| limited.weight.saturating_mul(*steps as usize));
         let mut tiers = costs.take_while(|cost| *cost <= steps_max).enumerate();
         tiers.find_map(|(tier, cost)| Some((limited.run(tier, name)?, cost)))
     }
@@ -120,10 +113,7 @@ fn expanded_len(text: &str) -> usize {
         // Comments and spaces can stand between a group and its count.
         let follows_group = at == 0 || after_group[..at].ends_with(')') || is_spaced;
         let (counts, _) = after_group[at + 1..].split_once('}').filter(|_| follows_group)?;
-        counts
-            .split(',')
-            .filter_map(|count| count.trim().parse::<usize>().ok())
-            .max()
+        counts.split(',').filter_map(|count| count.trim().parse::<usize>().ok()).max()
     });
     repeats.fold(text.len(), |len, count| len.saturating_mul(count.max(1)))
 }
@@ -142,9 +132,7 @@ fn anchor(mut text: &str) -> String {
     }
     // A leading `.*` changes nothing but would make the steps quadratic.
     let shorter = text.strip_prefix(".*");
-    let text = shorter
-        .filter(|rest| !rest.starts_with(['?', '+', '*', '{']))
-        .unwrap_or(text);
+    let text = shorter.filter(|rest| !rest.starts_with(['?', '+', '*', '{'])).unwrap_or(text);
     let is_anchored = text.starts_with('^') && !text.contains('|');
     let skip = if is_anchored { "" } else { "(?s:.*?)" };
     // The end closes a quotation or a comment that the expression has left open.

@@ -58,14 +58,10 @@ pub(super) fn banner(check: &Diagnostic) -> Option<String> {
         }
         Diagnostic::Alarms => "Asking node {node} to report any known resource alarms ...",
         Diagnostic::CheckPortListener { port } => {
-            return Some(format!(
-                "Asking node {{node}} if there's an active listener on port {port} ..."
-            ));
+            return Some(format!("Asking node {{node}} if there's an active listener on port {port} ..."));
         }
         Diagnostic::CheckProtocolListener { protocol } => {
-            return Some(format!(
-                "Asking node {{node}} if there's an active listener for protocol {protocol} ..."
-            ));
+            return Some(format!("Asking node {{node}} if there's an active listener for protocol {protocol} ..."));
         }
         Diagnostic::CheckPortConnectivity { .. } => {
             "Testing TCP connections to all active listeners on node {node} using hostname resolution ..."
@@ -111,10 +107,7 @@ pub(super) fn works_while_stopped(check: &Diagnostic) -> bool {
 /// Evaluates the check. `check_port_connectivity` assumes that the ports are reachable; see [`unreachable`].
 pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
     let node = &row.node;
-    let ok = |text: String| CheckResult {
-        json: json!({"result": "ok"}),
-        ..good(text)
-    };
+    let ok = |text: String| CheckResult { json: json!({"result": "ok"}), ..good(text) };
     match check {
         Diagnostic::CheckRunning | Diagnostic::IsRunning => {
             let state = if row.is_running {
@@ -125,10 +118,9 @@ pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
             let text = format!("RabbitMQ on node {node} is {state}");
             match check {
                 // Unlike `check_running`, the command `is_running` succeeds even if the node is not running.
-                Diagnostic::IsRunning => CheckResult {
-                    json: json!({"result": row.is_running, "message": text}),
-                    ..good(text)
-                },
+                Diagnostic::IsRunning => {
+                    CheckResult { json: json!({"result": row.is_running, "message": text}), ..good(text) }
+                }
                 _ if row.is_running => good(text),
                 _ => bad(text),
             }
@@ -140,10 +132,7 @@ pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
                 "fully booted (check with is_running), stopped or has not started booting yet"
             };
             let text = format!("RabbitMQ on node {node} is {state}");
-            CheckResult {
-                json: json!({"result": row.is_booting, "message": text}),
-                ..good(text)
-            }
+            CheckResult { json: json!({"result": row.is_booting, "message": text}), ..good(text) }
         }
         Diagnostic::CheckAlarms if row.alarms.is_empty() => {
             ok(format!("Node {node} reported no alarms, local or clusterwide"))
@@ -160,12 +149,7 @@ pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
         }
         Diagnostic::CheckLocalAlarms => {
             let ending = format!(" on node {node}");
-            let local: Vec<String> = row
-                .alarms
-                .iter()
-                .filter(|line| line.ends_with(&ending))
-                .cloned()
-                .collect();
+            let local: Vec<String> = row.alarms.iter().filter(|line| line.ends_with(&ending)).cloned().collect();
             if local.is_empty() {
                 ok(format!("Node {node} reported no local alarms"))
             } else {
@@ -191,14 +175,8 @@ pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
                 None => "using node hostname resolution".to_owned(),
                 Some(address) => format!("using {address} for target IP address"),
             };
-            let text = format!(
-                "Successfully connected to ports {} on node {node} ({by})",
-                ports(&row.listeners)
-            );
-            CheckResult {
-                json: json!({"result": "ok", "node": node, "listeners": row.listeners}),
-                ..good(text)
-            }
+            let text = format!("Successfully connected to ports {} on node {node} ({by})", ports(&row.listeners));
+            CheckResult { json: json!({"result": "ok", "node": node, "listeners": row.listeners}), ..good(text) }
         }
         // Vhosts are part of the metadata and have no processes that could fail.
         Diagnostic::CheckVirtualHosts => ok(format!("Node {node} reported all vhosts as running")),
@@ -216,23 +194,21 @@ pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
         Diagnostic::ErlangVersion { .. } => good("Erlang/OTP (none)".to_owned()),
         Diagnostic::MemoryBreakdown { unit } => memory(row, *unit),
         Diagnostic::LogLocation { .. } => good(row.log_files.join("\n")),
-        Diagnostic::CheckIfMetadataStoreIsInitialized if row.is_running => good(format!(
-            "Metadata store on node {node} has completed its initialization"
-        )),
-        Diagnostic::CheckIfMetadataStoreIsInitialized => bad(format!(
-            "Metadata store on node {node} has not yet finished initializing"
-        )),
+        Diagnostic::CheckIfMetadataStoreIsInitialized if row.is_running => {
+            good(format!("Metadata store on node {node} has completed its initialization"))
+        }
+        Diagnostic::CheckIfMetadataStoreIsInitialized => {
+            bad(format!("Metadata store on node {node} has not yet finished initializing"))
+        }
         Diagnostic::HasReachedTargetClusterSize if row.away.is_empty() => {
             ok(format!("Target cluster size has been reached on node {node}"))
         }
-        Diagnostic::HasReachedTargetClusterSize => bad(format!(
-            "These nodes of the cluster of {node} do not run: {}",
-            row.away.join(", ")
-        )),
-        Diagnostic::CheckIfNodeIsMirrorSyncCritical => CheckResult {
-            json: json!({"result": "ok"}),
-            ..good("ok".to_owned())
-        },
+        Diagnostic::HasReachedTargetClusterSize => {
+            bad(format!("These nodes of the cluster of {node} do not run: {}", row.away.join(", ")))
+        }
+        Diagnostic::CheckIfNodeIsMirrorSyncCritical => {
+            CheckResult { json: json!({"result": "ok"}), ..good("ok".to_owned()) }
+        }
         Diagnostic::CheckIfClusterHasClassicQueueMirroringPolicy => {
             ok("Cluster reported no policies that enable classic queue mirroring".to_owned())
         }
@@ -248,11 +224,7 @@ pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
 
 /// The result of `check_port_connectivity` if these addresses are not reachable.
 pub(super) fn unreachable(row: &StatusRow, ports: &[String]) -> CheckResult {
-    bad(format!(
-        "Connection to ports of the following listeners on node {} failed: {}",
-        row.node,
-        ports.join(", ")
-    ))
+    bad(format!("Connection to ports of the following listeners on node {} failed: {}", row.node, ports.join(", ")))
 }
 
 fn alarms(row: &StatusRow, lines: &[String], is_healthy: bool) -> CheckResult {
@@ -271,16 +243,9 @@ fn protocol_listener(wanted: &str, row: &StatusRow) -> CheckResult {
     let node = &row.node;
     if row.listeners.iter().any(|listener| listener.protocol == wanted) {
         let text = format!("A listener for protocol {wanted} is running on node {node}.");
-        return CheckResult {
-            json: json!({"result": "ok", "node": node, "protocol": wanted}),
-            ..good(text)
-        };
+        return CheckResult { json: json!({"result": "ok", "node": node, "protocol": wanted}), ..good(text) };
     }
-    let mut protocols: Vec<&str> = row
-        .listeners
-        .iter()
-        .map(|listener| listener.protocol.as_str())
-        .collect();
+    let mut protocols: Vec<&str> = row.listeners.iter().map(|listener| listener.protocol.as_str()).collect();
     protocols.sort_unstable();
     protocols.dedup();
     bad(format!(
@@ -301,19 +266,11 @@ fn memory(row: &StatusRow, unit: ByteUnit) -> CheckResult {
     let (mut lines, mut json) = (Vec::new(), serde_json::Map::new());
     for part in &row.memory_parts {
         let percentage = (part.bytes as f64 * 10_000.0 / row.memory_used.max(1) as f64).round() / 100.0;
-        let budget = part
-            .budget
-            .map(|bytes| format!(", budget {}", report::format_bytes(bytes, unit)));
+        let budget = part.budget.map(|bytes| format!(", budget {}", report::format_bytes(bytes, unit)));
         let (name, amount) = (&part.name, report::format_bytes(part.bytes, unit));
-        lines.push(format!(
-            "{name}: {amount} ({percentage:?}%){}",
-            budget.unwrap_or_default()
-        ));
+        lines.push(format!("{name}: {amount} ({percentage:?}%){}", budget.unwrap_or_default()));
         let fields = json!({"bytes": part.bytes, "percentage": percentage, "budget": part.budget});
         json.insert(name.clone(), fields);
     }
-    CheckResult {
-        json: json.into(),
-        ..good(lines.join("\n"))
-    }
+    CheckResult { json: json.into(), ..good(lines.join("\n")) }
 }

@@ -72,11 +72,7 @@ pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
         return Some((Request::Node(NodeCall::Environment), Expression::Setting(name)));
     }
     // Changes to RabbitMQ's statistics settings succeed without effect: Warren always gathers statistics.
-    let of_statistics = [
-        "rabbitmq_management,",
-        "rabbitmq_prometheus,",
-        "rabbit,collect_statistics",
-    ];
+    let of_statistics = ["rabbitmq_management,", "rabbitmq_prometheus,", "rabbit,collect_statistics"];
     if let Some(setting) = code.strip_prefix("application:set_env(")
         && of_statistics.iter().any(|name| setting.starts_with(name))
     {
@@ -86,9 +82,7 @@ pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
     let of_node = |expression| Some((Request::Status, expression));
     if let Some(feature) = code.strip_prefix("rabbit_deprecated_features:is_permitted(") {
         let feature = feature.strip_suffix(')')?;
-        let is_permitted = DEPRECATED
-            .iter()
-            .any(|known| (known.0, known.2) == (feature, "permitted"));
+        let is_permitted = DEPRECATED.iter().any(|known| (known.0, known.2) == (feature, "permitted"));
         return of_node(Expression::Fixed(if is_permitted { "true" } else { "false" }));
     }
     // Tests of clients raise alarms in this way.
@@ -96,10 +90,7 @@ pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
         let alarm = format!("{{resource_limit,{resource},node()}}");
         let on = code == format!("rabbit_alarm:set_alarm({{{alarm},[]}})");
         if on || code == format!("rabbit_alarm:clear_alarm({alarm})") {
-            return Some((
-                Request::Node(NodeCall::ForceAlarm { is_disk, on }),
-                Expression::Fixed("ok"),
-            ));
+            return Some((Request::Node(NodeCall::ForceAlarm { is_disk, on }), Expression::Fixed("ok")));
         }
     }
     match code {
@@ -206,19 +197,11 @@ pub(super) fn evaluate(expression: &Expression, row: &Value) -> String {
         Expression::Applications => {
             let plugins = texts("active_plugins");
             let names = plugins.iter().map(String::as_str).chain(["rabbit"]);
-            list(
-                names
-                    .map(|name| format!("{{{name},\"{name}\",\"{RABBITMQ_VERSION}\"}}"))
-                    .collect(),
-            )
+            list(names.map(|name| format!("{{{name},\"{name}\",\"{RABBITMQ_VERSION}\"}}")).collect())
         }
         Expression::ClusterStatus => {
             let nodes = |field| list(texts(field).iter().map(|name| atom(name)).collect());
-            format!(
-                "[{{nodes,[{{disc,{}}}]}},\n {{running_nodes,{}}}]",
-                nodes("disk_nodes"),
-                nodes("running_nodes")
-            )
+            format!("[{{nodes,[{{disc,{}}}]}},\n {{running_nodes,{}}}]", nodes("disk_nodes"), nodes("running_nodes"))
         }
         Expression::Memory => {
             let used = row.get("memory_used").and_then(Value::as_u64).unwrap_or(0);
@@ -239,11 +222,7 @@ pub(super) fn is_plain_atom(name: &str) -> bool {
 
 /// The atom as Erlang writes it.
 pub(super) fn atom(name: &str) -> String {
-    if is_plain_atom(name) {
-        name.to_owned()
-    } else {
-        format!("'{}'", name.escape_default())
-    }
+    if is_plain_atom(name) { name.to_owned() } else { format!("'{}'", name.escape_default()) }
 }
 
 #[cfg(test)]
@@ -271,36 +250,16 @@ mod tests {
             ("length(rabbit_amqqueue:list()).", &status, "3"),
             ("length(rabbit_nodes:list_running()).", &cluster, "1"),
             ("rabbit_deprecated_features:is_permitted(global_qos).", &status, "true"),
-            (
-                "rabbit_deprecated_features:is_permitted(amqp_address_v1).",
-                &status,
-                "false",
-            ),
+            ("rabbit_deprecated_features:is_permitted(amqp_address_v1).", &status, "false"),
             ("nodes().", &cluster, "[mq1]"),
-            (
-                "rabbit_mnesia:status().",
-                &cluster,
-                "[{nodes,[{disc,[mq1,mq2]}]},\n {running_nodes,[mq1]}]",
-            ),
+            ("rabbit_mnesia:status().", &cluster, "[{nodes,[{disc,[mq1,mq2]}]},\n {running_nodes,[mq1]}]"),
             ("rabbit_nodes:cluster_name().", &cluster, "<<\"shop\">>"),
             ("rabbit_nodes:all_running().", &cluster, "[mq1]"),
-            (
-                "application:set_env(rabbit, collect_statistics_interval, 60000).",
-                &status,
-                "ok",
-            ),
+            ("application:set_env(rabbit, collect_statistics_interval, 60000).", &status, "ok"),
             ("rabbit_mnesia:is_clustered().", &cluster, "true"),
             ("application:get_env(rabbit, heartbeat).", &environment, "{ok,60}"),
-            (
-                "application:get_env(rabbit, default_vhost).",
-                &environment,
-                "{ok,<<\"/\">>}",
-            ),
-            (
-                "application:get_env(rabbit, channel_max_per_node).",
-                &environment,
-                "{ok,infinity}",
-            ),
+            ("application:get_env(rabbit, default_vhost).", &environment, "{ok,<<\"/\">>}"),
+            ("application:get_env(rabbit, channel_max_per_node).", &environment, "{ok,infinity}"),
             ("application:get_env(rabbit, nosuch).", &environment, "undefined"),
         ] {
             let (_, expression) = find(code).expect(code);

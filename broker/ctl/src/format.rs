@@ -33,11 +33,7 @@ impl Style {
     }
 
     pub(super) fn rows(self, columns: &Columns, rows: &[Value]) -> String {
-        let usual = if columns.framed {
-            Formatter::PrettyTable
-        } else {
-            Formatter::Table
-        };
+        let usual = if columns.framed { Formatter::PrettyTable } else { Formatter::Table };
         let formatter = self.formatter.unwrap_or(usual);
         if formatter == Formatter::Json {
             let objects: Vec<String> = rows
@@ -60,13 +56,7 @@ impl Style {
 
         let lines: Vec<Vec<String>> = rows
             .iter()
-            .map(|row| {
-                columns
-                    .names
-                    .iter()
-                    .map(|name| row.get(name).map_or_else(String::new, cell))
-                    .collect()
-            })
+            .map(|row| columns.names.iter().map(|name| row.get(name).map_or_else(String::new, cell)).collect())
             .collect();
         // As in rabbitmqctl, an empty listing has no header.
         if lines.is_empty() {
@@ -76,21 +66,14 @@ impl Style {
         match formatter {
             // As in rabbitmqctl, `pretty_table` has a header even with `-s`.
             Formatter::PrettyTable => framed(Some(&columns.names), &lines),
-            Formatter::Csv => joined(headings, &lines, ",", |text| {
-                format!("\"{}\"", text.replace('"', "\"\""))
-            }),
+            Formatter::Csv => joined(headings, &lines, ",", |text| format!("\"{}\"", text.replace('"', "\"\""))),
             Formatter::Table | Formatter::Json | Formatter::Erlang => joined(headings, &lines, "\t", str::to_owned),
         }
     }
 
     /// The style for a listing inside `report`.
     pub(super) fn in_report(self) -> Self {
-        Self {
-            formatter: None,
-            banner: true,
-            headings: true,
-            ..self
-        }
+        Self { formatter: None, banner: true, headings: true, ..self }
     }
 
     /// Formats a single object as text with the function `words`, unless JSON or Erlang output is requested.
@@ -119,45 +102,25 @@ impl Style {
             Some(Formatter::Json) if message.is_empty() => {
                 format!("{}\n", json!({"status": "ok", "result": "ok", "node": node}))
             }
-            Some(Formatter::Json) => format!(
-                "{}\n",
-                json!({"status": "ok", "result": "ok", "node": node, "message": message})
-            ),
+            Some(Formatter::Json) => {
+                format!("{}\n", json!({"status": "ok", "result": "ok", "node": node, "message": message}))
+            }
             Some(Formatter::Table | Formatter::PrettyTable | Formatter::Csv | Formatter::Erlang) | None => {
-                if message.is_empty() || self.quiet {
-                    String::new()
-                } else {
-                    format!("{message}\n")
-                }
+                if message.is_empty() || self.quiet { String::new() } else { format!("{message}\n") }
             }
         }
     }
 }
 
 fn joined(headings: Option<&[String]>, lines: &[Vec<String>], between: &str, quote: fn(&str) -> String) -> String {
-    let line = |fields: &[String]| {
-        fields
-            .iter()
-            .map(|field| quote(field))
-            .collect::<Vec<_>>()
-            .join(between)
-            + "\n"
-    };
-    headings
-        .into_iter()
-        .map(line)
-        .chain(lines.iter().map(|fields| line(fields)))
-        .collect()
+    let line = |fields: &[String]| fields.iter().map(|field| quote(field)).collect::<Vec<_>>().join(between) + "\n";
+    headings.into_iter().map(line).chain(lines.iter().map(|fields| line(fields))).collect()
 }
 
 fn framed(headings: Option<&[String]>, lines: &[Vec<String>]) -> String {
     let width = |column: usize| {
         let cells = lines.iter().map(Vec::as_slice).chain(headings);
-        cells
-            .filter_map(|fields| fields.get(column))
-            .map(|field| field.chars().count())
-            .max()
-            .unwrap_or(0)
+        cells.filter_map(|fields| fields.get(column)).map(|field| field.chars().count()).max().unwrap_or(0)
     };
     let widths: Vec<usize> = (0..lines.first().map_or(0, Vec::len)).map(width).collect();
     let rule = |left: &str, cross: &str, right: &str| {
@@ -165,18 +128,11 @@ fn framed(headings: Option<&[String]>, lines: &[Vec<String>]) -> String {
         format!("{left}{}{right}\n", bars.join(cross))
     };
     let line = |fields: &[String]| {
-        let cells: Vec<String> = fields
-            .iter()
-            .zip(&widths)
-            .map(|(field, width)| format!(" {field:<width$} "))
-            .collect();
+        let cells: Vec<String> =
+            fields.iter().zip(&widths).map(|(field, width)| format!(" {field:<width$} ")).collect();
         format!("│{}│\n", cells.join("│"))
     };
-    let body: Vec<String> = headings
-        .into_iter()
-        .map(line)
-        .chain(lines.iter().map(|fields| line(fields)))
-        .collect();
+    let body: Vec<String> = headings.into_iter().map(line).chain(lines.iter().map(|fields| line(fields))).collect();
     rule("┌", "┬", "┐") + &body.join(&rule("├", "┼", "┤")) + &rule("└", "┴", "┘")
 }
 
@@ -215,12 +171,7 @@ pub(super) fn term(value: &Value) -> String {
         Value::Bool(value) => value.to_string(),
         Value::Number(value) => value.to_string(),
         Value::String(text) => format!("<<\"{}\">>", plain(text).replace('"', "\\\"")),
-        Value::Array(items) => list(
-            items
-                .iter()
-                .map(|item| word(item).unwrap_or_else(|| term(item)))
-                .collect(),
-        ),
+        Value::Array(items) => list(items.iter().map(|item| word(item).unwrap_or_else(|| term(item))).collect()),
         Value::Object(fields) => {
             let field = |(name, value): (&String, &Value)| format!("{{{name},{}}}", term(value));
             list(fields.iter().map(field).collect())
@@ -262,13 +213,7 @@ pub(super) fn plain_lines(text: &str) -> String {
 fn plain(text: &str) -> String {
     if text.contains(char::is_control) {
         text.chars()
-            .flat_map(|c| {
-                if c.is_control() {
-                    c.escape_default().collect::<Vec<_>>()
-                } else {
-                    vec![c]
-                }
-            })
+            .flat_map(|c| if c.is_control() { c.escape_default().collect::<Vec<_>>() } else { vec![c] })
             .collect()
     } else {
         text.to_owned()

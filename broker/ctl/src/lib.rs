@@ -123,27 +123,13 @@ impl Invocation {
         read: impl Fn(&Path) -> io::Result<String>,
     ) -> Result<Self, Exit> {
         let line = line::Line::read(args).map_err(|error| match error.kind() {
-            ErrorKind::DisplayVersion => Exit {
-                status: 0,
-                text: format!("{}\n", warren_core::RABBITMQ_VERSION),
-            },
-            ErrorKind::DisplayHelp => Exit {
-                status: 0,
-                text: error.to_string(),
-            },
-            _ => Exit {
-                status: status::USAGE,
-                text: error.to_string(),
-            },
+            ErrorKind::DisplayVersion => Exit { status: 0, text: format!("{}\n", warren_core::RABBITMQ_VERSION) },
+            ErrorKind::DisplayHelp => Exit { status: 0, text: error.to_string() },
+            _ => Exit { status: status::USAGE, text: error.to_string() },
         })?;
         let mut env: Vec<(String, String)> = env.into_iter().collect();
         let common = line.common;
-        env.extend(
-            common
-                .erlang_cookie
-                .clone()
-                .map(|cookie| ("RABBITMQ_ERLANG_COOKIE".to_owned(), cookie)),
-        );
+        env.extend(common.erlang_cookie.clone().map(|cookie| ("RABBITMQ_ERLANG_COOKIE".to_owned(), cookie)));
         let style = Style::of(&common);
         let plan = plan::plan(line.command, common.vhost)?;
         let ended = |text: String| Err(Exit { status: 0, text });
@@ -159,14 +145,9 @@ impl Invocation {
 
         let named = common.node.or_else(|| variable(&env, "WARREN_NODE"));
         let named = named.or_else(|| variable(&env, "RABBITMQ_NODENAME"));
-        let file = common
-            .config
-            .clone()
-            .or_else(|| variable(&env, config::CONFIG_VARIABLE));
-        let config = Config::for_tool(common.config, env.clone(), read).map_err(|error: config::Error| Exit {
-            status: error.exit_code(),
-            text: format!("{error}\n"),
-        })?;
+        let file = common.config.clone().or_else(|| variable(&env, config::CONFIG_VARIABLE));
+        let config = Config::for_tool(common.config, env.clone(), read)
+            .map_err(|error: config::Error| Exit { status: error.exit_code(), text: format!("{error}\n") })?;
         let plugins_file = plugins_file(&env, file.as_deref(), &config);
         let named = named.filter(|name| !is_local_node(name, &config));
         if matches!(plan.show, Show::SecretHash) {
@@ -309,10 +290,7 @@ impl Invocation {
                 status: status::SOFTWARE,
                 text: format!("{report}Nothing was changed. To do this, call it again with --accept-loss.\n"),
             },
-            Err(error) => Exit {
-                status: status::SOFTWARE,
-                text: format!("Error:\n{error}\n"),
-            },
+            Err(error) => Exit { status: status::SOFTWARE, text: format!("Error:\n{error}\n") },
         })
     }
 
@@ -364,10 +342,7 @@ impl Invocation {
 
     /// The output of a command that has succeeded. The notes are printed even with `-q`.
     pub fn done(&self, notes: &[String], message: &str) -> String {
-        let notes: String = notes
-            .iter()
-            .map(|note| format!("Note: {}\n", plain_lines(note)))
-            .collect();
+        let notes: String = notes.iter().map(|note| format!("Note: {}\n", plain_lines(note))).collect();
         let text = self.style.done(&self.called, &format!("{notes}{message}"));
         if text.is_empty() { notes } else { text }
     }
@@ -437,10 +412,7 @@ impl Invocation {
         let text = match (&self.plan.request, &self.plan.show) {
             (Request::SetPolicy { definition, .. }, _) => {
                 let definition: Definition = serde_json::from_str(definition).ok()?;
-                let idle = definition
-                    .keys()
-                    .map(String::as_str)
-                    .filter(|key| is_without_effect(key));
+                let idle = definition.keys().map(String::as_str).filter(|key| is_without_effect(key));
                 let idle = Some(idle.collect::<Vec<_>>().join(", ")).filter(|idle| !idle.is_empty())?;
                 format!("the policy is kept, but these of its keys have no effect: {idle}")
             }
@@ -462,14 +434,11 @@ impl Invocation {
         match outcome {
             Ok(rows) => self.show(&rows),
             Err(Failure::Unreachable(_)) if matches!(self.plan.show, Show::Ended { idempotent: true, .. }) => {
-                Next::Exit(Exit {
-                    status: 0,
-                    text: format!("Node {} is no longer running\n", self.called),
-                })
+                Next::Exit(Exit { status: 0, text: format!("Node {} is no longer running\n", self.called) })
             }
-            Err(_) if let Show::Plugins(command @ Plugins::List { .. }) = &self.plan.show => Next::Exit(
-                plugins::result_from_node(command, self.style, &self.called, &self.enabled_plugins, None),
-            ),
+            Err(_) if let Show::Plugins(command @ Plugins::List { .. }) = &self.plan.show => {
+                Next::Exit(plugins::result_from_node(command, self.style, &self.called, &self.enabled_plugins, None))
+            }
             Err(Failure::Refused { status, text }) => {
                 // While a node starts or is stopped, health checks fail with their usual status.
                 let is_check = matches!(self.plan.show, Show::Diagnostic(_));
@@ -480,10 +449,7 @@ impl Invocation {
                 self.failed(status, format!("Error:\n{}\n", plain_lines(&text)))
             }
             Err(Failure::Unreachable(text)) => {
-                let text = format!(
-                    "Error: unable to perform an operation on node '{}'. {text}\n",
-                    self.called
-                );
+                let text = format!("Error: unable to perform an operation on node '{}'. {text}\n", self.called);
                 self.failed(status::UNAVAILABLE, text)
             }
             Err(Failure::TimedOut) => Next::Exit(self.timed_out()),
@@ -493,20 +459,13 @@ impl Invocation {
     fn failed(&self, status: u8, text: String) -> Next {
         let passing = matches!(status, status::UNAVAILABLE | status::TEMPORARY);
         let exit = Exit { status, text };
-        if passing && self.plan.waits {
-            Next::Again(exit)
-        } else {
-            Next::Exit(exit)
-        }
+        if passing && self.plan.waits { Next::Again(exit) } else { Next::Exit(exit) }
     }
 
     fn timed_out(&self) -> Exit {
         let (node, seconds) = (&self.called, self.timeout.as_secs());
         let text = format!("Error: operation on node {node} timed out. Timeout value used: {seconds} s\n");
-        Exit {
-            status: status::TEMPORARY,
-            text,
-        }
+        Exit { status: status::TEMPORARY, text }
     }
 
     fn show(&self, rows: &[Value]) -> Next {
@@ -521,9 +480,7 @@ impl Invocation {
             Show::Message => {
                 let message = first();
                 let fields = message.as_object().into_iter().flatten();
-                let rows: Vec<Value> = fields
-                    .map(|(key, value)| json!({"keys": key, "values": value}))
-                    .collect();
+                let rows: Vec<Value> = fields.map(|(key, value)| json!({"keys": key, "values": value})).collect();
                 let names = ["keys", "values"].map(str::to_owned).to_vec();
                 self.style.rows(&plan::Columns { names, framed: true }, &rows)
             }
@@ -540,8 +497,7 @@ impl Invocation {
                     let file = self.plugins_file.display().to_string();
                     fields.insert("enabled_plugin_file".to_owned(), file.into());
                 }
-                self.style
-                    .report(&row, |row, banner| report::status(row, banner, *unit))
+                self.style.report(&row, |row, banner| report::status(row, banner, *unit))
             }
             Show::Done(message) => self.style.done(&self.called, message),
             Show::Result(text) => {
@@ -552,18 +508,13 @@ impl Invocation {
                 let row = first();
                 let text = row.get(name).and_then(Value::as_str).unwrap_or_default();
                 let json = json!({"result": "ok", "node": self.called, "value": text, "message": text});
-                if self.style.is_json() {
-                    format!("{json}\n")
-                } else {
-                    format!("{text}\n")
-                }
+                if self.style.is_json() { format!("{json}\n") } else { format!("{text}\n") }
             }
             Show::Variables => {
                 let variables = first();
                 let pairs = variables.as_object().into_iter().flatten();
-                let lines: Vec<String> = pairs
-                    .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
-                    .collect();
+                let lines: Vec<String> =
+                    pairs.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect();
                 let json = json!({"result": "ok", "node": self.called, "variables": variables});
                 self.style.result(&lines.join("\n"), &json)
             }
@@ -581,11 +532,7 @@ impl Invocation {
                 });
                 self.style.result(&lines.join("\n"), &json)
             }
-            Show::Lines => rows
-                .iter()
-                .filter_map(Value::as_str)
-                .map(|line| format!("{line}\n"))
-                .collect(),
+            Show::Lines => rows.iter().filter_map(Value::as_str).map(|line| format!("{line}\n")).collect(),
             Show::Diagnostic(check) => return Next::Exit(self.check_exit(checks::judge(check, &status_row(first())))),
             Show::Plugins(command) => {
                 let row = status_row(first());
@@ -611,10 +558,7 @@ impl Invocation {
                 let row: ClusterStatusRow = serde_json::from_value(first()).unwrap_or_default();
                 if row.running_nodes.len() < *wanted {
                     let text = format!("Error:\n{} of {wanted} nodes are online\n", row.running_nodes.len());
-                    return Next::Again(Exit {
-                        status: status::TEMPORARY,
-                        text,
-                    });
+                    return Next::Again(Exit { status: status::TEMPORARY, text });
                 }
                 self.style.done(&self.called, "")
             }
@@ -628,10 +572,7 @@ impl Invocation {
                 if !late.is_empty() {
                     return Next::Exit(Exit {
                         status: status::UNAVAILABLE,
-                        text: format!(
-                            "Error:\nCertificates that are expired or expire soon:\n{}",
-                            late.concat()
-                        ),
+                        text: format!("Error:\nCertificates that are expired or expire soon:\n{}", late.concat()),
                     });
                 }
                 let text = format!("No certificates are expiring within {within}.");
@@ -652,11 +593,7 @@ impl Invocation {
                     String::new()
                 };
                 let exit = Exit { status: 0, text };
-                return if *waits {
-                    Next::AwaitEnd(process, exit)
-                } else {
-                    Next::Exit(exit)
-                };
+                return if *waits { Next::AwaitEnd(process, exit) } else { Next::Exit(exit) };
             }
             Show::Environment => self.style.report(&first(), |row, banner| {
                 let banner = if banner { "Application environment ...\n" } else { "" };
@@ -678,10 +615,7 @@ impl Invocation {
         if is_healthy {
             return Exit { status: 0, text: shown };
         }
-        Exit {
-            status: status::UNAVAILABLE,
-            text: format!("Error:\n{shown}"),
-        }
+        Exit { status: status::UNAVAILABLE, text: format!("Error:\n{shown}") }
     }
 
     /// Addresses that [`Invocation::judge`] expects to be reachable: the node's listeners, if the command is
@@ -734,24 +668,16 @@ fn status_row(row: Value) -> StatusRow {
 fn hashed(password: &str, style: Style) -> Exit {
     let hash = PasswordHash::new(Algorithm::Sha256, rand::random(), password.as_bytes());
     let banner = if style.banner { "Will hash the password\n" } else { "" };
-    Exit {
-        status: 0,
-        text: format!("{banner}{}\n", hash.to_base64()),
-    }
+    Exit { status: 0, text: format!("{banner}{}\n", hash.to_base64()) }
 }
 
 fn variable(env: &[(String, String)], name: &str) -> Option<String> {
-    env.iter()
-        .find(|(own, value)| own == name && !value.is_empty())
-        .map(|(_, value)| value.clone())
+    env.iter().find(|(own, value)| own == name && !value.is_empty()).map(|(_, value)| value.clone())
 }
 
 /// `RABBITMQ_ENABLED_PLUGINS_FILE`, or `enabled_plugins` beside RabbitMQ's configuration, or else beside ours.
 fn plugins_file(env: &[(String, String)], config_file: Option<&str>, config: &Config) -> PathBuf {
-    match (
-        variable(env, "RABBITMQ_ENABLED_PLUGINS_FILE"),
-        &config.rabbitmq.config_dir,
-    ) {
+    match (variable(env, "RABBITMQ_ENABLED_PLUGINS_FILE"), &config.rabbitmq.config_dir) {
         (Some(file), _) => file.into(),
         (None, Some(dir)) => dir.join(warren_config::plugins::FILE),
         (None, None) => {
@@ -788,10 +714,7 @@ pub fn command() -> clap::Command {
 fn secret_hash(secret: &str) -> String {
     use base64::Engine as _;
     use sha2::{Digest as _, Sha256};
-    let digest = Sha256::new()
-        .chain_update("a hash that operators compare ")
-        .chain_update(secret)
-        .finalize();
+    let digest = Sha256::new().chain_update("a hash that operators compare ").chain_update(secret).finalize();
     base64::engine::general_purpose::STANDARD.encode(&digest[..16])
 }
 
@@ -801,19 +724,11 @@ fn known_address(wanted: &str, config: &Config) -> Option<String> {
         return Some(address);
     }
     let seeds = &config.cluster.seeds;
-    let known: Vec<naming::Known<'_>> = seeds
-        .iter()
-        .map(|seed| naming::Known {
-            name: &seed.name,
-            host: seed.address.host(),
-        })
-        .collect();
+    let known: Vec<naming::Known<'_>> =
+        seeds.iter().map(|seed| naming::Known { name: &seed.name, host: seed.address.host() }).collect();
     let host = warren_host::process::host_name();
     // The tool cannot know the local node's name: the node may have taken it from its own environment.
-    let here = naming::Here {
-        host: &host,
-        node: None,
-    };
+    let here = naming::Here { host: &host, node: None };
     let name = naming::find(wanted, here, &known)?;
     config.cluster.address_of(name).map(ToString::to_string)
 }
@@ -833,13 +748,10 @@ fn address(wanted: &str, config: &Config) -> Result<String, Exit> {
         return Ok(address.to_string());
     }
     let (_, wanted) = wanted.split_once('=').unwrap_or(("", wanted));
-    wanted
-        .parse::<Address>()
-        .map(|address| address.to_string())
-        .map_err(|_| Exit {
-            status: status::USAGE,
-            text: format!("Error (argument validation): node {wanted} is neither HOST:PORT nor one of cluster.seeds\n"),
-        })
+    wanted.parse::<Address>().map(|address| address.to_string()).map_err(|_| Exit {
+        status: status::USAGE,
+        text: format!("Error (argument validation): node {wanted} is neither HOST:PORT nor one of cluster.seeds\n"),
+    })
 }
 
 /// Where a node that listens on `listen` is reached from its own machine.

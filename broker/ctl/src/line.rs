@@ -85,11 +85,7 @@ fn command_at(args: &[OsString]) -> Option<usize> {
     for (at, word) in args.iter().enumerate().skip(1) {
         let word = word.to_str()?;
         if word.starts_with('-') {
-            before = if word.contains('=') {
-                Some(false)
-            } else {
-                takes_value(word)
-            };
+            before = if word.contains('=') { Some(false) } else { takes_value(word) };
             continue;
         }
         match before {
@@ -315,20 +311,10 @@ pub(super) enum Command {
     SetUserTags { user: String, tags: Vec<String> },
     /// Sets what a user may configure, write and read in the virtual host: regular expressions over names
     #[command(allow_negative_numbers = true)]
-    SetPermissions {
-        user: String,
-        configure: String,
-        write: String,
-        read: String,
-    },
+    SetPermissions { user: String, configure: String, write: String, read: String },
     /// Sets what a user may configure, write and read in all existing virtual hosts
     #[command(allow_negative_numbers = true)]
-    SetPermissionsGlobally {
-        user: String,
-        configure: String,
-        write: String,
-        read: String,
-    },
+    SetPermissionsGlobally { user: String, configure: String, write: String, read: String },
     /// Clears a user's permissions in the virtual host
     ClearPermissions { user: String },
     /// Adds a virtual host

@@ -150,28 +150,19 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
     let vhost = named.clone().unwrap_or_else(|| "/".to_owned());
     Ok(match command {
         Command::Setting(setting) => settings::plan(setting, named)?,
-        Command::HashPassword { password } => Plan {
-            asks_password: password.is_none(),
-            show: Show::Hash(password),
-            ..Plan::done(Request::Ping, "")
-        },
+        Command::HashPassword { password } => {
+            Plan { asks_password: password.is_none(), show: Show::Hash(password), ..Plan::done(Request::Ping, "") }
+        }
         Command::Ping => Plan::result(Request::Ping, "Ping succeeded").with_banner("Will ping {node} ...".to_owned()),
-        Command::Version => Plan {
-            show: Show::Text(format!("{}\n", warren_core::RABBITMQ_VERSION)),
-            ..Plan::done(Request::Ping, "")
-        },
-        Command::Status { unit } => Plan {
-            show: Show::Status(unit),
-            ..Plan::done(Request::Status, "")
-        },
+        Command::Version => {
+            Plan { show: Show::Text(format!("{}\n", warren_core::RABBITMQ_VERSION)), ..Plan::done(Request::Ping, "") }
+        }
+        Command::Status { unit } => Plan { show: Show::Status(unit), ..Plan::done(Request::Status, "") },
         Command::Eval { code } if expressions::is_health_check(&code.concat()) => {
             checks::check(Diagnostic::CheckLocalAlarms)
         }
         Command::Eval { code } => match expressions::find(&code.concat()) {
-            Some((request, expression)) => Plan {
-                show: Show::Value(expression),
-                ..Plan::done(request, "")
-            },
+            Some((request, expression)) => Plan { show: Show::Value(expression), ..Plan::done(request, "") },
             None => return Err(usage(NO_ERLANG.to_owned())),
         },
         Command::EvalFile { .. } | Command::Exec { .. } => return Err(usage(NO_ERLANG.to_owned())),
@@ -186,30 +177,20 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
         Command::Wait { .. } => Plan {
             waits: true,
             timeout_s: AWAIT_TIMEOUT_S,
-            ..Plan::result(
-                Request::AwaitStartup,
-                "Applications 'rabbit_and_plugins' are running on node '{node}'",
-            )
+            ..Plan::result(Request::AwaitStartup, "Applications 'rabbit_and_plugins' are running on node '{node}'")
         }
         .with_banner("Waiting for applications 'rabbit_and_plugins' to start on node '{node}'".to_owned()),
-        Command::AwaitStartup => Plan {
-            waits: true,
-            timeout_s: AWAIT_TIMEOUT_S,
-            ..Plan::done(Request::AwaitStartup, "")
-        },
+        Command::AwaitStartup => {
+            Plan { waits: true, timeout_s: AWAIT_TIMEOUT_S, ..Plan::done(Request::AwaitStartup, "") }
+        }
         Command::AwaitOnlineNodes { count } => Plan {
             waits: true,
             timeout_s: AWAIT_TIMEOUT_S,
             show: Show::Online(count),
             ..Plan::done(Request::ClusterStatus, "")
         }
-        .with_banner(format!(
-            "Will wait for at least {count} nodes of the cluster to run ..."
-        )),
-        Command::ClusterStatus => Plan {
-            show: Show::ClusterStatus,
-            ..Plan::done(Request::ClusterStatus, "")
-        },
+        .with_banner(format!("Will wait for at least {count} nodes of the cluster to run ...")),
+        Command::ClusterStatus => Plan { show: Show::ClusterStatus, ..Plan::done(Request::ClusterStatus, "") },
         Command::CheckCertificateExpiration { within, unit } => Plan {
             show: Show::Certificates {
                 seconds: i64::from(within) * unit.seconds(),
@@ -259,12 +240,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
         Command::Membership(command) => members::plan(command, vhost)?,
         Command::Troubleshooting(command) => troubleshooting::plan(command, vhost)?,
         Command::Node(command) => node::plan(command, vhost)?,
-        Command::ListQueues {
-            online,
-            offline,
-            local,
-            columns,
-        } => {
+        Command::ListQueues { online, offline, local, columns } => {
             let banner = format!("Listing queues for vhost {vhost} ...");
             let request = Request::ListQueues {
                 vhost,
@@ -287,10 +263,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
         }
         Command::ListExchanges { columns } => {
             let banner = format!("Listing exchanges for vhost {vhost} ...");
-            let request = Request::ListExchanges {
-                vhost,
-                columns: Vec::new(),
-            };
+            let request = Request::ListExchanges { vhost, columns: Vec::new() };
             let mut plan = Plan::rows::<ExchangeRow>(request, columns, &["name", "type"])?.with_banner(banner);
             if let (Show::Rows { columns: shown }, Request::ListExchanges { columns: asked, .. }) =
                 (&plan.show, &mut plan.request)
@@ -306,15 +279,8 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
         }
         Command::ListConsumers { columns } => {
             let banner = format!("Listing consumers in vhost {vhost} ...");
-            let usual = [
-                "queue_name",
-                "channel_pid",
-                "consumer_tag",
-                "ack_required",
-                "prefetch_count",
-                "active",
-                "arguments",
-            ];
+            let usual =
+                ["queue_name", "channel_pid", "consumer_tag", "ack_required", "prefetch_count", "active", "arguments"];
             Plan::rows::<ConsumerRow>(Request::ListConsumers { vhost }, columns, &usual)?.with_banner(banner)
         }
         Command::ListConnections { columns } => {
@@ -341,11 +307,7 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             let usual = ["vhost", "configure", "write", "read"];
             Plan::rows::<PermissionRow>(Request::ListUserPermissions { user }, Vec::new(), &usual)?.with_banner(banner)
         }
-        Command::AddUser {
-            user,
-            password,
-            pre_hashed_password: hashed,
-        } => {
+        Command::AddUser { user, password, pre_hashed_password: hashed } => {
             if user.is_empty() {
                 return Err(Exit {
                     status: status::DATA,
@@ -354,49 +316,22 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             }
             let banner = format!("Adding user \"{user}\" ...");
             let asks_password = password.is_none();
-            let request = Request::AddUser {
-                user,
-                password: secret(password),
-                hashed,
-            };
+            let request = Request::AddUser { user, password: secret(password), hashed };
             let message = "Done. Don't forget to grant the user permissions to some virtual hosts! \
                 See 'rabbitmqctl help set_permissions' to learn more.";
-            Plan {
-                asks_password,
-                ..Plan::done(request, message)
-            }
-            .with_banner(banner)
+            Plan { asks_password, ..Plan::done(request, message) }.with_banner(banner)
         }
-        Command::ChangePassword {
-            user,
-            password,
-            pre_hashed_password: hashed,
-        } => {
+        Command::ChangePassword { user, password, pre_hashed_password: hashed } => {
             let banner = format!("Changing password for user \"{user}\" ...");
             let asks_password = password.is_none();
-            let request = Request::ChangePassword {
-                user,
-                password: secret(password),
-                hashed,
-            };
-            Plan {
-                asks_password,
-                ..Plan::done(request, "")
-            }
-            .with_banner(banner)
+            let request = Request::ChangePassword { user, password: secret(password), hashed };
+            Plan { asks_password, ..Plan::done(request, "") }.with_banner(banner)
         }
         Command::AuthenticateUser { user, password } => {
             let banner = format!("Authenticating user \"{user}\" ...");
             let asks_password = password.is_none();
-            let request = Request::AuthenticateUser {
-                user,
-                password: secret(password),
-            };
-            Plan {
-                asks_password,
-                ..Plan::result(request, "Success")
-            }
-            .with_banner(banner)
+            let request = Request::AuthenticateUser { user, password: secret(password) };
+            Plan { asks_password, ..Plan::result(request, "Success") }.with_banner(banner)
         }
         Command::DeleteUser { user } => {
             let banner = format!("Deleting user \"{user}\" ...");
@@ -406,61 +341,22 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             let banner = format!("Setting tags for user \"{user}\" to [{}] ...", tags.join(", "));
             Plan::done(Request::SetUserTags { user, tags }, "").with_banner(banner)
         }
-        Command::SetPermissions {
-            user,
-            configure,
-            write,
-            read,
-        } => {
+        Command::SetPermissions { user, configure, write, read } => {
             let banner = format!("Setting permissions for user \"{user}\" in vhost \"{vhost}\" ...");
-            Plan::done(
-                Request::SetPermissions {
-                    vhost,
-                    user,
-                    configure,
-                    write,
-                    read,
-                },
-                "",
-            )
-            .with_banner(banner)
+            Plan::done(Request::SetPermissions { vhost, user, configure, write, read }, "").with_banner(banner)
         }
-        Command::SetPermissionsGlobally {
-            user,
-            configure,
-            write,
-            read,
-        } => {
+        Command::SetPermissionsGlobally { user, configure, write, read } => {
             let banner = format!("Setting permissions for user \"{user}\" in all virtual hosts ...");
-            let request = Request::SetPermissionsGlobally {
-                user,
-                configure,
-                write,
-                read,
-            };
+            let request = Request::SetPermissionsGlobally { user, configure, write, read };
             Plan::done(request, "").with_banner(banner)
         }
         Command::ClearPermissions { user } => {
             let banner = format!("Clearing permissions for user \"{user}\" in vhost \"{vhost}\" ...");
             Plan::done(Request::ClearPermissions { vhost, user }, "").with_banner(banner)
         }
-        Command::AddVhost {
-            vhost_name: vhost,
-            description,
-            tags,
-            default_queue_type,
-        } => {
+        Command::AddVhost { vhost_name: vhost, description, tags, default_queue_type } => {
             let banner = format!("Adding vhost \"{vhost}\" ...");
-            Plan::done(
-                Request::AddVhost {
-                    vhost,
-                    description,
-                    tags,
-                    default_queue_type,
-                },
-                "",
-            )
-            .with_banner(banner)
+            Plan::done(Request::AddVhost { vhost, description, tags, default_queue_type }, "").with_banner(banner)
         }
         Command::DeleteVhost { vhost_name: vhost } => {
             let banner = format!("Deleting vhost \"{vhost}\" ...");
@@ -468,34 +364,16 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
         }
         Command::Peek { queue, position } => {
             let banner = format!("Peeking at queue {queue} at position {position} on node {{node}} ...");
-            Plan {
-                show: Show::Message,
-                ..Plan::done(Request::Peek { vhost, queue, position }, "")
-            }
-            .with_banner(banner)
+            Plan { show: Show::Message, ..Plan::done(Request::Peek { vhost, queue, position }, "") }.with_banner(banner)
         }
         Command::PurgeQueue { queue } => {
             let banner = format!("Purging queue '{queue}' in vhost '{vhost}' ...");
             Plan::done(Request::PurgeQueue { vhost, queue }, "").with_banner(banner)
         }
-        Command::DeleteQueue {
-            queue,
-            if_empty,
-            if_unused,
-            ..
-        } => {
+        Command::DeleteQueue { queue, if_empty, if_unused, .. } => {
             let banner = format!("Deleting queue '{queue}' on vhost '{vhost}' ...");
-            let request = Request::DeleteQueue {
-                vhost,
-                queue,
-                if_unused,
-                if_empty,
-            };
-            Plan {
-                show: Show::Deleted,
-                ..Plan::done(request, "")
-            }
-            .with_banner(banner)
+            let request = Request::DeleteQueue { vhost, queue, if_unused, if_empty };
+            Plan { show: Show::Deleted, ..Plan::done(request, "") }.with_banner(banner)
         }
     })
 }
@@ -518,10 +396,7 @@ impl Plan {
 
     /// A command that prints `text` on success, even with `-q`.
     fn result(request: Request, text: &str) -> Self {
-        Self {
-            show: Show::Result(text.to_owned()),
-            ..Self::done(request, "")
-        }
+        Self { show: Show::Result(text.to_owned()), ..Self::done(request, "") }
     }
 
     /// A listing with the columns `wanted`. Falls back to `usual` if `wanted` is empty, and to all columns if both are
@@ -535,17 +410,9 @@ impl Plan {
             .filter(|name| !name.is_empty())
             .map(str::to_owned)
             .collect();
-        let unknown: Vec<&str> = wanted
-            .iter()
-            .filter(|name| !all.contains(name))
-            .map(String::as_str)
-            .collect();
+        let unknown: Vec<&str> = wanted.iter().filter(|name| !all.contains(name)).map(String::as_str).collect();
         if !unknown.is_empty() {
-            let text = format!(
-                "Info key(s) {} are not supported; there are {}",
-                unknown.join(","),
-                all.join(" ")
-            );
+            let text = format!("Info key(s) {} are not supported; there are {}", unknown.join(","), all.join(" "));
             return Err(usage(text));
         }
         let names = if !wanted.is_empty() {
@@ -556,10 +423,7 @@ impl Plan {
             all
         };
         let columns = Columns { names, framed: false };
-        Ok(Self {
-            show: Show::Rows { columns },
-            ..Self::done(request, "")
-        })
+        Ok(Self { show: Show::Rows { columns }, ..Self::done(request, "") })
     }
 
     fn framed(mut self) -> Self {
@@ -570,10 +434,7 @@ impl Plan {
     }
 
     fn with_banner(self, banner: String) -> Self {
-        Self {
-            banner: Some(banner),
-            ..self
-        }
+        Self { banner: Some(banner), ..self }
     }
 }
 
@@ -581,11 +442,7 @@ fn plugins_banner(command: &Plugins) -> Option<String> {
     match command {
         Plugins::List { pattern, .. } => Some(format!("Listing plugins with pattern \"{pattern}\" ...")),
         Plugins::IsEnabled { names, .. } => {
-            let (plugins, are) = if names.len() == 1 {
-                ("plugin", "is")
-            } else {
-                ("plugins", "are")
-            };
+            let (plugins, are) = if names.len() == 1 { ("plugin", "is") } else { ("plugins", "are") };
             let names = names.join(", ");
             Some(format!("Asking node {{node}} if {plugins} {names} {are} enabled..."))
         }
@@ -598,8 +455,5 @@ fn secret(password: Option<String>) -> Secret {
 }
 
 fn usage(text: String) -> Exit {
-    Exit {
-        status: status::USAGE,
-        text: format!("Error (argument validation): {text}\n"),
-    }
+    Exit { status: status::USAGE, text: format!("Error (argument validation): {text}\n") }
 }

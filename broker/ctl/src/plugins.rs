@@ -86,25 +86,16 @@ pub(super) fn result_without_node(
                  Enabled plugins file: {file}\n"
             );
             let text = if style.is_json() {
-                format!(
-                    "{}\n",
-                    json!({"enabled_plugins_file": file, "plugins_dir": "", "plugins_expand_dir": ""})
-                )
+                format!("{}\n", json!({"enabled_plugins_file": file, "plugins_dir": "", "plugins_expand_dir": ""}))
             } else {
                 text
             };
-            return Some(PluginChange {
-                exit: Exit { status: 0, text },
-                file: None,
-            });
+            return Some(PluginChange { exit: Exit { status: 0, text }, file: None });
         }
         Plugins::List { .. } | Plugins::IsEnabled { .. } => return None,
     };
     let next = EnabledPlugins(next);
-    let exit = Exit {
-        status: 0,
-        text: changed(verb, names, style, node, enabled_plugins, &next),
-    };
+    let exit = Exit { status: 0, text: changed(verb, names, style, node, enabled_plugins, &next) };
     let file = (next != *enabled_plugins).then(|| next.text());
     Some(PluginChange { exit, file })
 }
@@ -130,17 +121,10 @@ fn changed(
         text.push_str(&format!("{verb} plugins on node {node}:\n"));
         text.extend(names.iter().map(|name| format!("{name}\n")));
     }
-    let missing: Vec<&str> = next
-        .0
-        .iter()
-        .map(String::as_str)
-        .filter(|name| !is_built_in(name))
-        .collect();
+    let missing: Vec<&str> = next.0.iter().map(String::as_str).filter(|name| !is_built_in(name)).collect();
     if !missing.is_empty() {
         let missing = missing.join(", ");
-        text.push_str(&format!(
-            "WARNING - plugins currently enabled but missing: {missing}\n\n"
-        ));
+        text.push_str(&format!("WARNING - plugins currently enabled but missing: {missing}\n\n"));
     }
     text.push_str("The following plugins have been configured:\n");
     text.extend(configured.iter().map(|name| format!("  {name}\n")));
@@ -151,11 +135,7 @@ fn changed(
             text.extend(names.iter().map(|name| format!("  {name}\n")));
         }
     }
-    let stays: Vec<&str> = removed
-        .iter()
-        .map(|name| name.as_str())
-        .filter(|name| is_built_in(name))
-        .collect();
+    let stays: Vec<&str> = removed.iter().map(|name| name.as_str()).filter(|name| is_built_in(name)).collect();
     if !stays.is_empty() {
         text.push_str(&format!("Built in, and there all the same: {}\n", stays.join(", ")));
     }
@@ -175,13 +155,7 @@ pub(super) fn result_from_node(
 ) -> Exit {
     match command {
         Plugins::IsEnabled { names, .. } => are_enabled(names, style, &format!(" on node {node}")),
-        Plugins::List {
-            pattern,
-            verbose,
-            minimal,
-            enabled,
-            implicitly_enabled: _,
-        } => {
+        Plugins::List { pattern, verbose, minimal, enabled, implicitly_enabled: _ } => {
             let Ok(pattern) = Pattern::new(pattern) else {
                 return Exit {
                     status: status::USAGE,
@@ -208,10 +182,9 @@ pub(super) fn result_from_node(
             };
             Exit { status: 0, text }
         }
-        Plugins::Enable { .. } | Plugins::Disable { .. } | Plugins::Set { .. } | Plugins::Directories { .. } => Exit {
-            status: 0,
-            text: String::new(),
-        },
+        Plugins::Enable { .. } | Plugins::Disable { .. } | Plugins::Set { .. } | Plugins::Directories { .. } => {
+            Exit { status: 0, text: String::new() }
+        }
     }
 }
 
@@ -255,10 +228,7 @@ fn table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: 
     }
     let width = rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
     for row in rows {
-        let (configured, runs) = (
-            if row.is_explicit { 'E' } else { 'e' },
-            if row.runs { '*' } else { ' ' },
-        );
+        let (configured, runs) = (if row.is_explicit { 'E' } else { 'e' }, if row.runs { '*' } else { ' ' });
         let name = row.name;
         if verbose {
             let known = BUILT_IN.iter().find(|(known, _)| *known == name);
@@ -274,11 +244,7 @@ fn table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: 
 }
 
 fn are_enabled(names: &[String], style: Style, place: &str) -> Exit {
-    let missing: Vec<&str> = names
-        .iter()
-        .map(String::as_str)
-        .filter(|name| !is_built_in(name))
-        .collect();
+    let missing: Vec<&str> = names.iter().map(String::as_str).filter(|name| !is_built_in(name)).collect();
     let told = |names: &[&str], negation: &str| match names {
         [name] => format!("Plugin {name} is {negation}enabled{place}"),
         several => format!("Plugins {} are {negation}enabled{place}", several.join(", ")),
@@ -286,23 +252,12 @@ fn are_enabled(names: &[String], style: Style, place: &str) -> Exit {
     if missing.is_empty() {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let text = told(&names, "");
-        let text = if style.is_json() {
-            json!({"result": "ok", "message": text}).to_string()
-        } else {
-            text
-        };
-        return Exit {
-            status: 0,
-            text: text + "\n",
-        };
+        let text = if style.is_json() { json!({"result": "ok", "message": text}).to_string() } else { text };
+        return Exit { status: 0, text: text + "\n" };
     }
     let there: Vec<&str> = BUILT_IN.iter().map(|(name, _)| *name).collect();
     Exit {
         status: status::UNAVAILABLE,
-        text: format!(
-            "Error:\n{}. Enabled plugins and dependencies: {}\n",
-            told(&missing, "not "),
-            there.join(", ")
-        ),
+        text: format!("Error:\n{}. Enabled plugins and dependencies: {}\n", told(&missing, "not "), there.join(", ")),
     }
 }

@@ -17,10 +17,7 @@ pub(super) fn cluster_status(row: &Value, banner: bool) -> String {
     let cores: u64 = row.cpu_cores.values().sum();
     text.section(
         "Basics",
-        [
-            format!("Cluster name: {}", row.cluster_name),
-            format!("Total CPU cores available cluster-wide: {cores}"),
-        ],
+        [format!("Cluster name: {}", row.cluster_name), format!("Total CPU cores available cluster-wide: {cores}")],
     );
     let tags = row.cluster_tags.as_object().into_iter().flatten();
     let tag = |(name, value): (&String, &Value)| match value.as_str() {
@@ -32,10 +29,7 @@ pub(super) fn cluster_status(row: &Value, banner: bool) -> String {
     text.section("Running Nodes", &row.running_nodes);
     let version = |(node, version): (&String, &warren_admin_api::Version)| {
         let (rabbitmq, ours) = (&version.rabbitmq_name, &version.product_name);
-        format!(
-            "{node}: {rabbitmq} {} ({ours} {})",
-            version.rabbitmq_version, version.product_version
-        )
+        format!("{node}: {rabbitmq} {} ({ours} {})", version.rabbitmq_version, version.product_version)
     };
     text.section("Versions", row.versions.iter().map(version));
     let cores = |(node, cores)| format!("Node: {node}, available CPU cores: {cores}");
@@ -76,10 +70,7 @@ pub(super) fn status(row: &Value, banner: bool, unit: ByteUnit) -> String {
     let file = (!file.is_empty()).then(|| format!("Enabled plugin file: {file}"));
     let heading = file.into_iter().chain(["Enabled plugins:".to_owned(), String::new()]);
     text.section("Plugins", heading.chain(row.active_plugins.iter().map(item)));
-    text.section(
-        "Data directory",
-        [format!("Node data directory: {}", row.data_directory)],
-    );
+    text.section("Data directory", [format!("Node data directory: {}", row.data_directory)]);
     text.section("Log file(s)", row.log_files.iter().map(item));
     text.section("Alarms", &row.alarms);
     text.section("Tags", &row.tags);
@@ -164,10 +155,7 @@ pub(super) fn all(style: Style, rows: &[Value]) -> String {
             }
             ReportPart::Listing { title, columns } => {
                 text.push_str(&format!("{}\n", plain_lines(&title)));
-                let columns = Columns {
-                    names: columns,
-                    framed: false,
-                };
+                let columns = Columns { names: columns, framed: false };
                 listing = Some((columns, Vec::new()));
             }
             ReportPart::Row(_) => {}
@@ -181,11 +169,7 @@ struct Text(String);
 
 impl Text {
     fn new(banner: bool, what: &str, node: &str) -> Self {
-        Self(if banner {
-            format!("{what} of node {node} ...\n")
-        } else {
-            String::new()
-        })
+        Self(if banner { format!("{what} of node {node} ...\n") } else { String::new() })
     }
 
     fn section(&mut self, heading: &str, lines: impl IntoIterator<Item = impl Display>) {
@@ -206,25 +190,13 @@ impl Text {
 
 /// Formats a listener in reports about one node.
 pub(super) fn format_listener(listener: &Listener) -> String {
-    let Listener {
-        node: _,
-        protocol,
-        interface,
-        port,
-        purpose,
-    } = listener;
+    let Listener { node: _, protocol, interface, port, purpose } = listener;
     format!("Interface: {interface}, port: {port}, protocol: {protocol}, purpose: {purpose}")
 }
 
 /// Formats a listener in reports about several nodes.
 fn listener(listener: &Listener) -> String {
-    let Listener {
-        node,
-        protocol,
-        interface,
-        port,
-        purpose,
-    } = listener;
+    let Listener { node, protocol, interface, port, purpose } = listener;
     format!("Node: {node}, interface: {interface}, port: {port}, protocol: {protocol}, purpose: {purpose}")
 }
 

@@ -9,9 +9,7 @@ pub(super) fn environment(row: &Value) -> String {
     let applications = row.as_object().into_iter().flatten();
     let texts = applications.map(|(name, settings)| {
         let settings = settings.as_object().into_iter().flatten();
-        let pairs: Vec<String> = settings
-            .map(|(name, value)| format!("{{{name},{}}}", setting(name, value)))
-            .collect();
+        let pairs: Vec<String> = settings.map(|(name, value)| format!("{{{name},{}}}", setting(name, value))).collect();
         format!("{{{name},\n     [{}]}}", pairs.join(",\n      "))
     });
     format!("[{}]\n", texts.collect::<Vec<_>>().join(",\n "))

@@ -17,12 +17,8 @@ cluster.seeds = ["a=10.0.0.1:7101", "b=10.0.0.2:7101"]
 "#;
 
 fn parse(line: &[&str], env: &[(&str, &str)]) -> Result<Invocation, Exit> {
-    let args = std::iter::once("warrenctl")
-        .chain(line.iter().copied())
-        .map(OsString::from);
-    let env = env
-        .iter()
-        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    let args = std::iter::once("warrenctl").chain(line.iter().copied()).map(OsString::from);
+    let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
     Invocation::parse(args, env, |path| match path.to_str() {
         Some("file.toml") => Ok(FILE.to_owned()),
         _ => Err(io::Error::from(io::ErrorKind::NotFound)),
@@ -60,16 +56,8 @@ fn tables_are_formatted_as_by_rabbitmqctl() {
         &queues(),
         "Timeout: 60.0 seconds ...\nListing queues for vhost / ...\nname\tmessages\ncl\t0\nq\\tq\\u{1b}[2J\t17\n",
     );
-    check(
-        &["list_queues", "-q", "name,", "messages"],
-        &queues(),
-        "name\tmessages\ncl\t0\nq\\tq\\u{1b}[2J\t17\n",
-    );
-    check(
-        &["-s", "list_queues", "messages", "durable"],
-        &queues(),
-        "0\ttrue\n17\tfalse\n",
-    );
+    check(&["list_queues", "-q", "name,", "messages"], &queues(), "name\tmessages\ncl\t0\nq\\tq\\u{1b}[2J\t17\n");
+    check(&["-s", "list_queues", "messages", "durable"], &queues(), "0\ttrue\n17\tfalse\n");
     check(
         &["list_queues", "-p", "v", "messages", "--no-table-headers", "-t", "5"],
         &queues(),
@@ -120,10 +108,7 @@ fn other_formatters() {
     let replicas = json!([{"Node Name": "a", "Raft State": "leader", "Term": 3, "Snapshot Index": -1}]);
     let text = shown(&["quorum_status", "q"], &replicas);
     assert!(text.starts_with("Status of queue q on node warren ...\n┌"), "{text}");
-    assert!(
-        text.contains("│ Node Name │ Raft State │ Membership │ Last Log Index │"),
-        "{text}"
-    );
+    assert!(text.contains("│ Node Name │ Raft State │ Membership │ Last Log Index │"), "{text}");
     assert!(shown(&["quorum_status", "q", "--formatter", "json"], &replicas).contains("\"Membership\":null"));
 }
 
@@ -133,46 +118,18 @@ fn commands_about_replicas() {
     let asks = |line: &[&str], request: Request, banner: &str| {
         let invocation = parse(line, &[]).expect("the line means something");
         assert_eq!(invocation.request(), &request, "{line:?}");
-        assert_eq!(
-            invocation.banner().unwrap_or_default(),
-            format!("{banner}\n"),
-            "{line:?}"
-        );
+        assert_eq!(invocation.banner().unwrap_or_default(), format!("{banner}\n"), "{line:?}");
     };
     let (queue, node, vhost) = ("q".to_owned(), "a".to_owned(), "v".to_owned());
     let any = || ".*".to_owned();
-    let add = Request::AddMember {
-        vhost: vhost.clone(),
-        queue: queue.clone(),
-        node: node.clone(),
-    };
+    let add = Request::AddMember { vhost: vhost.clone(), queue: queue.clone(), node: node.clone() };
     let banner = "Adding a member for queue q on node a...";
     asks(&["add_member", "-p", "v", "q", "a"], add.clone(), banner);
-    asks(
-        &["add_member", "--vhost", "v", "q", "a", "--membership", "voter"],
-        add.clone(),
-        banner,
-    );
-    asks(
-        &["add_member", "--vhost", "v", "q", "a", "--membership", "promotable"],
-        add,
-        banner,
-    );
-    let delete = Request::DeleteMember {
-        vhost: vhost.clone(),
-        queue: queue.clone(),
-        node: node.clone(),
-    };
-    asks(
-        &["delete_member", "-p", "v", "q", "a"],
-        delete,
-        "Removing a replica of queue q on node a...",
-    );
-    let transfer = Request::TransferLeadership {
-        vhost,
-        queue,
-        node: node.clone(),
-    };
+    asks(&["add_member", "--vhost", "v", "q", "a", "--membership", "voter"], add.clone(), banner);
+    asks(&["add_member", "--vhost", "v", "q", "a", "--membership", "promotable"], add, banner);
+    let delete = Request::DeleteMember { vhost: vhost.clone(), queue: queue.clone(), node: node.clone() };
+    asks(&["delete_member", "-p", "v", "q", "a"], delete, "Removing a replica of queue q on node a...");
+    let transfer = Request::TransferLeadership { vhost, queue, node: node.clone() };
     let banner = "Transferring leadership of queue q to node a...";
     asks(&["transfer_leadership", "-p", "v", "q", "a"], transfer, banner);
     let grow = |growth, vhost_pattern: String, queue_pattern: String| Request::Grow {
@@ -182,44 +139,15 @@ fn commands_about_replicas() {
         queue_pattern,
         errors_only: false,
     };
-    asks(
-        &["grow", "a", "all"],
-        grow(Growth::All, any(), any()),
-        "Growing all queues on a...",
-    );
-    let line = [
-        "grow",
-        "a",
-        "even",
-        "--vhost-pattern",
-        "^v",
-        "--queue-pattern",
-        "^q",
-        "--membership",
-        "voter",
-    ];
+    asks(&["grow", "a", "all"], grow(Growth::All, any(), any()), "Growing all queues on a...");
+    let line = ["grow", "a", "even", "--vhost-pattern", "^v", "--queue-pattern", "^q", "--membership", "voter"];
     let request = grow(Growth::Even, "^v".to_owned(), "^q".to_owned());
     asks(&line, request, "Growing even queues on a...");
-    let shrink = |errors_only| Request::Shrink {
-        node: node.clone(),
-        errors_only,
-    };
+    let shrink = |errors_only| Request::Shrink { node: node.clone(), errors_only };
     asks(&["shrink", "a"], shrink(false), "Shrinking queues on a...");
-    asks(
-        &["shrink", "a", "--errors-only"],
-        shrink(true),
-        "Shrinking queues on a...",
-    );
-    for (word, kind) in [
-        ("all", QueueKind::All),
-        ("quorum", QueueKind::Quorum),
-        ("classic", QueueKind::Classic),
-    ] {
-        let request = Request::Rebalance {
-            kind,
-            vhost_pattern: any(),
-            queue_pattern: "^q".to_owned(),
-        };
+    asks(&["shrink", "a", "--errors-only"], shrink(true), "Shrinking queues on a...");
+    for (word, kind) in [("all", QueueKind::All), ("quorum", QueueKind::Quorum), ("classic", QueueKind::Classic)] {
+        let request = Request::Rebalance { kind, vhost_pattern: any(), queue_pattern: "^q".to_owned() };
         let banner = format!("Re-balancing leaders of {word} queues...");
         asks(&["rebalance", word, "--queue-pattern", "^q"], request, &banner);
     }
@@ -237,9 +165,7 @@ fn commands_about_replicas() {
         &["rebalance", "streams and more"],
         &["transfer_leadership", "q"],
     ] {
-        let Err(refused) = parse(line, &[]) else {
-            panic!("{line:?} was taken")
-        };
+        let Err(refused) = parse(line, &[]) else { panic!("{line:?} was taken") };
         assert_eq!(refused.status, 64, "{line:?}: {}", refused.text);
     }
 }
@@ -248,11 +174,7 @@ fn commands_about_replicas() {
 fn commands_without_rows() {
     check(&["ping"], &json!([]), "Will ping warren ...\nPing succeeded\n");
     check(&["await_startup"], &json!([]), "");
-    check(
-        &["purge_queue", "q"],
-        &json!([]),
-        "Purging queue 'q' in vhost '/' ...\n",
-    );
+    check(&["purge_queue", "q"], &json!([]), "Purging queue 'q' in vhost '/' ...\n");
     check(
         &["delete_queue", "q", "-p", "v"],
         &json!([{"messages": 2}]),
@@ -278,30 +200,18 @@ fn reports() {
         Total CPU cores available cluster-wide: 6\n\nCluster Tags\n\n(none)\n\nDisk Nodes\n\na\nb\n\n\
         Running Nodes\n\na\n\nVersions\n\na: RabbitMQ 4.3.6 (Warren 0.1.0)\n\n";
     assert!(text.starts_with(beginning), "{text}");
-    assert!(
-        text.contains("\nNetwork Partitions\n\nNode a cannot communicate with b\n"),
-        "{text}"
-    );
+    assert!(text.contains("\nNetwork Partitions\n\nNode a cannot communicate with b\n"), "{text}");
     assert!(text.contains("\nNode: a, interface: 127.0.0.1, port: 5672, protocol: amqp, purpose: AMQP 0-9-1\n"));
     assert!(shown(&["-q", "cluster_status"], &row).starts_with("Basics\n"));
-    assert_eq!(
-        shown(&["cluster_status", "--formatter", "json"], &row),
-        format!("{}\n", row[0])
-    );
+    assert_eq!(shown(&["cluster_status", "--formatter", "json"], &row), format!("{}\n", row[0]));
 
     let row = json!([{"node": "a", "pid": 7, "is_running": true, "rabbitmq_version": "4.3.6", "memory_used": 1_234_567_890_u64,
                       "totals": {"queue_count": 3},
                       "listeners": [{"node": "a", "protocol": "amqp", "interface": "127.0.0.1", "port": 5672,
                                      "purpose": "AMQP 0-9-1"}]}]);
     let text = shown(&["status"], &row);
-    assert!(
-        text.starts_with("Status of node a ...\nRuntime\n\nOS PID: 7\n"),
-        "{text}"
-    );
-    assert!(
-        text.contains("Total memory used: 1.2345 gb\n") && text.contains("Queue count: 3\n"),
-        "{text}"
-    );
+    assert!(text.starts_with("Status of node a ...\nRuntime\n\nOS PID: 7\n"), "{text}");
+    assert!(text.contains("Total memory used: 1.2345 gb\n") && text.contains("Queue count: 3\n"), "{text}");
     for line in [
         "RabbitMQ version: 4.3.6",
         "Is under maintenance?: false",
@@ -309,11 +219,7 @@ fn reports() {
     ] {
         assert!(text.lines().any(|shown| shown == line), "{line} is not in {text}");
     }
-    for (unit, amount) in [
-        ("MB", "1234.5678 mb"),
-        ("mib", "1177.3756 mib"),
-        ("bytes", "1234567890 bytes"),
-    ] {
+    for (unit, amount) in [("MB", "1234.5678 mb"), ("mib", "1177.3756 mib"), ("bytes", "1234567890 bytes")] {
         let text = shown(&["status", "--unit", unit], &row);
         assert!(text.contains(&format!("Total memory used: {amount}\n")), "{text}");
     }
@@ -322,33 +228,15 @@ fn reports() {
 #[test]
 fn lines_become_requests() {
     let cases: [(&[&str], Value); 16] = [
-        (
-            &["list_queues", "name"],
-            json!({"list_queues": {"vhost": "/", "columns": ["name"]}}),
-        ),
-        (
-            &["-p", "v", "list_exchanges"],
-            json!({"list_exchanges": {"vhost": "v", "columns": ["name", "type"]}}),
-        ),
-        (
-            &["add_user", "u", "p"],
-            json!({"add_user": {"user": "u", "password": "p", "hashed": false}}),
-        ),
+        (&["list_queues", "name"], json!({"list_queues": {"vhost": "/", "columns": ["name"]}})),
+        (&["-p", "v", "list_exchanges"], json!({"list_exchanges": {"vhost": "v", "columns": ["name", "type"]}})),
+        (&["add_user", "u", "p"], json!({"add_user": {"user": "u", "password": "p", "hashed": false}})),
         (
             &["change_password", "u", "p", "--pre-hashed-password"],
             json!({"change_password": {"user": "u", "password": "p", "hashed": true}}),
         ),
         (
-            &[
-                "set_policy",
-                "--priority",
-                "-1",
-                "--apply-to",
-                "queues",
-                "p",
-                "^q",
-                r#"{"expires":1}"#,
-            ],
+            &["set_policy", "--priority", "-1", "--apply-to", "queues", "p", "^q", r#"{"expires":1}"#],
             json!({"set_policy": {"vhost": "/", "name": "p", "operator": false, "pattern": "^q",
                    "apply_to": "queues", "priority": -1, "definition": r#"{"expires":1}"#}}),
         ),
@@ -356,10 +244,7 @@ fn lines_become_requests() {
             &["clear_operator_policy", "-p", "v", "p"],
             json!({"clear_policy": {"vhost": "v", "name": "p", "operator": true}}),
         ),
-        (
-            &["clear_vhost_limits", "-p", "v"],
-            json!({"set_vhost_limits": {"vhost": "v", "limits": "{}"}}),
-        ),
+        (&["clear_vhost_limits", "-p", "v"], json!({"set_vhost_limits": {"vhost": "v", "limits": "{}"}})),
         (
             &["clear_topic_permissions", "u"],
             json!({"clear_topic_permissions": {"vhost": "/", "user": "u", "exchange": null}}),
@@ -373,14 +258,8 @@ fn lines_become_requests() {
             json!({"update_vhost": {"vhost": "v", "description": null, "tags": ["a", "b"],
                    "default_queue_type": null, "protected": null}}),
         ),
-        (
-            &["export_definitions", "--only-vhost", "-p", "v", "-"],
-            json!({"export_definitions": {"vhost": "v"}}),
-        ),
-        (
-            &["set_user_tags", "u", "a", "b"],
-            json!({"set_user_tags": {"user": "u", "tags": ["a", "b"]}}),
-        ),
+        (&["export_definitions", "--only-vhost", "-p", "v", "-"], json!({"export_definitions": {"vhost": "v"}})),
+        (&["set_user_tags", "u", "a", "b"], json!({"set_user_tags": {"user": "u", "tags": ["a", "b"]}})),
         (
             &["set_permissions", "-p", "v", "u", "^a", "", ".*"],
             json!({"set_permissions": {"vhost": "v", "user": "u", "configure": "^a", "write": "", "read": ".*"}}),
@@ -397,10 +276,7 @@ fn lines_become_requests() {
     ];
     for (line, expected) in cases {
         let invocation = parse(line, &[]).expect("the line means something");
-        assert_eq!(
-            serde_json::to_value(invocation.request()).expect("plain data"),
-            expected
-        );
+        assert_eq!(serde_json::to_value(invocation.request()).expect("plain data"), expected);
     }
 }
 
@@ -409,9 +285,7 @@ fn passwords_come_from_the_line_or_from_input_and_do_not_show() {
     let mut invocation = parse(&["change_password", "u"], &[]).expect("legal");
     assert!(invocation.wants_password());
     invocation.set_password("hush hush\n").expect("a password");
-    let Request::ChangePassword { password, .. } = invocation.request() else {
-        panic!("another request")
-    };
+    let Request::ChangePassword { password, .. } = invocation.request() else { panic!("another request") };
     assert_eq!(password.reveal(), "hush hush");
     assert!(!format!("{invocation:?}").contains("hush"));
     assert!(!parse(&["add_user", "u", "p"], &[]).expect("legal").wants_password());
@@ -422,17 +296,12 @@ fn definitions_come_from_a_file_and_go_to_one() {
     let mut import = parse(&["import_definitions", "in.json"], &[]).expect("legal");
     assert_eq!(import.wants_document(), Some(Some("in.json")));
     import.set_document("{}".to_owned());
-    let Request::ImportDefinitions { vhost, definitions } = import.request() else {
-        panic!("another request")
-    };
+    let Request::ImportDefinitions { vhost, definitions } = import.request() else { panic!("another request") };
     assert_eq!((vhost.as_deref(), definitions.as_str()), (None, "{}"));
     let stdin = parse(&["import_definitions"], &[]).expect("legal");
     assert_eq!(stdin.wants_document(), Some(None));
     let export = parse(&["export_definitions", "out.json"], &[]).expect("legal");
-    assert_eq!(
-        (export.output_file(), export.wants_document()),
-        (Some("out.json"), None)
-    );
+    assert_eq!((export.output_file(), export.wants_document()), (Some("out.json"), None));
     // The tool concatenates the pieces of the exported document, and prints nothing else to standard output.
     check(&["export_definitions"], &json!(["{\"a\":", "1}"]), "{\"a\":1}\n");
 }
@@ -462,26 +331,14 @@ fn the_node_is_found() {
         (&["ping"][..], &[][..], "127.0.0.1:7101", "warren"),
         (&["ping", "-n", "h:1"], &[], "h:1", "warren"),
         (&["ping"], config, "127.0.0.1:7109", "blue"),
-        (
-            &["ping", "--config", "file.toml", "--node", "a"],
-            &[],
-            "10.0.0.1:7101",
-            "blue",
-        ),
+        (&["ping", "--config", "file.toml", "--node", "a"], &[], "10.0.0.1:7101", "blue"),
         (&["ping"], named, "10.0.0.2:7101", "blue"),
         (&["-n", "h:1", "ping"], named, "h:1", "blue"),
     ] {
         let invocation = parse(line, env).expect("legal");
-        assert_eq!(
-            (invocation.node.as_str(), invocation.cluster.name.as_str()),
-            (node, cluster),
-            "{line:?}"
-        );
+        assert_eq!((invocation.node.as_str(), invocation.cluster.name.as_str()), (node, cluster), "{line:?}");
     }
-    assert_eq!(
-        parse(&["ping"], config).expect("legal").cluster.shared_secret(),
-        "0123456789abcdef"
-    );
+    assert_eq!(parse(&["ping"], config).expect("legal").cluster.shared_secret(), "0123456789abcdef");
 }
 
 #[test]
@@ -490,17 +347,11 @@ fn inspection_commands() {
 
     let (vhost, queue) = ("v".to_owned(), "q".to_owned());
     for (line, call) in [
-        (
-            &["explain_queue", "-p", "v", "q"][..],
-            InspectCall::Queue { vhost, queue },
-        ),
+        (&["explain_queue", "-p", "v", "q"][..], InspectCall::Queue { vhost, queue }),
         (&["list_events"], InspectCall::Events),
         (&["list_sessions"], InspectCall::Sessions),
         (&["list_links", "address", "credit"], InspectCall::Links),
-        (
-            &["predict_node_loss", "a"],
-            InspectCall::NodeLoss { node: "a".to_owned() },
-        ),
+        (&["predict_node_loss", "a"], InspectCall::NodeLoss { node: "a".to_owned() }),
     ] {
         let invocation = parse(line, &[]).expect("the line means something");
         assert_eq!(invocation.request(), &Request::Inspect(call), "{line:?}");
@@ -524,11 +375,7 @@ fn faults_have_rabbitmqctls_statuses() {
         (&[], 64, "Usage"),
         (&["nosuch"], 64, "nosuch"),
         (&["add_user"], 64, "USER"),
-        (
-            &["list_queues", "bogus", "name", "none"],
-            64,
-            "Info key(s) bogus,none are not supported; there are name ",
-        ),
+        (&["list_queues", "bogus", "name", "none"], 64, "Info key(s) bogus,none are not supported; there are name "),
         (&["list_queues", "--formatter", "xml"], 64, "xml"),
         (&["eval", "os:cmd(\"ls\")."], 64, "cannot evaluate Erlang code"),
         (&["ping", "--config", "gone.toml"], 78, "gone.toml: cannot be read"),
@@ -543,46 +390,26 @@ fn faults_have_rabbitmqctls_statuses() {
 
 #[test]
 fn failed_calls() {
-    let refused = |status| {
-        Err(Failure::Refused {
-            status,
-            text: "User \"u\" does not exist".into(),
-        })
-    };
+    let refused = |status| Err(Failure::Refused { status, text: "User \"u\" does not exist".into() });
     let list = parse(&["list_queues"], &[]).expect("legal");
     let awaits = parse(&["await_startup"], &[]).expect("legal");
-    let exit = |status, text: &str| Exit {
-        status,
-        text: text.to_owned(),
-    };
+    let exit = |status, text: &str| Exit { status, text: text.to_owned() };
 
-    assert_eq!(
-        list.judge(refused(67)),
-        Next::Exit(exit(67, "Error:\nUser \"u\" does not exist\n"))
-    );
+    assert_eq!(list.judge(refused(67)), Next::Exit(exit(67, "Error:\nUser \"u\" does not exist\n")));
     assert!(matches!(list.judge(refused(75)), Next::Exit(Exit { status: 75, .. })));
-    assert!(matches!(
-        awaits.judge(refused(75)),
-        Next::Again(Exit { status: 75, .. })
-    ));
+    assert!(matches!(awaits.judge(refused(75)), Next::Again(Exit { status: 75, .. })));
     assert!(matches!(awaits.judge(refused(70)), Next::Exit(Exit { status: 70, .. })));
 
     let away = || Err(Failure::Unreachable("Connection refused".into()));
     let text = "Error: unable to perform an operation on node 'warren'. Connection refused\n";
     assert_eq!(list.judge(away()), Next::Exit(exit(69, text)));
     assert_eq!(awaits.judge(away()), Next::Again(exit(69, text)));
-    assert!(matches!(
-        list.judge(Err(Failure::TimedOut)),
-        Next::Exit(Exit { status: 75, .. })
-    ));
+    assert!(matches!(list.judge(Err(Failure::TimedOut)), Next::Exit(Exit { status: 75, .. })));
     assert_eq!(awaits.timeout.as_secs(), 300);
 
     let online = parse(&["await_online_nodes", "2"], &[]).expect("legal");
     let rows = |nodes: Value| Ok(vec![json!({"running_nodes": nodes})]);
-    assert!(matches!(
-        online.judge(rows(json!(["a"]))),
-        Next::Again(Exit { status: 75, .. })
-    ));
+    assert!(matches!(online.judge(rows(json!(["a"]))), Next::Again(Exit { status: 75, .. })));
     assert_eq!(online.judge(rows(json!(["a", "b"]))), Next::Exit(exit(0, "")));
 }
 
@@ -618,9 +445,7 @@ fn nodes_join_and_leave() {
         assert_eq!(joins.node, "10.0.0.2:7101");
         assert_eq!(joins.banner(), Some(format!("Clustering this node with {existing}\n")));
         let own = joins.joins().expect("it joins").node.name.clone();
-        let refused = joins
-            .set_data_dir_id(7)
-            .expect_err("it listens everywhere and does not say where it is");
+        let refused = joins.set_data_dir_id(7).expect_err("it listens everywhere and does not say where it is");
         assert!(refused.to_string().contains("0.0.0.0:7109"), "{refused}");
         assert_eq!(own, "warren");
     }
@@ -628,15 +453,9 @@ fn nodes_join_and_leave() {
     let mut joins = parse(&["--config", "file.toml", "join_cluster", "b"], &env).expect("legal");
     joins.set_data_dir_id(7).expect("cluster.seeds says where it is");
     match joins.request() {
-        Request::JoinCluster {
-            name,
-            address,
-            data_dir_id,
-            seeds,
-        } => assert_eq!(
-            (name.as_str(), address.as_str(), *data_dir_id, seeds.len()),
-            ("a", "10.0.0.1:7101", 7, 2)
-        ),
+        Request::JoinCluster { name, address, data_dir_id, seeds } => {
+            assert_eq!((name.as_str(), address.as_str(), *data_dir_id, seeds.len()), ("a", "10.0.0.1:7101", 7, 2))
+        }
         other => panic!("{other:?}"),
     }
     let forgets = parse(&["-n", "h:1", "forget_cluster_node", "b"], &[]).expect("legal");
@@ -653,19 +472,10 @@ fn offline_commands_call_no_node() {
     let line = ["recover_lost_majority", "--survivors", "a,b"];
     let exit = parse(&line, &env)
         .expect("legal")
-        .ends_offline(|config, _, _| {
-            Err(format!(
-                "there is no data of a node in {}",
-                config.node.data_dir.display()
-            ))
-        })
+        .ends_offline(|config, _, _| Err(format!("there is no data of a node in {}", config.node.data_dir.display())))
         .expect("no call is made");
     assert_eq!(exit.status, 70);
-    assert!(
-        exit.text.contains("there is no data of a node in /nowhere/at/all"),
-        "{}",
-        exit.text
-    );
+    assert!(exit.text.contains("there is no data of a node in /nowhere/at/all"), "{}", exit.text);
     assert!(parse(&["recover_lost_majority"], &[]).is_err(), "nobody survives");
 }
 
@@ -680,20 +490,9 @@ fn unsupported_commands_say_so_whatever_their_arguments() {
 
 #[test]
 fn commands_for_encrypted_values_are_refused_without_showing_their_arguments() {
-    for command in [
-        "encode",
-        "decode",
-        "encrypt_conf_value",
-        "decrypt_conf_value",
-        "list_ciphers",
-        "list_hashes",
-    ] {
+    for command in ["encode", "decode", "encrypt_conf_value", "decrypt_conf_value", "list_ciphers", "list_hashes"] {
         let exit = parse(&[command, "--cipher", "aes_256_cbc", "value", "hush"], &[]).expect_err("it is refused");
         assert_eq!(exit.status, 64);
-        assert!(
-            exit.text.contains("encrypted values") && !exit.text.contains("hush"),
-            "{}",
-            exit.text
-        );
+        assert!(exit.text.contains("encrypted values") && !exit.text.contains("hush"), "{}", exit.text);
     }
 }

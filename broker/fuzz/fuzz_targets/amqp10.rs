@@ -75,13 +75,7 @@ fn message(bytes: &Bytes) {
 /// Stores a message, checks what an AMQP 0-9-1 consumer gets, and returns what an AMQP 1.0 consumer gets.
 fn deliver(protocol: Protocol, properties: &[u8], body: Bytes) -> BytesMut {
     let mut payload = BytesMut::new();
-    Publish {
-        protocol,
-        properties,
-        body: &[body],
-        ..Publish::default()
-    }
-    .encode(&mut payload);
+    Publish { protocol, properties, body: &[body], ..Publish::default() }.encode(&mut payload);
     let message = Message::read(&payload).expect("a stored message is well-formed");
     peek_properties(&message.encoded_properties(None).to_vec().into()).expect("properties are well-formed");
     let mut delivered = BytesMut::new();

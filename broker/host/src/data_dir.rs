@@ -51,10 +51,9 @@ pub fn first_incarnation(path: &Path, is_empty: bool, incarnation: u64) -> anyho
 /// Reads a number from a file; 0 if the file does not exist.
 pub fn stored_number(path: &Path) -> anyhow::Result<u64> {
     match std::fs::read_to_string(path) {
-        Ok(text) => text
-            .trim()
-            .parse::<u64>()
-            .with_context(|| format!("{} does not hold a number: {text:?}", path.display())),
+        Ok(text) => {
+            text.trim().parse::<u64>().with_context(|| format!("{} does not hold a number: {text:?}", path.display()))
+        }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
         Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
     }
@@ -67,9 +66,9 @@ pub fn store_number(path: &Path, number: u64) -> anyhow::Result<()> {
 /// Reads a file written by [`store_json`]; `None` if it does not exist. `what` names the expected content in errors.
 pub fn stored_json<T: DeserializeOwned>(path: &Path, what: &str) -> anyhow::Result<Option<T>> {
     match std::fs::read_to_string(path) {
-        Ok(text) => serde_json::from_str(&text)
-            .map(Some)
-            .with_context(|| format!("{} does not hold {what}", path.display())),
+        Ok(text) => {
+            serde_json::from_str(&text).map(Some).with_context(|| format!("{} does not hold {what}", path.display()))
+        }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
     }
@@ -107,6 +106,5 @@ pub fn remove(path: &Path) -> anyhow::Result<()> {
 }
 
 fn sync_parent(path: &Path) -> std::io::Result<()> {
-    path.parent()
-        .map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
+    path.parent().map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
 }

@@ -58,10 +58,7 @@ pub fn load() -> Load {
     let status = read("/proc/self/status");
     let threads = status.lines().find_map(|line| line.strip_prefix("Threads:"));
     let average = read("/proc/loadavg");
-    let runnable = average
-        .split_whitespace()
-        .nth(3)
-        .and_then(|part| part.split('/').next());
+    let runnable = average.split_whitespace().nth(3).and_then(|part| part.split('/').next());
     let number = |text: Option<&str>| text.and_then(|text| text.trim().parse::<u64>().ok()).unwrap_or(0);
     Load {
         threads: number(threads),
@@ -110,10 +107,5 @@ fn cgroup_bytes() -> Option<u64> {
 
 fn kilobytes(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    line.trim()
-        .strip_suffix("kB")?
-        .trim()
-        .parse::<u64>()
-        .ok()?
-        .checked_mul(1_024)
+    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
 }

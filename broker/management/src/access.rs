@@ -132,12 +132,7 @@ impl Logins {
         loopback_users: Vec<String>,
         statistics: Arc<Statistics>,
     ) -> Self {
-        Self {
-            view,
-            passwords,
-            loopback_users,
-            statistics,
-        }
+        Self { view, passwords, loopback_users, statistics }
     }
 
     /// Authenticates a request by its `Authorization` header.
@@ -195,7 +190,5 @@ fn credentials(authorization: &str) -> Option<(String, String)> {
 /// The authenticated user, or 401.
 pub(super) fn user_of(call: &Call) -> Result<&Arc<User>, Answer> {
     let login = call.login.as_ref();
-    login
-        .map(|login| &login.user)
-        .ok_or_else(|| Answer::not_authorised("Not management user"))
+    login.map(|login| &login.user).ok_or_else(|| Answer::not_authorised("Not management user"))
 }

@@ -90,9 +90,7 @@ pub(super) async fn put_user(api: Rc<Api>, call: Call) -> Answered {
     let is_new = api.admin.view().user(&name).is_none();
     if is_new {
         let name = name.clone();
-        api.admin
-            .submit(Change::AddUser(AddUser { name, password, tags }))
-            .await?;
+        api.admin.submit(Change::AddUser(AddUser { name, password, tags })).await?;
     } else {
         let (of, name) = (name.clone(), name.clone());
         api.admin.submit(Change::ChangePassword { name: of, password }).await?;
@@ -138,9 +136,7 @@ fn check_named(catalog: &Catalog, call: &Call) -> Result<(), Answer> {
 }
 
 fn permission_rows(catalog: &Catalog, call: &Call) -> Vec<Value> {
-    let rows = catalog
-        .permissions()
-        .filter(|(user, vhost, _)| matches_path(call, user, vhost));
+    let rows = catalog.permissions().filter(|(user, vhost, _)| matches_path(call, user, vhost));
     let rows = rows.map(|(user, vhost, permission)| {
         json!({
             "user": user.as_str(),
@@ -154,9 +150,7 @@ fn permission_rows(catalog: &Catalog, call: &Call) -> Vec<Value> {
 }
 
 fn topic_permission_rows(catalog: &Catalog, call: &Call) -> Vec<Value> {
-    let meant = catalog
-        .all_topic_permissions()
-        .filter(|(user, vhost, _)| matches_path(call, user, vhost));
+    let meant = catalog.all_topic_permissions().filter(|(user, vhost, _)| matches_path(call, user, vhost));
     let rows = meant.flat_map(|(user, vhost, permissions)| {
         permissions.iter().map(move |(exchange, permission)| {
             json!({

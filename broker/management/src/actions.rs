@@ -33,22 +33,16 @@ pub(super) async fn serve(api: Rc<Api>, mut actions_rx: Receiver) {
 }
 
 async fn perform(api: Rc<Api>, asked: ActionCall) -> Result<Vec<String>, Failure> {
-    let user = api.admin.view().user(&asked.user).ok_or_else(|| Failure {
-        status: status::NO_USER,
-        text: format!("User \"{}\" does not exist", asked.user),
-    })?;
+    let user = api
+        .admin
+        .view()
+        .user(&asked.user)
+        .ok_or_else(|| Failure { status: status::NO_USER, text: format!("User \"{}\" does not exist", asked.user) })?;
     let mut names = vec![("vhost", asked.vhost)];
     match &asked.action {
         Action::DeclareQueue | Action::Replay => names.push(("queue", asked.name)),
         Action::DeclareExchange | Action::DeleteExchange | Action::Publish => names.push(("exchange", asked.name)),
-        Action::Bind {
-            destination,
-            to_exchange,
-        }
-        | Action::Unbind {
-            destination,
-            to_exchange,
-        } => {
+        Action::Bind { destination, to_exchange } | Action::Unbind { destination, to_exchange } => {
             let kind = if *to_exchange { "exchange" } else { "queue" };
             names.extend([("source", asked.name), (kind, destination.clone())]);
         }

@@ -34,28 +34,16 @@ impl Answer {
 
     /// 200 with an already serialized document.
     pub(super) fn text(body: impl Into<Bytes>) -> Self {
-        Self {
-            status: 200,
-            body: body.into(),
-            rest: None,
-            headers: Vec::new(),
-            permit: None,
-        }
+        Self { status: 200, body: body.into(), rest: None, headers: Vec::new(), permit: None }
     }
 
     /// 200 with a document in gzip format.
     pub(super) fn compressed(gzip: Bytes) -> Self {
-        Self {
-            rest: Some(Rest::Compressed),
-            ..Self::text(gzip)
-        }
+        Self { rest: Some(Rest::Compressed), ..Self::text(gzip) }
     }
 
     fn empty(status: u16) -> Self {
-        Self {
-            status,
-            ..Self::text(Bytes::new())
-        }
+        Self { status, ..Self::text(Bytes::new()) }
     }
 
     /// 201 if the resource was created, otherwise 204.
@@ -131,11 +119,7 @@ impl Answer {
 impl From<Failure> for Answer {
     /// Converts the failure of an admin command. Never 404, because handlers look objects up before the command.
     fn from(failure: Failure) -> Self {
-        if failure.is_retryable() {
-            Self::unavailable(failure.text)
-        } else {
-            Self::bad_request(failure.text)
-        }
+        if failure.is_retryable() { Self::unavailable(failure.text) } else { Self::bad_request(failure.text) }
     }
 }
 

@@ -88,11 +88,7 @@ fn in_path(text: &str) -> String {
 /// The id of a binding in URLs, built from its routing key and arguments. It is the same on every node.
 fn properties_key(routing_key: &str, arguments: &Table) -> String {
     if arguments.is_empty() {
-        return if routing_key.is_empty() {
-            "~".to_owned()
-        } else {
-            escaped(routing_key)
-        };
+        return if routing_key.is_empty() { "~".to_owned() } else { escaped(routing_key) };
     }
     let mut fields = Arguments::from(arguments).0;
     fields.sort_by(|one, other| one.0.cmp(&other.0));
@@ -130,10 +126,7 @@ pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Answered {
         return answer(&call, Vec::new()).await;
     };
     let vhost = queue.vhost.to_string();
-    let own = Bound::Implied {
-        vhost: vhost.clone(),
-        queue: queue.name.to_string(),
-    };
+    let own = Bound::Implied { vhost: vhost.clone(), queue: queue.name.to_string() };
     let destination = Destination::Queue(queue.name.clone());
     let others = catalog.bindings_to(&vhost, &destination);
     let rows = std::iter::once(own).chain(others.cloned().map(Bound::Declared));
@@ -145,11 +138,7 @@ pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Answered {
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let rows = match exchange {
         "" => implied(&catalog, vhost),
-        exchange => catalog
-            .bindings_from(vhost, exchange)
-            .cloned()
-            .map(Bound::Declared)
-            .collect(),
+        exchange => catalog.bindings_from(vhost, exchange).cloned().map(Bound::Declared).collect(),
     };
     answer(&call, rows).await
 }
@@ -177,16 +166,10 @@ fn found(api: &Api, call: &Call) -> Vec<Bound> {
     if source.is_empty() {
         let is_bound = matches!(&destination, Destination::Queue(queue) if catalog.queue(vhost, queue).is_some());
         let (vhost, queue) = (vhost.to_owned(), destination.name().to_owned());
-        return is_bound
-            .then_some(Bound::Implied { vhost, queue })
-            .into_iter()
-            .collect();
+        return is_bound.then_some(Bound::Implied { vhost, queue }).into_iter().collect();
     }
     let all = catalog.bindings_to(vhost, &destination);
-    all.filter(|binding| *binding.source == *source)
-        .cloned()
-        .map(Bound::Declared)
-        .collect()
+    all.filter(|binding| *binding.source == *source).cloned().map(Bound::Declared).collect()
 }
 
 pub(super) async fn between(api: Rc<Api>, call: Call) -> Answered {
@@ -233,10 +216,7 @@ pub(super) async fn bind(api: Rc<Api>, call: Call) -> Answered {
         Destination::Exchange(_) => Destination::Exchange(ExchangeName::from(&*without_line_breaks(&name))),
     };
     let with = (routing_key.as_str(), &arguments);
-    api.ask(&call, |session, channel| {
-        session.bind(channel, &source, destination, with, true)
-    })
-    .await?;
+    api.ask(&call, |session, channel| session.bind(channel, &source, destination, with, true)).await?;
     let location = format!("{}/{}", in_path(&name), in_path(&key));
     Ok(Answer::put(true).with("location", location))
 }
@@ -247,10 +227,7 @@ pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Answered {
     };
     let (destination, arguments) = (binding.destination.clone(), binding.arguments.unpack());
     let with = (binding.routing_key.as_str(), &arguments);
-    api.ask(&call, |session, channel| {
-        session.bind(channel, &binding.source, destination, with, false)
-    })
-    .await?;
+    api.ask(&call, |session, channel| session.bind(channel, &binding.source, destination, with, false)).await?;
     Ok(Answer::done())
 }
 

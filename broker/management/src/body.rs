@@ -119,9 +119,7 @@ pub(super) async fn compress(handler: impl Future<Output = Answered>, outlet: &C
     loop {
         let next = poll_fn(|context| match handler.as_mut().poll(context) {
             Poll::Ready(answer) => Poll::Ready(answer.map(|answer| (answer.body, true))),
-            Poll::Pending => outlet
-                .take()
-                .map_or(Poll::Pending, |piece| Poll::Ready(Ok((piece, false)))),
+            Poll::Pending => outlet.take().map_or(Poll::Pending, |piece| Poll::Ready(Ok((piece, false)))),
         });
         let (piece, is_last) = next.await?;
         let gzip = gzip.get_or_insert_with(encoder);
@@ -154,10 +152,7 @@ fn decompress(gzip: Bytes) -> Producer {
             pieces.pass_on(piece).await;
         }
     };
-    Producer {
-        handler: Some(Box::pin(handler)),
-        outlet,
-    }
+    Producer { handler: Some(Box::pin(handler)), outlet }
 }
 
 /// A response body for hyper.
@@ -182,13 +177,7 @@ impl Body {
             Some(Rest::Streamed(rest)) => (first, Some(rest), is_compressed.then(encoder)),
             None => (first, None, is_compressed.then(encoder)),
         };
-        Self {
-            first,
-            rest,
-            gzip,
-            is_compressed,
-            permit: None,
-        }
+        Self { first, rest, gzip, is_compressed, permit: None }
     }
 
     /// Holds `permit` until the last chunk is taken or the connection ends.
@@ -289,9 +278,7 @@ mod tests {
             }
             Ok(Answer::text("7".repeat(1_000)))
         };
-        let answer = run_until_first_chunk(Box::pin(handler), outlet)
-            .await
-            .expect("it does not fail");
+        let answer = run_until_first_chunk(Box::pin(handler), outlet).await.expect("it does not fail");
         let mut client = HeaderMap::new();
         client.insert(ACCEPT_ENCODING, HeaderValue::from_static(accept));
         let body = Body::new(answer.body, answer.rest, &client);
@@ -344,12 +331,7 @@ mod tests {
 
     #[test]
     fn accept_encoding_is_parsed() {
-        for (header, expected) in [
-            ("gzip", true),
-            ("deflate, GZIP;q=0.1", true),
-            ("gzip;q=0", false),
-            ("br", false),
-        ] {
+        for (header, expected) in [("gzip", true), ("deflate, GZIP;q=0.1", true), ("gzip;q=0", false), ("br", false)] {
             let mut client = HeaderMap::new();
             client.insert(ACCEPT_ENCODING, HeaderValue::from_static(header));
             assert_eq!(accepts_gzip(&client), expected, "{header}");

@@ -63,8 +63,5 @@ pub(super) async fn restart_shovel(api: Rc<Api>, call: Call) -> Answered {
 /// Ignores the node in the path: the link may have moved since it was listed.
 pub(super) async fn restart_link(api: Rc<Api>, call: Call) -> Answered {
     let (vhost, id) = (call.name("vhost"), call.name("id"));
-    restart(&api, |bridge| {
-        bridge.vhost.as_str() == vhost && is_link_with_id(bridge, id)
-    })
-    .await
+    restart(&api, |bridge| bridge.vhost.as_str() == vhost && is_link_with_id(bridge, id)).await
 }

@@ -61,11 +61,7 @@ impl<K: PartialEq> Cache<K> {
             entries.pop_front();
         }
         let gzip = Rc::new(OnceCell::new());
-        entries.push_back(Entry {
-            key,
-            created: now,
-            gzip: gzip.clone(),
-        });
+        entries.push_back(Entry { key, created: now, gzip: gzip.clone() });
         gzip
     }
 }

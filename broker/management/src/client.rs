@@ -62,10 +62,7 @@ fn unavailable(text: impl Into<String>) -> Refusal {
 pub(super) fn short(text: &str) -> Result<ShortStr, Refusal> {
     ShortStr::new(text).map_err(|_| {
         let shown: String = text.chars().take(32).collect();
-        Refusal::new(
-            Reason::PreconditionFailed,
-            format!("'{shown}...' is longer than 255 bytes"),
-        )
+        Refusal::new(Reason::PreconditionFailed, format!("'{shown}...' is longer than 255 bytes"))
     })
 }
 

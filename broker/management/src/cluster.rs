@@ -39,9 +39,7 @@ fn exchange_types() -> Value {
 
 /// The HTTP listeners, as RabbitMQ's web contexts.
 fn contexts(listeners: &[Listener]) -> Value {
-    let http = listeners
-        .iter()
-        .filter(|listener| listener.protocol.starts_with("http"));
+    let http = listeners.iter().filter(|listener| listener.protocol.starts_with("http"));
     let context = |listener: &Listener| {
         let (node, port) = (&listener.node, listener.port.to_string());
         json!({"node": node, "description": listener.purpose, "path": "/", "ip": listener.interface, "port": port})
@@ -63,10 +61,7 @@ fn listener(listener: &Listener) -> Value {
 pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let spans = figures::spans(&call)?;
-    let seen: Vec<_> = catalog
-        .vhosts()
-        .filter(|vhost| may_list(user, &vhost.name, &catalog))
-        .collect();
+    let seen: Vec<_> = catalog.vhosts().filter(|vhost| may_list(user, &vhost.name, &catalog)).collect();
     let queues: usize = seen.iter().map(|vhost| catalog.queue_count(&vhost.name)).sum();
     let exchanges: usize = seen.iter().map(|vhost| catalog.exchange_count(&vhost.name)).sum();
     let nodes = api.node_facts.get(api.admin.node_facts());
@@ -151,9 +146,7 @@ fn node_row((name, known): &Node) -> Value {
     let Some((facts, figures)) = known else {
         return json!({"name": name, "type": "disc", "running": false, "being_drained": false});
     };
-    let applications = [("rabbit", "RabbitMQ"), ("warren", "Warren")]
-        .into_iter()
-        .chain(BUILT_IN);
+    let applications = [("rabbit", "RabbitMQ"), ("warren", "Warren")].into_iter().chain(BUILT_IN);
     let application =
         |(name, description)| json!({"name": name, "description": description, "version": RABBITMQ_VERSION});
     let plugins: Vec<&str> = BUILT_IN.iter().map(|(name, _)| *name).collect();
@@ -211,13 +204,7 @@ fn node_row((name, known): &Node) -> Value {
 }
 
 pub(super) async fn nodes(api: Rc<Api>, call: Call) -> Answered {
-    list::answer(
-        &call,
-        all_nodes(&api, &call).await?,
-        |(name, _)| name.as_str(),
-        node_row,
-    )
-    .await
+    list::answer(&call, all_nodes(&api, &call).await?, |(name, _)| name.as_str(), node_row).await
 }
 
 async fn named(api: &Api, call: &Call) -> Result<Node, Answer> {
@@ -297,9 +284,7 @@ pub(super) async fn relative_memory(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn whoami(_: Rc<Api>, call: Call) -> Answered {
     let user = user_of(&call)?;
-    Ok(Answer::json(
-        &json!({"name": user.name.as_str(), "tags": user.tags, "is_internal_user": true}),
-    ))
+    Ok(Answer::json(&json!({"name": user.name.as_str(), "tags": user.tags, "is_internal_user": true})))
 }
 
 pub(super) async fn name(api: Rc<Api>, _: Call) -> Answered {
@@ -339,13 +324,7 @@ pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn feature_flags(api: Rc<Api>, call: Call) -> Answered {
     let flags = api.admin.perform(Request::ListFeatureFlags).await?;
-    list::answer(
-        &call,
-        flags,
-        |flag| flag["name"].as_str().unwrap_or_default(),
-        Value::clone,
-    )
-    .await
+    list::answer(&call, flags, |flag| flag["name"].as_str().unwrap_or_default(), Value::clone).await
 }
 
 pub(super) async fn enable_feature_flag(api: Rc<Api>, call: Call) -> Answered {
@@ -374,21 +353,15 @@ fn node_id(api: &Api, call: &Call) -> Result<NodeId, Answer> {
 async fn logins(api: &Api, call: &Call) -> Result<Vec<LoginRow>, Answer> {
     let node = node_id(api, call)?;
     let (what, spans) = (RowKind::Logins, Spans::default());
-    Ok(api
-        .admin
-        .statistics(StatsQuery { what, spans })
-        .await
-        .remove(&node)
-        .unwrap_or_default())
+    Ok(api.admin.statistics(StatsQuery { what, spans }).await.remove(&node).unwrap_or_default())
 }
 
 pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Answered {
     let rows = logins(&api, &call).await?;
     let of = |protocol: &str| {
         let rows = rows.iter().filter(|row| row.protocol == protocol);
-        let (failed, succeeded) = rows.fold((0, 0), |(failed, succeeded), row| {
-            (failed + row.failed, succeeded + row.succeeded)
-        });
+        let (failed, succeeded) =
+            rows.fold((0, 0), |(failed, succeeded), row| (failed + row.failed, succeeded + row.succeeded));
         json!({
             "protocol": protocol,
             "auth_attempts": failed + succeeded,
@@ -396,12 +369,7 @@ pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Answered {
             "auth_attempts_succeeded": succeeded,
         })
     };
-    let served = api
-        .admin
-        .own_statistics()
-        .protocols()
-        .into_iter()
-        .map(|(label, _)| label);
+    let served = api.admin.own_statistics().protocols().into_iter().map(|(label, _)| label);
     Ok(Answer::json(&std::iter::once(HTTP).chain(served).map(of).collect()))
 }
 
@@ -448,11 +416,8 @@ pub(super) async fn reset(api: Rc<Api>, call: Call) -> Answered {
 pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Answered {
     need_majority(&api)?;
     actix_rt::spawn(async move {
-        let request = Request::Rebalance {
-            kind: QueueKind::All,
-            vhost_pattern: ".*".to_owned(),
-            queue_pattern: ".*".to_owned(),
-        };
+        let request =
+            Request::Rebalance { kind: QueueKind::All, vhost_pattern: ".*".to_owned(), queue_pattern: ".*".to_owned() };
         match contain_future(api.admin.perform(request)).await {
             Ok(Ok(_)) => {}
             Ok(Err(failure)) => tracing::warn!(reason = failure.text, "the leaders of queues were not rebalanced"),

@@ -107,12 +107,7 @@ fn connection(row: &ConnectionRow, figures: &Figures) -> Value {
     object.retain(|_, value| !value.is_null());
     let counted = figures.get(&row.pid).map(|counted| counted.traffic.clone());
     let traffic = Reading {
-        now: Traffic {
-            recv_oct: row.recv_oct,
-            send_oct: row.send_oct,
-            recv_cnt: row.recv_cnt,
-            send_cnt: row.send_cnt,
-        },
+        now: Traffic { recv_oct: row.recv_oct, send_oct: row.send_oct, recv_cnt: row.recv_cnt, send_cnt: row.send_cnt },
         ..counted.unwrap_or_default()
     };
     traffic.write(&mut object);
@@ -182,12 +177,7 @@ pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Answered {
     check_may_close(&call, user)?;
     let (vhost, user, limit) = (None, Some(user.to_owned()), None);
     let reason = reason(&call);
-    let request = Request::CloseConnections {
-        vhost,
-        user,
-        reason,
-        limit,
-    };
+    let request = Request::CloseConnections { vhost, user, reason, limit };
     api.admin.perform(request).await?;
     Ok(Answer::done())
 }
@@ -207,10 +197,7 @@ fn details(client: Option<&&ConnectionRow>) -> Value {
 
 fn channel_row(row: &ChannelRow, clients: &Clients<'_>, figures: &Figures) -> Map<String, Value> {
     let channels = figures.get(&row.connection).map(|counted| counted.channels.as_slice());
-    let counted = channels
-        .unwrap_or_default()
-        .iter()
-        .find(|counted| counted.number == row.number);
+    let counted = channels.unwrap_or_default().iter().find(|counted| counted.number == row.number);
     let client = clients.get(row.connection.as_str());
     let is_down = client.is_some_and(|client| client.state == ConnectionRow::DOWN);
     let mut object = fields(json!({
@@ -277,10 +264,7 @@ pub(super) async fn channel(api: Rc<Api>, call: Call) -> Answered {
     });
     let items = channel_items(&api, found, &figures).await.unwrap_or_default();
     row.extend(item_fields(&api, &found.vhost, items));
-    list::answer_nested(&call, row, "consumer_details", &own, |(queue, one)| {
-        consumer(&api, queue, one, &clients)
-    })
-    .await
+    list::answer_nested(&call, row, "consumer_details", &own, |(queue, one)| consumer(&api, queue, one, &clients)).await
 }
 
 /// Fetches a channel's counts by exchange and by queue.
@@ -288,9 +272,7 @@ async fn channel_items(api: &Api, channel: &ChannelRow, figures: &Figures) -> Op
     let (session, number) = (figures.get(&channel.connection)?.session, channel.number);
     let (what, spans) = (RowKind::Channel { session, number }, Spans::default());
     let rows = api.admin.statistics::<ItemsRow>(StatsQuery { what, spans }).await;
-    let (_, mut own) = rows
-        .into_iter()
-        .find(|(node, _)| pid(api, *node, session) == channel.connection)?;
+    let (_, mut own) = rows.into_iter().find(|(node, _)| pid(api, *node, session) == channel.connection)?;
     own.pop()
 }
 
@@ -299,13 +281,7 @@ fn item_fields(api: &Api, vhost: &str, mut items: ItemsRow) -> Map<String, Value
     items.publishes.sort_by(|one, other| one.0.cmp(&other.0));
     items.deliveries.sort_by_key(|(group, _)| *group);
     let catalog = api.admin.catalog();
-    let stats = |now: Messages| {
-        Reading {
-            now,
-            ..Reading::default()
-        }
-        .to_json()
-    };
+    let stats = |now: Messages| Reading { now, ..Reading::default() }.to_json();
     let (mut publishes, mut deliveries) = (Vec::new(), Vec::new());
     for (name, counted) in items.publishes {
         publishes.push(json!({"exchange": {"name": name, "vhost": vhost}, "stats": stats(counted)}));

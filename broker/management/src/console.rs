@@ -94,12 +94,7 @@ impl File {
     fn new(path: &'static str, content: &'static [u8]) -> Self {
         let digest = Sha256::digest(content);
         let etag = format!("W/\"{}\"", URL_SAFE_NO_PAD.encode(&digest[..12]));
-        Self {
-            path,
-            content,
-            etag,
-            gzip: OnceLock::new(),
-        }
+        Self { path, content, etag, gzip: OnceLock::new() }
     }
 
     /// The content in gzip format. It is compressed once, on first use, so the best level is affordable.
@@ -131,9 +126,7 @@ pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Answer> {
     };
     let file = FILES.iter().find(|file| file.path == path)?;
     let known = headers.get_all("if-none-match").iter();
-    let mut known = known
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','));
+    let mut known = known.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
     let answer = match known.any(|etag| etag.trim() == file.etag) {
         true => Answer::text(Bytes::new()).with_status(304),
         false if accepts_gzip(headers) => {
@@ -150,9 +143,7 @@ pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Answer> {
     // Only the HTML page needs the content security policy, which also covers everything that the page loads.
     let is_page = file.path == "index.html";
     Some(if is_page {
-        answer
-            .with("content-security-policy", POLICY)
-            .with("referrer-policy", "no-referrer")
+        answer.with("content-security-policy", POLICY).with("referrer-policy", "no-referrer")
     } else {
         answer
     })
@@ -169,9 +160,7 @@ mod tests {
 
     fn with(name: &'static str, value: &str) -> HeaderMap {
         let value = HeaderValue::from_str(value).expect("a plain text");
-        [(hyper::header::HeaderName::from_static(name), value)]
-            .into_iter()
-            .collect()
+        [(hyper::header::HeaderName::from_static(name), value)].into_iter().collect()
     }
 
     fn header<'a>(answer: &'a Answer, wanted: &str) -> Option<&'a str> {

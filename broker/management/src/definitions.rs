@@ -25,10 +25,7 @@ pub(super) async fn export(api: Rc<Api>, call: Call) -> Answered {
     let Some(name) = call.query("download") else {
         return Ok(answer);
     };
-    let name: String = name
-        .chars()
-        .filter(|char| !char.is_control() && !matches!(char, '"' | '\\'))
-        .collect();
+    let name: String = name.chars().filter(|char| !char.is_control() && !matches!(char, '"' | '\\')).collect();
     Ok(answer.with("content-disposition", format!("attachment; filename=\"{name}\"")))
 }
 
@@ -42,14 +39,8 @@ pub(super) async fn import(api: Rc<Api>, call: Call) -> Answered {
         None => &call.body,
     };
     let text = std::str::from_utf8(body).map_err(|_| Answer::bad_request("not_json"))?;
-    let definitions = if vhost.is_some() {
-        confine_to_vhost(text)
-    } else {
-        text.to_owned()
-    };
-    api.admin
-        .perform(Request::ImportDefinitions { vhost, definitions })
-        .await?;
+    let definitions = if vhost.is_some() { confine_to_vhost(text) } else { text.to_owned() };
+    api.admin.perform(Request::ImportDefinitions { vhost, definitions }).await?;
     api.invalidate_caches().await;
     Ok(Answer::done())
 }
@@ -60,9 +51,7 @@ fn boundary(kind: &str) -> Option<String> {
     if !kind.trim().eq_ignore_ascii_case("multipart/form-data") {
         return None;
     }
-    let mut parameters = parameters
-        .split(';')
-        .filter_map(|parameter| parameter.trim().split_once('='));
+    let mut parameters = parameters.split(';').filter_map(|parameter| parameter.trim().split_once('='));
     let (_, boundary) = parameters.find(|(name, _)| name.eq_ignore_ascii_case("boundary"))?;
     Some(boundary.trim_matches('"').to_owned())
 }

@@ -35,10 +35,7 @@ fn description(prefix: &str) -> Value {
 }
 
 fn operation(route: &Route) -> Value {
-    let names = route
-        .path
-        .split('/')
-        .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let names = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let parameters =
         names.map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}));
     let mut operation = json!({

@@ -71,21 +71,15 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
         internal: fields.flag("internal")?,
         arguments: &arguments,
     };
-    api.ask(&call, |session, channel| session.declare_exchange(channel, &new))
-        .await?;
+    api.ask(&call, |session, channel| session.declare_exchange(channel, &new)).await?;
     Ok(Answer::put(is_new))
 }
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
     let name = call.exchange("exchange");
     let catalog = api.admin.catalog();
-    catalog
-        .exchange(call.name("vhost"), name)
-        .ok_or_else(Answer::not_found)?;
+    catalog.exchange(call.name("vhost"), name).ok_or_else(Answer::not_found)?;
     let if_unused = call.is_set("if-unused");
-    api.ask(&call, |session, channel| {
-        session.delete_exchange(channel, name, if_unused)
-    })
-    .await?;
+    api.ask(&call, |session, channel| session.delete_exchange(channel, name, if_unused)).await?;
     Ok(Answer::done())
 }

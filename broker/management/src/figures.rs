@@ -58,10 +58,7 @@ impl LeaderStats {
         };
         let row = QueueRow {
             group: leader.group,
-            lengths: Reading {
-                now: lengths,
-                ..counted.lengths
-            },
+            lengths: Reading { now: lengths, ..counted.lengths },
             gauges,
             utilisation: leader.consumer_utilisation(),
             ..counted
@@ -110,10 +107,7 @@ impl Api {
 
     /// Statistics of the exchanges that have been published to, optionally filtered by vhost and name.
     pub(super) async fn exchange_figures(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> Exchanges {
-        let what = RowKind::Exchanges {
-            vhost: vhost.map(str::to_owned),
-            name: name.map(str::to_owned),
-        };
+        let what = RowKind::Exchanges { vhost: vhost.map(str::to_owned), name: name.map(str::to_owned) };
         let rows: BTreeMap<_, Vec<ExchangeRow>> = self.admin.statistics(StatsQuery { what, spans }).await;
         let mut exchanges = Exchanges::new();
         for row in rows.into_values().flatten() {
@@ -126,11 +120,8 @@ impl Api {
     pub(super) async fn client_figures(&self, spans: Spans) -> BTreeMap<String, ConnectionRow> {
         let what = RowKind::Connections;
         let rows: BTreeMap<_, Vec<ConnectionRow>> = self.admin.statistics(StatsQuery { what, spans }).await;
-        let rows = rows
-            .into_iter()
-            .flat_map(|(node, rows)| rows.into_iter().map(move |row| (node, row)));
-        rows.map(|(node, row)| (super::connections::pid(self, node, row.session), row))
-            .collect()
+        let rows = rows.into_iter().flat_map(|(node, rows)| rows.into_iter().map(move |row| (node, row)));
+        rows.map(|(node, row)| (super::connections::pid(self, node, row.session), row)).collect()
     }
 
     /// The leaders and statistics of these queues, with the requested samples.
@@ -216,12 +207,7 @@ impl Api {
             let led = leaders.get(&queue.group);
             led.is_none_or(|led| needs_query(queue, led))
         };
-        let asked: Vec<GroupId> = queues
-            .iter()
-            .filter(is_asked)
-            .take(QUERIED_MAX)
-            .map(|queue| queue.group)
-            .collect();
+        let asked: Vec<GroupId> = queues.iter().filter(is_asked).take(QUERIED_MAX).map(|queue| queue.group).collect();
         self.query_replicas(asked).await
     }
 

@@ -64,11 +64,7 @@ async fn check_alarms(api: &Api, node: Option<&str>) -> Answered {
     if alarms.is_empty() {
         return ok();
     }
-    let place = if node.is_some() {
-        "on the node"
-    } else {
-        "in the cluster"
-    };
+    let place = if node.is_some() { "on the node" } else { "in the cluster" };
     failed(format!("There are alarms in effect {place}"), json!({"alarms": alarms}))
 }
 
@@ -105,10 +101,7 @@ pub(super) async fn has_room(api: Rc<Api>, _: Call) -> Answered {
     if facts.connections < facts.connections_max {
         return ok();
     }
-    failed(
-        "The node has reached its limit of connections",
-        json!({"connections": facts.connections}),
-    )
+    failed("The node has reached its limit of connections", json!({"connections": facts.connections}))
 }
 
 pub(super) async fn is_complete(api: Rc<Api>, _: Call) -> Answered {
@@ -116,24 +109,12 @@ pub(super) async fn is_complete(api: Rc<Api>, _: Call) -> Answered {
     if online >= target {
         return ok();
     }
-    failed(
-        "Not all nodes of the cluster run",
-        json!({"online": online, "target": target}),
-    )
+    failed("Not all nodes of the cluster run", json!({"online": online, "target": target}))
 }
 
 pub(super) async fn port(api: Rc<Api>, call: Call) -> Answered {
-    let port: u16 = call
-        .name("port")
-        .parse()
-        .map_err(|_| Answer::bad_request("Invalid port"))?;
-    let ports: Vec<u16> = api
-        .admin
-        .own_facts()
-        .listeners
-        .iter()
-        .map(|listener| listener.port)
-        .collect();
+    let port: u16 = call.name("port").parse().map_err(|_| Answer::bad_request("Invalid port"))?;
+    let ports: Vec<u16> = api.admin.own_facts().listeners.iter().map(|listener| listener.port).collect();
     if ports.contains(&port) {
         return Ok(Answer::json(&json!({"status": "ok", "port": port})));
     }
@@ -153,9 +134,7 @@ pub(super) async fn protocols(api: Rc<Api>, call: Call) -> Answered {
     let listeners = api.admin.own_facts().listeners;
     let active: Vec<&str> = listeners.iter().map(|listener| listener.protocol.as_str()).collect();
     let wanted = call.name("protocols").split(',').map(str::trim);
-    let missing: Vec<&str> = wanted
-        .filter(|name| !active.contains(&protocol(&name.to_lowercase())))
-        .collect();
+    let missing: Vec<&str> = wanted.filter(|name| !active.contains(&protocol(&name.to_lowercase()))).collect();
     if missing.is_empty() {
         return Ok(Answer::json(&json!({"status": "ok", "protocols": active})));
     }
@@ -180,10 +159,7 @@ pub(super) async fn is_critical(api: Rc<Api>, _: Call) -> Answered {
         return ok();
     }
     let queues: Vec<Value> = critical.iter().map(|queue| queue_row(queue)).collect();
-    failed(
-        "There are queues that would lose their quorum if the node is shut down",
-        json!({"queues": queues}),
-    )
+    failed("There are queues that would lose their quorum if the node is shut down", json!({"queues": queues}))
 }
 
 pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Answered {
@@ -201,9 +177,7 @@ pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Answered {
     };
     let within_s = within.saturating_mul(days).saturating_mul(86_400);
     let rows = api.admin.perform(Request::ListCertificates).await?;
-    let rows = rows
-        .into_iter()
-        .filter_map(|row| serde_json::from_value::<CertificateRow>(row).ok());
+    let rows = rows.into_iter().filter_map(|row| serde_json::from_value::<CertificateRow>(row).ok());
     let expired = rows.filter(|row| row.expires_in <= within_s);
     let expired: Vec<Value> = expired
         .map(|row| json!({"file": row.file, "subject": row.subject, "validity": row.validity, "expires_in": row.expires_in}))
@@ -246,10 +220,7 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Answered {
     if queues.is_empty() {
         return ok();
     }
-    failed(
-        "There are quorum queues without an elected leader",
-        json!({"queues": queues}),
-    )
+    failed("There are quorum queues without an elected leader", json!({"queues": queues}))
 }
 
 /// The legacy check: the node is running and has no resource alarm.

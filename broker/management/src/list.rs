@@ -40,10 +40,7 @@ fn page(call: &Call) -> Result<Option<Page>, Answer> {
     let (page, page_size) = (number("page")?, number("page_size")?);
     let Some(page) = page else { return Ok(None) };
     let within = |number: i64, max: usize| usize::try_from(number).ok().filter(|number| (1..=max).contains(number));
-    match (
-        within(page, usize::MAX),
-        within(page_size.unwrap_or(PAGE_SIZE as i64), PAGE_SIZE_MAX),
-    ) {
+    match (within(page, usize::MAX), within(page_size.unwrap_or(PAGE_SIZE as i64), PAGE_SIZE_MAX)) {
         (Some(number), Some(size)) => Ok(Some(Page { number, size })),
         _ => {
             let size = page_size.map_or_else(|| "undefined".to_owned(), |size| size.to_string());

@@ -34,9 +34,7 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
     catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
-    catalog
-        .exchange(vhost, exchange)
-        .ok_or_else(|| Answer::missing("exchange_not_found"))?;
+    catalog.exchange(vhost, exchange).ok_or_else(|| Answer::missing("exchange_not_found"))?;
     let is_amqp10 = fields.get("amqp10").is_some();
     let described_by = if is_amqp10 { "amqp10" } else { "properties" };
     fields.need(&["routing_key", described_by, "payload", "payload_encoding"])?;
@@ -47,9 +45,7 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
         "string" => payload.clone().into(),
         "base64" => {
             let decoded = BASE64.decode(payload);
-            decoded
-                .map_err(|_| Answer::bad_request("payload is not base64"))?
-                .into()
+            decoded.map_err(|_| Answer::bad_request("payload is not base64"))?.into()
         }
         other => return Err(Answer::bad_request(format!("unsupported_encoding {other}"))),
     };
@@ -100,9 +96,7 @@ fn properties(fields: &Fields) -> Result<Properties, Answer> {
             None => Ok(None),
             Some(value) => match value.as_u64().filter(|number| *number <= max) {
                 Some(number) => Ok(Some(number)),
-                None => Err(Answer::bad_request(format!(
-                    "{key} must be an integer from 0 to {max}, not {value}"
-                ))),
+                None => Err(Answer::bad_request(format!("{key} must be an integer from 0 to {max}, not {value}"))),
             },
         }
     };
@@ -178,9 +172,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
     catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
-    catalog
-        .queue(vhost, queue)
-        .ok_or_else(|| Answer::missing("queue_not_found"))?;
+    catalog.queue(vhost, queue).ok_or_else(|| Answer::missing("queue_not_found"))?;
     match fields.get("requeue") {
         Some(_) => fields.need(&["count", "encoding"])?,
         None => fields.need(&["count", "ackmode", "encoding"])?,
@@ -233,11 +225,7 @@ struct Shown {
 
 impl Fetched {
     fn new(unread: NodeMemory) -> Self {
-        Self {
-            messages: Vec::new(),
-            len: 0,
-            unread: HeldMemory::new(unread),
-        }
+        Self { messages: Vec::new(), len: 0, unread: HeldMemory::new(unread) }
     }
 
     fn add(&mut self, got: &Received, is_text: bool, truncate: usize) {
@@ -264,11 +252,7 @@ impl Fetched {
         head.shrink_to_fit();
         self.len += head.len() + got.body.len();
         self.unread.set(self.unread.bytes() + head.len() + payload.len());
-        self.messages.push(Shown {
-            head,
-            payload,
-            encoding,
-        });
+        self.messages.push(Shown { head, payload, encoding });
     }
 
     fn is_full(&self) -> bool {
@@ -327,10 +311,7 @@ mod tests {
             exchange: String::new(),
             routing_key: "k".to_owned(),
             message_count: 0,
-            properties: Properties {
-                headers: Some(headers),
-                ..Properties::default()
-            },
+            properties: Properties { headers: Some(headers), ..Properties::default() },
             body: Bytes::copy_from_slice(body.as_bytes()),
         }
     }

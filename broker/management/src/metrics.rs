@@ -38,9 +38,8 @@ mod families;
 mod text;
 
 /// The `le` labels for the buckets of [`SIZES`], and `+Inf`. Dashboards compare them as text.
-const SIZE_TEXTS: [&str; SIZES.len() + 1] = [
-    "100.0", "1000.0", "10000.0", "100000.0", "1e+06", "1e+07", "5e+07", "1e+08", "+Inf",
-];
+const SIZE_TEXTS: [&str; SIZES.len() + 1] =
+    ["100.0", "1000.0", "10000.0", "100000.0", "1e+06", "1e+07", "5e+07", "1e+08", "+Inf"];
 /// RabbitMQ's names for queue types and dead-letter strategies, indexed like the arrays in the statistics.
 const QUEUE_TYPES: [&str; 3] = ["rabbit_classic_queue", "rabbit_quorum_queue", "rabbit_stream_queue"];
 const STRATEGIES: [&str; 3] = ["disabled", "at_most_once", "at_least_once"];
@@ -109,10 +108,7 @@ impl Selection {
             return Ok(());
         };
         let filter = queue_filter(text)?;
-        let queues: Vec<_> = catalog
-            .all_queues()
-            .filter(|queue| self.has_vhost(&queue.vhost))
-            .collect();
+        let queues: Vec<_> = catalog.all_queues().filter(|queue| self.has_vhost(&queue.vhost)).collect();
         let found = list::matching("queue", queues, |queue| Some(filter.is_match(queue.name.as_bytes()))).await?;
         self.queues = Some(found.iter().map(|queue| queue.group).collect());
         Ok(())
@@ -191,11 +187,7 @@ pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) ->
 
 async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Answered {
     wanted.find_queues(&api.admin.catalog()).await?;
-    let prefix = if wanted.is_detailed() {
-        "rabbitmq_detailed_"
-    } else {
-        "rabbitmq_"
-    };
+    let prefix = if wanted.is_detailed() { "rabbitmq_detailed_" } else { "rabbitmq_" };
     let text = Text::new(prefix, outlet);
     let metadata = api.admin.own_metadata_replica().await;
     let scrape = Scrape {
@@ -228,10 +220,7 @@ struct Queue {
 
 impl Scrape {
     async fn run(mut self) -> Vec<u8> {
-        let node = Node {
-            facts: self.api.admin.own_facts(),
-            totals: self.statistics.totals(),
-        };
+        let node = Node { facts: self.api.admin.own_facts(), totals: self.statistics.totals() };
         self.identity();
         if self.wanted.families.is_none() {
             self.ungrouped_metrics(&node);
@@ -248,11 +237,7 @@ impl Scrape {
                     "msg_index" => "message_index",
                     name => name,
                 };
-                self.text.metric(
-                    &format!("memory_{name}_bytes"),
-                    Type::Gauge,
-                    "A part of the resident memory",
-                );
+                self.text.metric(&format!("memory_{name}_bytes"), Type::Gauge, "A part of the resident memory");
                 self.text.series("", Number::Integer(part.bytes));
             }
         }
@@ -340,34 +325,17 @@ impl Scrape {
         let unreachable = peers.len().saturating_sub(running.len());
         text.series("", Number::Integer(unreachable as u64));
         for (name, help, is_on) in [
-            (
-                "alarms_memory_used_watermark",
-                "Whether the node is short of memory",
-                facts.memory_alarm,
-            ),
-            (
-                "alarms_free_disk_space_watermark",
-                "Whether the node is short of disk space",
-                facts.disk_alarm,
-            ),
+            ("alarms_memory_used_watermark", "Whether the node is short of memory", facts.memory_alarm),
+            ("alarms_free_disk_space_watermark", "Whether the node is short of disk space", facts.disk_alarm),
             // This metric exists only because an alert rule reads it.
-            (
-                "alarms_file_descriptor_limit",
-                "Always 0: there is no such alarm",
-                false,
-            ),
+            ("alarms_file_descriptor_limit", "Always 0: there is no such alarm", false),
         ] {
             text.metric(name, Type::Untyped, help);
             text.series("", Number::Integer(is_on.into()));
         }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let started = now.as_secs_f64() - std::time::Duration::from_millis(facts.uptime_ms).as_secs_f64();
-        text.metric_with(
-            "",
-            "process_start_time_seconds",
-            Type::Gauge,
-            "When the node started, since 1970",
-        );
+        text.metric_with("", "process_start_time_seconds", Type::Gauge, "When the node started, since 1970");
         text.series("", Number::Float(started.round()));
         let help = "3 for each node that this one hears";
         text.metric_with("", "erlang_vm_dist_node_state", Type::Gauge, help);
@@ -446,8 +414,7 @@ impl Scrape {
             }));
         }
         if wanted.per_object && WITH_INFO.iter().any(|family| wanted.has(family)) {
-            self.text
-                .metric("queue_info", Type::Gauge, "The queue's type and this node's part in it");
+            self.text.metric("queue_info", Type::Gauge, "The queue's type and this node's part in it");
             for queue in &queues {
                 self.text.series(&queue.info, Number::Integer(1));
                 self.text.pass_on().await;
@@ -474,9 +441,7 @@ impl Scrape {
         self.head_timestamps(&queues).await;
         let metadata = self.metadata.take();
         let metadata = metadata.iter().map(|raft| ("ra_system=\"coordination\"", raft));
-        let each = queues
-            .iter()
-            .filter_map(|queue| Some((queue.labels.as_str(), queue.raft.as_ref()?)));
+        let each = queues.iter().filter_map(|queue| Some((queue.labels.as_str(), queue.raft.as_ref()?)));
         self.put(RAFT, metadata.chain(each), None).await
     }
 
@@ -528,10 +493,7 @@ impl Scrape {
             for connection in self.statistics.connection_states() {
                 let pid = session_pid(node, connection.session);
                 let count = connection.channels.len() as u64;
-                connections.push((
-                    labels([("channel", &pid)]),
-                    (connection.traffic, count, connection.send_pend),
-                ));
+                connections.push((labels([("channel", &pid)]), (connection.traffic, count, connection.send_pend)));
                 channels.extend(connection.channels.into_iter().map(|(number, gauges)| {
                     let pid = format!("<{node}.{}.{number}>", connection.session);
                     (labels([("channel", &pid)]), gauges)
@@ -539,9 +501,7 @@ impl Scrape {
             }
         }
         let sum = (totals.traffic, totals.channels, totals.send_pend);
-        let each = connections
-            .iter()
-            .map(|(labels, connection)| (labels.as_str(), connection));
+        let each = connections.iter().map(|(labels, connection)| (labels.as_str(), connection));
         self.put(CONNECTIONS, each, Some(&sum)).await;
         let sum = totals.gauges;
         let each = channels.iter().map(|(labels, channel)| (labels.as_str(), channel));
@@ -582,10 +542,7 @@ impl Scrape {
             for (item, counted) in items.iter().filter(|(item, _)| item.is_visible(vhost, &catalog)) {
                 match item {
                     Item::Exchange(name) => {
-                        exchanges.push((
-                            labels([channel, ("vhost", vhost), ("exchange", name.as_str())]),
-                            *counted,
-                        ));
+                        exchanges.push((labels([channel, ("vhost", vhost), ("exchange", name.as_str())]), *counted));
                     }
                     Item::Queue(group) => {
                         if let Some(queue) = wanted.queue_name(&catalog, *group) {
@@ -636,18 +593,13 @@ impl Scrape {
         let rows = self.statistics.logins();
         let of = |protocol: &str| {
             let rows = rows.iter().filter(|row| row.protocol == protocol);
-            let (failed, succeeded) = rows.fold((0, 0), |(failed, succeeded), row| {
-                (failed + row.failed, succeeded + row.succeeded)
-            });
+            let (failed, succeeded) =
+                rows.fold((0, 0), |(failed, succeeded), row| (failed + row.failed, succeeded + row.succeeded));
             (labels([("protocol", protocol)]), failed, succeeded)
         };
         let mut put = |name: &str, rows: &[(String, u64, u64)]| {
             for (kind, help, read) in [
-                (
-                    "",
-                    "Attempts to log in",
-                    (|failed, succeeded| failed + succeeded) as fn(u64, u64) -> u64,
-                ),
+                ("", "Attempts to log in", (|failed, succeeded| failed + succeeded) as fn(u64, u64) -> u64),
                 ("_succeeded", "Those that succeeded", |_, succeeded| succeeded),
                 ("_failed", "Those that failed", |failed, _| failed),
             ] {
@@ -663,11 +615,8 @@ impl Scrape {
         }
         if self.wanted.per_object && self.wanted.has("auth_attempt_detailed_metrics") {
             let row = |row: &warren_runtime::statistics::LoginRow| {
-                let labels = labels([
-                    ("protocol", &row.protocol),
-                    ("remote_address", &row.address),
-                    ("username", &row.user),
-                ]);
+                let labels =
+                    labels([("protocol", &row.protocol), ("remote_address", &row.address), ("username", &row.user)]);
                 (labels, row.failed, row.succeeded)
             };
             put("auth_attempts_detailed", &rows.iter().map(row).collect::<Vec<_>>());
@@ -680,18 +629,10 @@ impl Scrape {
             return;
         }
         let catalog: std::sync::Arc<Catalog> = self.api.admin.catalog();
-        let vhosts: Vec<_> = catalog
-            .vhosts()
-            .filter(|vhost| self.wanted.has_vhost(&vhost.name))
-            .collect();
+        let vhosts: Vec<_> = catalog.vhosts().filter(|vhost| self.wanted.has_vhost(&vhost.name)).collect();
         let (wanted, text) = (&self.wanted, &mut self.text);
         if wanted.has("vhost_status") {
-            text.metric_with(
-                "rabbitmq_cluster_",
-                "vhost_status",
-                Type::Gauge,
-                "1: the virtual host is there",
-            );
+            text.metric_with("rabbitmq_cluster_", "vhost_status", Type::Gauge, "1: the virtual host is there");
             for vhost in &vhosts {
                 text.series(&labels([("vhost", &vhost.name)]), Number::Integer(1));
             }
@@ -730,25 +671,12 @@ fn messages(text: &mut Text, totals: &Totals, protocols: &[(&str, ProtocolTotals
         put(&name, Type::Counter, help, &|of| read(&of.tally.published));
     };
     published("received", "Messages from publishers", |of| of.received);
-    published("received_confirm", "Those on channels in confirm mode", |of| {
-        of.received_confirm
-    });
+    published("received_confirm", "Those on channels in confirm mode", |of| of.received_confirm);
     published("confirmed", "Messages confirmed to publishers", |of| of.confirmed);
-    published("routed", "Messages that went to a queue, for each queue", |of| {
-        of.routed
-    });
+    published("routed", "Messages that went to a queue, for each queue", |of| of.routed);
     published("unroutable_dropped", "Messages that no queue wanted", |of| of.dropped);
-    published(
-        "unroutable_returned",
-        "Those that went back to their publishers",
-        |of| of.returned,
-    );
-    put(
-        "global_publishers",
-        Type::Gauge,
-        "Channels that have published",
-        &|of| of.gauges.publishers,
-    );
+    published("unroutable_returned", "Those that went back to their publishers", |of| of.returned);
+    put("global_publishers", Type::Gauge, "Channels that have published", &|of| of.gauges.publishers);
     put("global_consumers", Type::Gauge, "Consumers", &|of| of.gauges.consumers);
     for metric in DELIVERED {
         text.metric(metric.name, metric.of, metric.help);
@@ -767,20 +695,12 @@ fn messages(text: &mut Text, totals: &Totals, protocols: &[(&str, ProtocolTotals
             }
         }
     }
-    text.metric(
-        "message_size_bytes",
-        Type::Histogram,
-        "Payload of messages from publishers",
-    );
+    text.metric("message_size_bytes", Type::Histogram, "Payload of messages from publishers");
     for (protocol, totals) in protocols {
         let mut count = 0;
         for (bound, within) in SIZE_TEXTS.iter().zip(totals.sizes.counts) {
             count += within;
-            text.series_of(
-                "_bucket",
-                &labels([("protocol", protocol), ("le", bound)]),
-                Number::Integer(count),
-            );
+            text.series_of("_bucket", &labels([("protocol", protocol), ("le", bound)]), Number::Integer(count));
         }
         let labels = labels([("protocol", protocol)]);
         text.series_of("_count", &labels, Number::Integer(count));

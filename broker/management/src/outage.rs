@@ -17,22 +17,13 @@ pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Answered>
         other => return other,
     };
     let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    let (reason, missing) = (
-        body["reason"].as_str().unwrap_or_default(),
-        unreachable(&api).join(", "),
-    );
+    let (reason, missing) = (body["reason"].as_str().unwrap_or_default(), unreachable(&api).join(", "));
     // Leave failed health checks unchanged: they also have status 503, but a different body.
     if body["error"] != "unavailable" || missing.is_empty() {
         return Err(answer);
     }
-    let consequence = if api.admin.has_majority() {
-        ""
-    } else {
-        ", so it has no majority"
-    };
-    Err(Answer::unavailable(format!(
-        "{reason}; this node cannot reach {missing}{consequence}"
-    )))
+    let consequence = if api.admin.has_majority() { "" } else { ", so it has no majority" };
+    Err(Answer::unavailable(format!("{reason}; this node cannot reach {missing}{consequence}")))
 }
 
 /// Fails with 503 if this node cannot reach a majority. Bulk changes need this check, because their response does not

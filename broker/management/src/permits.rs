@@ -30,11 +30,7 @@ pub(super) struct Permit {
 
 impl<K: Ord> Permits<K> {
     pub(super) fn new(total: usize, share: usize) -> Self {
-        Self {
-            total: Arc::new(Semaphore::new(total)),
-            share,
-            shares: RefCell::new(BTreeMap::new()),
-        }
+        Self { total: Arc::new(Semaphore::new(total)), share, shares: RefCell::new(BTreeMap::new()) }
     }
 
     /// Waits for `count` permits. `count` must not exceed a client's share.

@@ -14,32 +14,19 @@ use super::{Api, list, objects, queues};
 async fn list_of(api: &Api, call: &Call, operator: bool) -> Answered {
     let catalog = api.admin.catalog();
     let vhosts = queues::vhosts(&catalog, call)?;
-    let policies: Vec<_> = vhosts
-        .iter()
-        .flat_map(|vhost| catalog.policies(vhost, operator))
-        .collect();
-    list::answer(
-        call,
-        policies,
-        |policy| policy.set.name.as_str(),
-        |policy| objects::policy(policy),
-    )
-    .await
+    let policies: Vec<_> = vhosts.iter().flat_map(|vhost| catalog.policies(vhost, operator)).collect();
+    list::answer(call, policies, |policy| policy.set.name.as_str(), |policy| objects::policy(policy)).await
 }
 
 fn found(catalog: &Catalog, call: &Call, operator: bool) -> Result<Value, Answer> {
     let mut policies = catalog.policies(call.name("vhost"), operator);
     let found = policies.find(|policy| policy.set.name == call.name("policy"));
-    found
-        .map(|policy| objects::policy(policy))
-        .ok_or_else(Answer::not_found)
+    found.map(|policy| objects::policy(policy)).ok_or_else(Answer::not_found)
 }
 
 async fn put_one(api: &Api, call: &Call, operator: bool) -> Answered {
     let catalog = api.admin.catalog();
-    catalog
-        .vhost(call.name("vhost"))
-        .ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    catalog.vhost(call.name("vhost")).ok_or_else(|| Answer::missing("vhost_not_found"))?;
     let fields = call.fields()?;
     fields.need(&["pattern", "definition"])?;
     let apply_to = match fields.text("apply-to")? {
@@ -62,9 +49,7 @@ async fn put_one(api: &Api, call: &Call, operator: bool) -> Answered {
 async fn delete_one(api: &Api, call: &Call, operator: bool) -> Answered {
     found(&api.admin.catalog(), call, operator)?;
     let (vhost, name) = (call.name("vhost").to_owned(), call.name("policy").to_owned());
-    api.admin
-        .perform(Request::ClearPolicy { vhost, name, operator })
-        .await?;
+    api.admin.perform(Request::ClearPolicy { vhost, name, operator }).await?;
     Ok(Answer::done())
 }
 
@@ -126,13 +111,7 @@ pub(super) async fn parameters(api: Rc<Api>, call: Call) -> Answered {
         catalog.vhost(call.name("vhost")).ok_or_else(Answer::not_found)?;
     }
     let rows = parameter_rows(&catalog, &call)?;
-    list::answer(
-        &call,
-        rows,
-        |row| row["name"].as_str().unwrap_or_default(),
-        Value::clone,
-    )
-    .await
+    list::answer(&call, rows, |row| row["name"].as_str().unwrap_or_default(), Value::clone).await
 }
 
 pub(super) async fn parameter(api: Rc<Api>, call: Call) -> Answered {
@@ -142,9 +121,7 @@ pub(super) async fn parameter(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn put_parameter(api: Rc<Api>, call: Call) -> Answered {
     let catalog = api.admin.catalog();
-    catalog
-        .vhost(call.name("vhost"))
-        .ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    catalog.vhost(call.name("vhost")).ok_or_else(|| Answer::missing("vhost_not_found"))?;
     let is_new = parameter_rows(&catalog, &call)?.is_empty();
     let fields = call.fields()?;
     fields.need(&["value"])?;
@@ -174,9 +151,7 @@ pub(super) async fn delete_parameter(api: Rc<Api>, call: Call) -> Answered {
 
 /// The global parameters, including the read-only cluster id.
 fn global_rows(catalog: &Catalog) -> Vec<Value> {
-    let kept = catalog
-        .parameters()
-        .filter(|(vhost, component, ..)| vhost.is_empty() && component.is_empty());
+    let kept = catalog.parameters().filter(|(vhost, component, ..)| vhost.is_empty() && component.is_empty());
     let kept = kept.map(
         |(_, _, name, value)| json!({"name": name, "value": serde_json::from_str::<Value>(value).unwrap_or_default()}),
     );
@@ -185,21 +160,13 @@ fn global_rows(catalog: &Catalog) -> Vec<Value> {
 }
 
 fn global(catalog: &Catalog, call: &Call) -> Result<Value, Answer> {
-    let found = global_rows(catalog)
-        .into_iter()
-        .find(|row| row["name"] == call.name("name"));
+    let found = global_rows(catalog).into_iter().find(|row| row["name"] == call.name("name"));
     found.ok_or_else(Answer::not_found)
 }
 
 pub(super) async fn global_parameters(api: Rc<Api>, call: Call) -> Answered {
     let rows = global_rows(&api.admin.catalog());
-    list::answer(
-        &call,
-        rows,
-        |row| row["name"].as_str().unwrap_or_default(),
-        Value::clone,
-    )
-    .await
+    list::answer(&call, rows, |row| row["name"].as_str().unwrap_or_default(), Value::clone).await
 }
 
 pub(super) async fn global_parameter(api: Rc<Api>, call: Call) -> Answered {
@@ -223,11 +190,8 @@ pub(super) async fn put_global_parameter(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn delete_global_parameter(api: Rc<Api>, call: Call) -> Answered {
     global(&api.admin.catalog(), &call)?;
-    let request = Request::ClearParameter {
-        vhost: String::new(),
-        component: String::new(),
-        name: call.name("name").to_owned(),
-    };
+    let request =
+        Request::ClearParameter { vhost: String::new(), component: String::new(), name: call.name("name").to_owned() };
     api.admin.perform(request).await?;
     Ok(Answer::done())
 }

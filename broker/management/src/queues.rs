@@ -110,15 +110,9 @@ async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[St
 
 /// Fails if no replica of a leaderless queue can tell its length. Autoscalers would read missing counts as 0.
 fn check_counts_known(queue: &Queue, replicas: &[Replica]) -> Result<(), Answer> {
-    let text = || {
-        format!(
-            "no replica of {} can tell its length; disable_stats=true asks for the rest",
-            queue.resource()
-        )
-    };
-    Replica::best_informed(replicas)
-        .map(drop)
-        .ok_or_else(|| Answer::unavailable(text()))
+    let text =
+        || format!("no replica of {} can tell its length; disable_stats=true asks for the rest", queue.resource());
+    Replica::best_informed(replicas).map(drop).ok_or_else(|| Answer::unavailable(text()))
 }
 
 fn all_of<'a>(replicas: &'a Replicas, queue: &Queue) -> &'a [Replica] {
@@ -194,15 +188,8 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
     // List connections only if the queue has clients: listing wakes every connection, and autoscalers poll this
     // endpoint.
     let has_clients = queue.exclusive_owner.is_some() || leader.is_some_and(|leader| !leader.consumers.is_empty());
-    let clients = if has_clients {
-        api.admin.connections().await
-    } else {
-        Vec::new()
-    };
-    let clients = clients
-        .iter()
-        .map(|client| (client.pid.as_str(), client))
-        .collect::<BTreeMap<_, _>>();
+    let clients = if has_clients { api.admin.connections().await } else { Vec::new() };
+    let clients = clients.iter().map(|client| (client.pid.as_str(), client)).collect::<BTreeMap<_, _>>();
     row.insert("incoming".to_owned(), json!([]));
     row.insert("deliveries".to_owned(), json!([]));
     if let Some(owner) = queue.exclusive_owner
@@ -238,25 +225,14 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
         arguments: &arguments,
     };
     let mut client = api.client(&call, vhost).await?;
-    client
-        .ask(|session, channel| session.declare_queue(channel, &new, true))
-        .await?;
+    client.ask(|session, channel| session.declare_queue(channel, &new, true)).await?;
     client.close().await?;
     if is_new && !node.is_empty() {
-        let request = Request::TransferLeadership {
-            vhost: vhost.to_owned(),
-            queue: name.to_owned(),
-            node: node.to_owned(),
-        };
+        let request =
+            Request::TransferLeadership { vhost: vhost.to_owned(), queue: name.to_owned(), node: node.to_owned() };
         // The queue exists even if the leader transfer fails, so the request still succeeds.
         if let Err(failure) = api.admin.perform(request).await {
-            tracing::info!(
-                vhost,
-                queue = name,
-                node,
-                reason = failure.text,
-                "a new queue is led from another node"
-            );
+            tracing::info!(vhost, queue = name, node, reason = failure.text, "a new queue is led from another node");
         }
     }
     api.invalidate_caches().await;
@@ -265,20 +241,13 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
     let queue = known(&api.admin.catalog(), &call)?;
-    let delete = Delete {
-        if_unused: call.is_set("if-unused"),
-        if_empty: call.is_set("if-empty"),
-    };
-    api.ask(&call, |session, channel| {
-        session.delete_queue(channel, &queue.name, delete)
-    })
-    .await?;
+    let delete = Delete { if_unused: call.is_set("if-unused"), if_empty: call.is_set("if-empty") };
+    api.ask(&call, |session, channel| session.delete_queue(channel, &queue.name, delete)).await?;
     Ok(Answer::done())
 }
 
 pub(super) async fn purge(api: Rc<Api>, call: Call) -> Answered {
     let queue = known(&api.admin.catalog(), &call)?;
-    api.ask(&call, |session, channel| session.purge(channel, queue.name.clone()))
-        .await?;
+    api.ask(&call, |session, channel| session.purge(channel, queue.name.clone())).await?;
     Ok(Answer::done())
 }

@@ -56,18 +56,12 @@ fn named(api: &Api, call: &Call) -> Result<String, Answer> {
 
 pub(super) async fn grow(api: Rc<Api>, call: Call) -> Answered {
     let fields = call.fields()?;
-    let pattern = |key| {
-        fields
-            .text(key)
-            .map(|text| if text.is_empty() { ".*" } else { text }.to_owned())
-    };
+    let pattern = |key| fields.text(key).map(|text| if text.is_empty() { ".*" } else { text }.to_owned());
     let growth = match fields.text("strategy")? {
         "" | "all" => Growth::All,
         "even" => Growth::Even,
         other => {
-            return Err(Answer::bad_request(format!(
-                "strategy must be all or even, not {other}"
-            )));
+            return Err(Answer::bad_request(format!("strategy must be all or even, not {other}")));
         }
     };
     let request = Request::Grow {

@@ -106,11 +106,7 @@ impl Fields {
         }
         // Match RabbitMQ's error text: one missing key per line if the list does not fit on a single line.
         let in_line = missing.join(",");
-        let joined = if in_line.len() < 77 {
-            in_line
-        } else {
-            missing.join(",\n ")
-        };
+        let joined = if in_line.len() < 77 { in_line } else { missing.join(",\n ") };
         Err(Answer::bad_request(format!("[{joined}]")))
     }
 
@@ -185,9 +181,7 @@ pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
     let decode = |text: &str| percent_decode(&text.replace('+', " "));
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs
-        .filter_map(|(name, value)| Some((decode(name)?, decode(value)?)))
-        .collect()
+    pairs.filter_map(|(name, value)| Some((decode(name)?, decode(value)?))).collect()
 }
 
 #[cfg(test)]
@@ -266,9 +260,6 @@ mod tests {
         assert_eq!(fields.list("d").expect("text will do"), ["x", "y"]);
         assert_eq!(fields.list("e").expect("a list"), ["x"]);
         let missing = fields.need(&["a", "x", "y"]).expect_err("two are missing");
-        assert_eq!(
-            missing.body,
-            r#"{"error":"bad_request","reason":"[{key_missing,x},{key_missing,y}]"}"#
-        );
+        assert_eq!(missing.body, r#"{"error":"bad_request","reason":"[{key_missing,x},{key_missing,y}]"}"#);
     }
 }

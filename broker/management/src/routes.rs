@@ -296,9 +296,7 @@ pub(super) fn find(method: &Method, segments: &[String]) -> Found {
     if segments.len() > SEGMENTS_MAX {
         return Found::Nothing;
     }
-    let fitting = ROUTES
-        .iter()
-        .filter_map(|route| Some((route, fit(route.path, segments)?)));
+    let fitting = ROUTES.iter().filter_map(|route| Some((route, fit(route.path, segments)?)));
     let mut fitting: Vec<_> = fitting.collect();
     let best = fitting.iter().map(|(_, (literal, _))| literal.clone()).max();
     fitting.retain(|(_, (literal, _))| Some(literal) == best.as_ref());
@@ -347,16 +345,10 @@ mod tests {
             ("/queues/detailed", "/queues/detailed"),
             ("/queues/%2F", "/queues/{vhost} vhost=/"),
             ("/queues/%2F/detailed", "/queues/{vhost}/{queue} vhost=/ queue=detailed"),
-            (
-                "/queues/quorum/%2F/q/status",
-                "/queues/quorum/{vhost}/{queue}/status vhost=/ queue=q",
-            ),
+            ("/queues/quorum/%2F/q/status", "/queues/quorum/{vhost}/{queue}/status vhost=/ queue=q"),
             ("/queues///q", "/queues/{vhost}/{queue} vhost=/ queue=q"),
             ("/queues//q", "/queues/{vhost}/{queue} vhost= queue=q"),
-            (
-                "/exchanges/%2F//bindings/source",
-                "/exchanges/{vhost}/{exchange}/bindings/source vhost=/ exchange=",
-            ),
+            ("/exchanges/%2F//bindings/source", "/exchanges/{vhost}/{exchange}/bindings/source vhost=/ exchange="),
             (
                 "/bindings/v/e//q/q/~",
                 "/bindings/{vhost}/e/{source}/q/{queue}/{properties} vhost=v source= queue=q properties=~",
@@ -399,19 +391,13 @@ mod tests {
             assert_eq!(route.is_heavy, is_heavy, "{path}");
         }
         // Permits for heavy routes are counted per user, so every heavy route must require authentication.
-        assert!(
-            !ROUTES
-                .iter()
-                .any(|route| route.is_heavy && route.access == Access::Anybody)
-        );
+        assert!(!ROUTES.iter().any(|route| route.is_heavy && route.access == Access::Anybody));
     }
 
     #[test]
     fn routes_are_unique() {
         for (at, route) in ROUTES.iter().enumerate() {
-            let twice = ROUTES[..at]
-                .iter()
-                .any(|other| other.method == route.method && other.path == route.path);
+            let twice = ROUTES[..at].iter().any(|other| other.method == route.method && other.path == route.path);
             assert!(!twice, "{} {}", route.method, route.path);
         }
     }

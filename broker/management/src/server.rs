@@ -103,9 +103,8 @@ pub fn start(
         (Site::Metrics, &metrics.listen, None),
         (Site::Metrics, &metrics.tls_listen, tls),
     ];
-    let addresses = sites
-        .into_iter()
-        .flat_map(|(site, addresses, tls)| addresses.iter().map(move |address| (site, address, tls)));
+    let addresses =
+        sites.into_iter().flat_map(|(site, addresses, tls)| addresses.iter().map(move |address| (site, address, tls)));
     let mut listeners = Vec::new();
     for (site, address, tls) in addresses {
         let (protocol, purpose) = match (site, tls) {
@@ -300,9 +299,7 @@ impl Server {
         let mut http = hyper::server::conn::http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         http.max_buf_size(HEADER_BYTES_MAX);
-        Ok(http
-            .serve_connection(TokioIo::new(Stream::new(stream, caller.repair.clone())), service)
-            .await?)
+        Ok(http.serve_connection(TokioIo::new(Stream::new(stream, caller.repair.clone())), service).await?)
     }
 
     async fn respond(&self, site: Site, caller: &Caller, request: Request<Incoming>) -> Response<Body> {
@@ -343,11 +340,8 @@ impl Server {
         }
         let parameters = request.uri().query().map(parameters).unwrap_or_default();
         let wanted = metrics::Selection::read(request.uri().path(), &parameters, self.metrics_per_object)?;
-        let permit = if wanted.per_object {
-            Some(Rc::new(self.scrapes.acquire(source_of(caller.peer), 1).await))
-        } else {
-            None
-        };
+        let permit =
+            if wanted.per_object { Some(Rc::new(self.scrapes.acquire(source_of(caller.peer), 1).await)) } else { None };
         let outlet = ChunkSink::default();
         let written = metrics::write(self.api.clone(), wanted, outlet.clone());
         let answer = permits::run(permit, body::run_until_first_chunk(Box::pin(written), outlet)).await?;
@@ -371,14 +365,10 @@ impl Server {
                 return Ok(file);
             }
         }
-        let path = path
-            .strip_prefix("/api")
-            .filter(|rest| rest.is_empty() || rest.starts_with('/'));
+        let path = path.strip_prefix("/api").filter(|rest| rest.is_empty() || rest.starts_with('/'));
         // A second reading of the path, with each literal `+` as a space (`%2B` stays a plus sign). It is only a
         // fallback for names that are not found as written.
-        let form_segments = path
-            .filter(|path| path.contains('+'))
-            .and_then(|path| segments(&path.replace('+', "%20")));
+        let form_segments = path.filter(|path| path.contains('+')).and_then(|path| segments(&path.replace('+', "%20")));
         let segments = path.and_then(segments).ok_or_else(Answer::not_found)?;
         let method = match *request.method() {
             Method::HEAD => &Method::GET,
@@ -475,10 +465,7 @@ impl Server {
 
     /// Treats an empty virtual host name as `/`. The name ends up empty when a proxy decodes `%2F`.
     fn name_default_vhost(&self, call: &mut Call) {
-        let vhost = call
-            .names
-            .iter_mut()
-            .find(|(key, name)| *key == "vhost" && name.is_empty());
+        let vhost = call.names.iter_mut().find(|(key, name)| *key == "vhost" && name.is_empty());
         if let Some((_, name)) = vhost
             && !self.api.admin.view().vhost_exists("")
         {
@@ -540,11 +527,7 @@ mod tests {
             for (name, value) in fields.chain([("host", "node:15672")]) {
                 headers.insert(name, HeaderValue::from_static(value));
             }
-            assert_eq!(
-                check_origin(&method, &headers).is_ok(),
-                is_allowed,
-                "{method} with {more}"
-            );
+            assert_eq!(check_origin(&method, &headers).is_ok(), is_allowed, "{method} with {more}");
         }
     }
 }

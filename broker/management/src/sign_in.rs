@@ -43,11 +43,7 @@ fn signature(catalog: &Catalog, user: &User, claims: &str) -> Option<Hmac<Sha256
 fn issue(catalog: &Catalog, user: &User, now_ms: u64, lifetime_s: u64) -> Option<String> {
     // The floor can be ahead of this node's clock if another node's clock is.
     let id = (now_ms << RANDOM_BITS).max(user.token_floor()) + rand::random_range(1..1_u64 << RANDOM_BITS);
-    let claims = format!(
-        "{id}.{}.{}",
-        now_ms + lifetime_s * 1_000,
-        BASE64.encode(user.name.as_str())
-    );
+    let claims = format!("{id}.{}.{}", now_ms + lifetime_s * 1_000, BASE64.encode(user.name.as_str()));
     let signature = signature(catalog, user, &claims)?.finalize().into_bytes();
     Some(format!("{claims}.{}", BASE64.encode(signature)))
 }
@@ -59,9 +55,7 @@ pub(super) fn verify(catalog: &Catalog, token: &str, now_ms: u64) -> Option<(Arc
     let (id, expires_ms): (u64, u64) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
     let user = catalog.user(std::str::from_utf8(&BASE64.decode(parts.next()?).ok()?).ok()?)?;
     // `verify_slice` compares in constant time.
-    signature(catalog, user, claims)?
-        .verify_slice(&BASE64.decode(presented).ok()?)
-        .ok()?;
+    signature(catalog, user, claims)?.verify_slice(&BASE64.decode(presented).ok()?).ok()?;
     (now_ms < expires_ms && !user.is_token_revoked(id)).then(|| (user.clone(), id))
 }
 
@@ -116,9 +110,7 @@ mod tests {
             user: account("ann"),
         };
         let first = [Change::Bootstrap(bootstrap), Change::AddUser(account("bob"))];
-        Catalog::default()
-            .dry_run(first.iter().chain(changes))
-            .expect("nothing is refused")
+        Catalog::default().dry_run(first.iter().chain(changes)).expect("nothing is refused")
     }
 
     fn token_of_ann(catalog: &Catalog) -> Option<String> {
@@ -139,11 +131,7 @@ mod tests {
             forged[at] = other;
             assert!(verify(&catalog, &forged.join("."), NOW_MS).is_none(), "{forged:?}");
         }
-        for other in [
-            cluster("c", "other", &[]),
-            cluster("c.1", "key", &[]),
-            cluster("c", "", &[]),
-        ] {
+        for other in [cluster("c", "other", &[]), cluster("c.1", "key", &[]), cluster("c", "", &[])] {
             assert!(verify(&other, &token, NOW_MS).is_none());
         }
         assert_eq!(token_of_ann(&cluster("c", "", &[])), None);
@@ -154,14 +142,8 @@ mod tests {
         let catalog = cluster("c", "key", &[]);
         let token = token_of_ann(&catalog).expect("there is a key");
         let (_, id) = verify(&catalog, &token, NOW_MS).expect("it is valid");
-        let revoke = |token| Change::RevokeToken {
-            user: "ann".into(),
-            token,
-        };
-        let set = |password| Change::ChangePassword {
-            name: "ann".into(),
-            password,
-        };
+        let revoke = |token| Change::RevokeToken { user: "ann".into(), token };
+        let set = |password| Change::ChangePassword { name: "ann".into(), password };
         let delete = |name: &str| Change::DeleteUser { name: name.into() };
         for (changes, ends) in [
             (vec![revoke(id)], true),
@@ -173,20 +155,14 @@ mod tests {
             (vec![delete("ann"), Change::AddUser(account("ann"))], true),
             (vec![delete("bob")], false),
         ] {
-            assert_eq!(
-                verify(&cluster("c", "key", &changes), &token, NOW_MS).is_none(),
-                ends,
-                "{changes:?}"
-            );
+            assert_eq!(verify(&cluster("c", "key", &changes), &token, NOW_MS).is_none(), ends, "{changes:?}");
         }
     }
 
     #[test]
     fn tokens_from_a_clock_that_is_ahead_lock_nobody_out() {
-        let revoke = |hours: u64| Change::RevokeToken {
-            user: "ann".into(),
-            token: (NOW_MS + hours * 3_600_000) << RANDOM_BITS,
-        };
+        let revoke =
+            |hours: u64| Change::RevokeToken { user: "ann".into(), token: (NOW_MS + hours * 3_600_000) << RANDOM_BITS };
         let catalog = cluster("c", "key", &(1..300).map(revoke).collect::<Vec<_>>());
         let token = token_of_ann(&catalog).expect("there is a key");
         assert!(verify(&catalog, &token, NOW_MS).is_some());

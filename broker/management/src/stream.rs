@@ -19,15 +19,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// How long a write may stay blocked because the client does not read.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-const METHODS: [&[u8]; 7] = [
-    b"GET /",
-    b"HEAD /",
-    b"PUT /",
-    b"POST /",
-    b"DELETE /",
-    b"OPTIONS /",
-    b"PATCH /",
-];
+const METHODS: [&[u8]; 7] = [b"GET /", b"HEAD /", b"PUT /", b"POST /", b"DELETE /", b"OPTIONS /", b"PATCH /"];
 
 /// The part of a request that the next byte belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,13 +66,7 @@ pub(super) struct Stream<S> {
 
 impl<S> Stream<S> {
     pub(super) fn new(socket: S, repair: Rc<Repair>) -> Self {
-        Self {
-            socket,
-            repair,
-            escaped: Vec::new(),
-            stuck: Box::pin(sleep(WRITE_TIMEOUT)),
-            is_stuck: false,
-        }
+        Self { socket, repair, escaped: Vec::new(), stuck: Box::pin(sleep(WRITE_TIMEOUT)), is_stuck: false }
     }
 
     fn give_escaped(&mut self, buffer: &mut ReadBuf<'_>) {
@@ -116,12 +102,7 @@ fn escape(bytes: &[u8], at: At) -> (Option<Vec<u8>>, At) {
     let end = bytes.iter().position(|byte| *byte == b'\n');
     let (line, rest) = bytes.split_at(end.unwrap_or(bytes.len()));
     let next = if end.is_some() { At::Rest } else { At::Line };
-    let is_wrong = |byte: u8| {
-        matches!(
-            byte,
-            b'<' | b'>' | b'`' | b'"' | b'{' | b'}' | b'|' | b'\\' | b'^' | 0x7f..
-        )
-    };
+    let is_wrong = |byte: u8| matches!(byte, b'<' | b'>' | b'`' | b'"' | b'{' | b'}' | b'|' | b'\\' | b'^' | 0x7f..);
     if !line.iter().any(|byte| is_wrong(*byte)) {
         return (None, next);
     }
@@ -197,19 +178,9 @@ mod tests {
     fn only_request_lines_are_escaped() {
         let cases: [(&str, At, Option<&str>, At); 6] = [
             ("GET /a HTTP/1.1\r\nx: <\r\n", At::Start, None, At::Rest),
-            (
-                "GET /a -> ä HTTP/1.1\r\nx: <\r\n",
-                At::Start,
-                Some("GET /a -%3E %C3%A4 HTTP/1.1\r\nx: <\r\n"),
-                At::Rest,
-            ),
+            ("GET /a -> ä HTTP/1.1\r\nx: <\r\n", At::Start, Some("GET /a -%3E %C3%A4 HTTP/1.1\r\nx: <\r\n"), At::Rest),
             ("GET /a>", At::Start, Some("GET /a%3E"), At::Line),
-            (
-                "b>c HTTP/1.1\r\n\r\n",
-                At::Line,
-                Some("b%3Ec HTTP/1.1\r\n\r\n"),
-                At::Rest,
-            ),
+            ("b>c HTTP/1.1\r\n\r\n", At::Line, Some("b%3Ec HTTP/1.1\r\n\r\n"), At::Rest),
             (r#"{"a":"<"}"#, At::Start, None, At::Rest),
             ("GET /a>", At::Rest, None, At::Rest),
         ];

@@ -85,12 +85,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
     let default_queue_type = queue_type.to_owned();
     let is_given = |key: &str| fields.get(key).is_some();
     if is_new {
-        let request = Request::AddVhost {
-            vhost: vhost.clone(),
-            description,
-            tags,
-            default_queue_type,
-        };
+        let request = Request::AddVhost { vhost: vhost.clone(), description, tags, default_queue_type };
         api.admin.perform(request).await?;
         // The creator of a virtual host gets full permissions in it.
         let everything = || ".*".to_owned();
@@ -186,10 +181,7 @@ async fn change_limit(api: &Api, call: &Call, value: Option<i64>) -> Answered {
         Some(value) => drop(limits.insert(limit, value)),
         None => drop(limits.remove(&limit)),
     }
-    let request = Request::SetVhostLimits {
-        vhost: vhost.name.to_string(),
-        limits: json!(limits).to_string(),
-    };
+    let request = Request::SetVhostLimits { vhost: vhost.name.to_string(), limits: json!(limits).to_string() };
     api.admin.perform(request).await?;
     Ok(Answer::done())
 }
@@ -199,15 +191,11 @@ pub(super) fn limit_value(call: &Call, known: &[&str]) -> Result<i64, Answer> {
     let limit = call.name("limit");
     if !known.contains(&limit) {
         let known = known.join(", ");
-        return Err(Answer::bad_request(format!(
-            "{limit} is not a recognised limit; there are {known}"
-        )));
+        return Err(Answer::bad_request(format!("{limit} is not a recognised limit; there are {known}")));
     }
     let fields = call.fields()?;
     fields.need(&["value"])?;
-    fields
-        .integer("value")?
-        .ok_or_else(|| Answer::bad_request("value must be an integer"))
+    fields.integer("value")?.ok_or_else(|| Answer::bad_request("value must be an integer"))
 }
 
 pub(super) async fn set_limit(api: Rc<Api>, call: Call) -> Answered {

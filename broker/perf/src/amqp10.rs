@@ -28,20 +28,11 @@ const HEAD_LEN: usize = 8;
 async fn open(uri: &Uri, call_timeout: Duration) -> Result<(Connection, Begin), Error> {
     let mut connection = Connection::connect(uri, call_timeout).await?;
     connection.output.bytes.extend_from_slice(SASL_HEADER);
-    wait(&mut connection, |answer| {
-        matches!(answer, Performative::SaslMechanisms(_)).then_some(())
-    })
-    .await?;
+    wait(&mut connection, |answer| matches!(answer, Performative::SaslMechanisms(_)).then_some(())).await?;
     let response = format!("\0{}\0{}", uri.user, uri.password);
-    let init = SaslInit {
-        mechanism: Symbol("PLAIN"),
-        initial_response: Some(response.as_bytes()),
-    };
+    let init = SaslInit { mechanism: Symbol("PLAIN"), initial_response: Some(response.as_bytes()) };
     put(&mut connection.output, &init);
-    wait(&mut connection, |answer| {
-        matches!(answer, Performative::SaslOutcome(_)).then_some(())
-    })
-    .await?;
+    wait(&mut connection, |answer| matches!(answer, Performative::SaslOutcome(_)).then_some(())).await?;
 
     connection.output.bytes.extend_from_slice(AMQP_HEADER);
     let hostname = format!("vhost:{}", uri.vhost);
@@ -57,18 +48,12 @@ async fn open(uri: &Uri, call_timeout: Duration) -> Result<(Connection, Begin), 
         _ => None,
     })
     .await?;
-    connection.frame_max = frame_max
-        .unwrap_or(u32::MAX)
-        .clamp(frame::SIZE_MIN, connection.frame_max);
+    connection.frame_max = frame_max.unwrap_or(u32::MAX).clamp(frame::SIZE_MIN, connection.frame_max);
     if let Some(idle_ms @ 1..) = idle_ms {
         connection.repeat(frame::HEARTBEAT, Duration::from_millis(idle_ms.into()) / 2);
     }
 
-    let begin = Begin {
-        incoming_window: WINDOW,
-        outgoing_window: WINDOW,
-        ..Begin::default()
-    };
+    let begin = Begin { incoming_window: WINDOW, outgoing_window: WINDOW, ..Begin::default() };
     put(&mut connection.output, &begin);
     let begin = wait(&mut connection, |answer| match answer {
         Performative::Begin(begin) => Some(begin),
@@ -81,15 +66,9 @@ async fn open(uri: &Uri, call_timeout: Duration) -> Result<(Connection, Begin), 
 /// Closes gracefully: when this returns, the server has seen everything that was sent before.
 pub(super) async fn close(mut connection: Connection) -> Result<(), Error> {
     put(&mut connection.output, &End::default());
-    wait(&mut connection, |answer| {
-        matches!(answer, Performative::End(_)).then_some(())
-    })
-    .await?;
+    wait(&mut connection, |answer| matches!(answer, Performative::End(_)).then_some(())).await?;
     put(&mut connection.output, &Close::default());
-    wait(&mut connection, |answer| {
-        matches!(answer, Performative::Close(_)).then_some(())
-    })
-    .await
+    wait(&mut connection, |answer| matches!(answer, Performative::Close(_)).then_some(())).await
 }
 
 fn put<'a>(output: &mut Output, performative: &impl Composite<'a>) {

@@ -136,11 +136,7 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
         _ = shared.until(Duration::MAX, |state| state.signals > 1) => Err(Error::Interrupted),
     };
     clients.shutdown().await;
-    let deleted = if options.delete {
-        clean_up(options).await
-    } else {
-        Ok(())
-    };
+    let deleted = if options.delete { clean_up(options).await } else { Ok(()) };
     worked.and(accounted).and(deleted)
 }
 

@@ -59,12 +59,7 @@ pub(super) struct Input {
 impl Input {
     fn new(frame_max: u32) -> Self {
         let len = READ_LEN.max(2 * (frame_max as usize + FRAME_OVERHEAD));
-        Self {
-            buffer: vec![0; len].into_boxed_slice(),
-            start: 0,
-            end: 0,
-            frame_max,
-        }
+        Self { buffer: vec![0; len].into_boxed_slice(), start: 0, end: 0, frame_max }
     }
 
     /// The next frame, if all of it has been read.
@@ -151,9 +146,7 @@ pub(super) struct Stop {
 
 impl Stop {
     pub(super) fn new(receiver: oneshot::Receiver<()>) -> Self {
-        Self {
-            receiver: Some(receiver),
-        }
+        Self { receiver: Some(receiver) }
     }
 
     pub(super) fn is_requested(&self) -> bool {
@@ -194,10 +187,7 @@ impl Connection {
     /// Opens the socket, and sends nothing.
     pub(super) async fn connect(uri: &Uri, call_timeout: Duration) -> Result<Self, Error> {
         let address = uri.address();
-        let connect = |source| Error::Connect {
-            address: address.clone(),
-            source,
-        };
+        let connect = |source| Error::Connect { address: address.clone(), source };
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((uri.host.as_str(), uri.port)))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
@@ -222,10 +212,7 @@ impl Connection {
 
     /// The error for a call that is not answered in time.
     pub(super) fn silent(&self) -> Error {
-        Error::Silent {
-            address: self.address.clone(),
-            seconds: self.call_timeout.as_secs(),
-        }
+        Error::Silent { address: self.address.clone(), seconds: self.call_timeout.as_secs() }
     }
 
     async fn handshake(&mut self, uri: &Uri, heartbeat: u16) -> Result<(), Error> {
@@ -245,24 +232,11 @@ impl Connection {
             },
         );
         let (channel_max, frame_max) = match self.answer().await? {
-            Method::ConnectionTune {
-                channel_max, frame_max, ..
-            } => (channel_max, frame_max),
+            Method::ConnectionTune { channel_max, frame_max, .. } => (channel_max, frame_max),
             other => return Err(Error::Unexpected(other.name())),
         };
-        self.frame_max = if frame_max == 0 {
-            FRAME_MAX
-        } else {
-            frame_max.min(FRAME_MAX_MAX)
-        };
-        self.output.put(
-            0,
-            &Method::ConnectionTuneOk {
-                channel_max,
-                frame_max: self.frame_max,
-                heartbeat,
-            },
-        );
+        self.frame_max = if frame_max == 0 { FRAME_MAX } else { frame_max.min(FRAME_MAX_MAX) };
+        self.output.put(0, &Method::ConnectionTuneOk { channel_max, frame_max: self.frame_max, heartbeat });
         let virtual_host = ShortStr::new(&uri.vhost).map_err(|error| Error::Usage(error.to_string()))?;
         self.output.put(0, &Method::ConnectionOpen { virtual_host });
         match self.answer().await? {
@@ -356,12 +330,7 @@ impl Connection {
     pub(super) async fn close(mut self) -> Result<(), Error> {
         self.output.put(
             0,
-            &Method::ConnectionClose {
-                reply_code: 200,
-                reply_text: "Goodbye".into(),
-                class_id: 0,
-                method_id: 0,
-            },
+            &Method::ConnectionClose { reply_code: 200, reply_text: "Goodbye".into(), class_id: 0, method_id: 0 },
         );
         loop {
             match self.answer().await? {
@@ -376,18 +345,12 @@ impl Connection {
 /// The slow path: decodes a method other than a delivery or a confirm, and handles those that may arrive at any time.
 pub(super) fn rare(payload: &[u8], output: &mut Output) -> Result<Option<Method>, Error> {
     match Method::decode(&Bytes::copy_from_slice(payload))? {
-        Method::ConnectionClose {
-            reply_code, reply_text, ..
-        } => Err(Error::ConnectionClosed {
-            code: reply_code,
-            text: String::from(reply_text),
-        }),
-        Method::ChannelClose {
-            reply_code, reply_text, ..
-        } => Err(Error::ChannelClosed {
-            code: reply_code,
-            text: String::from(reply_text),
-        }),
+        Method::ConnectionClose { reply_code, reply_text, .. } => {
+            Err(Error::ConnectionClosed { code: reply_code, text: String::from(reply_text) })
+        }
+        Method::ChannelClose { reply_code, reply_text, .. } => {
+            Err(Error::ChannelClosed { code: reply_code, text: String::from(reply_text) })
+        }
         Method::BasicCancel { consumer_tag, .. } => Err(Error::Cancelled(String::from(consumer_tag))),
         Method::ConnectionBlocked { reason } => {
             eprintln!("The server blocks publishers: {reason}");
@@ -426,9 +389,6 @@ fn client_properties() -> Table {
     Table(vec![
         ("product".into(), long("warren-perf")),
         ("version".into(), long(env!("CARGO_PKG_VERSION"))),
-        (
-            "capabilities".into(),
-            Value::Table(Table(capabilities.map(|name| (name.into(), Value::Bool(true))).into())),
-        ),
+        ("capabilities".into(), Value::Table(Table(capabilities.map(|name| (name.into(), Value::Bool(true))).into()))),
     ])
 }

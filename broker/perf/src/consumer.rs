@@ -39,11 +39,7 @@ enum Expect {
 impl Consumer {
     /// Consumes until told to stop, then acks the remaining deliveries.
     pub(super) async fn run(mut self) -> Result<(), Error> {
-        let mut progress = Progress {
-            expect: Expect::Method,
-            tag: 0,
-            unacked: 0,
-        };
+        let mut progress = Progress { expect: Expect::Method, tag: 0, unacked: 0 };
         if let Some(get) = &self.get {
             self.connection.output.put(CHANNEL, get);
         }
@@ -53,9 +49,7 @@ impl Consumer {
         }
         if progress.unacked > 0 {
             let (delivery_tag, multiple) = (progress.tag, true);
-            self.connection
-                .output
-                .put(CHANNEL, &Method::BasicAck { delivery_tag, multiple });
+            self.connection.output.put(CHANNEL, &Method::BasicAck { delivery_tag, multiple });
         }
         self.connection.close().await
     }

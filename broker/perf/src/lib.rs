@@ -100,9 +100,6 @@ fn runtime(threads: u32) -> io::Result<Runtime> {
     if threads == 1 {
         Builder::new_current_thread().enable_all().build()
     } else {
-        Builder::new_multi_thread()
-            .worker_threads(threads as usize)
-            .enable_all()
-            .build()
+        Builder::new_multi_thread().worker_threads(threads as usize).enable_all().build()
     }
 }

@@ -56,10 +56,7 @@ pub(super) struct Record {
 
 impl Default for Record {
     fn default() -> Self {
-        Self {
-            latencies: Mutex::new(Latencies::new()),
-            from_ns: AtomicU64::new(u64::MAX),
-        }
+        Self { latencies: Mutex::new(Latencies::new()), from_ns: AtomicU64::new(u64::MAX) }
     }
 }
 
@@ -70,11 +67,7 @@ impl Record {
 
     /// Locks the histogram to record one batch.
     pub(super) fn open(&self, now: u64) -> Recorder<'_> {
-        Recorder {
-            latencies: self.lock(),
-            from_ns: self.from_ns.load(Relaxed),
-            now,
-        }
+        Recorder { latencies: self.lock(), from_ns: self.from_ns.load(Relaxed), now }
     }
 
     pub(super) fn add_to(&self, sum: &mut Latencies) {

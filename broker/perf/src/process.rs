@@ -15,18 +15,12 @@ pub(super) struct Cpu {
 impl Cpu {
     pub(super) fn now(watched: &[u32]) -> Self {
         let sum = || watched.iter().map(|pid| cpu_s(&pid.to_string())).sum();
-        Self {
-            own: cpu_s("self"),
-            watched: if watched.is_empty() { None } else { sum() },
-        }
+        Self { own: cpu_s("self"), watched: if watched.is_empty() { None } else { sum() } }
     }
 
     pub(super) fn since(self, before: Self) -> Self {
         let difference = |now: Option<f64>, before: Option<f64>| Some(now? - before?);
-        Self {
-            own: difference(self.own, before.own),
-            watched: difference(self.watched, before.watched),
-        }
+        Self { own: difference(self.own, before.own), watched: difference(self.watched, before.watched) }
     }
 }
 

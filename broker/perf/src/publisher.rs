@@ -49,11 +49,7 @@ impl Publisher {
         self.read(&mut flowing)?;
         loop {
             let now = now_ns();
-            let mut room = if self.stop.is_requested() {
-                0
-            } else {
-                self.left.unwrap_or(u64::MAX)
-            };
+            let mut room = if self.stop.is_requested() { 0 } else { self.left.unwrap_or(u64::MAX) };
             let is_over = room == 0;
             if let Some(window) = &self.window {
                 room = room.min(window.room() as u64);

@@ -90,11 +90,7 @@ pub struct Rate {
 impl Rate {
     fn new(count: u64, ns: u64) -> Self {
         let seconds = ns as f64 / 1e9;
-        Self {
-            count,
-            seconds,
-            per_s: if ns > 0 { count as f64 / seconds } else { 0.0 },
-        }
+        Self { count, seconds, per_s: if ns > 0 { count as f64 / seconds } else { 0.0 } }
     }
 }
 
@@ -120,38 +116,23 @@ impl Span {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}, {:.1} s", self.server, self.seconds)?;
-        for (name, rate) in [
-            ("published", &self.published),
-            ("confirmed", &self.confirmed),
-            ("consumed", &self.consumed),
-        ] {
+        for (name, rate) in
+            [("published", &self.published), ("confirmed", &self.confirmed), ("consumed", &self.consumed)]
+        {
             if rate.count > 0 {
                 let (per_s, count) = (grouped(rate.per_s.round() as u64), grouped(rate.count));
                 writeln!(f, "{name:<12} {per_s:>12}/s   {count} in {:.2} s", rate.seconds)?;
             }
         }
         for (name, summary) in [("confirm", &self.confirm_latency), ("deliver", &self.deliver_latency)] {
-            if let Some(Summary {
-                p50,
-                p90,
-                p99,
-                p999,
-                max,
-                ..
-            }) = summary
-            {
+            if let Some(Summary { p50, p90, p99, p999, max, .. }) = summary {
                 let [p50, p90, p99, p999, max] = [p50, p90, p99, p999, max].map(|us| ms(*us));
-                writeln!(
-                    f,
-                    "{name:<12} p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p999}  max {max} ms"
-                )?;
+                writeln!(f, "{name:<12} p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p999}  max {max} ms")?;
             }
         }
-        for (name, count) in [
-            ("refused", self.nacked),
-            ("unconfirmed", self.unconfirmed),
-            ("redelivered", self.redelivered),
-        ] {
+        for (name, count) in
+            [("refused", self.nacked), ("unconfirmed", self.unconfirmed), ("redelivered", self.redelivered)]
+        {
             if count > 0 {
                 writeln!(f, "{name:<12} {:>12}", grouped(count))?;
             }

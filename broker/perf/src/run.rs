@@ -118,13 +118,7 @@ impl Benchmark<'_> {
 
         let (to_ns, to, cpu) = to.unwrap_or_else(|| (now_ns(), self.totals(), self.cpu()));
         Ok(Measured {
-            span: Span {
-                from_ns: baseline.from_ns,
-                to_ns,
-                from: baseline.from,
-                to,
-                is_open_ended,
-            },
+            span: Span { from_ns: baseline.from_ns, to_ns, from: baseline.from, to, is_open_ended },
             cpu: cpu.since(baseline.cpu),
         })
     }
@@ -135,11 +129,7 @@ impl Benchmark<'_> {
             meter.confirm_latencies.begin(from_ns);
             meter.deliver_latencies.begin(from_ns);
         }
-        Baseline {
-            from_ns,
-            from: self.totals(),
-            cpu: self.cpu(),
-        }
+        Baseline { from_ns, from: self.totals(), cpu: self.cpu() }
     }
 
     fn totals(&self) -> Totals {
@@ -349,11 +339,7 @@ impl Benchmark<'_> {
             us.is_finite().then_some(us)
         };
         let Cpu { own, watched } = measured.cpu;
-        let passed = if published.count > 0 {
-            published.count
-        } else {
-            consumed.count
-        };
+        let passed = if published.count > 0 { published.count } else { consumed.count };
         Report {
             server,
             setup: Setup::of(self.options),
@@ -391,14 +377,7 @@ impl Progress {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
         let now = Instant::now();
-        Self {
-            ticks,
-            begin: now,
-            at: now,
-            totals: Totals::default(),
-            moved_ns: now_ns(),
-            is_quiet: options.quiet,
-        }
+        Self { ticks, begin: now, at: now, totals: Totals::default(), moved_ns: now_ns(), is_quiet: options.quiet }
     }
 
     fn line(&mut self, totals: &Totals, options: &Options, latencies: &(Latencies, Latencies)) {
@@ -408,18 +387,8 @@ impl Progress {
         if !self.is_quiet && seconds > 0.0 {
             let mut line = format!("{:>4.0} s", (now - self.begin).as_secs_f64());
             for (name, is_shown, to, from) in [
-                (
-                    "published",
-                    options.publishers > 0,
-                    totals.published,
-                    self.totals.published,
-                ),
-                (
-                    "confirmed",
-                    options.publishers > 0 && options.confirm > 0,
-                    totals.confirmed,
-                    self.totals.confirmed,
-                ),
+                ("published", options.publishers > 0, totals.published, self.totals.published),
+                ("confirmed", options.publishers > 0 && options.confirm > 0, totals.confirmed, self.totals.confirmed),
                 ("consumed", options.consumers > 0, totals.consumed, self.totals.consumed),
             ] {
                 if is_shown {
@@ -447,10 +416,7 @@ async fn open_publisher(
     let mut connection = Connection::open(uri, options.stall()).await?;
     if options.confirm > 0 {
         let no_wait = false;
-        expect(
-            connection.call(&Method::ConfirmSelect { no_wait }).await?,
-            "confirm.select-ok",
-        )?;
+        expect(connection.call(&Method::ConfirmSelect { no_wait }).await?, "confirm.select-ok")?;
     }
     let exchange = name(&options.exchange_name())?;
     let mut templates = Vec::new();
@@ -476,11 +442,9 @@ fn routing_keys(options: &Options, index: u32) -> Vec<String> {
                 .map(|key| format!("perf.{}.event", u64::from(key) * u64::from(bindings) / u64::from(keys)))
                 .collect()
         }
-        None => options
-            .queues_of(index, options.publishers)
-            .into_iter()
-            .map(|queue| options.queue_name(queue))
-            .collect(),
+        None => {
+            options.queues_of(index, options.publishers).into_iter().map(|queue| options.queue_name(queue)).collect()
+        }
     }
 }
 
@@ -489,11 +453,7 @@ pub(super) fn name(text: &str) -> Result<ShortStr, Error> {
 }
 
 fn expect(answer: Method, wanted: &str) -> Result<(), Error> {
-    if answer.name() == wanted {
-        Ok(())
-    } else {
-        Err(Error::Unexpected(answer.name()))
-    }
+    if answer.name() == wanted { Ok(()) } else { Err(Error::Unexpected(answer.name())) }
 }
 
 /// Declares the run's exchange, queues and bindings. Returns the number of ready messages already in the queues.
@@ -576,21 +536,13 @@ pub(super) async fn declare_queue(
         arguments,
     };
     match control.call(&declare).await? {
-        Method::QueueDeclareOk {
-            message_count,
-            consumer_count,
-            ..
-        } => Ok((message_count, consumer_count)),
+        Method::QueueDeclareOk { message_count, consumer_count, .. } => Ok((message_count, consumer_count)),
         other => Err(Error::Unexpected(other.name())),
     }
 }
 
 pub(super) fn qos(options: &Options) -> Method {
-    Method::BasicQos {
-        prefetch_size: 0,
-        prefetch_count: options.prefetch,
-        global: false,
-    }
+    Method::BasicQos { prefetch_size: 0, prefetch_count: options.prefetch, global: false }
 }
 
 pub(super) fn consume(options: &Options, queue: u32) -> Result<Method, Error> {
@@ -621,11 +573,7 @@ pub(super) async fn delete(control: &mut Connection, options: &Options) -> Resul
     }
     let exchange = options.exchange_name();
     if !exchange.is_empty() {
-        let delete = Method::ExchangeDelete {
-            exchange: name(&exchange)?,
-            if_unused: false,
-            no_wait: false,
-        };
+        let delete = Method::ExchangeDelete { exchange: name(&exchange)?, if_unused: false, no_wait: false };
         expect(control.call(&delete).await?, "exchange.delete-ok")?;
     }
     Ok(())

@@ -33,11 +33,7 @@ fn try_options(line: &str) -> Result<Options, String> {
 fn uris() {
     let check = |text: &str, expected: [&str; 4]| {
         let uri: Uri = text.parse().expect(text);
-        assert_eq!(
-            [&*uri.user, &*uri.password, &*uri.address(), &*uri.vhost],
-            expected,
-            "{text}"
-        );
+        assert_eq!([&*uri.user, &*uri.password, &*uri.address(), &*uri.vhost], expected, "{text}");
     };
     check("amqp://h", ["guest", "guest", "h:5672", "/"]);
     check("amqp://h/", ["guest", "guest", "h:5672", ""]);
@@ -102,9 +98,7 @@ fn every_queue_and_every_message_has_a_publisher() {
     for publishers in 1..7 {
         for queues in 1..7 {
             let options = options(&format!("--publishers {publishers} --queues {queues}"));
-            let mut used: Vec<u32> = (0..publishers)
-                .flat_map(|index| options.queues_of(index, publishers))
-                .collect();
+            let mut used: Vec<u32> = (0..publishers).flat_map(|index| options.queues_of(index, publishers)).collect();
             assert_eq!(used.len() as u32, publishers.max(queues));
             used.sort_unstable();
             used.dedup();
@@ -287,45 +281,18 @@ fn hot_methods_are_told_apart() {
         hot(frame.payload)
     };
     let (tag, multiple) = (u64::MAX - 1, true);
-    assert_eq!(
-        read(&Method::BasicAck {
-            delivery_tag: tag,
-            multiple
-        }),
-        Some(Hot::Ack { tag, multiple })
-    );
-    let nack = Method::BasicNack {
-        delivery_tag: tag,
-        multiple: false,
-        requeue: true,
-    };
+    assert_eq!(read(&Method::BasicAck { delivery_tag: tag, multiple }), Some(Hot::Ack { tag, multiple }));
+    let nack = Method::BasicNack { delivery_tag: tag, multiple: false, requeue: true };
     assert_eq!(read(&nack), Some(Hot::Nack { tag, multiple: false }));
     assert_eq!(read(&Method::BasicQosOk {}), None);
 
     let mut output = Output::new();
-    put_deliver(
-        &mut output,
-        1,
-        b"tag",
-        5,
-        true,
-        b"x",
-        b"key",
-        &[0, 0],
-        Bytes::from_static(b"body"),
-        4096,
-    );
+    put_deliver(&mut output, 1, b"tag", 5, true, b"x", b"key", &[0, 0], Bytes::from_static(b"body"), 4096);
     let mut slices = [std::io::IoSlice::new(&[]); 8];
     let count = output.chunks(&mut slices);
     let bytes: Vec<u8> = slices[..count].iter().flat_map(|slice| slice.iter()).copied().collect();
     let frames = frames(&bytes);
-    assert_eq!(
-        hot(frames[0].payload),
-        Some(Hot::Deliver {
-            tag: 5,
-            redelivered: true
-        })
-    );
+    assert_eq!(hot(frames[0].payload), Some(Hot::Deliver { tag: 5, redelivered: true }));
     assert_eq!(body_size(frames[1].payload), Some(4));
     assert_eq!(frames[2].payload, b"body");
 
@@ -352,10 +319,7 @@ fn latencies_are_microseconds() {
 
 #[test]
 fn rates_are_over_the_span_or_up_to_the_last() {
-    let at = |count, last_ns| Totals {
-        consumed: Total { count, last_ns },
-        ..Totals::default()
-    };
+    let at = |count, last_ns| Totals { consumed: Total { count, last_ns }, ..Totals::default() };
     let mut span = Span {
         from_ns: 1_000_000_000,
         to_ns: 5_000_000_000,
@@ -365,14 +329,7 @@ fn rates_are_over_the_span_or_up_to_the_last() {
     };
     let rate = |span: &Span| span.rate(|totals| totals.consumed);
     let (count, seconds) = (100, 4.0);
-    assert_eq!(
-        rate(&span),
-        Rate {
-            count,
-            seconds,
-            per_s: 25.0
-        }
-    );
+    assert_eq!(rate(&span), Rate { count, seconds, per_s: 25.0 });
     span.is_open_ended = true;
     assert_eq!(rate(&span).per_s, 50.0);
     // An interval without messages has a rate of zero.
@@ -391,9 +348,6 @@ fn processor_time_of_a_process_with_a_strange_name() {
 
 #[test]
 fn numbers_for_people() {
-    assert_eq!(
-        [0, 999, 1000, 1_234_567].map(grouped),
-        ["0", "999", "1,000", "1,234,567"]
-    );
+    assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
     assert_eq!([5, 1234, 12_345, 123_456].map(ms), ["0.01", "1.23", "12.3", "123"]);
 }

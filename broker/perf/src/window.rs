@@ -23,12 +23,7 @@ pub(super) struct UnknownTag;
 
 impl Window {
     pub(super) fn new(max: u32) -> Self {
-        Self {
-            max: max as usize,
-            first: 1,
-            stamps: VecDeque::new(),
-            unconfirmed: 0,
-        }
+        Self { max: max as usize, first: 1, stamps: VecDeque::new(), unconfirmed: 0 }
     }
 
     /// How many messages may be sent now. A message that is never confirmed eventually blocks the publisher, even if

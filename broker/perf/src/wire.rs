@@ -45,11 +45,9 @@ pub(super) fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<Frame<'_>>, fr
     let end = HEAD_LEN + size as usize;
     match bytes.get(end) {
         None => Ok(None),
-        Some(&FRAME_END) => Ok(Some(Frame {
-            kind,
-            channel: u16::from_be_bytes([c0, c1]),
-            payload: &bytes[HEAD_LEN..end],
-        })),
+        Some(&FRAME_END) => {
+            Ok(Some(Frame { kind, channel: u16::from_be_bytes([c0, c1]), payload: &bytes[HEAD_LEN..end] }))
+        }
         Some(&other) => Err(frame::Error::BadEnd(other)),
     }
 }
@@ -113,9 +111,7 @@ pub(super) fn numbers_of(body: &[u8], filler: &[u8]) -> Option<(u64, u64)> {
 
 /// A body without its timestamp and sequence number. The bytes vary, so that compression does not shrink it.
 pub(super) fn filler(size: usize) -> Vec<u8> {
-    (0..size as u64)
-        .map(|at| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8)
-        .collect()
+    (0..size as u64).map(|at| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8).collect()
 }
 
 fn u64_of(bytes: &[u8]) -> Option<(u64, &[u8])> {
@@ -142,18 +138,10 @@ impl Template {
         put_method(
             &mut bytes,
             CHANNEL,
-            &Method::BasicPublish {
-                exchange,
-                routing_key,
-                mandatory: false,
-                immediate: false,
-            },
+            &Method::BasicPublish { exchange, routing_key, mandatory: false, immediate: false },
         );
-        let properties = Properties {
-            delivery_mode: Some(if persistent { 2 } else { 1 }),
-            ..Properties::default()
-        }
-        .to_bytes();
+        let properties =
+            Properties { delivery_mode: Some(if persistent { 2 } else { 1 }), ..Properties::default() }.to_bytes();
         let body_at = bytes.len() + FRAME_OVERHEAD + 12 + properties.len() + HEAD_LEN;
         put_content(&mut bytes, CHANNEL, &properties, &filler(size).into(), frame_max);
         Self::of(&bytes, body_at, size)
@@ -161,10 +149,7 @@ impl Template {
 
     /// A template of these frames, in which a body of `size` bytes starts at `body_at`.
     pub(super) fn of(frames: &[u8], body_at: usize, size: usize) -> Self {
-        Self {
-            bytes: frames.into(),
-            stamp_at: (size >= STAMP_LEN).then_some(body_at),
-        }
+        Self { bytes: frames.into(), stamp_at: (size >= STAMP_LEN).then_some(body_at) }
     }
 
     pub(super) fn len(&self) -> usize {

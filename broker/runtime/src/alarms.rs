@@ -65,10 +65,7 @@ impl ActiveAlarms {
     }
 
     fn or(self, other: Self) -> Self {
-        Self {
-            memory: self.memory || other.memory,
-            disk: self.disk || other.disk,
-        }
+        Self { memory: self.memory || other.memory, disk: self.disk || other.disk }
     }
 }
 
@@ -90,11 +87,8 @@ impl AlarmsByNode {
 
     /// The alarms of all nodes combined. Removes nodes that have stopped reporting.
     fn cluster(&mut self, now_ms: u64) -> ActiveAlarms {
-        self.nodes
-            .retain(|_, (_, reported_ms)| now_ms < *reported_ms + REPORT_TIMEOUT_MS);
-        self.nodes
-            .values()
-            .fold(ActiveAlarms::default(), |cluster, (active, _)| cluster.or(*active))
+        self.nodes.retain(|_, (_, reported_ms)| now_ms < *reported_ms + REPORT_TIMEOUT_MS);
+        self.nodes.values().fold(ActiveAlarms::default(), |cluster, (active, _)| cluster.or(*active))
     }
 }
 
@@ -118,10 +112,7 @@ pub struct Usage {
 impl Usage {
     /// The time until the next measurement. `disk_free` is the limit for free disk space.
     fn next_interval(&self, disk_free: u64) -> Duration {
-        let memory_left = self
-            .memory_max
-            .zip(self.memory)
-            .map(|(max, used)| max.checked_sub(used));
+        let memory_left = self.memory_max.zip(self.memory).map(|(max, used)| max.checked_sub(used));
         let disk_left = self.disk_free.map(|free| free.checked_sub(disk_free));
         let mut interval = INTERVAL_MAX;
         for left in memory_left.into_iter().chain(disk_left) {
@@ -200,11 +191,7 @@ impl State {
 impl Alarms {
     /// Starts without an alarm.
     pub fn new(node: NodeId, bounds: Bounds) -> Self {
-        let Bounds {
-            memory,
-            disk_free,
-            data_dir,
-        } = bounds;
+        let Bounds { memory, disk_free, data_dir } = bounds;
         let state = State {
             memory,
             disk_free,
@@ -215,13 +202,7 @@ impl Alarms {
             usage: Usage::default(),
             cluster: ActiveAlarms::default(),
         };
-        Self {
-            node,
-            data_dir,
-            started: Instant::now(),
-            state: Mutex::new(state),
-            changed: Notify::new(),
-        }
+        Self { node, data_dir, started: Instant::now(), state: Mutex::new(state), changed: Notify::new() }
     }
 
     pub fn memory_watermark(&self) -> Watermark {
@@ -276,12 +257,7 @@ impl Alarms {
     /// The nodes with an alarm.
     pub fn nodes(&self) -> Vec<(NodeId, ActiveAlarms)> {
         let state = self.state();
-        state
-            .by_node
-            .nodes
-            .iter()
-            .map(|(node, (active, _))| (*node, *active))
-            .collect()
+        state.by_node.nodes.iter().map(|(node, (active, _))| (*node, *active)).collect()
     }
 
     /// Records the alarms that another node has reported.
@@ -294,11 +270,8 @@ impl Alarms {
     /// Measures this node's resources and returns its alarms.
     fn measure(&self, reserve: &Reserve) -> ActiveAlarms {
         let memory = self.state().memory;
-        let usage = Usage {
-            memory: resident_bytes(),
-            memory_max: memory.bytes(memory_bytes),
-            disk_free: reserve.free_bytes(),
-        };
+        let usage =
+            Usage { memory: resident_bytes(), memory_max: memory.bytes(memory_bytes), disk_free: reserve.free_bytes() };
         let written = resources::written_bytes();
         let margin_max = resources::disk_bytes(&self.data_dir).unwrap_or(0) / WRITE_MARGIN_PART;
         let now_ms = self.now_ms();
@@ -386,19 +359,12 @@ impl Watch {
         let cluster = self.alarms.change();
         match cluster {
             Some(ActiveAlarms { memory, disk }) if memory || disk => {
-                tracing::warn!(
-                    memory,
-                    disk,
-                    "connections that publish are blocked until the alarm ends"
-                );
+                tracing::warn!(memory, disk, "connections that publish are blocked until the alarm ends");
             }
             Some(_) => tracing::info!("connections that publish are no longer blocked: there is no alarm any more"),
             None => {}
         }
-        Changes {
-            own: must_report.then_some(own),
-            cluster,
-        }
+        Changes { own: must_report.then_some(own), cluster }
     }
 }
 
@@ -406,14 +372,8 @@ impl Watch {
 mod tests {
     use super::*;
 
-    const MEMORY: ActiveAlarms = ActiveAlarms {
-        memory: true,
-        disk: false,
-    };
-    const DISK: ActiveAlarms = ActiveAlarms {
-        memory: false,
-        disk: true,
-    };
+    const MEMORY: ActiveAlarms = ActiveAlarms { memory: true, disk: false };
+    const DISK: ActiveAlarms = ActiveAlarms { memory: false, disk: true };
 
     #[test]
     fn one_node_with_an_alarm_is_enough_until_it_stops_reporting() {
@@ -438,11 +398,7 @@ mod tests {
             (10_001 * MIB, 100_000 * MIB, 250),
             (0, 0, 250),
         ] {
-            let usage = Usage {
-                memory: Some(memory_used),
-                memory_max: Some(10_000 * MIB),
-                disk_free: Some(disk_free),
-            };
+            let usage = Usage { memory: Some(memory_used), memory_max: Some(10_000 * MIB), disk_free: Some(disk_free) };
             let interval = usage.next_interval(if disk_free == 0 { 1 } else { 0 });
             assert_eq!(interval, Duration::from_millis(interval_ms), "{usage:?}");
         }
@@ -470,11 +426,7 @@ mod tests {
     #[test]
     fn limits_trigger_alarms() {
         let alarms = |memory, disk_free| {
-            let bounds = Bounds {
-                memory,
-                disk_free,
-                data_dir: std::env::temp_dir(),
-            };
+            let bounds = Bounds { memory, disk_free, data_dir: std::env::temp_dir() };
             Alarms::new(1, bounds)
         };
         let reserve = Reserve::of(&std::env::temp_dir());

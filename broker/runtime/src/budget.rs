@@ -179,11 +179,7 @@ mod tests {
         for (one, bytes) in all.iter_mut().zip([1 << 10, 2 << 20, 4 << 20, 3 << 20]) {
             one.set(bytes);
         }
-        assert_eq!(
-            exceeded(&all),
-            [false; 4],
-            "10 MiB are allowed, and 1 KiB does not count"
-        );
+        assert_eq!(exceeded(&all), [false; 4], "10 MiB are allowed, and 1 KiB does not count");
         all[3].set(5 << 20);
         assert_eq!(exceeded(&all), [false, false, true, true]);
         drop(all.pop());

@@ -85,10 +85,7 @@ pub(crate) fn compare(own: NodeId, node: NodeId, off_ms: i64, was_skewed: impl F
     CORRECTION_MS.store(correction_ms, Ordering::Relaxed);
     if correction_ms.abs_diff(before_ms) >= SKEW_MIN_MS {
         let off_s = -correction_ms / 1_000;
-        tracing::warn!(
-            off_s,
-            "this node's clock differs from those of the other nodes; it uses their time"
-        );
+        tracing::warn!(off_s, "this node's clock differs from those of the other nodes; it uses their time");
     }
     skewed(own, &others, was_skewed)
 }
@@ -109,11 +106,7 @@ fn skewed(own: NodeId, others: &BTreeMap<NodeId, i64>, was_skewed: impl Fn(NodeI
         2 * close.count() <= all.len()
     };
     let nodes: BTreeSet<NodeId> = all.keys().copied().filter(is_skewed).collect();
-    if nodes.len() < all.len() {
-        nodes
-    } else {
-        BTreeSet::new()
-    }
+    if nodes.len() < all.len() { nodes } else { BTreeSet::new() }
 }
 
 /// The correction for this node's clock: the median offset of all nodes, or 0 if that is small. The previous
@@ -159,12 +152,7 @@ struct Clock {
 
 impl Clock {
     fn new(start_ms: u64) -> Self {
-        Self {
-            start_ms,
-            slew_ms: AtomicI64::new(0),
-            sampled_ms: AtomicU64::new(0),
-            off_ms: AtomicI64::new(0),
-        }
+        Self { start_ms, slew_ms: AtomicI64::new(0), sampled_ms: AtomicU64::new(0), off_ms: AtomicI64::new(0) }
     }
 
     /// The clock's time in milliseconds, `passed_ms` after it was started. Once per sampling interval, this also slews
@@ -174,19 +162,13 @@ impl Clock {
         let since_ms = passed_ms.saturating_sub(sampled_ms);
         // If several threads find a sample due, only one takes it.
         let looks = since_ms >= SAMPLE_MS
-            && self
-                .sampled_ms
-                .compare_exchange(sampled_ms, passed_ms, Ordering::Relaxed, Ordering::Relaxed)
-                .is_ok();
+            && self.sampled_ms.compare_exchange(sampled_ms, passed_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok();
         if looks {
-            let off_ms = wall_ms()
-                .cast_signed()
-                .saturating_sub(self.time(passed_ms).cast_signed());
+            let off_ms = wall_ms().cast_signed().saturating_sub(self.time(passed_ms).cast_signed());
             // Limit each adjustment to that of one sampling interval, even after a long idle time, or concurrent
             // readers would see a jump.
             let most_ms = SAMPLE_MS.cast_signed() / SLEW_DIVISOR;
-            self.slew_ms
-                .fetch_add(off_ms.clamp(-most_ms, most_ms), Ordering::Relaxed);
+            self.slew_ms.fetch_add(off_ms.clamp(-most_ms, most_ms), Ordering::Relaxed);
             self.tell(off_ms);
         }
         self.time(passed_ms)

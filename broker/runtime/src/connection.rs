@@ -109,12 +109,7 @@ struct ConnectionActor {
 
 /// Starts the actor of an accepted connection on this thread.
 pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
-    let Accepted {
-        stream,
-        origin,
-        refusal,
-        admitted: (ticket, eviction),
-    } = accepted;
+    let Accepted { stream, origin, refusal, admitted: (ticket, eviction) } = accepted;
     let socket = Rc::new(TcpStream::from_std(stream)?);
     if let Err(error) = socket.set_nodelay(true) {
         tracing::debug!(peer = %origin.peer, %error, "TCP_NODELAY cannot be set");
@@ -130,13 +125,11 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
         if let Some(refusal) = refusal {
             session.refuse_open(refusal);
         }
-        context.spawn(
-            fut::wrap_future(eviction).map(|evicted, actor: &mut ConnectionActor, context| {
-                if evicted.is_ok() && !actor.core.session().has_logged_in() {
-                    actor.act(context, Session::on_lost);
-                }
-            }),
-        );
+        context.spawn(fut::wrap_future(eviction).map(|evicted, actor: &mut ConnectionActor, context| {
+            if evicted.is_ok() && !actor.core.session().has_logged_in() {
+                actor.act(context, Session::on_lost);
+            }
+        }));
         let gate = Rc::new(Gate::default());
         context.add_stream(Readiness::new(Rc::clone(&socket), Rc::clone(&gate)));
         ConnectionActor {

@@ -39,10 +39,7 @@ impl Panic {
     fn new(payload: &(dyn Any + Send)) -> Self {
         let text = payload.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-        Self {
-            reason: text.unwrap_or("no reason was given").to_owned(),
-            location: LOCATION.take(),
-        }
+        Self { reason: text.unwrap_or("no reason was given").to_owned(), location: LOCATION.take() }
     }
 }
 

@@ -129,10 +129,7 @@ impl CountGuard {
     pub(crate) fn new(count: &Arc<AtomicUsize>, len: usize) -> Self {
         let bytes = OVERHEAD + len;
         count.fetch_add(bytes, Ordering::Relaxed);
-        Self {
-            count: Arc::clone(count),
-            bytes,
-        }
+        Self { count: Arc::clone(count), bytes }
     }
 
     pub fn bytes(&self) -> usize {
@@ -166,18 +163,14 @@ impl Registry {
 
     /// Whether the requester still consumes replies, in this virtual host.
     pub fn contains(&self, token: &Token, vhost: &str) -> bool {
-        self.consumers()
-            .get(token)
-            .is_some_and(|consumer| *consumer.vhost == *vhost)
+        self.consumers().get(token).is_some_and(|consumer| *consumer.vhost == *vhost)
     }
 
     /// Finds the requester's channel. `None` if the reply has to be dropped: the requester is gone or has too many
     /// unread replies.
     pub fn accept(&self, reply: Reply) -> Option<AcceptedReply> {
         let consumers = self.consumers();
-        let consumer = consumers
-            .get(&reply.token)
-            .filter(|consumer| consumer.vhost == reply.vhost)?;
+        let consumer = consumers.get(&reply.token).filter(|consumer| consumer.vhost == reply.vhost)?;
         let before = consumer.unread.load(Ordering::Relaxed);
         let guard = CountGuard::new(&consumer.unread, reply.payload.len());
         // With nothing unread, a reply of any size is accepted.
@@ -185,11 +178,7 @@ impl Registry {
             tracing::debug!(session = ?reply.token.session, "a reply was dropped: the client does not read");
             return None;
         }
-        Some(AcceptedReply {
-            channel: consumer.channel,
-            reply,
-            guard,
-        })
+        Some(AcceptedReply { channel: consumer.channel, reply, guard })
     }
 }
 
@@ -216,10 +205,7 @@ pub(crate) struct RegistryHandle {
 
 impl RegistryHandle {
     pub(crate) fn new(registry: Arc<Registry>) -> Self {
-        Self {
-            registry,
-            ..Self::default()
-        }
+        Self { registry, ..Self::default() }
     }
 
     pub(crate) fn contains(&self, token: &Token, vhost: &str) -> bool {
@@ -227,16 +213,9 @@ impl RegistryHandle {
     }
 
     pub(crate) fn register(&self, token: Token, vhost: VhostName, channel: ChannelId) -> Registration {
-        let consumer = Consumer {
-            vhost,
-            channel,
-            unread: Arc::clone(&self.unread),
-        };
+        let consumer = Consumer { vhost, channel, unread: Arc::clone(&self.unread) };
         self.registry.consumers().insert(token, consumer);
-        Registration {
-            registry: Arc::clone(&self.registry),
-            token,
-        }
+        Registration { registry: Arc::clone(&self.registry), token }
     }
 }
 

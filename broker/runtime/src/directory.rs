@@ -225,11 +225,7 @@ impl Directory {
         let mut sessions = self.sessions();
         let id = self.next_session.fetch_add(1, Ordering::Relaxed);
         sessions.insert(id, Arc::new(mailbox));
-        SessionId {
-            node: self.node,
-            incarnation: self.incarnation,
-            id,
-        }
+        SessionId { node: self.node, incarnation: self.incarnation, id }
     }
 
     /// Forgets a connection. Events for it are answered with [`SessionGone`] from now on.
@@ -436,10 +432,7 @@ impl Directory {
 
     /// Every group actor of this node.
     pub fn mailboxes(&self) -> Vec<MailboxRef<Inbound>> {
-        self.groups()
-            .values()
-            .filter_map(|group| group.mailbox.clone())
-            .collect()
+        self.groups().values().filter_map(|group| group.mailbox.clone()).collect()
     }
 
     /// Sends a message to the group's actor on this node. Drops it if there is no actor or its mailbox is full.
@@ -605,10 +598,7 @@ impl Directory {
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
-                mailbox.force_send(SessionEvent::Leader {
-                    group,
-                    leader: leader.clone(),
-                });
+                mailbox.force_send(SessionEvent::Leader { group, leader: leader.clone() });
             }
         }
     }
@@ -632,18 +622,12 @@ impl Directory {
         let mut bytes = BytesMut::new();
         bytes.put_u64_le(session.incarnation);
         events.encode(&mut bytes);
-        Envelope {
-            port: Port::SESSION,
-            to: session.id,
-            payload: bytes.freeze(),
-        }
+        Envelope { port: Port::SESSION, to: session.id, payload: bytes.freeze() }
     }
 
     /// Queues an envelope on the peer link to `node`. Returns the envelope if the peer link is full.
     pub fn post_envelope(&self, node: NodeId, envelope: Envelope) -> Result<(), Envelope> {
-        self.transport
-            .send(node, envelope)
-            .map_err(|error| error.into_envelope())
+        self.transport.send(node, envelope).map_err(|error| error.into_envelope())
     }
 
     /// Builds an envelope and queues it with [`Directory::post_envelope`].
@@ -668,12 +652,7 @@ impl Directory {
 
     /// Tells the node `to` that a session does not exist.
     pub fn session_gone(&self, group: GroupId, session: SessionId, to: NodeId) {
-        let gone = SessionGone {
-            group,
-            node: session.node,
-            incarnation: session.incarnation,
-            id: session.id,
-        };
+        let gone = SessionGone { group, node: session.node, incarnation: session.incarnation, id: session.id };
         self.tell(to, Kind::SessionGone(gone));
     }
 
@@ -692,12 +671,7 @@ impl Directory {
 
 /// The message that announces a group's leader to another node.
 pub fn leader_is(group: GroupId, (recovery_epoch, term): LeaderEpoch, leader: NodeId) -> Kind {
-    Kind::LeaderAnnouncement(LeaderAnnouncement {
-        group,
-        term,
-        leader,
-        recovery_epoch,
-    })
+    Kind::LeaderAnnouncement(LeaderAnnouncement { group, term, leader, recovery_epoch })
 }
 
 #[cfg(test)]

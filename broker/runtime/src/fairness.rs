@@ -115,21 +115,12 @@ mod tests {
             let turns = Rc::new(RefCell::new(String::new()));
             let start = |name| {
                 let turns = Rc::clone(&turns);
-                Worker {
-                    name,
-                    turns,
-                    turn: Turn::default(),
-                }
-                .start()
+                Worker { name, turns, turn: Turn::default() }.start()
             };
             let (busy, quiet) = (start('b'), start('q'));
-            let mut handled: Vec<_> = times_ms
-                .map(|(began_ms, ended_ms)| busy.send(Work { began_ms, ended_ms }))
-                .into();
-            handled.push(quiet.send(Work {
-                began_ms: 0,
-                ended_ms: 0,
-            }));
+            let mut handled: Vec<_> =
+                times_ms.map(|(began_ms, ended_ms)| busy.send(Work { began_ms, ended_ms })).into();
+            handled.push(quiet.send(Work { began_ms: 0, ended_ms: 0 }));
             futures_util::future::try_join_all(handled).await.expect("they run");
             turns.take()
         })

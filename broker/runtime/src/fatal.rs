@@ -129,10 +129,7 @@ pub fn stop_group(reason: &group::Error) -> ! {
 }
 
 fn data_dir_text() -> String {
-    DATA_DIR
-        .get()
-        .map(|path| path.display().to_string())
-        .unwrap_or_default()
+    DATA_DIR.get().map(|path| path.display().to_string()).unwrap_or_default()
 }
 
 #[expect(clippy::exit, reason = "the one place that ends a running node")]

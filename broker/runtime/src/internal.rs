@@ -90,10 +90,7 @@ pub struct Unconfirmed<T> {
 
 impl<T> Default for Unconfirmed<T> {
     fn default() -> Self {
-        Self {
-            by_number: BTreeMap::new(),
-            published: 0,
-        }
+        Self { by_number: BTreeMap::new(), published: 0 }
     }
 }
 
@@ -107,9 +104,7 @@ impl<T> Unconfirmed<T> {
     /// Removes what a confirm for this sequence number covers, the oldest first.
     pub fn take(&mut self, number: u64, multiple: bool) -> impl Iterator<Item = T> {
         let first = if multiple { 0 } else { number };
-        self.by_number
-            .extract_if(first..=number, |_, _| true)
-            .map(|(_, kept)| kept)
+        self.by_number.extract_if(first..=number, |_, _| true).map(|(_, kept)| kept)
     }
 
     /// The oldest first.
@@ -127,11 +122,8 @@ impl Client {
         vhost: &str,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Self, Refusal> {
-        let client = Self {
-            handle: Handle::start(shared, user, peer),
-            alarms: Arc::clone(&shared.alarms),
-            _permit: permit,
-        };
+        let client =
+            Self { handle: Handle::start(shared, user, peer), alarms: Arc::clone(&shared.alarms), _permit: permit };
         client.handle.with(|state| state.session.open(vhost))?;
         client.wait(State::take_reply).await??;
         Ok(client)
@@ -190,8 +182,7 @@ impl Client {
 
     async fn wait_for_room(&self, size: usize) -> Result<(), Refusal> {
         self.has_room(size)?;
-        self.wait(|state| (state.has_room() && !self.alarms.active().is_any()).then_some(()))
-            .await
+        self.wait(|state| (state.has_room() && !self.alarms.active().is_any()).then_some(())).await
     }
 
     /// The alarm that blocks publishers, if there is one.

@@ -52,10 +52,7 @@ pub struct InternalSessions {
 impl InternalSessions {
     /// Creates the admission control for the HTTP API's sessions, which share the limits of `service`'s connections.
     pub fn new(service: &Service) -> Self {
-        Self {
-            shared: Arc::clone(&service.shared),
-            permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
-        }
+        Self { shared: Arc::clone(&service.shared), permits: Arc::new(Semaphore::new(Sockets::of_process().internal)) }
     }
 
     pub fn shared(&self) -> &Arc<Shared> {
@@ -65,9 +62,7 @@ impl InternalSessions {
     /// Waits until another session may be opened. The caller keeps the permit as long as it uses the session.
     pub async fn admit(&self) -> io::Result<OwnedSemaphorePermit> {
         let Ok(Ok(permit)) = timeout(INTERNAL_WAIT, Arc::clone(&self.permits).acquire_owned()).await else {
-            return Err(io::Error::other(
-                "too many requests are in progress for the node's limit of open files",
-            ));
+            return Err(io::Error::other("too many requests are in progress for the node's limit of open files"));
         };
         Ok(permit)
     }
@@ -144,12 +139,7 @@ impl Listener {
             next: AtomicUsize::new(0),
         });
         let task = tokio::spawn(accepting.run(socket, address, orders, opened));
-        Ok(Self {
-            port,
-            address,
-            door: ListenerControl { order, is_open },
-            task,
-        })
+        Ok(Self { port, address, door: ListenerControl { order, is_open }, task })
     }
 
     /// The bound address. If port 0 was requested, it has the actual port.
@@ -184,10 +174,7 @@ impl Listener {
 /// Waits until a suspended listener is resumed, then binds its port again. `None` if the listener must stop instead.
 async fn open_again(address: SocketAddr, orders: &mut watch::Receiver<Order>) -> Option<TcpListener> {
     loop {
-        let order = orders
-            .wait_for(|order| *order != Order::Suspend)
-            .await
-            .map(|order| *order);
+        let order = orders.wait_for(|order| *order != Order::Suspend).await.map(|order| *order);
         if !matches!(order, Ok(Order::Accept)) {
             return None;
         }
@@ -298,17 +285,8 @@ impl Accepting {
             Refusal::new(Reason::NotAllowed, text)
         });
         let (port, connected_at_ms) = (Arc::clone(&self.port), clock::wall_ms());
-        let origin = Origin {
-            peer,
-            local,
-            connected_at_ms,
-        };
-        let accepted = Accepted {
-            stream,
-            origin,
-            refusal,
-            admitted,
-        };
+        let origin = Origin { peer, local, connected_at_ms };
+        let accepted = Accepted { stream, origin, refusal, admitted };
         let start = move || {
             if let Err(error) = connection::start(port, accepted) {
                 tracing::warn!(%peer, %error, "an accepted connection was lost");

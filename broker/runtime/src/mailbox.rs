@@ -44,10 +44,7 @@ where
         })
     }
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the callers bound what they send, each says by what"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "the callers bound what they send, each says by what")]
     fn force_send(&self, message: M) {
         self.do_send(message);
     }
@@ -74,10 +71,7 @@ impl<M> Mailbox<M> for MailboxRef<M> {
 }
 
 /// Sends a message to an actor's address even if its mailbox is full, like [`Mailbox::force_send`].
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the callers bound what they send, each says by what"
-)]
+#[expect(clippy::disallowed_methods, reason = "the callers bound what they send, each says by what")]
 pub(crate) fn force_send_to<A, M>(actor: &Addr<A>, message: M)
 where
     A: Actor + Handler<M>,

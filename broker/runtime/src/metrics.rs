@@ -51,10 +51,7 @@ impl Metrics {
                 "warren_discarded_batches_total",
                 "Unconfirmed batches of ended sessions that a leader over its budget has discarded",
             ),
-            mailbox_full: counter(
-                "warren_mailbox_full_total",
-                "Messages for which a queue's mailbox had no room",
-            ),
+            mailbox_full: counter("warren_mailbox_full_total", "Messages for which a queue's mailbox had no room"),
             throttled_proposals: counter(
                 "warren_dead_letter_throttles_total",
                 "Times that a leader limited publishes, because its dead letters piled up",

@@ -53,10 +53,7 @@ impl NodeInbox {
             Kind::NoReplica(none) => self.directory.no_replica(from, none.group),
             Kind::ReplicaQuery(query) => self.directory.deliver(query.group, Inbound::ReplicaQuery(from)),
             Kind::ReplicaStatus(is) => {
-                let message = Inbound::ReplicaStatus {
-                    node: from,
-                    placement_epoch: is.placement_epoch,
-                };
+                let message = Inbound::ReplicaStatus { node: from, placement_epoch: is.placement_epoch };
                 self.directory.deliver(is.group, message);
             }
             Kind::ReplicaCrashed(crashed) => {
@@ -74,11 +71,7 @@ impl NodeInbox {
             Kind::SessionGone(gone) => {
                 // Only the node that a session is on may report that the session has ended.
                 if gone.node == from {
-                    let session = SessionId {
-                        node: gone.node,
-                        incarnation: gone.incarnation,
-                        id: gone.id,
-                    };
+                    let session = SessionId { node: gone.node, incarnation: gone.incarnation, id: gone.id };
                     let bytes = system(&Command::SessionDown(session));
                     let own = self.directory.node();
                     self.directory.deliver(gone.group, Inbound::batch(own, bytes));
@@ -86,11 +79,7 @@ impl NodeInbox {
             }
             Kind::SessionCheck(check) => {
                 for id in check.ids {
-                    let session = SessionId {
-                        node: self.directory.node(),
-                        incarnation: check.incarnation,
-                        id,
-                    };
+                    let session = SessionId { node: self.directory.node(), incarnation: check.incarnation, id };
                     if !self.directory.has_session(session) {
                         self.directory.session_gone(check.group, session, from);
                         // Send the "session ended" notice again, and keep resending it until the queue acknowledges it.
@@ -100,11 +89,7 @@ impl NodeInbox {
                 }
             }
             Kind::SessionEnded(ended) => {
-                let session = SessionId {
-                    node: self.directory.node(),
-                    incarnation: ended.incarnation,
-                    id: ended.id,
-                };
+                let session = SessionId { node: self.directory.node(), incarnation: ended.incarnation, id: ended.id };
                 self.directory.end_acknowledged(ended.group, session);
             }
             Kind::DirectReply(reply) => self.directory.reply_arrived(&reply),
@@ -116,10 +101,7 @@ impl NodeInbox {
                 self.alarms.report(from, alarms);
             }
             Kind::ClockQuery(query) => {
-                let answer = ClockReading {
-                    asked_ms: query.asked_ms,
-                    time_ms: clock::own_ms(),
-                };
+                let answer = ClockReading { asked_ms: query.asked_ms, time_ms: clock::own_ms() };
                 self.directory.tell(from, Kind::ClockReading(answer));
             }
             Kind::ClockReading(answer) => {
@@ -160,11 +142,7 @@ impl NodeInbox {
                 let group = events.group;
                 let known = incarnation == self.directory.incarnation();
                 if !known || !self.directory.session_events(session, events) {
-                    let session = SessionId {
-                        node: self.directory.node(),
-                        incarnation,
-                        id: session,
-                    };
+                    let session = SessionId { node: self.directory.node(), incarnation, id: session };
                     self.directory.session_gone(group, session, from);
                 }
             }
@@ -253,8 +231,7 @@ impl Inbox for NodeInbox {
             return Err(Refused(format!("group {group} has no replica here")));
         };
         // The mailbox bound can be ignored: at most one snapshot of a group is received at a time.
-        self.stager
-            .begin(from, offer, move |event| replica.force_send(Inbound::Group(event)))
+        self.stager.begin(from, offer, move |event| replica.force_send(Inbound::Group(event)))
     }
 }
 
@@ -278,7 +255,6 @@ impl Persisted for Reports {
 impl Events for Reports {
     fn snapshot_sent(&self, group: GroupId, to: NodeId, ok: bool) {
         // The mailbox bound can be ignored: at most one message per snapshot that the group began to send.
-        self.0
-            .deliver_always(group, Inbound::Group(Event::SnapshotSent { to, ok }));
+        self.0.deliver_always(group, Inbound::Group(Event::SnapshotSent { to, ok }));
     }
 }

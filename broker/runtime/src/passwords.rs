@@ -77,11 +77,7 @@ impl Line {
     fn new() -> Self {
         let turns = Arc::new(Notify::new());
         turns.notify_one();
-        Self {
-            turns,
-            tried: Vec::new(),
-            tried_at: Instant::now(),
-        }
+        Self { turns, tried: Vec::new(), tried_at: Instant::now() }
     }
 
     fn is_outdated(&self) -> bool {
@@ -140,8 +136,7 @@ impl State {
     fn enter(&mut self, digests: &Digests) -> Arc<Notify> {
         if self.swept_at.elapsed() > GUESSES_KEPT {
             self.swept_at = Instant::now();
-            self.lines
-                .retain(|_, line| !line.is_outdated() || Arc::strong_count(&line.turns) > 1);
+            self.lines.retain(|_, line| !line.is_outdated() || Arc::strong_count(&line.turns) > 1);
         }
         let line = self.lines.entry(digests.line).or_insert_with(Line::new);
         if line.is_outdated() {
@@ -186,11 +181,7 @@ impl Passwords {
         let (user, source) = (attempt.user.as_bytes(), source_of(attempt.peer).to_string());
         let hash = attempt.hash.as_ref().map_or(&[][..], |hash| hash.as_bytes());
         let (line, password) = (of(&[source.as_bytes(), user]), of(&[user, hash, &attempt.password]));
-        Digests {
-            line,
-            password,
-            from_address: of(&[&line, &password]),
-        }
+        Digests { line, password, from_address: of(&[&line, &password]) }
     }
 
     /// Whether the login may be accepted at once. If not, [`Passwords::check`] decides.
@@ -262,9 +253,7 @@ impl Passwords {
     pub async fn hash(algorithm: Algorithm, password: Vec<u8>) -> PasswordHash {
         let hash = move || PasswordHash::new(algorithm, rand::random(), &password);
         match algorithm {
-            Algorithm::Argon2id => tokio::task::spawn_blocking(hash)
-                .await
-                .expect("hashing a password cannot fail"),
+            Algorithm::Argon2id => tokio::task::spawn_blocking(hash).await.expect("hashing a password cannot fail"),
             _ => hash(),
         }
     }
@@ -279,12 +268,7 @@ mod tests {
     const PEER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
     fn attempt(hash: Option<&PasswordHash>, password: &[u8]) -> LoginAttempt {
-        LoginAttempt {
-            peer: PEER,
-            user: "mole".to_owned(),
-            hash: hash.cloned(),
-            password: password.to_vec(),
-        }
+        LoginAttempt { peer: PEER, user: "mole".to_owned(), hash: hash.cloned(), password: password.to_vec() }
     }
 
     async fn check(passwords: &Arc<Passwords>, hash: Option<&PasswordHash>, password: &[u8]) -> bool {

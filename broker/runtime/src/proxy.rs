@@ -98,26 +98,14 @@ mod tests {
         let localhost = std::net::Ipv6Addr::LOCALHOST.octets();
         let own: SocketAddr = "10.0.0.1:9".parse().expect("an address");
         for (header, expected) in [
-            (
-                b"PROXY TCP4 192.0.2.1 192.0.2.9 4 5672\r\n".to_vec(),
-                Some("192.0.2.1:4"),
-            ),
-            (
-                b"PROXY TCP6 2001:db8::1 ::1 4 5672\r\n".to_vec(),
-                Some("[2001:db8::1]:4"),
-            ),
+            (b"PROXY TCP4 192.0.2.1 192.0.2.9 4 5672\r\n".to_vec(), Some("192.0.2.1:4")),
+            (b"PROXY TCP6 2001:db8::1 ::1 4 5672\r\n".to_vec(), Some("[2001:db8::1]:4")),
             (b"PROXY UNKNOWN\r\n".to_vec(), Some("10.0.0.1:9")),
             (b"PROXY TCP4 192.0.2.1 192.0.2.9 65536 5672\r\n".to_vec(), None),
             ([LINE_START, &[b'x'; 200][..]].concat(), None),
             (b"AMQP\0\0\x09\x01".to_vec(), None),
-            (
-                binary(b"\x21\x11\0\x0f\xc0\0\x02\x02\xc0\0\x02\x09\0\x04\0\x05\x04\0\0"),
-                Some("192.0.2.2:4"),
-            ),
-            (
-                binary(&[b"\x21\x21\0\x24", &localhost[..], &localhost, b"\0\x04\0\x05"].concat()),
-                Some("[::1]:4"),
-            ),
+            (binary(b"\x21\x11\0\x0f\xc0\0\x02\x02\xc0\0\x02\x09\0\x04\0\x05\x04\0\0"), Some("192.0.2.2:4")),
+            (binary(&[b"\x21\x21\0\x24", &localhost[..], &localhost, b"\0\x04\0\x05"].concat()), Some("[::1]:4")),
             (binary(b"\x20\0\0\0"), Some("10.0.0.1:9")),
             (binary(b"\x21\x11\0\x02ab"), None),
             (binary(b"\x31\x11\0\0"), None),

@@ -41,9 +41,5 @@ pub(crate) fn config(queue: &Queue) -> machine::Config {
 }
 
 fn machine_config(queue: &Queue, settings: Arguments) -> machine::Config {
-    machine::Config {
-        kind: queue.kind,
-        auto_delete: queue.auto_delete,
-        settings,
-    }
+    machine::Config { kind: queue.kind, auto_delete: queue.auto_delete, settings }
 }

@@ -139,11 +139,7 @@ pub struct Replicas {
 impl Replicas {
     /// The state at startup, without any replicas.
     pub fn new(node_incarnation: NodeIncarnation) -> Self {
-        Self {
-            node_incarnation,
-            groups: BTreeMap::new(),
-            has_joined: false,
-        }
+        Self { node_incarnation, groups: BTreeMap::new(), has_joined: false }
     }
 
     /// The group's state on this node; `None` if it is gone.
@@ -157,9 +153,7 @@ impl Replicas {
             Event::Placed { queue, stored } => self.placed(queue, stored, out),
             Event::Configured(queue) => match self.groups.get_mut(&queue.group) {
                 Some(State::Running { .. }) => out.push(Effect::Configure(queue)),
-                Some(State::Retiring {
-                    next: Next::Start(next),
-                }) => *next = queue,
+                Some(State::Retiring { next: Next::Start(next) }) => *next = queue,
                 Some(State::Retiring { .. } | State::Deleting) | None => {}
             },
             Event::Deleted(group) => self.deleted(group, out),

@@ -108,9 +108,7 @@ mod tests {
         };
         let left = || {
             let names = std::fs::read_dir(&path).expect("it is there");
-            let mut names: Vec<String> = names
-                .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-                .collect();
+            let mut names: Vec<String> = names.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
             names.sort();
             names
         };

@@ -478,12 +478,7 @@ impl Session {
 
     /// Records that a delivery was written to the client: settles it if it needs no ack, and gives its queue credit.
     fn delivered(&mut self, receipt: Receipt) {
-        let Receipt {
-            consumer,
-            group,
-            message,
-            len,
-        } = receipt;
+        let Receipt { consumer, group, message, len } = receipt;
         if let Some(message) = message
             && let Some(client) = self.queues.known(group)
         {

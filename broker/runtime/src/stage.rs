@@ -52,8 +52,7 @@ impl Stage {
     /// The stage of this process.
     pub fn of_process() -> Self {
         let told = std::env::var(VARIABLE).ok();
-        told.and_then(|text| serde_json::from_str(&text).ok())
-            .unwrap_or_default()
+        told.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
     /// Whether the process has re-executed itself, as for `start_app`, and has not served clients since. An operator

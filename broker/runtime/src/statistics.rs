@@ -80,10 +80,7 @@ impl Statistics {
     }
 
     fn clock(&self) -> Clock {
-        Clock {
-            tick: self.tick.load(Ordering::Relaxed),
-            interval_ms: self.interval_ms.load(Ordering::Relaxed).max(1),
-        }
+        Clock { tick: self.tick.load(Ordering::Relaxed), interval_ms: self.interval_ms.load(Ordering::Relaxed).max(1) }
     }
 
     /// Lists a protocol before it has had clients.
@@ -113,11 +110,7 @@ impl Statistics {
 
     /// Counts a login attempt on the HTTP API.
     pub fn http_login(&self, address: IpAddr, user: &str, succeeded: bool) {
-        let source = Source {
-            protocol: HTTP,
-            address: address.to_string(),
-            user: user.to_owned(),
-        };
+        let source = Source { protocol: HTTP, address: address.to_string(), user: user.to_owned() };
         self.clients().login(source, succeeded);
     }
 

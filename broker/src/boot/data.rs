@@ -74,10 +74,7 @@ impl Data {
         let is_empty = groups.is_empty() && !has_just_joined;
         let data_dir_id = first_incarnation(&data_dir.join(DIRECTORY), is_empty, incarnation)?;
         if let Some(joined) = &joined {
-            let begun = Joined {
-                begun: true,
-                ..joined.clone()
-            };
+            let begun = Joined { begun: true, ..joined.clone() };
             joining::write(data_dir, &begun)?;
         }
         let kept = recovery::read(data_dir)?;
@@ -105,8 +102,5 @@ pub fn open_replicas(config: &Config) -> anyhow::Result<Option<OfflineStore>> {
 }
 
 fn identity(config: &Config) -> Identity {
-    Identity {
-        cluster: config.cluster.name.clone(),
-        node: config.node.name.clone(),
-    }
+    Identity { cluster: config.cluster.name.clone(), node: config.node.name.clone() }
 }

@@ -114,12 +114,7 @@ impl InitialPeers {
             let mut founders: Vec<NodeId> = peers.iter().map(|peer| peer.node).collect();
             founders.push(node_id(name));
             founders.sort_unstable();
-            return Self {
-                founders,
-                peers,
-                placement_epoch: u64::MAX,
-                recovery_epoch: 0,
-            };
+            return Self { founders, peers, placement_epoch: u64::MAX, recovery_epoch: 0 };
         };
         // A node that joined later gets the membership from the metadata. The join reply only adds peers to connect to.
         let is_unknown = |peer: &Peer| !peers.iter().any(|known| known.node == peer.node);
@@ -147,10 +142,7 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let name = config.node.name.clone();
         let node = node_id(&name);
-        let node_incarnation = NodeIncarnation {
-            node,
-            incarnation: data.incarnation,
-        };
+        let node_incarnation = NodeIncarnation { node, incarnation: data.incarnation };
         let own = config.cluster.advertised_address(&name).to_string();
         let others = InitialPeers::of(config, &data);
         let versions = match config.cluster.version_max {
@@ -244,12 +236,7 @@ impl Node {
             data_dir: config.node.data_dir.clone(),
         };
         let alarms = Arc::new(Alarms::new(node, bounds));
-        statistics::start_sampling(
-            directory.statistics().clone(),
-            alarms.clone(),
-            view.clone(),
-            SAMPLE_INTERVAL,
-        );
+        statistics::start_sampling(directory.statistics().clone(), alarms.clone(), view.clone(), SAMPLE_INTERVAL);
         actix::spawn(query_clocks(directory.clone(), transport.clone()));
         let counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
@@ -359,10 +346,7 @@ impl Node {
             catalog.nodes().count() < target_size && catalog.users().all(|user| user.password.is_none())
         };
         if is_early() {
-            tracing::warn!(
-                target_size,
-                "waiting for more nodes before the definitions are imported"
-            );
+            tracing::warn!(target_size, "waiting for more nodes before the definitions are imported");
         }
         let deadline = tokio::time::Instant::now() + MEMBERS_TIMEOUT;
         while is_early() && tokio::time::Instant::now() < deadline {
@@ -398,10 +382,7 @@ async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) 
 
 /// The user and the vhost of a new cluster.
 fn first(config: &Config) -> DefaultAccount {
-    DefaultAccount {
-        user: config.users.default_user.clone(),
-        vhost: config.users.default_vhost.clone(),
-    }
+    DefaultAccount { user: config.users.default_user.clone(), vhost: config.users.default_vhost.clone() }
 }
 
 /// The initial metadata. If definitions will be imported, the default user cannot log in, and the import replaces it.

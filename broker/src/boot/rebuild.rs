@@ -74,10 +74,7 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
         });
         let old = old.inspect_err(|error| tracing::error!(%error, "nothing can be read from the old store"));
         let node = node_id(&config.node.name);
-        let is_alone = old
-            .as_ref()
-            .ok()
-            .and_then(|old| salvage::is_sole_voter(old, GROUP, node).ok()?);
+        let is_alone = old.as_ref().ok().and_then(|old| salvage::is_sole_voter(old, GROUP, node).ok()?);
         let has_seeds = config.cluster.seeds.iter().any(|seed| seed.name != config.node.name);
         let is_alone = is_alone.unwrap_or_else(|| !has_seeds && !dir.join(JOINED).exists());
         let refuse = |why: String| {
@@ -116,16 +113,12 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
     // A new id tells the cluster, and this node's replicas, that earlier replicas were lost.
     let data_dir_id = data_dir::next_incarnation(&dir.join(INCARNATION))?;
     data_dir::store_number(&dir.join(DIRECTORY), data_dir_id)?;
-    [dir.join(RECOVERED), damage, order]
-        .iter()
-        .try_for_each(|path| remove(path))
+    [dir.join(RECOVERED), damage, order].iter().try_for_each(|path| remove(path))
 }
 
 /// Writes RocksDB's file `CURRENT` anew. It holds nothing but the name of the manifest.
 fn name_newest_manifest(log: &Path) -> Option<()> {
-    let names = fs::read_dir(log)
-        .ok()?
-        .filter_map(|file| file.ok()?.file_name().into_string().ok());
+    let names = fs::read_dir(log).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
     let manifests = names.filter_map(|name| Some((name.strip_prefix("MANIFEST-")?.parse::<u64>().ok()?, name)));
     let (_, newest) = manifests.max()?;
     data_dir::store_text(&log.join("CURRENT"), &format!("{newest}\n")).ok()
@@ -211,14 +204,9 @@ impl Keeper {
     async fn release(&self, place: PathBuf) -> anyhow::Result<()> {
         let (kept_for, catalog) = (place.join(KEPT_FOR), self.view.catalog());
         let sole = sole_groups(&place);
-        let alone = catalog
-            .all_queues()
-            .filter(|queue| queue.replicas() == [self.node] || sole.contains(&queue.group));
+        let alone = catalog.all_queues().filter(|queue| queue.replicas() == [self.node] || sole.contains(&queue.group));
         let mut alone: Vec<String> = alone.map(|queue| queue.resource().to_string()).collect();
-        alone.extend(
-            sole.contains(&GROUP)
-                .then(|| "all definitions, and the queues in them".to_owned()),
-        );
+        alone.extend(sole.contains(&GROUP).then(|| "all definitions, and the queues in them".to_owned()));
         if !alone.is_empty() && !kept_for.exists() {
             data_dir::store_text(&kept_for, &alone.join("\n"))?;
         }
@@ -235,15 +223,10 @@ impl Keeper {
 
     async fn has_caught_up(&self) -> anyhow::Result<bool> {
         let (store, catalog) = (self.store.clone(), self.view.catalog());
-        let here = catalog
-            .all_queues()
-            .filter(|queue| queue.replicas().contains(&self.node));
+        let here = catalog.all_queues().filter(|queue| queue.replicas().contains(&self.node));
         let groups: Vec<GroupId> = here.map(|queue| queue.group).chain([GROUP]).collect();
-        let votes = move |group| {
-            store
-                .state(group)
-                .is_ok_and(|state| state.is_some_and(|state| !state.may_have_lost_log))
-        };
+        let votes =
+            move |group| store.state(group).is_ok_and(|state| state.is_some_and(|state| !state.may_have_lost_log));
         Ok(spawn_blocking(move || groups.into_iter().all(votes)).await?)
     }
 

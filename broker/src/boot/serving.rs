@@ -53,13 +53,7 @@ impl Member {
         shutdown: &mut ShutdownSignal,
     ) -> anyhow::Result<Option<Stage>> {
         let service = self.service(config);
-        let Shared {
-            admin,
-            alarms,
-            directory,
-            drains,
-            ..
-        } = &mut self.shared;
+        let Shared { admin, alarms, directory, drains, .. } = &mut self.shared;
         // Management has its own thread, so that it does not slow down queues and connections.
         let management = Arbiter::new();
         // The HTTP API starts once, after the first listeners, and keeps running while the node is drained.
@@ -85,16 +79,10 @@ impl Member {
                     InternalSessions::new(&service),
                     &management.handle(),
                 )?;
-                admin
-                    .bridges()
-                    .start(Arc::clone(&service.shared), config.shovel.predeclared);
+                admin.bridges().start(Arc::clone(&service.shared), config.shovel.predeclared);
                 startup::complete(config);
             }
-            let watch = actix::spawn(report_alarms(
-                alarms.clone(),
-                directory.clone(),
-                service.connections.clone(),
-            ));
+            let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), service.connections.clone()));
             stage::settle();
             reset::mark_joined(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
@@ -151,14 +139,8 @@ impl Member {
             // Room for several messages of the maximum size, because multi-threaded clients may interleave their
             // frames.
             unfinished_bytes_max: messages_of_largest_size(3),
-            buffers: NodeMemory::of(
-                Budget::Input,
-                client_max.min(BUFFER_BYTES_MAX).max(messages_of_largest_size(4)),
-            ),
-            in_flight: NodeMemory::of(
-                Budget::InFlight,
-                (client_max / 4).clamp(BUFFER_BYTES_MAX / 8, BUFFER_BYTES_MAX),
-            ),
+            buffers: NodeMemory::of(Budget::Input, client_max.min(BUFFER_BYTES_MAX).max(messages_of_largest_size(4))),
+            in_flight: NodeMemory::of(Budget::InFlight, (client_max / 4).clamp(BUFFER_BYTES_MAX / 8, BUFFER_BYTES_MAX)),
             unread: NodeMemory::of(Budget::Output, client_max.max(messages_of_largest_size(4))),
             declared: NodeMemory::of(Budget::Channels, client_max),
             topology_bytes_max: client_max,

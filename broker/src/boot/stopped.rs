@@ -59,12 +59,7 @@ pub(super) async fn run_stopped(config: Config, failed: Option<String>) -> anyho
         Arc::new(CallQueue(calls_tx)),
     )?;
     tracing::info!(node = config.node.name, cluster = %config.cluster.listen, "the node is stopped, and waits for an operator");
-    let stopped = StoppedNode {
-        config,
-        tls,
-        open_replicas,
-        failed,
-    };
+    let stopped = StoppedNode { config, tls, open_replicas, failed };
     let next = stopped.serve(&mut calls_rx).await?;
     tokio::task::spawn_blocking(move || peer_links.shutdown()).await?;
     Ok(next)

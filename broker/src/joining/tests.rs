@@ -19,10 +19,7 @@ fn a_data_directory_keeps_its_id_and_the_join_answer() {
         begun: false,
         answer: JoinedRow {
             placement_epoch: 7,
-            members: vec![MemberRow {
-                name: "a".into(),
-                address: "h:1".into(),
-            }],
+            members: vec![MemberRow { name: "a".into(), address: "h:1".into() }],
             ..JoinedRow::default()
         },
     };
@@ -49,9 +46,7 @@ fn a_wildcard_listener_needs_an_advertised_address() {
     assert!(Request::join(&config, 1).is_err());
     config.cluster.seeds = vec!["warren=h:7101".parse().expect("a member")];
     match Request::join(&config, 1).expect("it says where") {
-        Request::JoinCluster {
-            address, data_dir_id, ..
-        } => assert_eq!((address.as_str(), data_dir_id), ("h:7101", 1)),
+        Request::JoinCluster { address, data_dir_id, .. } => assert_eq!((address.as_str(), data_dir_id), ("h:7101", 1)),
         other => panic!("{other:?}"),
     }
 }

@@ -60,13 +60,7 @@ const RULES: &[Rule] = &[
         invariant: "Only `replicas` starts and ends",
         roots: &ROOTS,
         names: "Inbound::Stop Inbound::Retire",
-        only_in: &[
-            "replicas",
-            "queue/actor",
-            "queue/replica",
-            "queue/supervisor",
-            "queue/transient",
-        ],
+        only_in: &["replicas", "queue/actor", "queue/replica", "queue/supervisor", "queue/transient"],
     },
     Rule {
         invariant: "State machines read no clock",
@@ -145,11 +139,7 @@ fn names_appear_only_where_the_invariants_allow() {
                 }
             }
         }
-        wrong.extend(
-            unused
-                .iter()
-                .map(|module| format!("outdated rule: {module} names none of {}", rule.names)),
-        );
+        wrong.extend(unused.iter().map(|module| format!("outdated rule: {module} names none of {}", rule.names)));
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
@@ -157,14 +147,8 @@ fn names_appear_only_where_the_invariants_allow() {
 #[test]
 fn the_readme_says_what_checks_each_invariant() {
     let readme = std::fs::read_to_string(broker().join("README.md")).expect("the README is there");
-    let (_, table) = readme
-        .split_once("| invariant | checked by |\n|---|---|\n")
-        .expect("it has the table");
-    let checked: Vec<&str> = RULES
-        .iter()
-        .map(|rule| rule.invariant)
-        .chain(TESTED_IN_PARENT)
-        .collect();
+    let (_, table) = readme.split_once("| invariant | checked by |\n|---|---|\n").expect("it has the table");
+    let checked: Vec<&str> = RULES.iter().map(|rule| rule.invariant).chain(TESTED_IN_PARENT).collect();
     for invariant in &checked {
         assert!(table.contains(invariant), "not in the README: {invariant}");
     }

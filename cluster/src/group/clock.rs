@@ -19,19 +19,14 @@ pub(super) struct Clock {
 impl Clock {
     /// Starts at the later of the timestamp `stamp_ms` and the node's clock `now_ms`.
     pub(super) fn new(now_ms: u64, stamp_ms: u64) -> Self {
-        Self {
-            at_ms: now_ms,
-            ahead: stamp_ms.saturating_sub(now_ms).saturating_mul(SLEW_DIVISOR),
-        }
+        Self { at_ms: now_ms, ahead: stamp_ms.saturating_sub(now_ms).saturating_mul(SLEW_DIVISOR) }
     }
 
     /// Returns this clock, advanced to the node's time `now_ms`.
     pub(super) fn at(self, now_ms: u64) -> Self {
         let ahead = match now_ms.checked_sub(self.at_ms) {
             Some(passed_ms) => self.ahead.saturating_sub(passed_ms),
-            None => self
-                .ahead
-                .saturating_add((self.at_ms - now_ms).saturating_mul(SLEW_DIVISOR)),
+            None => self.ahead.saturating_add((self.at_ms - now_ms).saturating_mul(SLEW_DIVISOR)),
         };
         Self { at_ms: now_ms, ahead }
     }

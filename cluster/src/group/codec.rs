@@ -35,21 +35,14 @@ pub(super) struct EntryId {
 
 impl EntryId {
     pub(super) fn of(entry: &Entry) -> Self {
-        Self {
-            index: entry.index,
-            term: entry.term,
-        }
+        Self { index: entry.index, term: entry.term }
     }
 }
 
 /// The placeholder that raft-rs gets instead of the payload.
 pub(super) fn placeholder(payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).expect("a proposal is shorter than 4 GiB");
-    if len == 0 {
-        Vec::new()
-    } else {
-        len.to_le_bytes().to_vec()
-    }
+    if len == 0 { Vec::new() } else { len.to_le_bytes().to_vec() }
 }
 
 /// The payload length in the entry's placeholder; `None` if the entry has no placeholder.
@@ -166,11 +159,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<Decoded> {
             Some(_) | None => return None,
         }
     }
-    bytes.is_empty().then_some(Decoded {
-        message,
-        payloads,
-        recovery_epoch,
-    })
+    bytes.is_empty().then_some(Decoded { message, payloads, recovery_epoch })
 }
 
 #[cfg(test)]
@@ -180,23 +169,14 @@ mod tests {
     use super::*;
 
     fn entry(index: u64, kind: EntryType, data: &[u8]) -> Entry {
-        let mut entry = Entry {
-            index,
-            term: 3,
-            data: data.to_vec(),
-            ..Entry::default()
-        };
+        let mut entry = Entry { index, term: 3, data: data.to_vec(), ..Entry::default() };
         entry.set_entry_type(kind);
         entry
     }
 
     fn message() -> (Message, Vec<(EntryId, Bytes)>) {
         let payloads = [(4, Bytes::from_static(b"four")), (7, Bytes::from(vec![7; 70_000]))];
-        let mut message = Message {
-            from: 1,
-            to: 2,
-            ..Message::default()
-        };
+        let mut message = Message { from: 1, to: 2, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
         message.entries = vec![
             entry(4, EntryType::EntryNormal, &placeholder(&payloads[0].1)),
@@ -210,27 +190,15 @@ mod tests {
 
     fn encoded() -> Bytes {
         let (message, payloads) = message();
-        let find = |entry_id| {
-            Ok::<_, Infallible>(
-                payloads
-                    .iter()
-                    .find(|(at, _)| *at == entry_id)
-                    .expect("named")
-                    .1
-                    .clone(),
-            )
-        };
+        let find =
+            |entry_id| Ok::<_, Infallible>(payloads.iter().find(|(at, _)| *at == entry_id).expect("named").1.clone());
         encode(&message, 7, find).expect("every payload is found")
     }
 
     #[test]
     fn payloads_travel_beside_the_message() {
         let (message, payloads) = message();
-        let decoded = Decoded {
-            message,
-            payloads,
-            recovery_epoch: 7,
-        };
+        let decoded = Decoded { message, payloads, recovery_epoch: 7 };
         assert_eq!(decode(encoded()), Some(decoded));
     }
 
@@ -243,10 +211,7 @@ mod tests {
         let longer = [&whole[..], b"x"].concat();
         assert_eq!(decode(longer.into()), None);
         for data in [&b"abc"[..], b"\0\0\0\0", b"abcde"] {
-            let message = Message {
-                entries: vec![entry(1, EntryType::EntryNormal, data)],
-                ..Message::default()
-            };
+            let message = Message { entries: vec![entry(1, EntryType::EntryNormal, data)], ..Message::default() };
             let bytes = encode(&message, 0, |_| Ok::<_, Infallible>(Bytes::new())).expect("nothing is looked up");
             assert_eq!(decode(bytes), None, "an entry that names {data:?}");
         }

@@ -54,10 +54,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Removes compacted entries that are no longer live, and takes a snapshot once the log has grown enough.
     pub(super) fn compact(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let enough = self
-            .options
-            .snapshot_log_bytes
-            .max(SNAPSHOT_SHARE * self.snapshot_bytes);
+        let enough = self.options.snapshot_log_bytes.max(SNAPSHOT_SHARE * self.snapshot_bytes);
         let grown = self.log_bytes_since_snapshot;
         let due = grown >= enough
             && self.applied > self.raw.store().state.snapshot_index
@@ -73,11 +70,7 @@ impl<M: Machine> GroupCore<M> {
             self.store_snapshot(Keep::Recent, &mut writes);
         }
         if !writes.is_empty() {
-            out.push(Effect::Write {
-                writes,
-                sync: false,
-                number: None,
-            });
+            out.push(Effect::Write { writes, sync: false, number: None });
         }
     }
 
@@ -120,11 +113,7 @@ impl<M: Machine> GroupCore<M> {
             self.store_snapshot(Keep::Live, &mut writes);
         }
         if !writes.is_empty() {
-            out.push(Effect::Write {
-                writes,
-                sync: false,
-                number: None,
-            });
+            out.push(Effect::Write { writes, sync: false, number: None });
         }
     }
 
@@ -140,23 +129,11 @@ impl<M: Machine> GroupCore<M> {
         let mut ranges = to_ranges(&self.freed);
         self.freed.clear();
         while ranges.len() > REMOVED_RANGES_MAX {
-            let part = Write::Remove {
-                group,
-                generation,
-                ranges: ranges.split_off(ranges.len() - REMOVED_RANGES_MAX),
-            };
-            out.push(Effect::Write {
-                writes: vec![part],
-                sync: false,
-                number: None,
-            });
+            let part = Write::Remove { group, generation, ranges: ranges.split_off(ranges.len() - REMOVED_RANGES_MAX) };
+            out.push(Effect::Write { writes: vec![part], sync: false, number: None });
         }
         if !ranges.is_empty() {
-            writes.push(Write::Remove {
-                group,
-                generation,
-                ranges,
-            });
+            writes.push(Write::Remove { group, generation, ranges });
         }
     }
 
@@ -166,11 +143,7 @@ impl<M: Machine> GroupCore<M> {
         if view.snapshot_wanted.take() && self.applied > view.state.snapshot_index {
             let mut writes = Vec::new();
             self.store_snapshot(Keep::Recent, &mut writes);
-            out.push(Effect::Write {
-                writes,
-                sync: false,
-                number: None,
-            });
+            out.push(Effect::Write { writes, sync: false, number: None });
             // Stay active, so that the next heartbeat makes the leader try again to send the snapshot.
             self.active_ticks = ACTIVE_TICKS;
         }
@@ -196,42 +169,25 @@ impl<M: Machine> GroupCore<M> {
             Keep::Recent => (old.snapshot_index, old.snapshot_term, self.log_bytes_since_snapshot),
             Keep::Live => (self.applied, term, 0),
         };
-        assert!(
-            state.compacted_index >= old.compacted_index,
-            "compaction is never undone"
-        );
+        assert!(state.compacted_index >= old.compacted_index, "compaction is never undone");
         // Persist the list of freed entries, because the process may restart before a later poll removes them.
         state.freed.clone_from(&self.freed);
         state.freed.retain(|index| *index <= old.snapshot_index);
         let state = state.clone();
         // The old snapshot goes first, because the new one may have the same index.
         if old.snapshot_index > 0 {
-            writes.push(Write::RemoveSnapshot {
-                group,
-                generation,
-                snapshot_index: old.snapshot_index,
-            });
+            writes.push(Write::RemoveSnapshot { group, generation, snapshot_index: old.snapshot_index });
         }
         for (number, data) in chunks.into_iter().enumerate() {
             let number = number as u32;
-            writes.push(Write::SnapshotChunk {
-                group,
-                generation,
-                snapshot_index: self.applied,
-                number,
-                data,
-            });
+            writes.push(Write::SnapshotChunk { group, generation, snapshot_index: self.applied, number, data });
         }
         let mut live = self.machine.live();
         live.extend(to_ranges(&self.freed));
         live.sort_unstable_by_key(|range| range.start);
         let ranges = gaps(old.compacted_index + 1..state.compacted_index + 1, &live);
         if !ranges.is_empty() {
-            writes.push(Write::Remove {
-                group,
-                generation,
-                ranges,
-            });
+            writes.push(Write::Remove { group, generation, ranges });
         }
         writes.push(Write::State { group, state });
         self.log_bytes_since_snapshot = 0;
@@ -240,10 +196,7 @@ impl<M: Machine> GroupCore<M> {
     /// Installs the staged snapshot that `snapshot` announces.
     pub(super) fn install(&mut self, snapshot: &Snapshot, writes: &mut Vec<Write>) -> Result<(), Error> {
         let metadata = snapshot.get_metadata();
-        let (generation, chunks) = self
-            .staged
-            .take()
-            .expect("raft-rs accepts only a snapshot that was staged");
+        let (generation, chunks) = self.staged.take().expect("raft-rs accepts only a snapshot that was staged");
         let view = self.raw.mut_store();
         let old = view.state.clone();
         let state = ReplicaState {
@@ -270,14 +223,8 @@ impl<M: Machine> GroupCore<M> {
         self.applied = metadata.index;
         self.last_change_index = metadata.index;
         self.log_bytes_since_snapshot = 0;
-        writes.push(Write::State {
-            group: self.group,
-            state,
-        });
-        writes.push(Write::DropGeneration {
-            group: self.group,
-            generation: old.generation,
-        });
+        writes.push(Write::State { group: self.group, state });
+        writes.push(Write::DropGeneration { group: self.group, generation: old.generation });
         Ok(())
     }
 }

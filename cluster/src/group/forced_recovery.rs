@@ -77,10 +77,7 @@ impl<M: Machine> GroupCore<M> {
         let raft = &mut self.raw.raft;
         let term = raft.term;
         raft.become_follower(term, raft::INVALID_ID);
-        self.set_members(&ConfState {
-            voters: voters.to_vec(),
-            ..ConfState::default()
-        });
+        self.set_members(&ConfState { voters: voters.to_vec(), ..ConfState::default() });
         let state = &mut self.raw.mut_store().state;
         *state = ReplicaState {
             may_have_lost_log: state.may_have_lost_log,
@@ -128,10 +125,7 @@ impl<M: Machine> GroupCore<M> {
         self.refresh_members(out);
         self.restart_election_timer();
         out.push(Effect::Write {
-            writes: vec![Write::State {
-                group: self.group,
-                state: self.raw.store().state.clone(),
-            }],
+            writes: vec![Write::State { group: self.group, state: self.raw.store().state.clone() }],
             sync: true,
             number: None,
         });
@@ -182,12 +176,7 @@ pub fn replay<M: Machine>(
             continue;
         };
         check_version(group, index, version, versions)?;
-        let meta = Meta {
-            index,
-            term: entry.term,
-            time_ms,
-            version,
-        };
+        let meta = Meta { index, term: entry.term, time_ms, version };
         machine.apply(&meta, payload, &mut effects);
         effects.clear();
     }

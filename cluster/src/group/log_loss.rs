@@ -101,10 +101,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Enters the log-loss state, because this empty replica has learnt that it once had entries.
     pub(super) fn detect_log_loss(&mut self) {
-        tracing::warn!(
-            group = self.group,
-            "the replica held entries that the group has lost, and is being restored"
-        );
+        tracing::warn!(group = self.group, "the replica held entries that the group has lost, and is being restored");
         self.raw.mut_store().state.may_have_lost_log = true;
         self.log_loss.state_changed = true;
         self.log_loss.report_due = true;
@@ -127,11 +124,7 @@ impl<M: Machine> GroupCore<M> {
     /// Whether the only other voter has reported an intact log. That voter then has all committed entries, and is part
     /// of every quorum.
     fn votes_with_partner(&self) -> bool {
-        self.members.len() == 2
-            && self
-                .log_loss
-                .intact_partner
-                .is_some_and(|other| self.members.contains(&other))
+        self.members.len() == 2 && self.log_loss.intact_partner.is_some_and(|other| self.members.contains(&other))
     }
 
     /// Whether the group has two voters, and no third one can have been added without this replica's knowledge.
@@ -149,12 +142,7 @@ impl<M: Machine> GroupCore<M> {
     /// Whether the log holds a membership change, committed or not, that this replica has not applied.
     fn has_unapplied_conf_change(&self) -> bool {
         let log = &self.raw.raft.raft_log;
-        let rest = log.slice(
-            self.applied + 1,
-            log.last_index() + 1,
-            None,
-            GetEntriesContext::empty(false),
-        );
+        let rest = log.slice(self.applied + 1, log.last_index() + 1, None, GetEntriesContext::empty(false));
         // Assume that unreadable entries include a membership change.
         rest.map_or(true, |rest| {
             let is_change = |entry: &Entry| entry.entry_type != EntryType::EntryNormal as i32;
@@ -256,10 +244,7 @@ impl<M: Machine> GroupCore<M> {
         // Trust the peer's report that it and this replica are the only voters: this replica only knows the initial
         // members, or those of a snapshot, and the group may have shrunk since.
         if lags_behind && report.is_pair && self.members != pair && report.from != self.node {
-            self.set_members(&ConfState {
-                voters: pair.to_vec(),
-                ..ConfState::default()
-            });
+            self.set_members(&ConfState { voters: pair.to_vec(), ..ConfState::default() });
             self.members = pair.to_vec();
             self.learners.clear();
             let state = &mut self.raw.mut_store().state;
@@ -269,11 +254,7 @@ impl<M: Machine> GroupCore<M> {
         }
         let is_member = self.members.contains(&report.from) || self.learners.contains(&report.from);
         if !is_member || report.from == self.node {
-            tracing::debug!(
-                group = self.group,
-                from = report.from,
-                "a non-member asks to be readmitted"
-            );
+            tracing::debug!(group = self.group, from = report.from, "a non-member asks to be readmitted");
             return;
         }
         if report.may_have_lost_log && self.leader() == Some(report.from) {
@@ -311,11 +292,7 @@ impl<M: Machine> GroupCore<M> {
         if raft.state == StateRole::Leader && lacks && self.reset_progress(report) {
             self.active_ticks = ACTIVE_TICKS;
             self.raw.ping();
-            tracing::info!(
-                group = self.group,
-                peer = report.from,
-                "a replica started empty, and is being restored"
-            );
+            tracing::info!(group = self.group, peer = report.from, "a replica started empty, and is being restored");
         }
     }
 
@@ -353,12 +330,8 @@ impl<M: Machine> GroupCore<M> {
         {
             return;
         }
-        let heard = |member: &NodeId| {
-            self.log_loss
-                .empty_peers
-                .get(member)
-                .is_some_and(|at| at + REPORT_VALID_TICKS >= now)
-        };
+        let heard =
+            |member: &NodeId| self.log_loss.empty_peers.get(member).is_some_and(|at| at + REPORT_VALID_TICKS >= now);
         let mut others = self.members.iter().filter(|member| **member != self.node);
         if self.raw.raft.raft_log.last_index() == 0 && others.all(heard) {
             // Send one more log report, which the other voters may still need to bootstrap.
@@ -422,11 +395,7 @@ impl<M: Machine> GroupCore<M> {
     /// yet.
     pub(super) fn is_readmitting(&self, member: NodeId) -> bool {
         let raft = &self.raw.raft;
-        let readmission = self
-            .log_loss
-            .readmissions
-            .get(&member)
-            .filter(|known| known.term == raft.term);
+        let readmission = self.log_loss.readmissions.get(&member).filter(|known| known.term == raft.term);
         readmission.is_some_and(|known| {
             let knows = raft.prs().get(member).map_or(0, |progress| progress.committed_index);
             known.index == 0 || knows < known.index
@@ -447,42 +416,25 @@ impl<M: Machine> GroupCore<M> {
             return;
         }
         if known.is_none() {
-            let readmission = Readmission {
-                incarnation: report.incarnation,
-                term,
-                index: 0,
-            };
+            let readmission = Readmission { incarnation: report.incarnation, term, index: 0 };
             self.log_loss.readmissions.insert(report.from, readmission);
             if !self.reset_progress(report) {
                 return;
             }
-            tracing::warn!(
-                group = self.group,
-                peer = report.from,
-                "a replica lost its log, and is being restored"
-            );
+            tracing::warn!(group = self.group, peer = report.from, "a replica lost its log, and is being restored");
         }
         // If an earlier readmission entry exists, the peer has skipped it by installing a snapshot. Append another.
-        let members = ConfState {
-            voters: self.members.clone(),
-            learners: self.learners.clone(),
-            ..ConfState::default()
-        };
+        let members =
+            ConfState { voters: self.members.clone(), learners: self.learners.clone(), ..ConfState::default() };
         let mut payload = BytesMut::with_capacity(25 + members.encoded_len());
         payload.put_u8(READMIT);
         payload.put_u64_le(report.from);
         payload.put_u64_le(report.incarnation);
         payload.put_u64_le(self.recovery_epoch());
         payload.put_slice(&members.encode_to_vec());
-        if self
-            .append(INTERNAL_VERSION, &[payload.freeze()], self.last_time_ms)
-            .is_ok()
-        {
-            let readmission = Readmission {
-                incarnation: report.incarnation,
-                term,
-                index: self.raw.raft.raft_log.last_index(),
-            };
+        if self.append(INTERNAL_VERSION, &[payload.freeze()], self.last_time_ms).is_ok() {
+            let readmission =
+                Readmission { incarnation: report.incarnation, term, index: self.raw.raft.raft_log.last_index() };
             self.log_loss.readmissions.insert(report.from, readmission);
         }
     }
@@ -495,9 +447,7 @@ impl<M: Machine> GroupCore<M> {
         };
         if self.members.is_empty()
             && self.learners.is_empty()
-            && payload
-                .try_get_u64_le()
-                .is_ok_and(|recovery_epoch| recovery_epoch >= self.recovery_epoch())
+            && payload.try_get_u64_le().is_ok_and(|recovery_epoch| recovery_epoch >= self.recovery_epoch())
             && let Some(members) = decode_members(payload).filter(|members| !members.voters.is_empty())
         {
             // This replica knows no members, so it adopts those in the entry. They are current: a membership change in
@@ -540,10 +490,7 @@ impl<M: Machine> GroupCore<M> {
                 self.log_loss.exit = Some(LogLossExit::Submitted);
             }
             out.push(Effect::Write {
-                writes: vec![Write::State {
-                    group: self.group,
-                    state: self.raw.store().state.clone(),
-                }],
+                writes: vec![Write::State { group: self.group, state: self.raw.store().state.clone() }],
                 sync: true,
                 number: ends.then_some(CLEARED),
             });
@@ -560,12 +507,7 @@ impl<M: Machine> GroupCore<M> {
             from: self.node,
             incarnation: self.options.incarnation,
             // Report at least 1 if the group is known to exist, because 0 would let peers bootstrap a new one.
-            last_index: self
-                .raw
-                .raft
-                .raft_log
-                .last_index()
-                .max(u64::from(awaits || has_promised)),
+            last_index: self.raw.raft.raft_log.last_index().max(u64::from(awaits || has_promised)),
             applied: self.applied,
             may_have_lost_log: self.may_have_lost_log(),
             is_pair: self.is_pair(),
@@ -579,24 +521,14 @@ impl<M: Machine> GroupCore<M> {
             let leader = self.leader();
             let is_told = |member: &NodeId| leader.is_none_or(|leader| leader == *member);
             // Also report to the last peer that made contact and to the leader, which may not be known as members here.
-            let caller = self
-                .log_loss
-                .contacted_by
-                .filter(|caller| !self.members.contains(caller));
+            let caller = self.log_loss.contacted_by.filter(|caller| !self.members.contains(caller));
             let sends = leader.filter(|_| self.members.is_empty() && self.raw.raft.raft_log.last_index() > 0);
             let sends = sends.filter(|leader| caller != Some(*leader));
-            let founders = self
-                .log_loss
-                .initial_voters
-                .iter()
-                .filter(|founder| awaits && sends != Some(**founder));
+            let founders = self.log_loss.initial_voters.iter().filter(|founder| awaits && sends != Some(**founder));
             let members = self.members.iter().filter(|member| is_told(member));
             let told = members.chain(founders).chain(&caller).chain(&sends);
             for to in told.filter(|to| **to != self.node) {
-                out.push(Effect::Send {
-                    to: *to,
-                    message: message.clone(),
-                });
+                out.push(Effect::Send { to: *to, message: message.clone() });
             }
         }
     }

@@ -113,20 +113,11 @@ impl<M: Machine> GroupCore<M> {
         self.active_ticks = ACTIVE_TICKS;
         let is_majority = |count: usize| 2 * count > self.members.len();
         if let Some((index, informed_voters)) = &self.durability_probe {
-            let has = |voter: &&NodeId| {
-                raft.prs()
-                    .get(**voter)
-                    .is_some_and(|progress| progress.matched >= *index)
-            };
+            let has = |voter: &&NodeId| raft.prs().get(**voter).is_some_and(|progress| progress.matched >= *index);
             if is_majority(informed_voters.iter().filter(has).count()) {
                 return true;
             }
-            if is_majority(
-                informed_voters
-                    .iter()
-                    .filter(|voter| !self.unreachable.contains(voter))
-                    .count(),
-            ) {
+            if is_majority(informed_voters.iter().filter(|voter| !self.unreachable.contains(voter)).count()) {
                 return false;
             }
         }
@@ -175,11 +166,7 @@ impl<M: Machine> GroupCore<M> {
     }
 
     fn next_step(&self, goal: &TargetMembers<'_>, may_join: &dyn Fn(NodeId) -> bool) -> Step {
-        let TargetMembers {
-            voters: wanted,
-            preferred_leader: leader,
-            ..
-        } = *goal;
+        let TargetMembers { voters: wanted, preferred_leader: leader, .. } = *goal;
         let mut waits = false;
         if let Some(learner) = self.learners.iter().find(|learner| !wanted.contains(learner)) {
             return Step::Change(ConfChangeType::RemoveNode, *learner);
@@ -217,9 +204,7 @@ impl<M: Machine> GroupCore<M> {
         let is_transferee = |node: &&NodeId| **node != self.node && self.has_caught_up(**node);
         let mut transferees = self.members.iter().filter(is_transferee);
         let preferred = transferees.clone().find(|transferee| **transferee == leader);
-        preferred
-            .or_else(|| transferees.next())
-            .map_or(Step::Wait, |transferee| Step::TransferLeadership(*transferee))
+        preferred.or_else(|| transferees.next()).map_or(Step::Wait, |transferee| Step::TransferLeadership(*transferee))
     }
 
     /// Whether the voters after this change would have a majority that is reachable and holds the log.
@@ -231,11 +216,8 @@ impl<M: Machine> GroupCore<M> {
     }
 
     fn propose_change(&mut self, kind: ConfChangeType, node: NodeId, placement_epoch: u64) {
-        let before = ConfState {
-            voters: self.members.clone(),
-            learners: self.learners.clone(),
-            ..ConfState::default()
-        };
+        let before =
+            ConfState { voters: self.members.clone(), learners: self.learners.clone(), ..ConfState::default() };
         let mut change = ConfChange {
             node_id: node,
             id: placement_epoch.max(self.recovery_epoch()),
@@ -245,12 +227,7 @@ impl<M: Machine> GroupCore<M> {
         change.set_change_type(kind);
         self.active_ticks = ACTIVE_TICKS;
         match self.raw.propose_conf_change(Vec::new(), change) {
-            Ok(()) => tracing::info!(
-                group = self.group,
-                member = node,
-                ?kind,
-                "changing the group's membership"
-            ),
+            Ok(()) => tracing::info!(group = self.group, member = node, ?kind, "changing the group's membership"),
             // The change is proposed again after the next event.
             Err(error) => tracing::debug!(group = self.group, %error, "a membership change was not proposed"),
         }
@@ -277,12 +254,7 @@ impl<M: Machine> GroupCore<M> {
         self.refresh_members(out);
         let is_added =
             !is_void && change.node_id == self.node && change.get_change_type() != ConfChangeType::RemoveNode;
-        let since = self
-            .raw
-            .store()
-            .state
-            .placement_epoch
-            .max(self.options.added_since_epoch);
+        let since = self.raw.store().state.placement_epoch.max(self.options.added_since_epoch);
         if is_added && change.id > 0 && change.id >= since && self.may_have_lost_log() {
             // This entry adds this replica, not an earlier one on the same node. Having applied it, the replica holds
             // everything that was committed before.
@@ -292,10 +264,7 @@ impl<M: Machine> GroupCore<M> {
         let state = &mut self.raw.mut_store().state;
         state.commit = state.commit.max(entry.index);
         out.push(Effect::Write {
-            writes: vec![Write::State {
-                group: self.group,
-                state: state.clone(),
-            }],
+            writes: vec![Write::State { group: self.group, state: state.clone() }],
             sync: true,
             number: None,
         });
@@ -313,16 +282,9 @@ impl<M: Machine> GroupCore<M> {
         let mut changes = new(voters, &now.voters, AddNode);
         changes.extend(new(learners, &now.learners, AddLearnerNode));
         // Removals come last, because there must always be at least one voter.
-        changes.extend(new(
-            &[now.voters, now.learners].concat(),
-            &[&voters[..], learners].concat(),
-            RemoveNode,
-        ));
+        changes.extend(new(&[now.voters, now.learners].concat(), &[&voters[..], learners].concat(), RemoveNode));
         for (kind, node_id) in changes {
-            let mut change = ConfChange {
-                node_id,
-                ..ConfChange::default()
-            };
+            let mut change = ConfChange { node_id, ..ConfChange::default() };
             change.set_change_type(kind);
             if let Err(error) = self.raw.apply_conf_change(&change) {
                 tracing::warn!(group = self.group, %error, "invalid membership");
@@ -368,10 +330,7 @@ impl<M: Machine> GroupCore<M> {
         };
         message.set_msg_type(MessageType::MsgRequestPreVote);
         for voter in self.members.clone() {
-            let message = Message {
-                to: voter,
-                ..message.clone()
-            };
+            let message = Message { to: voter, ..message.clone() };
             self.send(message, out)?;
         }
         Ok(())
@@ -394,16 +353,10 @@ impl<M: Machine> GroupCore<M> {
 
     /// Also persists the commit index if `entries` include a membership change: see the module's invariants.
     pub(super) fn persist_commit_index(&mut self, entries: &[LogEntry], writes: &mut Vec<Write>) {
-        if entries
-            .iter()
-            .all(|entry| i32::from(entry.kind) == EntryType::EntryNormal as i32)
-        {
+        if entries.iter().all(|entry| i32::from(entry.kind) == EntryType::EntryNormal as i32) {
             return;
         }
-        writes.push(Write::State {
-            group: self.group,
-            state: self.raw.store().state.clone(),
-        });
+        writes.push(Write::State { group: self.group, state: self.raw.store().state.clone() });
     }
 }
 
@@ -463,8 +416,6 @@ pub(super) fn retire(store: &dyn LogStore, group: GroupId) -> Result<Vec<Write>,
         Some(index) if index > state.snapshot_index => store.entry(group, state.generation, index)?,
         _ => None,
     };
-    let (index, term) = last.map_or((state.snapshot_index, state.snapshot_term), |entry| {
-        (entry.index, entry.term)
-    });
+    let (index, term) = last.map_or((state.snapshot_index, state.snapshot_term), |entry| (entry.index, entry.term));
     Ok(tombstone(group, &state, index, term))
 }

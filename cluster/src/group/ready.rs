@@ -61,10 +61,7 @@ impl<M: Machine> GroupCore<M> {
             state.commit = hard_state.commit;
             // The commit index alone is not worth a write: a restarted group learns it from its leader.
             if vote_changed {
-                writes.push(Write::State {
-                    group: self.group,
-                    state: state.clone(),
-                });
+                writes.push(Write::State { group: self.group, state: state.clone() });
                 sync = true;
             }
         }
@@ -75,12 +72,7 @@ impl<M: Machine> GroupCore<M> {
             let view = self.raw.mut_store();
             let stored_last = view.append(&entries);
             let generation = view.state.generation;
-            writes.push(Write::Append {
-                group: self.group,
-                generation,
-                entries,
-                stored_last,
-            });
+            writes.push(Write::Append { group: self.group, generation, entries, stored_last });
             sync = true;
         }
         let persisted_messages = ready.take_persisted_messages();
@@ -109,11 +101,7 @@ impl<M: Machine> GroupCore<M> {
             let wait = !writes.is_empty();
             self.writes_in_flight.push_back((number, last_entry));
             if wait {
-                out.push(Effect::Write {
-                    writes,
-                    sync,
-                    number: Some(number),
-                });
+                out.push(Effect::Write { writes, sync, number: Some(number) });
             } else if let Some((written, _)) = self.writes_in_flight.iter().rev().nth(1).copied() {
                 // This `Ready` has nothing to write, so it counts as persisted once the previous write is.
                 self.writes_in_flight.pop_back();
@@ -175,17 +163,10 @@ impl<M: Machine> GroupCore<M> {
             let state = self.raw.store().state.clone();
             let end = state.snapshot_index + 1;
             let live = self.machine.live().into_iter();
-            let live = live
-                .take_while(|range| range.start < end)
-                .map(|range| range.start..range.end.min(end))
-                .collect();
+            let live =
+                live.take_while(|range| range.start < end).map(|range| range.start..range.end.min(end)).collect();
             self.snapshots_in_flight.insert(to, state.snapshot_index);
-            out.push(Effect::SendSnapshot {
-                to,
-                message,
-                state: Box::new(state),
-                live,
-            });
+            out.push(Effect::SendSnapshot { to, message, state: Box::new(state), live });
         } else {
             out.push(Effect::Send { to, message });
         }
@@ -222,18 +203,9 @@ impl<M: Machine> GroupCore<M> {
             }
             check_version(self.group, entry.index, version, &self.options.versions)?;
             self.version = self.version.max(version);
-            let meta = Meta {
-                index: entry.index,
-                term: entry.term,
-                time_ms,
-                version,
-            };
+            let meta = Meta { index: entry.index, term: entry.term, time_ms, version };
             // A skipped entry is applied with an empty payload, so it still advances the machine's time and version.
-            let payload = if self.options.skipped_entries.contains(&entry.index) {
-                &[]
-            } else {
-                payload
-            };
+            let payload = if self.options.skipped_entries.contains(&entry.index) { &[] } else { payload };
             self.applying = Some(entry.index);
             self.machine.apply(&meta, payload, &mut self.effects);
             // After the machine has changed, so that tests show that a crash leaves none of those changes behind.

@@ -22,9 +22,7 @@ pub fn is_sole_voter(store: &dyn LogStore, group: GroupId, node: NodeId) -> Resu
             return Ok(Some(voters == [node]));
         };
         next = last.index + 1;
-        let changed = entries
-            .iter()
-            .filter_map(|entry| members::voters_after(entry, state.recovery_epoch));
+        let changed = entries.iter().filter_map(|entry| members::voters_after(entry, state.recovery_epoch));
         voters = changed.last().unwrap_or(voters);
     }
 }
@@ -37,19 +35,9 @@ pub fn copy(from: &dyn LogStore, to: &dyn LogStore, group: GroupId, may_have_los
     let Some(state) = from.state(group)? else { return Ok(()) };
     let (generation, snapshot_index) = (state.generation, state.snapshot_index);
     for number in 0..state.snapshot_chunks {
-        let missing = Error::SnapshotMissing {
-            group,
-            index: snapshot_index,
-            chunk: number,
-        };
+        let missing = Error::SnapshotMissing { group, index: snapshot_index, chunk: number };
         let data = from.snapshot_chunk(group, generation, snapshot_index, number)?;
-        let chunk = Write::SnapshotChunk {
-            group,
-            generation,
-            snapshot_index,
-            number,
-            data: data.ok_or(missing)?,
-        };
+        let chunk = Write::SnapshotChunk { group, generation, snapshot_index, number, data: data.ok_or(missing)? };
         to.write(&[chunk], false)?;
     }
     let mut next = 1;
@@ -62,21 +50,13 @@ pub fn copy(from: &dyn LogStore, to: &dyn LogStore, group: GroupId, may_have_los
                 return Err(log::Error::Missing { group, index: expected }.into());
             }
             next = entry.index + 1;
-            appends.push(Write::Append {
-                group,
-                generation,
-                entries: vec![entry],
-                stored_last: 0,
-            });
+            appends.push(Write::Append { group, generation, entries: vec![entry], stored_last: 0 });
         }
         if appends.is_empty() {
             break;
         }
         to.write(&appends, false)?;
     }
-    let state = ReplicaState {
-        may_have_lost_log,
-        ..state
-    };
+    let state = ReplicaState { may_have_lost_log, ..state };
     Ok(to.write(&[Write::State { group, state }], false)?)
 }

@@ -75,11 +75,7 @@ impl Persisted for AckSender {
 }
 
 fn envelope(group: GroupId, message: Bytes) -> Envelope {
-    Envelope {
-        port: Port::RAFT,
-        to: group,
-        payload: message,
-    }
+    Envelope { port: Port::RAFT, to: group, payload: message }
 }
 
 /// An effect that the actor has to handle.
@@ -120,20 +116,8 @@ impl<M: Machine> GroupShell<M> {
     /// Opens the replica: as stored, or new with `members` as its voters.
     pub fn open(io: Io, group: GroupId, members: &[NodeId], machine: M, options: Options) -> Result<Self, Error> {
         let mut effects = Vec::new();
-        let options = Options {
-            incarnation: io.incarnation,
-            versions: io.versions.clone(),
-            ..options
-        };
-        let core = GroupCore::open(
-            io.node,
-            group,
-            members,
-            io.store.clone(),
-            machine,
-            options,
-            &mut effects,
-        )?;
+        let options = Options { incarnation: io.incarnation, versions: io.versions.clone(), ..options };
+        let core = GroupCore::open(io.node, group, members, io.store.clone(), machine, options, &mut effects)?;
         let listener = Arc::new(Listener(io.events.clone()));
         Ok(Self {
             group,
@@ -156,10 +140,7 @@ impl<M: Machine> GroupShell<M> {
     pub fn status(&self) -> Status {
         let commit_latency = self.commit_latency;
         let status = self.core.status();
-        Status {
-            commit_latency,
-            ..status
-        }
+        Status { commit_latency, ..status }
     }
 
     /// Mutable access to the replica's Raft state and machine.
@@ -173,9 +154,7 @@ impl<M: Machine> GroupShell<M> {
         let peers = self.io.transport.peers();
         let up = |member: NodeId| peers.iter().any(|(node, state)| *node == member && state.is_up());
         let members = self.core.members().iter().chain(self.core.learners());
-        let absent = members
-            .copied()
-            .filter(|member| *member != self.io.node && !up(*member));
+        let absent = members.copied().filter(|member| *member != self.io.node && !up(*member));
         for member in absent.collect::<Vec<_>>() {
             self.core.handle(Event::PeerDown(member));
         }
@@ -214,28 +193,16 @@ impl<M: Machine> GroupShell<M> {
     pub fn drop_group(&mut self) {
         let writes = vec![Write::DropGroup { group: self.group }];
         // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.io.writer.submit(Request {
-            writes,
-            sync: false,
-            done: None,
-        });
+        let _ = self.io.writer.submit(Request { writes, sync: false, done: None });
     }
 
     /// Replaces this removed replica with a tombstone, and notifies `listener` when that is persisted. The shell must
     /// not be used afterwards.
     pub fn retire(&mut self, listener: Arc<dyn Persisted>) -> Result<(), Error> {
         let writes = self.core.retire()?;
-        let done = Done {
-            listener,
-            group: self.group,
-            number: 0,
-        };
+        let done = Done { listener, group: self.group, number: 0 };
         // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.io.writer.submit(Request {
-            writes,
-            sync: true,
-            done: Some(done),
-        });
+        let _ = self.io.writer.submit(Request { writes, sync: true, done: Some(done) });
         Ok(())
     }
 
@@ -293,12 +260,7 @@ impl<M: Machine> GroupShell<M> {
                     }
                     out.push(Output::Role { role, term, leader });
                 }
-                Effect::SendSnapshot {
-                    to,
-                    message,
-                    state,
-                    live,
-                } => {
+                Effect::SendSnapshot { to, message, state, live } => {
                     let events = self.io.events.clone();
                     let group = self.group;
                     let chunks = Box::new(parts(self.io.store.clone(), group, *state, live));
@@ -315,15 +277,7 @@ impl<M: Machine> GroupShell<M> {
                         }
                         events.snapshot_sent(group, to, result.is_ok());
                     });
-                    self.io.transport.send_snapshot(
-                        to,
-                        OutgoingSnapshot {
-                            group,
-                            message,
-                            chunks,
-                            done,
-                        },
-                    );
+                    self.io.transport.send_snapshot(to, OutgoingSnapshot { group, message, chunks, done });
                 }
             }
         }

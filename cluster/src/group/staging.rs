@@ -118,16 +118,8 @@ impl Staging {
     /// Submits `writes` and blocks until they are synced, so that at most one part of the transfer is queued in memory.
     fn write(&self, writes: Vec<Write>) -> Result<(), BoxError> {
         let synced = Arc::new(Synced::default());
-        let done = Done {
-            listener: synced.clone(),
-            group: self.group,
-            number: 0,
-        };
-        self.writer.submit(Request {
-            writes,
-            sync: true,
-            done: Some(done),
-        })?;
+        let done = Done { listener: synced.clone(), group: self.group, number: 0 };
+        self.writer.submit(Request { writes, sync: true, done: Some(done) })?;
         synced.wait();
         Ok(())
     }
@@ -146,12 +138,7 @@ impl SnapshotSink for Staging {
             let kind = u8::try_from(entry.kind).map_err(|_| "an entry of an unknown kind")?;
             self.entry_count += 1;
             self.last_entry_index = self.last_entry_index.max(entry.index);
-            let entry = LogEntry {
-                index: entry.index,
-                term: entry.term,
-                kind,
-                data: entry.data,
-            };
+            let entry = LogEntry { index: entry.index, term: entry.term, kind, data: entry.data };
             // One write for each entry: an append must be contiguous, and live entries have gaps between them.
             writes.push(Write::Append {
                 group: self.group,
@@ -200,16 +187,9 @@ impl Drop for Staging {
         let is_complete = self.deliver.is_none();
         let is_in_use = generation_in_use(&*self.store, self.group) == Some(self.generation);
         if !is_complete && !is_in_use {
-            let writes = vec![Write::DropGeneration {
-                group: self.group,
-                generation: self.generation,
-            }];
+            let writes = vec![Write::DropGeneration { group: self.group, generation: self.generation }];
             // Submitting fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-            let _ = self.writer.submit(Request {
-                writes,
-                sync: false,
-                done: None,
-            });
+            let _ = self.writer.submit(Request { writes, sync: false, done: None });
         }
     }
 }

@@ -164,20 +164,12 @@ impl LogView {
             let data = match codec::placeholder_len(&entry) {
                 None => Bytes::from(entry.data),
                 Some(len) => {
-                    let payload = self
-                        .held_payloads
-                        .remove(&entry_id)
-                        .expect("a payload arrives before its entry");
+                    let payload = self.held_payloads.remove(&entry_id).expect("a payload arrives before its entry");
                     assert_eq!(payload.len(), len, "the payload of another entry at {entry_id:?}");
                     payload
                 }
             };
-            LogEntry {
-                index: entry_id.index,
-                term: entry_id.term,
-                kind: kind(entry.entry_type),
-                data,
-            }
+            LogEntry { index: entry_id.index, term: entry_id.term, kind: kind(entry.entry_type), data }
         };
         entries.into_iter().map(with_payload).collect()
     }
@@ -189,17 +181,10 @@ impl LogView {
         }
         match self.entry(entry_id.index)? {
             Some(entry) => {
-                assert_eq!(
-                    entry.term, entry_id.term,
-                    "group {}: the log contradicts raft's",
-                    self.group
-                );
+                assert_eq!(entry.term, entry_id.term, "group {}: the log contradicts raft's", self.group);
                 Ok(entry.data)
             }
-            None => Err(crate::log::Error::Missing {
-                group: self.group,
-                index: entry_id.index,
-            }),
+            None => Err(crate::log::Error::Missing { group: self.group, index: entry_id.index }),
         }
     }
 
@@ -210,10 +195,7 @@ impl LogView {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return stored_last;
         };
-        assert!(
-            first.index > self.state.compacted_index,
-            "an append below the compacted log"
-        );
+        assert!(first.index > self.state.compacted_index, "an append below the compacted log");
         assert!(first.index <= self.last_index + 1, "an append that leaves a gap");
         while self.cache.back().is_some_and(|entry| entry.index >= first.index) {
             if let Some(entry) = self.cache.pop_back() {
@@ -336,12 +318,8 @@ impl LogView {
         let mut entries = Vec::new();
         if low < cache_first {
             let stored =
-                self.store
-                    .entries(self.group, self.state.generation, low..high.min(cache_first), bytes_max)?;
-            let missing = |index| crate::log::Error::Missing {
-                group: self.group,
-                index,
-            };
+                self.store.entries(self.group, self.state.generation, low..high.min(cache_first), bytes_max)?;
+            let missing = |index| crate::log::Error::Missing { group: self.group, index };
             for (expected, entry) in (low..).zip(&stored) {
                 if entry.index != expected {
                     return Err(missing(expected));
@@ -397,16 +375,10 @@ fn kind(entry_type: i32) -> u8 {
 impl Storage for LogView {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let state = &self.state;
-        let hard_state = HardState {
-            term: state.term,
-            vote: state.vote,
-            commit: state.commit.max(state.snapshot_index),
-        };
-        let conf_state = ConfState {
-            voters: state.voters.clone(),
-            learners: state.learners.clone(),
-            ..ConfState::default()
-        };
+        let hard_state =
+            HardState { term: state.term, vote: state.vote, commit: state.commit.max(state.snapshot_index) };
+        let conf_state =
+            ConfState { voters: state.voters.clone(), learners: state.learners.clone(), ..ConfState::default() };
         Ok(RaftState::new(hard_state, conf_state))
     }
 
@@ -446,10 +418,7 @@ impl Storage for LogView {
         match self.store.entry(self.group, self.state.generation, index) {
             Ok(Some(entry)) => Ok(entry.term),
             read => {
-                let missing = crate::log::Error::Missing {
-                    group: self.group,
-                    index,
-                };
+                let missing = crate::log::Error::Missing { group: self.group, index };
                 self.failed.set(Some(read.err().unwrap_or(missing)));
                 Ok(0)
             }

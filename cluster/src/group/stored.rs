@@ -36,43 +36,23 @@ impl Io {
 
     fn delete(&self, write: Write) {
         // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.writer.submit(Request {
-            writes: vec![write],
-            sync: false,
-            done: None,
-        });
+        let _ = self.writer.submit(Request { writes: vec![write], sync: false, done: None });
     }
 
     /// Notifies `listener`, with `number`, once all writes submitted for the group so far are written.
     pub fn after_writes(&self, group: GroupId, number: u64, listener: Arc<dyn Persisted>) {
-        let done = Done {
-            listener,
-            group,
-            number,
-        };
+        let done = Done { listener, group, number };
         // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.writer.submit(Request {
-            writes: Vec::new(),
-            sync: false,
-            done: Some(done),
-        });
+        let _ = self.writer.submit(Request { writes: Vec::new(), sync: false, done: Some(done) });
     }
 
     /// Replaces a removed replica, which must not be running, with a tombstone. Notifies `listener` when that is
     /// persisted, even if there was nothing to delete.
     pub fn retire_stored(&self, group: GroupId, listener: Arc<dyn Persisted>) -> Result<(), Error> {
         let writes = super::members::retire(&*self.store, group)?;
-        let done = Done {
-            listener,
-            group,
-            number: 0,
-        };
+        let done = Done { listener, group, number: 0 };
         // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.writer.submit(Request {
-            sync: !writes.is_empty(),
-            writes,
-            done: Some(done),
-        });
+        let _ = self.writer.submit(Request { sync: !writes.is_empty(), writes, done: Some(done) });
         Ok(())
     }
 }

@@ -70,10 +70,7 @@ fn a_candidate_without_answers_asks_ever_less_often_until_there_is_news() {
     let later = asks(None, 1_000);
     assert!(first > 4, "it asked only {first} times at first");
     assert!((5..40).contains(&later), "it asked {later} times in 1,000 ticks");
-    assert!(
-        asks(Some(Event::PeerLinkReset(2)), 7) > 0,
-        "it waits though a peer can hear it"
-    );
+    assert!(asks(Some(Event::PeerLinkReset(2)), 7) > 0, "it waits though a peer can hear it");
 }
 
 #[test]
@@ -89,10 +86,7 @@ fn an_idle_group_needs_no_ticks() {
         }
     }
     assert!(world.agreed(), "all were told that the last entry is committed");
-    assert!(
-        world.cores().all(|core| !core.is_active()),
-        "somebody still wants ticks"
-    );
+    assert!(world.cores().all(|core| !core.is_active()), "somebody still wants ticks");
 }
 
 #[test]
@@ -131,19 +125,8 @@ fn a_replica_that_was_away_long_gets_a_snapshot_with_the_live_entries() {
     }
     world.heal();
     let third = world.replicas[&3].core.as_ref().expect("it is open");
-    assert!(
-        third.status().snapshot_index > 0,
-        "it caught up without a snapshot: the log was not compacted"
-    );
-    assert!(
-        world.replicas[&3]
-            .store
-            .state(GROUP)
-            .expect("healthy")
-            .expect("a state")
-            .generation
-            > 0
-    );
+    assert!(third.status().snapshot_index > 0, "it caught up without a snapshot: the log was not compacted");
+    assert!(world.replicas[&3].store.state(GROUP).expect("healthy").expect("a state").generation > 0);
     world.check();
 }
 
@@ -184,10 +167,7 @@ fn entries_needed_by_a_snapshot_in_flight_are_kept() {
         world.event(1, Event::Tick);
     }
     // The transfer lasts for several snapshot intervals.
-    let away = world
-        .packets
-        .iter()
-        .position(|packet| matches!(packet.2, Packet::Snapshot { .. }));
+    let away = world.packets.iter().position(|packet| matches!(packet.2, Packet::Snapshot { .. }));
     let transfer = world.packets.remove(away.expect("a snapshot is on its way"));
     for _ in 0..150 {
         assert!(world.propose(value));
@@ -335,12 +315,7 @@ fn any_message() -> impl Strategy<Value = Message> {
         proptest::collection::vec(0u64..5, 0..2),
     );
     let head = (-1i32..20, number(), number(), number(), number(), number());
-    let rest = (
-        number(),
-        any::<bool>(),
-        proptest::collection::vec(entry, 0..3),
-        any::<bool>(),
-    );
+    let rest = (number(), any::<bool>(), proptest::collection::vec(entry, 0..3), any::<bool>());
     (head, rest, number(), number(), members).prop_map(|(head, rest, index, term, members)| {
         let mut message = Message {
             from: 2,

@@ -282,12 +282,7 @@ impl Error {
 pub fn check_version(group: GroupId, index: u64, version: u16, versions: &Versions) -> Result<(), Error> {
     let supported = versions.supported();
     if version > supported {
-        return Err(Error::Version {
-            group,
-            index,
-            version,
-            supported,
-        });
+        return Err(Error::Version { group, index, version, supported });
     }
     Ok(())
 }

@@ -36,14 +36,8 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         | Kind::MsgReadIndex
         | Kind::MsgReadIndexResp => false,
     };
-    let numbers = [
-        message.term,
-        message.index,
-        message.log_term,
-        message.commit,
-        message.commit_term,
-        message.reject_hint,
-    ];
+    let numbers =
+        [message.term, message.index, message.log_term, message.commit, message.commit_term, message.reject_hint];
     exchanged
         && message.from != message.to
         && numbers.iter().all(|number| *number <= NUMBER_MAX)

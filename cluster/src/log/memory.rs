@@ -131,25 +131,16 @@ impl Content {
         }
         Err(match record {
             Record::Entry(group, _, index) => Error::Corrupt { group, index },
-            Record::State(group) => Error::CorruptRecord {
-                group,
-                what: "replica state".into(),
-            },
-            Record::Chunk(group, _, at, number) => Error::CorruptRecord {
-                group,
-                what: format!("chunk {number} of the snapshot at {at}"),
-            },
+            Record::State(group) => Error::CorruptRecord { group, what: "replica state".into() },
+            Record::Chunk(group, _, at, number) => {
+                Error::CorruptRecord { group, what: format!("chunk {number} of the snapshot at {at}") }
+            }
         })
     }
 
     fn apply(&mut self, write: &Write) {
         match write {
-            Write::Append {
-                group,
-                generation,
-                entries,
-                stored_last,
-            } => {
+            Write::Append { group, generation, entries, stored_last } => {
                 let Some(first) = entries.first() else { return };
                 self.remove_entries((*group, *generation, first.index)..=(*group, *generation, *stored_last));
                 for entry in entries {
@@ -161,34 +152,17 @@ impl Content {
                 self.corrupt.remove(&Record::State(*group));
                 self.states.insert(*group, state.clone());
             }
-            Write::Remove {
-                group,
-                generation,
-                ranges,
-            } => {
+            Write::Remove { group, generation, ranges } => {
                 for range in ranges.iter().filter(|range| !range.is_empty()) {
                     self.remove_entries((*group, *generation, range.start)..=(*group, *generation, range.end - 1));
                 }
             }
-            Write::SnapshotChunk {
-                group,
-                generation,
-                snapshot_index,
-                number,
-                data,
-            } => {
-                self.corrupt
-                    .remove(&Record::Chunk(*group, *generation, *snapshot_index, *number));
-                self.chunks
-                    .insert((*group, *generation, *snapshot_index, *number), data.clone());
+            Write::SnapshotChunk { group, generation, snapshot_index, number, data } => {
+                self.corrupt.remove(&Record::Chunk(*group, *generation, *snapshot_index, *number));
+                self.chunks.insert((*group, *generation, *snapshot_index, *number), data.clone());
             }
-            Write::RemoveSnapshot {
-                group,
-                generation,
-                snapshot_index,
-            } => {
-                self.chunks
-                    .retain(|key, _| (key.0, key.1, key.2) != (*group, *generation, *snapshot_index));
+            Write::RemoveSnapshot { group, generation, snapshot_index } => {
+                self.chunks.retain(|key, _| (key.0, key.1, key.2) != (*group, *generation, *snapshot_index));
             }
             Write::DropGeneration { group, generation } => {
                 self.remove_entries((*group, *generation, 0)..=(*group, *generation, u64::MAX));
@@ -227,11 +201,8 @@ impl LogStore for MemoryStore {
         let inner = self.lock();
         let entries = inner.now.entries.keys().map(|key| (key.0, key.1));
         let chunks = inner.now.chunks.keys().map(|key| (key.0, key.1));
-        let found: BTreeSet<u32> = entries
-            .chain(chunks)
-            .filter(|(other, _)| *other == group)
-            .map(|(_, generation)| generation)
-            .collect();
+        let found: BTreeSet<u32> =
+            entries.chain(chunks).filter(|(other, _)| *other == group).map(|(_, generation)| generation).collect();
         Ok(found.into_iter().collect())
     }
 

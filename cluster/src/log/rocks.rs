@@ -153,52 +153,29 @@ impl RocksStore {
     /// Checks the stored identity, or records it if the store is empty.
     fn check_identity(&self, identity: &Identity) -> Result<(), Error> {
         let path = || self.path.clone();
-        let value = self
-            .db
-            .get_cf(self.replicas(), keys::IDENTITY)
-            .map_err(|error| self.damaged(&error))?;
+        let value = self.db.get_cf(self.replicas(), keys::IDENTITY).map_err(|error| self.damaged(&error))?;
         let Some(value) = value else {
             if !self.holds_nothing()? {
-                return Err(Error::Foreign {
-                    path: path(),
-                    reason: "a database without Warren's mark".into(),
-                });
+                return Err(Error::Foreign { path: path(), reason: "a database without Warren's mark".into() });
             }
             let mut batch = WriteBatch::default();
             let record = keys::encode_record(&keys::IDENTITY, &encode_identity(identity));
             batch.put_cf(self.replicas(), keys::IDENTITY, record);
-            return self
-                .db
-                .write_opt(batch, &synced())
-                .map_err(|error| open_error(&self.path, &error));
+            return self.db.write_opt(batch, &synced()).map_err(|error| open_error(&self.path, &error));
         };
-        let damaged = || Error::Damaged {
-            path: path(),
-            reason: "its identity is corrupt".into(),
-        };
+        let damaged = || Error::Damaged { path: path(), reason: "its identity is corrupt".into() };
         let mut record = keys::decode_record(&keys::IDENTITY, &value).ok_or_else(damaged)?;
         // Every format version starts the identity record with the version number.
         let version = record.try_get_u32_le().map_err(|_| damaged())?;
         if version < FORMAT_VERSION_MIN {
-            return Err(Error::OlderFormat {
-                path: path(),
-                found: version,
-            });
+            return Err(Error::OlderFormat { path: path(), found: version });
         }
         if version > FORMAT_VERSION {
-            return Err(Error::NewerFormat {
-                path: path(),
-                found: version,
-                supported: FORMAT_VERSION,
-            });
+            return Err(Error::NewerFormat { path: path(), found: version, supported: FORMAT_VERSION });
         }
         let found = decode_identity(record).ok_or_else(damaged)?;
         if found != *identity {
-            return Err(Error::WrongIdentity {
-                path: path(),
-                found,
-                expected: identity.clone(),
-            });
+            return Err(Error::WrongIdentity { path: path(), found, expected: identity.clone() });
         }
         Ok(())
     }
@@ -216,22 +193,15 @@ impl RocksStore {
     }
 
     fn entries(&self) -> &ColumnFamily {
-        self.db
-            .cf_handle(keys::ENTRIES)
-            .expect("the store is opened with this family")
+        self.db.cf_handle(keys::ENTRIES).expect("the store is opened with this family")
     }
 
     fn replicas(&self) -> &ColumnFamily {
-        self.db
-            .cf_handle(keys::REPLICAS)
-            .expect("the store is opened with this family")
+        self.db.cf_handle(keys::REPLICAS).expect("the store is opened with this family")
     }
 
     fn damaged(&self, error: &rocksdb::Error) -> Error {
-        Error::Damaged {
-            path: self.path.clone(),
-            reason: error.to_string(),
-        }
+        Error::Damaged { path: self.path.clone(), reason: error.to_string() }
     }
 
     fn read_error(&self, error: &rocksdb::Error) -> Error {
@@ -250,10 +220,7 @@ impl RocksStore {
     }
 
     fn record(&self, group: GroupId, key: &[u8], what: impl FnOnce() -> String) -> Result<Option<Bytes>, Error> {
-        let value = self
-            .db
-            .get_pinned_cf(self.replicas(), key)
-            .map_err(|error| self.read_error(&error))?;
+        let value = self.db.get_pinned_cf(self.replicas(), key).map_err(|error| self.read_error(&error))?;
         let Some(value) = value else { return Ok(None) };
         match keys::decode_record(key, &value) {
             Some(record) => Ok(Some(Bytes::copy_from_slice(record))),
@@ -268,21 +235,10 @@ impl RocksStore {
         let mut value = Vec::new();
         for write in writes {
             match write {
-                Write::Append {
-                    group,
-                    generation,
-                    entries,
-                    stored_last,
-                } => {
+                Write::Append { group, generation, entries, stored_last } => {
                     let Some(first) = entries.first() else { continue };
                     // A single delete cancels only one put, so a key must be deleted before it is written again.
-                    self.remove(
-                        &mut batch,
-                        removals,
-                        *group,
-                        *generation,
-                        first.index..stored_last.saturating_add(1),
-                    );
+                    self.remove(&mut batch, removals, *group, *generation, first.index..stored_last.saturating_add(1));
                     for (entry, index) in entries.iter().zip(first.index..) {
                         assert_eq!(entry.index, index, "entries of group {group} ascend without gaps");
                         let key = keys::entry(*group, *generation, index);
@@ -294,30 +250,16 @@ impl RocksStore {
                     let key = keys::state(*group);
                     batch.put_cf(replicas_family, key, keys::encode_record(&key, &state.encode_to_vec()));
                 }
-                Write::Remove {
-                    group,
-                    generation,
-                    ranges,
-                } => {
+                Write::Remove { group, generation, ranges } => {
                     for range in ranges {
                         self.remove(&mut batch, removals, *group, *generation, range.clone());
                     }
                 }
-                Write::SnapshotChunk {
-                    group,
-                    generation,
-                    snapshot_index,
-                    number,
-                    data,
-                } => {
+                Write::SnapshotChunk { group, generation, snapshot_index, number, data } => {
                     let key = keys::chunk(*group, *generation, *snapshot_index, *number);
                     batch.put_cf(replicas_family, &key, keys::encode_record(&key, data));
                 }
-                Write::RemoveSnapshot {
-                    group,
-                    generation,
-                    snapshot_index,
-                } => {
+                Write::RemoveSnapshot { group, generation, snapshot_index } => {
                     let chunks = keys::snapshot_chunks(*group, *generation, *snapshot_index);
                     batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
                 }
@@ -395,10 +337,7 @@ impl LogStore for RocksStore {
 
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
         let mut found = BTreeSet::new();
-        let families = [
-            (self.entries(), keys::group_entries(group)),
-            (self.replicas(), keys::group_chunks(group)),
-        ];
+        let families = [(self.entries(), keys::group_entries(group)), (self.replicas(), keys::group_chunks(group))];
         for (family, mut range) in families {
             // Read the first key of each generation, then skip to the next generation.
             loop {
@@ -456,10 +395,7 @@ impl LogStore for RocksStore {
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
         let key = keys::entry(group, generation, index);
-        let value = self
-            .db
-            .get_pinned_cf(self.entries(), key)
-            .map_err(|error| self.read_error(&error))?;
+        let value = self.db.get_pinned_cf(self.entries(), key).map_err(|error| self.read_error(&error))?;
         value.map(|value| decode(group, index, &key, &value)).transpose()
     }
 
@@ -471,9 +407,7 @@ impl LogStore for RocksStore {
         number: u32,
     ) -> Result<Option<Bytes>, Error> {
         let key = keys::chunk(group, generation, snapshot_index, number);
-        self.record(group, &key, || {
-            format!("chunk {number} of the snapshot at {snapshot_index}")
-        })
+        self.record(group, &key, || format!("chunk {number} of the snapshot at {snapshot_index}"))
     }
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
@@ -539,13 +473,11 @@ impl LogStore for RocksStore {
 }
 
 fn entries(db: &DB) -> &ColumnFamily {
-    db.cf_handle(keys::ENTRIES)
-        .expect("the store is opened with this family")
+    db.cf_handle(keys::ENTRIES).expect("the store is opened with this family")
 }
 
 fn replicas(db: &DB) -> &ColumnFamily {
-    db.cf_handle(keys::REPLICAS)
-        .expect("the store is opened with this family")
+    db.cf_handle(keys::REPLICAS).expect("the store is opened with this family")
 }
 
 /// Reads an integer property; 0 if it is not available.
@@ -555,12 +487,7 @@ fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
 
 fn decode(group: GroupId, index: u64, key: &[u8], value: &[u8]) -> Result<LogEntry, Error> {
     let (term, kind, data) = keys::decode_entry(key, value).ok_or(Error::Corrupt { group, index })?;
-    Ok(LogEntry {
-        index,
-        term,
-        kind,
-        data,
-    })
+    Ok(LogEntry { index, term, kind, data })
 }
 
 fn encode_identity(identity: &Identity) -> Vec<u8> {
@@ -580,10 +507,7 @@ fn decode_identity(mut rest: &[u8]) -> Option<Identity> {
         rest = left;
         String::from_utf8(name.to_vec()).ok()
     };
-    Some(Identity {
-        cluster: name()?,
-        node: name()?,
-    })
+    Some(Identity { cluster: name()?, node: name()? })
 }
 
 /// Creates the directory if necessary and checks its contents. Returns whether it holds a database.
@@ -600,25 +524,14 @@ fn prepare_directory(path: &Path) -> Result<bool, Error> {
     for name in names {
         // Leftovers of an interrupted first open, and the file system's own `lost+found`.
         let harmless = ["LOCK", "LOG", "IDENTITY", "lost+found"].contains(&name.as_str())
-            || ["LOG.old.", "MANIFEST-", "OPTIONS-"]
-                .iter()
-                .any(|prefix| name.starts_with(prefix))
+            || ["LOG.old.", "MANIFEST-", "OPTIONS-"].iter().any(|prefix| name.starts_with(prefix))
             || name.ends_with(".dbtmp");
-        if [".sst", ".log", ".blob", synced::FILE]
-            .iter()
-            .any(|suffix| name.ends_with(suffix))
-        {
+        if [".sst", ".log", ".blob", synced::FILE].iter().any(|suffix| name.ends_with(suffix)) {
             let reason = format!("it holds {name} but no file CURRENT");
-            return Err(Error::Damaged {
-                path: path.into(),
-                reason,
-            });
+            return Err(Error::Damaged { path: path.into(), reason });
         }
         if !harmless {
-            return Err(Error::Foreign {
-                path: path.into(),
-                reason: format!("it holds {name}"),
-            });
+            return Err(Error::Foreign { path: path.into(), reason: format!("it holds {name}") });
         }
     }
     Ok(false)
@@ -626,23 +539,14 @@ fn prepare_directory(path: &Path) -> Result<bool, Error> {
 
 fn refuse_other_families(path: &Path) -> Result<(), Error> {
     let families = DB::list_cf(&Options::default(), path).map_err(|error| open_error(path, &error))?;
-    match families
-        .iter()
-        .find(|family| ![keys::REPLICAS, keys::ENTRIES].contains(&family.as_str()))
-    {
-        Some(family) => Err(Error::Foreign {
-            path: path.into(),
-            reason: format!("a database with a family {family}"),
-        }),
+    match families.iter().find(|family| ![keys::REPLICAS, keys::ENTRIES].contains(&family.as_str())) {
+        Some(family) => Err(Error::Foreign { path: path.into(), reason: format!("a database with a family {family}") }),
         None => Ok(()),
     }
 }
 
 fn unusable(path: &Path, error: &std::io::Error) -> Error {
-    Error::Unusable {
-        path: path.into(),
-        reason: error.to_string(),
-    }
+    Error::Unusable { path: path.into(), reason: error.to_string() }
 }
 
 /// Whether a failed read shows that a file is corrupt, unreadable or gone, rather than that a resource is short.
@@ -653,10 +557,7 @@ fn shows_damage(error: &rocksdb::Error) -> bool {
 
 fn no_space(path: &Path, error: &rocksdb::Error) -> Option<Error> {
     let reason = error.to_string();
-    reason.contains("No space left").then(|| Error::NoSpace {
-        path: path.to_path_buf(),
-        reason,
-    })
+    reason.contains("No space left").then(|| Error::NoSpace { path: path.to_path_buf(), reason })
 }
 
 fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
@@ -689,11 +590,7 @@ fn supports_direct_io(path: &Path) -> bool {
     let begin = block.as_ptr().align_offset(DIRECT_BLOCK);
     let flags = (OFlags::TMPFILE | OFlags::DIRECT).bits().cast_signed();
     let written = block.get(begin..begin + DIRECT_BLOCK).map(|block| {
-        let file = OpenOptions::new()
-            .write(true)
-            .mode(0o600)
-            .custom_flags(flags)
-            .open(path);
+        let file = OpenOptions::new().write(true).mode(0o600).custom_flags(flags).open(path);
         file.and_then(|mut file| file.write_all(block))
     });
     matches!(written, Some(Ok(())))

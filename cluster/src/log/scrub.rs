@@ -87,12 +87,8 @@ mod tests {
     fn whole_pass(corrupt: Option<Record>) -> Result<(), Error> {
         let store = MemoryStore::new();
         for group in [1, 2] {
-            let state = ReplicaState {
-                generation: 1,
-                snapshot_index: 5,
-                snapshot_chunks: 1,
-                ..ReplicaState::default()
-            };
+            let state =
+                ReplicaState { generation: 1, snapshot_index: 5, snapshot_chunks: 1, ..ReplicaState::default() };
             let chunk = Write::SnapshotChunk {
                 group,
                 generation: 1,
@@ -100,10 +96,7 @@ mod tests {
                 number: 0,
                 data: Bytes::from_static(b"state"),
             };
-            store.write(
-                &[Write::State { group, state }, chunk, append(group, 1..21, 1, 0)],
-                true,
-            )?;
+            store.write(&[Write::State { group, state }, chunk, append(group, 1..21, 1, 0)], true)?;
         }
         corrupt.into_iter().for_each(|record| store.corrupt(record));
         let mut scrub = Scrub::new(&store)?;
@@ -114,12 +107,7 @@ mod tests {
     #[test]
     fn a_pass_finds_any_corrupt_record() {
         assert_eq!(whole_pass(None), Ok(()));
-        for record in [
-            Record::State(2),
-            Record::Chunk(2, 1, 5, 0),
-            Record::Entry(1, 1, 1),
-            Record::Entry(2, 1, 20),
-        ] {
+        for record in [Record::State(2), Record::Chunk(2, 1, 5, 0), Record::Entry(1, 1, 1), Record::Entry(2, 1, 20)] {
             let found = whole_pass(Some(record));
             assert!(found.is_err_and(|error| error.is_damage()), "{record:?}");
         }

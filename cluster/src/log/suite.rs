@@ -33,12 +33,7 @@ pub(crate) fn run(make: Make<'_>) {
 pub(crate) fn entry(index: u64, term: u64, len: usize) -> LogEntry {
     let seed = index.wrapping_mul(31).wrapping_add(term);
     let data = (0..len as u64).map(|at| (seed + at) as u8).collect::<Vec<_>>();
-    LogEntry {
-        index,
-        term,
-        kind: (term % 3) as u8,
-        data: data.into(),
-    }
+    LogEntry { index, term, kind: (term % 3) as u8, data: data.into() }
 }
 
 /// Test entries of one term.
@@ -48,39 +43,21 @@ pub(crate) fn entries(range: Range<u64>, term: u64) -> Vec<LogEntry> {
 
 /// An append of [`entries`] to generation 1.
 pub(crate) fn append(group: GroupId, range: Range<u64>, term: u64, stored_last: u64) -> Write {
-    Write::Append {
-        group,
-        generation: 1,
-        entries: entries(range, term),
-        stored_last,
-    }
+    Write::Append { group, generation: 1, entries: entries(range, term), stored_last }
 }
 
 /// A removal of one range.
 pub(crate) fn remove(group: GroupId, generation: u32, range: Range<u64>) -> Write {
-    Write::Remove {
-        group,
-        generation,
-        ranges: std::iter::once(range).collect(),
-    }
+    Write::Remove { group, generation, ranges: std::iter::once(range).collect() }
 }
 
 /// A test state with the given commit index.
 pub(crate) fn state(commit: u64) -> ReplicaState {
-    ReplicaState {
-        term: 7,
-        vote: 2,
-        commit,
-        voters: vec![1, 2, 3],
-        generation: 1,
-        ..ReplicaState::default()
-    }
+    ReplicaState { term: 7, vote: 2, commit, voters: vec![1, 2, 3], generation: 1, ..ReplicaState::default() }
 }
 
 fn indexes(store: &dyn LogStore, group: GroupId, generation: u32) -> Vec<u64> {
-    let all = store
-        .entries(group, generation, 0..u64::MAX, usize::MAX)
-        .expect("a readable store");
+    let all = store.entries(group, generation, 0..u64::MAX, usize::MAX).expect("a readable store");
     all.iter().map(|entry| entry.index).collect()
 }
 
@@ -103,16 +80,8 @@ fn empty(store: &dyn LogStore) {
 fn round_trip(store: &dyn LogStore) {
     let log = vec![entry(1, 1, 0), entry(2, 1, 1), entry(3, 2, 100_000)];
     let writes = [
-        Write::Append {
-            group: 5,
-            generation: 1,
-            entries: log.clone(),
-            stored_last: 0,
-        },
-        Write::State {
-            group: 5,
-            state: state(3),
-        },
+        Write::Append { group: 5, generation: 1, entries: log.clone(), stored_last: 0 },
+        Write::State { group: 5, state: state(3) },
     ];
     store.write(&writes, true).expect("a writable store");
     assert_eq!(store.groups(), Ok(vec![5]));
@@ -120,24 +89,10 @@ fn round_trip(store: &dyn LogStore) {
     assert_eq!(store.last_index(5, 1), Ok(Some(3)));
     assert_eq!(store.entries(5, 1, 1..4, usize::MAX), Ok(log.clone()));
     assert_eq!(store.entry(5, 1, 3), Ok(Some(log[2].clone())));
-    write(
-        store,
-        &[Write::State {
-            group: 5,
-            state: state(4),
-        }],
-    );
+    write(store, &[Write::State { group: 5, state: state(4) }]);
     assert_eq!(store.state(5), Ok(Some(state(4))));
     // An empty append does nothing, whatever its `stored_last`.
-    write(
-        store,
-        &[Write::Append {
-            group: 5,
-            generation: 1,
-            entries: vec![],
-            stored_last: 3,
-        }],
-    );
+    write(store, &[Write::Append { group: 5, generation: 1, entries: vec![], stored_last: 3 }]);
     assert_eq!(indexes(store, 5, 1), [1, 2, 3]);
 }
 
@@ -164,33 +119,13 @@ fn removal(store: &dyn LogStore) {
     write(store, &[append(1, 1..21, 1, 0)]);
     #[expect(clippy::reversed_empty_ranges, reason = "an empty range is what is tried")]
     let ranges = vec![1..5, 7..8, 9..9, 12..10, 30..40, 18..19];
-    write(
-        store,
-        &[Write::Remove {
-            group: 1,
-            generation: 1,
-            ranges,
-        }],
-    );
-    assert_eq!(
-        indexes(store, 1, 1),
-        [5, 6, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 19, 20]
-    );
+    write(store, &[Write::Remove { group: 1, generation: 1, ranges }]);
+    assert_eq!(indexes(store, 1, 1), [5, 6, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 19, 20]);
     assert_eq!(store.entry(1, 1, 7), Ok(None));
     assert_eq!(store.entry(1, 1, 8), Ok(Some(entry(8, 1, 20))));
     // Removal is idempotent.
-    write(
-        store,
-        &[Write::Remove {
-            group: 1,
-            generation: 1,
-            ranges: vec![1..6, 7..8],
-        }],
-    );
-    assert_eq!(
-        store.entries(1, 1, 0..9, usize::MAX),
-        Ok(vec![entry(6, 1, 20), entry(8, 1, 20)])
-    );
+    write(store, &[Write::Remove { group: 1, generation: 1, ranges: vec![1..6, 7..8] }]);
+    assert_eq!(store.entries(1, 1, 0..9, usize::MAX), Ok(vec![entry(6, 1, 20), entry(8, 1, 20)]));
     assert_eq!(store.last_index(1, 1), Ok(Some(20)));
     write(store, &[remove(1, 1, 20..21)]);
     assert_eq!(store.last_index(1, 1), Ok(Some(19)));
@@ -200,14 +135,7 @@ fn removal_of_wide_ranges(store: &dyn LogStore) {
     for start in (1..10_001).step_by(1000) {
         write(store, &[append(1, start..start + 1000, 1, start - 1)]);
     }
-    write(
-        store,
-        &[Write::Remove {
-            group: 1,
-            generation: 1,
-            ranges: vec![1..5000, 5001..9999],
-        }],
-    );
+    write(store, &[Write::Remove { group: 1, generation: 1, ranges: vec![1..5000, 5001..9999] }]);
     assert_eq!(indexes(store, 1, 1), [5000, 9999, 10_000]);
     assert_eq!(store.entry(1, 1, 4999), Ok(None));
     assert_eq!(store.entry(1, 1, 5000), Ok(Some(entry(5000, 1, 20))));
@@ -237,16 +165,7 @@ fn reads_are_bounded(store: &dyn LogStore) {
 fn groups_are_apart(store: &dyn LogStore) {
     let groups = [1, 2, 255, 256, 1 << 32, u64::MAX];
     for group in groups {
-        write(
-            store,
-            &[
-                append(group, 1..4, group, 0),
-                Write::State {
-                    group,
-                    state: state(group),
-                },
-            ],
-        );
+        write(store, &[append(group, 1..4, group, 0), Write::State { group, state: state(group) }]);
     }
     assert_eq!(store.groups(), Ok(groups.to_vec()));
     write(store, &[append(256, 4..5, 1, 3)]);
@@ -266,45 +185,18 @@ fn snapshots(store: &dyn LogStore) {
         number,
         data: Bytes::from_static(text.as_bytes()),
     };
-    write(
-        store,
-        &[
-            chunk(10, 0, "old"),
-            chunk(10, 1, "older"),
-            chunk(20, 0, "new"),
-            chunk(20, 1, ""),
-        ],
-    );
-    assert_eq!(
-        store.snapshot_chunk(1, 1, 10, 1),
-        Ok(Some(Bytes::from_static(b"older")))
-    );
-    write(
-        store,
-        &[
-            Write::RemoveSnapshot {
-                group: 1,
-                generation: 1,
-                snapshot_index: 10,
-            },
-            chunk(20, 1, "other"),
-        ],
-    );
+    write(store, &[chunk(10, 0, "old"), chunk(10, 1, "older"), chunk(20, 0, "new"), chunk(20, 1, "")]);
+    assert_eq!(store.snapshot_chunk(1, 1, 10, 1), Ok(Some(Bytes::from_static(b"older"))));
+    write(store, &[Write::RemoveSnapshot { group: 1, generation: 1, snapshot_index: 10 }, chunk(20, 1, "other")]);
     assert_eq!(store.snapshot_chunk(1, 1, 10, 0), Ok(None));
     assert_eq!(store.snapshot_chunk(1, 1, 10, 1), Ok(None));
     assert_eq!(store.snapshot_chunk(1, 1, 20, 0), Ok(Some(Bytes::from_static(b"new"))));
-    assert_eq!(
-        store.snapshot_chunk(1, 1, 20, 1),
-        Ok(Some(Bytes::from_static(b"other")))
-    );
+    assert_eq!(store.snapshot_chunk(1, 1, 20, 1), Ok(Some(Bytes::from_static(b"other"))));
     assert_eq!(store.snapshot_chunk(1, 2, 20, 0), Ok(None));
     assert_eq!(store.snapshot_chunk(1, 1, 20, 2), Ok(None));
     // The same snapshot may be stored again after it was removed.
     write(store, &[chunk(10, 0, "again")]);
-    assert_eq!(
-        store.snapshot_chunk(1, 1, 10, 0),
-        Ok(Some(Bytes::from_static(b"again")))
-    );
+    assert_eq!(store.snapshot_chunk(1, 1, 10, 0), Ok(Some(Bytes::from_static(b"again"))));
     assert_eq!(store.snapshot_chunk(1, 1, 10, 1), Ok(None));
 }
 
@@ -322,16 +214,7 @@ fn generations(store: &dyn LogStore) {
         number: 0,
         data: Bytes::from_static(b"state"),
     };
-    write(
-        store,
-        &[
-            append(1, 1..11, 1, 0),
-            Write::State {
-                group: 1,
-                state: state(1),
-            },
-        ],
-    );
+    write(store, &[append(1, 1..11, 1, 0), Write::State { group: 1, state: state(1) }]);
     assert_eq!(store.generations(1), Ok(vec![1]));
     assert_eq!(store.generations(0), Ok(vec![]));
     assert_eq!(store.generations(2), Ok(vec![]));
@@ -340,13 +223,7 @@ fn generations(store: &dyn LogStore) {
     assert_eq!(store.generations(1), Ok(vec![1, 2]));
     assert_eq!(indexes(store, 1, 2), [3, 4, 8, 9]);
     assert_eq!(indexes(store, 1, 1), (1..11).collect::<Vec<_>>());
-    write(
-        store,
-        &[Write::DropGeneration {
-            group: 1,
-            generation: 2,
-        }],
-    );
+    write(store, &[Write::DropGeneration { group: 1, generation: 2 }]);
     assert_eq!(indexes(store, 1, 2), [0; 0]);
     assert_eq!(store.snapshot_chunk(1, 2, 50, 0), Ok(None));
     assert_eq!(store.generations(1), Ok(vec![1]));
@@ -359,26 +236,11 @@ fn generations(store: &dyn LogStore) {
     };
     write(store, &[staged(8, 0), chunk, elsewhere]);
     assert_eq!(store.generations(u64::MAX), Ok(vec![u32::MAX]));
-    write(
-        store,
-        &[
-            Write::DropGeneration {
-                group: 1,
-                generation: 1,
-            },
-            Write::State {
-                group: 1,
-                state: state(9),
-            },
-        ],
-    );
+    write(store, &[Write::DropGeneration { group: 1, generation: 1 }, Write::State { group: 1, state: state(9) }]);
     assert_eq!(indexes(store, 1, 1), [0; 0]);
     assert_eq!(indexes(store, 1, 2), [8, 9]);
     assert_eq!(store.state(1), Ok(Some(state(9))));
-    assert_eq!(
-        store.snapshot_chunk(1, 2, 50, 0),
-        Ok(Some(Bytes::from_static(b"state")))
-    );
+    assert_eq!(store.snapshot_chunk(1, 2, 50, 0), Ok(Some(Bytes::from_static(b"state"))));
     write(store, &[remove(1, 2, 8..9)]);
     assert_eq!(indexes(store, 1, 2), [9]);
 }
@@ -386,21 +248,8 @@ fn generations(store: &dyn LogStore) {
 fn drops_reach_no_further(store: &dyn LogStore) {
     let groups = [6, 7, 8, u64::MAX];
     for group in groups {
-        let chunk = Write::SnapshotChunk {
-            group,
-            generation: 1,
-            snapshot_index: 2,
-            number: 0,
-            data: Bytes::new(),
-        };
-        write(
-            store,
-            &[
-                append(group, 1..4, 1, 0),
-                Write::State { group, state: state(1) },
-                chunk,
-            ],
-        );
+        let chunk = Write::SnapshotChunk { group, generation: 1, snapshot_index: 2, number: 0, data: Bytes::new() };
+        write(store, &[append(group, 1..4, 1, 0), Write::State { group, state: state(1) }, chunk]);
     }
     for (dropped, left) in [(7, vec![6, 8, u64::MAX]), (u64::MAX, vec![6, 8])] {
         write(store, &[Write::DropGroup { group: dropped }]);
@@ -422,19 +271,10 @@ fn order_within_a_list(store: &dyn LogStore) {
             append(1, 1..6, 1, 0),
             remove(1, 1, 1..3),
             append(1, 3..5, 2, 5),
-            Write::State {
-                group: 1,
-                state: state(1),
-            },
-            Write::State {
-                group: 1,
-                state: state(2),
-            },
+            Write::State { group: 1, state: state(1) },
+            Write::State { group: 1, state: state(2) },
             append(2, 1..3, 1, 0),
-            Write::State {
-                group: 2,
-                state: state(1),
-            },
+            Write::State { group: 2, state: state(1) },
             Write::DropGroup { group: 2 },
         ],
     );
@@ -462,11 +302,7 @@ fn against_model(make: Make<'_>) {
         1 => any::<bool>().prop_map(|group| Step::Drop { group }),
     ];
     let steps = prop::collection::vec((1..4_u64, 1..3_u32, step), 1..60);
-    let config = Config {
-        cases: 24,
-        failure_persistence: None,
-        ..Config::default()
-    };
+    let config = Config { cases: 24, failure_persistence: None, ..Config::default() };
     let outcome = TestRunner::new(config).run(&steps, |steps| {
         let store = make();
         let mut model: BTreeMap<(GroupId, u32), BTreeMap<u64, LogEntry>> = BTreeMap::new();
@@ -476,28 +312,14 @@ fn against_model(make: Make<'_>) {
             let log = model.entry((group, generation)).or_default();
             let last = lasts.entry((group, generation)).or_default();
             match step {
-                Step::Append {
-                    first_back,
-                    count,
-                    slack,
-                } => {
+                Step::Append { first_back, count, slack } => {
                     let first = (*last + 1).saturating_sub(first_back).max(1);
-                    let new: Vec<_> = (first..first + count)
-                        .map(|index| entry(index, number as u64, 30))
-                        .collect();
+                    let new: Vec<_> = (first..first + count).map(|index| entry(index, number as u64, 30)).collect();
                     let stored_last = log.last_key_value().map_or(0, |(index, _)| *index) + slack;
                     log.split_off(&first);
                     log.extend(new.iter().map(|entry| (entry.index, entry.clone())));
                     *last = first + count - 1;
-                    write(
-                        &*store,
-                        &[Write::Append {
-                            group,
-                            generation,
-                            entries: new,
-                            stored_last,
-                        }],
-                    );
+                    write(&*store, &[Write::Append { group, generation, entries: new, stored_last }]);
                 }
                 Step::Remove { from, len } => {
                     log.retain(|index, _| !(from..from + len).contains(index));
@@ -515,9 +337,7 @@ fn against_model(make: Make<'_>) {
                 }
             }
             for ((group, generation), log) in &model {
-                let found = store
-                    .entries(*group, *generation, 0..u64::MAX, usize::MAX)
-                    .expect("a readable store");
+                let found = store.entries(*group, *generation, 0..u64::MAX, usize::MAX).expect("a readable store");
                 prop_assert_eq!(&found, &log.values().cloned().collect::<Vec<_>>());
                 prop_assert_eq!(
                     store.last_index(*group, *generation).expect("a readable store"),

@@ -30,11 +30,7 @@ impl Authority {
         let key = KeyPair::generate().expect("a key");
         let certificate = params.self_signed(&key).expect("a certificate");
         std::fs::write(dir.join("ca.pem"), certificate.pem()).expect("written");
-        Self {
-            issuer: Issuer::new(params, key),
-            _guard: Guard(dir.clone()),
-            dir,
-        }
+        Self { issuer: Issuer::new(params, key), _guard: Guard(dir.clone()), dir }
     }
 
     /// Issues a certificate for `127.0.0.1`, overwriting any earlier files of that name.
@@ -61,9 +57,7 @@ impl Authority {
 
 /// Asserts that loading fails with an error that starts with the path `blamed`. Returns the rest of the message.
 fn refusal(files: Files, client_auth: ClientAuth, blamed: &Path) -> String {
-    let error = Credentials::read(files, client_auth)
-        .expect_err("files that do not fit")
-        .to_string();
+    let error = Credentials::read(files, client_auth).expect_err("files that do not fit").to_string();
     let path = blamed.display().to_string();
     assert!(error.starts_with(&path), "{error}");
     error[path.len()..].trim_start().to_owned()
@@ -74,10 +68,7 @@ fn valid_files_configure_server_and_client() {
     let authority = Authority::new("fits");
     let credentials = Credentials::read(authority.issue("a"), ClientAuth::Verified).expect("they fit");
     assert!(credentials.client().is_some());
-    let files = Files {
-        ca: None,
-        ..authority.issue("a")
-    };
+    let files = Files { ca: None, ..authority.issue("a") };
     let credentials = Credentials::read(files, ClientAuth::Anyone).expect("they fit");
     assert!(credentials.client().is_none(), "nobody to believe");
 }
@@ -89,54 +80,27 @@ fn errors_name_the_invalid_file() {
     let other = authority.issue("b");
 
     let missing = authority.dir.join("nothing.pem");
-    let files = Files {
-        cert: missing.clone(),
-        ..good.clone()
-    };
+    let files = Files { cert: missing.clone(), ..good.clone() };
     assert!(refusal(files, ClientAuth::Anyone, &missing).starts_with("cannot be read: No such file"));
 
     let empty = authority.dir.join("empty.pem");
     std::fs::write(&empty, "nothing to see\n").expect("written");
-    let files = Files {
-        cert: empty.clone(),
-        ..good.clone()
-    };
-    assert_eq!(
-        refusal(files, ClientAuth::Anyone, &empty),
-        "holds no certificate in PEM"
-    );
-    let files = Files {
-        key: empty.clone(),
-        ..good.clone()
-    };
+    let files = Files { cert: empty.clone(), ..good.clone() };
+    assert_eq!(refusal(files, ClientAuth::Anyone, &empty), "holds no certificate in PEM");
+    let files = Files { key: empty.clone(), ..good.clone() };
     assert!(refusal(files, ClientAuth::Anyone, &empty).starts_with("holds no private key in PEM"));
-    let files = Files {
-        ca: Some(empty.clone()),
-        ..good.clone()
-    };
-    assert_eq!(
-        refusal(files, ClientAuth::Verified, &empty),
-        "holds no certificate in PEM"
-    );
+    let files = Files { ca: Some(empty.clone()), ..good.clone() };
+    assert_eq!(refusal(files, ClientAuth::Verified, &empty), "holds no certificate in PEM");
 
-    let files = Files {
-        key: other.key.clone(),
-        ..good.clone()
-    };
+    let files = Files { key: other.key.clone(), ..good.clone() };
     assert!(refusal(files, ClientAuth::Anyone, &other.key).starts_with("is not the key of the certificate in "));
 
-    let files = Files {
-        ca: None,
-        ..good.clone()
-    };
+    let files = Files { ca: None, ..good.clone() };
     assert!(refusal(files, ClientAuth::Verified, &good.cert).contains("without the authorities"));
 
     let huge = authority.dir.join("huge.pem");
     std::fs::write(&huge, vec![b'\n'; FILE_LEN_MAX as usize + 1]).expect("written");
-    let files = Files {
-        cert: huge.clone(),
-        ..good
-    };
+    let files = Files { cert: huge.clone(), ..good };
     assert!(refusal(files, ClientAuth::Anyone, &huge).starts_with("is longer than"));
 }
 

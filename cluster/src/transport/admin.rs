@@ -69,18 +69,11 @@ pub struct AdminError {
 impl AdminError {
     /// A refusal.
     pub fn new(status: impl Into<u32>, text: impl Into<String>) -> Self {
-        Self {
-            status: status.into(),
-            text: text.into(),
-            is_broken: false,
-        }
+        Self { status: status.into(), text: text.into(), is_broken: false }
     }
 
     fn broken(cause: &str) -> Self {
-        Self {
-            is_broken: true,
-            ..Self::new(EX_UNAVAILABLE, format!("the node's answer broke: {cause}"))
-        }
+        Self { is_broken: true, ..Self::new(EX_UNAVAILABLE, format!("the node's answer broke: {cause}")) }
     }
 }
 
@@ -163,17 +156,12 @@ pub(super) async fn serve(
     mut requests: Streaming<wire::AdminRequest>,
     responses: mpsc::Sender<Result<wire::AdminResponse, Status>>,
 ) {
-    if handshake::accept(&shared, Purpose::Admin, &meter, &mut requests, &responses)
-        .await
-        .is_none()
-    {
+    if handshake::accept(&shared, Purpose::Admin, &meter, &mut requests, &responses).await.is_none() {
         return;
     }
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let call = match tokio::time::timeout(limit, requests.message()).await {
-        Ok(Ok(Some(wire::AdminRequest {
-            kind: Some(admin_request::Kind::Call(call)),
-        }))) => call,
+        Ok(Ok(Some(wire::AdminRequest { kind: Some(admin_request::Kind::Call(call)) }))) => call,
         _ => {
             let _gone = responses.send(Err(Status::invalid_argument("no call came"))).await;
             return;
@@ -196,12 +184,7 @@ pub(super) async fn serve(
         Some(AdminError { status, text, .. }) => admin_response::Kind::Error(wire::AdminError { status, text }),
         None => admin_response::Kind::Done(true),
     };
-    if responses
-        .send(Ok(wire::AdminResponse { kind: Some(last) }))
-        .await
-        .is_ok()
-        && permit.is_ok()
-    {
+    if responses.send(Ok(wire::AdminResponse { kind: Some(last) })).await.is_ok() && permit.is_ok() {
         // The tool closes the stream once it has read the whole answer.
         let _late = tokio::time::timeout(HANG_UP, responses.closed()).await;
     }
@@ -228,14 +211,7 @@ async fn answer(
 ) -> Option<AdminError> {
     let (rows_tx, mut rows_rx) = mpsc::channel(ROWS_MAX);
     let (end_tx, end_rx) = oneshot::channel();
-    shared.admin().call(
-        call,
-        AdminAnswer {
-            rows: rows_tx,
-            pieces,
-            end: end_tx,
-        },
-    );
+    shared.admin().call(call, AdminAnswer { rows: rows_tx, pieces, end: end_tx });
     loop {
         let row = tokio::select! {
             row = rows_rx.recv() => row,
@@ -297,9 +273,7 @@ impl AdminRows {
         }
         let mut data = Vec::new();
         let mut response = self.responses.message().await;
-        while let Ok(Some(wire::AdminResponse {
-            kind: Some(admin_response::Kind::Data(piece)),
-        })) = &response
+        while let Ok(Some(wire::AdminResponse { kind: Some(admin_response::Kind::Data(piece)) })) = &response
             && data.len() <= PAYLOAD_LEN_MAX
         {
             data.extend_from_slice(&piece.bytes);
@@ -309,15 +283,13 @@ impl AdminRows {
             response = self.responses.message().await;
         }
         let error = match response {
-            Ok(Some(wire::AdminResponse {
-                kind: Some(admin_response::Kind::Row(row)),
-            })) => return Some(Ok(AdminItem::Row(row))),
-            Ok(Some(wire::AdminResponse {
-                kind: Some(admin_response::Kind::Done(_)),
-            })) => None,
-            Ok(Some(wire::AdminResponse {
-                kind: Some(admin_response::Kind::Error(error)),
-            })) => Some(AdminError::new(error.status, error.text)),
+            Ok(Some(wire::AdminResponse { kind: Some(admin_response::Kind::Row(row)) })) => {
+                return Some(Ok(AdminItem::Row(row)));
+            }
+            Ok(Some(wire::AdminResponse { kind: Some(admin_response::Kind::Done(_)) })) => None,
+            Ok(Some(wire::AdminResponse { kind: Some(admin_response::Kind::Error(error)) })) => {
+                Some(AdminError::new(error.status, error.text))
+            }
             Ok(_) => Some(AdminError::broken("it ended early")),
             Err(status) => Some(AdminError::broken(status.message())),
         };
@@ -356,20 +328,12 @@ pub async fn admin_call(
         let mut client = client(channel.map_err(Failure::from)?);
         let caller = Caller::tool(cluster, secret);
         let (requests_tx, requests_rx) = mpsc::channel(2);
-        let _room = requests_tx
-            .send(handshake::first_message::<wire::AdminRequest>(&caller))
-            .await;
+        let _room = requests_tx.send(handshake::first_message::<wire::AdminRequest>(&caller)).await;
         let mut responses = client.admin(ReceiverStream::new(requests_rx)).await?.into_inner();
         handshake::call(caller, &requests_tx, &mut responses, |_| Ok(())).await?;
-        let call = wire::AdminRequest {
-            kind: Some(admin_request::Kind::Call(call)),
-        };
+        let call = wire::AdminRequest { kind: Some(admin_request::Kind::Call(call)) };
         let _gone = requests_tx.send(call).await;
-        Ok::<_, HandshakeError>(AdminRows {
-            responses,
-            requests: requests_tx,
-            ended: false,
-        })
+        Ok::<_, HandshakeError>(AdminRows { responses, requests: requests_tx, ended: false })
     };
     match tokio::time::timeout(HANDSHAKE, opening).await {
         Ok(Ok(rows)) => Ok(rows),
@@ -379,13 +343,9 @@ pub async fn admin_call(
         Ok(Err(HandshakeError::Failed(failure))) if failure.is_refusal() => {
             Err(AdminError::new(EX_NOPERM, failure.text))
         }
-        Ok(Err(HandshakeError::Failed(failure))) => Err(AdminError::new(
-            EX_UNAVAILABLE,
-            format!("cannot reach a node at {address}: {}", failure.text),
-        )),
-        Err(_elapsed) => Err(AdminError::new(
-            EX_UNAVAILABLE,
-            format!("the node at {address} does not answer"),
-        )),
+        Ok(Err(HandshakeError::Failed(failure))) => {
+            Err(AdminError::new(EX_UNAVAILABLE, format!("cannot reach a node at {address}: {}", failure.text)))
+        }
+        Err(_elapsed) => Err(AdminError::new(EX_UNAVAILABLE, format!("the node at {address} does not answer"))),
     }
 }

@@ -119,11 +119,7 @@ pub(super) struct IncomingStream {
 
 impl IncomingStream {
     pub(super) fn new(incarnation: u64, meter: Arc<Meter>) -> Self {
-        Self {
-            incarnation,
-            meter,
-            superseded: Arc::new(Notify::new()),
-        }
+        Self { incarnation, meter, superseded: Arc::new(Notify::new()) }
     }
 
     pub(super) async fn superseded(&self) {
@@ -167,9 +163,7 @@ impl PeerLink {
     }
 
     pub(super) fn is_current_incoming(&self, incoming_stream: &IncomingStream) -> bool {
-        locked(&self.incoming_stream)
-            .as_ref()
-            .is_some_and(|current| current.is(incoming_stream))
+        locked(&self.incoming_stream).as_ref().is_some_and(|current| current.is(incoming_stream))
     }
 
     /// Removes the stream, unless a newer one has superseded it. Returns whether it was removed.
@@ -203,10 +197,7 @@ impl GrpcTransport {
             listener.set_nonblocking(true)?;
             Ok((listener.local_addr()?, listener))
         });
-        let (address, listener) = bound.map_err(|source| Error::Listen {
-            address: listen,
-            source,
-        })?;
+        let (address, listener) = bound.map_err(|source| Error::Listen { address: listen, source })?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -233,9 +224,7 @@ impl GrpcTransport {
             recent_refusals: Mutex::default(),
             snapshots_out: Semaphore::new(options.snapshots_max),
             snapshots_waiting: AtomicUsize::new(0),
-            snapshots_in: Arc::new(Semaphore::new(
-                options.snapshots_max * links.len().max(SNAPSHOT_PEERS_MIN),
-            )),
+            snapshots_in: Arc::new(Semaphore::new(options.snapshots_max * links.len().max(SNAPSHOT_PEERS_MIN))),
             admin_calls: Arc::new(Semaphore::new(options.admin_calls_max)),
             links: ArcSwap::from_pointee(links),
             forgotten: ArcSwap::default(),
@@ -255,13 +244,7 @@ impl GrpcTransport {
                 runtime.shutdown_timeout(SHUTDOWN);
             })
             .map_err(Error::Thread)?;
-        Ok(Bound {
-            transport: Arc::new(Self { shared }),
-            address,
-            open: open_tx,
-            stop: stop_tx,
-            thread,
-        })
+        Ok(Bound { transport: Arc::new(Self { shared }), address, open: open_tx, stop: stop_tx, thread })
     }
 
     /// The traffic counters of each peer link.
@@ -289,9 +272,8 @@ impl GrpcTransport {
     pub fn refusals(&self) -> Vec<String> {
         let now_ms = self.shared.clock.now_ms();
         let recent_refusals = locked(&self.shared.recent_refusals);
-        let recent = recent_refusals
-            .iter()
-            .filter(|(_, at_ms)| now_ms.saturating_sub(**at_ms) < REFUSAL_LOG_INTERVAL_MS);
+        let recent =
+            recent_refusals.iter().filter(|(_, at_ms)| now_ms.saturating_sub(**at_ms) < REFUSAL_LOG_INTERVAL_MS);
         recent.map(|(text, _)| text.clone()).collect()
     }
 }
@@ -336,12 +318,7 @@ impl Bound {
         assert!(is_first, "a transport is opened once, because that consumes it");
         // Cannot fail: the thread waits for this signal as long as `self` exists.
         let _sent = self.open.send(());
-        Handle {
-            transport: self.transport,
-            address: self.address,
-            stop: Some(self.stop),
-            thread: Some(self.thread),
-        }
+        Handle { transport: self.transport, address: self.address, stop: Some(self.stop), thread: Some(self.thread) }
     }
 }
 
@@ -470,10 +447,7 @@ impl Shared {
     pub(super) fn log_refusal(&self, text: String) {
         let now_ms = self.clock.now_ms();
         let mut recent_refusals = locked(&self.recent_refusals);
-        if recent_refusals
-            .get(&text)
-            .is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_LOG_INTERVAL_MS)
-        {
+        if recent_refusals.get(&text).is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_LOG_INTERVAL_MS) {
             return;
         }
         if recent_refusals.len() >= RECENT_REFUSALS_MAX {
@@ -546,22 +520,14 @@ impl Failure {
 impl From<tonic::transport::Error> for Failure {
     fn from(error: tonic::transport::Error) -> Self {
         let (io, root) = root(&error);
-        Self {
-            text: root,
-            code: None,
-            io,
-        }
+        Self { text: root, code: None, io }
     }
 }
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
         let io = status.source().and_then(|source| root(source).0);
-        Self {
-            text: status.message().to_owned(),
-            code: Some(status.code()),
-            io,
-        }
+        Self { text: status.message().to_owned(), code: Some(status.code()), io }
     }
 }
 
@@ -587,9 +553,7 @@ pub(super) fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Erro
 }
 
 pub(super) fn client(channel: tonic::transport::Channel) -> TransportClient<tonic::transport::Channel> {
-    TransportClient::new(channel)
-        .max_decoding_message_size(MESSAGE_LEN_MAX)
-        .max_encoding_message_size(MESSAGE_LEN_MAX)
+    TransportClient::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX).max_encoding_message_size(MESSAGE_LEN_MAX)
 }
 
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -633,17 +597,10 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
         tokio::spawn(peer_link::keep(Arc::clone(&shared), Arc::clone(link)));
     }
     tokio::spawn(watch(Arc::clone(&shared)));
-    let incoming = accept(
-        listener,
-        shared.clock,
-        shared.options.handshake_ms,
-        shared.options.tls.clone(),
-    );
-    let service = TransportServer::new(GrpcService {
-        shared: Arc::clone(&shared),
-    })
-    .max_decoding_message_size(MESSAGE_LEN_MAX)
-    .max_encoding_message_size(MESSAGE_LEN_MAX);
+    let incoming = accept(listener, shared.clock, shared.options.handshake_ms, shared.options.tls.clone());
+    let service = TransportServer::new(GrpcService { shared: Arc::clone(&shared) })
+        .max_decoding_message_size(MESSAGE_LEN_MAX)
+        .max_encoding_message_size(MESSAGE_LEN_MAX);
     let unreachable_after = Duration::from_millis(shared.options.unreachable_after_ms.max(1));
     let server = Server::builder()
         .initial_stream_window_size(STREAM_WINDOW)
@@ -679,15 +636,9 @@ async fn watch(shared: Arc<Shared>) {
     loop {
         ticks.tick().await;
         for (node, link) in &*shared.links.load_full() {
-            let heard = locked(&link.incoming_stream)
-                .as_ref()
-                .map(|at| (at.incarnation, at.meter.heard_ms()));
+            let heard = locked(&link.incoming_stream).as_ref().map(|at| (at.incarnation, at.meter.heard_ms()));
             if let Some((incarnation, at_ms)) = heard {
-                shared.step(Event::Heard {
-                    node: *node,
-                    incarnation,
-                    at_ms,
-                });
+                shared.step(Event::Heard { node: *node, incarnation, at_ms });
             }
         }
         shared.step(Event::Tick);
@@ -711,12 +662,7 @@ impl Service for GrpcService {
     ) -> Result<Response<Self::PeerLinkStream>, Status> {
         let (tx, rx) = mpsc::channel(2);
         let meter = meter(&request)?;
-        tokio::spawn(peer_link::serve(
-            Arc::clone(&self.shared),
-            meter,
-            request.into_inner(),
-            tx,
-        ));
+        tokio::spawn(peer_link::serve(Arc::clone(&self.shared), meter, request.into_inner(), tx));
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 
@@ -726,12 +672,7 @@ impl Service for GrpcService {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let (tx, rx) = mpsc::channel(2);
         let meter = meter(&request)?;
-        tokio::spawn(snapshot::serve(
-            Arc::clone(&self.shared),
-            meter,
-            request.into_inner(),
-            tx,
-        ));
+        tokio::spawn(snapshot::serve(Arc::clone(&self.shared), meter, request.into_inner(), tx));
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 
@@ -741,19 +682,12 @@ impl Service for GrpcService {
     ) -> Result<Response<Self::AdminStream>, Status> {
         let (tx, rx) = mpsc::channel(2);
         let meter = meter(&request)?;
-        tokio::spawn(super::admin::serve(
-            Arc::clone(&self.shared),
-            meter,
-            request.into_inner(),
-            tx,
-        ));
+        tokio::spawn(super::admin::serve(Arc::clone(&self.shared), meter, request.into_inner(), tx));
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 }
 
 fn meter<T>(request: &Request<T>) -> Result<Arc<Meter>, Status> {
     let meter = request.extensions().get::<Arc<Meter>>();
-    meter
-        .cloned()
-        .ok_or_else(|| Status::internal("a connection without its meter"))
+    meter.cloned().ok_or_else(|| Status::internal("a connection without its meter"))
 }

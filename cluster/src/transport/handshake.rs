@@ -181,13 +181,7 @@ impl Caller {
             challenge: challenge(),
             ..Hello::default()
         };
-        Self {
-            secret,
-            purpose: Purpose::Admin,
-            ours: Signed::new(hello),
-            called: None,
-            versions: None,
-        }
+        Self { secret, purpose: Purpose::Admin, ours: Signed::new(hello), called: None, versions: None }
     }
 
     /// The encoded hello, which is the first message to send.
@@ -214,14 +208,7 @@ impl ProvenCaller {
     /// Verifies the callee's proof.
     pub(super) fn proof(self, proof: &[u8]) -> Result<Authenticated, Refusal> {
         let Self { caller, theirs } = self;
-        if !verify(
-            &caller.secret,
-            Role::Callee,
-            caller.purpose,
-            &caller.ours,
-            &theirs,
-            proof,
-        ) {
+        if !verify(&caller.secret, Role::Callee, caller.purpose, &caller.ours, &theirs, proof) {
             return Err(Refusal::Secret(theirs.hello.name));
         }
         if let Some(versions) = &caller.versions {
@@ -307,14 +294,7 @@ impl Callee {
     /// Verifies the caller's proof. Does not check whether a newer incarnation of the caller has appeared since its
     /// hello; the code that uses the stream must do that.
     pub(super) fn proof(self, proof: &[u8]) -> Result<HandshakeDecision, Refusal> {
-        let Self {
-            secret,
-            purpose,
-            refused,
-            versions,
-            ours,
-            theirs,
-        } = self;
+        let Self { secret, purpose, refused, versions, ours, theirs } = self;
         if !verify(&secret, Role::Caller, purpose, &theirs, &ours, proof) {
             return Err(Refusal::Secret(theirs.hello.name));
         }
@@ -397,26 +377,16 @@ fn proven(hello: Hello) -> Authenticated {
 fn check(theirs: &Hello, cluster: &str) -> Result<(), Refusal> {
     let texts = [&theirs.name, &theirs.cluster, &theirs.cluster_id, &theirs.address];
     if texts.iter().any(|text| text.len() > NAME_LEN_MAX) {
-        return Err(Refusal::Malformed(
-            theirs.name.chars().take(32).collect(),
-            "a name is too long",
-        ));
+        return Err(Refusal::Malformed(theirs.name.chars().take(32).collect(), "a name is too long"));
     }
     if theirs.protocol != PROTOCOL {
         return Err(Refusal::Protocol(theirs.name.clone(), theirs.protocol));
     }
     if theirs.cluster != cluster {
-        return Err(Refusal::Cluster(
-            theirs.name.clone(),
-            theirs.cluster.clone(),
-            cluster.to_owned(),
-        ));
+        return Err(Refusal::Cluster(theirs.name.clone(), theirs.cluster.clone(), cluster.to_owned()));
     }
     if theirs.challenge.len() != CHALLENGE_LEN {
-        return Err(Refusal::Malformed(
-            theirs.name.clone(),
-            "a challenge of the wrong length",
-        ));
+        return Err(Refusal::Malformed(theirs.name.clone(), "a challenge of the wrong length"));
     }
     Ok(())
 }

@@ -125,17 +125,8 @@ pub(super) fn accept(
                 closed_by_peer: AtomicBool::new(false),
             });
             let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(handshake_ms)));
-            let unproven_yet = Some(Unauthenticated {
-                deadline,
-                read: 0,
-                eviction,
-                _ticket: ticket,
-            });
-            let metered = Metered {
-                stream,
-                meter: Arc::clone(&meter),
-                unproven: unproven_yet,
-            };
+            let unproven_yet = Some(Unauthenticated { deadline, read: 0, eviction, _ticket: ticket });
+            let metered = Metered { stream, meter: Arc::clone(&meter), unproven: unproven_yet };
             let stream = Secured::new(metered, tls.as_ref());
             return Some((Ok(Accepted { stream, meter }), (listener, unproven, tls)));
         }

@@ -119,11 +119,7 @@ mod tests {
     }
 
     fn met(cluster_id: &str, recovery_epoch: Option<u64>) -> Introduction {
-        Introduction {
-            cluster_id: cluster_id.to_owned(),
-            recovery_epoch,
-            ..Introduction::default()
-        }
+        Introduction { cluster_id: cluster_id.to_owned(), recovery_epoch, ..Introduction::default() }
     }
 
     #[test]
@@ -149,10 +145,7 @@ mod tests {
     fn only_an_up_to_date_view_denies_membership() {
         let own = view("id", 0);
         assert_eq!((own.lists(1), own.lists(3)), (Some(true), None));
-        let current = MembershipView {
-            is_up_to_date: true,
-            ..own
-        };
+        let current = MembershipView { is_up_to_date: true, ..own };
         assert_eq!((current.lists(1), current.lists(3)), (Some(true), Some(false)));
         assert_eq!(MembershipView::default().lists(1), None);
     }

@@ -52,17 +52,12 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
             Err(HandshakeError::Stopped(incarnation)) => shared.step(Event::Ended { node, incarnation }),
             Err(HandshakeError::Failed(failure)) if failure.is_refusal() => {
                 let (name, text) = (&link.peer.name, failure.text);
-                shared.log_refusal(format!(
-                    "node {:?} was refused by {name:?}: {text}",
-                    shared.identity.name
-                ));
+                shared.log_refusal(format!("node {:?} was refused by {name:?}: {text}", shared.identity.name));
             }
             Err(HandshakeError::Failed(failure)) if failure.is_tls_error() => {
                 let (name, text) = (&link.peer.name, failure.text);
-                shared.log_refusal(format!(
-                    "node {:?} has no TLS connection to {name:?}: {text}",
-                    shared.identity.name
-                ));
+                shared
+                    .log_refusal(format!("node {:?} has no TLS connection to {name:?}: {text}", shared.identity.name));
             }
             Err(HandshakeError::Failed(failure)) => {
                 tracing::debug!(peer = %link.peer.name, reason = %failure.text, "no peer link");
@@ -71,11 +66,7 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
                 }
             }
         }
-        let pause = backoff.next(
-            shared.options.backoff_min_ms,
-            shared.options.backoff_max_ms,
-            rand::random(),
-        );
+        let pause = backoff.next(shared.options.backoff_min_ms, shared.options.backoff_max_ms, rand::random());
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = link.reconnect_now.notified() => {}
@@ -96,9 +87,7 @@ async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, Hand
         let caller = Caller::node(&shared.identity, Purpose::PeerLink, &link.peer.name, link.peer.node);
         let (opening_tx, opening_rx) = mpsc::channel(2);
         let (token_tx, token_rx) = oneshot::channel();
-        let _room = opening_tx
-            .send(handshake::first_message::<wire::PeerLinkRequest>(&caller))
-            .await;
+        let _room = opening_tx.send(handshake::first_message::<wire::PeerLinkRequest>(&caller)).await;
         let requests = outgoing(Arc::clone(shared), Arc::clone(link), opening_rx, token_rx);
         let mut responses = client.peer_link(requests).await?.into_inner();
         let admit = |proven: &Authenticated| {
@@ -110,32 +99,20 @@ async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, Hand
             stale.map_err(|stale| Refusal::Stale(proven.name.clone(), stale))
         };
         let proven = handshake::call(caller, &opening_tx, &mut responses, admit).await?;
-        Ok(Opened {
-            proven,
-            responses,
-            token_tx,
-        })
+        Ok(Opened { proven, responses, token_tx })
     };
     match tokio::time::timeout(limit, opening).await {
         Ok(opened) => opened,
         Err(_elapsed) => {
             let text = "the handshake took too long".to_owned();
-            Err(HandshakeError::Failed(Failure {
-                text,
-                code: None,
-                io: None,
-            }))
+            Err(HandshakeError::Failed(Failure { text, code: None, io: None }))
         }
     }
 }
 
 /// Opens the send queue for the stream, and waits until the stream breaks.
 async fn hold(shared: &Arc<Shared>, link: &PeerLink, opened: Opened) {
-    let Opened {
-        proven,
-        mut responses,
-        token_tx,
-    } = opened;
+    let Opened { proven, mut responses, token_tx } = opened;
     let (node, incarnation) = (proven.node, proven.incarnation);
     shared.step(Event::Opened { node, incarnation });
     let token = link.queue.open();
@@ -153,11 +130,7 @@ async fn hold(shared: &Arc<Shared>, link: &PeerLink, opened: Opened) {
             }
         },
     };
-    shared.step(Event::Closed {
-        node,
-        incarnation,
-        by_peer: closed_by_peer,
-    });
+    shared.step(Event::Closed { node, incarnation, by_peer: closed_by_peer });
     if link.queue.end(&token) {
         shared.inbox().peer_link_reset(node);
     }
@@ -178,13 +151,7 @@ fn outgoing(
     opening_rx: mpsc::Receiver<wire::PeerLinkRequest>,
     token_rx: oneshot::Receiver<StreamToken>,
 ) -> impl Stream<Item = wire::PeerLinkRequest> {
-    let outgoing = OutgoingStream {
-        shared,
-        link,
-        opening_rx,
-        token_rx: Some(token_rx),
-        token: StreamToken::default(),
-    };
+    let outgoing = OutgoingStream { shared, link, opening_rx, token_rx: Some(token_rx), token: StreamToken::default() };
     futures_util::stream::unfold(outgoing, |mut outgoing| async move {
         if outgoing.token_rx.is_some()
             && let Some(opening) = outgoing.opening_rx.recv().await
@@ -249,9 +216,7 @@ pub(super) async fn serve(
             request = requests.message() => request,
         };
         match request {
-            Ok(Some(wire::PeerLinkRequest {
-                kind: Some(peer_link_request::Kind::Envelopes(batch)),
-            })) => {
+            Ok(Some(wire::PeerLinkRequest { kind: Some(peer_link_request::Kind::Envelopes(batch)) })) => {
                 if let Err(reason) = deliver(&shared, &link, &incoming_stream, &mut reassembler, batch) {
                     break reason;
                 }
@@ -262,11 +227,7 @@ pub(super) async fn serve(
     };
     tracing::info!(peer = %link.peer.name, reason, "a peer's stream ended");
     let by_peer = meter.closed_by_peer();
-    shared.step(Event::Closed {
-        node,
-        incarnation,
-        by_peer,
-    });
+    shared.step(Event::Closed { node, incarnation, by_peer });
     if link.remove_incoming(&incoming_stream) {
         shared.inbox().peer_link_reset(node);
     }
@@ -286,9 +247,7 @@ fn deliver(
         return Err("a newer stream took its place");
     }
     for piece in batch.envelopes {
-        let Some(envelope) = reassembler
-            .join(piece)
-            .map_err(|_| "a long payload arrived in inconsistent fragments")?
+        let Some(envelope) = reassembler.join(piece).map_err(|_| "a long payload arrived in inconsistent fragments")?
         else {
             continue;
         };

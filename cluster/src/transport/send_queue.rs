@@ -141,11 +141,7 @@ pub(super) struct Batch {
 
 impl Queue {
     pub(super) fn new(bytes_max: usize, len_max: usize) -> Self {
-        Self {
-            bytes_max,
-            len_max,
-            state: Mutex::default(),
-        }
+        Self { bytes_max, len_max, state: Mutex::default() }
     }
 
     /// Queues the envelope, or returns it in the error. An empty queue also accepts one that exceeds its size limit.
@@ -197,10 +193,7 @@ impl Queue {
     /// queue. Drops all queued envelopes, because they must not be sent after earlier ones were lost.
     pub(super) fn reset(&self) {
         let mut state = self.lock();
-        let next = StreamToken {
-            number: state.token.number + 1,
-            ..StreamToken::default()
-        };
+        let next = StreamToken { number: state.token.number + 1, ..StreamToken::default() };
         let token = std::mem::replace(&mut state.token, next);
         state.open = false;
         state.express.clear();
@@ -300,12 +293,7 @@ impl State {
         let mut envelopes = Vec::with_capacity(self.len().min(BATCH_COUNT_MAX));
         for Envelope { port, to, payload } in self.express.drain(..) {
             self.counters.count_sent(payload.len());
-            envelopes.push(wire::Envelope {
-                port: port.0,
-                to,
-                payload,
-                rest: 0,
-            });
+            envelopes.push(wire::Envelope { port: port.0, to, payload, rest: 0 });
         }
         let (raft_bytes, other_bytes) = std::mem::take(&mut self.express_bytes);
         self.bytes -= raft_bytes + other_bytes;
@@ -324,12 +312,7 @@ impl State {
             if rest == 0 {
                 self.pop_bulk();
             }
-            envelopes.push(wire::Envelope {
-                port: port.0,
-                to,
-                payload: piece,
-                rest: rest as u64,
-            });
+            envelopes.push(wire::Envelope { port: port.0, to, payload: piece, rest: rest as u64 });
         }
         envelopes
     }
@@ -397,30 +380,16 @@ impl Reassembler {
     /// The envelope's payload is always a copy. A slice would keep the whole receive buffer allocated for as long as a log
     /// entry is cached, and the stream would need a new buffer for the next batch, which costs more than the copy.
     pub(super) fn join(&mut self, piece: wire::Envelope) -> Result<Option<Envelope>, InvalidFragment> {
-        let wire::Envelope {
-            port,
-            to,
-            payload,
-            rest,
-        } = piece;
+        let wire::Envelope { port, to, payload, rest } = piece;
         // Express envelopes of other flows can arrive between two fragments.
         let flow = Flow::of(Port(port), to);
         let is_other_flow = |partial: &PartialEnvelope| Flow::of(Port(partial.port), partial.to) != flow;
         if rest == 0 && self.partial.as_ref().is_none_or(is_other_flow) {
-            return Ok(Some(Envelope {
-                port: Port(port),
-                to,
-                payload: Bytes::copy_from_slice(&payload),
-            }));
+            return Ok(Some(Envelope { port: Port(port), to, payload: Bytes::copy_from_slice(&payload) }));
         }
         let Some(partial) = &mut self.partial else {
             let total = total_len(payload.len(), rest).ok_or(InvalidFragment)?;
-            let mut partial = PartialEnvelope {
-                port,
-                to,
-                payload: Vec::with_capacity(total),
-                rest,
-            };
+            let mut partial = PartialEnvelope { port, to, payload: Vec::with_capacity(total), rest };
             partial.payload.extend_from_slice(&payload);
             self.partial = Some(partial);
             return Ok(None);
@@ -435,25 +404,15 @@ impl Reassembler {
         if rest > 0 {
             return Ok(None);
         }
-        let payload = self
-            .partial
-            .take()
-            .map_or_else(Bytes::new, |partial| Bytes::from(partial.payload));
-        Ok(Some(Envelope {
-            port: Port(port),
-            to,
-            payload,
-        }))
+        let payload = self.partial.take().map_or_else(Bytes::new, |partial| Bytes::from(partial.payload));
+        Ok(Some(Envelope { port: Port(port), to, payload }))
     }
 }
 
 /// The total length of a payload whose first fragment has `len` bytes. `None` if that fragment is empty or the total
 /// exceeds [`PAYLOAD_LEN_MAX`].
 pub(super) fn total_len(len: usize, rest: u64) -> Option<usize> {
-    usize::try_from(rest)
-        .ok()?
-        .checked_add(len)
-        .filter(|total| *total <= PAYLOAD_LEN_MAX && len > 0)
+    usize::try_from(rest).ok()?.checked_add(len).filter(|total| *total <= PAYLOAD_LEN_MAX && len > 0)
 }
 
 #[cfg(test)]

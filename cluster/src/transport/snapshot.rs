@@ -49,12 +49,7 @@ impl Drop for Done {
 
 /// Spawns a task that waits for a transfer permit and then sends the snapshot.
 pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot) {
-    let OutgoingSnapshot {
-        group,
-        message,
-        chunks,
-        done,
-    } = snapshot;
+    let OutgoingSnapshot { group, message, chunks, done } = snapshot;
     let done = Done(Some(done));
     if shared.peer_link(to).is_none() {
         return done.report(Err(SnapshotError::NoPeer));
@@ -92,9 +87,7 @@ async fn transfer(
     let opening = async {
         let mut client = shared.connect(&link.peer.address).await?;
         let caller = Caller::node(&shared.identity, Purpose::Snapshot, &link.peer.name, link.peer.node);
-        let _room = requests_tx
-            .send(handshake::first_message::<wire::SnapshotRequest>(&caller))
-            .await;
+        let _room = requests_tx.send(handshake::first_message::<wire::SnapshotRequest>(&caller)).await;
         let mut responses = client.snapshot(ReceiverStream::new(requests_rx)).await?.into_inner();
         let admit = |proven: &Authenticated| shared.check_forgotten(proven);
         handshake::call(caller, &requests_tx, &mut responses, admit).await?;
@@ -103,10 +96,7 @@ async fn transfer(
     let mut responses = match tokio::time::timeout(limit, opening).await {
         Ok(Ok(responses)) => responses,
         Ok(Err(HandshakeError::Refused(refusal))) => {
-            return Err(SnapshotError::Refused(
-                name,
-                format!("it was refused itself: {refusal}"),
-            ));
+            return Err(SnapshotError::Refused(name, format!("it was refused itself: {refusal}")));
         }
         Ok(Err(HandshakeError::Forgotten(reason))) => return Err(SnapshotError::Refused(name, reason)),
         Ok(Err(HandshakeError::Stopped(_))) => return Err(SnapshotError::Refused(name, "it is stopped".to_owned())),
@@ -161,14 +151,10 @@ fn feed(
 ) -> Result<(), SnapshotError> {
     let push = |kind| {
         moved.fetch_add(1, Ordering::Relaxed);
-        requests
-            .blocking_send(wire::SnapshotRequest { kind: Some(kind) })
-            .is_ok()
+        requests.blocking_send(wire::SnapshotRequest { kind: Some(kind) }).is_ok()
     };
     if header.message.len() > FRAGMENT_LEN {
-        return Err(SnapshotError::Source(
-            "the message that announces it is too long".into(),
-        ));
+        return Err(SnapshotError::Source("the message that announces it is too long".into()));
     }
     if !push(snapshot_request::Kind::Header(header)) {
         return Ok(());
@@ -192,10 +178,7 @@ fn feed(
         let mut encoded = Bytes::from(part.encode_to_vec());
         while !encoded.is_empty() {
             let data = encoded.split_to(encoded.len().min(FRAGMENT_LEN));
-            let fragment = wire::Fragment {
-                data,
-                rest: encoded.len() as u64,
-            };
+            let fragment = wire::Fragment { data, rest: encoded.len() as u64 };
             if !push(snapshot_request::Kind::Fragment(fragment)) {
                 return Ok(());
             }
@@ -222,9 +205,7 @@ pub(super) async fn serve(
     if let Err(status) = &installed {
         tracing::info!(peer = %proven.name, reason = status.message(), "a snapshot was not installed");
     }
-    let response = installed.map(|()| wire::SnapshotResponse {
-        kind: Some(snapshot_response::Kind::Installed(true)),
-    });
+    let response = installed.map(|()| wire::SnapshotResponse { kind: Some(snapshot_response::Kind::Installed(true)) });
     // Fails only if the peer has disconnected.
     let _gone = responses.send(response).await;
 }
@@ -244,19 +225,14 @@ async fn receive(
     let Some(snapshot_request::Kind::Header(header)) = next(requests, stall).await? else {
         return Err(Status::invalid_argument("a snapshot begins with its header"));
     };
-    let offer = SnapshotOffer {
-        group: header.group,
-        message: header.message,
-    };
+    let offer = SnapshotOffer { group: header.group, message: header.message };
     let inbox = Arc::clone(shared.inbox());
     let (steps_tx, steps_rx) = mpsc::channel(2);
     let sink = tokio::task::spawn_blocking(move || drain(inbox.as_ref(), from, offer, steps_rx));
     let passed = pass(requests, &steps_tx, stall).await;
     // Close the channel to the sink's thread. If `End` was not sent, that thread drops the sink unfinished.
     drop(steps_tx);
-    let sunk = sink
-        .await
-        .map_err(|_| Status::failed_precondition("its sink panicked"))?;
+    let sunk = sink.await.map_err(|_| Status::failed_precondition("its sink panicked"))?;
     match (sunk, passed) {
         (Ok(true), _) => Ok(()),
         (Err(error), _) => Err(Status::failed_precondition(error.to_string())),

@@ -42,9 +42,7 @@ async fn connect(credentials: Credentials, uri: Uri) -> io::Result<TokioIo<clien
     let host = uri.host().ok_or_else(|| invalid("an address without a host"))?;
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let port = uri.port_u16().ok_or_else(|| invalid("an address without a port"))?;
-    let config = credentials
-        .client()
-        .ok_or_else(|| invalid("no authorities to verify the node with"))?;
+    let config = credentials.client().ok_or_else(|| invalid("no authorities to verify the node with"))?;
     let stream = TcpStream::connect((host.as_str(), port)).await?;
     stream.set_nodelay(true)?;
     let name = ServerName::try_from(host).map_err(|_| invalid("a host that no certificate can name"))?;

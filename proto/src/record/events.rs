@@ -135,10 +135,6 @@ impl Events {
                 payload,
             });
         }
-        if rest.is_empty() {
-            Ok(events)
-        } else {
-            Err(Error::Invalid("end of events"))
-        }
+        if rest.is_empty() { Ok(events) } else { Err(Error::Invalid("end of events")) }
     }
 }

@@ -18,14 +18,7 @@ pub fn peek(bytes: &[u8]) -> (SessionId, u32) {
     }();
     let mut count = bytes.get(32..36).unwrap_or_default();
     let publishes = matches!(bytes.get(BATCH_HEADER_LEN), Some(&(KIND_PUBLISH | KIND_RESTORE)));
-    (
-        session.unwrap_or_default(),
-        if publishes {
-            take_u32(&mut count, "command count").unwrap_or(0)
-        } else {
-            0
-        },
-    )
+    (session.unwrap_or_default(), if publishes { take_u32(&mut count, "command count").unwrap_or(0) } else { 0 })
 }
 
 /// Whether the first batch in `bytes` has a command that takes, removes or counts ready messages. The end of a

@@ -2,21 +2,13 @@ use proptest::prelude::*;
 
 use super::*;
 
-const SESSION: SessionId = SessionId {
-    node: 7,
-    incarnation: 3,
-    id: 9,
-};
+const SESSION: SessionId = SessionId { node: 7, incarnation: 3, id: 9 };
 
 fn message(body: &[Bytes]) -> Publish<'_> {
     Publish {
         persistent: true,
         priority: Some(4),
-        origin: Some(Origin {
-            group: 3,
-            id: 2,
-            floor: 1,
-        }),
+        origin: Some(Origin { group: 3, id: 2, floor: 1 }),
         is_moved: true,
         is_repeat: true,
         protocol: Protocol::Amqp091,
@@ -41,33 +33,16 @@ fn a_publish_is_found_by_its_offset() {
     let entry = [first.finish(), second.finish()].concat();
 
     let decoded: Vec<_> = batches(&entry).collect::<Result<_>>().expect("both batches decode");
-    assert_eq!(
-        decoded.iter().map(|b| (b.first_seq, b.count)).collect::<Vec<_>>(),
-        [(11, 1), (12, 2)]
-    );
-    let commands: Vec<_> = decoded[1]
-        .commands()
-        .collect::<Result<_>>()
-        .expect("its commands decode");
-    let Command::Publish { offset, payload } = commands[0] else {
-        panic!("not a publish: {commands:?}")
-    };
+    assert_eq!(decoded.iter().map(|b| (b.first_seq, b.count)).collect::<Vec<_>>(), [(11, 1), (12, 2)]);
+    let commands: Vec<_> = decoded[1].commands().collect::<Result<_>>().expect("its commands decode");
+    let Command::Publish { offset, payload } = commands[0] else { panic!("not a publish: {commands:?}") };
     assert_eq!(&entry[offset as usize..offset as usize + payload.len()], payload);
     let stored = Stored::decode(payload).expect("the payload decodes");
-    assert_eq!(
-        (stored.exchange, stored.routing_key),
-        (&b"logs"[..], &b"kern.critical"[..])
-    );
-    assert_eq!(
-        (stored.body, stored.ttl_ms, stored.priority),
-        (&b"hello world"[..], Some(60_000), Some(4))
-    );
+    assert_eq!((stored.exchange, stored.routing_key), (&b"logs"[..], &b"kern.critical"[..]));
+    assert_eq!((stored.body, stored.ttl_ms, stored.priority), (&b"hello world"[..], Some(60_000), Some(4)));
     assert_eq!(
         commands[1],
-        Command::Settle {
-            outcome: Outcome::Reject,
-            ranges: vec![NumberRange { first: 5, len: 3 }]
-        }
+        Command::Settle { outcome: Outcome::Reject, ranges: vec![NumberRange { first: 5, len: 3 }] }
     );
 }
 
@@ -99,16 +74,9 @@ fn consecutive_numbers_extend_the_last_range() {
     }
     assert_eq!(
         ranges,
-        [
-            NumberRange { first: 1, len: 3 },
-            NumberRange { first: 7, len: 2 },
-            NumberRange { first: 10, len: 1 }
-        ]
+        [NumberRange { first: 1, len: 3 }, NumberRange { first: 7, len: 2 }, NumberRange { first: 10, len: 1 }]
     );
-    assert_eq!(
-        ranges.iter().flat_map(|range| range.numbers()).collect::<Vec<_>>(),
-        [1, 2, 3, 7, 8, 10]
-    );
+    assert_eq!(ranges.iter().flat_map(|range| range.numbers()).collect::<Vec<_>>(), [1, 2, 3, 7, 8, 10]);
 }
 
 #[test]

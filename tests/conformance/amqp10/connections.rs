@@ -13,11 +13,7 @@ const PAUSE: Duration = Duration::from_millis(2_900);
 
 fn login(mechanism: &str, response: Vec<u8>) -> Login {
     let mechanism = mechanism.into();
-    Login {
-        mechanism,
-        response,
-        ..Login::default()
-    }
+    Login { mechanism, response, ..Login::default() }
 }
 
 #[track_caller]
@@ -31,11 +27,7 @@ fn logged_in(login: &Login) -> Client {
 fn every_offered_mechanism_logs_in() {
     let (user, password) = credentials();
     let table = Table::from([("LOGIN", user.as_str()), ("PASSWORD", password.as_str())]);
-    for login in [
-        Login::default(),
-        login("AMQPLAIN", table.body()),
-        login("ANONYMOUS", Vec::new()),
-    ] {
+    for login in [Login::default(), login("AMQPLAIN", table.body()), login("ANONYMOUS", Vec::new())] {
         let mut client = Client::connect(&login);
         assert!(client.mechanisms.items().contains(&symbol(&login.mechanism)));
         client.send(of!(close));
@@ -47,10 +39,8 @@ fn every_offered_mechanism_logs_in() {
 fn open_and_begin_have_what_client_libraries_read() {
     let mut client = Client::connect_with(&Login::default(), of!(open: hostname = "example.org"));
     let (open, properties) = (&client.open, &client.open["properties"]);
-    open.has(
-        of!(open: max_frame_size = 131_072u32, channel_max = 63u16, idle_time_out = 30_000u32,
-        offered_capabilities = Array(vec![symbol("LINK_PAIR_V1_0"), symbol("ANONYMOUS-RELAY")])),
-    );
+    open.has(of!(open: max_frame_size = 131_072u32, channel_max = 63u16, idle_time_out = 30_000u32,
+        offered_capabilities = Array(vec![symbol("LINK_PAIR_V1_0"), symbol("ANONYMOUS-RELAY")])));
     properties.has(map! { symbol("product") => "RabbitMQ", symbol("cluster_name") => &open["container_id"] });
     assert!(properties["version"].text().starts_with("4."));
     for key in ["node", "platform", "copyright", "information"] {
@@ -111,11 +101,7 @@ fn a_bad_login_or_open_is_refused() {
         (guest, of!(open: max_frame_size = 511u32), "511"),
         (guest, of!(open: idle_time_out = 999u32), "999"),
         (tenant, of!(open), "refused for user"),
-        (
-            tenant,
-            of!(open: hostname = format!("vhost:{user}")),
-            "connection limit (0) is reached",
-        ),
+        (tenant, of!(open: hostname = format!("vhost:{user}")), "connection limit (0) is reached"),
         (limited_login, of!(open), "user connection limit (0) is reached"),
     ];
     std::thread::scope(|scope| {
@@ -135,11 +121,7 @@ fn a_bad_login_or_open_is_refused() {
                 if differs("amqp10-refused-open") {
                     return assert_eq!(rest, [], "{text}");
                 }
-                assert_eq!(
-                    Vec::from_iter(rest.iter().map(Value::name)),
-                    ["open", "close"],
-                    "{text}"
-                );
+                assert_eq!(Vec::from_iter(rest.iter().map(Value::name)), ["open", "close"], "{text}");
                 assert!(rest[1]["error"]["description"].text().contains(text), "{rest:?}");
             });
         }
@@ -173,33 +155,15 @@ fn a_bad_frame_closes_the_connection() {
     let framing = "connection:framing-error";
     let decode = ours_or_stock("amqp10-bad-input", "decode-error", "internal-error");
     let with_properties = |bytes: &[u8]| {
-        frame(
-            0,
-            0,
-            &to(Null)
-                .with(of!(attach: name = "", handle = 0u32, properties = Raw(bytes.into())))
-                .bytes(),
-        )
+        frame(0, 0, &to(Null).with(of!(attach: name = "", handle = 0u32, properties = Raw(bytes.into()))).bytes())
     };
     for (bytes, condition, text) in [
-        (
-            vec![0, 3, 0, 0, 2, 0, 0, 0],
-            framing,
-            "> maximum frame size (131072 bytes)",
-        ),
+        (vec![0, 3, 0, 0, 2, 0, 0, 0], framing, "> maximum frame size (131072 bytes)"),
         (vec![0, 0, 0, 12, 1, 0, 0, 0, 0, 0, 0, 0], framing, ""),
         (frame(7, 1, &begin.bytes()), framing, ""),
-        (
-            frame(0, 64, &begin.bytes()),
-            framing,
-            "channel number (64) exceeds maximum channel number (63)",
-        ),
+        (frame(0, 64, &begin.bytes()), framing, "channel number (64) exceeds maximum channel number (63)"),
         (frame(0, 0, b"\x00\x53\x11\xff"), decode, ""),
-        (
-            frame(0, 1, b"\x00\x53\x11\xd0\xff\xff\xff\xff\xff\xff\xff\xff"),
-            decode,
-            "",
-        ),
+        (frame(0, 1, b"\x00\x53\x11\xd0\xff\xff\xff\xff\xff\xff\xff\xff"), decode, ""),
         (frame(0, 0, &[0; 100_000]), decode, ""),
         (with_properties(b"\xc1\x02\x01\x40"), decode, ""),
     ] {
@@ -263,10 +227,7 @@ fn a_wrong_handle_ends_only_its_session() {
 fn the_brokers_window_counts_frames_and_opens_again_at_half() {
     let mut client = connect(0);
     let link = client.sender("/exchanges/amq.direct");
-    client.deliver(
-        of!(transfer: handle = link, more = true),
-        &data([0; 9_999]).bytes()[..8],
-    );
+    client.deliver(of!(transfer: handle = link, more = true), &data([0; 9_999]).bytes()[..8]);
     if !differs("amqp10-session-echo") {
         client.flow(of!(flow: echo = true));
         client.expect(of!(flow: next_incoming_id = FIRST + 1));

@@ -63,8 +63,7 @@ fn a_delivery_has_the_publishers_header_and_annotations() {
         let next_hop = described(0x71u64, map! { symbol("x-hop") => 1 });
         client.publish(sender, &[header.clone(), next_hop, given, data("")]);
         let got = client.take(link);
-        got.transfer
-            .has(of!(transfer: delivery_id = 0u32, message_format = 0u32, settled = false));
+        got.transfer.has(of!(transfer: delivery_id = 0u32, message_format = 0u32, settled = false));
         assert!(matches!(&got.transfer["delivery_tag"], Value::Binary(tag) if tag.len() == 4));
         got.header.has(header);
         assert_eq!(got.history(), (true, 0));
@@ -72,10 +71,7 @@ fn a_delivery_has_the_publishers_header_and_annotations() {
         symbol("x-routing-key") => name(&queue) };
         assert_eq!(got.annotations, expected);
         client.publish(sender, &[data("")]);
-        client
-            .take(link)
-            .header
-            .has(of!(header: durable = false, priority = Null, ttl = Null));
+        client.take(link).header.has(of!(header: durable = false, priority = Null, ttl = Null));
     }
 }
 
@@ -132,11 +128,7 @@ fn a_detach_returns_what_waits_for_the_clients_window() {
         client.detach(link);
         client.window = 9;
         let link = client.receiver(&queue);
-        let back = if mode == 1 && differs("amqp10-unsent") {
-            ""
-        } else {
-            "12"
-        };
+        let back = if mode == 1 && differs("amqp10-unsent") { "" } else { "12" };
         assert_eq!(texts(&client.drain(link, 9)).concat(), back, "{mode}");
     }
 }
@@ -148,12 +140,7 @@ fn only_failed_deliveries_count_against_the_delivery_limit() {
     client.fill(&queue, &["job"]);
     let (link, dead) = (client.receiver(&queue), client.receiver(&dead));
     let (mut got, failed) = (client.take(link), of!(modified: delivery_failed = true));
-    let outcomes = [
-        (of!(released), 0),
-        (of!(modified), 0),
-        (failed.clone(), 1),
-        (of!(released), 1),
-    ];
+    let outcomes = [(of!(released), 0), (of!(modified), 0), (failed.clone(), 1), (of!(released), 1)];
     for (acquired, (outcome, failures)) in (1i64..).zip(outcomes) {
         client.settle(&got, outcome);
         got = client.take(link);
@@ -190,10 +177,7 @@ fn a_rejected_or_undeliverable_message_is_dead_lettered() {
             }
             let deaths = &got.annotations["x-opt-deaths"];
             let time = &deaths.items()[0]["first-time"];
-            assert!(
-                matches!(time, Timestamp(ms) if (now_ms() - ms).abs() < 60_000),
-                "{time:?}"
-            );
+            assert!(matches!(time, Timestamp(ms) if (now_ms() - ms).abs() < 60_000), "{time:?}");
             deaths.has(Array(vec![map! {
                 symbol("queue") => name(&queue), symbol("reason") => symbol("rejected"), symbol("count") => 1u64,
                 symbol("first-time") => time, symbol("last-time") => time, symbol("ttl") => 600_000u32,
@@ -210,25 +194,15 @@ fn modified_annotations_stay_with_the_message_and_route_its_dead_letter() {
     let mut binding = bind(name(&dead), name(&exchange), "");
     binding.arguments = Table::from([("x-match", "all-with-x"), ("x-opt-b", "last")]);
     stage.old.call(1, &binding);
-    let queue = stage.queue_with(
-        "q",
-        "quorum",
-        Table::from([("x-dead-letter-exchange", name(&exchange))]),
-    );
+    let queue = stage.queue_with("q", "quorum", Table::from([("x-dead-letter-exchange", name(&exchange))]));
     let (sender, link, dead) = (client.sender(&queue), client.receiver(&queue), client.receiver(&dead));
     let (a, b) = (&symbol("x-opt-a"), &symbol("x-opt-b"));
     client.publish(sender, &[annotations(map! { a => 0 }), data("")]);
     let got = client.take(link);
-    client.settle(
-        &got,
-        of!(modified: message_annotations = map! { a => "new", b => 2i64 }),
-    );
+    client.settle(&got, of!(modified: message_annotations = map! { a => "new", b => 2i64 }));
     let got = client.take(link);
     got.annotations.has(map! { a => "new", b => 2i64 });
-    client.settle(
-        &got,
-        of!(modified: undeliverable_here = true, message_annotations = map! { b => "last" }),
-    );
+    client.settle(&got, of!(modified: undeliverable_here = true, message_annotations = map! { b => "last" }));
     client.take(dead).annotations.has(map! { a => "new", b => "last" });
 }
 
@@ -272,14 +246,8 @@ fn a_bad_outcome_ends_the_session_and_a_missing_one_releases() {
     let reserved = of!(modified: message_annotations = map! { symbol("reserved") => 1 });
     for (outcome, condition) in [
         (Null, "invalid-field"),
-        (
-            of!(received: section_number = 0u32, section_offset = 0u64),
-            "invalid-field",
-        ),
-        (
-            reserved,
-            ours_or_stock("amqp10-bad-input", "invalid-field", "internal-error"),
-        ),
+        (of!(received: section_number = 0u32, section_offset = 0u64), "invalid-field"),
+        (reserved, ours_or_stock("amqp10-bad-input", "invalid-field", "internal-error")),
     ] {
         let link = client.receiver(&queue);
         let got = client.take(link);
@@ -299,11 +267,7 @@ fn unsettled_deliveries_go_back_and_count_as_failed_unless_the_link_is_detached(
     let queue = stage.queue("quorum");
     client.fill(&queue, &["job"]);
     let mut history = (true, 0);
-    for (last, failures) in [
-        (of!(detach: handle = 0u32, closed = true), 0),
-        (of!(end), 1),
-        (of!(close), 2),
-    ] {
+    for (last, failures) in [(of!(detach: handle = 0u32, closed = true), 0), (of!(end), 1), (of!(close), 2)] {
         let mut client = connect(0);
         let link = client.receiver(&queue);
         assert_eq!(client.take(link).history(), history);
@@ -328,10 +292,7 @@ fn the_link_with_the_highest_priority_is_served_while_it_has_credit() {
             link
         });
         client.fill(&queue, &["1", "2", "3"]);
-        assert_eq!(
-            texts(&[high, high, low].map(|link| client.receive(link))),
-            ["1", "2", "3"]
-        );
+        assert_eq!(texts(&[high, high, low].map(|link| client.receive(link))), ["1", "2", "3"]);
     }
 }
 

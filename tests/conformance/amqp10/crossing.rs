@@ -16,11 +16,7 @@ fn bare_messages() -> [Vec<u8>; 3] {
     let head = encode(&[properties, application(unsorted)]);
     let sequence = described(0x76u64, List(vec![Null, Array(vec![1.5.into()])]));
     let footer = described(0x78u64, map! { symbol("x-signature") => binary("signed") });
-    let bodies = [
-        vec![data("a"), data(""), data("b")],
-        vec![sequence; 2],
-        vec![amqp_value(map! { 1 => Uuid(UUID) })],
-    ];
+    let bodies = [vec![data("a"), data(""), data("b")], vec![sequence; 2], vec![amqp_value(map! { 1 => Uuid(UUID) })]];
     bodies.map(|body| [head.clone(), encode(&body), footer.bytes()].concat())
 }
 
@@ -55,13 +51,7 @@ fn the_bare_message_passes_delays_and_histories_byte_for_byte() {
     let (mut stage, mut client) = begin();
     let (delayed, queue) = (stage.case.exchange("delayed"), stage.queue("quorum"));
     let arguments = Table::from([("x-delayed-type", "fanout")]);
-    stage.old.call(
-        1,
-        &ExchangeDeclare {
-            arguments,
-            ..exchange(&delayed, "x-delayed-message")
-        },
-    );
+    stage.old.call(1, &ExchangeDeclare { arguments, ..exchange(&delayed, "x-delayed-message") });
     stage.old.call(1, &bind(name(&queue), &delayed, ""));
     let (began, delay) = (now_ms(), annotations(map! { symbol("x-delay") => 100 }));
     passes(&mut client, &format!("/exchanges/{delayed}"), &delay, &queue);
@@ -102,11 +92,7 @@ impl Bridge {
         self.client.publish(link, sections);
         let content = self.stage.get(&self.queue);
         let mut properties = content.properties();
-        properties
-            .headers
-            .get_or_insert_default()
-            .0
-            .sort_by_key(|header| header.0.clone());
+        properties.headers.get_or_insert_default().0.sort_by_key(|header| header.0.clone());
         (properties, content.body)
     }
 }
@@ -114,11 +100,7 @@ impl Bridge {
 #[test]
 fn properties_convert_in_both_directions() {
     let (mut bridge, (user, _)) = (Bridge::new(), amqp::credentials());
-    let headers = [
-        ("CC", Old::Array(vec!["cc".into()])),
-        ("plain", 1.into()),
-        ("x-extra", 2.into()),
-    ];
+    let headers = [("CC", Old::Array(vec!["cc".into()])), ("plain", 1.into()), ("x-extra", 2.into())];
     let old = Properties {
         content_type: Some("text/plain".into()),
         content_encoding: Some("gzip".into()),
@@ -141,24 +123,14 @@ fn properties_convert_in_both_directions() {
         creation_time = Timestamp(1_700_000_000_000), group_id = "shop");
     let got = bridge.up(&old, b"body");
     got.header.has(&header);
-    assert_eq!(
-        (&got.properties, &got.application),
-        (&properties, &map! { "plain" => 1 })
-    );
+    assert_eq!((&got.properties, &got.application), (&properties, &map! { "plain" => 1 }));
     let expected = map! {
         symbol("x-basic-type") => "order", symbol("x-cc") => List(vec!["cc".into()]), symbol("x-extra") => 2,
         symbol("x-exchange") => "", symbol("x-routing-key") => name(&bridge.queue),
     };
     assert_eq!((&got.annotations, &got.body), (&expected, &binary("body")));
     let properties = properties.with(of!(properties: to = "lost", subject = "lost", group_sequence = 1u32));
-    let message = [
-        header,
-        annotations(expected),
-        properties,
-        application(got.application),
-        data("bo"),
-        data("dy"),
-    ];
+    let message = [header, annotations(expected), properties, application(got.application), data("bo"), data("dy")];
     assert_eq!(bridge.down(&message), (old, b"body".into()));
     let empty = bridge.up(&Properties::default(), b"");
     assert_eq!((empty.header["durable"].is_true(), empty.body), (false, binary("")));
@@ -168,22 +140,13 @@ fn properties_convert_in_both_directions() {
 fn what_does_not_fit_a_short_string_becomes_a_header_or_is_left_out() {
     let (mut bridge, long) = (Bridge::new(), "x".repeat(256));
     let (got, _) = bridge.down(&[of!(properties: message_id = 42u64, reply_to = "elsewhere"), data("")]);
-    assert_eq!(
-        (got.message_id, got.reply_to),
-        (Some("42".into()), Some("elsewhere".into()))
-    );
+    assert_eq!((got.message_id, got.reply_to), (Some("42".into()), Some("elsewhere".into())));
     assert_eq!(got.delivery_mode, None);
     let properties = of!(properties: message_id = binary([255]), correlation_id = &long, reply_to = &long,
         group_id = &long);
     let (got, _) = bridge.down(&[properties, application(map! { &long => 1 }), data("")]);
-    assert_eq!(
-        [got.message_id, got.correlation_id, got.reply_to, got.app_id],
-        [const { None }; 4]
-    );
-    let headers = [
-        ("x-correlation-id", long.as_str().into()),
-        ("x-message-id", Old::Bytes(vec![255])),
-    ];
+    assert_eq!([got.message_id, got.correlation_id, got.reply_to, got.app_id], [const { None }; 4]);
+    let headers = [("x-correlation-id", long.as_str().into()), ("x-message-id", Old::Bytes(vec![255]))];
     assert_eq!(got.headers, Some(headers.into()));
 }
 
@@ -210,30 +173,14 @@ fn values_convert_in_both_directions() {
         (Old::Array(vec![1.into()]), List(vec![1.into()])),
         (Table::from([("k", 1)]).into(), map! { symbol("k") => 1 }),
     ];
-    for (old, new) in both
-        .iter()
-        .chain(&[(Old::Bytes(vec![1]), binary([1])), (Old::UpperI64(5), 5i64.into())])
-    {
+    for (old, new) in both.iter().chain(&[(Old::Bytes(vec![1]), binary([1])), (Old::UpperI64(5), 5i64.into())]) {
         let headers = Some(Table::from([("v", old.clone()), ("x-v", old.clone())]));
-        let got = bridge.up(
-            &Properties {
-                headers,
-                ..Properties::default()
-            },
-            b"",
-        );
+        let got = bridge.up(&Properties { headers, ..Properties::default() }, b"");
         got.annotations["x-v"].has(new);
-        got.application["v"].has(if matches!(new, List(_) | Value::Map(_)) {
-            &Null
-        } else {
-            new
-        });
+        got.application["v"].has(if matches!(new, List(_) | Value::Map(_)) { &Null } else { new });
     }
-    let down = [
-        (Old::I64(5), 5u64.into()),
-        ("s".into(), symbol("s")),
-        (Old::Array(vec![1.into()]), Array(vec![1.into()])),
-    ];
+    let down =
+        [(Old::I64(5), 5u64.into()), ("s".into(), symbol("s")), (Old::Array(vec![1.into()]), Array(vec![1.into()]))];
     for (old, new) in both.into_iter().chain(down) {
         let (got, _) = bridge.down(&[annotations(map! { symbol("x-v") => new }), data("")]);
         assert_eq!(got.headers, Some(Table::from([("x-v", old)])));
@@ -252,13 +199,7 @@ fn a_value_that_the_other_protocol_lacks_is_left_out() {
     assert_eq!(got.content_type, None);
     assert_eq!(got.headers, Some(Table::from([("kept", 1)])));
     let headers = Some(Table::from([("decimal", Old::Decimal(1, 15)), ("kept", 1.into())]));
-    let got = bridge.up(
-        &Properties {
-            headers,
-            ..Properties::default()
-        },
-        b"",
-    );
+    let got = bridge.up(&Properties { headers, ..Properties::default() }, b"");
     assert_eq!(got.application, map! { "kept" => 1 });
 }
 
@@ -280,27 +221,14 @@ fn deaths_are_shown_in_the_consumers_protocol() {
     let sender = client.sender(&queue);
     client.publish(sender, &[of!(header: ttl = 1u32), data("")]);
     let headers = stage.get(&dead).properties().headers.unwrap_or_default();
-    let Some(Old::Array(deaths)) = headers.get("x-death") else {
-        panic!("{headers:?}")
-    };
-    let [Old::Table(death)] = &deaths[..] else {
-        panic!("{deaths:?}")
-    };
+    let Some(Old::Array(deaths)) = headers.get("x-death") else { panic!("{headers:?}") };
+    let [Old::Table(death)] = &deaths[..] else { panic!("{deaths:?}") };
     assert_eq!(death.get("reason"), Some(&"expired".into()));
     assert_eq!(death.get("original-expiration"), Some(&"1".into()));
     assert_eq!(headers.get("x-opt-deaths"), None);
 
     let expiration = Some("1".into());
-    stage.old.publish(
-        1,
-        "",
-        name(&queue),
-        &Properties {
-            expiration,
-            ..Properties::default()
-        },
-        b"",
-    );
+    stage.old.publish(1, "", name(&queue), &Properties { expiration, ..Properties::default() }, b"");
     let link = client.receiver(&dead);
     let got = client.take(link).annotations;
     got["x-opt-deaths"].items()[0].has(map! { symbol("reason") => symbol("expired"), symbol("ttl") => 1u32 });
@@ -348,26 +276,12 @@ fn requests_and_direct_replies_cross_protocols() {
     let request = of!(properties: message_id = Uuid(UUID), to = &queue, reply_to = address);
     client.publish(anonymous, &[request, data("ping")]);
     let request = stage.get(&queue).properties();
-    let mut properties = Properties {
-        correlation_id: request.message_id,
-        ..Properties::default()
-    };
-    stage
-        .old
-        .publish(1, "", &request.reply_to.unwrap_or_default(), &properties, b"pong");
+    let mut properties = Properties { correlation_id: request.message_id, ..Properties::default() };
+    stage.old.publish(1, "", &request.reply_to.unwrap_or_default(), &properties, b"pong");
     let got = client.receive(link);
-    assert_eq!(
-        (&got.properties["correlation_id"], got.body.text()),
-        (&Uuid(UUID), "pong")
-    );
+    assert_eq!((&got.properties["correlation_id"], got.body.text()), (&Uuid(UUID), "pong"));
 
-    stage.old.call(
-        1,
-        &BasicConsume {
-            no_ack: true,
-            ..consume("amq.rabbitmq.reply-to", "")
-        },
-    );
+    stage.old.call(1, &BasicConsume { no_ack: true, ..consume("amq.rabbitmq.reply-to", "") });
     properties.reply_to = Some("amq.rabbitmq.reply-to".into());
     stage.old.publish(1, "", name(&queue), &properties, b"ping");
     let link = client.receiver(&queue);
@@ -375,8 +289,5 @@ fn requests_and_direct_replies_cross_protocols() {
     let reply = of!(properties: to = &request["reply_to"], correlation_id = &request["correlation_id"]);
     client.publish(anonymous, &[reply, data("pong")]);
     let got = stage.old.delivery(1).content;
-    assert_eq!(
-        (got.properties().correlation_id, got.text()),
-        (Some(URN.into()), "pong".into())
-    );
+    assert_eq!((got.properties().correlation_id, got.text()), (Some(URN.into()), "pong".into()));
 }

@@ -11,25 +11,17 @@ fn the_brokers_attach_says_what_is_in_force() {
     let (mut stage, mut client) = begin();
     let queue = stage.queue("classic");
     let (link, answer) = client.attach(to(&queue).with(of!(attach: name = "mine", snd_settle_mode = 0u8)));
-    answer.has(
-        of!(attach: name = "mine", snd_settle_mode = 0u8, rcv_settle_mode = 0u8, source = of!(source),
-        target = of!(target: address = &queue), max_message_size = 16u64 << 20),
-    );
+    answer.has(of!(attach: name = "mine", snd_settle_mode = 0u8, rcv_settle_mode = 0u8, source = of!(source),
+        target = of!(target: address = &queue), max_message_size = 16u64 << 20));
     client.expect(of!(flow: handle = link, delivery_count = FIRST, link_credit = given(170)));
     let filter = map! { symbol("unknown") => described(symbol("unknown"), 1) };
     let source = of!(source: address = &queue, filter = filter);
     for (asked, given) in [(0u8, 0u8), (1, 1), (2, 0)] {
         let (_, answer) = client.attach(from(Null).with(of!(attach: snd_settle_mode = asked, source = &source)));
-        answer.has(
-            of!(attach: snd_settle_mode = given, initial_delivery_count = 0u32, source = of!(source:
-            address = &queue, default_outcome = of!(released), distribution_mode = symbol("move"))),
-        );
+        answer.has(of!(attach: snd_settle_mode = given, initial_delivery_count = 0u32, source = of!(source:
+            address = &queue, default_outcome = of!(released), distribution_mode = symbol("move"))));
         answer["source"]["filter"]["unknown"].has(Null);
-        assert!(
-            answer["source"]["outcomes"]
-                .items()
-                .contains(&symbol("amqp:accepted:list"))
-        );
+        assert!(answer["source"]["outcomes"].items().contains(&symbol("amqp:accepted:list")));
     }
 }
 
@@ -79,13 +71,7 @@ fn what_is_missing_locked_or_internal_is_refused() {
     let (Stage { mut old, case }, mut client) = begin();
     let (locked, inner) = (case.queue("locked"), case.exchange("inner"));
     old.call(1, &exclusive(&locked));
-    old.call(
-        1,
-        &ExchangeDeclare {
-            internal: true,
-            ..exchange(&inner, "fanout")
-        },
-    );
+    old.call(1, &ExchangeDeclare { internal: true, ..exchange(&inner, "fanout") });
     for attach in [to("/queues/missing"), from("/queues/missing")] {
         refused(&mut client, attach).has_error("not-found", "no queue 'missing' in vhost '/'");
     }
@@ -97,9 +83,7 @@ fn what_is_missing_locked_or_internal_is_refused() {
     refused(&mut client, to(format!("/exchanges/{inner}"))).has_error("unauthorized-access", &text);
     let link = client.sender(Null);
     client.post(link, &[of!(properties: to = format!("/exchanges/{inner}")), data("")]);
-    client
-        .detached(link)
-        .has_error("unauthorized-access", "publish to internal");
+    client.detached(link).has_error("unauthorized-access", "publish to internal");
 }
 
 #[test]
@@ -108,26 +92,10 @@ fn what_is_not_implemented_is_refused() {
     let queue = stage.queue("classic");
     let outcomes = of!(source: address = &queue, outcomes = Array(vec![symbol("amqp:other:list")]));
     for (attach, fields, text) in [
-        (
-            to(Null),
-            of!(attach: target = of!(coordinator)),
-            "Transactions not supported",
-        ),
-        (
-            to(&queue),
-            of!(attach: unsettled = map! { binary("t") => Null }),
-            "Link recovery not supported",
-        ),
-        (
-            from(&queue),
-            of!(attach: incomplete_unsettled = true),
-            "Link recovery not supported",
-        ),
-        (
-            to(&queue),
-            of!(attach: rcv_settle_mode = 1u8),
-            "rcv-settle-mode second not supported",
-        ),
+        (to(Null), of!(attach: target = of!(coordinator)), "Transactions not supported"),
+        (to(&queue), of!(attach: unsettled = map! { binary("t") => Null }), "Link recovery not supported"),
+        (from(&queue), of!(attach: incomplete_unsettled = true), "Link recovery not supported"),
+        (to(&queue), of!(attach: rcv_settle_mode = 1u8), "rcv-settle-mode second not supported"),
         (from(Null), of!(attach: source = outcomes), "Outcomes not supported"),
     ] {
         refused(&mut client, attach.with(fields)).has_error("not-implemented", text);
@@ -143,9 +111,7 @@ fn a_missing_permission_ends_the_session() {
     old.channel();
     old.call(1, &durable("q"));
     old.call(1, &durable("mine"));
-    ctl(&format!(
-        "set_permissions -p {user} {user} ^mine '^(amq.topic|mine)' '^(amq.topic|mine)'"
-    ));
+    ctl(&format!("set_permissions -p {user} {user} ^mine '^(amq.topic|mine)' '^(amq.topic|mine)'"));
     ctl(&format!("set_topic_permissions -p {user} {user} amq.topic ^open ^open"));
     let mut client = Client::connect(&account.login(0));
     let check = |client: &mut Client, what: &str| {
@@ -162,10 +128,7 @@ fn a_missing_permission_ends_the_session() {
     }
     for (address, what) in [
         ("/exchanges/amq.direct", "write access to exchange 'amq.direct'"),
-        (
-            "/exchanges/amq.topic/shut",
-            "access to topic 'shut' in exchange 'amq.topic'",
-        ),
+        ("/exchanges/amq.topic/shut", "access to topic 'shut' in exchange 'amq.topic'"),
     ] {
         let link = client.sender(Null);
         let open = of!(properties: to = "/exchanges/amq.topic/open");
@@ -184,32 +147,12 @@ fn a_missing_permission_ends_the_session() {
         ("DELETE /queues/q/messages", Null, "read access to queue 'q'"),
         ("PUT /exchanges/x", map! {}, "configure access to exchange 'x'"),
         ("DELETE /exchanges/x", Null, "configure access to exchange 'x'"),
-        (
-            "PUT /queues/mine2",
-            naming("x-dead-letter-exchange"),
-            "write access to exchange 'x'",
-        ),
-        (
-            "PUT /exchanges/mine",
-            naming("alternate-exchange"),
-            "write access to exchange 'x'",
-        ),
+        ("PUT /queues/mine2", naming("x-dead-letter-exchange"), "write access to exchange 'x'"),
+        ("PUT /exchanges/mine", naming("alternate-exchange"), "write access to exchange 'x'"),
         ("POST /bindings", binding("amq.topic", "q"), "write access to queue 'q'"),
-        (
-            "POST /bindings",
-            binding("amq.direct", "mine"),
-            "read access to exchange 'amq.direct'",
-        ),
-        (
-            "POST /bindings",
-            binding("amq.topic", "mine"),
-            "topic 'shut' in exchange 'amq.topic'",
-        ),
-        (
-            "GET /bindings?src=amq.topic&dstq=q&key=open",
-            Null,
-            "write access to queue 'q'",
-        ),
+        ("POST /bindings", binding("amq.direct", "mine"), "read access to exchange 'amq.direct'"),
+        ("POST /bindings", binding("amq.topic", "mine"), "topic 'shut' in exchange 'amq.topic'"),
+        ("GET /bindings?src=amq.topic&dstq=q&key=open", Null, "write access to queue 'q'"),
     ] {
         Management::attach(&mut client).send(request, body);
         check(&mut client, what);
@@ -240,17 +183,11 @@ fn a_dynamic_queue_is_exclusive_and_ends_with_its_link() {
         expiry_policy = symbol("link-detach"));
     for (attach, terminus) in [
         (from(Null).with(of!(attach: source = &temporary)), "source"),
-        (
-            to(Null).with(of!(attach: target = of!(target).with(temporary))),
-            "target",
-        ),
+        (to(Null).with(of!(attach: target = of!(target).with(temporary))), "target"),
     ] {
         let (mut stage, mut client) = begin();
         let (link, answer) = client.attach(attach);
-        let (queue, properties) = (
-            answer[terminus]["address"].text(),
-            &answer[terminus]["dynamic_node_properties"],
-        );
+        let (queue, properties) = (answer[terminus]["address"].text(), &answer[terminus]["dynamic_node_properties"]);
         assert!(queue.starts_with("/queues/amq.dyn-"), "{queue}");
         assert_eq!(queue.contains("tests-link"), differs("amqp10-dynamic-names"), "{queue}");
         answer[terminus]["dynamic"].has(true);

@@ -9,10 +9,7 @@ use crate::case::until_ready;
 fn each_delivery_gets_its_own_outcome_while_links_interleave() {
     for kind in KINDS {
         let (mut stage, mut client) = begin();
-        let limit = Table(vec![
-            ("x-max-length".into(), 1.into()),
-            ("x-overflow".into(), "reject-publish".into()),
-        ]);
+        let limit = Table(vec![("x-max-length".into(), 1.into()), ("x-overflow".into(), "reject-publish".into())]);
         let (queue, full) = (stage.queue(kind), stage.queue_with("full", kind, limit));
         let links = [&queue, &stage.exchange("fanout"), &full].map(|address| client.sender(address));
         assert!((0..9).any(|_| client.try_publish(links[2], &[data("")]).name() == "rejected"));
@@ -64,10 +61,7 @@ fn a_message_may_span_frames_and_be_aborted() {
     let (mut stage, mut client) = begin();
     let queue = stage.queue("quorum");
     let (link, other, receiver) = (client.sender(&queue), client.sender(&queue), client.receiver(&queue));
-    let (bytes, more) = (
-        data("0123456789".repeat(30_000)).bytes(),
-        of!(transfer: handle = link, more = true),
-    );
+    let (bytes, more) = (data("0123456789".repeat(30_000)).bytes(), of!(transfer: handle = link, more = true));
     let id = client.deliver(more.clone(), &bytes[..2]);
     client.publish(other, &[data("between")]);
     for part in bytes[2..].chunks(100_000) {
@@ -88,10 +82,9 @@ fn a_message_may_span_frames_and_be_aborted() {
 #[test]
 fn a_transfer_that_contradicts_its_delivery_or_link_detaches_the_link() {
     let (mut client, exchange, body) = (connect(0), "/exchanges/amq.direct", data("").bytes());
-    for (second, is_refused) in [
-        (of!(transfer: delivery_id = 77u32), true),
-        (of!(transfer: settled = true), differs("amqp10-late-settled")),
-    ] {
+    for (second, is_refused) in
+        [(of!(transfer: delivery_id = 77u32), true), (of!(transfer: settled = true), differs("amqp10-late-settled"))]
+    {
         let link = client.sender(exchange);
         client.deliver(of!(transfer: handle = link, settled = false, more = true), &body);
         client.transfer(second.with(of!(transfer: handle = link)), &[]);
@@ -102,10 +95,7 @@ fn a_transfer_that_contradicts_its_delivery_or_link_detaches_the_link() {
         }
         assert_eq!(client.buffered("disposition"), 0);
     }
-    for (mode, transfer) in [
-        (0u8, of!(transfer: settled = true)),
-        (1, of!(transfer: settled = false)),
-    ] {
+    for (mode, transfer) in [(0u8, of!(transfer: settled = true)), (1, of!(transfer: settled = false))] {
         let (link, _) = client.attach(to(exchange).with(of!(attach: snd_settle_mode = mode)));
         client.deliver(transfer.with(of!(transfer: handle = link)), &body);
         client.detached(link).has_error("invalid-field", "");
@@ -146,9 +136,7 @@ fn a_malformed_message_detaches_the_link() {
     ] {
         let link = client.sender("/exchanges/amq.direct");
         client.post(link, &sections);
-        client
-            .detached(link)
-            .has_error("decode-error", "failed to parse message");
+        client.detached(link).has_error("decode-error", "failed to parse message");
     }
 }
 
@@ -181,9 +169,7 @@ fn x_cc_adds_routing_keys() {
         let link = client.sender(format!("{exchange}/first"));
         let bad = annotations(map! { symbol("x-cc") => bad });
         client.try_publish(link, &[bad, data("")]).has(of!(released));
-        client
-            .detached(link)
-            .has_error("invalid-field", "bad value for 'x-cc' message-annotation");
+        client.detached(link).has_error("invalid-field", "bad value for 'x-cc' message-annotation");
     }
 }
 
@@ -193,13 +179,7 @@ fn a_headers_exchange_matches_application_properties_and_annotations() {
     let (exchange, queue) = (stage.exchange("headers"), stage.queue("classic"));
     for mode in ["all", "all-with-x"] {
         let arguments = Table::from([("x-match", mode), ("mode", mode), ("x-colour", "red")]);
-        stage.old.call(
-            1,
-            &QueueBind {
-                arguments,
-                ..bind(name(&queue), name(&exchange), "")
-            },
-        );
+        stage.old.call(1, &QueueBind { arguments, ..bind(name(&queue), name(&exchange), "") });
     }
     let link = client.sender(exchange);
     for (mode, colour, outcome) in [
@@ -220,23 +200,13 @@ fn the_anonymous_terminus_rejects_a_bad_address_and_lives_on() {
     let link = client.sender(Null);
     let message = |address: Value| [of!(properties: to = address), data("")];
     for (address, condition, text) in [
-        (
-            Null,
-            "precondition-failed",
-            "anonymous terminus requires 'to' address to be set",
-        ),
+        (Null, "precondition-failed", "anonymous terminus requires 'to' address to be set"),
         ("bare".into(), "precondition-failed", "bad 'to' address string: bare"),
-        (
-            "/exchanges/missing".into(),
-            "not-found",
-            "no exchange 'missing' in vhost '/'",
-        ),
+        ("/exchanges/missing".into(), "not-found", "no exchange 'missing' in vhost '/'"),
     ] {
         client.try_publish(link, &message(address)).has_error(condition, text);
     }
-    client
-        .try_publish(link, &message("/queues/missing".into()))
-        .has(of!(released));
+    client.try_publish(link, &message("/queues/missing".into())).has(of!(released));
     let settled = of!(transfer: handle = link, settled = true, delivery_tag = binary("tag"));
     client.deliver(settled, &encode(&message("/exchanges/missing".into())));
     let detach = client.detached(link);
@@ -249,15 +219,7 @@ fn a_message_for_a_deleted_exchange_is_released_before_the_link_is_detached() {
     let (mut stage, mut client) = begin();
     let address = stage.exchange("fanout");
     let (link, exchange) = (client.sender(&address), name(&address).into());
-    stage.old.call(
-        1,
-        &ExchangeDelete {
-            exchange,
-            ..Default::default()
-        },
-    );
+    stage.old.call(1, &ExchangeDelete { exchange, ..Default::default() });
     client.try_publish(link, &[data("")]).has(of!(released));
-    client
-        .detached(link)
-        .has_error("not-found", &in_exchange(name(&address)));
+    client.detached(link).has_error("not-found", &in_exchange(name(&address)));
 }

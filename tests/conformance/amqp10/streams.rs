@@ -95,10 +95,7 @@ fn filters_choose_messages_and_the_others_cost_no_credit() {
         (vec![filter(PROPERTIES, map! { symbol("group-id") => "old" })], "3"),
         (vec![filter(APPLICATION, map! { "n" => Null })], "012"),
         (vec![filter(APPLICATION, map! { "n" => 1, "colour" => "red" })], ""),
-        (
-            vec![(symbol("any"), described(0x174u64, map! { "colour" => "red" }))],
-            "3",
-        ),
+        (vec![(symbol("any"), described(0x174u64, map! { "colour" => "red" }))], "3"),
         (vec![sql("n + 1 > 1 AND p.subject LIKE 'ap%' OR h.priority = 9")], "13"),
         (vec![sql("NOT n IN (0, 1)")], "2"),
     ] {

@@ -26,21 +26,14 @@ impl Vhost {
 
     /// The name of the upstream queue of this virtual host's exchange `fed`.
     fn upstream_queue(&self, upstream_exchange: &str) -> String {
-        format!(
-            "federation: {upstream_exchange} -> {}:{}:fed",
-            self.cluster_name(),
-            self.name
-        )
+        format!("federation: {upstream_exchange} -> {}:{}:fed", self.cluster_name(), self.name)
     }
 
     /// Waits until the links of exactly these upstreams run.
     #[track_caller]
     fn await_links(&self, upstreams: &[&str]) {
         await_rows(&format!("/{LINKS}/{}", self.name), &upstreams.join(" "), |rows| {
-            let runs = |name: &&str| {
-                rows.iter()
-                    .any(|row| has(row, &json!({"upstream": name, "status": "running"})))
-            };
+            let runs = |name: &&str| rows.iter().any(|row| has(row, &json!({"upstream": name, "status": "running"})));
             (rows.len() == upstreams.len() && upstreams.iter().all(runs)).then_some(())
         });
     }
@@ -61,11 +54,7 @@ fn an_exchange_link_has_rabbitmqs_names_and_headers_and_follows_the_bindings() {
     let (mut up, mut down) = (Vhost::new(), Vhost::new());
     down.call(&exchange("fed", "topic"));
     down.bound("first", "fed", "early.*");
-    down.upstream(
-        "u",
-        &up.remote(),
-        json!({"message-ttl": 60_000, "queue-type": "quorum"}),
-    );
+    down.upstream("u", &up.remote(), json!({"message-ttl": 60_000, "queue-type": "quorum"}));
     down.federate("federation-upstream", "u");
     let link = json!({
         "status": "running", "type": "exchange", "upstream": "u", "exchange": "fed", "upstream_exchange": "fed",
@@ -76,10 +65,7 @@ fn an_exchange_link_has_rabbitmqs_names_and_headers_and_follows_the_bindings() {
     assert!(link["warning"].is_string(), "{link}");
     let (queue, cluster) = (down.upstream_queue("fed"), down.cluster_name());
     let arguments = json!({"x-internal-purpose": "federation", "x-queue-type": "quorum", "x-message-ttl": 60_000});
-    up.await_row(
-        "queues",
-        &json!({"name": queue, "durable": true, "arguments": arguments}),
-    );
+    up.await_row("queues", &json!({"name": queue, "durable": true, "arguments": arguments}));
     up.await_row("exchanges", &json!({"name": "fed", "type": "topic", "durable": true}));
     let arguments = json!({
         "x-max-hops": 1, "x-downstream-name": cluster, "x-downstream-vhost": down.name,
@@ -91,22 +77,14 @@ fn an_exchange_link_has_rabbitmqs_names_and_headers_and_follows_the_bindings() {
         json!({"cluster-name": cluster, "vhost": down.name, "exchange": format!("{}:fed B", down.name), "hops": 1});
     assert_eq!(up.await_bound("early.*")["arguments"], json!({"x-bound-from": [from]}));
 
-    let properties = Properties {
-        user_id: Some("guest".into()),
-        ..Properties::persistent()
-    };
+    let properties = Properties { user_id: Some("guest".into()), ..Properties::persistent() };
     up.publish("fed", "unbound", &properties, "unbound");
     up.publish("fed", "early.1", &properties, "early");
     let moved = down.take("first", 1).remove(0);
     assert_eq!((&*moved.exchange, &*moved.routing_key), ("fed", "early.1"));
     assert_eq!(moved.content.properties().user_id, None);
     let hops = entries(&moved, "x-received-from");
-    let expected = [
-        ("uri", &*up.shown()),
-        ("exchange", "fed"),
-        ("cluster-name", &cluster),
-        ("vhost", &up.name),
-    ];
+    let expected = [("uri", &*up.shown()), ("exchange", "fed"), ("cluster-name", &cluster), ("vhost", &up.name)];
     assert_texts(&hops[0], &expected);
     assert_eq!((hops.len(), hops[0].get("redelivered")), (1, Some(&false.into())));
 
@@ -140,16 +118,10 @@ fn editing_an_upstream_or_restarting_its_link_keeps_the_waiting_messages() {
     up.await_bound("stale");
     down.upstream("u", "amqp://guest:hunter2@127.0.0.1:1", json!({}));
     let failed = down.await_row(LINKS, &json!({"status": "error"}));
-    assert!(
-        failed["error"].is_string() && !failed.to_string().contains("hunter2"),
-        "{failed}"
-    );
+    assert!(failed["error"].is_string() && !failed.to_string().contains("hunter2"), "{failed}");
     up.await_row("queues", &json!({"name": down.upstream_queue("fed"), "consumers": 0}));
     down.call(&unbind("q", "fed", "stale"));
-    let properties = Properties {
-        user_id: Some("guest".into()),
-        ..Properties::persistent()
-    };
+    let properties = Properties { user_id: Some("guest".into()), ..Properties::persistent() };
     up.publish("fed", "key", &properties, "waited");
     down.upstream("u", &up.local(), json!({"trust-user-id": true}));
     assert_eq!(down.take("q", 1)[0].content.properties().user_id, properties.user_id);
@@ -175,10 +147,7 @@ fn editing_an_upstream_or_restarting_its_link_keeps_the_waiting_messages() {
 fn sets_and_patterns_choose_upstreams_and_a_removed_link_cleans_up_unless_told_not_to() {
     let (mut one, two, mut down) = (Vhost::new(), Vhost::new(), Vhost::new());
     down.call(&exchange("fed", "fanout"));
-    down.call(&ExchangeDeclare {
-        internal: true,
-        ..exchange("fed.internal", "fanout")
-    });
+    down.call(&ExchangeDeclare { internal: true, ..exchange("fed.internal", "fanout") });
     down.bound("q", "fed", "");
     down.upstream("one", &one.remote(), json!({"exchange": "overridden"}));
     let set = json!([{"upstream": "one", "exchange": "other"}, {"upstream": "two"}]);
@@ -237,12 +206,7 @@ fn a_queue_link_pulls_only_for_a_waiting_consumer_and_says_where_a_message_was()
     let (mut up, mut down) = (Vhost::new(), Vhost::new());
     up.bound("fed", "amq.direct", "key");
     let copies = Value::Array(vec!["elsewhere".into()]);
-    up.publish(
-        "amq.direct",
-        "key",
-        &with_headers(Table::from([("CC", copies.clone())])),
-        "one",
-    );
+    up.publish("amq.direct", "key", &with_headers(Table::from([("CC", copies.clone())])), "one");
     down.call(&durable("fed"));
     down.call(&durable("elsewhere"));
     down.upstream("u", &up.remote(), json!({}));
@@ -260,10 +224,7 @@ fn a_queue_link_pulls_only_for_a_waiting_consumer_and_says_where_a_message_was()
     down.client.send(down.channel, &ack(moved.tag));
     assert_eq!((&*moved.exchange, &*moved.routing_key), ("", "fed"));
     let all = headers(&moved);
-    assert_texts(
-        &all,
-        &[("x-original-exchange", "amq.direct"), ("x-original-routing-key", "key")],
-    );
+    assert_texts(&all, &[("x-original-exchange", "amq.direct"), ("x-original-routing-key", "key")]);
     assert_eq!((all.get("CC"), all.get("x-original-cc")), (None, Some(&copies)));
     let hops = entries(&moved, "x-received-from");
     assert_texts(&hops[0], &[("uri", &up.shown()), ("queue", "fed")]);
@@ -271,19 +232,13 @@ fn a_queue_link_pulls_only_for_a_waiting_consumer_and_says_where_a_message_was()
     down.await_ready("elsewhere", 0);
 
     // The upstream's own consumers go first.
-    up.await_row(
-        "consumers",
-        &json!({"consumer_tag": "federation-link-u", "arguments": {"x-priority": -1}}),
-    );
+    up.await_row("consumers", &json!({"consumer_tag": "federation-link-u", "arguments": {"x-priority": -1}}));
     let channel = up.client.channel();
     up.client.call(channel, &consume("fed", "own"));
     up.fill("fed", 5);
     let own: Vec<Delivery> = (0..5).map(|_| up.client.delivery(channel)).collect();
     assert_eq!(texts(&own), numbers(5));
-    down.call(&BasicCancel {
-        consumer_tag: "worker".into(),
-        nowait: false,
-    });
+    down.call(&BasicCancel { consumer_tag: "worker".into(), nowait: false });
     up.await_no_row("consumers", &json!({"consumer_tag": "federation-link-u"}));
     down.stop_federating();
     up.await_row("queues", &json!({"name": "fed", "messages": 5}));

@@ -72,11 +72,7 @@ fn an_exchange_can_be_either_end_and_a_message_keeps_what_the_destination_does_n
     let cases = [
         ("kept", json!({}), ("amq.topic", "kept.1")),
         ("key", json!({"dest-exchange-key": "key.2"}), ("amq.topic", "key.2")),
-        (
-            "exchange",
-            json!({"dest-exchange": "amq.fanout"}),
-            ("amq.fanout", "exchange.1"),
-        ),
+        ("exchange", json!({"dest-exchange": "amq.fanout"}), ("amq.fanout", "exchange.1")),
         ("queue", json!({"dest-queue": "queue"}), ("", "queue")),
     ];
     to.bound("exchange", "amq.fanout", "");
@@ -112,10 +108,7 @@ fn properties_and_bodies_pass_byte_for_byte_also_if_they_are_not_text() {
     for (name, ends) in all_ends(&from, &to) {
         from.call(&durable(name));
         let channel = from.client.channel();
-        let publish = BasicPublish {
-            routing_key: name.into(),
-            ..Default::default()
-        };
+        let publish = BasicPublish { routing_key: name.into(), ..Default::default() };
         for body in [&body[..], &[]] {
             from.client.send(channel, &publish);
             let header = Frame::header(channel, 60, body.len() as u64, &properties);
@@ -127,10 +120,7 @@ fn properties_and_bodies_pass_byte_for_byte_also_if_they_are_not_text() {
         from.shovel(name, &to, merged(queues(name), ends));
         let moved = to.take(name, 2);
         assert_eq!(moved[0].content.raw_properties, properties, "{name}");
-        assert!(
-            moved[0].content.body == body && moved[1].content.body.is_empty(),
-            "{name}"
-        );
+        assert!(moved[0].content.body == body && moved[1].content.body.is_empty(), "{name}");
     }
 }
 
@@ -142,10 +132,7 @@ fn forward_headers_and_publish_properties_are_added_on_request() {
     let properties = Properties {
         app_id: Some("replaced".into()),
         message_id: Some("kept".into()),
-        ..with_headers(Table::from([(
-            "x-shovelled",
-            Value::Array(vec![earlier.clone().into()]),
-        )]))
+        ..with_headers(Table::from([("x-shovelled", Value::Array(vec![earlier.clone().into()]))]))
     };
     from.publish("", "a", &properties, "one");
     // Two of the keys have their older names.
@@ -170,10 +157,7 @@ fn forward_headers_and_publish_properties_are_added_on_request() {
     assert_texts(&hops[0], &expected);
     assert_eq!(hops[0].0.len(), expected.len(), "{hops:?}");
     let all = headers(&moved);
-    let is_seconds = matches!(
-        all.get("x-shovelled-timestamp"),
-        Some(Value::I64(1_000_000_000..10_000_000_000))
-    );
+    let is_seconds = matches!(all.get("x-shovelled-timestamp"), Some(Value::I64(1_000_000_000..10_000_000_000)));
     assert!(is_seconds, "{all:?}");
     let expected = Properties {
         app_id: Some("shovel".into()),
@@ -198,16 +182,10 @@ fn the_protocol_local_keeps_exchange_and_key_and_has_its_own_headers() {
     let moved = to.take("q", 1).remove(0);
     assert_eq!((&*moved.exchange, &*moved.routing_key), ("amq.direct", "key"));
     let all = headers(&moved);
-    let expected = [
-        ("x-opt-shovelled-by", &*from.cluster_name()),
-        ("x-opt-shovel-type", "dynamic"),
-        ("x-opt-shovel-name", "s"),
-    ];
+    let expected =
+        [("x-opt-shovelled-by", &*from.cluster_name()), ("x-opt-shovel-type", "dynamic"), ("x-opt-shovel-name", "s")];
     assert_texts(&all, &expected);
-    assert!(
-        all.get("x-opt-shovelled-timestamp").is_some() && all.get("x-shovelled").is_none(),
-        "{all:?}"
-    );
+    assert!(all.get("x-opt-shovelled-timestamp").is_some() && all.get("x-shovelled").is_none(), "{all:?}");
     from.await_shovel("s", json!({"src_protocol": "local", "dest_protocol": "local"}));
 }
 
@@ -216,11 +194,9 @@ fn delete_after_moves_exactly_so_many_and_deletes_the_shovel() {
     let (mut from, mut to) = (Vhost::new(), Vhost::new());
     let mut cases = Vec::new();
     for (kind, ends) in all_ends(&from, &to) {
-        for (limit, waiting, moved) in [
-            (json!(4), 10, 4),
-            (json!("queue-length"), 10, 10),
-            (json!("queue-length"), 0, 0),
-        ] {
+        for (limit, waiting, moved) in
+            [(json!(4), 10, 4), (json!("queue-length"), 10, 10), (json!("queue-length"), 0, 0)]
+        {
             let name = format!("{kind}.{moved}");
             from.filled(&name, waiting);
             to.call(&durable(&name));
@@ -248,10 +224,7 @@ fn missing_queues_are_declared_with_their_arguments_unless_they_are_predeclared(
     from.filled("late", 3);
     from.shovel("waits", &to, merged(queues("late"), json!({"dest-predeclared": true})));
     from.await_row("queues", &json!({"name": "new", "type": "quorum", "durable": true}));
-    from.await_row(
-        "consumers",
-        &json!({"consumer_tag": "tag", "arguments": {"x-priority": 2}}),
-    );
+    from.await_row("consumers", &json!({"consumer_tag": "tag", "arguments": {"x-priority": 2}}));
     let declared = to.await_row("queues", &json!({"name": "new", "durable": true}));
     assert_eq!(declared["arguments"]["x-max-length"], 5);
 
@@ -275,10 +248,7 @@ fn a_failing_destination_does_not_use_up_delivery_limits() {
     for (name, source) in &sources {
         from.call(&with(name, "quorum", Table::from([("x-delivery-limit", 1)])));
         // The destination closes the channel, because the shovel is logged in as another user.
-        let foreign = Properties {
-            user_id: Some("guest".into()),
-            ..Properties::persistent()
-        };
+        let foreign = Properties { user_id: Some("guest".into()), ..Properties::persistent() };
         from.publish("", name, &foreign, "foreign");
         from.fill(name, 20);
         let ends = json!({"src-uri": source, "dest-uri": destination});
@@ -286,9 +256,7 @@ fn a_failing_destination_does_not_use_up_delivery_limits() {
     }
     from.await_reason("local", "PRECONDITION_FAILED - user_id property set to 'guest'");
     await_rows(&format!("/shovels/{}", from.name), "several attempts", |rows| {
-        rows.iter()
-            .all(|row| row["reconnects"].as_u64() >= Some(3))
-            .then_some(())
+        rows.iter().all(|row| row["reconnects"].as_u64() >= Some(3)).then_some(())
     });
     add_user(&user, "impersonator");
     for (name, _) in sources {
@@ -367,11 +335,7 @@ fn the_status_has_the_peers_words_and_no_password() {
     // A list of URIs is tried to its end before the delay applies.
     let list = json!(["amqp://guest:hunter2@127.0.0.1:1", to.remote(), "amqp://127.0.0.1:2"]);
     from.filled("q", 1);
-    from.shovel(
-        "s",
-        &to,
-        merged(queues("q"), json!({"dest-uri": list, "reconnect-delay": 600})),
-    );
+    from.shovel("s", &to, merged(queues("q"), json!({"dest-uri": list, "reconnect-delay": 600})));
     to.take("q", 1);
     let running = json!({
         "vhost": from.name, "type": "dynamic", "state": "running", "src_queue": "q", "dest_queue": "q",
@@ -387,9 +351,7 @@ fn the_status_has_the_peers_words_and_no_password() {
     let parameter = api("GET", &from.parameter("shovel", "refused"), &Json::Null);
     assert_eq!(parameter["value"]["dest-uri"], stranger);
     let is_named = |row: &Json| row["client_properties"]["connection_name"] == "Shovel s";
-    await_rows(&format!("/vhosts/{}/connections", to.name), "named", |rows| {
-        rows.iter().any(is_named).then_some(())
-    });
+    await_rows(&format!("/vhosts/{}/connections", to.name), "named", |rows| rows.iter().any(is_named).then_some(()));
 }
 
 #[test]
@@ -424,8 +386,5 @@ fn a_shovel_is_restarted_changed_and_deleted() {
         assert_eq!(request(GUEST, method, path, &Json::Null).0, status, "{method} {path}");
     }
     let (status, text) = attempt_ctl(&format!("restart_shovel -p {} s", from.name));
-    assert!(
-        status == 69 && text.contains("Shovel with the given name was not found"),
-        "{text}"
-    );
+    assert!(status == 69 && text.contains("Shovel with the given name was not found"), "{text}");
 }

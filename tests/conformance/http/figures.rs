@@ -14,9 +14,7 @@ fn messages_are_counted_wherever_they_pass() {
     let account = Account::new(&case);
     let vhost = &account.name;
     // A publisher at each node, and a consumer at one.
-    let mut clients: Vec<_> = (0..addresses().len())
-        .map(|node| account.login(node).connect())
-        .collect();
+    let mut clients: Vec<_> = (0..addresses().len()).map(|node| account.login(node).connect()).collect();
     let nodes = clients.len() as u64;
     for client in &mut clients {
         let channel = client.channel();
@@ -41,21 +39,14 @@ fn messages_are_counted_wherever_they_pass() {
     until(&path, "counted", |queue| {
         has(&queue["message_stats"], &counted) && queue["messages_unacknowledged"] == all - 1
     });
-    let list = until(&format!("/queues/{vhost}"), "counted", |queues| {
-        has(&queues[0]["message_stats"], &counted)
-    });
+    let list = until(&format!("/queues/{vhost}"), "counted", |queues| has(&queues[0]["message_stats"], &counted));
     assert!(list[0]["messages_details"]["rate"].is_number(), "{list}");
     until(&format!("/exchanges/{vhost}/x"), "counted", |exchange| {
-        has(
-            &exchange["message_stats"],
-            &json!({"publish_in": all, "publish_out": all}),
-        )
+        has(&exchange["message_stats"], &json!({"publish_in": all, "publish_out": all}))
     });
     let exchanges = get(&format!("/exchanges/{vhost}"));
     let found = exchanges.as_array().expect("a list").iter();
-    let sum: u64 = found
-        .filter_map(|exchange| exchange["message_stats"]["publish_in"].as_u64())
-        .sum();
+    let sum: u64 = found.filter_map(|exchange| exchange["message_stats"]["publish_in"].as_u64()).sum();
     assert_eq!(sum, all, "{exchanges}");
     let counted = json!({"publish": all, "confirm": all, "deliver_get": all, "ack": 1});
     until(&format!("/vhosts/{vhost}"), "counted", |vhost| {
@@ -92,36 +83,20 @@ fn rates_and_samples_follow_the_traffic() {
     }
     client.confirmed(channel);
     let ages = "lengths_age=60&lengths_incr=5&msg_rates_age=60&msg_rates_incr=5";
-    for path in [
-        format!("/queues/{}/q?{ages}", account.name),
-        format!("/vhosts/{}?{ages}", account.name),
-    ] {
+    for path in [format!("/queues/{}/q?{ages}", account.name), format!("/vhosts/{}?{ages}", account.name)] {
         let found = until(&path, "sampled", |found| {
             found["message_stats"]["publish_details"]["samples"][0]["sample"] == MESSAGES
         });
         let details = &found["messages_details"];
         let samples = details["samples"].as_array().expect("samples");
         assert!(samples.len() > 10 && samples[0]["sample"] == MESSAGES, "{found}");
-        assert_eq!(
-            samples.last().map(|oldest| &oldest["sample"]),
-            Some(&json!(0)),
-            "{found}"
-        );
-        let moments: Vec<u64> = samples
-            .iter()
-            .filter_map(|sample| sample["timestamp"].as_u64())
-            .collect();
+        assert_eq!(samples.last().map(|oldest| &oldest["sample"]), Some(&json!(0)), "{found}");
+        let moments: Vec<u64> = samples.iter().filter_map(|sample| sample["timestamp"].as_u64()).collect();
         assert!(moments.is_sorted_by(|newer, older| newer > older), "{found}");
-        assert!(
-            details["avg_rate"].as_f64() > Some(0.0) && details["avg"].is_number(),
-            "{found}"
-        );
+        assert!(details["avg_rate"].as_f64() > Some(0.0) && details["avg"].is_number(), "{found}");
     }
     // The rate rises while messages are published, and then falls to zero.
-    let path = format!(
-        "/queues/{}?columns=name,message_stats.publish_details.rate",
-        account.name
-    );
+    let path = format!("/queues/{}?columns=name,message_stats.publish_details.rate", account.name);
     let rate = |queues: &Value| queues[0]["message_stats"]["publish_details"]["rate"].as_f64();
     until(&path, "quiet", |queues| rate(queues) == Some(0.0));
     client.publish(channel, "", "q", &Properties::default(), b"body");
@@ -139,9 +114,7 @@ fn the_overview_has_totals_of_all_nodes() {
     let account = Account::new(&case);
     let before = get("/overview");
     let count = |overview: &Value, pointer: &str| overview.pointer(pointer).and_then(Value::as_u64).unwrap_or(0);
-    let mut clients: Vec<_> = (0..addresses().len())
-        .map(|node| account.login(node).connect())
-        .collect();
+    let mut clients: Vec<_> = (0..addresses().len()).map(|node| account.login(node).connect()).collect();
     for client in &mut clients {
         let channel = client.channel();
         client.confirm(channel);
@@ -158,9 +131,7 @@ fn the_overview_has_totals_of_all_nodes() {
     ];
     let expected = clients.len() as u64;
     until("/overview", "counted", |now| {
-        grown
-            .iter()
-            .all(|pointer| count(now, pointer) >= count(&before, pointer) + expected)
+        grown.iter().all(|pointer| count(now, pointer) >= count(&before, pointer) + expected)
             && count(now, "/object_totals/connections") >= expected
             && count(now, "/object_totals/channels") >= expected
             && count(now, "/queue_totals/messages_ready") >= expected

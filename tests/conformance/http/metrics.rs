@@ -60,11 +60,7 @@ fn sum(path: &str, series_name: &str) -> f64 {
 fn until(path: &str, series_name: &str, is_so: impl Fn(f64) -> bool) {
     await_some(&format!("{path} has the expected {series_name}"), PATIENCE, || {
         let found = sum(path, series_name);
-        if is_so(found) {
-            Ok(())
-        } else {
-            Err(format!("it is {found}"))
-        }
+        if is_so(found) { Ok(()) } else { Err(format!("it is {found}")) }
     });
 }
 
@@ -100,9 +96,7 @@ fn each_queue_and_message_counts_on_one_node() {
     let received = "rabbitmq_global_messages_received_total{protocol=\"amqp091\"}";
     let small = "rabbitmq_message_size_bytes_bucket{protocol=\"amqp091\",le=\"100.0\"}";
     let before = (sum("/metrics", received), sum("/metrics", small));
-    let mut clients: Vec<_> = (0..addresses().len())
-        .map(|node| account.login(node).connect())
-        .collect();
+    let mut clients: Vec<_> = (0..addresses().len()).map(|node| account.login(node).connect()).collect();
     let count = clients.len() as f64;
     for client in &mut clients {
         let channel = client.channel();
@@ -115,38 +109,20 @@ fn each_queue_and_message_counts_on_one_node() {
     until("/metrics", small, |now| now >= before.1 + count);
     let labels = format!("{{vhost=\"{vhost}\",queue=\"q\"}}");
     let detailed = format!("/metrics/detailed?family=queue_coarse_metrics&family=queue_metrics&vhost={vhost}");
-    until(
-        &detailed,
-        &format!("rabbitmq_detailed_queue_messages_ready{labels}"),
-        |ready| ready == count,
-    );
-    until(
-        "/metrics/per-object",
-        &format!("rabbitmq_queue_messages_ready{labels}"),
-        |ready| ready == count,
-    );
+    until(&detailed, &format!("rabbitmq_detailed_queue_messages_ready{labels}"), |ready| ready == count);
+    until("/metrics/per-object", &format!("rabbitmq_queue_messages_ready{labels}"), |ready| ready == count);
     let client = &mut clients[0];
     let channel = client.channel();
     client.call(channel, &consume("q", "tag"));
-    until(
-        &detailed,
-        &format!("rabbitmq_detailed_queue_messages_unacked{labels}"),
-        |unacked| unacked == count,
-    );
-    until(
-        &detailed,
-        &format!("rabbitmq_detailed_queue_consumers{labels}"),
-        |consumers| consumers == 1.0,
-    );
+    until(&detailed, &format!("rabbitmq_detailed_queue_messages_unacked{labels}"), |unacked| unacked == count);
+    until(&detailed, &format!("rabbitmq_detailed_queue_consumers{labels}"), |consumers| consumers == 1.0);
     // The response contains only the requested vhost and metric families.
     let (_, text) = scrape(&nodes()[0], &detailed);
     assert!(!text.contains("vhost=\"/\"") && !text.contains("channel"), "{text}");
     let none = format!("{detailed}&queue=nope");
     assert_eq!(sum(&none, &format!("rabbitmq_detailed_queue_messages{labels}")), 0.0);
     client.call(channel, &delete("q"));
-    until(&detailed, &format!("rabbitmq_detailed_queue_info{labels}"), |queues| {
-        queues == 0.0
-    });
+    until(&detailed, &format!("rabbitmq_detailed_queue_info{labels}"), |queues| queues == 0.0);
 }
 
 #[test]
@@ -162,10 +138,7 @@ fn the_head_timestamp_is_in_metrics_and_queue_lists() {
     let path = format!("/metrics/detailed?family=queue_metrics&vhost={vhost}");
     for queue in ["durable", "transient"] {
         for seconds in [7, 8] {
-            let properties = Properties {
-                timestamp: Some(seconds),
-                ..Properties::default()
-            };
+            let properties = Properties { timestamp: Some(seconds), ..Properties::default() };
             client.publish(channel, "", queue, &properties, b"body");
         }
         client.confirmed(channel);
@@ -193,10 +166,7 @@ fn channels_count_by_exchange_and_queue() {
     let route = format!("queue_vhost=\"{vhost}\",queue=\"q\",exchange_vhost=\"{vhost}\",exchange=\"\"");
     for (name, labels) in [
         ("channel_messages_confirmed", format!("vhost=\"{vhost}\",exchange=\"\"")),
-        (
-            "channel_messages_delivered_ack",
-            format!("vhost=\"{vhost}\",queue=\"q\""),
-        ),
+        ("channel_messages_delivered_ack", format!("vhost=\"{vhost}\",queue=\"q\"")),
         ("queue_messages_published", route),
     ] {
         let (start, end) = (format!("rabbitmq_{name}_total{{channel="), format!(",{labels}}}"));

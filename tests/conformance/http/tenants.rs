@@ -103,11 +103,7 @@ fn a_replay_does_not_count_as_a_consumer_and_a_refusal_duplicates_nothing() {
     };
     let source = QueueDeclare {
         auto_delete: true,
-        ..with(
-            "source",
-            "classic",
-            Table::from([("x-single-active-consumer", Value::Bool(true))]),
-        )
+        ..with("source", "classic", Table::from([("x-single-active-consumer", Value::Bool(true))]))
     };
     let short = Table::from([
         ("x-max-length", Value::I32(3)),
@@ -133,11 +129,7 @@ fn an_exclusive_queue_is_neither_shown_nor_replayed() {
     };
     client.call(1, &exclusive("own"));
     for (method, path) in [("GET", "messages"), ("GET", "messages?tail=true"), ("POST", "replay")] {
-        let response = ask(
-            method,
-            &format!("/warren/queues/{vhost}/own/{path}"),
-            r#"{"to":"nowhere"}"#,
-        );
+        let response = ask(method, &format!("/warren/queues/{vhost}/own/{path}"), r#"{"to":"nowhere"}"#);
         assert!(response.body.contains("cannot obtain exclusive access"), "{response:?}");
     }
 }
@@ -164,20 +156,14 @@ fn policies_are_bounded_in_size_and_work() {
     assert_eq!(ask("DELETE", &format!("/queues/{vhost}/{name}"), "").status, 204);
     assert_eq!(put("p", backtracks, small()), "");
     assert_eq!(client.refused(1, &durable(&name)).code, 406);
-    assert_eq!(
-        ask("PUT", &format!("/queues/{vhost}/plain"), r#"{"durable":true}"#).status,
-        201
-    );
+    assert_eq!(ask("PUT", &format!("/queues/{vhost}/plain"), r#"{"durable":true}"#).status, 201);
 }
 
 #[test]
 fn an_extreme_limit_breaks_no_listing() {
     let case = Case::new();
     let Some((mut client, _)) = begin(&case) else { return };
-    client.call(
-        1,
-        &with("q", "classic", Table::from([("x-max-length", Value::I64(i64::MAX))])),
-    );
+    client.call(1, &with("q", "classic", Table::from([("x-max-length", Value::I64(i64::MAX))])));
     for _ in 0..3 {
         get("/warren/queues");
     }
@@ -189,10 +175,7 @@ fn a_body_that_looks_like_a_request_line_is_not_escaped() {
     let Some((_client, vhost)) = begin(&case) else { return };
     let mut stream = next();
     let body = "GET /<<<<<<<<<<<<\nDELETE /api/none HTTP/1.1\r\nx: ";
-    let head = format!(
-        "host: test\r\n{GUEST}expect: 100-continue\r\ncontent-length: {}",
-        body.len()
-    );
+    let head = format!("host: test\r\n{GUEST}expect: 100-continue\r\ncontent-length: {}", body.len());
     let requests = [
         format!("PUT /api/queues/{vhost}/q HTTP/1.1\r\n{head}\r\n\r\n"),
         body.to_owned(),
@@ -217,18 +200,13 @@ fn every_connection_is_listed_and_only_an_administrator_closes_it() {
     login.properties = (0..100).fold(Table::default(), |inner, _| Table::from([("a", Value::Table(inner))]));
     let _deep = login.connect();
     let listed = format!("/vhosts/{vhost}/connections?columns=name");
-    until(&listed, "two", |rows| {
-        rows.as_array().is_some_and(|rows| rows.len() == 2)
-    });
+    until(&listed, "two", |rows| rows.as_array().is_some_and(|rows| rows.len() == 2));
 
     ctl(&format!("set_user_tags {vhost} monitoring"));
     let monitor = format!("authorization: Basic {}\r\n", base64(&format!("{vhost}:secret")));
     let close = |user: &str, headers: &str| send("DELETE", &format!("/api/connections/username/{user}"), headers, "");
     assert_eq!(close("guest", &monitor).status, 401);
-    assert_eq!(
-        close(vhost, &format!("{GUEST}origin: http://elsewhere\r\n")).status,
-        403
-    );
+    assert_eq!(close(vhost, &format!("{GUEST}origin: http://elsewhere\r\n")).status, 403);
     assert_eq!(get(&listed).as_array().map(Vec::len), Some(2));
     assert_eq!(close(vhost, &monitor).status, 204);
 }

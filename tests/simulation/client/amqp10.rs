@@ -95,19 +95,12 @@ impl Client {
     ) {
         match performative {
             Performative::SaslMechanisms(_) => {
-                let init = SaslInit {
-                    mechanism: Symbol("PLAIN"),
-                    initial_response: Some(b"\0guest\0guest"),
-                };
+                let init = SaslInit { mechanism: Symbol("PLAIN"), initial_response: Some(b"\0guest\0guest") };
                 frame::put(&mut self.out, 0, &init);
             }
             Performative::SaslOutcome(_) => {
                 self.out.extend_from_slice(frame::AMQP_HEADER);
-                let open = Open {
-                    container_id: Some("client"),
-                    max_frame_size: Some(4_096),
-                    ..Open::default()
-                };
+                let open = Open { container_id: Some("client"), max_frame_size: Some(4_096), ..Open::default() };
                 frame::put(&mut self.out, 0, &open);
             }
             Performative::Open(_) => {
@@ -145,11 +138,7 @@ impl Client {
         };
         let offset = [OFFSET_FILTER, &self.position.to_be_bytes()].concat();
         let filter = Writer::collect(|out| out.map(|map| map.symbol_key("offset").put(Value::of(&offset))));
-        let filter = if self.purpose == Purpose::Read {
-            Value::of(&filter)
-        } else {
-            Value::Null
-        };
+        let filter = if self.purpose == Purpose::Read { Value::of(&filter) } else { Value::Null };
         let is_receiver = self.purpose != Purpose::Publish;
         for (handle, name) in (0..).zip(&queues) {
             let address = format!("/queues/{name}");
@@ -158,15 +147,8 @@ impl Client {
                 name,
                 handle,
                 is_receiver,
-                source: Some(Source {
-                    address,
-                    filter,
-                    ..Source::default()
-                }),
-                target: Some(AnyTarget::Target(Target {
-                    address,
-                    ..Target::default()
-                })),
+                source: Some(Source { address, filter, ..Source::default() }),
+                target: Some(AnyTarget::Target(Target { address, ..Target::default() })),
                 initial_delivery_count: (!is_receiver).then_some(0),
                 ..Attach::default()
             };
@@ -193,10 +175,7 @@ impl Client {
         link.limit_max = link.limit;
         let (asked, left) = (self.links.asked.take(), link.limit.saturating_sub(link.delivery_count));
         if (Some(flow.drain), count, credit) != (asked, link.delivery_count, left) {
-            checker.fail(format!(
-                "client {} with {link:?} and drain {asked:?} gets {flow:?}",
-                self.id
-            ));
+            checker.fail(format!("client {} with {link:?} and drain {asked:?} gets {flow:?}", self.id));
         }
     }
 
@@ -215,9 +194,7 @@ impl Client {
             checker.fail(format!("client {} gets more than its credit: {link:?}", self.id));
         }
         let first_acquirer = section(&payload, HEADER).multiple().nth(3);
-        let offset = section(&payload, MESSAGE_ANNOTATIONS)
-            .get("x-stream-offset")
-            .and_then(Value::as_integer);
+        let offset = section(&payload, MESSAGE_ANNOTATIONS).get("x-stream-offset").and_then(Value::as_integer);
         let Value::Binary(body) = section(&payload, DATA) else {
             return checker.fail(format!("client {} gets a message without data", self.id));
         };
@@ -236,11 +213,7 @@ impl Client {
         let (credit, drain, echo) = if self.draining {
             (50, false, false)
         } else {
-            (
-                u32::from(*random.pick(&options.prefetch)),
-                random.chance(3_000),
-                random.chance(2_000),
-            )
+            (u32::from(*random.pick(&options.prefetch)), random.chance(3_000), random.chance(2_000))
         };
         link.limit = link.delivery_count + credit;
         link.limit_max = link.limit_max.max(link.limit);
@@ -273,8 +246,7 @@ impl Client {
         let payload = Writer::collect(|out| {
             out.described(HEADER).list(|header| header.put(true));
             if options.stream {
-                out.described(MESSAGE_ANNOTATIONS)
-                    .map(|map| map.symbol_key("x-cc").list(|keys| keys.put(STREAM)));
+                out.described(MESSAGE_ANNOTATIONS).map(|map| map.symbol_key("x-cc").list(|keys| keys.put(STREAM)));
             }
             out.described(DATA).put(body);
         });
@@ -292,10 +264,7 @@ impl Client {
 
 /// The disposition with the effect of a method that settles.
 pub(super) fn disposition(method: &Method) -> Disposition<'static> {
-    let failed = State::Modified(Modified {
-        delivery_failed: true,
-        ..Modified::default()
-    });
+    let failed = State::Modified(Modified { delivery_failed: true, ..Modified::default() });
     let (last, multiple, state) = match *method {
         Method::BasicAck { delivery_tag, multiple } => (delivery_tag, multiple, State::ACCEPTED),
         Method::BasicNack { delivery_tag, .. } => (delivery_tag, false, State::RELEASED),

@@ -43,11 +43,7 @@ impl World {
                     continue;
                 };
                 for group in groups.iter().filter(|group| process.replica(**group).is_some()) {
-                    let envelope = Envelope {
-                        port: Port::QUEUE,
-                        to: *group,
-                        payload: batch.clone(),
-                    };
+                    let envelope = Envelope { port: Port::QUEUE, to: *group, payload: batch.clone() };
                     process.inbox.deliver(id, envelope);
                 }
                 self.after_step(id, Ok(()));
@@ -69,10 +65,7 @@ impl World {
     fn add_vhost(&mut self, name: &str) {
         let id = self.members[0];
         if let Some(process) = &self.nodes[&id].process {
-            process.ask(Change::AddVhost(DescribeVhost {
-                name: name.into(),
-                ..DescribeVhost::default()
-            }));
+            process.ask(Change::AddVhost(DescribeVhost { name: name.into(), ..DescribeVhost::default() }));
         }
         self.after_step(id, Ok(()));
     }
@@ -118,9 +111,7 @@ fn gets_past_broken_metadata(seed: u64, left_out: usize) -> Option<bool> {
     const POISON: &str = "a poisoned vhost";
     let mut world = World::new(seed, None, false);
     world.options.panics_on = Some(POISON.into());
-    world
-        .run()
-        .unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
+    world.run().unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
     if world.gone.is_some() {
         return None;
     }
@@ -153,10 +144,7 @@ fn an_operator_can_skip_an_entry_that_breaks_the_metadata() {
     };
     let (right, wrong) = (outcomes(SEEDS / 2, 0), outcomes(3, 1));
     assert!(!right.is_empty() && right.iter().all(|(_, works)| *works), "{right:?}");
-    assert!(
-        !wrong.is_empty() && wrong.iter().all(|(_, works)| !works),
-        "a node that does not skip: {wrong:?}"
-    );
+    assert!(!wrong.is_empty() && wrong.iter().all(|(_, works)| !works), "a node that does not skip: {wrong:?}");
 }
 
 /// Keeps the intended panics out of the output, where they would hide real ones.
@@ -172,10 +160,7 @@ fn hide_intended_panics() {
 #[test]
 fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
     hide_intended_panics();
-    let poison = system(&Command::NodeDown {
-        node: u64::MAX,
-        incarnation: u64::MAX,
-    });
+    let poison = system(&Command::NodeDown { node: u64::MAX, incarnation: u64::MAX });
     let mut bystanders = 0;
     for seed in 1..=SEEDS {
         let mut world = World::new(seed, None, false);
@@ -183,9 +168,7 @@ fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
             continue;
         }
         world.options.panics_on = Some(poison.clone());
-        world
-            .run()
-            .unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
+        world.run().unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
         let groups: Vec<GroupId> = world.last_applied().into_keys().collect();
         let (victim, others) = groups.split_first().expect("every run has a queue");
         world.keep_offering(&[*victim], &poison);
@@ -202,10 +185,7 @@ fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
         assert_eq!(group, *victim, "seed {seed}");
         assert!(after.get(victim) < Some(&entry), "seed {seed}: a replica went on");
         for group in others {
-            assert!(
-                after.get(group) > before.get(group),
-                "seed {seed}: group {group} stands still"
-            );
+            assert!(after.get(group) > before.get(group), "seed {seed}: group {group} stands still");
         }
         bystanders += others.len();
     }

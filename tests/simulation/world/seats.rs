@@ -35,9 +35,7 @@ impl World {
             self.seat(purpose, false);
         }
         if self.options.amqp10 {
-            let consumers = (0..queues)
-                .map(Purpose::Consume)
-                .chain(self.options.stream.then_some(Purpose::Read));
+            let consumers = (0..queues).map(Purpose::Consume).chain(self.options.stream.then_some(Purpose::Read));
             for purpose in consumers.chain([Purpose::Publish]) {
                 self.seat(purpose, true);
             }
@@ -46,11 +44,7 @@ impl World {
 
     pub(super) fn seat(&mut self, purpose: Purpose, is_amqp10: bool) {
         let at = self.seats.len();
-        self.seats.push(Seat {
-            client: Client::new(at as u64, purpose, is_amqp10),
-            connection: 0,
-            server: None,
-        });
+        self.seats.push(Seat { client: Client::new(at as u64, purpose, is_amqp10), connection: 0, server: None });
         self.after(1_000, Event::Act(at));
     }
 }

@@ -22,10 +22,7 @@ pub(super) fn declare_elsewhere<C: Call>(login: &Login, method: &C) {
     if shared.is_none() && delayed.is_none() {
         return;
     }
-    let next = Login {
-        endpoint: login.endpoint + 1,
-        ..login.clone()
-    };
+    let next = Login { endpoint: login.endpoint + 1, ..login.clone() };
     let Ok(mut client) = next.attempt() else {
         return;
     };
@@ -35,24 +32,8 @@ pub(super) fn declare_elsewhere<C: Call>(login: &Login, method: &C) {
         return;
     }
     let declared = match (shared, delayed) {
-        (Some(declare), _) => client
-            .try_call(
-                1,
-                &QueueDeclare {
-                    nowait: false,
-                    ..declare
-                },
-            )
-            .map(drop),
-        (None, Some(declare)) => client
-            .try_call(
-                1,
-                &ExchangeDeclare {
-                    nowait: false,
-                    ..declare
-                },
-            )
-            .map(drop),
+        (Some(declare), _) => client.try_call(1, &QueueDeclare { nowait: false, ..declare }).map(drop),
+        (None, Some(declare)) => client.try_call(1, &ExchangeDeclare { nowait: false, ..declare }).map(drop),
         (None, None) => Ok(()),
     };
     // After close-ok, the helper connection no longer counts against any quota.

@@ -101,15 +101,10 @@ impl Connection {
     pub fn open(address: &str, within: Duration) -> Result<Self, End> {
         let deadline = Instant::now() + within;
         let left = || deadline.saturating_duration_since(Instant::now());
-        let target: SocketAddr = address
-            .parse()
-            .map_err(|error| End::Lost(format!("{address}: {error}")))?;
+        let target: SocketAddr = address.parse().map_err(|error| End::Lost(format!("{address}: {error}")))?;
         let stream = TcpStream::connect_timeout(&target, within)?;
         stream.set_write_timeout(Some(WRITE_MAX))?;
-        let mut connection = Self {
-            client: Client::new(Socket::over(stream)),
-            published: 0,
-        };
+        let mut connection = Self { client: Client::new(Socket::over(stream)), published: 0 };
         let mut login = Login::default();
         login.properties.0.push(("connection_name".into(), "durability".into()));
         connection.client.socket.try_send(&PROTOCOL_HEADER)?;
@@ -157,11 +152,7 @@ impl Connection {
         properties: &Properties,
         body: &[u8],
     ) -> Result<u64, End> {
-        let method = BasicPublish {
-            exchange: exchange.into(),
-            routing_key: routing_key.into(),
-            ..Default::default()
-        };
+        let method = BasicPublish { exchange: exchange.into(), routing_key: routing_key.into(), ..Default::default() };
         let bytes = self.client.encode_publish(CHANNEL, &method, properties, body);
         self.client.socket.try_send(&bytes)?;
         self.published += 1;
@@ -175,10 +166,7 @@ impl Connection {
 
     /// Settles deliveries.
     pub fn ack(&mut self, tags: Tags) -> Result<(), End> {
-        let method = BasicAck {
-            delivery_tag: tags.tag,
-            multiple: tags.multiple,
-        };
+        let method = BasicAck { delivery_tag: tags.tag, multiple: tags.multiple };
         self.send(CHANNEL, &method)
     }
 
@@ -189,11 +177,7 @@ impl Connection {
 
     /// Closes the connection gracefully. On success, the broker has processed all earlier settlements.
     pub fn close(mut self, within: Duration) -> Result<(), End> {
-        let close = ConnectionClose {
-            code: 200,
-            text: "done".into(),
-            ..Default::default()
-        };
+        let close = ConnectionClose { code: 200, text: "done".into(), ..Default::default() };
         self.send(0, &close)?;
         self.answer::<ConnectionCloseOk>(within).map(drop)
     }
@@ -205,9 +189,7 @@ impl Connection {
     fn answer<M: Method>(&mut self, within: Duration) -> Result<M, End> {
         let answer = self.receive(within, |incoming| incoming.answers(0) || incoming.answers(CHANNEL))?;
         let answer = answer.ok_or(End::Late(M::NAME))?;
-        answer
-            .get()
-            .ok_or_else(|| End::Lost(format!("the broker answered {}, not {}", answer.describe(), M::NAME)))
+        answer.get().ok_or_else(|| End::Lost(format!("the broker answered {}, not {}", answer.describe(), M::NAME)))
     }
 
     /// Returns the first method that satisfies `wanted`, or `None` after the timeout. A close from the broker is
@@ -227,10 +209,7 @@ impl Connection {
         } else {
             self.send(CHANNEL, &ChannelCloseOk::default())
         };
-        Err(End::Closed {
-            code: closed.code,
-            text: closed.text,
-        })
+        Err(End::Closed { code: closed.code, text: closed.text })
     }
 }
 

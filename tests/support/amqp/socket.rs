@@ -41,11 +41,7 @@ pub struct Frame {
 impl Frame {
     /// A frame of any kind, legal or not.
     pub fn new(kind: u8, channel: u16, payload: impl Into<Vec<u8>>) -> Self {
-        Self {
-            kind,
-            channel,
-            payload: payload.into(),
-        }
+        Self { kind, channel, payload: payload.into() }
     }
 
     /// A method frame.
@@ -112,19 +108,12 @@ impl Socket {
     /// Wraps an existing connection.
     pub fn over(stream: TcpStream) -> Self {
         stream.set_nodelay(true).expect("a fresh socket takes options");
-        Self {
-            stream,
-            tls: None,
-            buffer: BytesMut::new(),
-            gone: false,
-        }
+        Self { stream, tls: None, buffer: BytesMut::new(), gone: false }
     }
 
     /// Encrypts everything from now on. The first write performs the TLS handshake.
     pub fn with_tls(mut self, tls: ClientConnection) -> Self {
-        self.stream
-            .set_read_timeout(Some(PATIENCE))
-            .expect("a positive time-out is accepted");
+        self.stream.set_read_timeout(Some(PATIENCE)).expect("a positive time-out is accepted");
         self.tls = Some(Box::new(tls));
         self
     }
@@ -158,12 +147,8 @@ impl Socket {
     }
 
     fn fill(&mut self, deadline: Instant) -> bool {
-        let left = deadline
-            .saturating_duration_since(Instant::now())
-            .max(Duration::from_millis(1));
-        self.stream
-            .set_read_timeout(Some(left))
-            .expect("a positive time-out is accepted");
+        let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+        self.stream.set_read_timeout(Some(left)).expect("a positive time-out is accepted");
         let mut chunk = [0; 64 * 1024];
         let read = match self.tls.as_deref_mut() {
             Some(tls) => Stream::new(tls, &mut self.stream).read(&mut chunk),
@@ -197,11 +182,7 @@ impl Socket {
 
     fn take_frame(&mut self) -> Option<Frame> {
         let mut reader = Reader::new(&self.buffer);
-        let (kind, channel, payload) = (
-            u8::take(&mut reader)?,
-            u16::take(&mut reader)?,
-            Vec::<u8>::take(&mut reader)?,
-        );
+        let (kind, channel, payload) = (u8::take(&mut reader)?, u16::take(&mut reader)?, Vec::<u8>::take(&mut reader)?);
         let end = u8::take(&mut reader)?;
         assert_eq!(end, FRAME_END, "the broker's frame does not end in 0xCE");
         self.buffer.advance(payload.len() + 8);

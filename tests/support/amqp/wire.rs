@@ -50,11 +50,7 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Reads from the start of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self {
-            bytes,
-            bits: 0,
-            bit_count: 0,
-        }
+        Self { bytes, bits: 0, bit_count: 0 }
     }
 
     /// Takes the next `count` bytes.
@@ -115,9 +111,7 @@ impl Wire for bool {
 
 impl Wire for String {
     fn put(&self, out: &mut Writer) {
-        u8::try_from(self.len())
-            .expect("a short string holds at most 255 bytes")
-            .put(out);
+        u8::try_from(self.len()).expect("a short string holds at most 255 bytes").put(out);
         out.raw(self.as_bytes());
     }
     fn take(input: &mut Reader<'_>) -> Option<Self> {
@@ -128,9 +122,7 @@ impl Wire for String {
 
 impl Wire for Vec<u8> {
     fn put(&self, out: &mut Writer) {
-        u32::try_from(self.len())
-            .expect("a long string's length fits 32 bits")
-            .put(out);
+        u32::try_from(self.len()).expect("a long string's length fits 32 bits").put(out);
         out.raw(self);
     }
     fn take(input: &mut Reader<'_>) -> Option<Self> {
@@ -162,12 +154,7 @@ impl Table {
 
 impl<K: Into<String>, V: Into<Value>, const N: usize> From<[(K, V); N]> for Table {
     fn from(pairs: [(K, V); N]) -> Self {
-        Self(
-            pairs
-                .into_iter()
-                .map(|(key, value)| (key.into(), value.into()))
-                .collect(),
-        )
+        Self(pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect())
     }
 }
 
@@ -363,10 +350,7 @@ properties! {
 impl Properties {
     /// The properties of a persistent message.
     pub fn persistent() -> Self {
-        Self {
-            delivery_mode: Some(2),
-            ..Self::default()
-        }
+        Self { delivery_mode: Some(2), ..Self::default() }
     }
 
     /// Encodes the flags and values for a content header.

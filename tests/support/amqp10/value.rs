@@ -164,11 +164,7 @@ impl Value {
     }
 
     pub fn uint(&self) -> Option<u32> {
-        if let Self::U32(number) = self {
-            Some(*number)
-        } else {
-            None
-        }
+        if let Self::U32(number) = self { Some(*number) } else { None }
     }
 
     pub fn is_true(&self) -> bool {
@@ -281,9 +277,7 @@ impl Value {
                 let Some((name, _, fields)) = composites().find(|known| descriptor == known.1.into()) else {
                     return described(descriptor, value);
                 };
-                let Self::List(items) = value else {
-                    panic!("{name} is not a list")
-                };
+                let Self::List(items) = value else { panic!("{name} is not a list") };
                 Self::Composite(name, fields.zip(items).filter(|field| field.1 != Self::Null).collect())
             }
             0x40 => Self::Null,
@@ -326,9 +320,7 @@ impl Value {
             0xa3 => symbol(binary(slice(inner, size)).text()),
             0xc0 => Self::List((0..number(inner)).map(|_| Self::take(inner)).collect()),
             0xc1 => {
-                let entries = (0..number(inner))
-                    .step_by(2)
-                    .map(|_| (Self::take(inner), Self::take(inner)));
+                let entries = (0..number(inner)).step_by(2).map(|_| (Self::take(inner), Self::take(inner)));
                 Self::map(entries.collect())
             }
             0xe0 => {
@@ -339,10 +331,7 @@ impl Value {
         };
         assert!(inner.is_empty(), "{inner:?} is left over in {value:?}");
         if let Self::Map(entries) = &value {
-            assert!(
-                entries.windows(2).all(|two| two[0].0 != two[1].0),
-                "a duplicate key in {value:?}"
-            );
+            assert!(entries.windows(2).all(|two| two[0].0 != two[1].0), "a duplicate key in {value:?}");
         }
         value
     }

@@ -39,9 +39,7 @@ impl Inner {
         let name_note = name
             .filter(|name| catalog.cluster_name().as_deref() != Some(name))
             .map(|name| format!("the backup's cluster was called '{name}', and this one keeps its name"));
-        keep(&mut definitions, |section, entry| {
-            section != "global_parameters" || entry["name"] != CLUSTER_NAME
-        });
+        keep(&mut definitions, |section, entry| section != "global_parameters" || entry["name"] != CLUSTER_NAME);
         // The selected queues under their new names, at their positions in the header.
         let selected = header.queues.into_iter().map(|queue| {
             let is_selected = call.selects(&queue.vhost, &queue.name, queue.role() > Role::Queue);
@@ -49,17 +47,13 @@ impl Inner {
             is_selected.then_some(backup::Queue { name, ..queue })
         });
         let selected: Vec<Option<backup::Queue>> = selected.collect();
-        self.check_targets(&catalog, selected.iter().flatten().collect())
-            .await?;
+        self.check_targets(&catalog, selected.iter().flatten().collect()).await?;
 
         let mut notes = self.import(None, &definitions.to_string(), None, true).await?.notes;
         notes.extend(name_note);
 
         let catalog = self.view.catalog();
-        let mut row = RestoredRow {
-            notes,
-            ..RestoredRow::default()
-        };
+        let mut row = RestoredRow { notes, ..RestoredRow::default() };
         for queue in selected.iter().flatten() {
             match find(&catalog, queue) {
                 Some(_) => row.queues += 1,
@@ -118,9 +112,7 @@ impl Inner {
         if existing.is_empty() {
             return Ok(());
         }
-        let replicas = self
-            .replicas_of(existing.iter().map(|(group, _)| *group).collect())
-            .await;
+        let replicas = self.replicas_of(existing.iter().map(|(group, _)| *group).collect()).await;
         for (group, queue) in existing {
             let Some(leader) = replicas.get(&group).and_then(|replicas| leader_of(replicas)) else {
                 return Err(unchanged(status::TEMPORARY, &format!("{} has no leader", label(queue))));
@@ -156,19 +148,14 @@ impl Inner {
             // A delayed message keeps its due time.
             state.renews_expiry = keeps_expired && !queue.is_delay();
             let payload = &message.payload;
-            batch.push(&Command::Restore {
-                offset: 0,
-                payload,
-                state,
-            });
+            batch.push(&Command::Restore { offset: 0, payload, state });
         }
         batches.push(batch);
         match one_shot::apply(self.directory.clone(), queue.group, batches, STEP_TIMEOUT).await {
             Some(true) => Ok(()),
-            Some(false) if role(queue) == Role::Stream => Err(failed(
-                status::DATA,
-                "has got other messages meanwhile, so the offsets cannot be kept",
-            )),
+            Some(false) if role(queue) == Role::Stream => {
+                Err(failed(status::DATA, "has got other messages meanwhile, so the offsets cannot be kept"))
+            }
             Some(false) => Err(failed(status::DATA, "has refused a message")),
             None => Err(failed(status::TEMPORARY, "was deleted, or its leader does not answer")),
         }
@@ -201,9 +188,7 @@ fn select_definitions(header: &Header, call: &RestoreCall, catalog: &Catalog) ->
     }
     // A vhost's definitions have no users, so its permissions are only for those of this cluster.
     let users = definitions["users"].as_array().into_iter().flatten();
-    let users: BTreeSet<String> = users
-        .filter_map(|user| Some(user["name"].as_str()?.to_owned()))
-        .collect();
+    let users: BTreeSet<String> = users.filter_map(|user| Some(user["name"].as_str()?.to_owned())).collect();
     keep(&mut definitions, |_, entry| {
         let user = entry["user"].as_str();
         user.is_none_or(|user| users.contains(user) || catalog.user(user).is_some())

@@ -29,17 +29,13 @@ pub fn properties_to_json(properties: &Properties) -> Map<String, Json> {
         ("app_id", &properties.app_id),
         ("cluster_id", &properties.cluster_id),
     ];
-    let texts = texts
-        .into_iter()
-        .filter_map(|(key, text)| Some((key, text.as_ref()?.as_str().into())));
+    let texts = texts.into_iter().filter_map(|(key, text)| Some((key, text.as_ref()?.as_str().into())));
     let numbers = [
         ("delivery_mode", properties.delivery_mode.map(u64::from)),
         ("priority", properties.priority.map(u64::from)),
         ("timestamp", properties.timestamp),
     ];
-    let numbers = numbers
-        .into_iter()
-        .filter_map(|(key, number)| Some((key, number?.into())));
+    let numbers = numbers.into_iter().filter_map(|(key, number)| Some((key, number?.into())));
     let headers = properties.headers.as_ref().map(|headers| ("headers", to_json(headers)));
     let all = texts.chain(numbers).chain(headers);
     all.map(|(key, value): (&str, Json)| (key.to_owned(), value)).collect()

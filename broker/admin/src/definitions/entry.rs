@@ -20,9 +20,7 @@ pub(super) type Checked<T> = Result<T, String>;
 impl<'a> Entry<'a> {
     /// Identifies this definition in error messages by section, index and name, such as `queues[3] 'orders'`.
     pub(super) fn label(&self) -> String {
-        let name = ["name", "user", "source"]
-            .iter()
-            .find_map(|key| self.fields.get(*key)?.as_str());
+        let name = ["name", "user", "source"].iter().find_map(|key| self.fields.get(*key)?.as_str());
         let name = name.map(|name| format!(" '{name}'")).unwrap_or_default();
         format!("{}[{}]{name}", self.section, self.at)
     }

@@ -28,10 +28,7 @@ pub(crate) fn for_backup(catalog: &Catalog, name: &str) -> Value {
 fn whole(catalog: &Catalog, name: &str, write: WriteArguments) -> Value {
     let vhosts: Vec<&str> = catalog.vhosts().map(|vhost| vhost.name.as_str()).collect();
     let all = |of: &dyn Fn(&Catalog, &str) -> Vec<Value>| -> Vec<Value> {
-        vhosts
-            .iter()
-            .flat_map(|vhost| in_vhost(of(catalog, vhost), vhost))
-            .collect()
+        vhosts.iter().flat_map(|vhost| in_vhost(of(catalog, vhost), vhost)).collect()
     };
     let permissions = catalog.permissions().map(|(user, vhost, permission)| {
         json!({
@@ -66,9 +63,7 @@ fn whole(catalog: &Catalog, name: &str, write: WriteArguments) -> Value {
         "bindings": all(&|catalog, vhost| bindings(catalog, vhost, write)),
     });
     let is_foreign = |hash: &PasswordHash| hash.algorithm() == Algorithm::Argon2id;
-    let foreign = catalog
-        .users()
-        .filter(|user| user.password.as_ref().is_some_and(is_foreign));
+    let foreign = catalog.users().filter(|user| user.password.as_ref().is_some_and(is_foreign));
     let foreign: Vec<&str> = foreign.map(|user| user.name.as_str()).collect();
     if !foreign.is_empty() {
         let foreign = foreign.join(", ");
@@ -129,10 +124,8 @@ fn users(catalog: &Catalog) -> Vec<Value> {
 }
 
 fn metadata(vhost: &Vhost) -> Map<String, Value> {
-    let mut metadata = Map::from_iter([
-        ("description".to_owned(), json!(vhost.description)),
-        ("tags".to_owned(), json!(vhost.tags)),
-    ]);
+    let mut metadata =
+        Map::from_iter([("description".to_owned(), json!(vhost.description)), ("tags".to_owned(), json!(vhost.tags))]);
     if !vhost.default_queue_type.is_empty() {
         metadata.insert("default_queue_type".to_owned(), json!(vhost.default_queue_type));
     }
@@ -173,16 +166,11 @@ fn topic_permissions(catalog: &Catalog) -> Vec<Value> {
 
 /// Exports a vhost's parameters. In RabbitMQ's format they include its operator policies and limits.
 fn parameters(catalog: &Catalog, vhost: &str) -> Vec<Value> {
-    let own = catalog
-        .parameters()
-        .filter(|(of, component, ..)| *of == vhost && !component.is_empty());
+    let own = catalog.parameters().filter(|(of, component, ..)| *of == vhost && !component.is_empty());
     let own = own.map(|(_, component, name, value)| {
         let mut row = json!({"component": component, "name": name, "value": parsed(value)});
         // Without this, an import would free a tenant's shovel or upstream from the tenant's permissions.
-        if let Some(user) = catalog
-            .parameter(vhost, component, name)
-            .and_then(|set| set.user.as_ref())
-        {
+        if let Some(user) = catalog.parameter(vhost, component, name).and_then(|set| set.user.as_ref()) {
             row["set_by"] = json!(user.as_str());
         }
         row
@@ -244,10 +232,7 @@ fn exchanges(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value
     };
     let own = |exchange: &&std::sync::Arc<Exchange>| !exchange.name.is_empty() && !exchange.name.starts_with("amq.");
     let exchanges = catalog.exchanges(vhost).filter(own);
-    exchanges
-        .filter(|exchange| !is_of_link(catalog, vhost, &exchange.name))
-        .map(row)
-        .collect()
+    exchanges.filter(|exchange| !is_of_link(catalog, vhost, &exchange.name)).map(row).collect()
 }
 
 /// Whether another broker's federation link has declared the exchange for itself.
@@ -267,14 +252,11 @@ fn bindings(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value>
         })
     };
     let to_shared = |binding: &&std::sync::Arc<Binding>| match &binding.destination {
-        warren_core::metadata::Destination::Queue(name) => catalog
-            .queue(vhost, name)
-            .is_some_and(|queue| queue.exclusive_owner.is_none()),
+        warren_core::metadata::Destination::Queue(name) => {
+            catalog.queue(vhost, name).is_some_and(|queue| queue.exclusive_owner.is_none())
+        }
         warren_core::metadata::Destination::Exchange(name) => !is_of_link(catalog, vhost, name),
     };
     let bindings = catalog.bindings(vhost).filter(to_shared);
-    bindings
-        .filter(|binding| !is_of_link(catalog, vhost, &binding.source))
-        .map(row)
-        .collect()
+    bindings.filter(|binding| !is_of_link(catalog, vhost, &binding.source)).map(row).collect()
 }

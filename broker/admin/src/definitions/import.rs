@@ -86,10 +86,7 @@ pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> 
     let mut importer = Importer {
         catalog: &begun,
         target,
-        vhosts: begun
-            .vhosts()
-            .map(|vhost| (vhost.name.to_string(), vhost.default_queue_type.clone()))
-            .collect(),
+        vhosts: begun.vhosts().map(|vhost| (vhost.name.to_string(), vhost.default_queue_type.clone())).collect(),
         users: begun.users().map(|user| user.name.to_string()).collect(),
         queues: BTreeMap::new(),
         exchanges: BTreeMap::new(),
@@ -145,11 +142,7 @@ impl<'a> Importer<'a> {
 
     fn phase(&mut self, phase: Phase, entry: &Entry<'_>, change: Change, may_exist: bool) {
         let entry = entry.label();
-        self.plan.phases.entry(phase).or_default().push(PlannedChange {
-            change,
-            entry,
-            may_exist,
-        });
+        self.plan.phases.entry(phase).or_default().push(PlannedChange { change, entry, may_exist });
     }
 
     fn note(&mut self, note: String) {

@@ -5,10 +5,7 @@ use warren_core::metadata::{AddUser, Bootstrap, Catalog, Effect, Kind, MetadataM
 
 use super::*;
 
-const HOME: NodeIncarnation = NodeIncarnation {
-    node: 1,
-    incarnation: 1,
-};
+const HOME: NodeIncarnation = NodeIncarnation { node: 1, incarnation: 1 };
 
 /// A new cluster's metadata machine, to which tests apply changes.
 struct World {
@@ -23,10 +20,7 @@ impl World {
 
     /// Bootstraps a cluster with the default user `guest`, who is an administrator if `password` is given.
     fn new_with(password: Option<&str>) -> Self {
-        let mut world = Self {
-            machine: MetadataMachine::new(),
-            index: 0,
-        };
+        let mut world = Self { machine: MetadataMachine::new(), index: 0 };
         world.apply(&Change::Bootstrap(Bootstrap {
             cluster_id: "c".into(),
             token_key: "key".into(),
@@ -55,19 +49,11 @@ impl World {
 
     fn apply(&mut self, change: &Change) {
         self.index += 1;
-        let meta = Meta {
-            index: self.index,
-            version: warren_cluster::version::LATEST,
-            ..Meta::default()
-        };
+        let meta = Meta { index: self.index, version: warren_cluster::version::LATEST, ..Meta::default() };
         let mut effects = Vec::new();
-        self.machine
-            .apply(&meta, &change.encode(Request::default()), &mut effects);
+        self.machine.apply(&meta, &change.encode(Request::default()), &mut effects);
         let refused = effects.iter().find_map(|effect| match effect {
-            Effect::Answer {
-                outcome: Outcome::Refused(refusal),
-                ..
-            } => Some(refusal),
+            Effect::Answer { outcome: Outcome::Refused(refusal), .. } => Some(refusal),
             _ => None,
         });
         assert_eq!(refused, None, "{change:?}");
@@ -75,12 +61,7 @@ impl World {
 
     fn plan(&self, document: &Value, vhost: Option<&str>) -> Result<Vec<Change>, String> {
         let plan = self.whole_plan(document, vhost, None)?;
-        Ok(plan
-            .phases
-            .into_values()
-            .flatten()
-            .map(|planned| planned.change)
-            .collect())
+        Ok(plan.phases.into_values().flatten().map(|planned| planned.change).collect())
     }
 
     fn whole_plan(
@@ -129,10 +110,7 @@ fn an_import_spreads_leaders_over_the_nodes() {
         (json!({"x-queue-leader-locator": "balanced"}), [3, 3, 3]),
         (json!({"x-queue-leader-locator": "client-local"}), [9, 0, 0]),
         // Nodes 2 and 3 have not started yet, so a single replica there would be unavailable.
-        (
-            json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1}),
-            [9, 0, 0],
-        ),
+        (json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1}), [9, 0, 0]),
     ] {
         let queue = |number| json!({"name": format!("q{number}"), "arguments": arguments});
         let mut world = World::new();
@@ -196,19 +174,8 @@ fn export_and_import_round_trip() {
     assert_eq!(queue.settings.len_max, Some(3));
     assert_eq!(queue.kind, Kind::Quorum);
     let exported = export::cluster(world.catalog(), "name");
-    for section in [
-        "users",
-        "vhosts",
-        "permissions",
-        "topic_permissions",
-        "policies",
-        "queues",
-        "bindings",
-    ] {
-        assert!(
-            exported[section].as_array().is_some_and(|entries| !entries.is_empty()),
-            "{section}"
-        );
+    for section in ["users", "vhosts", "permissions", "topic_permissions", "policies", "queues", "bindings"] {
+        assert!(exported[section].as_array().is_some_and(|entries| !entries.is_empty()), "{section}");
     }
     let mut other = World::new();
     other.import(&exported, None);
@@ -234,10 +201,7 @@ fn one_vhost_moves_into_another() {
     let exported = export::vhost(world.catalog(), "v");
     assert!(exported.get("users").is_none());
     assert_eq!(
-        world
-            .plan(&exported, None)
-            .map(|_| ())
-            .map_err(|error| error.contains("names no virtual host")),
+        world.plan(&exported, None).map(|_| ()).map_err(|error| error.contains("names no virtual host")),
         Err(true)
     );
     let mut other = World::new();
@@ -261,15 +225,9 @@ fn existing_objects_are_kept() {
     let catalog = world.catalog();
     let queue = catalog.queue("v", "q").expect("it stays");
     assert_eq!((queue.group, queue.kind), (before, Kind::Quorum));
-    assert_eq!(
-        catalog.exchange("v", "x").map(|exchange| exchange.kind.name()),
-        Some("topic")
-    );
+    assert_eq!(catalog.exchange("v", "x").map(|exchange| exchange.kind.name()), Some("topic"));
     let user = catalog.user("u").expect("it stays");
-    assert_eq!(
-        (user.tags.as_slice(), user.password.as_ref()),
-        (&["new".to_owned()][..], None)
-    );
+    assert_eq!((user.tags.as_slice(), user.password.as_ref()), (&["new".to_owned()][..], None));
 }
 
 #[test]
@@ -286,14 +244,8 @@ fn a_fault_names_its_entry() {
             json!({"queues": [{"name": "q", "vhost": "/", "arguments": {"x-message-ttl": -1}}]}),
             "queues[0] 'q': invalid arg 'x-message-ttl' for queue 'q' in vhost '/': {value_negative,-1}",
         ),
-        (
-            json!({"users": [{"name": "u", "password": 1234}]}),
-            "users[0] 'u': password must be text in quotes",
-        ),
-        (
-            json!({"users": [{"name": "u", "password_hash": "***"}]}),
-            "users[0] 'u': password_hash is no base64",
-        ),
+        (json!({"users": [{"name": "u", "password": 1234}]}), "users[0] 'u': password must be text in quotes"),
+        (json!({"users": [{"name": "u", "password_hash": "***"}]}), "users[0] 'u': password_hash is no base64"),
         (
             json!({"permissions": [{"user": "guest", "vhost": "/", "configure": "(", "write": "", "read": ""}]}),
             "permissions[0] 'guest': invalid regular expression '('",

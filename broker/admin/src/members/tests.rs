@@ -22,11 +22,7 @@ fn led(group: u64, leader: NodeId, replicas: &[NodeId], len: u64) -> LeaderAssig
         skipped_entries: Vec::new(),
         placement: Placement::on(replicas.to_vec(), leader),
     };
-    LeaderAssignment {
-        queue: Arc::new(queue),
-        leader,
-        len,
-    }
+    LeaderAssignment { queue: Arc::new(queue), leader, len }
 }
 
 fn leaders(led: &[LeaderAssignment]) -> Vec<(u64, NodeId)> {
@@ -41,11 +37,7 @@ fn rebalancing_spreads_leaders_and_moves_the_shortest_queues() {
     balance(&mut queues, &[1, 2, 3]);
     let moved = leaders(&queues);
     for node in [1, 2, 3] {
-        assert_eq!(
-            moved.iter().filter(|(_, leader)| *leader == node).count(),
-            2,
-            "{moved:?}"
-        );
+        assert_eq!(moved.iter().filter(|(_, leader)| *leader == node).count(), 2, "{moved:?}");
     }
     assert_eq!(moved[..2], [(1, 1), (2, 1)], "the longest stay where they are");
 }

@@ -62,9 +62,7 @@ impl Channel {
         if self.consumes_replies_as(tag) {
             self.replies = None;
         }
-        let reply = Method::BasicCancelOk {
-            consumer_tag: tag.detach(),
-        };
+        let reply = Method::BasicCancelOk { consumer_tag: tag.detach() };
         if let Some(progress) = self.consumers.get(tag).and_then(|id| client.session.cancel(*id)) {
             self.proceed(client, progress, Reply::with(reply, no_wait));
         } else if !no_wait {
@@ -94,10 +92,7 @@ impl Channel {
         if !client.capabilities.consumer_cancel_notify {
             return timeout.map_or(Ok(()), |refusal| Err(refusal.into()));
         }
-        let cancel = Method::BasicCancel {
-            consumer_tag: ShortStr::cut(tag),
-            no_wait: true,
-        };
+        let cancel = Method::BasicCancel { consumer_tag: ShortStr::cut(tag), no_wait: true };
         client.reply(self.id.number, &cancel);
         Ok(())
     }
@@ -111,22 +106,20 @@ impl Channel {
 
     /// Sends a message to one of this channel's consumers.
     pub(crate) fn deliver(&mut self, client: &mut Client, delivery: &Delivery) {
-        let needs_settlement = self
-            .ledger
-            .deliver(&mut client.session, delivery, |output, consumer, tag, content| {
-                output::put_deliver(
-                    output,
-                    self.id.number,
-                    consumer.tag.as_bytes(),
-                    tag,
-                    delivery.redelivered,
-                    content.exchange,
-                    content.routing_key,
-                    &content.properties(),
-                    content.body(),
-                    client.frame_max,
-                );
-            });
+        let needs_settlement = self.ledger.deliver(&mut client.session, delivery, |output, consumer, tag, content| {
+            output::put_deliver(
+                output,
+                self.id.number,
+                consumer.tag.as_bytes(),
+                tag,
+                delivery.redelivered,
+                content.exchange,
+                content.routing_key,
+                &content.properties(),
+                content.body(),
+                client.frame_max,
+            );
+        });
         if needs_settlement && self.window.is_on() {
             self.window.delivered(delivery.consumer);
         }
@@ -165,9 +158,9 @@ impl Channel {
             (true, _) => Tags::Through(tag),
         };
         match &mut self.transaction {
-            Some(transaction) => self.ledger.take(&mut client.session, tags, |tag, message| {
-                transaction.settle(outcome, tag, message)
-            })?,
+            Some(transaction) => {
+                self.ledger.take(&mut client.session, tags, |tag, message| transaction.settle(outcome, tag, message))?
+            }
             None => self.ledger.settle(&mut client.session, tags, outcome, |consumer| {
                 if self.window.is_on() {
                     self.window.settled(consumer);
@@ -181,8 +174,7 @@ impl Channel {
     /// basic.recover: returns all unsettled messages to their queues.
     pub(super) fn recover(&mut self, client: &mut Client) -> Result<(), Fault> {
         let settled = |consumer| self.window.settled(consumer);
-        self.ledger
-            .settle(&mut client.session, Tags::All, Settlement::Release, settled)?;
+        self.ledger.settle(&mut client.session, Tags::All, Settlement::Release, settled)?;
         self.schedule_rebalance(client);
         Ok(())
     }
@@ -190,9 +182,5 @@ impl Channel {
 
 /// The consumer tag that the client has chosen, or a generated one.
 pub(super) fn consumer_tag(client: &mut Client, chosen: &ShortStr) -> ShortStr {
-    if chosen.is_empty() {
-        ShortStr::cut(&client.session.random_name("amq.ctag-"))
-    } else {
-        chosen.detach()
-    }
+    if chosen.is_empty() { ShortStr::cut(&client.session.random_name("amq.ctag-")) } else { chosen.detach() }
 }

@@ -42,11 +42,7 @@ impl Channel {
         }
         let tag = consumer_tag(client, &consume.consumer_tag);
         let registration = client.session.consume_replies(self.id);
-        self.replies = Some(Replies {
-            tag: tag.clone(),
-            name: registration.token.name(),
-            registration,
-        });
+        self.replies = Some(Replies { tag: tag.clone(), name: registration.token.name(), registration });
         if !consume.no_wait {
             client.reply(self.id.number, &Method::BasicConsumeOk { consumer_tag: tag });
         }

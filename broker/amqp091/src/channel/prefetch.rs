@@ -16,9 +16,7 @@ impl Channel {
         } else {
             // Count this towards the turn's work limit: setting the prefetch limit may visit every consumer and every
             // unsettled delivery.
-            client
-                .session
-                .add_work(self.consumers.len() + self.ledger.unsettled() as usize);
+            client.session.add_work(self.consumers.len() + self.ledger.unsettled() as usize);
             for consumer in self.set_limit(&client.session, count) {
                 client.session.set_allowance(consumer, None);
             }
@@ -37,8 +35,7 @@ impl Channel {
             let consumer = session.consumer(*id)?;
             consumer.is_limited().then_some((*id, consumer.group))
         });
-        self.window
-            .set_limit(limit, consumers, self.ledger.unsettled_consumers())
+        self.window.set_limit(limit, consumers, self.ledger.unsettled_consumers())
     }
 
     /// The first allowance of a new consumer of the queue with group id `group`; `None` if the channel has no limit.

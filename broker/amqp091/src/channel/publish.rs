@@ -31,11 +31,7 @@ impl Channel {
         let attributes = MessageAttributes::read(&message.properties, &summary).map_err(Refusal::from)?;
         let targets = client.session.route(&message.as_published(&attributes), &summary)?;
         if let Some(transaction) = &mut self.transaction {
-            let routed = Routed {
-                message: message.detach(),
-                attributes: attributes.detach(),
-                targets,
-            };
+            let routed = Routed { message: message.detach(), attributes: attributes.detach(), targets };
             return transaction.publish(client, routed);
         }
         self.send(client, message, &attributes, &targets);
@@ -52,14 +48,9 @@ impl Channel {
         targets: &Targets,
     ) {
         let (queues, mandatory) = (targets.queue_count(), message.address.mandatory);
-        let number = self
-            .transaction
-            .as_mut()
-            .map(|transaction| transaction.expect_answers(queues));
+        let number = self.transaction.as_mut().map(|transaction| transaction.expect_answers(queues));
         let published = message.as_published(attributes);
-        let sent = self
-            .ledger
-            .publish(&mut client.session, &published, targets, mandatory, number);
+        let sent = self.ledger.publish(&mut client.session, &published, targets, mandatory, number);
         self.has_deferred_publish |= sent.is_waiting;
         if mandatory && !sent.is_routed {
             self.return_to_publisher(client, message);

@@ -13,95 +13,43 @@ use warren_runtime::session::topology::{NewExchange, NewQueue, without_line_brea
 impl Channel {
     pub(super) fn on_topology(&mut self, client: &mut Client, method: Method) -> Result<(), Fault> {
         match method {
-            Method::ExchangeDeclare {
-                exchange,
-                passive: true,
-                no_wait,
-                ..
-            } => {
+            Method::ExchangeDeclare { exchange, passive: true, no_wait, .. } => {
                 client.session.inspect_exchange(&exchange)?;
                 if !no_wait {
                     client.reply(self.id.number, &Method::ExchangeDeclareOk {});
                 }
             }
-            Method::ExchangeDeclare {
-                exchange,
-                kind,
-                durable,
-                auto_delete,
-                internal,
-                no_wait,
-                arguments,
-                ..
-            } => {
-                let new = NewExchange {
-                    name: &exchange,
-                    kind: &kind,
-                    durable,
-                    auto_delete,
-                    internal,
-                    arguments: &arguments,
-                };
+            Method::ExchangeDeclare { exchange, kind, durable, auto_delete, internal, no_wait, arguments, .. } => {
+                let new =
+                    NewExchange { name: &exchange, kind: &kind, durable, auto_delete, internal, arguments: &arguments };
                 let progress = client.session.declare_exchange(self.id, &new)?;
                 self.proceed(client, progress, Reply::with(Method::ExchangeDeclareOk {}, no_wait));
             }
-            Method::ExchangeDelete {
-                exchange,
-                if_unused,
-                no_wait,
-            } => {
+            Method::ExchangeDelete { exchange, if_unused, no_wait } => {
                 let progress = client.session.delete_exchange(self.id, &exchange, if_unused)?;
                 self.proceed(client, progress, Reply::with(Method::ExchangeDeleteOk {}, no_wait));
             }
-            Method::ExchangeBind {
-                destination,
-                source,
-                routing_key,
-                no_wait,
-                arguments,
-            } => {
+            Method::ExchangeBind { destination, source, routing_key, no_wait, arguments } => {
                 let destination = exchange(&destination);
                 let with = (&*routing_key, &arguments);
                 let progress = client.session.bind(self.id, &source, destination, with, true)?;
                 self.proceed(client, progress, Reply::with(Method::ExchangeBindOk {}, no_wait));
             }
-            Method::ExchangeUnbind {
-                destination,
-                source,
-                routing_key,
-                no_wait,
-                arguments,
-            } => {
+            Method::ExchangeUnbind { destination, source, routing_key, no_wait, arguments } => {
                 let destination = exchange(&destination);
                 let with = (&*routing_key, &arguments);
                 let progress = client.session.bind(self.id, &source, destination, with, false)?;
                 self.proceed(client, progress, Reply::with(Method::ExchangeUnbindOk {}, no_wait));
             }
-            Method::QueueBind {
-                queue,
-                exchange,
-                routing_key,
-                no_wait,
-                arguments,
-            } => {
+            Method::QueueBind { queue, exchange, routing_key, no_wait, arguments } => {
                 let reply = Reply::with(Method::QueueBindOk {}, no_wait);
                 self.bind_queue(client, &queue, &exchange, (&routing_key, &arguments), true, reply)?;
             }
-            Method::QueueUnbind {
-                queue,
-                exchange,
-                routing_key,
-                arguments,
-            } => {
+            Method::QueueUnbind { queue, exchange, routing_key, arguments } => {
                 let reply = Reply::Method(Method::QueueUnbindOk {});
                 self.bind_queue(client, &queue, &exchange, (&routing_key, &arguments), false, reply)?;
             }
-            Method::QueueDeclare {
-                queue,
-                passive: true,
-                no_wait,
-                ..
-            } => {
+            Method::QueueDeclare { queue, passive: true, no_wait, .. } => {
                 // In a passive declaration, an empty name does not stand for the last declared queue.
                 let name = QueueName::from(&*without_line_breaks(&queue));
                 let progress = match direct_reply::is_pseudo_queue(&name) {
@@ -110,23 +58,9 @@ impl Channel {
                 };
                 self.proceed(client, progress, Reply::unless(no_wait));
             }
-            Method::QueueDeclare {
-                queue,
-                durable,
-                exclusive,
-                auto_delete,
-                no_wait,
-                arguments,
-                ..
-            } => {
+            Method::QueueDeclare { queue, durable, exclusive, auto_delete, no_wait, arguments, .. } => {
                 let name = without_line_breaks(&queue);
-                let new = NewQueue {
-                    name: &name,
-                    durable,
-                    exclusive,
-                    auto_delete,
-                    arguments: &arguments,
-                };
+                let new = NewQueue { name: &name, durable, exclusive, auto_delete, arguments: &arguments };
                 let progress = match direct_reply::is_pseudo_queue(&name) {
                     true => client.session.inspect_requester(self.id, QueueName::from(&*name))?,
                     false => client.session.declare_queue(self.id, &new, !no_wait)?,
@@ -138,12 +72,7 @@ impl Channel {
                 let progress = client.session.purge(self.id, queue)?;
                 self.proceed(client, progress, Reply::unless(no_wait));
             }
-            Method::QueueDelete {
-                queue,
-                if_unused,
-                if_empty,
-                no_wait,
-            } => {
+            Method::QueueDelete { queue, if_unused, if_empty, no_wait } => {
                 let queue = self.queue_name(&without_line_breaks(&queue))?;
                 let delete = Delete { if_unused, if_empty };
                 let progress = client.session.delete_queue(self.id, &queue, delete)?;

@@ -58,10 +58,8 @@ impl Transaction {
         let len = OVERHEAD + message.properties.len() + message.parts.iter().map(Bytes::len).sum::<usize>();
         let copies = routed.attributes.copies.as_ref().map_or(0, Copies::bytes);
         let cost = routed.targets.cost(len) + copies;
-        let (size, max) = (
-            client.transaction_bytes.saturating_add(cost),
-            client.session.limits().transaction_bytes_max,
-        );
+        let (size, max) =
+            (client.transaction_bytes.saturating_add(cost), client.session.limits().transaction_bytes_max);
         if size > max {
             let text = format!("open transactions of {size} bytes exceed the maximum of {max}");
             return Err(Fault::new(ReplyCode::PreconditionFailed, text));
@@ -142,10 +140,7 @@ impl Channel {
         let transaction = self.transaction.as_mut().ok_or_else(not_transactional)?;
         let mut messages = transaction.take_messages(client);
         let settlements = std::mem::take(&mut transaction.settlements);
-        let mut commit = Commit {
-            first_number: transaction.last_number + 1,
-            ..Commit::default()
-        };
+        let mut commit = Commit { first_number: transaction.last_number + 1, ..Commit::default() };
         for routed in &mut messages {
             // A message that has lost all its queues is not returned to the publisher, because it was routed.
             if client.session.drop_deleted(&mut routed.targets) {
@@ -170,9 +165,7 @@ impl Channel {
         groups.dedup();
         if let Some(transaction) = &mut self.transaction {
             for group in groups {
-                client
-                    .session
-                    .confirm_settled(self.id, group, || transaction.expect_answers(1));
+                client.session.confirm_settled(self.id, group, || transaction.expect_answers(1));
             }
         }
         self.finish_commit(client)
@@ -183,17 +176,14 @@ impl Channel {
         let transaction = self.transaction.as_mut().ok_or_else(not_transactional)?;
         transaction.take_messages(client);
         let settlements = std::mem::take(&mut transaction.settlements).into_iter();
-        self.ledger
-            .restore(&mut client.session, settlements.map(|(_, tag, message)| (tag, message)));
+        self.ledger.restore(&mut client.session, settlements.map(|(_, tag, message)| (tag, message)));
         client.reply(self.id.number, &Method::TxRollbackOk {});
         Ok(())
     }
 
     /// Whether tx.commit was received and is not answered yet.
     pub(super) fn is_committing(&self) -> bool {
-        self.transaction
-            .as_ref()
-            .is_some_and(|transaction| transaction.commit.is_some())
+        self.transaction.as_ref().is_some_and(|transaction| transaction.commit.is_some())
     }
 
     /// Answers tx.commit, if there is one and all queues have answered.
@@ -214,8 +204,7 @@ impl Channel {
         if let Some(mut transaction) = self.transaction.take() {
             transaction.take_messages(client);
             let settlements = transaction.settlements.into_iter();
-            self.ledger
-                .restore(&mut client.session, settlements.map(|(_, tag, message)| (tag, message)));
+            self.ledger.restore(&mut client.session, settlements.map(|(_, tag, message)| (tag, message)));
         }
     }
 }

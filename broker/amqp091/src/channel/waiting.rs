@@ -63,12 +63,8 @@ impl Channel {
                 self.last_queue = Some(name);
                 Some(method)
             }
-            Answer::Purged(messages) => Some(Method::QueuePurgeOk {
-                message_count: saturating_u32(messages),
-            }),
-            Answer::Deleted(messages) => Some(Method::QueueDeleteOk {
-                message_count: saturating_u32(messages),
-            }),
+            Answer::Purged(messages) => Some(Method::QueuePurgeOk { message_count: saturating_u32(messages) }),
+            Answer::Deleted(messages) => Some(Method::QueueDeleteOk { message_count: saturating_u32(messages) }),
             Answer::Empty(group, kind) => {
                 self.ledger.got_nothing(&mut client.session, group, kind);
                 Some(Method::BasicGetEmpty {})

@@ -92,9 +92,7 @@ impl ChannelPrefetch {
             return shares.into_keys().collect();
         }
         if self.shares.is_empty() {
-            self.shares = consumers
-                .map(|(id, group)| (id, Share::new(group, UNLIMITED)))
-                .collect();
+            self.shares = consumers.map(|(id, group)| (id, Share::new(group, UNLIMITED))).collect();
             self.unacked_of_ended = 0;
             for id in unacked {
                 match self.shares.get_mut(&id) {
@@ -237,12 +235,8 @@ impl ChannelPrefetch {
             return self.shares.values_mut().for_each(|only| only.allowance = capacity);
         }
         let has_backlog = |(_, share): &(&u32, &Share)| share.has_backlog;
-        let mut waiting: Vec<(u64, u32)> = self
-            .shares
-            .iter()
-            .filter(has_backlog)
-            .map(|(id, share)| (share.last_delivered, *id))
-            .collect();
+        let mut waiting: Vec<(u64, u32)> =
+            self.shares.iter().filter(has_backlog).map(|(id, share)| (share.last_delivered, *id)).collect();
         // The consumer that has waited longest for a message comes first.
         waiting.sort_unstable();
         // The first pass gives each consumer with a backlog its fair share. The second pass at most doubles an
@@ -252,11 +246,7 @@ impl ChannelPrefetch {
         for is_first_round in [true, false] {
             for (_, id) in &waiting {
                 let Some(share) = self.shares.get_mut(id) else { continue };
-                let wanted = if is_first_round {
-                    fair_share.max(1).min(capacity)
-                } else {
-                    wanted(share)
-                };
+                let wanted = if is_first_round { fair_share.max(1).min(capacity) } else { wanted(share) };
                 let reserved = share.reserved();
                 // A consumer keeps its reserved allowance up to its fair share, even if that allowance was being moved
                 // to other consumers.

@@ -30,10 +30,7 @@ impl Connection {
     /// Handles a frame on channel 0.
     pub(super) fn on_control_frame(&mut self, frame: &Frame) {
         if frame.kind != Kind::Method {
-            let fault = Fault::new(
-                ReplyCode::UnexpectedFrame,
-                "expected method frame, got non method frame instead",
-            );
+            let fault = Fault::new(ReplyCode::UnexpectedFrame, "expected method frame, got non method frame instead");
             return self.fault(0, fault);
         }
         let method = match Method::decode(&frame.payload) {
@@ -55,26 +52,11 @@ impl Connection {
             (Phase::Closing, Method::ConnectionCloseOk {}) => session.close_now(),
             (Phase::Closing, Method::ConnectionClose { .. }) => self.client.reply(0, &Method::ConnectionCloseOk {}),
             (Phase::Closing, _) => {}
-            (
-                Phase::Starting,
-                Method::ConnectionStartOk {
-                    client_properties,
-                    mechanism,
-                    response,
-                    ..
-                },
-            ) => {
+            (Phase::Starting, Method::ConnectionStartOk { client_properties, mechanism, response, .. }) => {
                 self.client.capabilities = Capabilities::of(&client_properties);
                 session.log_in(&client_properties, &mechanism, &response);
             }
-            (
-                Phase::Tuning,
-                Method::ConnectionTuneOk {
-                    channel_max,
-                    frame_max,
-                    heartbeat,
-                },
-            ) => {
+            (Phase::Tuning, Method::ConnectionTuneOk { channel_max, frame_max, heartbeat }) => {
                 let tuned = handshake::tune(session.limits(), channel_max, frame_max)?;
                 (self.client.frame_max, self.channel_max) = (tuned.frame_max, tuned.channel_max);
                 let heartbeat_ms = u64::from(heartbeat) * 1_000;

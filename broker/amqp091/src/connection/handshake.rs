@@ -56,11 +56,7 @@ pub(super) fn tune(limits: &Limits, channel_max: u16, frame_max: u32) -> Result<
 /// Checks one negotiated value. 0 means no limit, in `offered` as well.
 fn negotiated(name: &str, value: u32, lowest: u32, offered: u32) -> Result<(), Fault> {
     let refused = |relation: &str, bound: &str, limit: u32| {
-        let detail = if value == 0 {
-            "0 (no limit)".to_owned()
-        } else {
-            value.to_string()
-        };
+        let detail = if value == 0 { "0 (no limit)".to_owned() } else { value.to_string() };
         let text = format!("negotiated {name} = {detail} is {relation} than the {bound} allowed value ({limit})");
         Err(Fault::new(ReplyCode::NotAllowed, text))
     };

@@ -76,11 +76,7 @@ impl Connection {
     }
 
     fn has_room_for_request(&self) -> bool {
-        let in_flight = self
-            .requests
-            .started
-            .iter()
-            .filter(|request| self.is_in_flight(request));
+        let in_flight = self.requests.started.iter().filter(|request| self.is_in_flight(request));
         in_flight.count() < self.client.session.requests_max()
     }
 

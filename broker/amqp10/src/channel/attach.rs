@@ -71,10 +71,7 @@ impl Channel {
             return Err(Fault::new(FRAMING_ERROR, text));
         }
         if self.links.contains_key(&handle) {
-            return Err(Fault::new(
-                HANDLE_IN_USE,
-                format!("handle {handle} is already associated with a link"),
-            ));
+            return Err(Fault::new(HANDLE_IN_USE, format!("handle {handle} is already associated with a link")));
         }
         let address = match attach.is_receiver {
             true => attach.source.and_then(|source| source.address),
@@ -116,9 +113,7 @@ impl Channel {
     }
 
     fn attaching(&mut self, attach: &Attach<'_>) -> &mut Link {
-        self.links
-            .get_mut(&attach.handle)
-            .expect("a detach waits for the attach")
+        self.links.get_mut(&attach.handle).expect("a detach waits for the attach")
     }
 
     fn after_step(
@@ -176,8 +171,7 @@ impl Channel {
             let (origin, progress) = source::open(session, id, attach, &mut link.address)?;
             let consumer = origin.consumer();
             link.role = Role::Outgoing(OutgoingLink::new(attach, origin));
-            self.consumers
-                .extend(consumer.map(|consumer| (consumer, attach.handle)));
+            self.consumers.extend(consumer.map(|consumer| (consumer, attach.handle)));
             return Ok(progress);
         }
         let to = match link.address.as_deref() {
@@ -214,9 +208,7 @@ impl Channel {
             rcv_settle_mode: attach.rcv_settle_mode.or(Some(0)),
             source: attach.source,
             target: attach.target,
-            properties: (address == Some(management::ADDRESS))
-                .then_some(attach.properties)
-                .into(),
+            properties: (address == Some(management::ADDRESS)).then_some(attach.properties).into(),
             ..reply
         };
         match &mut link.role {

@@ -120,11 +120,7 @@ impl IncomingLink {
     }
 
     pub(super) fn queue(&self) -> Option<u64> {
-        if let To::Exchange { queue, .. } = self.to {
-            queue
-        } else {
-            None
-        }
+        if let To::Exchange { queue, .. } = self.to { queue } else { None }
     }
 
     /// Waits for the end of a delivery, because clients disagree on whether an unfinished one counts.
@@ -167,10 +163,7 @@ impl IncomingLink {
     fn begin_delivery(&mut self, transfer: &Transfer<'_>) -> Result<Delivery, Failure> {
         self.tag.clear();
         let (Some(id), Some(tag)) = (transfer.delivery_id, transfer.delivery_tag) else {
-            return Failure::link(
-                INVALID_FIELD,
-                "the first transfer of a delivery needs delivery-id and delivery-tag",
-            );
+            return Failure::link(INVALID_FIELD, "the first transfer of a delivery needs delivery-id and delivery-tag");
         };
         if matches!(self.to, To::Anonymous) && tag.len() <= TAG_LEN_MAX {
             self.tag.extend_from_slice(tag);
@@ -222,10 +215,7 @@ impl IncomingLink {
             return Ok(None);
         }
         if self.is_settled == Some(!delivery.is_settled) && !matches!(self.to, To::Management) {
-            let text = format!(
-                "settled = {} contradicts the link's snd-settle-mode",
-                delivery.is_settled
-            );
+            let text = format!("settled = {} contradicts the link's snd-settle-mode", delivery.is_settled);
             return Failure::link(INVALID_FIELD, text);
         }
         if bytes.is_empty() {
@@ -246,21 +236,13 @@ impl IncomingLink {
     ) -> Result<bool, Failure> {
         let (exchange, routing_key) = match &self.to {
             To::Exchange { exchange, key, .. } => (Cow::from(exchange), Cow::from(key)),
-            _ => match incoming
-                .sections
-                .property(Property::To)
-                .as_str()
-                .map(|to| (to, address::target(to)))
-            {
+            _ => match incoming.sections.property(Property::To).as_str().map(|to| (to, address::target(to))) {
                 Some((_, Some(target))) => target,
                 Some((to, None)) => {
                     return Failure::link(PRECONDITION_FAILED, format!("bad 'to' address string: {to}"));
                 }
                 None => {
-                    return Failure::link(
-                        PRECONDITION_FAILED,
-                        "anonymous terminus requires 'to' address to be set",
-                    );
+                    return Failure::link(PRECONDITION_FAILED, "anonymous terminus requires 'to' address to be set");
                 }
             },
         };
@@ -315,9 +297,7 @@ impl IncomingLink {
             Err(failure) => return Err(failure),
         };
         if !delivery.is_settled {
-            unconfirmed
-                .deliveries
-                .push_back(is_routed.then_some((self.handle, delivery.id)));
+            unconfirmed.deliveries.push_back(is_routed.then_some((self.handle, delivery.id)));
             self.unconfirmed += u32::from(is_routed);
         }
         match is_routed {

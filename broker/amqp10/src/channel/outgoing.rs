@@ -43,11 +43,7 @@ pub(super) enum Origin {
 
 impl Origin {
     pub(super) fn consumer(&self) -> Option<u32> {
-        if let Self::Queue { consumer, .. } = self {
-            Some(*consumer)
-        } else {
-            None
-        }
+        if let Self::Queue { consumer, .. } = self { Some(*consumer) } else { None }
     }
 }
 
@@ -241,11 +237,7 @@ impl OutgoingLink {
         mut head: &[u8],
         mut rest: Bytes,
     ) -> Result<Option<Unsent>, Fault> {
-        let mut id = if let Part::First { tag } = part {
-            Some(delivery_id(tag))
-        } else {
-            None
-        };
+        let mut id = if let Part::First { tag } = part { Some(delivery_id(tag)) } else { None };
         if id.is_some() {
             check_size(head.len() + rest.len(), self.size_max.unwrap_or(u64::MAX))?;
             (self.delivery_count, self.credit) = (self.delivery_count.wrapping_add(1), self.credit.saturating_sub(1));
@@ -358,27 +350,14 @@ impl Channel {
             }
             Unsent::Reply(accepted) => {
                 let rest = accepted.reply.amqp10(head);
-                let result = link.write(
-                    session.output_mut(),
-                    frames,
-                    Part::First {
-                        tag: self.ledger.next_tag(),
-                    },
-                    head,
-                    rest,
-                );
+                let result =
+                    link.write(session.output_mut(), frames, Part::First { tag: self.ledger.next_tag() }, head, rest);
                 session.track_reply(accepted.guard);
                 result
             }
-            Unsent::Answer(answer) => link.write(
-                session.output_mut(),
-                frames,
-                Part::First {
-                    tag: self.ledger.next_tag(),
-                },
-                &[],
-                answer,
-            ),
+            Unsent::Answer(answer) => {
+                link.write(session.output_mut(), frames, Part::First { tag: self.ledger.next_tag() }, &[], answer)
+            }
             Unsent::Rest(rest, kept) => link.write(session.output_mut(), frames, Part::Later { kept }, &[], rest),
         };
         match head.len() > SHARE_MIN {
@@ -431,57 +410,33 @@ impl Channel {
         let own = &self.links[&handle].name;
         client.session.add_work(self.links.len() * own.len() / BYTES_PER_STEP);
         if !self.windows.may_send() && client.session.is_untaken_full() {
-            return Err(Fault::new(
-                RESOURCE_LIMIT_EXCEEDED,
-                "too much waits for the client's incoming window",
-            ));
+            return Err(Fault::new(RESOURCE_LIMIT_EXCEEDED, "too much waits for the client's incoming window"));
         }
         let pair = self.find_with_credit(|name, origin| matches!(origin, Origin::Management) && name == own);
-        let missing = || {
-            Fault::new(
-                PRECONDITION_FAILED,
-                format!("link pair '{own}' has no credit for an answer"),
-            )
-        };
+        let missing = || Fault::new(PRECONDITION_FAILED, format!("link pair '{own}' has no credit for an answer"));
         pair.map(|link| link.handle).ok_or_else(missing)
     }
 
     /// Returns messages that were unsettled for too long to their queue, and tells the client.
     pub(super) fn on_timed_out(&mut self, client: &mut Client, consumer: u32, messages: &[u64]) {
         let mut tags = Vec::new();
-        self.ledger
-            .time_out(&mut client.session, consumer, messages, |tag| tags.push(tag));
+        self.ledger.time_out(&mut client.session, consumer, messages, |tag| tags.push(tag));
         for tag in tags {
-            let disposition = Disposition {
-                first: delivery_id(tag),
-                state: Some(State::RELEASED),
-                ..Disposition::default()
-            };
+            let disposition =
+                Disposition { first: delivery_id(tag), state: Some(State::RELEASED), ..Disposition::default() };
             client.send(self.windows.channel, &disposition);
         }
     }
 
     pub(super) fn on_disposition(&mut self, client: &mut Client, disposition: &Disposition<'_>) -> Result<(), Fault> {
-        let &Disposition {
-            is_receiver,
-            first,
-            last,
-            settled,
-            state,
-        } = disposition;
+        let &Disposition { is_receiver, first, last, settled, state } = disposition;
         // The broker settles the client's transfers itself.
-        let Some(state) = state
-            .or_else(|| settled.then_some(State::RELEASED))
-            .filter(|_| is_receiver)
-        else {
+        let Some(state) = state.or_else(|| settled.then_some(State::RELEASED)).filter(|_| is_receiver) else {
             return Ok(());
         };
         let further = ahead(last.unwrap_or(first), first);
         if further < 0 {
-            return Err(Fault::new(
-                INVALID_FIELD,
-                format!("a disposition's last is before its first ({first})"),
-            ));
+            return Err(Fault::new(INVALID_FIELD, format!("a disposition's last is before its first ({first})")));
         }
         let last_tag = self.transfers.last_tag;
         let tag = |offset| last_tag.saturating_add_signed(ahead(first, delivery_id(last_tag)) + offset);
@@ -496,14 +451,7 @@ impl Channel {
         }
         if !settled {
             let (is_receiver, settled) = (false, true);
-            client.send(
-                self.windows.channel,
-                &Disposition {
-                    is_receiver,
-                    settled,
-                    ..*disposition
-                },
-            );
+            client.send(self.windows.channel, &Disposition { is_receiver, settled, ..*disposition });
         }
         Ok(())
     }
@@ -512,10 +460,7 @@ impl Channel {
         let map = modified.message_annotations;
         let mut keys = map.pairs().map(|(key, _)| key.as_str().unwrap_or_default());
         if let Some(key) = keys.find(|key| !key.starts_with("x-")) {
-            return Err(Fault::new(
-                INVALID_FIELD,
-                format!("message annotation '{key}' does not start with 'x-'"),
-            ));
+            return Err(Fault::new(INVALID_FIELD, format!("message annotation '{key}' does not start with 'x-'")));
         }
         let annotations = map.pairs().next().map(|_| Writer::collect(|out| out.put(map)));
         let modification = Modification {

@@ -64,12 +64,7 @@ pub(super) fn open(
         ("rabbitmq:priority", "x-priority", kind != Kind::Stream),
         ("rabbitmq:consumer-timeout", "x-consumer-timeout", kind == Kind::Quorum),
     ] {
-        if let Some(value) = attach
-            .properties
-            .get(property)
-            .and_then(to_argument)
-            .filter(|_| applies)
-        {
+        if let Some(value) = attach.properties.get(property).and_then(to_argument).filter(|_| applies) {
             consume.arguments.insert(argument, value);
         }
     }
@@ -81,12 +76,8 @@ pub(super) fn open(
         _ => Writer::collect(|out| out.map(|_| {})),
     };
     let consumer = session.check_consumer(channel, &name, consume)?;
-    let origin = Origin::Queue {
-        consumer: consumer.id,
-        name: consumer.queue.name.clone(),
-        kind,
-        filter: filter.freeze(),
-    };
+    let origin =
+        Origin::Queue { consumer: consumer.id, name: consumer.queue.name.clone(), kind, filter: filter.freeze() };
     let progress = session.attach(channel, &attach.handle.to_string(), consumer, None);
     Ok((origin, Some(progress)))
 }
@@ -120,11 +111,7 @@ fn apply_filters(wanted: Value<'_>, consume: &mut Consume, in_force: &mut Writer
 }
 
 fn to_argument(value: Value<'_>) -> Option<model::Value> {
-    let text = |value: Value<'_>| {
-        Some(model::Value::LongStr(Bytes::copy_from_slice(
-            value.as_str()?.as_bytes(),
-        )))
-    };
+    let text = |value: Value<'_>| Some(model::Value::LongStr(Bytes::copy_from_slice(value.as_str()?.as_bytes())));
     Some(match value {
         Value::Bool(truth) => model::Value::Bool(truth),
         Value::String(_) | Value::Symbol(_) => text(value)?,
@@ -138,10 +125,7 @@ fn to_argument(value: Value<'_>) -> Option<model::Value> {
 pub(super) fn send_attach(client: &mut Client, channel: u16, link: &OutgoingLink, reply: Attach<'_>) {
     let outcomes = Writer::collect(|out| out.symbols(OUTCOMES));
     let filters = Writer::collect(|out| out.symbols(["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"]));
-    let mut reply = Attach {
-        snd_settle_mode: Some(if link.is_settled { SETTLED } else { UNSETTLED }),
-        ..reply
-    };
+    let mut reply = Attach { snd_settle_mode: Some(if link.is_settled { SETTLED } else { UNSETTLED }), ..reply };
     if let (Some(source), Origin::Queue { kind, filter, .. }) = (&mut reply.source, &link.origin) {
         source.distribution_mode = Some(Symbol(if *kind == Kind::Stream { "copy" } else { "move" }));
         source.filter = Value::of(filter);

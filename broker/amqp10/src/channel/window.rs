@@ -87,11 +87,7 @@ impl Windows {
         self.remote_outgoing = self.remote_outgoing.saturating_sub(1);
         self.update(client);
         // Windows count frames of any size, so they do not bound what a client that ignores an alarm can still send.
-        client.bytes_despite_alarm = if self.is_closed {
-            client.bytes_despite_alarm + len
-        } else {
-            0
-        };
+        client.bytes_despite_alarm = if self.is_closed { client.bytes_despite_alarm + len } else { 0 };
         if client.bytes_despite_alarm > client.session.limits().unapplied_bytes_max {
             client.session.block();
         }

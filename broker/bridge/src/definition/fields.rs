@@ -25,10 +25,7 @@ pub(super) struct Fields<'a> {
 
 impl<'a> Fields<'a> {
     pub(super) fn of(parameter: &'a Parameter) -> Self {
-        Self::new(
-            &parameter.name,
-            serde_json::from_str(&parameter.value).unwrap_or_default(),
-        )
+        Self::new(&parameter.name, serde_json::from_str(&parameter.value).unwrap_or_default())
     }
 
     pub(super) fn new(name: &'a str, value: Value) -> Self {
@@ -71,8 +68,7 @@ impl<'a> Fields<'a> {
             };
             let parsed = parse(&value);
             if parsed.is_none() {
-                self.faults
-                    .push(format!("{key} should be {expected}, actually was {}", term(&value)));
+                self.faults.push(format!("{key} should be {expected}, actually was {}", term(&value)));
             }
             first = first.or(parsed);
         }
@@ -90,8 +86,7 @@ impl<'a> Fields<'a> {
 
     pub(super) fn text(&mut self, key: &str) -> Option<ShortStr> {
         let text = self.read(key, "binary", |value| value.as_str().map(ShortStr::new))?;
-        text.inspect_err(|_| self.faults.push(format!("{key} is longer than 255 bytes")))
-            .ok()
+        text.inspect_err(|_| self.faults.push(format!("{key} is longer than 255 bytes"))).ok()
     }
 
     /// A text for which empty means absent.
@@ -101,9 +96,7 @@ impl<'a> Fields<'a> {
 
     pub(super) fn choice(&mut self, key: &str, choices: &[&'static str]) -> Option<&'static str> {
         let expected = format!("one of {}", term(&choices.into()));
-        self.read(key, &expected, |value| {
-            choices.iter().copied().find(|choice| value == choice)
-        })
+        self.read(key, &expected, |value| choices.iter().copied().find(|choice| value == choice))
     }
 
     pub(super) fn object(&mut self, keys: &str) -> Map<String, Value> {
@@ -112,9 +105,7 @@ impl<'a> Fields<'a> {
 
     pub(super) fn table(&mut self, key: &str) -> Table {
         let table = from_json(&self.object(key));
-        table
-            .map_err(|error| self.faults.push(format!("{key}: {error}")))
-            .unwrap_or_default()
+        table.map_err(|error| self.faults.push(format!("{key}: {error}"))).unwrap_or_default()
     }
 
     /// A required URI, or a list of them.
@@ -138,10 +129,7 @@ impl<'a> Fields<'a> {
             let uri = Uri::parse(text, default_vhost).and_then(|uri| Options::of(&uri).map(|_| uri));
             uri.map_err(|why| format!("\"{}\" not a valid URI: {why}", without_secrets(text)))
         };
-        items
-            .iter()
-            .filter_map(|item| parse(item).map_err(|fault| self.faults.push(fault)).ok())
-            .collect()
+        items.iter().filter_map(|item| parse(item).map_err(|fault| self.faults.push(fault)).ok()).collect()
     }
 
     pub(super) fn flow(&mut self, prefetch_keys: &str) -> Flow {
@@ -172,12 +160,9 @@ fn term(value: &Value) -> String {
         Value::String(text) if text.contains("://") => format!("<<{:?}>>", without_secrets(text)),
         Value::String(text) => format!("<<{text:?}>>"),
         Value::Array(items) => list(items.iter().map(term).collect()),
-        Value::Object(fields) => list(
-            fields
-                .iter()
-                .map(|(key, value)| format!("{{<<{key:?}>>,{}}}", term(value)))
-                .collect(),
-        ),
+        Value::Object(fields) => {
+            list(fields.iter().map(|(key, value)| format!("{{<<{key:?}>>,{}}}", term(value))).collect())
+        }
         other => other.to_string(),
     }
 }

@@ -54,10 +54,7 @@ pub struct Upstream {
 
 impl Upstream {
     pub(super) fn read(fields: &mut Fields<'_>, vhost: &str) -> Self {
-        Self {
-            uris: fields.uris("uri", vhost),
-            ..Self::read_options(fields)
-        }
+        Self { uris: fields.uris("uri", vhost), ..Self::read_options(fields) }
     }
 
     /// Reads the keys that a set can override.
@@ -73,9 +70,7 @@ impl Upstream {
             exchange: fields.name("exchange"),
             queue: fields.name("queue"),
             keeps_user_id: fields.boolean("trust-user-id") == Some(true),
-            hops_max: fields
-                .number("max-hops")
-                .map_or(1, |hops| hops.min(i16::MAX as u64) as u16),
+            hops_max: fields.number("max-hops").map_or(1, |hops| hops.min(i16::MAX as u64) as u16),
             expires_ms: fields.number("expires").filter(|ms| *ms > 0),
             message_ttl_ms: fields.number("message-ttl"),
             queue_type: fields.choice("queue-type", &["classic", "quorum"]).unwrap_or("classic"),
@@ -108,9 +103,8 @@ pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge
         return;
     }
     let policies = catalog.policies(vhost, false);
-    let selected: BTreeMap<&str, _> = policies
-        .map(|policy| (&*policy.set.name, select(catalog, vhost, policy)))
-        .collect();
+    let selected: BTreeMap<&str, _> =
+        policies.map(|policy| (&*policy.set.name, select(catalog, vhost, policy))).collect();
     let upstreams_of = |policies: &EffectivePolicies| {
         let (policy, upstreams) = selected.get_key_value(&*policies.user.as_ref()?.set.name)?;
         (!upstreams.is_empty()).then_some((*policy, upstreams))
@@ -152,16 +146,8 @@ fn select<'a>(catalog: &'a Catalog, vhost: &'a str, policy: &Policy) -> Vec<Sele
     let named = |key| policy.set.definition.get(key).and_then(Value::as_str);
     let all = catalog.parameters_of(vhost, UPSTREAM);
     let plain = |upstream: &'a Arc<Parameter>| with_overrides(upstream, Map::new());
-    match (
-        named(UPSTREAM),
-        named(UPSTREAM_SET),
-        named("federation-upstream-pattern"),
-    ) {
-        (Some(name), ..) => catalog
-            .parameter(vhost, UPSTREAM, name)
-            .map(plain)
-            .into_iter()
-            .collect(),
+    match (named(UPSTREAM), named(UPSTREAM_SET), named("federation-upstream-pattern")) {
+        (Some(name), ..) => catalog.parameter(vhost, UPSTREAM, name).map(plain).into_iter().collect(),
         (_, Some(ALL), _) => all.map(plain).collect(),
         (_, Some(name), _) => {
             let set = catalog.parameter(vhost, UPSTREAM_SET, name);
@@ -175,9 +161,7 @@ fn select<'a>(catalog: &'a Catalog, vhost: &'a str, policy: &Policy) -> Vec<Sele
                     && upstream.user.as_ref() != Some(user)
                     && selected.1.uris.iter().any(|uri| uri.host.is_empty())
                 {
-                    selected.2.push(format!(
-                        "user '{user}' may not put another user's local upstream into a set"
-                    ));
+                    selected.2.push(format!("user '{user}' may not put another user's local upstream into a set"));
                 }
                 Some(selected)
             };

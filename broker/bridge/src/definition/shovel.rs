@@ -58,21 +58,17 @@ pub enum DeleteAfter {
 impl Shovel {
     pub(super) fn read(fields: &mut Fields<'_>) -> Self {
         let expected = "a number greater than or equal to 0, \"never\" or \"queue-length\"";
-        let delete_after = fields.read("src-delete-after delete-after", expected, |value| {
-            match value.as_str() {
-                Some("never") => Some(DeleteAfter::Never),
-                Some("queue-length") => Some(DeleteAfter::QueueLength),
-                _ => value.as_u64().map(DeleteAfter::Count),
-            }
+        let delete_after = fields.read("src-delete-after delete-after", expected, |value| match value.as_str() {
+            Some("never") => Some(DeleteAfter::Never),
+            Some("queue-length") => Some(DeleteAfter::QueueLength),
+            _ => value.as_u64().map(DeleteAfter::Count),
         });
         let shovel = Self {
             source: Address::read(fields, "src"),
             destination: Address::read(fields, "dest"),
             flow: fields.flow("src-prefetch-count prefetch-count"),
             delete_after: delete_after.unwrap_or(DeleteAfter::Never),
-            lifetime_s: fields
-                .number("src-delete-after-duration")
-                .map(|seconds| seconds.max(LIFETIME_S_MIN)),
+            lifetime_s: fields.number("src-delete-after-duration").map(|seconds| seconds.max(LIFETIME_S_MIN)),
             consumer_tag: fields.name("src-consumer-name"),
             consumer_arguments: fields.table("src-consumer-args"),
             adds_forward_headers: fields.boolean("dest-add-forward-headers add-forward-headers") == Some(true),
@@ -82,14 +78,10 @@ impl Shovel {
         };
         fields.object("internal_owner");
         if shovel.source.queue.is_none() && shovel.source.exchange.is_none() {
-            fields
-                .faults
-                .push("Must specify 'src-exchange' or 'src-queue'".to_owned());
+            fields.faults.push("Must specify 'src-exchange' or 'src-queue'".to_owned());
         }
         if shovel.flow.ack_mode == AckMode::NoAck && matches!(shovel.delete_after, DeleteAfter::Count(_)) {
-            fields
-                .faults
-                .push("Cannot specify 'no-ack' and numerical 'delete-after'".to_owned());
+            fields.faults.push("Cannot specify 'no-ack' and numerical 'delete-after'".to_owned());
         }
         shovel
     }
@@ -111,21 +103,15 @@ impl Address {
         };
         match address.protocol {
             "local" => address.uris.iter_mut().for_each(|uri| uri.host.clear()),
-            "amqp10" => fields
-                .faults
-                .push(format!("{side}-protocol amqp10 is not supported: use amqp091 or local")),
+            "amqp10" => fields.faults.push(format!("{side}-protocol amqp10 is not supported: use amqp091 or local")),
             _ => {}
         }
         if address.queue.is_some() && address.exchange.is_some() {
-            fields
-                .faults
-                .push(format!("Cannot specify '{side}-exchange' and '{side}-queue'"));
+            fields.faults.push(format!("Cannot specify '{side}-exchange' and '{side}-queue'"));
         }
         let arguments = &address.queue_arguments;
         if let Err(Refusal::InvalidArgument { key, term, .. }) = validate(Kind::of(arguments), "", "", arguments) {
-            fields
-                .faults
-                .push(format!("invalid arg '{key}' in {side}-queue-args: {term}"));
+            fields.faults.push(format!("invalid arg '{key}' in {side}-queue-args: {term}"));
         }
         address
     }

@@ -17,21 +17,9 @@ fn faults_of(component: &str, value: &Value) -> Vec<String> {
 fn each_fault_of_a_shovel_has_a_line() {
     for (key, value, expected) in [
         ("foo", json!(1), r#"Unrecognised terms [{<<"foo">>,1}] in n"#),
-        (
-            "prefetch-count",
-            json!("1"),
-            r#"prefetch-count should be a number, actually was <<"1">>"#,
-        ),
-        (
-            "src-predeclared",
-            json!(null),
-            "src-predeclared should be boolean, actually was null",
-        ),
-        (
-            "src-exchange",
-            json!("e"),
-            "Cannot specify 'src-exchange' and 'src-queue'",
-        ),
+        ("prefetch-count", json!("1"), r#"prefetch-count should be a number, actually was <<"1">>"#),
+        ("src-predeclared", json!(null), "src-predeclared should be boolean, actually was null"),
+        ("src-exchange", json!("e"), "Cannot specify 'src-exchange' and 'src-queue'"),
         (
             "src-uri",
             json!("amqp://u:secret@h:x"),
@@ -48,11 +36,7 @@ fn each_fault_of_a_shovel_has_a_line() {
             r#""amqp://h" not a valid URI: a slash in a password is written %2f, and an @ in a vhost %40"#,
         ),
         ("src-uri", json!(vec!["amqp://"; 65]), "src-uri has more than 64 URIs"),
-        (
-            "uri",
-            json!("amqp://u:secret@h"),
-            r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#,
-        ),
+        ("uri", json!("amqp://u:secret@h"), r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#),
         (
             "publish-properties",
             json!({"headers": []}),
@@ -69,10 +53,7 @@ fn each_fault_of_a_shovel_has_a_line() {
 #[test]
 fn a_set_cannot_override_the_uri() {
     let set = json!([{"upstream": "a", "max-hops": 2}, {"uri": "amqp://h"}]);
-    let expected = [
-        r#"Key "upstream" not found in n"#,
-        r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#,
-    ];
+    let expected = [r#"Key "upstream" not found in n"#, r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#];
     assert_eq!(faults_of(UPSTREAM_SET, &set), expected);
 }
 

@@ -35,9 +35,7 @@ impl Options {
             given.map_err(|_| format!("{key} is not a number in its range"))
         }
         let mechanism = |name: &String| {
-            let known = ["PLAIN", "AMQPLAIN", "EXTERNAL"]
-                .into_iter()
-                .find(|known| known.eq_ignore_ascii_case(name));
+            let known = ["PLAIN", "AMQPLAIN", "EXTERNAL"].into_iter().find(|known| known.eq_ignore_ascii_case(name));
             known.ok_or("auth_mechanism is not plain, amqplain or external")
         };
         let named = uri.query.iter().filter(|(key, _)| key == "auth_mechanism");
@@ -47,11 +45,7 @@ impl Options {
             timeout_ms: number(uri, "connection_timeout", 60_000)?,
             channel_max: number(uri, "channel_max", 0)?,
             frame_max: number(uri, "frame_max", 0)?,
-            mechanisms: if named.is_empty() {
-                vec!["PLAIN", "AMQPLAIN"]
-            } else {
-                named
-            },
+            mechanisms: if named.is_empty() { vec!["PLAIN", "AMQPLAIN"] } else { named },
             verifies_peer: match uri.option("verify") {
                 None | Some("verify_peer") => true,
                 Some("verify_none") => false,
@@ -100,20 +94,12 @@ pub(super) async fn dial(uri: &Uri, name: &str) -> Result<Dialed> {
 impl Dialed {
     async fn shake_hands(&mut self, uri: &Uri, options: &Options, name: &str) -> Result<()> {
         self.stream.write_all(&PROTOCOL_HEADER).await?;
-        let Method::ConnectionStart {
-            server_properties,
-            mechanisms,
-            ..
-        } = self.answer().await?
-        else {
+        let Method::ConnectionStart { server_properties, mechanisms, .. } = self.answer().await? else {
             return Err(Error::new("the peer has not sent connection.start"));
         };
         self.server_properties = server_properties.detach();
         let offered = String::from_utf8_lossy(&mechanisms);
-        let mechanism = options
-            .mechanisms
-            .iter()
-            .find(|own| offered.split(' ').any(|name| name == **own));
+        let mechanism = options.mechanisms.iter().find(|own| offered.split(' ').any(|name| name == **own));
         let mechanism =
             *mechanism.ok_or_else(|| Error::new(format!("the peer only offers the mechanisms {offered:.255}")))?;
         self.send(&Method::ConnectionStartOk {
@@ -123,10 +109,7 @@ impl Dialed {
             locale: "en_US".into(),
         })
         .await?;
-        let Method::ConnectionTune {
-            channel_max, frame_max, ..
-        } = self.answer().await?
-        else {
+        let Method::ConnectionTune { channel_max, frame_max, .. } = self.answer().await? else {
             return Err(Error::new("the peer has not sent connection.tune"));
         };
         // 0 means no limit.
@@ -161,9 +144,9 @@ impl Dialed {
                 Some(frame) if frame.kind == Kind::Heartbeat => {}
                 Some(frame) => {
                     return match Method::decode(&frame.payload)? {
-                        Method::ConnectionClose {
-                            reply_code, reply_text, ..
-                        } => Err(Error::of_peer(reply_code, &reply_text)),
+                        Method::ConnectionClose { reply_code, reply_text, .. } => {
+                            Err(Error::of_peer(reply_code, &reply_text))
+                        }
                         method => Ok(method),
                     };
                 }
@@ -175,16 +158,8 @@ impl Dialed {
 }
 
 fn client_properties(name: &str) -> Table {
-    let capabilities = [
-        "authentication_failure_close",
-        "basic.nack",
-        "connection.blocked",
-        "consumer_cancel_notify",
-    ];
-    let capabilities: Table = capabilities
-        .into_iter()
-        .map(|name| (name.into(), true.into()))
-        .collect();
+    let capabilities = ["authentication_failure_close", "basic.nack", "connection.blocked", "consumer_cancel_notify"];
+    let capabilities: Table = capabilities.into_iter().map(|name| (name.into(), true.into())).collect();
     let mut properties = Table::new();
     properties.insert("product", "Warren");
     properties.insert("version", env!("CARGO_PKG_VERSION"));

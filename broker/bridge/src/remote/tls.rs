@@ -23,9 +23,9 @@ pub(super) async fn connect(uri: &Uri, verifies_peer: bool, socket: TcpStream) -
     let algorithms = provider.signature_verification_algorithms;
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let builder = match uri.option("cacertfile") {
-        _ if !verifies_peer => builder
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyCertificate(algorithms))),
+        _ if !verifies_peer => {
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(algorithms)))
+        }
         Some(path) => builder.with_root_certificates(roots(certificates(path)?)),
         None => builder.with_root_certificates(Arc::clone(&SYSTEM_ROOTS)),
     };

@@ -33,11 +33,7 @@ impl Header {
         let class = reader.short()?;
         let _weight = reader.short()?;
         let body_size = reader.long_long()?;
-        Ok(Self {
-            class,
-            body_size,
-            properties: payload.slice(reader.at()..),
-        })
+        Ok(Self { class, body_size, properties: payload.slice(reader.at()..) })
     }
 
     /// Appends a header frame's payload.

@@ -81,10 +81,7 @@ pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Er
     let channel = head.get_u16();
     let size = head.get_u32();
     if size > frame_max {
-        return Err(Error::TooLarge {
-            size,
-            max: frame_max.saturating_sub(FRAME_OVERHEAD as u32),
-        });
+        return Err(Error::TooLarge { size, max: frame_max.saturating_sub(FRAME_OVERHEAD as u32) });
     }
     let end = HEAD_LEN + size as usize;
     match buffer.get(end) {

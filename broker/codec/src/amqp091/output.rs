@@ -18,10 +18,7 @@ const RETURN: u16 = 50;
 const METHOD_ROOM: usize = frame::FRAME_OVERHEAD + 4 + 24;
 
 /// Appends `basic.deliver` with its content. `properties` are the encoded flags and values.
-#[expect(
-    clippy::too_many_arguments,
-    reason = "the fields of one method; a struct would only be taken apart again"
-)]
+#[expect(clippy::too_many_arguments, reason = "the fields of one method; a struct would only be taken apart again")]
 pub fn put_deliver(
     out: &mut Output,
     channel: u16,
@@ -34,12 +31,7 @@ pub fn put_deliver(
     body: Bytes,
     frame_max: u32,
 ) {
-    reserve(
-        out,
-        consumer_tag.len() + exchange.len() + routing_key.len(),
-        properties,
-        &body,
-    );
+    reserve(out, consumer_tag.len() + exchange.len() + routing_key.len(), properties, &body);
     put_basic(out, channel, DELIVER, |writer| {
         put_short_bytes(writer.whole(), consumer_tag);
         writer.whole().put_u64(delivery_tag);
@@ -51,10 +43,7 @@ pub fn put_deliver(
 }
 
 /// Appends `basic.get-ok` with its content.
-#[expect(
-    clippy::too_many_arguments,
-    reason = "the fields of one method; a struct would only be taken apart again"
-)]
+#[expect(clippy::too_many_arguments, reason = "the fields of one method; a struct would only be taken apart again")]
 pub fn put_get_ok(
     out: &mut Output,
     channel: u16,
@@ -79,10 +68,7 @@ pub fn put_get_ok(
 }
 
 /// Appends `basic.return` with its content.
-#[expect(
-    clippy::too_many_arguments,
-    reason = "the fields of one method; a struct would only be taken apart again"
-)]
+#[expect(clippy::too_many_arguments, reason = "the fields of one method; a struct would only be taken apart again")]
 pub fn put_return(
     out: &mut Output,
     channel: u16,
@@ -94,12 +80,7 @@ pub fn put_return(
     body: Bytes,
     frame_max: u32,
 ) {
-    reserve(
-        out,
-        reply_text.len() + exchange.len() + routing_key.len(),
-        properties,
-        &body,
-    );
+    reserve(out, reply_text.len() + exchange.len() + routing_key.len(), properties, &body);
     put_basic(out, channel, RETURN, |writer| {
         writer.whole().put_u16(reply_code);
         put_short_bytes(writer.whole(), reply_text);
@@ -112,8 +93,7 @@ pub fn put_return(
 /// Reserves space in the tail, so that appending a message allocates at most once.
 fn reserve(out: &mut Output, strings_len: usize, properties: &[u8], body: &Bytes) {
     let copied = if body.len() < SHARE_MIN { body.len() } else { 0 };
-    out.buffer()
-        .reserve(METHOD_ROOM + strings_len + content::HEADER_ROOM + properties.len() + copied);
+    out.buffer().reserve(METHOD_ROOM + strings_len + content::HEADER_ROOM + properties.len() + copied);
 }
 
 fn put_basic(out: &mut Output, channel: u16, method: u16, fill: impl FnOnce(&mut Writer<'_>)) {

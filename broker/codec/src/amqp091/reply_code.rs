@@ -85,12 +85,7 @@ pub struct Fault {
 
 impl Fault {
     pub fn new(code: ReplyCode, text: impl Into<String>) -> Self {
-        Self {
-            code,
-            text: text.into(),
-            class: 0,
-            method: 0,
-        }
+        Self { code, text: text.into(), class: 0, method: 0 }
     }
 
     /// Attributes the fault to the method with this class id and method id.

@@ -45,11 +45,7 @@ impl Fault {
 
     /// The fault as a performative carries it.
     pub fn error(&self) -> Error<'_> {
-        Error {
-            condition: Symbol(self.condition),
-            description: Some(&self.text),
-            ..Error::default()
-        }
+        Error { condition: Symbol(self.condition), description: Some(&self.text), ..Error::default() }
     }
 }
 

@@ -50,11 +50,7 @@ pub(super) struct Entry {
 impl Entry {
     /// Another entry from the same place.
     fn with(&self, key: &str, value: &str) -> Self {
-        Self {
-            key: key.to_owned(),
-            value: value.to_owned(),
-            origin: self.origin.clone(),
-        }
+        Self { key: key.to_owned(), value: value.to_owned(), origin: self.origin.clone() }
     }
 
     /// The error for a wrong value. Not for secrets, because it shows the value.
@@ -81,17 +77,10 @@ impl<'a> Variables<'a> {
         let mut all = Vec::new();
         let path = config_dir.join("rabbitmq-env.conf");
         for (line, text) in (1..).zip(read_if_present(&path)?.unwrap_or_default().lines()) {
-            let text = text
-                .trim()
-                .trim_start_matches("export ")
-                .trim_start_matches("readonly ");
+            let text = text.trim().trim_start_matches("export ").trim_start_matches("readonly ");
             if let Some((key, value)) = text.split_once('=').filter(|_| !text.starts_with('#')) {
                 let value = expand(value.split(" #").next().unwrap_or_default().trim(), env);
-                all.push((
-                    key.to_owned(),
-                    value.trim_matches(['"', '\'']).to_owned(),
-                    at(&path, line),
-                ));
+                all.push((key.to_owned(), value.trim_matches(['"', '\'']).to_owned(), at(&path, line)));
             }
         }
         // Kubernetes and Docker's links describe a service called `rabbitmq` in variables with the same prefix.
@@ -108,11 +97,7 @@ impl<'a> Variables<'a> {
             let name = key.trim_start_matches("RABBITMQ_").to_owned();
             (name, Entry { key, value, origin })
         });
-        Ok(Self {
-            env,
-            entries: entries.collect(),
-            used: SILENT.map(str::to_owned).into(),
-        })
+        Ok(Self { env, entries: entries.collect(), used: SILENT.map(str::to_owned).into() })
     }
 
     /// Looks a variable up, and marks it as used.
@@ -168,9 +153,7 @@ pub(super) fn read(
     for path in files(config_dir, variables, out)? {
         if path.is_dir() {
             let place = path.display();
-            out.warn(format!(
-                "{place} is a directory: Docker makes one when the file to mount is missing"
-            ));
+            out.warn(format!("{place} is a directory: Docker makes one when the file to mount is missing"));
         } else if let Some(text) = read_if_present(&path)? {
             let text = text.trim_start_matches('\u{feff}');
             // Like RabbitMQ, tell the syntax by the content and not by the name.
@@ -199,9 +182,7 @@ fn files(config_dir: &Path, variables: &mut Variables<'_>, out: &mut Translation
     let main = main.unwrap_or_else(|| config_dir.join("rabbitmq"));
     let mut files = match main.is_file() {
         true => vec![main],
-        false => [".conf", ".config"]
-            .map(|ending| format!("{}{ending}", main.display()).into())
-            .to_vec(),
+        false => [".conf", ".config"].map(|ending| format!("{}{ending}", main.display()).into()).to_vec(),
     };
     if let Some(named) = named.filter(|_| !files.iter().any(|file| file.exists())) {
         out.warn(format!("{}: there is no file {}", named.origin, named.value));
@@ -212,9 +193,7 @@ fn files(config_dir: &Path, variables: &mut Variables<'_>, out: &mut Translation
     match std::fs::read_dir(more.parent().filter(|_| is_pattern).unwrap_or(&more)) {
         Ok(listed) => {
             let listed = listed.flatten().map(|entry| entry.path());
-            let sorted: BTreeSet<PathBuf> = listed
-                .filter(|path| path.extension() == Some("conf".as_ref()))
-                .collect();
+            let sorted: BTreeSet<PathBuf> = listed.filter(|path| path.extension() == Some("conf".as_ref())).collect();
             files.extend(sorted);
         }
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -236,20 +215,13 @@ fn read_conf(path: &Path, text: &str, env: &BTreeMap<String, String>, entries: &
         if text.is_empty() || text.starts_with('#') {
             continue;
         }
-        let wrong = |reason: String| Error::Syntax {
-            path: path.display().to_string(),
-            line,
-            reason,
-        };
+        let wrong = |reason: String| Error::Syntax { path: path.display().to_string(), line, reason };
         // `default_pass: c2VjcmV0==` must not pass for an unknown key, which is ignored and logged.
         let (key, value) = text
             .split_once('=')
             .filter(|(key, _)| !key.trim().contains([' ', '\t', ':']))
             .ok_or_else(|| wrong("expected KEY = VALUE".into()))?;
-        let quoted = value
-            .trim_start()
-            .strip_prefix('\'')
-            .and_then(|rest| rest.rsplit_once('\''));
+        let quoted = value.trim_start().strip_prefix('\'').and_then(|rest| rest.rsplit_once('\''));
         let (value, _) = quoted.unwrap_or_else(|| (value.split('#').next().unwrap_or_default().trim(), ""));
         entries.push(Entry {
             key: substitute(key.trim(), env).map_err(wrong)?,
@@ -338,15 +310,11 @@ fn flatten(key: &str, term: &Expr, origin: Origin, locate: &mut dyn FnMut(&str) 
     match (key, term) {
         ("loopback_users", Expr::List(users)) => {
             push(key.to_owned(), "none".to_owned());
-            users
-                .iter()
-                .for_each(|user| push(format!("{key}.{}", text(user)), "true".to_owned()));
+            users.iter().for_each(|user| push(format!("{key}.{}", text(user)), "true".to_owned()));
         }
         ("listeners.tcp" | "listeners.ssl" | "auth_mechanisms" | NODES, Expr::List(items)) => {
             push(key.to_owned(), String::new());
-            (1..)
-                .zip(items)
-                .for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
+            (1..).zip(items).for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
         }
         ("vm_memory_high_watermark", Expr::Float(_) | Expr::Integer(_)) => push(format!("{key}.relative"), text(term)),
         ("disk_free_limit", Expr::Text(_) | Expr::Integer(_)) => push(format!("{key}.absolute"), text(term)),
@@ -389,9 +357,7 @@ fn read_flags(variables: &mut Variables<'_>, entries: &mut Vec<Entry>, out: &mut
             for [key, value] in arguments.as_chunks().0 {
                 let value = value.replace("\\\"", "\"");
                 let value = value.trim_matches('\'');
-                let term = erlang::parse(&format!("{value}."))
-                    .ok()
-                    .and_then(|mut terms| terms.pop());
+                let term = erlang::parse(&format!("{value}.")).ok().and_then(|mut terms| terms.pop());
                 let term = term.unwrap_or_else(|| Expr::Text(value.to_owned()));
                 let (key, origin) = (conf_key(application, key), flag.origin.clone());
                 flatten(&key, &term, origin, &mut |_| flag.origin.clone(), entries);
@@ -429,10 +395,7 @@ fn read_variables(variables: &mut Variables<'_>, entries: &mut Vec<Entry>) -> Re
     for (name, key) in VARIABLE_KEYS {
         entries.extend(variables.take(name).map(|variable| variable.with(key, &variable.value)));
     }
-    for (name, key) in [
-        ("DEFAULT_USER_FILE", "default_user"),
-        ("DEFAULT_PASS_FILE", "default_pass"),
-    ] {
+    for (name, key) in [("DEFAULT_USER_FILE", "default_user"), ("DEFAULT_PASS_FILE", "default_pass")] {
         if let Some(variable) = variables.take(name) {
             let text = std::fs::read_to_string(&variable.value);
             let text = text.map_err(|error| variable.wrong(&format!("cannot be read: {error}")))?;
@@ -445,10 +408,7 @@ fn read_variables(variables: &mut Variables<'_>, entries: &mut Vec<Entry>) -> Re
         entries.extend(variable.value.split(',').map(|word| variable.with(key(word), word)));
     }
     if let Some(variable) = variables.take("VM_MEMORY_HIGH_WATERMARK") {
-        let percent = variable
-            .value
-            .strip_suffix('%')
-            .and_then(|text| text.parse::<f64>().ok());
+        let percent = variable.value.strip_suffix('%').and_then(|text| text.parse::<f64>().ok());
         let value = percent.map_or_else(|| variable.value.clone(), |percent| format!("{:?}", percent / 100.0));
         let kind = if value.contains('.') { "relative" } else { "absolute" };
         entries.push(variable.with(&format!("vm_memory_high_watermark.{kind}"), &value));
@@ -457,10 +417,7 @@ fn read_variables(variables: &mut Variables<'_>, entries: &mut Vec<Entry>) -> Re
     if let Some(variable) = port.as_ref().or(host.as_ref()) {
         let host = host.as_ref().map(|host| format!("{}:", host.value)).unwrap_or_default();
         let address = host + port.as_ref().map_or("5672", |port| &port.value);
-        entries.extend([
-            variable.with("listeners.tcp", ""),
-            variable.with("listeners.tcp.default", &address),
-        ]);
+        entries.extend([variable.with("listeners.tcp", ""), variable.with("listeners.tcp.default", &address)]);
     }
     if variables.entries.get("LOGS").is_some_and(|logs| logs.value == "-") {
         variables.take("LOGS");

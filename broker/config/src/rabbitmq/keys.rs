@@ -82,24 +82,12 @@ const ALWAYS: [(&str, &str); 10] = [
 
 /// Keys that ask for something that Warren lacks, by their first parts, and what follows from that.
 const MISSING: [(&str, &str); 9] = [
-    (
-        "mqtt web_mqtt stomp web_stomp stream",
-        "Warren does not speak this protocol",
-    ),
-    (
-        "auth_ldap auth_http auth_oauth2 auth_cache",
-        "only Warren's own users can log in",
-    ),
+    ("mqtt web_mqtt stomp web_stomp stream", "Warren does not speak this protocol"),
+    ("auth_ldap auth_http auth_oauth2 auth_cache", "only Warren's own users can log in"),
     ("default_user_tags", "the default user is an administrator"),
-    (
-        "ssl_options.versions ssl_options.ciphers",
-        "Warren offers TLS 1.2 and 1.3, with the ciphers of rustls",
-    ),
+    ("ssl_options.versions ssl_options.ciphers", "Warren offers TLS 1.2 and 1.3, with the ciphers of rustls"),
     ("ssl_options.crl_check", "revoked certificates are accepted"),
-    (
-        "management.ssl.verify prometheus.ssl.verify",
-        "this port asks for no client certificate",
-    ),
+    ("management.ssl.verify prometheus.ssl.verify", "this port asks for no client certificate"),
     ("prometheus.authentication", "metrics are served without credentials"),
     ("distribution.listener", "other nodes connect to cluster.listen"),
     ("ssl_options.password", "the key must not be encrypted"),
@@ -172,11 +160,7 @@ fn bytes(entry: &Entry) -> Result<u64, Error> {
 }
 
 fn fraction(entry: &Entry) -> Result<f64, Error> {
-    let number = entry
-        .value
-        .parse()
-        .ok()
-        .filter(|number| (0.0..=1_000.0).contains(number));
+    let number = entry.value.parse().ok().filter(|number| (0.0..=1_000.0).contains(number));
     number.ok_or_else(|| entry.wrong("must be a number such as 0.6"))
 }
 
@@ -191,10 +175,7 @@ fn limit(entry: &Entry, least: u64, most: u64, out: &mut Translation) -> Result<
     let wanted = bytes(entry)?;
     let allowed = wanted.clamp(least, most);
     if allowed != wanted {
-        out.warn(format!(
-            "{}: {} is {allowed}, because Warren allows {least} to {most}",
-            entry.origin, entry.key
-        ));
+        out.warn(format!("{}: {} is {allowed}, because Warren allows {least} to {most}", entry.origin, entry.key));
     }
     Ok(allowed)
 }
@@ -218,15 +199,11 @@ fn amqp_listeners(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(),
                 Some(("::" | "[::]", port)) => address(everywhere, port),
                 Some((host, port)) => address(host, port),
             };
-            text.parse::<Address>()
-                .map_err(|_| entry.wrong("must be a port, or HOST:PORT"))?;
+            text.parse::<Address>().map_err(|_| entry.wrong("must be a port, or HOST:PORT"))?;
             all.insert(text);
         }
-        let is_covered = |address: &str| {
-            address
-                .strip_prefix("0.0.0.0")
-                .is_some_and(|port| all.contains(&format!("[::]{port}")))
-        };
+        let is_covered =
+            |address: &str| address.strip_prefix("0.0.0.0").is_some_and(|port| all.contains(&format!("[::]{port}")));
         let needed = all.iter().filter(|address| !is_covered(address));
         out.set(option, Value::List(needed.cloned().collect()), &origin);
     }
@@ -253,10 +230,7 @@ fn http_listeners(section: &str, default_ports: [u16; 2], entries: &mut Vec<Entr
         let (host, port) = (part("ip"), part("port"));
         let origin = port.as_ref().or(host.as_ref())?.origin.clone();
         let port = port.map_or_else(|| default_port.to_string(), |port| port.value);
-        Some((
-            address(host.as_ref().map_or("0.0.0.0", |host| &host.value), &port),
-            origin,
-        ))
+        Some((address(host.as_ref().map_or("0.0.0.0", |host| &host.value), &port), origin))
     };
     let (plain, secured) = (listener("tcp", default_ports[0]), listener("ssl", default_ports[1]));
     let default = secured.is_none().then(|| format!("0.0.0.0:{}", default_ports[0]));
@@ -270,12 +244,7 @@ fn http_listeners(section: &str, default_ports: [u16; 2], entries: &mut Vec<Entr
 fn tls(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
     // All listeners have one certificate: that of AMQP, if it has one.
     for (name, option) in [("certfile", "tls.cert_file"), ("keyfile", "tls.key_file")] {
-        let owners = [
-            "ssl_options",
-            "management.ssl",
-            "management.listener.ssl_opts",
-            "prometheus.ssl",
-        ];
+        let owners = ["ssl_options", "management.ssl", "management.listener.ssl_opts", "prometheus.ssl"];
         let keys = owners.map(|owner| format!("{owner}.{name}"));
         if let Some(entry) = keys.iter().find_map(|key| take(entries, key)) {
             entries.retain(|other| !keys.contains(&other.key) || other.value != entry.value);
@@ -318,30 +287,17 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
     let has_internal_logins = internal.iter().any(|entry| !entry.key.ends_with(".authz"));
     let remote = take(entries, "definitions.https.url definitions.url");
     for entry in others.iter().copied().chain(&remote) {
-        let text = format!(
-            "{}: {} has no effect: only Warren's own users can log in",
-            entry.origin, entry.key
-        );
+        let text = format!("{}: {} has no effect: only Warren's own users can log in", entry.origin, entry.key);
         out.error(text);
         if remote.is_some() || !has_internal_logins {
-            let named = out
-                .settings
-                .iter()
-                .rfind(|setting| setting.option.name == "default_user");
-            loopback.insert(
-                named.map_or_else(|| "guest".to_owned(), |setting| setting.value.to_string()),
-                true,
-            );
+            let named = out.settings.iter().rfind(|setting| setting.option.name == "default_user");
+            loopback.insert(named.map_or_else(|| "guest".to_owned(), |setting| setting.value.to_string()), true);
             origin = Some(entry.origin.clone());
         }
     }
     if let Some(origin) = origin {
         loopback.retain(|_, is_local| *is_local);
-        out.set(
-            "users.loopback_users",
-            Value::List(loopback.into_keys().collect()),
-            &origin,
-        );
+        out.set("users.loopback_users", Value::List(loopback.into_keys().collect()), &origin);
     }
 
     out.set_text("amqp.auth_mechanisms", "PLAIN,AMQPLAIN,ANONYMOUS", &Origin::Default);
@@ -359,11 +315,7 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
     Ok(())
 }
 
-#[expect(
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    reason = "sizes need not be exact"
-)]
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "sizes need not be exact")]
 fn resources(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
     let part_of = |memory: u64, part: f64| (memory as f64 * part) as u64;
     let overridden = take(entries, "total_memory_available_override_value");
@@ -387,14 +339,8 @@ fn resources(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Erro
     if let Some(entry) = take(entries, "disk_free_limit.absolute") {
         out.set_text("limits.disk_free_limit", bytes(&entry)?, &entry.origin);
     } else if let Some(entry) = take(entries, "disk_free_limit.relative") {
-        let memory = memory
-            .or_else(memory_bytes)
-            .ok_or_else(|| entry.wrong("the size of the memory is unknown"))?;
-        out.set_text(
-            "limits.disk_free_limit",
-            part_of(memory, fraction(&entry)?),
-            &entry.origin,
-        );
+        let memory = memory.or_else(memory_bytes).ok_or_else(|| entry.wrong("the size of the memory is unknown"))?;
+        out.set_text("limits.disk_free_limit", part_of(memory, fraction(&entry)?), &entry.origin);
     }
     Ok(())
 }

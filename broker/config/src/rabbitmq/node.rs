@@ -78,9 +78,7 @@ pub(super) fn translate(
 
 /// The node's name, `rabbit@HOST` by default.
 fn name(own: &Config, variables: &mut Variables<'_>) -> (String, Origin) {
-    let is_long = variables
-        .take("USE_LONGNAME")
-        .is_some_and(|entry| entry.value == "true");
+    let is_long = variables.take("USE_LONGNAME").is_some_and(|entry| entry.value == "true");
     let host = || host(is_long);
     match variables.take("NODENAME") {
         _ if own.node.name != Node::default().name => (own.node.name.clone(), Origin::Flag("node.name".to_owned())),
@@ -97,20 +95,12 @@ fn host(is_long: bool) -> String {
         return host.split('.').next().unwrap_or_default().to_owned();
     }
     // Only the resolver knows the domain, and the standard library cannot ask it for that.
-    let asked = Command::new("hostname")
-        .arg("--fqdn")
-        .output()
-        .ok()
-        .filter(|asked| asked.status.success());
+    let asked = Command::new("hostname").arg("--fqdn").output().ok().filter(|asked| asked.status.success());
     asked.map_or(host, |asked| String::from_utf8_lossy(&asked.stdout).trim().to_owned())
 }
 
 fn directories(base: &Path) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(base)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path())
+    fs::read_dir(base).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// The names of the nodes that have data below `base`. A starting node leaves out those that run, because several
@@ -146,9 +136,8 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
         }
         "k8s" | "kubernetes" => {
             let start = take(entries, "cluster_formation.k8s.ordinal_start");
-            let start = start.map_or(Ok(0_u16), |start| {
-                start.value.parse().map_err(|_| start.wrong("must be a whole number"))
-            })?;
+            let start = start
+                .map_or(Ok(0_u16), |start| start.value.parse().map_err(|_| start.wrong("must be a whole number")))?;
             let others = (1..=2).filter_map(|after| with_ordinal(name, u32::from(start) + after));
             let others = others.filter(|other| other != name);
             out.found.contacts = others.filter_map(|other| member(&other).parse().ok()).collect();
@@ -172,11 +161,7 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
         out.set_text("cluster.join", true, &origin);
         seeds.push(name.to_owned());
     }
-    out.set(
-        "cluster.seeds",
-        Value::List(seeds.iter().map(member).collect()),
-        &origin,
-    );
+    out.set("cluster.seeds", Value::List(seeds.iter().map(member).collect()), &origin);
     Ok(true)
 }
 
@@ -209,9 +194,7 @@ fn secret(home: &Path, variables: &mut Variables<'_>, reader: Reader, out: &mut 
             "{origin}: a cookie of less than {SECRET_LEN_MIN} bytes can be guessed, and gives full access to the cluster"
         ));
     }
-    let digest = Sha256::new()
-        .chain_update("the secret for the cookie ")
-        .chain_update(cookie);
+    let digest = Sha256::new().chain_update("the secret for the cookie ").chain_update(cookie);
     out.set_text("cluster.secret", format!("{:x}", digest.finalize()), &origin);
     Ok(true)
 }
@@ -234,10 +217,7 @@ fn cookie_file(path: &Path, reader: Reader, out: &mut Translation) -> Result<Opt
             cookie_file(path, Reader::Printer, out)
         }
         Err(error) => {
-            out.warn(format!(
-                "{} cannot be made, so no other node can connect: {error}",
-                path.display()
-            ));
+            out.warn(format!("{} cannot be made, so no other node can connect: {error}", path.display()));
             Ok(None)
         }
     }

@@ -64,21 +64,14 @@ fn without_settings_a_node_has_the_defaults_of_rabbitmq() {
     let config = machine.load(&[]).expect("valid");
     let host = warren_host::process::host_name();
     let name = format!("rabbit@{}", host.split('.').next().unwrap_or_default());
-    assert_eq!(
-        config.node.data_dir,
-        machine.dir.path().join("mnesia").join(&name).join("warren")
-    );
+    assert_eq!(config.node.data_dir, machine.dir.path().join("mnesia").join(&name).join("warren"));
     assert_eq!(config.node.name, name);
     assert!(config.amqp.listen[0].is_unspecified() && config.management.listen[0].is_unspecified());
     assert_eq!(config.cluster.listen.to_string(), "0.0.0.0:25672");
     assert_eq!(config.users.loopback_users, ["guest"]);
     assert_eq!(config.rabbitmq.found.notes, []);
     let tool = Config::for_tool(None, machine.env, |_| Err(std::io::ErrorKind::NotFound.into()));
-    assert_eq!(
-        tool.expect("valid").cluster.secret,
-        config.cluster.secret,
-        "the node has made a cookie"
-    );
+    assert_eq!(tool.expect("valid").cluster.secret, config.cluster.secret, "the node has made a cookie");
     let other = Machine::with(&[]).load(&[]).expect("valid");
     assert_ne!(other.cluster.secret, config.cluster.secret);
 }
@@ -87,15 +80,9 @@ fn without_settings_a_node_has_the_defaults_of_rabbitmq() {
 fn later_files_and_variables_win() {
     check(
         &[
-            (
-                "rabbitmq.conf",
-                "\u{feff}heartbeat = 1\r\nchannel_max=0 # all\ndefault_user = a\ndefault_pass = 'x#y'",
-            ),
+            ("rabbitmq.conf", "\u{feff}heartbeat = 1\r\nchannel_max=0 # all\ndefault_user = a\ndefault_pass = 'x#y'"),
             ("conf.d/20-b.conf", "heartbeat = 3\ndefault_vhost = $(SHOP)-1"),
-            (
-                "conf.d/10-a.conf",
-                "heartbeat = 2\nframe_max = 8192\nmax_message_size = 1MiB",
-            ),
+            ("conf.d/10-a.conf", "heartbeat = 2\nframe_max = 8192\nmax_message_size = 1MiB"),
             ("conf.d/30-c.conf.old", "heartbeat = 4"),
             ("advanced.config", "[{rabbit, [{frame_max, 9000}]}]."),
             ("SHOP", "shop"),
@@ -204,14 +191,8 @@ fn the_log_variable_may_have_more_than_a_level() {
 #[test]
 fn pods_join_the_first_one() {
     let pod = |name| {
-        let conf = (
-            "rabbitmq.conf",
-            "cluster_formation.peer_discovery_backend = rabbit_peer_discovery_k8s",
-        );
-        Machine::with(&[conf, ("RABBITMQ_NODENAME", name)])
-            .load(&[])
-            .expect("valid")
-            .cluster
+        let conf = ("rabbitmq.conf", "cluster_formation.peer_discovery_backend = rabbit_peer_discovery_k8s");
+        Machine::with(&[conf, ("RABBITMQ_NODENAME", name)]).load(&[]).expect("valid").cluster
     };
     let (first, later) = (pod("rabbit@my-mq-0.nodes.a-1"), pod("rabbit@my-mq-12.nodes.a-1"));
     assert!(!first.join && first.seeds.is_empty() && later.join);
@@ -224,10 +205,7 @@ fn a_cookie_means_the_same_wherever_it_is_given() {
     let secret = |given| Machine::with(&[given]).load(&[]).expect("valid").cluster.secret;
     let expected = secret(("RABBITMQ_ERLANG_COOKIE", "clover"));
     assert_eq!(secret((".erlang.cookie", "clover\n")), expected);
-    assert_eq!(
-        secret(("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-setcookie clover")),
-        expected
-    );
+    assert_eq!(secret(("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-setcookie clover")), expected);
     assert_eq!(secret(("rabbitmq-env.conf", "ERLANG_COOKIE=clover # ours")), expected);
     assert_ne!(secret(("RABBITMQ_ERLANG_COOKIE", "grass")), expected);
 }
@@ -235,18 +213,12 @@ fn a_cookie_means_the_same_wherever_it_is_given() {
 #[test]
 fn a_lone_node_keeps_the_name_of_its_data() {
     let name = |given: &[_]| Machine::with(given).load(&[]).expect("valid").node.name;
-    assert_eq!(
-        name(&[("rabbitmq-env.conf", "NODENAME=${A}@$B"), ("A", "a"), ("B", "b")]),
-        "a@b"
-    );
+    assert_eq!(name(&[("rabbitmq-env.conf", "NODENAME=${A}@$B"), ("A", "a"), ("B", "b")]), "a@b");
     let old = ("mnesia/rabbit@old/warren/incarnation", "1");
     assert_eq!(name(&[old]), "rabbit@old");
     assert_eq!(name(&[old, ("RABBITMQ_NODENAME", "hare@new")]), "hare@new");
     assert_eq!(name(&[old, ("mnesia/rabbit@other/warren/incarnation", "1")]), name(&[]));
-    let peer = (
-        "rabbitmq.conf",
-        "cluster_formation.classic_config.nodes.1 = rabbit@peer",
-    );
+    let peer = ("rabbitmq.conf", "cluster_formation.classic_config.nodes.1 = rabbit@peer");
     assert_eq!(name(&[old, peer]), name(&[]));
     check(
         &[old, ("RABBITMQ_NODENAME", "hare@new")],
@@ -258,14 +230,8 @@ fn a_lone_node_keeps_the_name_of_its_data() {
 fn unsupported_settings_are_reported_and_grant_no_access() {
     check(
         &[
-            (
-                "rabbitmq.conf",
-                "auth_backends.1 = ldap\nmqtt.vhost = /\nloopback_users = none\nframe_max = 1GB",
-            ),
-            (
-                "enabled_plugins",
-                "[rabbitmq_management, rabbitmq_mqtt]. % rabbitmq_stomp",
-            ),
+            ("rabbitmq.conf", "auth_backends.1 = ldap\nmqtt.vhost = /\nloopback_users = none\nframe_max = 1GB"),
+            ("enabled_plugins", "[rabbitmq_management, rabbitmq_mqtt]. % rabbitmq_stomp"),
             ("mnesia/rabbit@old/msg_stores/x", ""),
         ],
         r#"# mnesia/rabbit@old has data of RabbitMQ
@@ -282,37 +248,22 @@ fn only_settings_that_match_warrens_behaviour_are_not_reported() {
     let conf = "log.console = true\ndefault_user_tags.administrator = true\nlog.console.use_colors = true";
     let config = Machine::with(&[("rabbitmq.conf", conf)]).load(&[]).expect("valid");
     let notes = config.rabbitmq.found.notes;
-    assert!(
-        matches!(&notes[..], [super::Note::Warning(text)] if text.contains("use_colors")),
-        "{notes:?}"
-    );
+    assert!(matches!(&notes[..], [super::Note::Warning(text)] if text.contains("use_colors")), "{notes:?}");
 }
 
 #[test]
 fn access_restrictions_of_rabbitmq_are_kept() {
     let open = ("conf.d/10-defaults.conf", "loopback_users.guest = false");
     let terms = |text| ("rabbitmq.config", text);
-    check(
-        &[open, terms("[{rabbit, [{loopback_users, [<<\"guest\">>]}]}].")],
-        r#"loopback_users = ["guest"]"#,
-    );
-    check(
-        &[terms("[{rabbit, [{definitions, [{local_path, \"d\"}]}]}].")],
-        r#"path = "d""#,
-    );
+    check(&[open, terms("[{rabbit, [{loopback_users, [<<\"guest\">>]}]}].")], r#"loopback_users = ["guest"]"#);
+    check(&[terms("[{rabbit, [{definitions, [{local_path, \"d\"}]}]}].")], r#"path = "d""#);
     for (conf, expected) in [
         (
             "auth_backends.1.authn = ldap\nauth_backends.1.authz = internal\ndefault_user = a",
             r#"loopback_users = ["a"]"#,
         ),
-        (
-            "listeners.tcp = none\nlisteners.tcp.default = 5672",
-            "[amqp]\nlisten = []",
-        ),
-        (
-            "auth_mechanisms.1 = PLAIN\nauth_mechanisms.1 = EXTERNAL",
-            r#"auth_mechanisms = ["EXTERNAL"]"#,
-        ),
+        ("listeners.tcp = none\nlisteners.tcp.default = 5672", "[amqp]\nlisten = []"),
+        ("auth_mechanisms.1 = PLAIN\nauth_mechanisms.1 = EXTERNAL", r#"auth_mechanisms = ["EXTERNAL"]"#),
         ("", r#"auth_mechanisms = ["PLAIN", "AMQPLAIN", "ANONYMOUS"]"#),
         ("default_permissions.write = ^a", r#"default_write = "^a""#),
         (
@@ -320,10 +271,7 @@ fn access_restrictions_of_rabbitmq_are_kept() {
             "default_configure = \"\"\ndefault_write = \"w\"\ndefault_read = \"r\"",
         ),
         ("ssl_options.verify = verify_peer", "fail_if_no_peer_cert = true"),
-        (
-            "distribution.listener.interface = 127.0.0.1",
-            r#"listen = "127.0.0.1:25672""#,
-        ),
+        ("distribution.listener.interface = 127.0.0.1", r#"listen = "127.0.0.1:25672""#),
     ] {
         check(&[open, ("rabbitmq.conf", conf), (".erlang.cookie", "clover")], expected);
     }
@@ -337,52 +285,25 @@ fn access_restrictions_of_rabbitmq_are_kept() {
 #[test]
 fn a_wrong_value_names_its_file_and_line() {
     for (text, expected) in [
-        (
-            "\nheartbeat = soon",
-            "rabbitmq.conf:2: amqp.heartbeat_s = soon: must be a whole number",
-        ),
-        (
-            "default_permissions.read = (",
-            "rabbitmq.conf:1: users.default_read = (: must be a regular expression",
-        ),
+        ("\nheartbeat = soon", "rabbitmq.conf:2: amqp.heartbeat_s = soon: must be a whole number"),
+        ("default_permissions.read = (", "rabbitmq.conf:1: users.default_read = (: must be a regular expression"),
         ("heartbeat", "rabbitmq.conf:1: expected KEY = VALUE"),
         ("default_pass: aHVzaA==", "rabbitmq.conf:1: expected KEY = VALUE"),
-        (
-            "log.console.level = loud",
-            "rabbitmq.conf:1: log.console.level = loud: must be debug",
-        ),
+        ("log.console.level = loud", "rabbitmq.conf:1: log.console.level = loud: must be debug"),
         (
             "cluster_formation.peer_discovery_backend = k8s\ncluster_formation.k8s.ordinal_start = one",
             "rabbitmq.conf:2: cluster_formation.k8s.ordinal_start = one: must be",
         ),
-        (
-            "default_user = $(NOBODY)",
-            "rabbitmq.conf:1: the variable NOBODY is not set",
-        ),
-        (
-            "disk_free_limit.absolute = 2 gigs",
-            "rabbitmq.conf:1: disk_free_limit.absolute = 2 gigs: must be",
-        ),
-        (
-            "listeners.tcp.1 = x\nlisteners.tcp.2 = 5672",
-            "rabbitmq.conf:1: listeners.tcp.1 = x: must be a port",
-        ),
+        ("default_user = $(NOBODY)", "rabbitmq.conf:1: the variable NOBODY is not set"),
+        ("disk_free_limit.absolute = 2 gigs", "rabbitmq.conf:1: disk_free_limit.absolute = 2 gigs: must be"),
+        ("listeners.tcp.1 = x\nlisteners.tcp.2 = 5672", "rabbitmq.conf:1: listeners.tcp.1 = x: must be a port"),
         (
             r#"[{rabbit, [{default_pass, {encrypted, <<"x">>}}]}]."#,
             "rabbitmq.conf:1: default_pass.encrypted: encrypted",
         ),
-        (
-            "ssl_options.verify = yes",
-            "rabbitmq.conf:1: ssl_options.verify = yes: must be verify_peer",
-        ),
-        (
-            "[{rabbit,\n[{heartbeat 1}]}].",
-            "rabbitmq.conf:2: expected Erlang terms",
-        ),
-        (
-            "[{rabbit, [\n% heartbeat\n{heartbeat, -1}]}].",
-            "rabbitmq.conf:3: amqp.heartbeat_s = -1: must be 0 to",
-        ),
+        ("ssl_options.verify = yes", "rabbitmq.conf:1: ssl_options.verify = yes: must be verify_peer"),
+        ("[{rabbit,\n[{heartbeat 1}]}].", "rabbitmq.conf:2: expected Erlang terms"),
+        ("[{rabbit, [\n% heartbeat\n{heartbeat, -1}]}].", "rabbitmq.conf:3: amqp.heartbeat_s = -1: must be 0 to"),
     ] {
         check(&[("rabbitmq.conf", text)], expected);
     }
@@ -394,14 +315,8 @@ fn the_printed_file_is_equivalent_and_has_secrets_only_on_request() {
     let machine = Machine::with(&[("rabbitmq.conf", conf), ("RABBITMQ_ERLANG_COOKIE", "clover")]);
     let mut expected = machine.load(&[]).expect("valid");
     expected.rabbitmq = Config::default().rabbitmq;
-    let printed = machine
-        .load(&["--print-config=with-secrets"])
-        .expect_err("it prints")
-        .to_string();
-    assert_eq!(
-        Config::load_with([], [], |_| Ok(printed.clone())).expect("valid"),
-        expected
-    );
+    let printed = machine.load(&["--print-config=with-secrets"]).expect_err("it prints").to_string();
+    assert_eq!(Config::load_with([], [], |_| Ok(printed.clone())).expect("valid"), expected);
     let printed = machine.printed("--print-config");
     assert!(!printed.contains("\"123\"") && !printed.contains(expected.cluster.secret.reveal()));
 }

@@ -25,9 +25,7 @@ pub fn to_table(map: Value<'_>) -> Table {
 }
 
 fn table(map: Value<'_>) -> Table {
-    map.pairs()
-        .filter_map(|(key, value)| short(key).zip(to_field(value)))
-        .collect()
+    map.pairs().filter_map(|(key, value)| short(key).zip(to_field(value))).collect()
 }
 
 /// A list, map or array must have passed [`Value::check`].
@@ -108,9 +106,7 @@ pub fn to_properties(sections: &Sections<'_>) -> Properties {
     };
     let message_id = id(Property::MessageId, "x-message-id");
     let correlation_id = id(Property::CorrelationId, "x-correlation-id");
-    headers
-        .0
-        .extend(sections.annotations.pairs().filter_map(annotation_header));
+    headers.0.extend(sections.annotations.pairs().filter_map(annotation_header));
     let own = sections.application_properties.pairs().filter_map(|entry| match entry {
         // Dead-lettering would take these for routing keys, whose permissions nobody has checked.
         (Value::String("CC"), Value::List(_) | Value::Array(_)) => None,
@@ -159,15 +155,12 @@ fn annotation_header((key, value): (Value<'_>, Value<'_>)) -> Option<(ShortStr, 
 
 /// Converts an element of `x-opt-deaths` in a dead letter that a client has published again.
 fn death(map: Value<'_>) -> Field {
-    let fields = table(map)
-        .0
-        .into_iter()
-        .filter_map(|(name, field)| match name.as_str() {
-            "first-time" => Some(("time".into(), field)),
-            "last-time" => None,
-            "ttl" => Some(("original-expiration".into(), field.as_i64()?.to_string().into())),
-            _ => Some((name, field)),
-        });
+    let fields = table(map).0.into_iter().filter_map(|(name, field)| match name.as_str() {
+        "first-time" => Some(("time".into(), field)),
+        "last-time" => None,
+        "ttl" => Some(("original-expiration".into(), field.as_i64()?.to_string().into())),
+        _ => Some((name, field)),
+    });
     Field::Table(fields.collect())
 }
 
@@ -272,12 +265,7 @@ pub fn to_sections<'a>(encoded: &[u8], body: &'a [u8]) -> (BytesMut, &'a [u8]) {
         _ => name.starts_with("x-").then_some((name, field)),
     });
     let annotations = kind.iter().map(|kind| ("x-basic-type", kind)).chain(annotations);
-    put_map(
-        out.described(MESSAGE_ANNOTATIONS),
-        annotations,
-        Value::Symbol,
-        NESTING_MAX,
-    );
+    put_map(out.described(MESSAGE_ANNOTATIONS), annotations, Value::Symbol, NESTING_MAX);
     match inner.unwrap_or_default().properties {
         Value::Null => put_properties(out, &properties, raw_ids(&encoded)),
         given => out.described(PROPERTIES).put(given),
@@ -318,7 +306,6 @@ fn put_properties(out: &mut Writer<'_>, properties: &Properties, ids: [Option<&[
         properties.app_id.as_deref().map(Value::String),
     ];
     if let Some(last) = fields.iter().rposition(Option::is_some) {
-        out.described(PROPERTIES)
-            .list(|list| fields[..=last].iter().for_each(|field| list.put(*field)));
+        out.described(PROPERTIES).list(|list| fields[..=last].iter().for_each(|field| list.put(*field)));
     }
 }

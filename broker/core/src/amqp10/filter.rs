@@ -149,10 +149,7 @@ fn on_property(key: Value<'_>, wanted: Value<'_>) -> Option<Expression> {
     let property = property_named(&name.replace('-', "_")).filter(|_| !name.contains('_'))?;
     let has_its_type = match property {
         Property::MessageId | Property::CorrelationId => {
-            matches!(
-                wanted,
-                Value::U64(_) | Value::Uuid(_) | Value::Binary(_) | Value::String(_)
-            )
+            matches!(wanted, Value::U64(_) | Value::Uuid(_) | Value::Binary(_) | Value::String(_))
         }
         Property::UserId => matches!(wanted, Value::Binary(_)),
         Property::ContentType | Property::ContentEncoding => matches!(wanted, Value::Symbol(_)),
@@ -241,9 +238,7 @@ impl<'a> Evaluation<'a> {
                 others.any(|other| self.is_equal(&value, &other))
             }
             Expression::Equal(of) => self.is_equal(&self.value(&of[0])?, &self.value(&of[1])?),
-            Expression::Ordered(holds, of) => self
-                .order(&self.value(&of[0])?, &self.value(&of[1])?)
-                .is_some_and(holds),
+            Expression::Ordered(holds, of) => self.order(&self.value(&of[0])?, &self.value(&of[1])?).is_some_and(holds),
             Expression::Like(of, pattern) => pattern.matches(&self.text(of)?, || self.charge(like::STEPS).is_some()),
             Expression::StartsWith(of, prefix) => {
                 self.charge(prefix.len() / TEXT_BYTES_PER_COST)?;

@@ -66,10 +66,7 @@ impl<'a> Incoming<'a> {
                     properties: properties.clone(),
                 }),
             },
-            summary: PropertySummary {
-                user_id,
-                ..PropertySummary::default()
-            },
+            summary: PropertySummary { user_id, ..PropertySummary::default() },
             properties,
             body: payload.slice(body_at..),
         })
@@ -143,10 +140,8 @@ fn put_annotations(
     published: Value<'_>,
 ) {
     let Message { stored, annotations } = message;
-    map.symbol_key("x-exchange")
-        .put(&*String::from_utf8_lossy(stored.exchange));
-    map.symbol_key("x-routing-key")
-        .put(&*String::from_utf8_lossy(stored.routing_key));
+    map.symbol_key("x-exchange").put(&*String::from_utf8_lossy(stored.exchange));
+    map.symbol_key("x-routing-key").put(&*String::from_utf8_lossy(stored.routing_key));
     let of_delivery: &[&str] = match delivery {
         None => &[],
         Some(DeliveryAnnotation::Offset(offset)) => {
@@ -169,9 +164,7 @@ fn put_annotations(
     }
     if !stored.annotations.is_empty() {
         let deaths = first_and_last_death(&annotations.deaths).into_iter().flatten();
-        let delay = annotations
-            .delayed_ms
-            .map(|delayed_ms| (DELAY, Value::I64(delayed_ms.saturating_neg())));
+        let delay = annotations.delayed_ms.map(|delayed_ms| (DELAY, Value::I64(delayed_ms.saturating_neg())));
         let added = deaths.map(|(name, text)| (name, Value::String(text))).chain(delay);
         for (name, value) in added.chain(convert::modified(&annotations.modified)) {
             if is_free(name) && written.insert(name) {
@@ -219,14 +212,8 @@ pub fn merge_annotations(old: &[u8], new: &[u8]) -> Vec<u8> {
     if merged.is_empty() {
         return Vec::new();
     }
-    Writer::collect(|out| {
-        out.map(|map| {
-            merged
-                .into_iter()
-                .for_each(|(name, value)| map.symbol_key(name).put(value))
-        })
-    })
-    .to_vec()
+    Writer::collect(|out| out.map(|map| merged.into_iter().for_each(|(name, value)| map.symbol_key(name).put(value))))
+        .to_vec()
 }
 
 #[cfg(test)]

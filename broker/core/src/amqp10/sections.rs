@@ -145,9 +145,7 @@ impl<'a> Sections<'a> {
         } else if values > HEAD_VALUES_MAX {
             Err(Error::Invalid("size: more than 65536 values precede the body"))
         } else if !sections.annotations.pairs().all(is_extension) {
-            Err(Error::Invalid(
-                "annotation key: it must be a symbol that starts with x-",
-            ))
+            Err(Error::Invalid("annotation key: it must be a symbol that starts with x-"))
         } else {
             Ok(sections)
         }
@@ -155,10 +153,7 @@ impl<'a> Sections<'a> {
 
     /// The sections of a message that was checked before, or written by the broker.
     pub fn of(head: &'a [u8], body: &'a [u8]) -> Self {
-        let mut sections = Self {
-            body: Body(body),
-            ..Self::default()
-        };
+        let mut sections = Self { body: Body(body), ..Self::default() };
         let mut rest = head;
         while let Ok((code, section)) = take_section(&mut rest) {
             sections.set(code, section.value(), head.len() - rest.len());
@@ -229,10 +224,7 @@ impl<'a> Body<'a> {
     pub fn truncate(self, len_max: usize) -> (BytesMut, usize) {
         if let Some(Value::String(text)) = self.all(VALUE).next() {
             let kept = crate::model::short_str::cut_to(text, len_max);
-            return (
-                Writer::collect(|out| out.described(VALUE).put(kept)),
-                text.len() - kept.len(),
-            );
+            return (Writer::collect(|out| out.described(VALUE).put(kept)), text.len() - kept.len());
         }
         let bytes = self.bytes();
         let (kept, rest) = bytes.split_at(bytes.len().min(len_max));

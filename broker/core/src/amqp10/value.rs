@@ -259,11 +259,7 @@ impl<'a> Value<'a> {
 
     /// The entries of a map; none for another type.
     pub fn pairs(self) -> impl Iterator<Item = (Self, Self)> {
-        let map = if let Self::Map(items) = self {
-            items
-        } else {
-            Items::default()
-        };
+        let map = if let Self::Map(items) = self { items } else { Items::default() };
         let mut items = map.iter();
         std::iter::from_fn(move || items.next().zip(items.next()))
     }
@@ -365,22 +361,14 @@ impl<'a> Items<'a> {
         let count = take_size(code, &mut data)?;
         // Some clients leave out the constructor of an empty array.
         let has_constructor = code >= 0xe0 && !(count == 0 && data.is_empty());
-        let constructor = if has_constructor {
-            take_constructor(&mut data)?
-        } else {
-            &[]
-        };
+        let constructor = if has_constructor { take_constructor(&mut data)? } else { &[] };
         if count as usize > data.len() + ZERO_WIDTH_MAX {
             return Err(Error::TooMany);
         }
         if code & 1 == 1 && count % 2 == 1 {
             return Err(Error::Invalid("map: a key has no value"));
         }
-        Ok(Self {
-            count,
-            constructor,
-            data,
-        })
+        Ok(Self { count, constructor, data })
     }
 
     /// The number of elements. A map has two for each entry.

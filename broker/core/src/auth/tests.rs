@@ -23,10 +23,7 @@ fn hashes_have_the_length_of_their_algorithm() {
     let hash = PasswordHash::new(Algorithm::Sha512, [1; 16], b"x");
     assert_eq!(hash.as_bytes().len(), 68);
     assert!(hash.verify(b"x"));
-    assert_eq!(
-        PasswordHash::from_bytes(Algorithm::Sha256, hash.as_bytes().clone()),
-        None
-    );
+    assert_eq!(PasswordHash::from_bytes(Algorithm::Sha256, hash.as_bytes().clone()), None);
     assert_eq!(PasswordHash::from_base64(Algorithm::Sha256, "not base64!"), None);
     assert_eq!(PasswordHash::from_base64(Algorithm::Sha256, ""), None);
     assert_eq!(Algorithm::from_name(Algorithm::Sha512.name()), Some(Algorithm::Sha512));
@@ -42,10 +39,7 @@ fn hashes_are_known_by_their_length() {
             Algorithm::Sha512,
         ),
         ("AQIDBDgk9ci8Lfh6CKE9Y0AUfmU=", Algorithm::Md5),
-        (
-            "AAECAwQFBgcICQoLDA0OD0GBazJvqT6q3BRvnz08z1gTs1GNxlQJE0ESXICVXj3v",
-            Algorithm::Argon2id,
-        ),
+        ("AAECAwQFBgcICQoLDA0OD0GBazJvqT6q3BRvnz08z1gTs1GNxlQJE0ESXICVXj3v", Algorithm::Argon2id),
     ] {
         let hash = PasswordHash::of_any_algorithm(text).expect("a hash");
         assert_eq!((hash.algorithm(), hash.to_base64()), (algorithm, text.to_owned()));
@@ -65,11 +59,7 @@ fn hashes_are_imported_as_rabbitmq_reads_them() {
         (None, of_sha256, Ok(sha256)),
         (None, of_md5, Ok(md5)),
         (sha256, of_md5, Ok(None)),
-        (
-            sha256,
-            &format!("{}\n{}\r\n", &of_sha256[..20], &of_sha256[20..]),
-            Ok(sha256),
-        ),
+        (sha256, &format!("{}\n{}\r\n", &of_sha256[..20], &of_sha256[20..]), Ok(sha256)),
         // `of_md5` with unused bits set in its last base64 digit: accepted, as in RabbitMQ.
         (md5, "AQIDBDgk9ci8Lfh6CKE9Y0AUfmV=", Ok(md5)),
         (sha256, "mole", Ok(None)),
@@ -115,17 +105,11 @@ fn amqplain_responses_are_parsed() {
     let text = |text: &'static str| Value::LongStr(text.into());
     let parse = |response: Bytes| Credentials::parse(Mechanism::Amqplain, &response);
     let credentials = parse(response(vec![("LOGIN", text("guest")), ("PASSWORD", text("secret"))])).expect("a login");
-    assert_eq!(
-        (credentials.user.as_str(), &credentials.password[..]),
-        ("guest", &b"secret"[..])
-    );
+    assert_eq!((credentials.user.as_str(), &credentials.password[..]), ("guest", &b"secret"[..]));
     assert!(!format!("{credentials:?}").contains("secret"));
     let malformed = Err(Malformed(Mechanism::Amqplain));
     assert_eq!(parse(response(vec![("LOGIN", text("guest"))])), malformed);
-    assert_eq!(
-        parse(response(vec![("LOGIN", Value::I32(1)), ("PASSWORD", text("secret"))])),
-        malformed
-    );
+    assert_eq!(parse(response(vec![("LOGIN", Value::I32(1)), ("PASSWORD", text("secret"))])), malformed);
     assert_eq!(parse(Bytes::from_static(b"\xFF")), malformed);
     assert_eq!(parse(Bytes::new()), malformed);
 }
@@ -141,9 +125,5 @@ fn guest_may_log_in_only_from_loopback() {
     check("guest", Ipv4Addr::new(10, 0, 0, 1).into(), false);
     check("guest", Ipv4Addr::new(10, 0, 0, 1).to_ipv6_mapped().into(), false);
     check("other", Ipv4Addr::new(10, 0, 0, 1).into(), true);
-    assert!(may_connect_from::<&str>(
-        "guest",
-        Ipv4Addr::new(10, 0, 0, 1).into(),
-        &[]
-    ));
+    assert!(may_connect_from::<&str>("guest", Ipv4Addr::new(10, 0, 0, 1).into(), &[]));
 }

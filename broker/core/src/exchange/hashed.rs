@@ -65,13 +65,8 @@ fn argument<'a>(arguments: &'a Table, name: &str) -> Result<Option<&'a str>, Inv
 
 /// Checks the arguments of a consistent hash exchange.
 pub(super) fn validate_arguments(arguments: &Table) -> Result<(), InvalidArguments> {
-    match (
-        argument(arguments, "hash-header")?,
-        argument(arguments, "hash-property")?,
-    ) {
-        (Some(_), Some(_)) => Err(InvalidArguments(
-            "hash-header and hash-property are mutually exclusive".to_owned(),
-        )),
+    match (argument(arguments, "hash-header")?, argument(arguments, "hash-property")?) {
+        (Some(_), Some(_)) => Err(InvalidArguments("hash-header and hash-property are mutually exclusive".to_owned())),
         (None, Some(name)) if Property::from_name(name).is_none() => {
             Err(InvalidArguments(format!("Unsupported property: {name}")))
         }
@@ -90,9 +85,7 @@ pub(super) fn validate_binding(routing_key: &str) -> Result<(), InvalidBinding> 
         0 if routing_key.starts_with('-') || digits.bytes().all(|byte| byte == b'0') => {
             Err(InvalidBinding("The binding key must be greater than 0".to_owned()))
         }
-        0 => Err(InvalidBinding(format!(
-            "The binding key must not be greater than {WEIGHT_MAX}"
-        ))),
+        0 => Err(InvalidBinding(format!("The binding key must not be greater than {WEIGHT_MAX}"))),
         _ => Ok(()),
     }
 }
@@ -112,10 +105,7 @@ impl ConsistentHash {
             (None, Some(property)) => HashOn::Property(property),
             (None, None) => HashOn::RoutingKey,
         };
-        Self {
-            hash_on,
-            weighted_targets: WeightedTargets::default(),
-        }
+        Self { hash_on, weighted_targets: WeightedTargets::default() }
     }
 
     /// Whether messages with the same routing key can have different targets.
@@ -184,9 +174,9 @@ impl HashOn {
 /// FNV-1a with a final mixing step, so that every input bit affects all output bits. Must never change: every node and
 /// build has to select the same target.
 fn hash(bytes: &[u8]) -> u64 {
-    let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    });
+    let hash = bytes
+        .iter()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3));
     let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     hash ^ (hash >> 31)
@@ -240,9 +230,7 @@ mod tests {
         for key in 0..8_000 {
             let mut out = Vec::new();
             exchange.matches(&RoutingInput::by_key(&[&key.to_string()]), &mut out);
-            let [Target::Queue(number)] = out[..] else {
-                panic!("one queue, not {out:?}")
-            };
+            let [Target::Queue(number)] = out[..] else { panic!("one queue, not {out:?}") };
             counts[number as usize] += 1;
         }
         for (number, due) in [(1, 1_000_i32), (2, 2_000), (3, 5_000)] {
@@ -259,10 +247,7 @@ mod tests {
             ("0", "The binding key must be greater than 0"),
             ("-3", "The binding key must be greater than 0"),
             ("4294967296", "The binding key must not be greater than 4294967295"),
-            (
-                "99999999999999999999999",
-                "The binding key must not be greater than 4294967295",
-            ),
+            ("99999999999999999999999", "The binding key must not be greater than 4294967295"),
         ] {
             assert_eq!(validate_binding(key), Err(InvalidBinding(text.to_owned())));
             assert_eq!(weight(key), 0);

@@ -123,10 +123,8 @@ impl<'a> Index<'a> {
 impl Headers {
     pub(super) fn bind(&mut self, arguments: &Table, target: &Target) {
         let key: Arc<[u8]> = Arc::from(&*arguments.to_bytes());
-        let (_, targets) = self
-            .rules
-            .entry(key)
-            .or_insert_with(|| (Arc::new(Rule::new(arguments)), Targets::default()));
+        let (_, targets) =
+            self.rules.entry(key).or_insert_with(|| (Arc::new(Rule::new(arguments)), Targets::default()));
         targets.add(target);
     }
 
@@ -169,11 +167,7 @@ fn values_match(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::LongStr(one) | Value::ByteArray(one), Value::LongStr(other) | Value::ByteArray(other)) => one == other,
         (Value::Array(one), Value::Array(other)) => {
-            one.len() == other.len()
-                && one
-                    .iter()
-                    .zip(other)
-                    .all(|(one, other)| types_and_values_match(one, other))
+            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| types_and_values_match(one, other))
         }
         (Value::Table(one), Value::Table(other)) => {
             one.len() == other.len()
@@ -217,15 +211,8 @@ impl Number {
     /// Converts a float without a fraction to an integer, so that 1.0 matches 1.
     fn float(n: f64) -> Self {
         const EXACT: f64 = 9_007_199_254_740_992.0;
-        #[expect(
-            clippy::cast_possible_truncation,
-            reason = "within the range where every integer is a float"
-        )]
-        if n.fract() == 0.0 && n.abs() <= EXACT {
-            Self::Integer(n as i128)
-        } else {
-            Self::Float(n)
-        }
+        #[expect(clippy::cast_possible_truncation, reason = "within the range where every integer is a float")]
+        if n.fract() == 0.0 && n.abs() <= EXACT { Self::Integer(n as i128) } else { Self::Float(n) }
     }
 }
 
@@ -234,10 +221,7 @@ mod tests {
     use super::*;
 
     fn numbered(names: impl IntoIterator<Item = usize>) -> Table {
-        names
-            .into_iter()
-            .map(|n| (ShortStr::cut(&format!("k{n:06}")), Value::Void))
-            .collect()
+        names.into_iter().map(|n| (ShortStr::cut(&format!("k{n:06}")), Value::Void)).collect()
     }
 
     #[track_caller]
@@ -269,12 +253,7 @@ mod tests {
         let headers = Table(vec![("a".into(), 1_i32.into()), ("a".into(), 2_i32.into())]);
         let index = Index::new(&headers);
         let matches = |mode: &'static str, expected_value: &[(&'static str, i32)]| {
-            let mut arguments = Table(
-                expected_value
-                    .iter()
-                    .map(|(name, n)| ((*name).into(), (*n).into()))
-                    .collect(),
-            );
+            let mut arguments = Table(expected_value.iter().map(|(name, n)| ((*name).into(), (*n).into())).collect());
             arguments.insert("x-match", mode);
             Rule::new(&arguments).matches(&index)
         };

@@ -29,9 +29,7 @@ pub(super) fn validate(arguments: &Table) -> Result<(), InvalidBinding> {
         // As in RabbitMQ, a binding without a selector is allowed but never matches.
         None => return Ok(()),
     };
-    selector
-        .map(drop)
-        .map_err(|reason| InvalidBinding(format!("invalid JMS selector: {reason}")))
+    selector.map(drop).map_err(|reason| InvalidBinding(format!("invalid JMS selector: {reason}")))
 }
 
 impl JmsTopic {

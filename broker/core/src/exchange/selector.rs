@@ -260,10 +260,7 @@ fn header(field: &Field) -> Option<Value<&[u8]>> {
         Field::LongStr(text) => Some(Value::Text(&text[..])),
         Field::F32(number) => Some(Value::Number((*number).into())),
         Field::F64(number) => Some(Value::Number(*number)),
-        #[expect(
-            clippy::cast_precision_loss,
-            reason = "numbers beyond 2^53 are compared as well as they can be"
-        )]
+        #[expect(clippy::cast_precision_loss, reason = "numbers beyond 2^53 are compared as well as they can be")]
         other => other.as_i64().map(|number| Value::Number(number as f64)),
     }
 }

@@ -45,11 +45,7 @@ impl Targets {
                     Ok(at) => all[at].1 += 1,
                     Err(at) => all.insert(at, (target.clone(), 1)),
                 }
-                self.0 = if all.len() > FEW {
-                    Inner::Many(all.into_iter().collect())
-                } else {
-                    Inner::Few(all.into())
-                };
+                self.0 = if all.len() > FEW { Inner::Many(all.into_iter().collect()) } else { Inner::Few(all.into()) };
             }
             Inner::Many(many) => *many.entry(target.clone()).or_insert(0) += 1,
         }

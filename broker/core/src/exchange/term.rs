@@ -22,10 +22,8 @@ pub fn print(value: &Value) -> String {
         Value::Timestamp(seconds) => seconds.to_string(),
         Value::Void => "undefined".to_owned(),
         Value::Array(values) => {
-            let terms: Vec<_> = values
-                .iter()
-                .map(|value| format!("{{{},{}}}", value.type_name(), print(value)))
-                .collect();
+            let terms: Vec<_> =
+                values.iter().map(|value| format!("{{{},{}}}", value.type_name(), print(value))).collect();
             format!("[{}]", terms.join(","))
         }
         Value::Table(table) => {

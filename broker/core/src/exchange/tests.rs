@@ -78,10 +78,7 @@ fn matchers_route_as_the_table_says() {
 fn routed(matcher: &Matcher, key: &str, headers: Option<&Table>) -> BTreeSet<Target> {
     let mut out = Vec::new();
     let keys = [key];
-    let arrival = RoutingInput {
-        headers,
-        ..RoutingInput::by_key(&keys)
-    };
+    let arrival = RoutingInput { headers, ..RoutingInput::by_key(&keys) };
     matcher.matches(&arrival, &mut out);
     out.into_iter().collect()
 }
@@ -94,11 +91,7 @@ fn headers_compare_by_value() {
         let mut matcher = Matcher::new(Kind::Headers, &Table::new());
         matcher.bind("", &Table(vec![("a".into(), wanted.clone())]), &queue(1));
         let headers = Table(vec![("a".into(), value.clone())]);
-        assert_eq!(
-            !routed(&matcher, "", Some(&headers)).is_empty(),
-            agrees,
-            "{wanted:?} and {value:?}"
-        );
+        assert_eq!(!routed(&matcher, "", Some(&headers)).is_empty(), agrees, "{wanted:?} and {value:?}");
     };
     check(Value::I32(1), Value::I64(1), true);
     check(Value::I8(-1), Value::I16(-1), true);
@@ -115,11 +108,7 @@ fn headers_compare_by_value() {
     check(nested(Value::I32(1)), nested(Value::I32(1)), true);
     check(nested(Value::I32(1)), nested(Value::I64(1)), false);
     check(Value::Array(vec![text("x")]), Value::Array(vec![text("x")]), true);
-    check(
-        Value::Array(vec![text("x")]),
-        Value::Array(vec![text("x"), text("x")]),
-        false,
-    );
+    check(Value::Array(vec![text("x")]), Value::Array(vec![text("x"), text("x")]), false);
 }
 
 #[test]
@@ -158,11 +147,7 @@ fn topic_matches(pattern: &[&str], key: &[&str]) -> bool {
 }
 
 fn split(key: &str) -> Vec<&str> {
-    if key.is_empty() {
-        Vec::new()
-    } else {
-        key.split('.').collect()
-    }
+    if key.is_empty() { Vec::new() } else { key.split('.').collect() }
 }
 
 /// A simple implementation of headers bindings, to compare with. Only treats identical values as equal.
@@ -178,18 +163,11 @@ fn headers_match(arguments: &Table, headers: &Table) -> bool {
             continue;
         }
         considered += 1;
-        if headers
-            .get(name)
-            .is_some_and(|value| *wanted == Value::Void || value == wanted)
-        {
+        if headers.get(name).is_some_and(|value| *wanted == Value::Void || value == wanted) {
             agreed += 1;
         }
     }
-    if mode.starts_with("any") {
-        agreed > 0
-    } else {
-        agreed == considered
-    }
+    if mode.starts_with("any") { agreed > 0 } else { agreed == considered }
 }
 
 fn words(alphabet: &'static [&'static str]) -> impl Strategy<Value = String> {
@@ -200,12 +178,7 @@ fn fields(names: &'static [&'static str]) -> impl Strategy<Value = Table> {
     let value = prop_oneof![Just("1"), Just("2"), Just("x"), Just("?"), Just("true")];
     prop::collection::btree_map(prop::sample::select(names), value, 0..4).prop_map(|fields| {
         table(
-            fields
-                .iter()
-                .map(|(name, value)| format!("{name}={value}"))
-                .collect::<Vec<_>>()
-                .iter()
-                .map(String::as_str),
+            fields.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().iter().map(String::as_str),
         )
     })
 }
@@ -223,12 +196,7 @@ fn rule() -> impl Strategy<Value = Rule> {
         (0..6u64).prop_map(Target::Queue),
         prop::sample::select(vec!["x", "y"]).prop_map(|name| Target::Exchange(name.into()))
     ];
-    (
-        words(&["a", "b", "", "*", "#"]),
-        fields(&["a", "b", "x-c"]),
-        prop::sample::select(modes.to_vec()),
-        target,
-    )
+    (words(&["a", "b", "", "*", "#"]), fields(&["a", "b", "x-c"]), prop::sample::select(modes.to_vec()), target)
         .prop_filter("as many # as are allowed", |(key, ..)| topic::validate(key).is_ok())
         .prop_map(|(key, mut arguments, mode, target)| {
             if let Some(mode) = mode {
@@ -353,10 +321,7 @@ fn the_hash_uses_the_declared_header_or_property() {
     assert_eq!(found(&by_header, &with("h", Value::I64(7))), text);
     assert_ne!(found(&by_header, &with("h", Value::I64(8))), text);
     // Messages without the hashed header all go to the same target.
-    assert_eq!(
-        found(&by_header, &with("x", Value::I8(7))),
-        found(&by_header, &with("x", Value::I8(8)))
-    );
+    assert_eq!(found(&by_header, &with("x", Value::I8(7))), found(&by_header, &with("x", Value::I8(8))));
 
     let of = |id: &str, seconds| crate::model::Properties {
         message_id: ShortStr::new(id).ok(),

@@ -79,12 +79,7 @@ impl Topic {
     pub(super) fn matches(&self, key: &str, work: &Work, out: &mut Vec<Target>) {
         // This allocation is bounded, because a key of 255 bytes has at most 256 words.
         let words: Vec<&str> = words(key).collect();
-        let mut walk = Walk {
-            words: &words,
-            work,
-            out,
-            second: BTreeMap::new(),
-        };
+        let mut walk = Walk { words: &words, work, out, second: BTreeMap::new() };
         walk.node(&self.root, 0, 0);
     }
 }

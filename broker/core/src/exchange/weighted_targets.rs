@@ -49,12 +49,7 @@ impl WeightedTargets {
         let at = match targets.binary_search_by(|weighted| weighted.target.cmp(target)) {
             Ok(at) => at,
             Err(at) => {
-                let weighted = WeightedTarget {
-                    target: target.clone(),
-                    bindings: 0,
-                    weight: 0,
-                    end: 0,
-                };
+                let weighted = WeightedTarget { target: target.clone(), bindings: 0, weight: 0, end: 0 };
                 targets.insert(at, weighted);
                 at
             }

@@ -65,12 +65,8 @@ pub fn write_headers(annotations: &Annotations, headers: &mut Table) {
 pub(crate) fn first_and_last_death(deaths: &[Death]) -> Option<impl Iterator<Item = (&'static str, &str)>> {
     let last = deaths.first()?;
     let first = deaths.iter().find(|death| death.is_first).unwrap_or(last);
-    let first = FIRST_DEATH
-        .into_iter()
-        .zip([&*first.exchange, &first.queue, &first.reason]);
-    let last = LAST_DEATH
-        .into_iter()
-        .zip([&*last.last_exchange, &last.queue, &last.reason]);
+    let first = FIRST_DEATH.into_iter().zip([&*first.exchange, &first.queue, &first.reason]);
+    let last = LAST_DEATH.into_iter().zip([&*last.last_exchange, &last.queue, &last.reason]);
     Some(first.chain(last))
 }
 

@@ -5,11 +5,7 @@ use super::*;
 
 fn payload(properties: &[u8], annotations: &[u8]) -> BytesMut {
     let mut payload = BytesMut::new();
-    let publish = Publish {
-        properties,
-        annotations,
-        ..Publish::default()
-    };
+    let publish = Publish { properties, annotations, ..Publish::default() };
     publish.encode(&mut payload);
     payload
 }
@@ -57,10 +53,7 @@ fn annotations_change_only_headers_and_expiration() {
 fn different_deduplication_headers_have_different_keys() {
     let key = |value: Option<Value>| {
         let headers = value.map(|value| Table(vec![("x-deduplication-header".into(), value)]));
-        let properties = Properties {
-            headers,
-            ..Properties::default()
-        };
+        let properties = Properties { headers, ..Properties::default() };
         deduplication_key(&payload(&properties.to_bytes(), &[]))
     };
     let text = |text: &'static str| Some(Value::LongStr(text.into()));
@@ -69,21 +62,11 @@ fn different_deduplication_headers_have_different_keys() {
     assert_eq!(key(Some(Value::I8(7))), key(Some(Value::I64(7))));
     let array = || Some(Value::Array(vec![Value::Bool(true)]));
     assert_eq!(key(array()), key(array()));
-    let different = [
-        key(text("a")),
-        key(text("b")),
-        key(text("7")),
-        key(Some(Value::I32(7))),
-        key(array()),
-    ];
+    let different = [key(text("a")), key(text("b")), key(text("7")), key(Some(Value::I32(7))), key(array())];
     let distinct: std::collections::BTreeSet<u128> = different.into_iter().collect();
     assert_eq!(distinct.len(), different.len());
     assert!(!distinct.contains(&0));
-    assert_eq!(
-        deduplication_key(b"x-deduplication-header"),
-        0,
-        "the name alone is not a header"
-    );
+    assert_eq!(deduplication_key(b"x-deduplication-header"), 0, "the name alone is not a header");
 }
 use crate::model::ShortStr;
 
@@ -91,10 +74,7 @@ use crate::model::ShortStr;
 fn expirations_are_decimal_milliseconds() {
     let check = |text: &str, expected: Result<u64, &str>| {
         let read = expiration_ms(text).map_err(|error| error.text);
-        assert_eq!(
-            read,
-            expected.map_err(|term| format!("invalid expiration '{text}': {term}"))
-        );
+        assert_eq!(read, expected.map_err(|term| format!("invalid expiration '{text}': {term}")));
     };
     check("0", Ok(0));
     check("60000", Ok(60_000));
@@ -111,20 +91,13 @@ fn expirations_are_decimal_milliseconds() {
 
 fn properties(headers: Table) -> (Bytes, Bytes) {
     let encoded = headers.to_bytes();
-    let properties = Properties {
-        headers: Some(headers),
-        app_id: Some(ShortStr::from("app")),
-        ..Properties::default()
-    };
+    let properties =
+        Properties { headers: Some(headers), app_id: Some(ShortStr::from("app")), ..Properties::default() };
     (properties.to_bytes(), encoded)
 }
 
 fn keys(keys: &[&str]) -> Value {
-    Value::Array(
-        keys.iter()
-            .map(|key| Value::LongStr(Bytes::copy_from_slice(key.as_bytes())))
-            .collect(),
-    )
+    Value::Array(keys.iter().map(|key| Value::LongStr(Bytes::copy_from_slice(key.as_bytes()))).collect())
 }
 
 #[test]
@@ -155,20 +128,14 @@ fn cc_must_be_an_array() {
     headers.insert("CC", Value::I32(1));
     let (whole, table) = properties(headers);
     let error = copies(&whole, &table).expect_err("not an array");
-    assert_eq!(
-        error.text,
-        "invalid message: {unacceptable_type_in_header,\"CC\",signedint}"
-    );
+    assert_eq!(error.text, "invalid message: {unacceptable_type_in_header,\"CC\",signedint}");
 }
 
 #[test]
 fn redeliveries_have_delivery_counts() {
     let (whole, _) = properties(Table::new());
     let count = |properties: &Bytes, name| {
-        let headers = Properties::decode(properties)
-            .expect("well formed")
-            .headers
-            .expect("headers");
+        let headers = Properties::decode(properties).expect("well formed").headers.expect("headers");
         headers.get(name).and_then(Value::as_i64)
     };
     let redelivery = |properties: &Bytes, acquired, failed| {
@@ -176,13 +143,7 @@ fn redeliveries_have_delivery_counts() {
         delivered(properties, &Annotations::default(), Some(counts))
     };
     let once = redelivery(&whole, 1, 0);
-    assert_eq!(
-        (count(&once, "x-acquired-count"), count(&once, "x-delivery-count")),
-        (Some(1), None)
-    );
+    assert_eq!((count(&once, "x-acquired-count"), count(&once, "x-delivery-count")), (Some(1), None));
     let twice = redelivery(&once, 2, 1);
-    assert_eq!(
-        (count(&twice, "x-acquired-count"), count(&twice, "x-delivery-count")),
-        (Some(2), Some(1))
-    );
+    assert_eq!((count(&twice, "x-acquired-count"), count(&twice, "x-delivery-count")), (Some(2), Some(1)));
 }

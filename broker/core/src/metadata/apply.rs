@@ -31,10 +31,9 @@ pub(super) fn apply(catalog: &mut Catalog, meta: &Meta, payload: &[u8], out: &mu
         };
         let outcome = if catalog.requests.first_time(request) {
             let outcome = match change {
-                Ok(change) if change.since() > meta.version => Err(Refusal::NotYet {
-                    since: change.since(),
-                    agreed: meta.version,
-                }),
+                Ok(change) if change.since() > meta.version => {
+                    Err(Refusal::NotYet { since: change.since(), agreed: meta.version })
+                }
                 Ok(_) if used > IDS_MAX => Err(Refusal::Malformed("too many commands in one entry")),
                 Ok(mut change) => {
                     nodes::omit_forgotten(catalog, &mut change);
@@ -61,20 +60,13 @@ impl Catalog {
         let mut catalog = self.clone();
         let mut told = Vec::new();
         // Objects that the dry run creates can have any unused ids, because its catalog is never published.
-        let first = catalog
-            .routing_version
-            .max(catalog.groups.keys().next_back().copied().unwrap_or(0))
-            + 1;
+        let first = catalog.routing_version.max(catalog.groups.keys().next_back().copied().unwrap_or(0)) + 1;
         for (at, change) in changes.enumerate() {
             let (since, agreed) = (change.since(), self.version());
             if since > agreed {
                 return Err(Box::new((at, Refusal::NotYet { since, agreed })));
             }
-            let edit = Edit {
-                catalog: &mut catalog,
-                out: &mut told,
-                id: first + at as u64 * VHOST_IDS,
-            };
+            let edit = Edit { catalog: &mut catalog, out: &mut told, id: first + at as u64 * VHOST_IDS };
             let performed = change.check_size().and_then(|()| perform(edit, change.clone()));
             performed.map_err(|refusal| Box::new((at, refusal)))?;
             told.clear();
@@ -108,10 +100,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         Change::SetVhost(describe) => match edit.catalog.vhosts.get_mut(&*describe.name) {
             Some(space) => {
                 let limits = space.vhost.limits.clone();
-                space.vhost = Arc::new(Vhost {
-                    limits,
-                    ..vhost(describe)
-                });
+                space.vhost = Arc::new(Vhost { limits, ..vhost(describe) });
             }
             None => return Err(Refusal::NoVhost(describe.name)),
         },
@@ -130,11 +119,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         Change::ChangePassword { name, password } => {
             let user = known_user(edit.catalog, &name)?;
             if password != user.password {
-                edit.put_user(User {
-                    password,
-                    password_epoch: edit.id,
-                    ..user
-                });
+                edit.put_user(User { password, password_epoch: edit.id, ..user });
             }
         }
         Change::RevokeToken { user, token } => {
@@ -150,13 +135,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             known_user(edit.catalog, &name)?;
             edit.remove_user(&name);
         }
-        Change::SetPermissions(SetPermissions {
-            user,
-            vhost,
-            configure,
-            write,
-            read,
-        }) => {
+        Change::SetPermissions(SetPermissions { user, vhost, configure, write, read }) => {
             known_user(edit.catalog, &user)?;
             edit.catalog.space(&vhost)?;
             edit.put_permission(user, vhost, Permission::new(&configure, &write, &read));
@@ -186,21 +165,13 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         }
         Change::DeclareQueue(declare) => return declare_queue(edit, declare),
         Change::DeleteQueue { group } => edit.remove_queue(group),
-        Change::PlaceQueue {
-            group,
-            replicas,
-            leader,
-        } => {
+        Change::PlaceQueue { group, replicas, leader } => {
             moves::place_queue(edit, group, replicas, leader)?;
         }
         Change::QueueMoved { group, placement_epoch } => moves::queue_moved(edit, group, placement_epoch),
         Change::NoOp => {}
         Change::SkipEntry { group, entry } => {
-            if let Some(queue) = edit
-                .catalog
-                .queue_by_group(group)
-                .cloned()
-                .filter(|queue| !queue.is_hidden())
+            if let Some(queue) = edit.catalog.queue_by_group(group).cloned().filter(|queue| !queue.is_hidden())
                 && let Err(at) = queue.skipped_entries.binary_search(&entry)
             {
                 let mut entries = queue.skipped_entries.clone();
@@ -219,33 +190,12 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
                 edit.remove_binding(&binding);
             }
         }
-        Change::NodeUp {
-            process,
-            name,
-            address,
-            data_dir_id,
-            version,
-            sessions_from,
-        } => {
+        Change::NodeUp { process, name, address, data_dir_id, version, sessions_from } => {
             let agreed = edit.catalog.version();
             if version < agreed {
-                return Err(Refusal::TooOld {
-                    node: name,
-                    supported: version,
-                    agreed,
-                });
+                return Err(Refusal::TooOld { node: name, supported: version, agreed });
             }
-            node_up(
-                edit,
-                Announcement {
-                    process,
-                    name,
-                    address,
-                    data_dir_id,
-                    version,
-                    sessions_from,
-                },
-            );
+            node_up(edit, Announcement { process, name, address, data_dir_id, version, sessions_from });
         }
         Change::RaiseVersion { version, nodes } => {
             // A node that has restarted since the proposal may run an older build now.
@@ -259,26 +209,17 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             }
         }
         Change::NodeDown { process } => node_down(edit, process),
-        Change::JoinNode {
-            node,
-            name,
-            address,
-            data_dir_id,
-        } => nodes::join(edit, node, name, address, data_dir_id)?,
+        Change::JoinNode { node, name, address, data_dir_id } => nodes::join(edit, node, name, address, data_dir_id)?,
         Change::NodeForgotten { node } => {
             nodes::check_forget(edit.catalog, node)?;
             nodes::forget(&mut edit, node, 0);
         }
-        Change::ForceRecovery {
-            survivors,
-            until,
-            cluster_id,
-        } => nodes::force_recovery(edit, &survivors, until, cluster_id)?,
-        Change::ForceQueueRecovery {
-            group,
-            survivors,
-            known_epoch,
-        } => nodes::force_queue_recovery(&mut edit, group, &survivors, known_epoch)?,
+        Change::ForceRecovery { survivors, until, cluster_id } => {
+            nodes::force_recovery(edit, &survivors, until, cluster_id)?
+        }
+        Change::ForceQueueRecovery { group, survivors, known_epoch } => {
+            nodes::force_queue_recovery(&mut edit, group, &survivors, known_epoch)?
+        }
         Change::SessionEnded { session } => edit.remove_exclusive(session),
         Change::SetPolicy(set) => {
             let (vhost, operator, name) = (set.vhost.clone(), set.operator, set.name.clone());
@@ -327,40 +268,17 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
 }
 
 fn vhost(describe: DescribeVhost) -> Vhost {
-    let DescribeVhost {
-        name,
-        description,
-        tags,
-        default_queue_type,
-        is_protected,
-    } = describe;
-    Vhost {
-        name,
-        description,
-        tags,
-        default_queue_type,
-        is_protected,
-        limits: Limits::default(),
-    }
+    let DescribeVhost { name, description, tags, default_queue_type, is_protected } = describe;
+    Vhost { name, description, tags, default_queue_type, is_protected, limits: Limits::default() }
 }
 
 fn user(add: AddUser, password_epoch: u64) -> User {
     let AddUser { name, password, tags } = add;
-    User {
-        name,
-        password,
-        tags,
-        limits: Limits::default(),
-        password_epoch,
-        revoked_tokens: BTreeSet::new(),
-    }
+    User { name, password, tags, limits: Limits::default(), password_epoch, revoked_tokens: BTreeSet::new() }
 }
 
 fn known_user(catalog: &Catalog, name: &crate::name::UserName) -> Result<User, Refusal> {
-    catalog
-        .user(name)
-        .map(|user| User::clone(user))
-        .ok_or_else(|| Refusal::NoUser(name.clone()))
+    catalog.user(name).map(|user| User::clone(user)).ok_or_else(|| Refusal::NoUser(name.clone()))
 }
 
 fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
@@ -370,10 +288,7 @@ fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
     edit.catalog.cluster_id = bootstrap.cluster_id;
     edit.catalog.token_key = bootstrap.token_key;
     if edit.catalog.vhost(&bootstrap.vhost).is_none() {
-        edit.add_vhost(Vhost {
-            name: bootstrap.vhost.clone(),
-            ..Vhost::default()
-        });
+        edit.add_vhost(Vhost { name: bootstrap.vhost.clone(), ..Vhost::default() });
     }
     let name = bootstrap.user.name.clone();
     edit.put_user(user(bootstrap.user, edit.id));
@@ -393,27 +308,15 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
         _ => return Err(Refusal::Malformed("placement does not suit the queue")),
     }
     if let Some(owner) = declare.exclusive_owner {
-        check_alive(
-            edit.catalog,
-            NodeIncarnation {
-                node: owner.node,
-                incarnation: owner.incarnation,
-            },
-        )?;
+        check_alive(edit.catalog, NodeIncarnation { node: owner.node, incarnation: owner.incarnation })?;
     }
     let space = edit.catalog.space(&declare.vhost)?;
     if let Some(max) = space.vhost.limits.queues_max()
         && space.queues.len() as u64 >= max
     {
-        return Err(Refusal::QueueLimit {
-            queue: declare.name,
-            vhost: declare.vhost,
-            max,
-        });
+        return Err(Refusal::QueueLimit { queue: declare.name, vhost: declare.vhost, max });
     }
-    edit.add_queue(declare, None)
-        .map(Outcome::Queue)
-        .ok_or(Refusal::Malformed("queue without vhost"))
+    edit.add_queue(declare, None).map(Outcome::Queue).ok_or(Refusal::Malformed("queue without vhost"))
 }
 
 /// Refuses a queue declaration that is tied to a node incarnation that has already ended: nothing would ever delete the
@@ -445,14 +348,7 @@ struct Announcement {
 /// the first node to return after a full stop. An exchange is deleted when no live incarnation proves that the cluster
 /// has been up ever since the declaration.
 fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
-    let Announcement {
-        process,
-        name,
-        address,
-        data_dir_id,
-        version,
-        sessions_from,
-    } = announcement;
+    let Announcement { process, name, address, data_dir_id, version, sessions_from } = announcement;
     // A forgotten node has to join again. Until then its announcements are ignored.
     if edit.catalog.is_forgotten(process.node, data_dir_id) || edit.catalog.is_gone(process.node) {
         return;
@@ -473,9 +369,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
             others.map(|node| node.since).max().unwrap_or(edit.id)
         }
     };
-    let draining = known
-        .as_ref()
-        .is_some_and(|known| known.process == process && known.draining);
+    let draining = known.as_ref().is_some_and(|known| known.process == process && known.draining);
     let first_group = match &known {
         Some(known) if known.data_dir_id == data_dir_id => known.first_group,
         _ => edit.id,
@@ -484,9 +378,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     // An earlier `NodeUp` of this incarnation may arrive again. It must not decrease `sessions_from`.
     let earlier = known.as_ref().filter(|known| known.process == process);
     let sessions_from = earlier.map_or(0, |known| known.sessions_from).max(sessions_from);
-    let is_known = known
-        .as_ref()
-        .is_some_and(|known| known.name == name && known.address == address);
+    let is_known = known.as_ref().is_some_and(|known| known.name == name && known.address == address);
     if !is_known {
         edit.out.push(Effect::NodesChanged);
     }
@@ -532,12 +424,5 @@ fn mark_down(edit: &mut Edit<'_>, id: NodeId, known: &Node, node_incarnation: No
     if known.live {
         edit.out.push(Effect::NodeDown(known.process));
     }
-    edit.catalog.nodes.insert(
-        id,
-        Arc::new(Node {
-            process: node_incarnation,
-            live: false,
-            ..known.clone()
-        }),
-    );
+    edit.catalog.nodes.insert(id, Arc::new(Node { process: node_incarnation, live: false, ..known.clone() }));
 }

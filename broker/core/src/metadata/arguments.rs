@@ -35,9 +35,7 @@ impl Kind {
 
     /// The type with this name.
     pub fn from_name(name: &str) -> Option<Self> {
-        [Self::Classic, Self::Quorum, Self::Stream]
-            .into_iter()
-            .find(|kind| kind.name() == name)
+        [Self::Classic, Self::Quorum, Self::Stream].into_iter().find(|kind| kind.name() == name)
     }
 
     /// The type that these arguments declare; classic by default.
@@ -77,15 +75,8 @@ pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Ar
             term,
         })?;
     }
-    if let Some(key) = KEYS
-        .iter()
-        .find(|key| key.is_argument_of_others(kind) && table.contains(key.name))
-    {
-        return Err(Refusal::UnsupportedArgument {
-            key: key.name.to_owned(),
-            resource: resource(),
-            kind,
-        });
+    if let Some(key) = KEYS.iter().find(|key| key.is_argument_of_others(kind) && table.contains(key.name)) {
+        return Err(Refusal::UnsupportedArgument { key: key.name.to_owned(), resource: resource(), kind });
     }
     check_sizes(kind, table)?;
     Ok(Arguments::read(kind, table))
@@ -240,11 +231,7 @@ fn dead_letter_routing_key(value: &Value, table: &Table) -> Result<(), String> {
     {
         return Err(format!("\"expected at most {LEN_MAX} bytes, got {}\"", key.len()));
     }
-    if table.contains("x-dead-letter-exchange") {
-        Ok(())
-    } else {
-        Err("routing_key_but_no_dlx_defined".to_owned())
-    }
+    if table.contains("x-dead-letter-exchange") { Ok(()) } else { Err("routing_key_but_no_dlx_defined".to_owned()) }
 }
 
 fn dead_letter_strategy(value: &Value, table: &Table) -> Result<(), String> {
@@ -252,12 +239,7 @@ fn dead_letter_strategy(value: &Value, table: &Table) -> Result<(), String> {
 }
 
 fn overflow(value: &Value, table: &Table) -> Result<(), String> {
-    one_of(
-        value,
-        table,
-        &["drop-head", "reject-publish", "reject-publish-dlx"],
-        "invalid_overflow",
-    )
+    one_of(value, table, &["drop-head", "reject-publish", "reject-publish-dlx"], "invalid_overflow")
 }
 
 fn leader_locator(value: &Value, table: &Table) -> Result<(), String> {
@@ -351,9 +333,7 @@ fn check_argument(
         // `x-max-age` values are compared and printed in milliseconds, whatever their unit.
         Some(Value::LongStr(text)) if key == "x-max-age" => {
             let age_ms = std::str::from_utf8(text).ok().and_then(age_ms);
-            Some(Value::LongStr(
-                age_ms.map_or_else(|| text.clone(), |age_ms| age_ms.to_string().into()),
-            ))
+            Some(Value::LongStr(age_ms.map_or_else(|| text.clone(), |age_ms| age_ms.to_string().into())))
         }
         value => value.cloned(),
     };
@@ -361,18 +341,12 @@ fn check_argument(
     let (received, current) = match (received, current) {
         (None, None) => return Ok(()),
         (Some(received), Some(current)) if equivalent(&received, &current) => return Ok(()),
-        (Some(received), Some(current)) => (
-            format!("'{}'", term::text(&received)),
-            format!("'{}'", term::text(&current)),
-        ),
+        (Some(received), Some(current)) => {
+            (format!("'{}'", term::text(&received)), format!("'{}'", term::text(&current)))
+        }
         (received, current) => (print_typed(received.as_ref()), print_typed(current.as_ref())),
     };
-    Err(Refusal::Inequivalent {
-        field: key.to_owned(),
-        resource: resource(),
-        received,
-        current,
-    })
+    Err(Refusal::Inequivalent { field: key.to_owned(), resource: resource(), received, current })
 }
 
 /// Whether two argument values are equal, ignoring the width of integers and floats.

@@ -49,9 +49,7 @@ impl Change {
         } else if let Self::SetTags { tags: new, .. } = self {
             tags(new)
         } else if let Self::SetPermissions(set) = self {
-            [&set.configure, &set.write, &set.read]
-                .into_iter()
-                .try_for_each(permission)
+            [&set.configure, &set.write, &set.read].into_iter().try_for_each(permission)
         } else if let Self::SetTopicPermission(set) = self {
             name(&set.exchange)?;
             [&set.write, &set.read].into_iter().try_for_each(permission)

@@ -29,11 +29,7 @@ pub fn check_queue_name(name: &str) -> Result<(), Refusal> {
 
 /// Refuses the default exchange and names that are too long.
 pub fn check_exchange_name(name: &str) -> Result<(), Refusal> {
-    if name.is_empty() {
-        Err(Refusal::DefaultExchange)
-    } else {
-        check_len(name)
-    }
+    if name.is_empty() { Err(Refusal::DefaultExchange) } else { check_len(name) }
 }
 
 /// Whether the server may choose the name of a queue with these arguments.
@@ -92,12 +88,7 @@ pub fn check_queue_declare(existing: &Queue, declare: &DeclareQueue) -> Result<(
     let durable = declare.durable && declare.exclusive_owner.is_none();
     arguments::check_field("durable", durable, existing.durable, resource)?;
     arguments::check_field("auto_delete", declare.auto_delete, existing.auto_delete, resource)?;
-    arguments::check_queue_arguments(
-        existing.kind,
-        &existing.arguments.unpack(),
-        &declare.arguments,
-        resource,
-    )
+    arguments::check_queue_arguments(existing.kind, &existing.arguments.unpack(), &declare.arguments, resource)
 }
 
 /// Checks that `declare` is equivalent to the existing exchange.
@@ -111,11 +102,7 @@ pub fn check_exchange_declare(existing: &Exchange, declare: &DeclareExchange) ->
 }
 
 fn check_len(name: &str) -> Result<(), Refusal> {
-    if name.len() > NAME_LEN_MAX {
-        Err(Refusal::NameTooLong(name.len()))
-    } else {
-        Ok(())
-    }
+    if name.len() > NAME_LEN_MAX { Err(Refusal::NameTooLong(name.len())) } else { Ok(()) }
 }
 
 impl Catalog {
@@ -148,12 +135,7 @@ impl Catalog {
 
     /// Checks that one more exchange fits within the cluster-wide limit `max`; 0: no limit.
     pub fn check_exchanges_max(&self, declare: &DeclareExchange, max: u64) -> Result<(), Refusal> {
-        let count = || {
-            self.vhosts
-                .values()
-                .map(|space| space.exchanges.len() as u64)
-                .sum::<u64>()
-        };
+        let count = || self.vhosts.values().map(|space| space.exchanges.len() as u64).sum::<u64>();
         if max > 0 && count() >= max {
             let exchange = Resource::exchange(&declare.vhost, &declare.name);
             return Err(Refusal::ExchangeLimit { exchange, max });

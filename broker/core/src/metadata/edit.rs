@@ -79,9 +79,7 @@ impl Edit<'_> {
             self.forget_queue(queue);
         }
         for exchange in space.exchanges.values() {
-            self.catalog
-                .transient_exchanges
-                .remove(&(name.clone(), exchange.name.clone()));
+            self.catalog.transient_exchanges.remove(&(name.clone(), exchange.name.clone()));
             self.out.push(Effect::ExchangeDeleted(exchange.clone()));
             self.remove_hidden_queue(exchange);
         }
@@ -148,10 +146,7 @@ impl Edit<'_> {
         let queues = queues.filter(|queue| !queue.is_hidden());
         let queues = queues.filter(|queue| queue.configured > 0 || differs(queue));
         for known in queues.cloned().collect::<Vec<_>>() {
-            let queue = self.replace_queue(Queue {
-                configured: self.id,
-                ..Queue::clone(&known)
-            });
+            let queue = self.replace_queue(Queue { configured: self.id, ..Queue::clone(&known) });
             self.out.push(Effect::QueueConfigured(queue));
         }
     }
@@ -159,12 +154,7 @@ impl Edit<'_> {
     /// Replaces a queue with its updated version.
     fn replace_queue(&mut self, queue: Queue) -> Arc<Queue> {
         let queue = Arc::new(queue);
-        if let Some(space) = self
-            .catalog
-            .vhosts
-            .get_mut(&*queue.vhost)
-            .filter(|_| !queue.is_hidden())
-        {
+        if let Some(space) = self.catalog.vhosts.get_mut(&*queue.vhost).filter(|_| !queue.is_hidden()) {
             space.queues.insert(queue.name.clone(), queue.clone());
         }
         self.catalog.groups.insert(queue.group, queue.clone());
@@ -172,13 +162,7 @@ impl Edit<'_> {
     }
 
     pub(super) fn put_topic_permission(&mut self, set: SetTopicPermission) {
-        let SetTopicPermission {
-            user,
-            vhost,
-            exchange,
-            write,
-            read,
-        } = set;
+        let SetTopicPermission { user, vhost, exchange, write, read } = set;
         let permission = TopicPermission::new(&user, &vhost, &write, &read);
         let known = self.catalog.topics.entry((user, vhost)).or_default();
         Arc::make_mut(known).0.insert(exchange, permission);
@@ -215,35 +199,14 @@ impl Edit<'_> {
 
     /// Adds an exchange. The caller has checked that an exchange with a hidden queue has a placement.
     pub(super) fn add_exchange(&mut self, kind: exchange::Kind, declare: DeclareExchange) {
-        let DeclareExchange {
-            vhost,
-            name,
-            kind: _,
-            durable,
-            auto_delete,
-            internal,
-            arguments,
-            delays,
-        } = declare;
+        let DeclareExchange { vhost, name, kind: _, durable, auto_delete, internal, arguments, delays } = declare;
         let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
             return;
         };
-        let exchange = Exchange::new(
-            self.id,
-            vhost.clone(),
-            name.clone(),
-            kind,
-            durable,
-            auto_delete,
-            internal,
-            arguments,
-        );
+        let exchange =
+            Exchange::new(self.id, vhost.clone(), name.clone(), kind, durable, auto_delete, internal, arguments);
         let policies = space.policies_of_exchange(&name);
-        let exchange = Arc::new(if policies.is_none() {
-            exchange
-        } else {
-            exchange.with_policies(policies)
-        });
+        let exchange = Arc::new(if policies.is_none() { exchange } else { exchange.with_policies(policies) });
         space.memory += memory::of_exchange(&exchange);
         space.exchanges.insert(name.clone(), exchange.clone());
         if !durable {
@@ -266,15 +229,7 @@ impl Edit<'_> {
         let settings = policies.settings(kind, &declare.arguments);
         let is_declared = policies.is_none() || settings == Arguments::read(kind, &declare.arguments);
         let configured = configured.unwrap_or(if is_declared { 0 } else { self.id });
-        let DeclareQueue {
-            vhost,
-            name,
-            durable,
-            auto_delete,
-            exclusive_owner,
-            arguments,
-            placement,
-        } = declare;
+        let DeclareQueue { vhost, name, durable, auto_delete, exclusive_owner, arguments, placement } = declare;
         let queue = Arc::new(Queue {
             group: self.id,
             vhost,
@@ -310,10 +265,7 @@ impl Edit<'_> {
 
     /// Sets the log entries that the queue's replicas must skip instead of applying.
     pub(super) fn skip_entries(&mut self, known: &Queue, skipped_entries: Vec<u64>) {
-        let queue = self.replace_queue(Queue {
-            skipped_entries,
-            ..Queue::clone(known)
-        });
+        let queue = self.replace_queue(Queue { skipped_entries, ..Queue::clone(known) });
         self.out.push(Effect::QueueConfigured(queue));
     }
 
@@ -321,10 +273,7 @@ impl Edit<'_> {
         let Some(known) = self.catalog.groups.get(&group).cloned() else {
             return;
         };
-        let queue = self.replace_queue(Queue {
-            placement,
-            ..Queue::clone(&known)
-        });
+        let queue = self.replace_queue(Queue { placement, ..Queue::clone(&known) });
         self.catalog.remove_load(&known);
         self.catalog.add_load(&queue.placement);
         self.out.push(Effect::QueuePlaced(queue));
@@ -380,14 +329,7 @@ impl Edit<'_> {
     }
 
     pub(super) fn add_binding(&mut self, bind: Bind) {
-        let Bind {
-            vhost,
-            source,
-            destination,
-            routing_key,
-            arguments,
-            session: _,
-        } = bind;
+        let Bind { vhost, source, destination, routing_key, arguments, session: _ } = bind;
         let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
             return;
         };
@@ -431,10 +373,7 @@ impl Edit<'_> {
             if exchange.auto_delete && space.outgoing(&binding.source).next().is_none() {
                 unused.push(exchange.clone());
             }
-            self.out.push(Effect::Unbound {
-                exchange: exchange.clone(),
-                binding: binding.clone(),
-            });
+            self.out.push(Effect::Unbound { exchange: exchange.clone(), binding: binding.clone() });
         }
         self.routes_changed();
     }
@@ -454,11 +393,7 @@ impl Edit<'_> {
             return;
         };
         // This function is called twice for an exchange that is bound to itself. The second call does nothing.
-        if space
-            .exchanges
-            .get(&*exchange.name)
-            .is_none_or(|own| own.id != exchange.id)
-        {
+        if space.exchanges.get(&*exchange.name).is_none_or(|own| own.id != exchange.id) {
             return;
         }
         space.exchanges.remove(&*exchange.name);
@@ -468,9 +403,7 @@ impl Edit<'_> {
         for binding in outgoing {
             space.remove_binding(&binding);
         }
-        self.catalog
-            .transient_exchanges
-            .remove(&(exchange.vhost.clone(), exchange.name.clone()));
+        self.catalog.transient_exchanges.remove(&(exchange.vhost.clone(), exchange.name.clone()));
         self.out.push(Effect::ExchangeDeleted(exchange.clone()));
         self.remove_hidden_queue(exchange);
         self.routes_changed();
@@ -486,11 +419,7 @@ impl Edit<'_> {
     }
 
     pub(super) fn remove_exclusive(&mut self, session: SessionId) {
-        let groups: Vec<_> = self
-            .catalog
-            .exclusive_queues(session)
-            .map(|queue| queue.group)
-            .collect();
+        let groups: Vec<_> = self.catalog.exclusive_queues(session).map(|queue| queue.group).collect();
         for group in groups {
             self.remove_queue(group);
         }
@@ -500,12 +429,7 @@ impl Edit<'_> {
     pub(super) fn remove_transient(&mut self, node: NodeId, incarnation: u64) {
         let first = (NodeIncarnation { node, incarnation: 0 }, GroupId::MIN);
         let last = (NodeIncarnation { node, incarnation }, GroupId::MAX);
-        let groups: Vec<_> = self
-            .catalog
-            .transient
-            .range(first..=last)
-            .map(|(_, group)| *group)
-            .collect();
+        let groups: Vec<_> = self.catalog.transient.range(first..=last).map(|(_, group)| *group).collect();
         for group in groups {
             self.remove_queue(group);
         }
@@ -514,13 +438,7 @@ impl Edit<'_> {
     /// Removes the transient exchanges that may predate a full cluster restart: those for which no live node knows that
     /// the cluster has been up ever since their declaration.
     pub(super) fn remove_orphaned_exchanges(&mut self) {
-        let alive_since = self
-            .catalog
-            .nodes
-            .values()
-            .filter(|node| node.live)
-            .map(|node| node.since)
-            .min();
+        let alive_since = self.catalog.nodes.values().filter(|node| node.live).map(|node| node.since).min();
         let orphaned = |exchange: &Arc<Exchange>| alive_since.is_none_or(|since| since > exchange.id);
         let names = self.catalog.transient_exchanges.iter();
         let exchanges = names.filter_map(|(vhost, name)| self.catalog.exchange(vhost, name).cloned());
@@ -578,8 +496,7 @@ impl VhostContents {
 
     pub(super) fn insert_binding(&mut self, binding: Arc<Binding>) {
         let key = BindingKey::of(&binding);
-        self.incoming
-            .insert((binding.destination.clone(), key.clone()), binding.clone());
+        self.incoming.insert((binding.destination.clone(), key.clone()), binding.clone());
         self.memory += binding.memory;
         self.bindings.insert(key, binding);
     }

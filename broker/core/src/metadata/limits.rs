@@ -44,9 +44,7 @@ impl Limits {
         match self.0.keys().find(|name| !known.contains(&name.as_str())) {
             Some(name) => {
                 let known = known.join(", ");
-                Err(Refusal::InvalidLimit(format!(
-                    "<<\"{name}\">> is not a recognised limit; there are {known}"
-                )))
+                Err(Refusal::InvalidLimit(format!("<<\"{name}\">> is not a recognised limit; there are {known}")))
             }
             None => Ok(()),
         }

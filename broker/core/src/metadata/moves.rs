@@ -35,30 +35,15 @@ pub(super) fn place_queue(
     let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
         return Ok(());
     };
-    let Placement::Replicated {
-        replicas,
-        placement_epoch,
-        recovery_epoch,
-        ..
-    } = &known.placement
-    else {
+    let Placement::Replicated { replicas, placement_epoch, recovery_epoch, .. } = &known.placement else {
         return Ok(());
     };
     let recovery_epoch = *recovery_epoch;
-    let is_new = known
-        .wanted()
-        .iter()
-        .copied()
-        .collect::<std::collections::BTreeSet<_>>()
-        != distinct;
+    let is_new = known.wanted().iter().copied().collect::<std::collections::BTreeSet<_>>() != distinct;
     let mut all = replicas.clone();
     all.extend(wanted.iter().filter(|node| !replicas.contains(node)));
     let placement_epoch = if is_new { edit.id } else { *placement_epoch };
-    let founders = if placement_epoch == 0 {
-        Vec::new()
-    } else {
-        known.founders().to_vec()
-    };
+    let founders = if placement_epoch == 0 { Vec::new() } else { known.founders().to_vec() };
     let placement = if all.len() == wanted.len() {
         // No replica has to be removed, so the target replicas become the placement at once.
         Placement::Replicated {
@@ -70,14 +55,7 @@ pub(super) fn place_queue(
             recovery_epoch,
         }
     } else {
-        Placement::Replicated {
-            replicas: all,
-            leader,
-            wanted,
-            placement_epoch,
-            founders,
-            recovery_epoch,
-        }
+        Placement::Replicated { replicas: all, leader, wanted, placement_epoch, founders, recovery_epoch }
     };
     if placement != known.placement {
         edit.place_queue(group, placement);
@@ -90,14 +68,7 @@ pub(super) fn queue_moved(mut edit: Edit<'_>, group: GroupId, of_epoch: u64) {
     let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
         return;
     };
-    if let Placement::Replicated {
-        leader,
-        wanted,
-        placement_epoch,
-        founders,
-        recovery_epoch,
-        ..
-    } = &known.placement
+    if let Placement::Replicated { leader, wanted, placement_epoch, founders, recovery_epoch, .. } = &known.placement
         && *placement_epoch == of_epoch
         && !wanted.is_empty()
     {
@@ -118,10 +89,7 @@ pub(super) fn drain_node(edit: Edit<'_>, node: NodeId, draining: bool) -> Result
     let known = edit.catalog.nodes.get(&node).cloned();
     let known = known.ok_or(Refusal::Malformed("not a node of the cluster"))?;
     if known.draining != draining {
-        let changed = Node {
-            draining,
-            ..Node::clone(&known)
-        };
+        let changed = Node { draining, ..Node::clone(&known) };
         edit.catalog.nodes.insert(node, Arc::new(changed));
         edit.out.push(Effect::NodeDrains(node));
     }

@@ -81,10 +81,7 @@ pub(super) fn join(
         // A known node rejoins, with or without its old data directory, and will catch up.
         if edit.catalog.is_rejoining(node, &name, data_dir_id) {
             if known.address != address {
-                let moved = Node {
-                    address,
-                    ..Node::clone(known)
-                };
+                let moved = Node { address, ..Node::clone(known) };
                 edit.catalog.nodes.insert(node, Arc::new(moved));
                 edit.out.push(Effect::NodesChanged);
             }
@@ -115,10 +112,7 @@ pub(super) fn join(
 /// the change will be refused.
 pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
     let (replicas, leader) = match change {
-        Change::DeclareQueue(DeclareQueue {
-            placement: Placement::Replicated { replicas, leader, .. },
-            ..
-        })
+        Change::DeclareQueue(DeclareQueue { placement: Placement::Replicated { replicas, leader, .. }, .. })
         | Change::DeclareExchange(DeclareExchange {
             delays: Some(Placement::Replicated { replicas, leader, .. }),
             ..
@@ -152,18 +146,8 @@ pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     let Some(known) = edit.catalog.nodes.get(&node).cloned() else {
         return;
     };
-    let all = NodeIncarnation {
-        node,
-        incarnation: u64::MAX,
-    };
-    node_down(
-        Edit {
-            catalog: edit.catalog,
-            out: edit.out,
-            id: edit.id,
-        },
-        all,
-    );
+    let all = NodeIncarnation { node, incarnation: u64::MAX };
+    node_down(Edit { catalog: edit.catalog, out: edit.out, id: edit.id }, all);
     edit.catalog.nodes.remove(&node);
     edit.catalog.requests.forget(node);
     let earlier = edit.catalog.forgotten.get(&node).map_or(0, |earlier| earlier.until);
@@ -187,25 +171,14 @@ pub(super) fn force_recovery(
     if left.is_empty() || left.len() > SURVIVORS_MAX {
         return Err(Refusal::Malformed("one or two survivors"));
     }
-    let gone: Vec<NodeId> = edit
-        .catalog
-        .nodes
-        .keys()
-        .copied()
-        .filter(|node| !left.contains(node))
-        .collect();
+    let gone: Vec<NodeId> = edit.catalog.nodes.keys().copied().filter(|node| !left.contains(node)).collect();
     if gone.is_empty() {
         return Ok(());
     }
     for node in gone {
         forget(&mut edit, node, until);
     }
-    let queues: Vec<_> = edit
-        .catalog
-        .all_queues()
-        .filter(|queue| !queue.is_transient())
-        .cloned()
-        .collect();
+    let queues: Vec<_> = edit.catalog.all_queues().filter(|queue| !queue.is_transient()).cloned().collect();
     for queue in queues {
         let replicas = queue.replicas();
         let there: Vec<NodeId> = replicas.iter().copied().filter(|node| left.contains(node)).collect();
@@ -218,11 +191,7 @@ pub(super) fn force_recovery(
         }
         if queue.is_sure_quorum(there.len()) {
             let leader = leader_among(queue.preferred_leader(), &there);
-            let edit = Edit {
-                catalog: edit.catalog,
-                out: edit.out,
-                id: edit.id,
-            };
+            let edit = Edit { catalog: edit.catalog, out: edit.out, id: edit.id };
             moves::place_queue(edit, queue.group, there, leader)?;
         } else {
             force_queue_recovery(&mut edit, queue.group, &there, queue.recovery_epoch())?;
@@ -276,9 +245,5 @@ pub(super) fn force_queue_recovery(
 }
 
 fn leader_among(preferred: NodeId, nodes: &[NodeId]) -> NodeId {
-    if nodes.contains(&preferred) {
-        preferred
-    } else {
-        nodes.first().copied().unwrap_or(0)
-    }
+    if nodes.contains(&preferred) { preferred } else { nodes.first().copied().unwrap_or(0) }
 }

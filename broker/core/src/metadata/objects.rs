@@ -205,11 +205,7 @@ impl Queue {
     /// The placement epoch of the move in progress, if any.
     pub fn moves(&self) -> Option<u64> {
         match &self.placement {
-            Placement::Replicated {
-                wanted,
-                placement_epoch,
-                ..
-            } if !wanted.is_empty() => Some(*placement_epoch),
+            Placement::Replicated { wanted, placement_epoch, .. } if !wanted.is_empty() => Some(*placement_epoch),
             Placement::Replicated { .. } | Placement::Transient { .. } => None,
         }
     }
@@ -217,11 +213,7 @@ impl Queue {
     /// The group's initial replicas; empty for a transient queue.
     pub fn founders(&self) -> &[NodeId] {
         match &self.placement {
-            Placement::Replicated {
-                replicas,
-                placement_epoch: 0,
-                ..
-            } => replicas,
+            Placement::Replicated { replicas, placement_epoch: 0, .. } => replicas,
             Placement::Replicated { founders, .. } => founders,
             Placement::Transient { .. } => &[],
         }
@@ -562,19 +554,11 @@ pub struct Resource {
 
 impl Resource {
     pub fn queue(vhost: &str, name: &str) -> Self {
-        Self {
-            kind: "queue",
-            vhost: vhost.into(),
-            name: name.into(),
-        }
+        Self { kind: "queue", vhost: vhost.into(), name: name.into() }
     }
 
     pub fn exchange(vhost: &str, name: &str) -> Self {
-        Self {
-            kind: "exchange",
-            vhost: vhost.into(),
-            name: name.into(),
-        }
+        Self { kind: "exchange", vhost: vhost.into(), name: name.into() }
     }
 }
 

@@ -48,10 +48,7 @@ struct Expression {
 impl Expression {
     fn new(text: &str) -> Self {
         let source = if text.is_empty() { "^$" } else { text };
-        Self {
-            text: text.to_owned(),
-            pattern: Pattern::new(source).ok(),
-        }
+        Self { text: text.to_owned(), pattern: Pattern::new(source).ok() }
     }
 
     fn matches(&self, name: &str) -> bool {
@@ -63,11 +60,7 @@ impl Permission {
     /// Compiles the three expressions. Accepts invalid ones, so that a log written by another build always applies;
     /// [`Permission::check`] reports them.
     pub fn new(configure: &str, write: &str, read: &str) -> Self {
-        Self {
-            configure: Expression::new(configure),
-            write: Expression::new(write),
-            read: Expression::new(read),
-        }
+        Self { configure: Expression::new(configure), write: Expression::new(write), read: Expression::new(read) }
     }
 
     /// Checks that all three regular expressions are valid. Called before a change is proposed.
@@ -117,23 +110,15 @@ struct Topic {
 impl Topic {
     fn new(text: &str, user: &str, vhost: &str) -> Self {
         // AMQP clients have no `client_id`, so that variable is not expanded.
-        let filled = text
-            .replace("{username}", &pattern::escape(user))
-            .replace("{vhost}", &pattern::escape(vhost));
-        Self {
-            text: text.to_owned(),
-            filled: Expression::new(&filled),
-        }
+        let filled = text.replace("{username}", &pattern::escape(user)).replace("{vhost}", &pattern::escape(vhost));
+        Self { text: text.to_owned(), filled: Expression::new(&filled) }
     }
 }
 
 impl TopicPermission {
     /// Compiles the write and read expressions. Accepts invalid ones; [`TopicPermission::check`] reports them.
     pub fn new(user: &str, vhost: &str, write: &str, read: &str) -> Self {
-        Self {
-            write: Topic::new(write, user, vhost),
-            read: Topic::new(read, user, vhost),
-        }
+        Self { write: Topic::new(write, user, vhost), read: Topic::new(read, user, vhost) }
     }
 
     /// Checks that both regular expressions are valid. Called before a change is proposed.

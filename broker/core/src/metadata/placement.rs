@@ -16,22 +16,12 @@ use super::view::Catalog;
 /// the `members` has first started, still gets its full set of replicas. The absent node catches up later.
 pub fn place(catalog: &Catalog, local: NodeId, live: &[NodeId], members: &[NodeId], group_size: usize) -> Vec<NodeId> {
     // Skip nodes that have joined but never started: they may never come up.
-    let known = catalog
-        .nodes()
-        .filter(|(_, node)| node.process.incarnation > 0)
-        .map(|(node, _)| node);
+    let known = catalog.nodes().filter(|(_, node)| node.process.incarnation > 0).map(|(node, _)| node);
     let told = live.iter().chain(members).copied();
     let mut nodes: BTreeSet<NodeId> = known.chain(told).chain([local]).collect();
     nodes.retain(|node| !catalog.is_gone(*node));
     let mut nodes: Vec<NodeId> = nodes.into_iter().collect();
-    nodes.sort_by_key(|node| {
-        (
-            *node != local,
-            !live.contains(node),
-            catalog.load(*node).replicas,
-            *node,
-        )
-    });
+    nodes.sort_by_key(|node| (*node != local, !live.contains(node), catalog.load(*node).replicas, *node));
     nodes.truncate(group_size.max(1));
     nodes
 }
@@ -47,13 +37,7 @@ pub fn place_replicas(
     declare: &DeclareQueue,
 ) -> Placement {
     let (size, locator) = requested(catalog, declare);
-    placed(
-        catalog,
-        local,
-        members,
-        size.unwrap_or(group_size),
-        locator.unwrap_or(leader_locator),
-    )
+    placed(catalog, local, members, size.unwrap_or(group_size), locator.unwrap_or(leader_locator))
 }
 
 /// Places the queues of an import. They are all planned before the first one exists, so this keeps count of the load
@@ -84,13 +68,7 @@ impl BulkPlacer {
             .chain(members.iter().copied().filter(is_starting))
             .min_by_key(|node| (catalog.load(*node).leaders, *node != local, *node))
             .filter(|_| locator != Some(LeaderLocator::ClientLocal));
-        let placement = placed(
-            catalog,
-            leader.unwrap_or(local),
-            members,
-            size,
-            LeaderLocator::ClientLocal,
-        );
+        let placement = placed(catalog, leader.unwrap_or(local), members, size, LeaderLocator::ClientLocal);
         self.catalog.add_load(&placement);
         placement
     }
@@ -116,11 +94,7 @@ fn placed(
     group_size: usize,
     leader_locator: LeaderLocator,
 ) -> Placement {
-    let live: Vec<_> = catalog
-        .nodes()
-        .filter(|(_, node)| node.live)
-        .map(|(id, _)| id)
-        .collect();
+    let live: Vec<_> = catalog.nodes().filter(|(_, node)| node.live).map(|(id, _)| id).collect();
     let replicas = place(catalog, local, &live, members, group_size);
     let leader = match leader_locator {
         LeaderLocator::ClientLocal => replicas.first().copied(),

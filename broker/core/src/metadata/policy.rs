@@ -42,14 +42,8 @@ pub enum ApplyTo {
 }
 
 impl ApplyTo {
-    const ALL: [Self; 6] = [
-        Self::All,
-        Self::Queues,
-        Self::ClassicQueues,
-        Self::QuorumQueues,
-        Self::Streams,
-        Self::Exchanges,
-    ];
+    const ALL: [Self; 6] =
+        [Self::All, Self::Queues, Self::ClassicQueues, Self::QuorumQueues, Self::Streams, Self::Exchanges];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -180,11 +174,7 @@ impl EffectivePolicies {
     fn of<'a>(policies: impl Iterator<Item = &'a Arc<Policy>>, matches: impl Fn(&Policy) -> bool) -> Self {
         let mut applied = Self::default();
         for policy in policies {
-            let best = if policy.set.operator {
-                &mut applied.operator
-            } else {
-                &mut applied.user
-            };
+            let best = if policy.set.operator { &mut applied.operator } else { &mut applied.user };
             // At equal priority the first policy wins. Matching the pattern is the most expensive test, so it comes
             // last.
             if best.as_ref().is_none_or(|best| best.set.priority < policy.set.priority) && matches(policy) {

@@ -59,12 +59,7 @@ pub enum Refusal {
     UserExists(UserName),
     /// A redeclaration with a different value of `field`. The values are already formatted.
     #[error("inequivalent arg '{field}' for {resource}: received {received} but current is {current}")]
-    Inequivalent {
-        field: String,
-        resource: Resource,
-        received: String,
-        current: String,
-    },
+    Inequivalent { field: String, resource: Resource, received: String, current: String },
     #[error(
         "cannot obtain exclusive access to locked {0}. It could be originally declared on another connection \
          or the exclusive property value does not match that of the original declaration."
@@ -84,26 +79,14 @@ pub enum Refusal {
     UnknownExchangeType(String),
     /// An argument has an invalid value. The reason in `term` is printed as RabbitMQ prints it.
     #[error("invalid arg '{key}' for {resource}: {term}")]
-    InvalidArgument {
-        key: String,
-        resource: Resource,
-        term: String,
-    },
+    InvalidArgument { key: String, resource: Resource, term: String },
     #[error("invalid arg '{key}' for {resource} of queue type {}", .kind.module())]
-    UnsupportedArgument {
-        key: String,
-        resource: Resource,
-        kind: Kind,
-    },
+    UnsupportedArgument { key: String, resource: Resource, kind: Kind },
     /// A stream's segment size or filter size is out of bounds.
     #[error("{0}")]
     InvalidSize(String),
     #[error("invalid type '{type_name}' for arg '{key}' in {resource}")]
-    InvalidArgumentType {
-        key: String,
-        resource: Resource,
-        type_name: &'static str,
-    },
+    InvalidArgumentType { key: String, resource: Resource, type_name: &'static str },
     #[error("invalid property '{property}' for {resource}")]
     InvalidProperty { property: &'static str, resource: Resource },
     #[error("Cannot declare a server-named queue for type {}", .0.module())]
@@ -124,11 +107,7 @@ pub enum Refusal {
     #[error("Parameter does not exist")]
     NoParameter,
     #[error("cannot declare queue '{queue}': queue limit in vhost '{vhost}' ({max}) is reached")]
-    QueueLimit {
-        queue: QueueName,
-        vhost: VhostName,
-        max: u64,
-    },
+    QueueLimit { queue: QueueName, vhost: VhostName, max: u64 },
     #[error("cannot declare queue '{queue}': queue limit in cluster ({max}) is reached")]
     ClusterQueueLimit { queue: QueueName, max: u64 },
     #[error("cannot declare {exchange}: exchange limit of {max} is reached")]

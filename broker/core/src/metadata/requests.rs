@@ -52,10 +52,7 @@ impl Requests {
             return false;
         }
         if request.incarnation > applied.incarnation {
-            *applied = AppliedRequests {
-                incarnation: request.incarnation,
-                ..AppliedRequests::default()
-            };
+            *applied = AppliedRequests { incarnation: request.incarnation, ..AppliedRequests::default() };
         }
         applied.first_time(request.id)
     }

@@ -139,10 +139,7 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     }
     write_settings(catalog, &mut out);
     for exchange in catalog.vhosts.values().flat_map(|space| space.exchanges.values()) {
-        out.push(Row::Exchange {
-            id: exchange.id,
-            declared: declared_exchange(catalog, exchange),
-        });
+        out.push(Row::Exchange { id: exchange.id, declared: declared_exchange(catalog, exchange) });
     }
     for queue in catalog.groups.values().filter(|queue| !queue.is_hidden()) {
         out.push(Row::Queue {
@@ -231,13 +228,7 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, RestoreError> {
 fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
     let lines = chunks.iter().flat_map(|chunk| codec::lines(chunk));
     let mut rows = lines.map(serde_json::from_slice::<Row>);
-    let Some(Row::Header {
-        version,
-        cluster_id,
-        token_key,
-        routing_version,
-    }) = rows.next().transpose()?
-    else {
+    let Some(Row::Header { version, cluster_id, token_key, routing_version }) = rows.next().transpose()? else {
         return Err(Error::Order);
     };
     catalog.version = version;
@@ -269,14 +260,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
     let mut edit = Edit { catalog, out, id: 0 };
     match row {
         Row::Header { .. } | Row::End(_) => return Err(Error::Order),
-        Row::Requests {
-            node,
-            incarnation,
-            floor,
-            ahead,
-            refused,
-            unknown_through,
-        } => {
+        Row::Requests { node, incarnation, floor, ahead, refused, unknown_through } => {
             let applied = AppliedRequests {
                 incarnation,
                 floor,
@@ -318,12 +302,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             edit.id = id;
             edit.add_exchange(kind, declared);
         }
-        Row::Queue {
-            group,
-            declared,
-            configured,
-            skipped_entries,
-        } => {
+        Row::Queue { group, declared, configured, skipped_entries } => {
             edit.id = group;
             let queue = edit.add_queue(declared, Some(configured)).ok_or(Error::Order)?;
             if !skipped_entries.is_empty() {
@@ -337,10 +316,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
 
 /// Appends the effects that lead from the catalog `old` to `new`, for [`Catalog::changes_since`].
 pub(super) fn difference(old: &Catalog, new: &Catalog, out: &mut Vec<Effect>) {
-    for queue in old
-        .all_queues()
-        .filter(|queue| new.queue_by_group(queue.group).is_none())
-    {
+    for queue in old.all_queues().filter(|queue| new.queue_by_group(queue.group).is_none()) {
         out.push(Effect::QueueDeleted(queue.clone()));
     }
     for space in old.vhosts.values() {
@@ -370,10 +346,7 @@ pub(super) fn difference(old: &Catalog, new: &Catalog, out: &mut Vec<Effect>) {
         out.extend(space.exchanges.values().cloned().map(Effect::ExchangeDeclared));
         for binding in space.bindings.values() {
             if let Some(exchange) = space.exchanges.get(&*binding.source) {
-                out.push(Effect::Bound {
-                    exchange: exchange.clone(),
-                    binding: binding.clone(),
-                });
+                out.push(Effect::Bound { exchange: exchange.clone(), binding: binding.clone() });
             }
         }
     }

@@ -173,11 +173,7 @@ impl BindingKey {
         routing_key: &RoutingKey,
         arguments: &Table,
     ) -> Self {
-        let arguments = if arguments.is_empty() {
-            Vec::new()
-        } else {
-            canonical(arguments)
-        };
+        let arguments = if arguments.is_empty() { Vec::new() } else { canonical(arguments) };
         Self {
             source: source.clone(),
             destination: Some(destination.clone()),
@@ -187,31 +183,18 @@ impl BindingKey {
     }
 
     pub(super) fn of(binding: &Binding) -> Self {
-        Self::new(
-            &binding.source,
-            &binding.destination,
-            &binding.routing_key,
-            &binding.arguments.unpack(),
-        )
+        Self::new(&binding.source, &binding.destination, &binding.routing_key, &binding.arguments.unpack())
     }
 
     fn first(source: ExchangeName) -> Self {
-        Self {
-            source,
-            destination: None,
-            routing_key: RoutingKey::default(),
-            arguments: Vec::new(),
-        }
+        Self { source, destination: None, routing_key: RoutingKey::default(), arguments: Vec::new() }
     }
 }
 
 /// Encodes a table with its fields sorted by name, so that equal tables give the same bytes.
 fn canonical(table: &Table) -> Vec<u8> {
     fn sorted(table: &Table) -> Table {
-        let mut fields: Vec<_> = table
-            .iter()
-            .map(|(name, value)| (name.clone(), sorted_value(value)))
-            .collect();
+        let mut fields: Vec<_> = table.iter().map(|(name, value)| (name.clone(), sorted_value(value))).collect();
         fields.sort_by(|one, other| one.0.cmp(&other.0));
         Table(fields)
     }
@@ -240,10 +223,7 @@ impl VhostContents {
     pub(super) fn outgoing<'a>(&'a self, source: &ExchangeName) -> impl Iterator<Item = &'a Arc<Binding>> + use<'a> {
         let first = BindingKey::first(source.clone());
         let source = source.clone();
-        self.bindings
-            .range(first..)
-            .map(|(_, binding)| binding)
-            .take_while(move |binding| binding.source == source)
+        self.bindings.range(first..).map(|(_, binding)| binding).take_while(move |binding| binding.source == source)
     }
 
     /// The bindings with this destination.
@@ -347,14 +327,12 @@ impl Catalog {
 
     /// Returns the queue, or a not-found refusal (404) for the client.
     pub fn expect_queue(&self, vhost: &str, name: &str) -> Result<&Arc<Queue>, Refusal> {
-        self.queue(vhost, name)
-            .ok_or_else(|| Refusal::NoQueue(Resource::queue(vhost, name)))
+        self.queue(vhost, name).ok_or_else(|| Refusal::NoQueue(Resource::queue(vhost, name)))
     }
 
     /// Returns the exchange, or a not-found refusal (404) for the client.
     pub fn expect_exchange(&self, vhost: &str, name: &str) -> Result<&Arc<Exchange>, Refusal> {
-        self.exchange(vhost, name)
-            .ok_or_else(|| Refusal::NoExchange(Resource::exchange(vhost, name)))
+        self.exchange(vhost, name).ok_or_else(|| Refusal::NoExchange(Resource::exchange(vhost, name)))
     }
 
     /// The distinct queues that a message is routed to, using all its routing keys (its own, CC and BCC).
@@ -373,11 +351,8 @@ impl Catalog {
         let space = self.vhosts.get(vhost).ok_or(Unroutable::NoExchange)?;
         if exchange.is_empty() {
             arrival.work.take(arrival.routing_keys.len());
-            let mut queues: Vec<_> = arrival
-                .routing_keys
-                .iter()
-                .filter_map(|key| space.queues.get(*key).cloned())
-                .collect();
+            let mut queues: Vec<_> =
+                arrival.routing_keys.iter().filter_map(|key| space.queues.get(*key).cloned()).collect();
             if queues.len() > 1 {
                 queues.sort_unstable_by_key(|queue| queue.group);
                 queues.dedup_by_key(|queue| queue.group);
@@ -444,10 +419,7 @@ impl Catalog {
         groups.append(&mut histories);
         groups.sort_unstable();
         groups.dedup();
-        Ok(groups
-            .iter()
-            .filter_map(|group| self.groups.get(group).cloned())
-            .collect())
+        Ok(groups.iter().filter_map(|group| self.groups.get(group).cloned()).collect())
     }
 
     /// Keeps one random queue among those that are local to the routing node, if there are any.
@@ -473,16 +445,12 @@ impl Catalog {
 
     /// All permissions, sorted by user and then by vhost.
     pub fn permissions(&self) -> impl Iterator<Item = (&UserName, &VhostName, &Arc<Permission>)> {
-        self.permissions
-            .iter()
-            .map(|((user, vhost), permission)| (user, vhost, permission))
+        self.permissions.iter().map(|((user, vhost), permission)| (user, vhost, permission))
     }
 
     /// All topic permissions, sorted by user and then by vhost.
     pub fn all_topic_permissions(&self) -> impl Iterator<Item = (&UserName, &VhostName, &Arc<TopicPermissions>)> {
-        self.topics
-            .iter()
-            .map(|((user, vhost), permissions)| (user, vhost, permissions))
+        self.topics.iter().map(|((user, vhost), permissions)| (user, vhost, permissions))
     }
 
     /// The value of a global runtime parameter.
@@ -517,9 +485,7 @@ impl Catalog {
     /// A vhost's user policies or operator policies, sorted by name.
     pub fn policies(&self, vhost: &str, operator: bool) -> impl Iterator<Item = &Arc<Policy>> {
         let space = self.vhosts.get(vhost).into_iter();
-        space
-            .flat_map(|space| space.policies.values())
-            .filter(move |policy| policy.set.operator == operator)
+        space.flat_map(|space| space.policies.values()).filter(move |policy| policy.set.operator == operator)
     }
 
     /// The policies that apply to a queue with this type and name, whether or not the queue exists.
@@ -573,18 +539,12 @@ impl Catalog {
 
     /// All exchanges of a vhost, sorted by name, including the default exchange. Empty if the vhost does not exist.
     pub fn exchanges(&self, vhost: &str) -> impl Iterator<Item = &Arc<Exchange>> {
-        self.vhosts
-            .get(vhost)
-            .into_iter()
-            .flat_map(|space| space.exchanges.values())
+        self.vhosts.get(vhost).into_iter().flat_map(|space| space.exchanges.values())
     }
 
     /// All queues of a vhost, sorted by name.
     pub fn queues(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
-        self.vhosts
-            .get(vhost)
-            .into_iter()
-            .flat_map(|space| space.queues.values())
+        self.vhosts.get(vhost).into_iter().flat_map(|space| space.queues.values())
     }
 
     /// The number of queues in a vhost, in constant time.
@@ -604,19 +564,13 @@ impl Catalog {
 
     /// All bindings of a vhost, sorted by source. Excludes the default exchange's implicit binding to every queue.
     pub fn bindings(&self, vhost: &str) -> impl Iterator<Item = &Arc<Binding>> {
-        self.vhosts
-            .get(vhost)
-            .into_iter()
-            .flat_map(|space| space.bindings.values())
+        self.vhosts.get(vhost).into_iter().flat_map(|space| space.bindings.values())
     }
 
     /// The bindings whose source is this exchange.
     pub fn bindings_from(&self, vhost: &str, source: &str) -> impl Iterator<Item = &Arc<Binding>> {
         let source = ExchangeName::from(source);
-        self.vhosts
-            .get(vhost)
-            .into_iter()
-            .flat_map(move |space| space.outgoing(&source))
+        self.vhosts.get(vhost).into_iter().flat_map(move |space| space.outgoing(&source))
     }
 
     /// The bindings from this exchange to other exchanges. Its bindings to queues, which sort first, are not visited.
@@ -635,19 +589,12 @@ impl Catalog {
 
     /// The bindings whose destination is this queue or exchange.
     pub fn bindings_to(&self, vhost: &str, destination: &Destination) -> impl Iterator<Item = &Arc<Binding>> {
-        self.vhosts
-            .get(vhost)
-            .into_iter()
-            .flat_map(move |space| space.incoming(destination))
+        self.vhosts.get(vhost).into_iter().flat_map(move |space| space.incoming(destination))
     }
 
     /// The sessions of this incarnation that own exclusive queues, each once, in order.
     pub fn exclusive_owners(&self, node_incarnation: NodeIncarnation) -> impl Iterator<Item = SessionId> {
-        let first = SessionId {
-            node: node_incarnation.node,
-            incarnation: node_incarnation.incarnation,
-            id: 0,
-        };
+        let first = SessionId { node: node_incarnation.node, incarnation: node_incarnation.incarnation, id: 0 };
         let mut last = None;
         self.exclusive
             .range((first, 0)..)
@@ -661,10 +608,7 @@ impl Catalog {
     /// The exclusive queues of a session.
     pub fn exclusive_queues(&self, session: SessionId) -> impl Iterator<Item = &Arc<Queue>> {
         let first = (session, GroupId::MIN);
-        let groups = self
-            .exclusive
-            .range(first..)
-            .take_while(move |(owner, _)| *owner == session);
+        let groups = self.exclusive.range(first..).take_while(move |(owner, _)| *owner == session);
         groups.filter_map(|(_, group)| self.groups.get(group))
     }
 }

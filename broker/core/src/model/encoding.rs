@@ -43,13 +43,7 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     #[inline]
     pub fn new(source: &'a Bytes) -> Self {
-        Self {
-            source,
-            at: 0,
-            end: source.len(),
-            bits: 0,
-            bit: 0,
-        }
+        Self { source, at: 0, end: source.len(), bits: 0, bit: 0 }
     }
 
     #[inline]
@@ -163,13 +157,7 @@ impl<'a> Reader<'a> {
     pub fn nested(&mut self) -> Result<Self, Error> {
         let len = self.long()? as usize;
         let at = self.skip(len)?;
-        Ok(Self {
-            source: self.source,
-            at,
-            end: at + len,
-            bits: 0,
-            bit: 0,
-        })
+        Ok(Self { source: self.source, at, end: at + len, bits: 0, bit: 0 })
     }
 }
 

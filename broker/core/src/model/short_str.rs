@@ -95,11 +95,7 @@ pub fn cut_to(text: &str, len_max: usize) -> &str {
 }
 
 fn check_len(len: usize) -> Result<(), Error> {
-    if len > LEN_MAX {
-        Err(Error::TooLong(len))
-    } else {
-        Ok(())
-    }
+    if len > LEN_MAX { Err(Error::TooLong(len)) } else { Ok(()) }
 }
 
 impl Deref for ShortStr {
@@ -128,11 +124,7 @@ impl Borrow<str> for ShortStr {
 /// Converts a string literal. Panics if the literal is too long.
 impl From<&'static str> for ShortStr {
     fn from(text: &'static str) -> Self {
-        assert!(
-            text.len() <= LEN_MAX,
-            "a literal of {} bytes is no short string",
-            text.len()
-        );
+        assert!(text.len() <= LEN_MAX, "a literal of {} bytes is no short string", text.len());
         Self(Bytes::from_static(text.as_bytes()))
     }
 }

@@ -42,11 +42,7 @@ impl PackedTable {
 
 impl From<&Table> for PackedTable {
     fn from(table: &Table) -> Self {
-        Self(if table.is_empty() {
-            Bytes::new()
-        } else {
-            table.to_bytes()
-        })
+        Self(if table.is_empty() { Bytes::new() } else { table.to_bytes() })
     }
 }
 
@@ -172,12 +168,7 @@ impl Table {
 
     /// Deep-copies the table. Use it before storing: slices keep the whole read buffer alive.
     pub fn detach(&self) -> Self {
-        Self(
-            self.0
-                .iter()
-                .map(|(name, value)| (name.detach(), value.detach()))
-                .collect(),
-        )
+        Self(self.0.iter().map(|(name, value)| (name.detach(), value.detach())).collect())
     }
 
     /// The fields, stably sorted by name.
@@ -337,10 +328,7 @@ impl Value {
             b'l' | b'L' => Self::I64(reader.long_long()?.cast_signed()),
             b'f' => Self::F32(f32::from_bits(reader.long()?)),
             b'd' => Self::F64(f64::from_bits(reader.long_long()?)),
-            b'D' => Self::Decimal {
-                scale: reader.octet()?,
-                value: reader.long()?,
-            },
+            b'D' => Self::Decimal { scale: reader.octet()?, value: reader.long()? },
             b'S' => Self::LongStr(reader.long_str()?),
             b'A' => {
                 let mut nested = reader.nested()?;

@@ -19,11 +19,7 @@ fn check(pattern: &str, matching: &[&str], others: &[&str]) {
 #[test]
 fn patterns_mean_what_they_mean_in_rabbitmq() {
     fn names(list: &Value) -> Vec<&str> {
-        list.as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-            .collect()
+        list.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
     }
     let table: Value = toml::from_str(include_str!("../../../../tests/compatibility/patterns.toml")).expect("TOML");
     for row in table["row"].as_array().expect("the table has rows") {
@@ -85,12 +81,9 @@ fn steps_cover_the_whole_name_and_cannot_be_raised() {
     assert_eq!(steps(r"^orders\.", &long), Some(4));
     assert_eq!(expanded_len("(x|y)-[0-9a-f]{12}"), 18);
     assert_eq!(steps(r".*\.dead$", "orders.europe.dead"), Some(16));
-    for costly in [
-        "(?:a|a){1,8}[b-z]",
-        "(*LIMIT_MATCH=10000000)(?:a|a){1,20}[b-z]",
-        r"(?:\B){6000}\d",
-        r"(?x)(?:\B) {6000}\d",
-    ] {
+    for costly in
+        ["(?:a|a){1,8}[b-z]", "(*LIMIT_MATCH=10000000)(?:a|a){1,20}[b-z]", r"(?:\B){6000}\d", r"(?x)(?:\B) {6000}\d"]
+    {
         assert_eq!(steps(costly, &long), None, "{costly}");
     }
 }

@@ -352,13 +352,7 @@ impl QueueClient {
             range.len += 1;
             return;
         }
-        self.unconfirmed.push_back(Unconfirmed {
-            seq,
-            tag,
-            len: 1,
-            channel,
-            since_ms: now_ms,
-        });
+        self.unconfirmed.push_back(Unconfirmed { seq, tag, len: 1, channel, since_ms: now_ms });
     }
 
     /// Settles a message that was delivered to `consumer`, or to a basic.get if that is 0. Settlements with the same
@@ -390,13 +384,7 @@ impl QueueClient {
     pub fn confirm_settled(&mut self, confirm: (ChannelId, u64), now_ms: u64) {
         self.write_settlements(now_ms);
         let (channel, tag) = confirm;
-        self.unconfirmed.push_back(Unconfirmed {
-            seq: self.next_seq - 1,
-            tag,
-            len: 1,
-            channel,
-            since_ms: now_ms,
-        });
+        self.unconfirmed.push_back(Unconfirmed { seq: self.next_seq - 1, tag, len: 1, channel, since_ms: now_ms });
     }
 
     /// Adds a request. The queue applies earlier settlements before it.
@@ -418,19 +406,9 @@ impl QueueClient {
         {
             consumer_state.is_requeuing |= cancel.requeue;
         }
-        let get = if let Command::Get(get) = command {
-            Some(*get)
-        } else {
-            None
-        };
+        let get = if let Command::Get(get) = command { Some(*get) } else { None };
         let seq = self.push_command(now_ms, 0, |batch| batch.push(command));
-        self.requests.push_back(PendingRequest {
-            seq,
-            asked,
-            channel,
-            since_ms: now_ms,
-            get,
-        });
+        self.requests.push_back(PendingRequest { seq, asked, channel, since_ms: now_ms, get });
     }
 
     /// Tells the queue how many deliveries to a consumer were written to the client's socket.
@@ -465,12 +443,7 @@ impl QueueClient {
         let first = last + 1 - u64::from(batch.count());
         let bytes = batch.finish();
         self.unapplied_bytes += bytes.len();
-        self.unapplied.push_back(SealedBatch {
-            first,
-            last,
-            sealed_ms: now_ms,
-            bytes,
-        });
+        self.unapplied.push_back(SealedBatch { first, last, sealed_ms: now_ms, bytes });
     }
 
     /// Returns the next batch to send to the leader, if the limits for unanswered batches allow it. The batch then
@@ -519,10 +492,7 @@ impl QueueClient {
         {
             out.push(QueueNotice::Refused(
                 range.channel,
-                NumberRange {
-                    first: range.tag,
-                    len: range.len,
-                },
+                NumberRange { first: range.tag, len: range.len },
                 NackCause::Unavailable(self.group),
             ));
             self.unconfirmed.pop_front();
@@ -536,10 +506,7 @@ impl QueueClient {
         });
         self.drop_applied();
         let silent = self.is_silent(self.progress_ms.max(self.rewound_ms), now_ms);
-        let oldest_is_old = self
-            .unapplied
-            .front()
-            .is_some_and(|batch| now_ms >= batch.sealed_ms + SILENCE_MS);
+        let oldest_is_old = self.unapplied.front().is_some_and(|batch| now_ms >= batch.sealed_ms + SILENCE_MS);
         if silent && oldest_is_old {
             self.rewind(now_ms);
         }
@@ -550,15 +517,8 @@ impl QueueClient {
     pub fn discard_publishes(&mut self, now_ms: u64, out: &mut Vec<QueueNotice>) {
         self.seal(now_ms);
         for range in self.unconfirmed.drain(..) {
-            let numbers = NumberRange {
-                first: range.tag,
-                len: range.len,
-            };
-            out.push(QueueNotice::Refused(
-                range.channel,
-                numbers,
-                NackCause::Unavailable(self.group),
-            ));
+            let numbers = NumberRange { first: range.tag, len: range.len };
+            out.push(QueueNotice::Refused(range.channel, numbers, NackCause::Unavailable(self.group)));
         }
         // Sequence numbers allow no gaps, so each command is replaced by one that has no effect.
         let no_op = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
@@ -583,21 +543,13 @@ impl QueueClient {
     /// session sent anything to it.
     pub fn end(self, has_crashed: bool, out: &mut Vec<QueueNotice>) {
         for range in self.unconfirmed {
-            let numbers = NumberRange {
-                first: range.tag,
-                len: range.len,
-            };
+            let numbers = NumberRange { first: range.tag, len: range.len };
             out.push(match has_crashed {
                 true => QueueNotice::Refused(range.channel, numbers, NackCause::Unavailable(self.group)),
                 false => QueueNotice::Lost(range.channel, numbers),
             });
         }
-        for request in self
-            .allowed
-            .into_iter()
-            .map(|(request, _)| request)
-            .chain(self.requests)
-        {
+        for request in self.allowed.into_iter().map(|(request, _)| request).chain(self.requests) {
             out.push(match has_crashed {
                 true => QueueNotice::Crashed(request.channel, request.asked),
                 false => QueueNotice::Ended(request.channel, request.asked),

@@ -432,9 +432,8 @@ impl QueueMachine {
         // Whether the previous entry left expired messages in the queue. Consumers get nothing until all of them are
         // removed.
         let had_expired_left = self.attribute_index.has_due(self.now_ms);
-        let was_frozen = self
-            .next_idle_check()
-            .is_some_and(|due_ms| meta.time_ms > due_ms.saturating_add(IDLE_CHECK_LATE_MS));
+        let was_frozen =
+            self.next_idle_check().is_some_and(|due_ms| meta.time_ms > due_ms.saturating_add(IDLE_CHECK_LATE_MS));
         let has_new_leader = self.term > 0 && self.term != meta.term;
         (self.now_ms, self.term) = (meta.time_ms, meta.term);
         self.version = self.version.max(meta.version);
@@ -445,11 +444,7 @@ impl QueueMachine {
         if has_new_leader {
             self.begin_handover(out);
         }
-        self.expired_left = if self.may_expire_in_steps(payload) {
-            EXPIRED_MAX
-        } else {
-            usize::MAX
-        };
+        self.expired_left = if self.may_expire_in_steps(payload) { EXPIRED_MAX } else { usize::MAX };
         self.advance_time(had_expired_left, out);
         if had_expired_left {
             self.after_change(out);
@@ -489,10 +484,7 @@ impl QueueMachine {
             if let Some(slot) = known {
                 self.report_refused(slot, out);
             }
-            out.push(Effect::Gap {
-                session,
-                expected: last_seq + 1,
-            });
+            out.push(Effect::Gap { session, expected: last_seq + 1 });
             return;
         }
         let slot = known.unwrap_or_else(|| {
@@ -512,10 +504,7 @@ impl QueueMachine {
                 // The remaining commands count as applied; otherwise the session would send them again forever.
                 is_valid = false;
                 let len = u32::try_from(end - seq).expect("a batch counts its commands in 32 bits");
-                out.push(Effect::Refused {
-                    session,
-                    range: NumberRange { first: seq, len },
-                });
+                out.push(Effect::Refused { session, range: NumberRange { first: seq, len } });
                 break;
             }
         }
@@ -641,10 +630,7 @@ impl QueueMachine {
         if self.ended && !refused.is_empty() {
             self.reply(slot, 0, ReplyKind::Deleted(queue::Deleted { count: 0 }), out);
         }
-        out.extend(refused.iter().map(|range| Effect::Refused {
-            session: *id,
-            range: *range,
-        }));
+        out.extend(refused.iter().map(|range| Effect::Refused { session: *id, range: *range }));
     }
 
     /// Applies a batch of system commands. They have no sequence numbers, because applying them twice does no harm.
@@ -731,11 +717,7 @@ impl QueueMachine {
 
     fn reply(&self, slot: u32, seq: u64, kind: ReplyKind, out: &mut Vec<Effect>) {
         let session = self.sessions[slot].id;
-        out.push(Effect::Reply {
-            session,
-            seq,
-            reply: queue::Reply { kind: Some(kind) },
-        });
+        out.push(Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } });
     }
 
     /// Appends the effects that a new leader has to perform even if the previous leader has already performed them.
@@ -750,20 +732,13 @@ impl QueueMachine {
         for row in self.consumers() {
             let consumer = row.attach.consumer;
             let kind = Some(ReplyKind::ReaderUnknown(queue::ReaderUnknown { consumer }));
-            out.push(Effect::Reply {
-                session: row.session,
-                seq: 0,
-                reply: queue::Reply { kind },
-            });
+            out.push(Effect::Reply { session: row.session, seq: 0, reply: queue::Reply { kind } });
         }
     }
 
     /// The version and the time of the last applied entry.
     pub fn stamp(&self) -> Stamp {
-        Stamp {
-            version: self.version,
-            time_ms: self.now_ms,
-        }
+        Stamp { version: self.version, time_ms: self.now_ms }
     }
 
     /// Whether the log entry at `index` holds a message that is still in the queue.

@@ -16,10 +16,7 @@ pub(super) fn request(expressions: &[Expr]) -> Option<Request> {
         let (section, entry) = declaration(expression)?;
         definitions[section].as_array_mut()?.push(entry);
     }
-    Some(Request::ImportDefinitions {
-        vhost: None,
-        definitions: definitions.to_string(),
-    })
+    Some(Request::ImportDefinitions { vhost: None, definitions: definitions.to_string() })
 }
 
 fn setting(expression: &Expr) -> Option<NodeCall> {
@@ -195,25 +192,15 @@ mod tests {
     fn settings_become_calls() {
         let timeout = |timeout_ms| NodeCall::SetConsumerTimeout { timeout_ms };
         for (code, expected) in [
-            (
-                "application:set_env(rabbit, consumer_timeout, 36000000).",
-                timeout(36_000_000),
-            ),
+            ("application:set_env(rabbit, consumer_timeout, 36000000).", timeout(36_000_000)),
             ("application:set_env(rabbit, consumer_timeout, undefined).", timeout(0)),
-            (
-                "vm_memory_monitor:set_vm_memory_high_watermark(0.3).",
-                NodeCall::SetMemoryPart { thousandths: 300 },
-            ),
+            ("vm_memory_monitor:set_vm_memory_high_watermark(0.3).", NodeCall::SetMemoryPart { thousandths: 300 }),
             (
                 "application:set_env(rabbit, vm_memory_high_watermark, {absolute, 7}).",
                 NodeCall::SetMemoryBytes { bytes: 7 },
             ),
         ] {
-            assert_eq!(
-                request(&read(code).expect(code)),
-                Some(Request::Node(expected)),
-                "{code}"
-            );
+            assert_eq!(request(&read(code).expect(code)), Some(Request::Node(expected)), "{code}");
         }
         for code in [
             "application:set_env(rabbit, nosuch, 1).",

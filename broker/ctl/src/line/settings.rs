@@ -72,12 +72,7 @@ pub(crate) enum Setting {
         global: bool,
     },
     /// Sets with which routing keys a user may publish to a topic exchange, and bind to it
-    SetTopicPermissions {
-        user: String,
-        exchange: String,
-        write: String,
-        read: String,
-    },
+    SetTopicPermissions { user: String, exchange: String, write: String, read: String },
     /// Clears a user's topic permissions, for one exchange or for all
     ClearTopicPermissions { user: String, exchange: Option<String> },
     /// Permissions for topics in the virtual host

@@ -8,55 +8,30 @@ use crate::line::{BindingLine, ClientAction, ReplayLine, Subject};
 
 pub(super) fn plan(command: ClientAction, vhost: String) -> Result<Plan, Exit> {
     let act = |Subject { name, user }: Subject, action: Action, body: Value| {
-        let call = ActionCall {
-            user,
-            vhost,
-            name,
-            action,
-            body,
-        };
+        let call = ActionCall { user, vhost, name, action, body };
         Plan::done(Request::Act(Box::new(call)), "")
     };
     Ok(match command {
-        ClientAction::DeclareQueue {
-            subject,
-            transient,
-            arguments,
-        } => {
+        ClientAction::DeclareQueue { subject, transient, arguments } => {
             let body = json!({"durable": !transient, "arguments": arguments});
             act(subject, Action::DeclareQueue, body)
         }
-        ClientAction::DeclareExchange {
-            subject,
-            kind,
-            arguments,
-        } => {
+        ClientAction::DeclareExchange { subject, kind, arguments } => {
             let body = json!({"type": kind, "durable": true, "arguments": arguments});
             act(subject, Action::DeclareExchange, body)
         }
         ClientAction::DeleteExchange(subject) => act(subject, Action::DeleteExchange, json!({})),
         ClientAction::DeclareBinding(line) => {
             let body = binding_body(&line);
-            let action = Action::Bind {
-                destination: line.destination,
-                to_exchange: line.to_exchange,
-            };
+            let action = Action::Bind { destination: line.destination, to_exchange: line.to_exchange };
             act(line.subject, action, body)
         }
         ClientAction::DeleteBinding(line) => {
             let body = binding_body(&line);
-            let action = Action::Unbind {
-                destination: line.destination,
-                to_exchange: line.to_exchange,
-            };
+            let action = Action::Unbind { destination: line.destination, to_exchange: line.to_exchange };
             act(line.subject, action, body)
         }
-        ClientAction::PublishMessage {
-            subject,
-            routing_key,
-            payload,
-            properties,
-        } => {
+        ClientAction::PublishMessage { subject, routing_key, payload, properties } => {
             let body = json!({
                 "routing_key": routing_key,
                 "payload": payload,
@@ -80,10 +55,7 @@ pub(super) fn plan(command: ClientAction, vhost: String) -> Result<Plan, Exit> {
 fn with_column(plan: Plan, name: &str) -> Plan {
     let names = vec![name.to_owned()];
     let columns = Columns { names, framed: false };
-    Plan {
-        show: Show::Rows { columns },
-        ..plan
-    }
+    Plan { show: Show::Rows { columns }, ..plan }
 }
 
 fn binding_body(line: &BindingLine) -> Value {

@@ -10,12 +10,7 @@ use crate::line::Backup;
 pub(super) fn plan(command: Backup, vhost: Option<String>) -> Plan {
     let (request, file, verifies) = match command {
         Backup::Backup { file, verify } => (Request::Backup { vhost }, file, verify),
-        Backup::Restore {
-            file,
-            queue,
-            new_name,
-            keep_expired,
-        } => {
+        Backup::Restore { file, queue, new_name, keep_expired } => {
             let call = RestoreCall {
                 vhost: vhost.or_else(|| queue.as_ref().map(|_| "/".to_owned())),
                 queue,
@@ -26,8 +21,5 @@ pub(super) fn plan(command: Backup, vhost: Option<String>) -> Plan {
         }
     };
     let path = Some(file).filter(|file| file.as_os_str() != "-");
-    Plan {
-        show: Show::Backup(BackupFile { path, verifies }),
-        ..Plan::done(request, "")
-    }
+    Plan { show: Show::Backup(BackupFile { path, verifies }), ..Plan::done(request, "") }
 }

@@ -10,18 +10,13 @@ pub(super) fn plan(command: Bridge, vhost: String) -> Plan {
     let rows = |call, columns, banner: &str| {
         let names = bridge_columns(columns).map(|(name, _)| name.to_owned()).collect();
         let columns = Columns { names, framed: false };
-        Plan {
-            show: Show::Rows { columns },
-            ..done(call, banner.to_owned())
-        }
+        Plan { show: Show::Rows { columns }, ..done(call, banner.to_owned()) }
     };
     match command {
         Bridge::ShovelStatus => rows(BridgeCall::Shovels, SHOVEL_COLUMNS, "Listing shovels ..."),
-        Bridge::FederationStatus { only_down } => rows(
-            BridgeCall::Links { only_down },
-            LINK_COLUMNS,
-            "Listing federation links ...",
-        ),
+        Bridge::FederationStatus { only_down } => {
+            rows(BridgeCall::Links { only_down }, LINK_COLUMNS, "Listing federation links ...")
+        }
         Bridge::RestartShovel { name } => {
             let banner = format!("Restarting dynamic Shovel {name} in virtual host {vhost}");
             done(BridgeCall::RestartShovel { vhost, name }, banner)

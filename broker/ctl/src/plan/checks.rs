@@ -9,11 +9,7 @@ use crate::expressions::Expression;
 use crate::line::{Diagnostic, Query, SuiteFormat, commands_with};
 
 pub(super) fn check(check: Diagnostic) -> Plan {
-    Plan {
-        banner: checks::banner(&check),
-        show: Show::Diagnostic(check),
-        ..Plan::done(Request::Status, "")
-    }
+    Plan { banner: checks::banner(&check), show: Show::Diagnostic(check), ..Plan::done(Request::Status, "") }
 }
 
 /// The request and output format for a command that needs more than the node's status.
@@ -22,37 +18,22 @@ pub(super) fn query(query: Query, vhost: String) -> Result<Plan, Exit> {
     Ok(match query {
         Query::PostUpgrade => {
             let any = || ".*".to_owned();
-            let request = Request::Rebalance {
-                kind: QueueKind::All,
-                vhost_pattern: any(),
-                queue_pattern: any(),
-            };
+            let request = Request::Rebalance { kind: QueueKind::All, vhost_pattern: any(), queue_pattern: any() };
             Plan::done(request, "")
                 .with_banner("Executing post upgrade tasks...\nRebalancing queue leaders...".to_owned())
         }
         Query::MetadataStoreStatus => {
             let plan = Plan::rows::<ReplicaRow>(Request::Check(CheckCall::Metadata), Vec::new(), &[])?;
-            plan.framed()
-                .with_banner("Status of metadata store on node {node} ...".to_owned())
+            plan.framed().with_banner("Status of metadata store on node {node} ...".to_owned())
         }
-        Query::LogTail { number: lines } => Plan {
-            show: Show::Lines,
-            ..call(CheckCall::Log { lines }, "")
-        }
-        .with_banner(format!("Last {lines} log lines on node {{node}} ...")),
+        Query::LogTail { number: lines } => Plan { show: Show::Lines, ..call(CheckCall::Log { lines }, "") }
+            .with_banner(format!("Last {lines} log lines on node {{node}} ...")),
         Query::RuntimeThreadStats { .. } => {
             Plan::rows::<ThreadRow>(Request::Check(CheckCall::Threads), Vec::new(), &[])?
                 .with_banner("Threads of node {node}, and the time that each had on a processor ...".to_owned())
         }
-        Query::CheckForQuorumQueuesWithoutAnElectedLeader {
-            pattern,
-            across_all_vhosts,
-        } => {
-            let place = if across_all_vhosts {
-                "all vhosts".to_owned()
-            } else {
-                format!("vhost {vhost}")
-            };
+        Query::CheckForQuorumQueuesWithoutAnElectedLeader { pattern, across_all_vhosts } => {
+            let place = if across_all_vhosts { "all vhosts".to_owned() } else { format!("vhost {vhost}") };
             let banner = format!("Checking leader replicas of quorum queues matching '{pattern}' in {place} ...");
             let vhost = (!across_all_vhosts).then_some(vhost);
             let text = "Node {node} reported all quorum queue as having responsive leader replicas";
@@ -81,37 +62,21 @@ pub(super) fn query(query: Query, vhost: String) -> Result<Plan, Exit> {
             let rows = DEPRECATED.into_iter().filter(|_| !used).map(row).collect();
             let names = ["name", "deprecation_phase", "state"].map(str::to_owned).to_vec();
             let columns = super::Columns { names, framed: true };
-            Plan {
-                show: Show::Known { columns, rows },
-                ..Plan::done(Request::Ping, "")
-            }
+            Plan { show: Show::Known { columns, rows }, ..Plan::done(Request::Ping, "") }
         }
         Query::CheckIfAnyDeprecatedFeaturesAreUsed => {
             Plan::result(Request::Ping, "Cluster reported no deprecated features in use")
                 .with_banner("Checking if any deprecated features are used ...".to_owned())
         }
         Query::ListStreamConnections { .. } => {
-            let columns = super::Columns {
-                names: Vec::new(),
-                framed: false,
-            };
-            Plan {
-                show: Show::Known {
-                    columns,
-                    rows: Vec::new(),
-                },
-                ..Plan::done(Request::Ping, "")
-            }
+            let columns = super::Columns { names: Vec::new(), framed: false };
+            Plan { show: Show::Known { columns, rows: Vec::new() }, ..Plan::done(Request::Ping, "") }
         }
-        Query::DiscoverPeers => Plan {
-            show: Show::Value(Expression::Nodes("disk_nodes")),
-            ..Plan::done(Request::ClusterStatus, "")
+        Query::DiscoverPeers => {
+            Plan { show: Show::Value(Expression::Nodes("disk_nodes")), ..Plan::done(Request::ClusterStatus, "") }
+                .with_banner("Discovering peers nodes ...".to_owned())
         }
-        .with_banner("Discovering peers nodes ...".to_owned()),
-        Query::ErlangCookieHash => Plan {
-            show: Show::SecretHash,
-            ..Plan::done(Request::Ping, "")
-        },
+        Query::ErlangCookieHash => Plan { show: Show::SecretHash, ..Plan::done(Request::Ping, "") },
         Query::Autocomplete { prefix } => {
             let names = commands_with(prefix.as_deref().unwrap_or_default());
             text(names.iter().map(|name| format!("{name}\n")).collect())
@@ -123,21 +88,9 @@ pub(super) fn query(query: Query, vhost: String) -> Result<Plan, Exit> {
 type Suite = (&'static str, &'static str, &'static str);
 
 const SUITES: [Suite; 9] = [
-    (
-        "TLS_AES_256_GCM_SHA384",
-        "TLS_AES_256_GCM_SHA384",
-        "{any,aes_256_gcm,aead,sha384}",
-    ),
-    (
-        "TLS_AES_128_GCM_SHA256",
-        "TLS_AES_128_GCM_SHA256",
-        "{any,aes_128_gcm,aead,sha256}",
-    ),
-    (
-        "TLS_CHACHA20_POLY1305_SHA256",
-        "TLS_CHACHA20_POLY1305_SHA256",
-        "{any,chacha20_poly1305,aead,sha256}",
-    ),
+    ("TLS_AES_256_GCM_SHA384", "TLS_AES_256_GCM_SHA384", "{any,aes_256_gcm,aead,sha384}"),
+    ("TLS_AES_128_GCM_SHA256", "TLS_AES_128_GCM_SHA256", "{any,aes_128_gcm,aead,sha256}"),
+    ("TLS_CHACHA20_POLY1305_SHA256", "TLS_CHACHA20_POLY1305_SHA256", "{any,chacha20_poly1305,aead,sha256}"),
     (
         "ECDHE-ECDSA-AES256-GCM-SHA384",
         "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
@@ -153,16 +106,8 @@ const SUITES: [Suite; 9] = [
         "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
         "{ecdhe_ecdsa,chacha20_poly1305,aead,sha256}",
     ),
-    (
-        "ECDHE-RSA-AES256-GCM-SHA384",
-        "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
-        "{ecdhe_rsa,aes_256_gcm,aead,sha384}",
-    ),
-    (
-        "ECDHE-RSA-AES128-GCM-SHA256",
-        "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
-        "{ecdhe_rsa,aes_128_gcm,aead,sha256}",
-    ),
+    ("ECDHE-RSA-AES256-GCM-SHA384", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384", "{ecdhe_rsa,aes_256_gcm,aead,sha384}"),
+    ("ECDHE-RSA-AES128-GCM-SHA256", "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "{ecdhe_rsa,aes_128_gcm,aead,sha256}"),
     (
         "ECDHE-RSA-CHACHA20-POLY1305",
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
@@ -172,8 +117,5 @@ const SUITES: [Suite; 9] = [
 
 /// A plan that prints `text` without calling a node.
 fn text(text: String) -> Plan {
-    Plan {
-        show: Show::Text(text),
-        ..Plan::done(Request::Ping, "")
-    }
+    Plan { show: Show::Text(text), ..Plan::done(Request::Ping, "") }
 }

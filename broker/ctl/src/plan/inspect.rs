@@ -37,12 +37,7 @@ pub(super) fn plan(command: Inspection, vhost: String) -> Result<Plan, Exit> {
         }
         Inspection::RouteMessage { exchange, routing_key } => {
             let headers = Map::new();
-            let request = Request::Inspect(InspectCall::Route {
-                vhost,
-                exchange,
-                routing_key,
-                headers,
-            });
+            let request = Request::Inspect(InspectCall::Route { vhost, exchange, routing_key, headers });
             Plan::rows::<RouteRow>(request, all(), &["queue"])?
         }
     };

@@ -9,23 +9,12 @@ use crate::line::Node;
 /// The request and output format for a command about one node.
 pub(super) fn plan(command: Node, vhost: String) -> Result<Plan, Exit> {
     Ok(match command {
-        Node::Stop {
-            pid_file: _,
-            idempotent,
-        } => Plan {
-            show: Show::Ended {
-                waits: true,
-                says: false,
-                idempotent,
-            },
+        Node::Stop { pid_file: _, idempotent } => Plan {
+            show: Show::Ended { waits: true, says: false, idempotent },
             ..done(NodeCall::Stop, "Stopping and halting node {node} ...")
         },
         Node::Shutdown { wait: _, no_wait } => Plan {
-            show: Show::Ended {
-                waits: !no_wait,
-                says: true,
-                idempotent: false,
-            },
+            show: Show::Ended { waits: !no_wait, says: true, idempotent: false },
             ..done(NodeCall::Stop, "Shutting down node {node} ...")
         },
         Node::StopApp => order(NodeCall::StopApp, "Stopping rabbit application on node {node} ..."),
@@ -36,10 +25,7 @@ pub(super) fn plan(command: Node, vhost: String) -> Result<Plan, Exit> {
             call(NodeCall::ForceBoot),
             "The node starts as soon as a majority of its cluster runs. If that is lost for good, see recover_lost_majority.",
         ),
-        Node::Environment => Plan {
-            show: Show::Environment,
-            ..Plan::done(call(NodeCall::Environment), "")
-        },
+        Node::Environment => Plan { show: Show::Environment, ..Plan::done(call(NodeCall::Environment), "") },
         Node::Report => Plan {
             show: Show::Report,
             timeout_s: AWAIT_TIMEOUT_S,
@@ -84,17 +70,9 @@ pub(super) fn plan(command: Node, vhost: String) -> Result<Plan, Exit> {
             let banner = format!("Stopping tracing for vhost \"{vhost}\" ...");
             Plan::result(call(NodeCall::Trace { vhost, on: false }), &message).with_banner(banner)
         }
-        Node::ListUnresponsiveQueues {
-            local,
-            queue_timeout: timeout_ms,
-            columns,
-        } => {
+        Node::ListUnresponsiveQueues { local, queue_timeout: timeout_ms, columns } => {
             let banner = format!("Listing unresponsive queues for vhost {vhost} ...");
-            let request = call(NodeCall::ListUnresponsiveQueues {
-                vhost,
-                timeout_ms,
-                local,
-            });
+            let request = call(NodeCall::ListUnresponsiveQueues { vhost, timeout_ms, local });
             Plan {
                 timeout_s: TIMEOUT_S.max(2 * timeout_ms / 1_000),
                 ..Plan::rows::<UnresponsiveRow>(request, columns, &["name"])?
@@ -113,10 +91,7 @@ fn done(order: NodeCall, banner: &str) -> Plan {
 }
 
 fn order(order: NodeCall, banner: &str) -> Plan {
-    Plan {
-        timeout_s: AWAIT_TIMEOUT_S,
-        ..done(order, banner)
-    }
+    Plan { timeout_s: AWAIT_TIMEOUT_S, ..done(order, banner) }
 }
 
 /// Plans `set_vm_memory_high_watermark` from arguments such as `0.4` or `absolute 2GB`.
@@ -136,10 +111,7 @@ fn memory_watermark(words: &[String]) -> Result<Plan, Exit> {
         }
         _ => return Err(usage("too many arguments.".to_owned())),
     };
-    Ok(done(
-        order,
-        &format!("Setting memory threshold on {{node}} to {shown} ..."),
-    ))
+    Ok(done(order, &format!("Setting memory threshold on {{node}} to {shown} ...")))
 }
 
 /// Plans `set_disk_free_limit` from arguments such as `2GB` or `mem_relative 1.5`.
@@ -161,18 +133,12 @@ fn disk_limit(words: &[String]) -> Result<Plan, Exit> {
         }
         _ => return Err(usage("too many arguments.".to_owned())),
     };
-    Ok(done(
-        order,
-        &format!("Setting disk free limit on {{node}} to {shown} ..."),
-    ))
+    Ok(done(order, &format!("Setting disk free limit on {{node}} to {shown} ...")))
 }
 
 /// The error for an invalid value. As in rabbitmqctl, its exit status differs from that of a usage error.
 fn bad(text: &str) -> Exit {
-    Exit {
-        status: status::DATA,
-        text: format!("Error (argument validation): {text}\n"),
-    }
+    Exit { status: status::DATA, text: format!("Error (argument validation): {text}\n") }
 }
 
 /// Parses an integer or a decimal number into thousandths.

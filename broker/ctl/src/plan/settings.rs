@@ -12,10 +12,7 @@ fn done(request: Request, banner: String) -> Plan {
 
 /// Prints the limits of one vhost or user as a bare JSON object.
 fn limits(request: Request, banner: String) -> Plan {
-    Plan {
-        show: Show::Field("limits"),
-        ..done(request, banner)
-    }
+    Plan { show: Show::Field("limits"), ..done(request, banner) }
 }
 
 /// Describes a file or a standard stream for a banner.
@@ -27,38 +24,18 @@ fn named_file(file: Option<&str>, standard: &str) -> String {
 }
 
 fn set_policy(vhost: String, line: PolicyLine, operator: bool) -> Plan {
-    let PolicyLine {
-        name,
-        pattern,
-        definition,
-        priority,
-        apply_to,
-    } = line;
+    let PolicyLine { name, pattern, definition, priority, apply_to } = line;
     let what = if operator { "operator policy override" } else { "policy" };
     let banner = format!(
         "Setting {what} \"{name}\" for pattern \"{pattern}\" to \"{definition}\" with priority \"{priority}\" \
          for vhost \"{vhost}\" ..."
     );
-    let request = Request::SetPolicy {
-        vhost,
-        name,
-        operator,
-        pattern,
-        apply_to,
-        priority,
-        definition,
-    };
+    let request = Request::SetPolicy { vhost, name, operator, pattern, apply_to, priority, definition };
     done(request, banner)
 }
 
 fn protect(vhost: String, protected: bool) -> Request {
-    Request::UpdateVhost {
-        vhost,
-        description: None,
-        tags: None,
-        default_queue_type: None,
-        protected: Some(protected),
-    }
+    Request::UpdateVhost { vhost, description: None, tags: None, default_queue_type: None, protected: Some(protected) }
 }
 
 /// The request and output format for a settings command. `named` is the virtual host from the command line, if any.
@@ -126,21 +103,10 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
             Plan::rows::<UserLimitsRow>(request, Vec::new(), &[])?
                 .with_banner("Listing limits for all users ...".to_owned())
         }
-        Setting::SetTopicPermissions {
-            user,
-            exchange,
-            write,
-            read,
-        } => {
+        Setting::SetTopicPermissions { user, exchange, write, read } => {
             let banner =
                 format!("Setting topic permissions on \"{exchange}\" for user \"{user}\" in vhost \"{vhost}\" ...");
-            let request = Request::SetTopicPermissions {
-                vhost,
-                user,
-                exchange,
-                write,
-                read,
-            };
+            let request = Request::SetTopicPermissions { vhost, user, exchange, write, read };
             done(request, banner)
         }
         Setting::ClearTopicPermissions { user, exchange } => {
@@ -161,10 +127,7 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
             let request = Request::ListUserTopicPermissions { user };
             Plan::rows::<TopicPermissionRow>(request, Vec::new(), &usual)?.with_banner(banner)
         }
-        Setting::SetVhostTags {
-            vhost_name: vhost,
-            tags,
-        } => {
+        Setting::SetVhostTags { vhost_name: vhost, tags } => {
             let banner = format!("Setting tags for vhost \"{vhost}\" to [{}] ...", tags.join(", "));
             let request = Request::UpdateVhost {
                 vhost,
@@ -175,21 +138,9 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
             };
             done(request, banner)
         }
-        Setting::UpdateVhostMetadata {
-            vhost_name: vhost,
-            description,
-            tags,
-            default_queue_type,
-            protected,
-        } => {
+        Setting::UpdateVhostMetadata { vhost_name: vhost, description, tags, default_queue_type, protected } => {
             let banner = format!("Updating metadata of vhost \"{vhost}\" ...");
-            let request = Request::UpdateVhost {
-                vhost,
-                description,
-                tags,
-                default_queue_type,
-                protected,
-            };
+            let request = Request::UpdateVhost { vhost, description, tags, default_queue_type, protected };
             done(request, banner)
         }
         Setting::EnableVhostDeletionProtection { vhost_name: vhost } => {
@@ -206,13 +157,7 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
                 "Setting runtime parameter \"{name}\" for component \"{component}\" to \"{value}\" in vhost \
                  \"{vhost}\" ..."
             );
-            let request = Request::SetParameter {
-                vhost,
-                component,
-                name,
-                value,
-                setter: None,
-            };
+            let request = Request::SetParameter { vhost, component, name, value, setter: None };
             done(request, banner)
         }
         Setting::ClearParameter { component, name } => {
@@ -226,22 +171,13 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
         }
         Setting::SetGlobalParameter { name, value } => {
             let banner = format!("Setting global runtime parameter \"{name}\" to \"{value}\" ...");
-            let request = Request::SetParameter {
-                vhost: String::new(),
-                component: String::new(),
-                name,
-                value,
-                setter: None,
-            };
+            let request =
+                Request::SetParameter { vhost: String::new(), component: String::new(), name, value, setter: None };
             done(request, banner)
         }
         Setting::ClearGlobalParameter { name } => {
             let banner = format!("Clearing global runtime parameter \"{name}\" ...");
-            let request = Request::ClearParameter {
-                vhost: String::new(),
-                component: String::new(),
-                name,
-            };
+            let request = Request::ClearParameter { vhost: String::new(), component: String::new(), name };
             done(request, banner)
         }
         Setting::ListGlobalParameters => {
@@ -253,48 +189,23 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
             let banner = format!("Closing connection {pid}, reason: {reason}...");
             done(Request::CloseConnection { pid, reason }, banner)
         }
-        Setting::CloseAllConnections {
-            global, limit, reason, ..
-        } => {
+        Setting::CloseAllConnections { global, limit, reason, .. } => {
             let vhost = (!global).then_some(vhost);
             let of = vhost.as_ref().map(|vhost| format!(" in vhost {vhost}"));
-            let banner = format!(
-                "Closing all connections{} (reason: {reason}) ...",
-                of.unwrap_or_default()
-            );
-            let request = Request::CloseConnections {
-                vhost,
-                user: None,
-                reason,
-                limit: limit.filter(|limit| *limit > 0),
-            };
-            Plan {
-                show: Show::Closed,
-                ..done(request, banner)
-            }
+            let banner = format!("Closing all connections{} (reason: {reason}) ...", of.unwrap_or_default());
+            let request =
+                Request::CloseConnections { vhost, user: None, reason, limit: limit.filter(|limit| *limit > 0) };
+            Plan { show: Show::Closed, ..done(request, banner) }
         }
         Setting::CloseAllUserConnections { user, reason } => {
             let banner = format!("Closing all connections of user \"{user}\" (reason: {reason}) ...");
-            let request = Request::CloseConnections {
-                vhost: None,
-                user: Some(user),
-                reason,
-                limit: None,
-            };
+            let request = Request::CloseConnections { vhost: None, user: Some(user), reason, limit: None };
             done(request, banner)
         }
         Setting::ExportDefinitions { file, only_vhost, .. } => {
             let file = file.filter(|file| file != "-");
-            let banner = format!(
-                "Exporting definitions in JSON to {} ...",
-                named_file(file.as_deref(), "output")
-            );
-            let plan = done(
-                Request::ExportDefinitions {
-                    vhost: only_vhost.then_some(vhost),
-                },
-                banner,
-            );
+            let banner = format!("Exporting definitions in JSON to {} ...", named_file(file.as_deref(), "output"));
+            let plan = done(Request::ExportDefinitions { vhost: only_vhost.then_some(vhost) }, banner);
             Plan {
                 // No banner if the document goes to standard output.
                 banner: plan.banner.filter(|_| file.is_some()),
@@ -304,20 +215,9 @@ pub(super) fn plan(setting: Setting, named: Option<String>) -> Result<Plan, Exit
         }
         Setting::ImportDefinitions { file, .. } => {
             let file = file.filter(|file| file != "-");
-            let banner = format!(
-                "Importing definitions in JSON from {} ...",
-                named_file(file.as_deref(), "input")
-            );
-            let request = Request::ImportDefinitions {
-                vhost: named,
-                definitions: String::new(),
-            };
-            Plan {
-                show: Show::Imported,
-                reads: Some(file),
-                timeout_s: 300,
-                ..done(request, banner)
-            }
+            let banner = format!("Importing definitions in JSON from {} ...", named_file(file.as_deref(), "input"));
+            let request = Request::ImportDefinitions { vhost: named, definitions: String::new() };
+            Plan { show: Show::Imported, reads: Some(file), timeout_s: 300, ..done(request, banner) }
         }
     })
 }

@@ -12,23 +12,14 @@ fn words(line: &str) -> Vec<&str> {
 #[test]
 fn options_become_the_body_of_the_http_request() {
     for (line, body) in [
-        (
-            "declare_queue n --transient",
-            json!({"durable": false, "arguments": {}}),
-        ),
+        ("declare_queue n --transient", json!({"durable": false, "arguments": {}})),
         (
             r#"delete_binding n q --routing-key=-k --arguments={"a":1}"#,
             json!({"routing_key": "-k", "arguments": {"a": 1}}),
         ),
-        (
-            "replay_messages n --to-origin --per-second=5",
-            json!({"to": "origin", "per_second": 5}),
-        ),
+        ("replay_messages n --to-origin --per-second=5", json!({"to": "origin", "per_second": 5})),
         ("replay_messages n --to-queue=q", json!({"to": "queue", "queue": "q"})),
-        (
-            "replay_messages n --discard --digests=a,b",
-            json!({"to": "nowhere", "digests": "a,b"}),
-        ),
+        ("replay_messages n --discard --digests=a,b", json!({"to": "nowhere", "digests": "a,b"})),
     ] {
         let invocation = parse(&words(line), &[]).expect("the line is valid");
         let sent = serde_json::to_string(invocation.request()).expect("requests are plain data");

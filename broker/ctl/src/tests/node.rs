@@ -30,41 +30,20 @@ fn lines_become_calls() {
         (&["force_boot"], node(json!("force_boot"))),
         (&["environment"], node(json!("environment"))),
         (&["report"], node(json!("report"))),
-        (
-            &["set_log_level", "debug"],
-            node(json!({"set_log_level": {"level": "debug"}})),
-        ),
+        (&["set_log_level", "debug"], node(json!({"set_log_level": {"level": "debug"}}))),
         (&["clear_password", "u"], node(json!({"clear_password": {"user": "u"}}))),
-        (
-            &["set_vm_memory_high_watermark", "0.4"],
-            node(json!({"set_memory_part": {"thousandths": 400}})),
-        ),
-        (
-            &["set_vm_memory_high_watermark", "0.0000001"],
-            node(json!({"set_memory_part": {"thousandths": 0}})),
-        ),
+        (&["set_vm_memory_high_watermark", "0.4"], node(json!({"set_memory_part": {"thousandths": 400}}))),
+        (&["set_vm_memory_high_watermark", "0.0000001"], node(json!({"set_memory_part": {"thousandths": 0}}))),
         (
             &["set_vm_memory_high_watermark", "absolute", "2GB"],
             node(json!({"set_memory_bytes": {"bytes": 2_000_000_000_u64}})),
         ),
-        (
-            &["set_disk_free_limit", "50MB"],
-            node(json!({"set_disk_free_limit": {"bytes": 50_000_000}})),
-        ),
-        (
-            &["set_disk_free_limit", "-1"],
-            node(json!({"set_disk_free_limit": {"bytes": 0}})),
-        ),
-        (
-            &["set_disk_free_limit", "mem_relative", "1.5"],
-            node(json!({"set_disk_free_part": {"thousandths": 1_500}})),
-        ),
+        (&["set_disk_free_limit", "50MB"], node(json!({"set_disk_free_limit": {"bytes": 50_000_000}}))),
+        (&["set_disk_free_limit", "-1"], node(json!({"set_disk_free_limit": {"bytes": 0}}))),
+        (&["set_disk_free_limit", "mem_relative", "1.5"], node(json!({"set_disk_free_part": {"thousandths": 1_500}}))),
         (&["suspend_listeners"], node(json!("suspend_listeners"))),
         (&["resume_listeners"], node(json!("resume_listeners"))),
-        (
-            &["trace_on", "-p", "v"],
-            node(json!({"trace": {"vhost": "v", "on": true}})),
-        ),
+        (&["trace_on", "-p", "v"], node(json!({"trace": {"vhost": "v", "on": true}}))),
         (&["trace_off"], node(json!({"trace": {"vhost": "/", "on": false}}))),
         (
             &["list_unresponsive_queues", "--local", "--queue-timeout", "100"],
@@ -101,31 +80,11 @@ fn invalid_values_differ_from_usage_errors() {
     for (line, status, text) in [
         (&["set_vm_memory_high_watermark", "bogus"][..], 65, "Bad argument."),
         (&["set_vm_memory_high_watermark", "40%"], 65, "Bad argument."),
-        (
-            &["set_vm_memory_high_watermark", "1.5"],
-            65,
-            "The threshold should be a fraction between 0.0 and 1.0",
-        ),
-        (
-            &["set_vm_memory_high_watermark", "-1"],
-            65,
-            "The threshold should be a fraction between 0.0 and 1.0",
-        ),
-        (
-            &["set_vm_memory_high_watermark", "absolute", "bogus"],
-            65,
-            "Bad argument.",
-        ),
-        (
-            &["set_vm_memory_high_watermark", "absolute"],
-            64,
-            "not enough arguments.",
-        ),
-        (
-            &["set_vm_memory_high_watermark", "relative", "0.5"],
-            64,
-            "too many arguments.",
-        ),
+        (&["set_vm_memory_high_watermark", "1.5"], 65, "The threshold should be a fraction between 0.0 and 1.0"),
+        (&["set_vm_memory_high_watermark", "-1"], 65, "The threshold should be a fraction between 0.0 and 1.0"),
+        (&["set_vm_memory_high_watermark", "absolute", "bogus"], 65, "Bad argument."),
+        (&["set_vm_memory_high_watermark", "absolute"], 64, "not enough arguments."),
+        (&["set_vm_memory_high_watermark", "relative", "0.5"], 64, "too many arguments."),
         (&["set_vm_memory_high_watermark"], 64, ""),
         (&["set_disk_free_limit", "bogus"], 65, "Bad argument."),
         (&["set_disk_free_limit", "mem_relative"], 64, "not enough arguments."),
@@ -133,20 +92,10 @@ fn invalid_values_differ_from_usage_errors() {
         (&["set_disk_free_limit"], 64, ""),
         (&["set_log_level"], 64, ""),
         (&["set_cluster_name"], 64, ""),
-        (
-            &["list_queues", "name", "bogus"],
-            64,
-            "Info key(s) bogus are not supported",
-        ),
-        (
-            &["list_feature_flags", "bogus"],
-            64,
-            "Info key(s) bogus are not supported",
-        ),
+        (&["list_queues", "name", "bogus"], 64, "Info key(s) bogus are not supported"),
+        (&["list_feature_flags", "bogus"], 64, "Info key(s) bogus are not supported"),
     ] {
-        let Err(exit) = parse(line, &[]) else {
-            panic!("{line:?} was taken")
-        };
+        let Err(exit) = parse(line, &[]) else { panic!("{line:?} was taken") };
         assert_eq!(exit.status, status, "{line:?}: {}", exit.text);
         assert!(exit.text.contains(text), "{line:?}: {}", exit.text);
     }
@@ -156,38 +105,20 @@ fn invalid_values_differ_from_usage_errors() {
 fn banners_and_results_are_rabbitmqctls() {
     let none = json!([]);
     for (line, expected) in [
-        (
-            &["stop_app", "-n", "a"][..],
-            "Stopping rabbit application on node a ...\n",
-        ),
+        (&["stop_app", "-n", "a"][..], "Stopping rabbit application on node a ...\n"),
         (&["start_app", "-n", "a"], "Starting node a ...\n"),
         (&["reset", "-n", "a"], "Resetting node a ...\n"),
-        (
-            &["set_vm_memory_high_watermark", "0.4", "-n", "a"],
-            "Setting memory threshold on a to 0.4 ...\n",
-        ),
+        (&["set_vm_memory_high_watermark", "0.4", "-n", "a"], "Setting memory threshold on a to 0.4 ...\n"),
         (
             &["set_disk_free_limit", "mem_relative", "1.5", "-n", "a"],
             "Setting disk free limit on a to 1.5 times the total RAM ...\n",
         ),
         (&["set_log_level", "debug"], "Setting log level to \"debug\" ...\n"),
-        (
-            &["set_cluster_name", "prod-mq"],
-            "Setting cluster name to prod-mq ...\n",
-        ),
+        (&["set_cluster_name", "prod-mq"], "Setting cluster name to prod-mq ...\n"),
         (&["clear_password", "anna"], "Clearing password for user \"anna\" ...\n"),
-        (
-            &["trace_on"],
-            "Starting tracing for vhost \"/\" ...\nTrace enabled for vhost /\n",
-        ),
-        (
-            &["trace_off", "-p", "v"],
-            "Stopping tracing for vhost \"v\" ...\nTrace disabled for vhost v\n",
-        ),
-        (
-            &["list_unresponsive_queues"],
-            "Listing unresponsive queues for vhost / ...\n",
-        ),
+        (&["trace_on"], "Starting tracing for vhost \"/\" ...\nTrace enabled for vhost /\n"),
+        (&["trace_off", "-p", "v"], "Stopping tracing for vhost \"v\" ...\nTrace disabled for vhost v\n"),
+        (&["list_unresponsive_queues"], "Listing unresponsive queues for vhost / ...\n"),
     ] {
         let line: Vec<&str> = ["-c", "file.toml"].iter().chain(line).copied().collect();
         check(&line, &none, expected);
@@ -224,21 +155,14 @@ fn the_tool_waits_until_a_stopping_process_has_exited() {
         let invocation = parse(line, &[]).expect("the line means something");
         (invocation.judge(Ok(vec![process.clone()])), invocation.banner())
     };
-    let (Next::AwaitEnd(ending, exit), banner) = next(&["shutdown"]) else {
-        panic!("it ends without waiting")
-    };
+    let (Next::AwaitEnd(ending, exit), banner) = next(&["shutdown"]) else { panic!("it ends without waiting") };
     assert_eq!((ending.pid, ending.started), (7, 4_711));
     assert_eq!(exit.text, "RabbitMQ node a running at PID 7 successfully shut down\n");
     assert_eq!(banner.as_deref(), Some("Shutting down node warren ...\n"));
-    let (Next::AwaitEnd(_, exit), banner) = next(&["stop"]) else {
-        panic!("it ends without waiting")
-    };
+    let (Next::AwaitEnd(_, exit), banner) = next(&["stop"]) else { panic!("it ends without waiting") };
     assert_eq!((exit.status, exit.text.as_str()), (0, ""));
     assert_eq!(banner.as_deref(), Some("Stopping and halting node warren ...\n"));
-    assert!(matches!(
-        next(&["shutdown", "--no-wait"]).0,
-        Next::Exit(Exit { status: 0, .. })
-    ));
+    assert!(matches!(next(&["shutdown", "--no-wait"]).0, Next::Exit(Exit { status: 0, .. })));
 
     let away = |line: &[&str]| {
         let invocation = parse(line, &[]).expect("the line means something");
@@ -250,10 +174,7 @@ fn the_tool_waits_until_a_stopping_process_has_exited() {
     assert_eq!(away(&["stop"]).status, 69);
     assert_eq!(away(&["shutdown"]).status, 69);
     let exit = away(&["stop", "--idempotent"]);
-    assert_eq!(
-        (exit.status, exit.text.as_str()),
-        (0, "Node warren is no longer running\n")
-    );
+    assert_eq!((exit.status, exit.text.as_str()), (0, "Node warren is no longer running\n"));
 }
 
 #[test]
@@ -286,14 +207,8 @@ fn a_report_has_everything_under_headings() {
         {"row": {"name": "q"}},
     ]);
     let text = shown(&["-q", "report"], &parts);
-    assert!(
-        text.starts_with("Status of node a ...\nRuntime\n\nOS PID: 7\n"),
-        "{text}"
-    );
-    assert!(
-        text.contains("\n\nCluster status of node a ...\nBasics\n\nCluster name: blue\n"),
-        "{text}"
-    );
+    assert!(text.starts_with("Status of node a ...\nRuntime\n\nOS PID: 7\n"), "{text}");
+    assert!(text.contains("\n\nCluster status of node a ...\nBasics\n\nCluster name: blue\n"), "{text}");
     assert!(text.contains("\nCluster Tags\n\nenv: prod\nn: 5\n"), "{text}");
     assert!(text.contains("{heartbeat,60}"), "{text}");
     let end = "\nListing users ...\nuser\ttags\nguest\t[administrator]\n\nListing queues for vhost / ...\n\n\

@@ -71,30 +71,15 @@ fn health_checks() {
         (&full, "check_alarms", 69, "Memory alarm on node b"),
         (&well, "alarms", 0, no_alarms),
         (&full, "alarms", 0, "Memory alarm on node b"),
-        (
-            &well,
-            "check_port_listener 5672",
-            0,
-            "A listener for port 5672 is running on node a.",
-        ),
+        (&well, "check_port_listener 5672", 0, "A listener for port 5672 is running on node a."),
         (
             &well,
             "check_port_listener 1",
             69,
             "No listener for port 1 is active on node a. Found listeners that use the following ports: 5672, 7101",
         ),
-        (
-            &well,
-            "check_protocol_listener amqp",
-            0,
-            "A listener for protocol amqp is running on node a.",
-        ),
-        (
-            &well,
-            "check_protocol_listener AMQP091",
-            0,
-            "A listener for protocol amqp is running on node a.",
-        ),
+        (&well, "check_protocol_listener amqp", 0, "A listener for protocol amqp is running on node a."),
+        (&well, "check_protocol_listener AMQP091", 0, "A listener for protocol amqp is running on node a."),
         (
             &well,
             "check_protocol_listener mqtt",
@@ -125,18 +110,8 @@ fn health_checks() {
         ),
         (&well, "node_health_check", 0, "Health check passed"),
         (&well, "check_if_node_is_mirror_sync_critical", 0, "ok"),
-        (
-            &well,
-            "has_reached_target_cluster_size",
-            0,
-            "Target cluster size has been reached on node a",
-        ),
-        (
-            &ill,
-            "has_reached_target_cluster_size",
-            69,
-            "These nodes of the cluster of a do not run: b",
-        ),
+        (&well, "has_reached_target_cluster_size", 0, "Target cluster size has been reached on node a"),
+        (&ill, "has_reached_target_cluster_size", 69, "These nodes of the cluster of a do not run: b"),
         (
             &well,
             "check_running --formatter json",
@@ -144,12 +119,7 @@ fn health_checks() {
             "{\"message\":\"RabbitMQ on node a is fully booted and running\"}",
         ),
         (&well, "check_alarms --formatter json", 0, "{\"result\":\"ok\"}"),
-        (
-            &well,
-            "check_port_listener 5672 --formatter json",
-            0,
-            "{\"result\":\"ok\",\"node\":\"a\",\"port\":\"5672\"}",
-        ),
+        (&well, "check_port_listener 5672 --formatter json", 0, "{\"result\":\"ok\",\"node\":\"a\",\"port\":\"5672\"}"),
         (
             &well,
             "memory_breakdown --unit Megabytes",
@@ -162,21 +132,14 @@ fn health_checks() {
             0,
             "{\"result\":\"ok\",\"message\":\"Cluster reported no deprecated features in use\"}",
         ),
-        (
-            &well,
-            "alarms --formatter json",
-            0,
-            "{\"result\":\"ok\",\"node\":\"a\",\"alarms\":[]}",
-        ),
+        (&well, "alarms --formatter json", 0, "{\"result\":\"ok\",\"node\":\"a\",\"alarms\":[]}"),
     ];
     for (row, line, status, expected) in cases {
         for quiet in ["-q", "-s"] {
             let words: Vec<&str> = std::iter::once(quiet).chain(line.split(' ')).collect();
             let invocation = parse(&words, &[]).expect("the line means something");
             assert_eq!(invocation.banner(), None, "{line}");
-            let Next::Exit(exit) = invocation.judge(Ok(vec![row.clone()])) else {
-                panic!("{line} waits")
-            };
+            let Next::Exit(exit) = invocation.judge(Ok(vec![row.clone()])) else { panic!("{line} waits") };
             let text = exit.text.trim_start_matches("Error:\n").trim_end_matches('\n');
             assert_eq!((exit.status, text), (status, expected), "{line}");
         }
@@ -189,10 +152,7 @@ fn connectivity_is_checked_at_the_listeners_addresses() {
     for (line, expected) in [
         (&["check_port_connectivity"][..], ["127.0.0.1:7101", "127.0.0.1:5672"]),
         (&["-n", "mq2:7101", "check_port_connectivity"], ["mq2:7101", "mq2:5672"]),
-        (
-            &["check_port_connectivity", "--address", "::1"],
-            ["[::1]:7101", "[::1]:5672"],
-        ),
+        (&["check_port_connectivity", "--address", "::1"], ["[::1]:7101", "[::1]:5672"]),
     ] {
         let invocation = parse(line, &[]).expect("legal");
         let node = invocation.node.clone();
@@ -201,12 +161,7 @@ fn connectivity_is_checked_at_the_listeners_addresses() {
         assert_eq!(exit.status, 69);
         assert!(exit.text.contains(expected[1]), "{}", exit.text);
     }
-    assert!(
-        parse(&["status"], &[])
-            .expect("legal")
-            .ports_to_connect(&row, "a:1")
-            .is_empty()
-    );
+    assert!(parse(&["status"], &[]).expect("legal").ports_to_connect(&row, "a:1").is_empty());
 }
 
 /// `-q` and `-s` suppress banners and hints, but no results.
@@ -219,11 +174,7 @@ fn results_are_printed_with_quiet_options() {
     let cases: [(&[&str], &Value, &str); 11] = [
         (&["ping"], &json!([]), "Ping succeeded\n"),
         (&["authenticate_user", "u", "p"], &json!([]), "Success\n"),
-        (
-            &["delete_queue", "q"],
-            &json!([{"messages": 2}]),
-            "Queue was successfully deleted with 2 ready messages\n",
-        ),
+        (&["delete_queue", "q"], &json!([{"messages": 2}]), "Queue was successfully deleted with 2 ready messages\n"),
         (&["add_user", "u", "p"], &json!([]), ""),
         (&["list_vhost_limits", "-p", "v"], &limits, "{\"max-queues\":5}\n"),
         (&["list_vhost_limits", "-p", "v"], &none, "\n"),
@@ -233,11 +184,7 @@ fn results_are_printed_with_quiet_options() {
             &json!([{"name": "house", "value": "\"north\""}]),
             "house\t\"north\"\n",
         ),
-        (
-            &["list_policies", "--no-table-headers"],
-            &policy,
-            "v\tp\t^q\tall\t{\"max-length\":5}\t0\n",
-        ),
+        (&["list_policies", "--no-table-headers"], &policy, "v\tp\t^q\tall\t{\"max-length\":5}\t0\n"),
         (&["log_tail", "-N", "2"], &json!(["one", "two"]), "one\ntwo\n"),
         (
             &["list_users", "--formatter", "erlang"],
@@ -293,45 +240,15 @@ fn plugins_are_built_in_or_explicitly_enabled() {
             Some("[].\n"),
         ),
         ("disable nosuch", management, 0, "unchanged", None),
-        (
-            "set rabbitmq_stomp",
-            management,
-            0,
-            "rabbitmq_stomp",
-            Some("[rabbitmq_stomp].\n"),
-        ),
+        ("set rabbitmq_stomp", management, 0, "rabbitmq_stomp", Some("[rabbitmq_stomp].\n")),
         ("list -q -E -m", management, 0, "rabbitmq_management\n", None),
         ("list -q -E -m mqtt", mqtt, 0, "rabbitmq_mqtt\n", None),
-        (
-            "list delayed",
-            None,
-            0,
-            "[E*] rabbitmq_delayed_message_exchange 4.3.6\n",
-            None,
-        ),
+        ("list delayed", None, 0, "[E*] rabbitmq_delayed_message_exchange 4.3.6\n", None),
         ("list delayed", management, 0, "[e*] rabbitmq_delayed", None),
-        (
-            "list rabbitmq_management_agent",
-            None,
-            0,
-            "[e*] rabbitmq_management_agent",
-            None,
-        ),
+        ("list rabbitmq_management_agent", None, 0, "[e*] rabbitmq_management_agent", None),
         ("list mqtt", mqtt, 0, "[E ] rabbitmq_mqtt 4.3.6\n", None),
-        (
-            "-q is_enabled rabbitmq_management",
-            management,
-            0,
-            "Plugin rabbitmq_management is enabled on node a\n",
-            None,
-        ),
-        (
-            "is_enabled --offline rabbitmq_management",
-            None,
-            0,
-            "is enabled\n",
-            None,
-        ),
+        ("-q is_enabled rabbitmq_management", management, 0, "Plugin rabbitmq_management is enabled on node a\n", None),
+        ("is_enabled --offline rabbitmq_management", None, 0, "is enabled\n", None),
         (
             "is_enabled rabbitmq_management rabbitmq_mqtt",
             mqtt,
@@ -343,12 +260,7 @@ fn plugins_are_built_in_or_explicitly_enabled() {
     for (line, file, status, text, written) in cases {
         let words: Vec<&str> = line.split(' ').collect();
         let (exit, next) = plugins(&words, file);
-        assert_eq!(
-            (exit.status, next.as_deref()),
-            (status, written),
-            "{line}: {}",
-            exit.text
-        );
+        assert_eq!((exit.status, next.as_deref()), (status, written), "{line}: {}", exit.text);
         assert!(exit.text.contains(text), "{line}: {}", exit.text);
     }
     let list = parse(&["list", "-E"], &[]).expect("legal");
@@ -373,13 +285,7 @@ fn a_missing_password_is_an_error() {
         assert_eq!(exit.status, status, "{line:?}");
         assert!(exit.text.contains("Password is not provided"), "{}", exit.text);
     }
-    assert_eq!(
-        parse(&["add_user", "", "p"], &[])
-            .map(drop)
-            .expect_err("no name")
-            .status,
-        65
-    );
+    assert_eq!(parse(&["add_user", "", "p"], &[]).map(drop).expect_err("no name").status, 65);
     for given in ["p", ""] {
         let line = ["change_password", "u", given];
         assert!(!parse(&line, &[]).expect("legal").wants_password(), "{given:?}");

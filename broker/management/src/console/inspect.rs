@@ -40,10 +40,7 @@ pub(crate) async fn settings(api: Rc<Api>, call: Call) -> Answered {
 /// Reports how the loss of a node would affect the queues.
 pub(crate) async fn node_loss(api: Rc<Api>, call: Call) -> Answered {
     let node = call.name("node").to_owned();
-    let rows = api
-        .admin
-        .perform(Request::Inspect(InspectCall::NodeLoss { node }))
-        .await?;
+    let rows = api.admin.perform(Request::Inspect(InspectCall::NodeLoss { node })).await?;
     let row = rows.into_iter().next();
     row.map(|row| Answer::json(&row)).ok_or_else(Answer::not_found)
 }
@@ -71,9 +68,7 @@ pub(crate) async fn lead(api: Rc<Api>, call: Call) -> Answered {
     let fields = call.fields()?;
     fields.need(&["node"])?;
     let node = fields.text("node")?.to_owned();
-    api.admin
-        .perform(Request::TransferLeadership { vhost, queue, node })
-        .await?;
+    api.admin.perform(Request::TransferLeadership { vhost, queue, node }).await?;
     api.invalidate_caches().await;
     Ok(Answer::done())
 }

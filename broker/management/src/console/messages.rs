@@ -62,8 +62,7 @@ fn scan(call: &Call) -> Result<Scan, Answer> {
 async fn ask(api: &Api, call: InspectCall) -> Answered {
     let rows = api.admin.perform(Request::Inspect(call)).await?;
     let row = rows.into_iter().next();
-    row.map(|row| Answer::json(&row))
-        .ok_or_else(|| Answer::unavailable("the queue's leader did not answer"))
+    row.map(|row| Answer::json(&row)).ok_or_else(|| Answer::unavailable("the queue's leader did not answer"))
 }
 
 /// The messages that match the query, whose parameters are the fields of [`Scan`].
@@ -82,11 +81,8 @@ pub(crate) async fn browse(api: Rc<Api>, call: Call) -> Answered {
 /// The queue's dead letters by reason, queue and exchange.
 pub(crate) async fn origins(api: Rc<Api>, call: Call) -> Answered {
     let queue = readable(&api, &call)?;
-    let inspect = InspectCall::DeadLetters {
-        vhost: queue.vhost.to_string(),
-        queue: queue.name.to_string(),
-        scan: scan(&call)?,
-    };
+    let inspect =
+        InspectCall::DeadLetters { vhost: queue.vhost.to_string(), queue: queue.name.to_string(), scan: scan(&call)? };
     ask(&api, inspect).await
 }
 
@@ -148,10 +144,7 @@ pub(crate) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Answered {
     let mut found: BTreeMap<(&str, QueueName), Sources<'_>> = BTreeMap::new();
     for ((vhost, exchange, key), sources) in routes {
         for target in targets(&catalog, vhost, exchange, key) {
-            found
-                .entry((vhost, target))
-                .or_default()
-                .add(sources.count, &sources.names);
+            found.entry((vhost, target)).or_default().add(sources.count, &sources.names);
         }
         tokio::task::yield_now().await;
     }

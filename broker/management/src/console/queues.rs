@@ -119,15 +119,9 @@ impl Line {
         let is_nearly = |now: u64, max: Option<u64>| max.is_some_and(|max| max > 0 && now > max - max.div_ceil(5));
         for (holds, attention) in [
             (line.leader.is_empty(), Attention::Unavailable),
-            (
-                queue.replicas().iter().any(|node| down.contains(node)),
-                Attention::Degraded,
-            ),
+            (queue.replicas().iter().any(|node| down.contains(node)), Attention::Degraded),
             (ready > 0 && line.consumers == 0 && !is_stream, Attention::NoConsumers),
-            (
-                ready > 0 && line.consumers > 0 && line.rate_out == 0.0 && !is_stream,
-                Attention::Stuck,
-            ),
+            (ready > 0 && line.consumers > 0 && line.rate_out == 0.0 && !is_stream, Attention::Stuck),
             (line.growth >= GROWTH_MIN && !is_stream, Attention::Growing),
             (
                 !is_stream
@@ -245,10 +239,7 @@ impl Table {
 async fn renew(api: &Api) -> Rc<Snapshot> {
     let (made, collected_at) = (Instant::now(), clock::wall_ms());
     let generation = api.queue_table.generation.get();
-    let spans = Spans {
-        lengths: GROWTH,
-        ..Spans::default()
-    };
+    let spans = Spans { lengths: GROWTH, ..Spans::default() };
     let rows = api.queue_figures_by_node(Vec::new(), spans).await;
     let mut leaders: BTreeMap<u64, (Rc<str>, &QueueRow)> = BTreeMap::new();
     for (node, rows) in &rows {
@@ -257,20 +248,15 @@ async fn renew(api: &Api) -> Rc<Snapshot> {
     }
     let (catalog, unknown, nobody) = (api.admin.catalog(), QueueRow::default(), Rc::from(""));
     let running = api.admin.running();
-    let down = api
-        .admin
-        .nodes()
-        .into_iter()
-        .filter(|(_, name)| !running.contains(name));
+    let down = api.admin.nodes().into_iter().filter(|(_, name)| !running.contains(name));
     let down: Vec<u64> = down.map(|(node, _)| node).collect();
     let (mut lines, mut slice) = (Vec::new(), list::Slice::new());
     for vhost in catalog.vhosts() {
         for queue in catalog.queues(&vhost.name) {
             slice.pause().await;
-            let (leader, row) = leaders.get(&queue.group).map_or_else(
-                || (Rc::clone(&nobody), &unknown),
-                |(leader, row)| (leader.clone(), *row),
-            );
+            let (leader, row) = leaders
+                .get(&queue.group)
+                .map_or_else(|| (Rc::clone(&nobody), &unknown), |(leader, row)| (leader.clone(), *row));
             lines.push(Line::new(queue, leader, row, &down));
         }
     }
@@ -334,10 +320,7 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Answered {
     let seen = catalog.vhosts().filter(|known| may_see(user, &known.name, &catalog));
     let seen: Vec<_> = seen.collect();
     let all = lines(&api).await;
-    let key: ResponseKey = (
-        call.query.clone(),
-        seen.iter().map(|known| known.name.to_string()).collect(),
-    );
+    let key: ResponseKey = (call.query.clone(), seen.iter().map(|known| known.name.to_string()).collect());
     let cached = all.responses.borrow().get(&key).cloned();
     if let Some(body) = cached {
         return Ok(Answer::text(body));
@@ -401,22 +384,11 @@ async fn add_curves(api: &Api, all: &Snapshot, shown: &[&Line], items: &mut [Val
     let groups = shown.iter().map(|line| line.queue.group);
     let missing: Vec<u64> = groups.filter(|group| !curves.contains_key(group)).collect();
     if !missing.is_empty() {
-        let spans = Spans {
-            lengths: CURVE,
-            ..Spans::default()
-        };
+        let spans = Spans { lengths: CURVE, ..Spans::default() };
         let rows = api.queue_figures(missing.clone(), spans).await;
         for group in missing {
-            let samples = rows
-                .get(&group)
-                .into_iter()
-                .flat_map(|row| row.lengths.samples.iter().rev());
-            curves.insert(
-                group,
-                samples
-                    .map(|sample| sample.values.first().copied().unwrap_or_default())
-                    .collect(),
-            );
+            let samples = rows.get(&group).into_iter().flat_map(|row| row.lengths.samples.iter().rev());
+            curves.insert(group, samples.map(|sample| sample.values.first().copied().unwrap_or_default()).collect());
         }
     }
     for (line, item) in shown.iter().zip(items) {
@@ -445,9 +417,7 @@ async fn add_replicas(api: &Api, shown: &[&Line], items: &mut [Value]) {
 }
 
 fn nodes_of(queue: &Queue) -> Vec<u64> {
-    queue
-        .home()
-        .map_or_else(|| queue.replicas().to_vec(), |run| vec![run.node])
+    queue.home().map_or_else(|| queue.replicas().to_vec(), |run| vec![run.node])
 }
 
 /// The number of leaders and replicas on each node.
@@ -464,9 +434,7 @@ fn count_by_node(api: &Api, lines: &[&Line]) -> Map<String, Value> {
 /// The bindings to the shown queues and between exchanges, for the console's topology view.
 fn bindings_of(catalog: &Catalog, vhost: &str, shown: &[&Line]) -> Vec<Value> {
     let queues = shown.iter().map(|line| Destination::Queue(line.queue.name.clone()));
-    let exchanges = catalog
-        .exchanges(vhost)
-        .map(|exchange| Destination::Exchange(exchange.name.clone()));
+    let exchanges = catalog.exchanges(vhost).map(|exchange| Destination::Exchange(exchange.name.clone()));
     let destinations: Vec<Destination> = queues.chain(exchanges).collect();
     let row = |binding: &Arc<Binding>| {
         let (kind, name) = match &binding.destination {
@@ -480,17 +448,12 @@ fn bindings_of(catalog: &Catalog, vhost: &str, shown: &[&Line]) -> Vec<Value> {
             "routing_key": binding.routing_key.as_str(),
         })
     };
-    let bindings = destinations
-        .iter()
-        .flat_map(|destination| catalog.bindings_to(vhost, destination));
+    let bindings = destinations.iter().flat_map(|destination| catalog.bindings_to(vhost, destination));
     bindings.map(row).collect()
 }
 
 /// The number of messages in each queue, by group.
 pub(super) async fn lengths(api: &Rc<Api>) -> BTreeMap<u64, u64> {
     let all = lines(api).await;
-    all.lines
-        .iter()
-        .map(|line| (line.queue.group, line.figures.messages))
-        .collect()
+    all.lines.iter().map(|line| (line.queue.group, line.figures.messages)).collect()
 }

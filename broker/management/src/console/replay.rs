@@ -93,11 +93,7 @@ impl Plan {
                 Some(read.map_err(|error| Answer::bad_request(format!("origin: {error}")))?)
             }
         };
-        let scan = Scan {
-            search: check_search(fields.text("search")?)?.to_owned(),
-            origin,
-            ..Scan::default()
-        };
+        let scan = Scan { search: check_search(fields.text("search")?)?.to_owned(), origin, ..Scan::default() };
         let chosen = match fields.get("digests") {
             None => None,
             Some(_) => {
@@ -155,11 +151,7 @@ impl Plan {
 
     /// Whether the limit is reached or all selected messages have been found.
     fn is_done(&self) -> bool {
-        self.limit == 0
-            || self
-                .chosen
-                .as_ref()
-                .is_some_and(|chosen| chosen.values().all(|left| *left == 0))
+        self.limit == 0 || self.chosen.as_ref().is_some_and(|chosen| chosen.values().all(|left| *left == 0))
     }
 
     /// The message's target queue, or empty if it has none.
@@ -423,9 +415,7 @@ pub(crate) async fn stop(api: Rc<Api>, call: Call) -> Answered {
     if !may_read && !is_administrator(user) {
         return Err(Answer::not_authorised("Access refused."));
     }
-    api.admin
-        .perform(Request::Inspect(InspectCall::StopReplay { id }))
-        .await?;
+    api.admin.perform(Request::Inspect(InspectCall::StopReplay { id })).await?;
     Ok(Answer::done())
 }
 
@@ -446,20 +436,14 @@ mod tests {
 
     fn message(body: &'static [u8], queue: &str) -> Received {
         let mut headers = Table::new();
-        headers.insert(
-            "x-first-death-queue",
-            warren_core::model::Value::LongStr(queue.to_owned().into()),
-        );
+        headers.insert("x-first-death-queue", warren_core::model::Value::LongStr(queue.to_owned().into()));
         Received {
             delivery_tag: 1,
             redelivered: false,
             exchange: "e".to_owned(),
             routing_key: "k".to_owned(),
             message_count: 0,
-            properties: Properties {
-                headers: Some(headers),
-                ..Properties::default()
-            },
+            properties: Properties { headers: Some(headers), ..Properties::default() },
             body: body.into(),
             stored: bytes::Bytes::new(),
         }

@@ -34,29 +34,20 @@ fn best<'a>(text: &str, names: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<
 pub(crate) async fn search(api: Rc<Api>, call: Call) -> Answered {
     let text = call.query("text").unwrap_or_default().trim().to_lowercase();
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
-    let seen: Vec<_> = catalog
-        .vhosts()
-        .filter(|vhost| may_see(user, &vhost.name, &catalog))
-        .collect();
+    let seen: Vec<_> = catalog.vhosts().filter(|vhost| may_see(user, &vhost.name, &catalog)).collect();
     let mut found = Vec::new();
     let mut add = |kind: &str, names: Vec<(&str, &str)>| {
         let row = |(vhost, name)| json!({"kind": kind, "vhost": vhost, "name": name});
         found.extend(names.into_iter().map(row));
     };
     let queues = seen.iter().flat_map(|vhost| catalog.queues(&vhost.name));
-    add(
-        "queue",
-        best(&text, queues.map(|queue| (queue.vhost.as_str(), queue.name.as_str()))),
-    );
+    add("queue", best(&text, queues.map(|queue| (queue.vhost.as_str(), queue.name.as_str()))));
     let exchanges = seen.iter().flat_map(|vhost| catalog.exchanges(&vhost.name));
     let exchanges = exchanges.map(|exchange| (exchange.vhost.as_str(), exchange.name.as_str()));
     add("exchange", best(&text, exchanges.filter(|(_, name)| !name.is_empty())));
     if is_administrator(user) {
         add("vhost", best(&text, seen.iter().map(|vhost| ("", vhost.name.as_str()))));
-        add(
-            "user",
-            best(&text, catalog.users().map(|user| ("", user.name.as_str()))),
-        );
+        add("user", best(&text, catalog.users().map(|user| ("", user.name.as_str()))));
     }
     let nodes = api.admin.nodes();
     if is_monitor(user) {
@@ -72,10 +63,7 @@ mod tests {
     #[test]
     fn names_that_begin_with_the_text_come_first() {
         let names = ["reorder", "other", "Order.new", "order"].map(|name| ("/", name));
-        let found: Vec<&str> = best("order", names.into_iter())
-            .into_iter()
-            .map(|(_, name)| name)
-            .collect();
+        let found: Vec<&str> = best("order", names.into_iter()).into_iter().map(|(_, name)| name).collect();
         assert_eq!(found, ["Order.new", "order", "reorder"]);
     }
 }

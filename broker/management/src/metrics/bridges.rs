@@ -30,31 +30,19 @@ impl Scrape {
             ("shovel_dynamic", true, "starting running blocked terminated"),
             ("federation_links", false, "starting running error"),
         ] {
-            self.text
-                .metric(name, Type::Gauge, "How many of them the node runs, by their state");
+            self.text.metric(name, Type::Gauge, "How many of them the node runs, by their state");
             for state in states.split(' ') {
-                let matching = listed
-                    .iter()
-                    .filter(|one| one.is_shovel() == is_shovel && one.state() == state);
-                self.text
-                    .series(&labels([("status", state)]), Number::Integer(matching.count() as u64));
+                let matching = listed.iter().filter(|one| one.is_shovel() == is_shovel && one.state() == state);
+                self.text.series(&labels([("status", state)]), Number::Integer(matching.count() as u64));
             }
         }
         listed.retain(|one| !self.wanted.per_object || self.wanted.has_vhost(&one.bridge.vhost));
         for (name, help, read) in FIGURES {
-            let kind = if name.ends_with("_total") {
-                Type::Counter
-            } else {
-                Type::Gauge
-            };
+            let kind = if name.ends_with("_total") { Type::Counter } else { Type::Gauge };
             self.text.metric_with("warren_bridge_", name, kind, help);
             if !self.wanted.per_object {
                 let values = listed.iter().map(|one| read(&one.status));
-                let all = if name == OLDEST {
-                    values.max().unwrap_or(0)
-                } else {
-                    values.sum()
-                };
+                let all = if name == OLDEST { values.max().unwrap_or(0) } else { values.sum() };
                 self.text.series("", Number::Integer(all));
                 continue;
             }
@@ -70,11 +58,8 @@ fn labels_of(Listed { bridge, .. }: &Listed) -> String {
     let vhost = ("vhost", bridge.vhost.as_str());
     match &bridge.job {
         Job::Shovel(_) => labels([vhost, ("shovel", &bridge.name)]),
-        Job::Link(link) => labels([
-            vhost,
-            ("upstream", &bridge.name),
-            ("federated", &link.local),
-            ("id", &bridge.id()),
-        ]),
+        Job::Link(link) => {
+            labels([vhost, ("upstream", &bridge.name), ("federated", &link.local), ("id", &bridge.id())])
+        }
     }
 }

@@ -52,12 +52,7 @@ pub(super) struct Text {
 
 impl Text {
     pub(super) fn new(prefix: &'static str, outlet: ChunkSink) -> Self {
-        Self {
-            prefix,
-            name: String::new(),
-            written: String::with_capacity(CHUNK_LEN + 1_024),
-            outlet,
-        }
+        Self { prefix, name: String::new(), written: String::with_capacity(CHUNK_LEN + 1_024), outlet }
     }
 
     /// Begins a metric, whose series follow.
@@ -71,10 +66,7 @@ impl Text {
         self.name.push_str(prefix);
         self.name.push_str(name);
         let (name, of) = (&self.name, of.name());
-        add(
-            &mut self.written,
-            format_args!("# TYPE {name} {of}\n# HELP {name} {help}\n"),
-        );
+        add(&mut self.written, format_args!("# TYPE {name} {of}\n# HELP {name} {help}\n"));
     }
 
     /// Writes one series. `labels` must be formatted by [`labels`].
@@ -124,9 +116,7 @@ fn add(text: &mut String, more: fmt::Arguments<'_>) {
 
 /// Formats Prometheus labels as `name="value",other="value"`.
 pub(super) fn labels<const N: usize>(pairs: [(&str, &str); N]) -> String {
-    let len = pairs
-        .iter()
-        .map(|(name, value)| name.len() + value.len() + r#"="","#.len());
+    let len = pairs.iter().map(|(name, value)| name.len() + value.len() + r#"="","#.len());
     let mut labels = String::with_capacity(len.sum());
     for (name, value) in pairs {
         if !labels.is_empty() {

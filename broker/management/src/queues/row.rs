@@ -67,10 +67,7 @@ impl Format {
     }
 
     pub(super) fn for_one(api: &Api, call: &Call) -> Self {
-        Self {
-            has_nulls: true,
-            ..Self::for_list(api, call)
-        }
+        Self { has_nulls: true, ..Self::for_list(api, call) }
     }
 
     /// Whether rows have counts of messages.
@@ -96,9 +93,7 @@ impl Serialize for Row<'_> {
         if let Some(led) = led.or_else(|| stand_in().map(Cow::Owned))
             && self.format.has_counts()
         {
-            led.row
-                .lengths
-                .serialize_fields(&mut map, |name| self.columns.has(name))?;
+            led.row.lengths.serialize_fields(&mut map, |name| self.columns.has(name))?;
             if self.format.extent == Extent::Everything {
                 self.statistics(&mut map, &led.row)?;
                 self.consumer_tags(&mut map)?;

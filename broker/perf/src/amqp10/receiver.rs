@@ -59,10 +59,7 @@ impl Receiver {
                 handle,
                 is_receiver: true,
                 snd_settle_mode: Some(if options.no_ack { SETTLED } else { UNSETTLED }),
-                source: Some(Source {
-                    address: Some(&address),
-                    ..Source::default()
-                }),
+                source: Some(Source { address: Some(&address), ..Source::default() }),
                 target: Some(AnyTarget::Target(Target::default())),
                 ..Attach::default()
             };
@@ -73,10 +70,7 @@ impl Receiver {
                 _ => None,
             })
             .await?;
-            links.push(Link {
-                delivery_count,
-                credit: 0,
-            });
+            links.push(Link { delivery_count, credit: 0 });
         }
         let is_limited = options.prefetch > 0 && !options.no_ack;
         let receiver = Self {

@@ -60,23 +60,12 @@ impl Sender {
             ..Attach::default()
         };
         put(&mut connection.output, &attach);
-        wait(&mut connection, |answer| {
-            matches!(answer, Performative::Attach(_)).then_some(())
-        })
-        .await?;
-        let heads: Vec<_> = addresses
-            .iter()
-            .map(|to| head(options, is_anonymous.then_some(to)))
-            .collect();
+        wait(&mut connection, |answer| matches!(answer, Performative::Attach(_)).then_some(())).await?;
+        let heads: Vec<_> = addresses.iter().map(|to| head(options, is_anonymous.then_some(to))).collect();
         // All messages are cut at the same places of their bodies, so that they have the same number of frames.
         let overhead = TRANSFER_OVERHEAD + heads.iter().map(BytesMut::len).max().unwrap_or(0);
-        let part_len = (connection.frame_max as usize)
-            .saturating_sub(overhead)
-            .max(crate::options::STAMP_LEN);
-        let sender = Self {
-            frames_per_message: options.size.div_ceil(part_len).max(1) as u32,
-            ..Self::default()
-        };
+        let part_len = (connection.frame_max as usize).saturating_sub(overhead).max(crate::options::STAMP_LEN);
+        let sender = Self { frames_per_message: options.size.div_ceil(part_len).max(1) as u32, ..Self::default() };
         let templates = heads.iter().map(|head| template(options, head, part_len)).collect();
         Ok((connection, templates, Some(sender)))
     }
@@ -86,9 +75,7 @@ impl Sender {
         let left = |end: u32, used: u32| end.wrapping_sub(used).cast_signed().max(0).cast_unsigned();
         let messages = self.messages as u32;
         let frames = left(self.frames_end, messages.wrapping_mul(self.frames_per_message));
-        left(self.messages_end, messages)
-            .min(frames / self.frames_per_message)
-            .into()
+        left(self.messages_end, messages).min(frames / self.frames_per_message).into()
     }
 
     /// Gives the copy of a template the next delivery id and tag.
@@ -147,8 +134,7 @@ fn head(options: &Options, to: Option<&str>) -> BytesMut {
         out.described(0x70).list(|header| header.put(options.persistent));
         if let Some(to) = to {
             let fields = [Value::Null, Value::Null, to.into()];
-            out.described(0x73)
-                .list(|properties| fields.into_iter().for_each(|field| properties.put(field)));
+            out.described(0x73).list(|properties| fields.into_iter().for_each(|field| properties.put(field)));
         }
     });
     head.extend_from_slice(&[0, 0x53, 0x75, 0xb0]);
@@ -172,10 +158,7 @@ fn template(options: &Options, head: &[u8], part_len: usize) -> Template {
     put_transfer(&mut frames, 0, &first, head, body.split_to(first_len));
     let body_at = frames.len() - first_len;
     while !body.is_empty() {
-        let next = Transfer {
-            more: body.len() > part_len,
-            ..Transfer::default()
-        };
+        let next = Transfer { more: body.len() > part_len, ..Transfer::default() };
         put_transfer(&mut frames, 0, &next, &[], body.split_to(part_len.min(body.len())));
     }
     Template::of(&frames, body_at, options.size)
@@ -195,17 +178,12 @@ mod tests {
             let options = Options::parse_from(["warren-perf", "--size", &size.to_string()]);
             let (head, mut out) = (head(&options, Some("/queues/q")), Vec::new());
             template(&options, &head, 400).put(&mut out, 5, 6);
-            let mut sender = Sender {
-                messages: 7,
-                ..Sender::default()
-            };
+            let mut sender = Sender { messages: 7, ..Sender::default() };
             sender.number(&mut out);
             let (mut frames, mut message) = (BytesMut::from(&out[..]), Vec::new());
             for number in 1..=count {
-                let body = frame::decode(&mut frames, frame::SIZE_MIN)
-                    .expect("it is valid")
-                    .expect("it is complete")
-                    .body;
+                let body =
+                    frame::decode(&mut frames, frame::SIZE_MIN).expect("it is valid").expect("it is complete").body;
                 let mut payload = &body[..];
                 let Ok(Performative::Transfer(transfer)) = Performative::decode(&mut payload) else {
                     panic!("frame {number} is no transfer");
@@ -218,29 +196,19 @@ mod tests {
                 message.extend_from_slice(payload);
             }
             assert!(frames.is_empty());
-            assert_eq!(
-                numbers_of(receiver::data(&message).expect("a body"), &filler(size)),
-                Some((5, 6))
-            );
+            assert_eq!(numbers_of(receiver::data(&message).expect("a body"), &filler(size)), Some((5, 6)));
         }
     }
 
     #[test]
     fn serial_numbers_wrap_around() {
-        let sender = |messages, messages_end, frames_end| Sender {
-            messages,
-            messages_end,
-            frames_per_message: 2,
-            frames_end,
-        };
+        let sender =
+            |messages, messages_end, frames_end| Sender { messages, messages_end, frames_per_message: 2, frames_end };
         let last = u64::from(u32::MAX);
         assert_eq!(sender(last, 9, 100).room(), 10);
         assert_eq!(sender(last, 9, 5).room(), 3);
         assert_eq!(sender(last + 20, 9, 100).room(), 0);
-        assert_eq!(
-            [u32::MAX, 0].map(|id| sender(last + 2, 0, 0).tag(id)),
-            [last + 1, last + 2]
-        );
+        assert_eq!([u32::MAX, 0].map(|id| sender(last + 2, 0, 0).tag(id)), [last + 1, last + 2]);
         assert_eq!([0, 1].map(|id| sender(1, 0, 0).tag(id)), [1, 0]);
     }
 }

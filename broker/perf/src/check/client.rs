@@ -258,11 +258,7 @@ impl Publisher {
             self.pace.sent(1);
             self.tag += 1;
             self.unconfirmed.insert(self.tag, (sendings.len(), message));
-            sendings.push(Sending {
-                message,
-                channel: self.channel,
-                confirmed: false,
-            });
+            sendings.push(Sending { message, channel: self.channel, confirmed: false });
         }
         !self.unconfirmed.is_empty() || !self.again.is_empty()
     }
@@ -325,10 +321,8 @@ impl Consumer {
         }
         let numbers = numbers_of(&self.body, &self.filler);
         let key = numbers.and_then(|(publisher, attempt)| Some((publisher.try_into().ok()?, attempt)));
-        state.history.receipts[self.number].push(Receipt {
-            key: key.unwrap_or(DAMAGED),
-            redelivered: self.redelivered,
-        });
+        state.history.receipts[self.number]
+            .push(Receipt { key: key.unwrap_or(DAMAGED), redelivered: self.redelivered });
         self.unacked = Some(self.tag);
         true
     }

@@ -64,11 +64,7 @@ impl Reserve {
             Some(bytes) if !resources::is_in_memory(data_dir) => (bytes / PART).min(BYTES_MAX),
             _ => 0,
         };
-        Self {
-            data_dir: data_dir.to_path_buf(),
-            file: data_dir.join(RESERVE),
-            bytes,
-        }
+        Self { data_dir: data_dir.to_path_buf(), file: data_dir.join(RESERVE), bytes }
     }
 
     /// Free bytes of the file system, without those that the reserve needs.
@@ -142,11 +138,7 @@ fn make(path: &Path, bytes: u64) -> io::Result<()> {
             fs::remove_file(path)?;
             // Another writer has used the free space meanwhile. This is no error: the next adjustment tries again to
             // create the reserve.
-            if error == Errno::NOSPC {
-                Ok(())
-            } else {
-                Err(error.into())
-            }
+            if error == Errno::NOSPC { Ok(()) } else { Err(error.into()) }
         }
     }
 }
@@ -178,11 +170,7 @@ mod tests {
     async fn a_missing_reserve_does_not_count_as_free_space() {
         let data_dir = std::env::temp_dir().join(format!("warren-reserve-{}", std::process::id()));
         fs::create_dir_all(&data_dir).expect("the directory can be made");
-        let mut reserve = Reserve {
-            data_dir: data_dir.clone(),
-            file: data_dir.join(RESERVE),
-            bytes: 1 << 20,
-        };
+        let mut reserve = Reserve { data_dir: data_dir.clone(), file: data_dir.join(RESERVE), bytes: 1 << 20 };
         reserve.adjust().await;
         // File systems that cannot set space aside have no reserve.
         assert!(reserve.file.exists() || reserve.bytes == 0);

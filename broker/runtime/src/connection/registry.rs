@@ -53,14 +53,9 @@ impl Registry {
     /// The state of every connection and its channels, ordered by session id.
     pub async fn describe(&self) -> Vec<Description> {
         let connections: Vec<_> = self.connections().values().cloned().collect();
-        let asked = connections
-            .iter()
-            .map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
-        let mut described: Vec<Description> = join_all(asked)
-            .await
-            .into_iter()
-            .filter_map(|described| described.ok().flatten())
-            .collect();
+        let asked = connections.iter().map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
+        let mut described: Vec<Description> =
+            join_all(asked).await.into_iter().filter_map(|described| described.ok().flatten()).collect();
         described.sort_unstable_by_key(|described| described.connection.session);
         described
     }

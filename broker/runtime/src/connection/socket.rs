@@ -88,12 +88,7 @@ async fn wait_for_turn(is_busy: bool) {
 
 impl Readiness {
     pub(super) fn new(socket: Rc<TcpStream>, gate: Rc<Gate>) -> Self {
-        Self {
-            socket,
-            gate,
-            yielded: false,
-            next_turn: None,
-        }
+        Self { socket, gate, yielded: false, next_turn: None }
     }
 }
 
@@ -188,9 +183,6 @@ mod tests {
             turns.get()
         });
         let turns = turns.await;
-        assert!(
-            turns <= 3 * ROUNDS,
-            "{turns} turns of the busy clients while the other one had {ROUNDS}"
-        );
+        assert!(turns <= 3 * ROUNDS, "{turns} turns of the busy clients while the other one had {ROUNDS}");
     }
 }

@@ -40,12 +40,7 @@ pub(super) struct Tls {
 
 impl Tls {
     pub(super) fn new(config: Arc<ServerConfig>) -> Result<Self, rustls::Error> {
-        Ok(Self {
-            session: ServerConnection::new(config)?,
-            encrypted_len: 0,
-            is_closed: false,
-            has_reported: false,
-        })
+        Ok(Self { session: ServerConnection::new(config)?, encrypted_len: 0, is_closed: false, has_reported: false })
     }
 
     /// Reads and decrypts input. Like a read from the socket, it returns 0 at the end and fails with `WouldBlock` if
@@ -133,10 +128,7 @@ impl Tls {
             },
             key_exchange,
             cipher,
-            peer: self
-                .session
-                .peer_certificates()
-                .and_then(|chain| Certificate::parse(chain.first()?)),
+            peer: self.session.peer_certificates().and_then(|chain| Certificate::parse(chain.first()?)),
         })
     }
 }

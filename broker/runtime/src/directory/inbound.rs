@@ -199,11 +199,7 @@ pub(super) struct Bounded<M> {
 
 impl<M: Mailbox<Inbound>> Bounded<M> {
     pub(super) fn new(mailbox: M) -> Self {
-        Self {
-            mailbox,
-            batches: Arc::default(),
-            raft: Arc::default(),
-        }
+        Self { mailbox, batches: Arc::default(), raft: Arc::default() }
     }
 }
 

@@ -41,16 +41,11 @@ impl Directory {
         if node == self.node {
             return self.deliver_reply(reply);
         }
-        let message = DirectReply {
-            vhost: reply.vhost.as_str().to_owned(),
-            queue: reply.token.name(),
-            payload: reply.payload,
-        };
+        let message =
+            DirectReply { vhost: reply.vhost.as_str().to_owned(), queue: reply.token.name(), payload: reply.payload };
         let kind = Some(Kind::DirectReply(message));
-        let payload = Bytes::from_owner(Payload {
-            bytes: NodeMessage { kind }.encode_to_vec(),
-            _in_transit: reply.in_transit,
-        });
+        let payload =
+            Bytes::from_owner(Payload { bytes: NodeMessage { kind }.encode_to_vec(), _in_transit: reply.in_transit });
         if self.post(node, Port::NODE, 0, payload).is_err() {
             tracing::debug!(node, "a reply was dropped: the peer link is full or down");
         }
@@ -124,10 +119,7 @@ impl Directory {
         {
             // The mailbox bound can be ignored: there is one answer per query, and a channel has one query at a time.
             mailbox.force_send(SessionEvent::ReplyQueueStatus {
-                channel: ChannelId {
-                    number,
-                    opening: answer.opening,
-                },
+                channel: ChannelId { number, opening: answer.opening },
                 queue: answer.queue,
                 exists: answer.exists,
             });

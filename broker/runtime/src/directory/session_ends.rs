@@ -116,11 +116,7 @@ impl Directory {
         if session.node == self.node {
             self.end_acknowledged(group, session);
         } else {
-            let ended = SessionEnded {
-                group,
-                incarnation: session.incarnation,
-                id: session.id,
-            };
+            let ended = SessionEnded { group, incarnation: session.incarnation, id: session.id };
             self.tell(session.node, Kind::SessionEnded(ended));
         }
     }

@@ -40,19 +40,12 @@ impl Transport for Unlinked {
 }
 
 fn alone() -> Directory {
-    let node_incarnation = NodeIncarnation {
-        node: 1,
-        incarnation: 1,
-    };
+    let node_incarnation = NodeIncarnation { node: 1, incarnation: 1 };
     Directory::new(node_incarnation, View::new(), Arc::new(Unlinked))
 }
 
 fn session(node: NodeId, incarnation: u64) -> SessionId {
-    SessionId {
-        node,
-        incarnation,
-        id: 1,
-    }
+    SessionId { node, incarnation, id: 1 }
 }
 
 #[test]
@@ -112,10 +105,7 @@ fn an_abandoned_leader_is_ignored_whatever_its_term() {
 #[test]
 fn sessions_of_a_run_that_was_counted_as_ended_do_not_come_back_with_it() {
     let directory = alone();
-    let numbered = |incarnation, id| SessionId {
-        id,
-        ..session(2, incarnation)
-    };
+    let numbered = |incarnation, id| SessionId { id, ..session(2, incarnation) };
     directory.marked_alive(2, 5, 0);
     assert!(!directory.has_ended(numbered(5, 1)));
     directory.marked_down(2, 5);

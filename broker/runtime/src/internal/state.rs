@@ -56,11 +56,7 @@ pub(super) enum Reply {
 impl Protocol for State {
     /// RabbitMQ counts the HTTP API's messages as AMQP 0-9-1's.
     fn name(&self) -> &'static Name {
-        &Name {
-            label: "amqp091",
-            title: "Direct 0-9-1",
-            version: "{'Direct',{0,9,1}}",
-        }
+        &Name { label: "amqp091", title: "Direct 0-9-1", version: "{'Direct',{0,9,1}}" }
     }
 
     fn session(&self) -> &Session {
@@ -138,10 +134,7 @@ impl Protocol for State {
 
     /// An announced message has begun. The owner counts its bytes.
     fn buffered(&self) -> Buffered {
-        Buffered {
-            unfinished: self.is_announced.into(),
-            ..Buffered::default()
-        }
+        Buffered { unfinished: self.is_announced.into(), ..Buffered::default() }
     }
 
     fn details(&self) -> Details {
@@ -150,9 +143,7 @@ impl Protocol for State {
 
     fn report(&mut self, quota: &mut SessionQuota) -> Vec<ChannelReport> {
         let ledger = self.ledger.iter_mut();
-        ledger
-            .map(|ledger| ledger.report(quota, ChannelGauges::default()))
-            .collect()
+        ledger.map(|ledger| ledger.report(quota, ChannelGauges::default())).collect()
     }
 }
 
@@ -181,10 +172,7 @@ impl State {
     }
 
     fn channel(&mut self) -> Result<(&mut Ledger, &mut Session), Refusal> {
-        let ledger = self
-            .ledger
-            .as_mut()
-            .ok_or_else(|| unavailable("the session has ended"))?;
+        let ledger = self.ledger.as_mut().ok_or_else(|| unavailable("the session has ended"))?;
         Ok((ledger, &mut self.session))
     }
 
@@ -246,13 +234,7 @@ impl State {
             None => {
                 let read = Incoming::read(&outgoing.body);
                 let read = read.map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
-                (
-                    record::Protocol::Amqp10,
-                    read.properties,
-                    read.body,
-                    read.attributes,
-                    read.summary,
-                )
+                (record::Protocol::Amqp10, read.properties, read.body, read.attributes, read.summary)
             }
         };
         let mut address = (outgoing.exchange.as_str(), outgoing.routing_key.as_str());
@@ -322,16 +304,9 @@ impl State {
             let (delivery, mut recorded) = (self.deliveries.pop_front()?, None);
             self.set_untaken(self.untaken_bytes - delivery.payload.len());
             let ledger = self.ledger.as_mut()?;
-            ledger.deliver(&mut self.session, &delivery, |_, consumer, tag, _| {
-                recorded = Some((tag, consumer.kind))
-            });
+            ledger.deliver(&mut self.session, &delivery, |_, consumer, tag, _| recorded = Some((tag, consumer.kind)));
             if let Some((delivery_tag, kind)) = recorded {
-                return Some(Received {
-                    delivery_tag,
-                    message_count: 0,
-                    delivery,
-                    kind,
-                });
+                return Some(Received { delivery_tag, message_count: 0, delivery, kind });
             }
         }
     }
@@ -407,11 +382,7 @@ mod tests {
     }
 
     fn open(limits: &Limits) -> State {
-        let user = AddUser {
-            name: "u".into(),
-            password: None,
-            tags: Vec::new(),
-        };
+        let user = AddUser { name: "u".into(), password: None, tags: Vec::new() };
         let bootstrap = Change::Bootstrap(Bootstrap {
             cluster_id: "c".into(),
             token_key: "key".into(),
@@ -419,36 +390,17 @@ mod tests {
             permissions: None,
             user,
         });
-        let request = Request {
-            node: 1,
-            incarnation: 1,
-            id: 1,
-        };
-        let meta = Meta {
-            index: 1,
-            term: 1,
-            time_ms: 1,
-            version: 1,
-        };
+        let request = Request { node: 1, incarnation: 1, id: 1 };
+        let meta = Meta { index: 1, term: 1, time_ms: 1, version: 1 };
         let (mut metadata, view) = (MetadataMachine::new(), View::new());
         metadata.apply(&meta, &bootstrap.encode(request), &mut Vec::new());
         view.publish(metadata.catalog().clone());
-        let id = SessionId {
-            node: 1,
-            incarnation: 1,
-            id: 1,
-        };
+        let id = SessionId { node: 1, incarnation: 1, id: 1 };
         let address = ([127, 0, 0, 1], 0).into();
-        let origin = Origin {
-            peer: address,
-            local: address,
-            connected_at_ms: 0,
-        };
+        let origin = Origin { peer: address, local: address, connected_at_ms: 0 };
         let (limits, rng) = (Arc::new(limits.clone()), StdRng::seed_from_u64(0));
-        let mut state = State::new(
-            Session::new(limits, &Neighbours::default(), id, origin, view, rng, 1),
-            Some("u".into()),
-        );
+        let mut state =
+            State::new(Session::new(limits, &Neighbours::default(), id, origin, view, rng, 1), Some("u".into()));
         state.act(|session| session.open("v"));
         assert!(matches!(state.take_reply(), Some(Ok(_))));
         state
@@ -464,11 +416,7 @@ mod tests {
             state.end_turn(&mut Discard);
             assert!(!state.session.is_over() && state.session.take_effects().is_empty());
             if is_applied {
-                let events = Events {
-                    group: GROUP,
-                    applied: 1,
-                    ..Events::default()
-                };
+                let events = Events { group: GROUP, applied: 1, ..Events::default() };
                 state.act(|session| session.on_event(SessionEvent::Events(events)));
             } else {
                 state.begin(1 + LINGER_MS);
@@ -483,10 +431,7 @@ mod tests {
 
     #[test]
     fn a_large_message_waits_until_the_node_has_room() {
-        let limits = Limits {
-            in_flight: NodeMemory::new(16 << 20),
-            ..Limits::default()
-        };
+        let limits = Limits { in_flight: NodeMemory::new(16 << 20), ..Limits::default() };
         let (mut first, mut second) = (open(&limits), open(&limits));
         for state in [&mut first, &mut second] {
             state.announce(9 << 20);

@@ -95,11 +95,7 @@ impl MetadataClient {
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its answer.
-        self.actor.force_send(Submit {
-            request,
-            command,
-            answer: Some(answer),
-        });
+        self.actor.force_send(Submit { request, command, answer: Some(answer) });
         outcome
     }
 
@@ -108,11 +104,7 @@ impl MetadataClient {
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: these changes follow from node and queue events, not from client traffic.
-        self.actor.force_send(Submit {
-            request,
-            command,
-            answer: None,
-        });
+        self.actor.force_send(Submit { request, command, answer: None });
     }
 
     /// Submits the deletion of a queue from the metadata, after its state machine has ended.

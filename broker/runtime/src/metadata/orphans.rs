@@ -23,10 +23,7 @@ pub(crate) struct Orphans {
 impl Orphans {
     /// Watches the sessions of the incarnation `node_incarnation`.
     pub(crate) fn new(node_incarnation: NodeIncarnation) -> Self {
-        Self {
-            node_incarnation,
-            asked: BTreeMap::new(),
-        }
+        Self { node_incarnation, asked: BTreeMap::new() }
     }
 
     /// Calls `end` to delete the exclusive queues of every session that has ended. It retries for a session if the
@@ -37,17 +34,13 @@ impl Orphans {
         lives: impl Fn(SessionId) -> bool,
         end: impl Fn(SessionId) -> oneshot::Receiver<Outcome>,
     ) {
-        self.asked
-            .retain(|_, outcome| matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
+        self.asked.retain(|_, outcome| matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
         for owner in catalog.exclusive_owners(self.node_incarnation) {
             if self.asked.len() >= IN_FLIGHT_MAX {
                 return;
             }
             if !lives(owner) && !self.asked.contains_key(&owner) {
-                tracing::info!(
-                    session = owner.id,
-                    "exclusive queues outlived their connection and are deleted"
-                );
+                tracing::info!(session = owner.id, "exclusive queues outlived their connection and are deleted");
                 self.asked.insert(owner, end(owner));
             }
         }

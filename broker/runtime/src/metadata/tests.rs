@@ -35,17 +35,8 @@ impl Node {
 
     pub(crate) fn apply(&mut self, change: &Change) -> Vec<Effect> {
         self.index += 1;
-        let meta = Meta {
-            index: self.index,
-            term: 1,
-            time_ms: 1,
-            version: version::LATEST,
-        };
-        let request = Request {
-            node: 1,
-            incarnation: 1,
-            id: self.index,
-        };
+        let meta = Meta { index: self.index, term: 1, time_ms: 1, version: version::LATEST };
+        let request = Request { node: 1, incarnation: 1, id: self.index };
         let mut effects = Vec::new();
         self.machine.apply(&meta, &change.encode(request), &mut effects);
         effects
@@ -57,11 +48,7 @@ pub(crate) fn process(node: u64, incarnation: u64) -> NodeIncarnation {
 }
 
 pub(crate) fn session(id: u64) -> SessionId {
-    SessionId {
-        node: 1,
-        incarnation: 1,
-        id,
-    }
+    SessionId { node: 1, incarnation: 1, id }
 }
 
 fn bootstrap() -> Change {
@@ -70,11 +57,7 @@ fn bootstrap() -> Change {
         token_key: "key".into(),
         vhost: "/".into(),
         permissions: None,
-        user: AddUser {
-            name: "guest".into(),
-            password: None,
-            tags: vec!["administrator".into()],
-        },
+        user: AddUser { name: "guest".into(), password: None, tags: vec!["administrator".into()] },
     })
 }
 

@@ -130,16 +130,9 @@ mod tests {
     use super::*;
 
     fn batch(id: u64, first_seq: u64, len: usize) -> Bytes {
-        let session = SessionId {
-            node: 1,
-            incarnation: 1,
-            id,
-        };
+        let session = SessionId { node: 1, incarnation: 1, id };
         let mut batch = BatchWriter::new(session, first_seq);
-        batch.publish(&Publish {
-            body: &[Bytes::from(vec![0; len])],
-            ..Publish::default()
-        });
+        batch.publish(&Publish { body: &[Bytes::from(vec![0; len])], ..Publish::default() });
         batch.finish()
     }
 

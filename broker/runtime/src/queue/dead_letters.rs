@@ -137,12 +137,7 @@ pub(super) struct InFlight {
 
 impl DeadLetterPublisher {
     pub(super) fn new(queue: Arc<Queue>, directory: Arc<Directory>, view: View) -> Self {
-        let publisher = Self {
-            queue,
-            directory,
-            view,
-            session: None,
-        };
+        let publisher = Self { queue, directory, view, session: None };
         publisher.warn_if_at_most_once();
         publisher
     }
@@ -208,11 +203,7 @@ impl DeadLetterPublisher {
             }));
         }
         let first = |source: &dyn MessageSource, id| {
-            source
-                .machine()
-                .dead_letters(id)
-                .next()
-                .map(|(id, dead_letter)| (id, dead_letter.clone()))
+            source.machine().dead_letters(id).next().map(|(id, dead_letter)| (id, dead_letter.clone()))
         };
         let floor = first(source, 0).map_or(0, |(id, _)| id);
         self.session.as_mut()?.leak_steps(now_ms);
@@ -252,10 +243,7 @@ impl DeadLetterPublisher {
         let mut ranges = Vec::new();
         session.delivered.sort_unstable();
         session.delivered.dedup();
-        session
-            .delivered
-            .drain(..)
-            .for_each(|id| NumberRange::push(&mut ranges, id));
+        session.delivered.drain(..).for_each(|id| NumberRange::push(&mut ranges, id));
         Some(system(&Command::DeadLettersDelivered(ranges)))
     }
 
@@ -334,11 +322,7 @@ impl DeadLetterPublisher {
             false => exchange.as_bytes(),
         };
         session.fanout = Some(DeadLetterFanout {
-            origin: Origin {
-                group: queue.source_number(),
-                id,
-                floor,
-            },
+            origin: Origin { group: queue.source_number(), id, floor },
             message: outgoing.to_publish(exchange, payload),
             targets,
             at_least_once,
@@ -408,10 +392,7 @@ impl DeadLetterPublisher {
             let client = session.clients.known(*group)?;
             Some((*group, client.applied() + client.unapplied_commands()))
         });
-        InFlight {
-            targets: targets.collect(),
-            session: session.id,
-        }
+        InFlight { targets: targets.collect(), session: session.id }
     }
 
     /// Whether all these copies were applied, or never will be.

@@ -138,11 +138,7 @@ impl Outbox {
         let log_ref = effect.log_ref().filter(|_| !(must_wait && is_kept));
         let payload = log_ref.map(|at| (at, payload(at)));
         if let Some((at, None)) = payload {
-            tracing::error!(
-                group = self.group,
-                index = at.index,
-                "the log does not hold a live message"
-            );
+            tracing::error!(group = self.group, index = at.index, "the log does not hold a live message");
             return;
         }
         let payload = payload.and_then(|(_, payload)| payload);
@@ -273,12 +269,7 @@ impl Outbox {
     fn buffer_of(&mut self, session: SessionId, term: u64) -> &mut Buffer {
         let (group, recovery_epoch) = (self.group, self.recovery_epoch);
         self.buffers.entry(session).or_insert_with(|| Buffer {
-            events: Events {
-                group,
-                recovery_epoch,
-                term,
-                ..Events::default()
-            },
+            events: Events { group, recovery_epoch, term, ..Events::default() },
             ..Buffer::default()
         })
     }

@@ -72,9 +72,7 @@ impl PendingBatches {
     /// Removes from `bulk` the batches of the sessions that `end` ends. Nothing of them is confirmed, and no node's
     /// budget counts them any more, so clients that come and go could otherwise fill a leader that cannot keep up.
     fn discard_ended(&mut self, end: &Bytes) {
-        let all = std::mem::take(&mut self.bulk)
-            .into_iter()
-            .zip(std::mem::take(&mut self.bulk_of));
+        let all = std::mem::take(&mut self.bulk).into_iter().zip(std::mem::take(&mut self.bulk_of));
         let unthrottled = self.unthrottled;
         for (at, (batch, of)) in all.enumerate() {
             if of.0 != SessionId::SYSTEM && ends(end, of.0) {
@@ -150,9 +148,7 @@ impl PendingBatches {
 
 /// Whether a batch of system commands ends the session.
 fn ends(batch: &Bytes, session: SessionId) -> bool {
-    let mut commands = record::batches(batch)
-        .flatten()
-        .flat_map(|batch| batch.commands().flatten());
+    let mut commands = record::batches(batch).flatten().flat_map(|batch| batch.commands().flatten());
     commands.any(|command| match command {
         Command::SessionDown(ended) => ended == session,
         Command::NodeDown { node, incarnation } => session.node == node && session.incarnation <= incarnation,

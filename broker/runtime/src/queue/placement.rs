@@ -113,11 +113,7 @@ impl PlacementPlan {
         let result = match &mut self.metadata_read {
             MetadataRead::Done => return true,
             MetadataRead::NotStarted => Err(TryRecvError::Closed),
-            MetadataRead::Pending {
-                answer,
-                started_ms,
-                poll_ms,
-            } => {
+            MetadataRead::Pending { answer, started_ms, poll_ms } => {
                 if *poll_ms <= now_ms {
                     *poll_ms = now_ms + now_ms.saturating_sub(*started_ms).clamp(READ_POLL_MS, READ_POLL_MAX_MS);
                 }
@@ -128,11 +124,8 @@ impl PlacementPlan {
             Ok(_) => self.metadata_read = MetadataRead::Done,
             Err(TryRecvError::Empty) => {}
             Err(TryRecvError::Closed) => {
-                self.metadata_read = MetadataRead::Pending {
-                    answer: start_read(),
-                    started_ms: now_ms,
-                    poll_ms: now_ms + READ_POLL_MS,
-                };
+                self.metadata_read =
+                    MetadataRead::Pending { answer: start_read(), started_ms: now_ms, poll_ms: now_ms + READ_POLL_MS };
             }
         }
         matches!(self.metadata_read, MetadataRead::Done)
@@ -146,8 +139,7 @@ impl PlacementPlan {
     /// Whether this node leads again soon after it handed the queue over because of clock skew. Each node judges the
     /// clocks alone, so the others may not see it as skewed, and would hand the queue back every time.
     pub(super) fn was_handed_back(&self, term: u64, now_ms: u64) -> bool {
-        self.skew_transfer
-            .is_some_and(|(before, at_ms)| before != term && now_ms < at_ms + HANDED_BACK_MS)
+        self.skew_transfer.is_some_and(|(before, at_ms)| before != term && now_ms < at_ms + HANDED_BACK_MS)
     }
 
     /// Whether the group's members may have to change.
@@ -181,10 +173,7 @@ impl PlacementPlan {
             MetadataRead::Pending { poll_ms, .. } => Some(poll_ms),
             MetadataRead::NotStarted | MetadataRead::Done => None,
         };
-        [self.transfer_check_ms, self.ask_ms, poll_ms]
-            .into_iter()
-            .flatten()
-            .min()
+        [self.transfer_check_ms, self.ask_ms, poll_ms].into_iter().flatten().min()
     }
 
     /// Records that a node has created its replica and knows this placement decision.
@@ -204,9 +193,7 @@ impl PlacementPlan {
     pub(super) fn nodes_to_ask(&mut self, queue: &Queue, known: impl Fn(NodeId) -> bool, now_ms: u64) -> Vec<NodeId> {
         let created = self.created_replicas(queue);
         let missing = queue.wanted().iter().copied();
-        let missing: Vec<NodeId> = missing
-            .filter(|node| !known(*node) && !created.contains(node))
-            .collect();
+        let missing: Vec<NodeId> = missing.filter(|node| !known(*node) && !created.contains(node)).collect();
         if missing.is_empty() {
             self.ask_ms = None;
             return missing;
@@ -240,13 +227,8 @@ impl PlacementPlan {
         }
         // The first candidate depends on the queue, so that leadership is spread over the nodes.
         let first = usize::try_from(queue.group % candidates.len().max(1) as u64).unwrap_or(0);
-        let mut caught_up = candidates
-            .iter()
-            .copied()
-            .cycle()
-            .skip(first)
-            .take(candidates.len())
-            .filter(|voter| voter.has_caught_up);
+        let mut caught_up =
+            candidates.iter().copied().cycle().skip(first).take(candidates.len()).filter(|voter| voter.has_caught_up);
         let preferred = caught_up.clone().find(is_preferred);
         preferred.or_else(|| caught_up.next()).map(|voter| voter.node)
     }

@@ -107,9 +107,7 @@ impl Filter {
         let Some(expressions) = &self.expressions else {
             return true;
         };
-        with_sections(payload, |sections, priority| {
-            expressions.matches(sections, priority, now_ms, cost)
-        }) == Some(true)
+        with_sections(payload, |sections, priority| expressions.matches(sections, priority, now_ms, cost)) == Some(true)
     }
 
     fn matches_value(&self, payload: &Bytes) -> bool {
@@ -214,8 +212,7 @@ impl Readers {
         }
         let attached = machine.stats().consumers;
         if self.readers.len() as u64 > attached {
-            self.readers
-                .retain(|(session, consumer), _| machine.attached(*session, *consumer).is_some());
+            self.readers.retain(|(session, consumer), _| machine.attached(*session, *consumer).is_some());
         }
         if self.last_consumers.len() > self.readers.len() {
             self.last_consumers
@@ -372,11 +369,7 @@ impl Readers {
                     modified: None,
                     acquired: 0,
                     failed: 0,
-                    log_ref: LogRef {
-                        index: cursor.index,
-                        offset,
-                        len,
-                    },
+                    log_ref: LogRef { index: cursor.index, offset, len },
                 };
                 reader.next += 1;
                 reader.bytes += u64::from(len);
@@ -388,10 +381,7 @@ impl Readers {
                 let (next, offset) = (reader.next, reader.position);
                 reader.reported = offset;
                 let passed = queue::ReaderPassed { consumer, next, offset };
-                deliver(
-                    unsolicited_reply(session, ReplyKind::ReaderPassed(passed)),
-                    Bytes::new(),
-                );
+                deliver(unsolicited_reply(session, ReplyKind::ReaderPassed(passed)), Bytes::new());
             }
         }
         true
@@ -405,12 +395,7 @@ impl Readers {
         }
         let (time_ms, payload) = log.entry(index)?;
         let spans = log.machine().stream()?.message_spans(index, &payload);
-        let decoded = Arc::new(DecodedEntry {
-            index,
-            time_ms,
-            payload,
-            spans,
-        });
+        let decoded = Arc::new(DecodedEntry { index, time_ms, payload, spans });
         self.read += decoded.cost();
         self.decoded.push_back(decoded.clone());
         let mut bytes: usize = self.decoded.iter().map(|decoded| decoded.cost()).sum();
@@ -426,11 +411,7 @@ impl Readers {
 
 /// A message to a session that is not a reply to a command.
 fn unsolicited_reply(session: SessionId, kind: ReplyKind) -> Effect {
-    Effect::Reply {
-        session,
-        seq: 0,
-        reply: queue::Reply { kind: Some(kind) },
-    }
+    Effect::Reply { session, seq: 0, reply: queue::Reply { kind: Some(kind) } }
 }
 
 impl Reader {
@@ -445,12 +426,7 @@ impl Reader {
             }
             self.delivery_max = last;
         }
-        Some(queue::Granted {
-            consumer: grant.consumer,
-            echo: std::mem::take(&mut grant.echo),
-            last,
-            ready,
-        })
+        Some(queue::Granted { consumer: grant.consumer, echo: std::mem::take(&mut grant.echo), last, ready })
     }
 
     fn has_credit(&self) -> bool {
@@ -472,11 +448,9 @@ impl Reader {
         }
         let known = match self.cursor {
             Some(cursor) if self.position < cursor.end => Some(cursor),
-            Some(cursor) => stream.entry_after(cursor.index).map(|index| Cursor {
-                index,
-                first: cursor.end,
-                end: cursor.end,
-            }),
+            Some(cursor) => {
+                stream.entry_after(cursor.index).map(|index| Cursor { index, first: cursor.end, end: cursor.end })
+            }
             None => None,
         };
         known.or_else(|| {

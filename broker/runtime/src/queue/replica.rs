@@ -122,15 +122,9 @@ impl QueueReplica {
         };
         // If the node may have lost an earlier replica of this group, the founders may be outdated. The replica then
         // starts without members and learns them from the leader.
-        let founders = if may_have_lost_log && queue.placement_epoch() > 0 {
-            &[]
-        } else {
-            queue.founders()
-        };
+        let founders = if may_have_lost_log && queue.placement_epoch() > 0 { &[] } else { queue.founders() };
         let mut shell = GroupShell::open(io.clone(), group, founders, machine, options)?;
-        shell
-            .core_mut()
-            .force_recovery(queue.founders(), queue.recovery_epoch());
+        shell.core_mut().force_recovery(queue.founders(), queue.recovery_epoch());
         if new && shell.core().may_have_lost_log() {
             tracing::warn!(group, queue = %queue.resource(), "the replica on this node may have lost its log; its leader restores it");
         }
@@ -212,8 +206,7 @@ impl QueueReplica {
             }
             Inbound::ReplicaQuery(from) => {
                 let (group, placement_epoch) = (self.group(), self.queue.placement_epoch());
-                self.directory
-                    .tell(from, Kind::ReplicaStatus(ReplicaStatus { group, placement_epoch }));
+                self.directory.tell(from, Kind::ReplicaStatus(ReplicaStatus { group, placement_epoch }));
             }
             // Epoch 0 after a forced recovery: the sender is a replica that the recovery abandoned, and it has only now
             // learned of the recovery. Sessions on its node may have ended in the meantime.
@@ -339,10 +332,8 @@ impl QueueReplica {
                 .min();
         let core = self.shell.core_mut();
         let deadline_ms = core.machine().next_deadline();
-        let deadline = deadline_ms.map(|deadline_ms| Deadline {
-            deadline_ms,
-            at_ms: core.local_time_ms(deadline_ms, now_ms),
-        });
+        let deadline =
+            deadline_ms.map(|deadline_ms| Deadline { deadline_ms, at_ms: core.local_time_ms(deadline_ms, now_ms) });
         Some((deadline, check_ms))
     }
 
@@ -630,8 +621,7 @@ impl QueueReplica {
             Role::Follower => status.leader.filter(|leader| *leader != self.io.node),
         };
         if from == self.io.node {
-            self.directory
-                .leader_is(self.group(), self.leader_epoch(status.term), leader);
+            self.directory.leader_is(self.group(), self.leader_epoch(status.term), leader);
         } else if let Some(leader) = leader {
             let leader_epoch = self.leader_epoch(status.term);
             self.directory.tell(from, leader_is(self.group(), leader_epoch, leader));
@@ -649,8 +639,7 @@ impl QueueReplica {
                 self.tell_leader(request.node);
             }
             // Only a session's latest request needs an answer.
-            self.pending_resyncs
-                .retain(|waiting| waiting.session() != request.session());
+            self.pending_resyncs.retain(|waiting| waiting.session() != request.session());
             if self.pending_resyncs.len() < RESYNCS_MAX {
                 self.pending_resyncs.push(request);
             }
@@ -683,11 +672,7 @@ struct Log<'a> {
 
 impl<'a> Log<'a> {
     fn of(shell: &'a mut GroupShell<QueueMachine>) -> Self {
-        Self {
-            core: shell.core_mut(),
-            failed: None,
-            missing: None,
-        }
+        Self { core: shell.core_mut(), failed: None, missing: None }
     }
 
     fn end(self) -> Result<(), Error> {

@@ -69,11 +69,7 @@ pub fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueReport {
             ack: totals.acked - initial.acked - local.acked_no_ack,
             ..Messages::default()
         },
-        lengths: Lengths {
-            messages,
-            messages_ready: stats.ready,
-            messages_unacknowledged: stats.unacked,
-        },
+        lengths: Lengths { messages, messages_ready: stats.ready, messages_unacknowledged: stats.unacked },
         gauges: QueueGauges {
             queues: 1,
             consumers: stats.consumers,
@@ -92,10 +88,7 @@ pub fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueReport {
             delivery_limit: totals.over_delivery_limit - initial.over_delivery_limit,
             confirmed: totals.dead_letters_removed - initial.dead_letters_removed,
         },
-        disk: Disk {
-            reads: replica.disk_reads,
-            writes: if is_transient { 0 } else { publish },
-        },
+        disk: Disk { reads: replica.disk_reads, writes: if is_transient { 0 } else { publish } },
         utilisation: if stats.consumers > 0 { replica.utilisation } else { 0.0 },
         head_timestamp: replica.head_timestamp,
         unapplied_bytes: replica.unapplied_bytes,
@@ -113,10 +106,7 @@ mod tests {
         let mut cache = HeadTimestamp::default();
         let mut reads = Vec::new();
         for (index, succeeds) in [(1, true), (1, true), (2, false), (2, true), (2, true)] {
-            let head = LogRef {
-                index,
-                ..LogRef::default()
-            };
+            let head = LogRef { index, ..LogRef::default() };
             cache.refresh(Some(head), |at| {
                 reads.push(at.index);
                 succeeds.then(Bytes::new)

@@ -123,14 +123,7 @@ impl SupervisedReplica {
 
     /// Opens the replica and starts it.
     pub fn begin(&mut self, now_ms: u64) -> Result<(), Error> {
-        let Environment {
-            directory,
-            metadata,
-            dead_letter_events,
-            io,
-            options,
-            ..
-        } = self.environment.clone();
+        let Environment { directory, metadata, dead_letter_events, io, options, .. } = self.environment.clone();
         let queue = self.queue.clone();
         match contain(|| QueueReplica::open(queue, directory, metadata, dead_letter_events, io, options)) {
             Ok(replica) => {
@@ -191,8 +184,7 @@ impl SupervisedReplica {
 
     /// Tells the replica, if it is running, that its timer has fired: see [`QueueReplica::wake`].
     pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
-        self.run(now_ms, |replica| replica.wake(is_due, now_ms))
-            .unwrap_or(Ok(()))
+        self.run(now_ms, |replica| replica.wake(is_due, now_ms)).unwrap_or(Ok(()))
     }
 
     /// Passes an event for the queue's dead-letter session to the replica, if it is running.
@@ -255,15 +247,9 @@ impl SupervisedReplica {
         {
             tracing::error!(queue = %self.queue.resource(), %panic, "a crashed replica could not be cleaned up completely");
         }
-        let Environment {
-            directory, io, mailbox, ..
-        } = &self.environment;
+        let Environment { directory, io, mailbox, .. } = &self.environment;
         if restarts {
-            io.after_writes(
-                self.queue.group,
-                self.restarts,
-                Arc::new(RestartAfterWrites(mailbox.clone())),
-            );
+            io.after_writes(self.queue.group, self.restarts, Arc::new(RestartAfterWrites(mailbox.clone())));
         } else {
             self.stays_down = Some(StaysDown::new());
             directory.announce_crash(self.queue.group, false, None);
@@ -275,12 +261,7 @@ impl SupervisedReplica {
     fn skipped_entries_changed(&mut self) -> Result<(), Error> {
         let stored = self.environment.io.stored(self.queue.group)?;
         let snapshot_index = stored.map_or(0, |state| state.snapshot_index);
-        if self
-            .queue
-            .skipped_entries
-            .last()
-            .is_some_and(|entry| *entry > snapshot_index)
-        {
+        if self.queue.skipped_entries.last().is_some_and(|entry| *entry > snapshot_index) {
             self.crashes.clear();
             self.stop(true);
         }

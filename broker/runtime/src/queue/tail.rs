@@ -44,29 +44,17 @@ impl Tail {
 
     /// Renews the lease, and returns the samples from number `from` on and the number to ask for next.
     pub(super) fn read(&mut self, from: u64, now_ms: u64) -> BrowsedPart {
-        let sampler = self.0.get_or_insert_with(|| {
-            Box::new(Sampler {
-                next: now_ms,
-                ..Sampler::default()
-            })
-        });
+        let sampler = self.0.get_or_insert_with(|| Box::new(Sampler { next: now_ms, ..Sampler::default() }));
         sampler.lease_end_ms = now_ms + LEASE_MS;
         let new = sampler.samples.iter().filter(|sample| sample.number >= from);
-        BrowsedPart {
-            messages: new.cloned().collect(),
-            next: Some(sampler.next),
-        }
+        BrowsedPart { messages: new.cloned().collect(), next: Some(sampler.next) }
     }
 }
 
 impl Sampler {
     /// How many more samples the rate limit allows now.
     fn budget(&self, now_ms: u64) -> usize {
-        let recent = self
-            .samples
-            .iter()
-            .rev()
-            .take_while(|sample| sample.time_ms + 1_000 > now_ms);
+        let recent = self.samples.iter().rev().take_while(|sample| sample.time_ms + 1_000 > now_ms);
         SAMPLES_PER_SECOND.saturating_sub(recent.count())
     }
 
@@ -101,14 +89,7 @@ mod tests {
 
     #[test]
     fn samples_are_bounded_in_rate_number_and_size() {
-        let mut batch = BatchWriter::new(
-            SessionId {
-                node: 1,
-                incarnation: 1,
-                id: 1,
-            },
-            1,
-        );
+        let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 1);
         batch.publish(&Publish {
             persistent: true,
             priority: None,

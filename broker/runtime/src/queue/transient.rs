@@ -180,10 +180,7 @@ impl TransientQueue {
 
     /// When to call [`Self::wake`]: the state machine's next deadline, and the time of the next check for other work.
     pub fn next_wake(&self, now_ms: u64) -> (Option<Deadline>, Option<u64>) {
-        let due = self.machine.next_deadline().map(|deadline_ms| Deadline {
-            deadline_ms,
-            at_ms: deadline_ms,
-        });
+        let due = self.machine.next_deadline().map(|deadline_ms| Deadline { deadline_ms, at_ms: deadline_ms });
         let resumes = self.outbox.is_pausing().then_some(now_ms);
         let checks = [
             resumes,
@@ -234,12 +231,8 @@ impl TransientQueue {
     fn apply(&mut self, bytes: Bytes, now_ms: u64) {
         self.index += 1;
         self.time_ms = self.time_ms.max(now_ms);
-        let meta = Meta {
-            index: self.index,
-            term: TERM,
-            time_ms: self.time_ms,
-            version: warren_cluster::version::LATEST,
-        };
+        let meta =
+            Meta { index: self.index, term: TERM, time_ms: self.time_ms, version: warren_cluster::version::LATEST };
         self.machine.apply(&meta, &bytes, &mut self.effects);
         if self.machine.is_live(self.index) {
             self.entries.insert(self.index, self.time_ms, bytes.clone());
@@ -318,11 +311,7 @@ impl TransientQueue {
             asked.entry(session.incarnation).or_default().push(session.id);
         }
         for (incarnation, ids) in asked {
-            let check = SessionCheck {
-                group: self.group(),
-                incarnation,
-                ids,
-            };
+            let check = SessionCheck { group: self.group(), incarnation, ids };
             self.directory.tell(node, Kind::SessionCheck(check));
         }
     }

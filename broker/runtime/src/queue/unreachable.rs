@@ -24,10 +24,7 @@ pub(super) struct UnreachableNodes {
 impl UnreachableNodes {
     /// Records that a node has become unreachable.
     pub(super) fn insert(&mut self, node: NodeId, now_ms: u64) {
-        let unreachable = Unreachable {
-            since_ms: now_ms,
-            is_reported: false,
-        };
+        let unreachable = Unreachable { since_ms: now_ms, is_reported: false };
         self.nodes.entry(node).or_insert(unreachable);
     }
 
@@ -47,9 +44,7 @@ impl UnreachableNodes {
     /// When [`UnreachableNodes::timed_out`] next returns a node.
     pub(super) fn next_timeout_ms(&self, timeout_ms: u64) -> Option<u64> {
         let unreported = self.nodes.values().filter(|unreachable| !unreachable.is_reported);
-        unreported
-            .map(|unreachable| unreachable.since_ms.saturating_add(timeout_ms))
-            .min()
+        unreported.map(|unreachable| unreachable.since_ms.saturating_add(timeout_ms)).min()
     }
 
     /// The nodes that have been unreachable for at least `timeout_ms`. Returns each of them once.

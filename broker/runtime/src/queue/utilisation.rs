@@ -16,11 +16,7 @@ pub(super) struct Utilisation {
 impl Utilisation {
     /// Starts at full utilisation, because no message has waited yet.
     pub(super) fn begin(now_ms: u64) -> Self {
-        Self {
-            share: 1.0,
-            since_ms: now_ms,
-            has_waiting_messages: false,
-        }
+        Self { share: 1.0, since_ms: now_ms, has_waiting_messages: false }
     }
 
     /// Records whether messages wait for a consumer now. Cheap if nothing has changed.

@@ -167,10 +167,7 @@ impl ReplicasActor {
                 Err(error) => fatal::stop_group(&error),
             };
             let node_incarnation = env.announce.0;
-            let threads = Threads {
-                arbiters: env.arbiters,
-                next: 0,
-            };
+            let threads = Threads { arbiters: env.arbiters, next: 0 };
             let starter = Starter {
                 threads: threads.clone(),
                 client: handle.clone(),
@@ -182,14 +179,7 @@ impl ReplicasActor {
             let notices = Arc::new(ctx.address().recipient());
             Self {
                 metadata,
-                queues: Owner::new(
-                    node_incarnation,
-                    starter,
-                    env.directory.clone(),
-                    env.view,
-                    env.io,
-                    notices,
-                ),
+                queues: Owner::new(node_incarnation, starter, env.directory.clone(), env.view, env.io, notices),
                 exchanges: FxHashMap::default(),
                 threads,
                 orphans: Orphans::new(node_incarnation),
@@ -230,11 +220,7 @@ impl ReplicasActor {
     /// Performs the effects of applied entries in order: updates the exchanges, publishes the catalog, then updates the
     /// queues. The actor handles no other message meanwhile.
     fn carry_out(&mut self, round: Round, ctx: &mut Context<Self>) {
-        let Round {
-            exchanges,
-            updates,
-            applied,
-        } = round;
+        let Round { exchanges, updates, applied } = round;
         for step in exchanges {
             match step {
                 ExchangeStep::Reset => self.exchanges.clear(),
@@ -252,9 +238,7 @@ impl ReplicasActor {
                 fatal::forgotten("the metadata say that the node was removed from its cluster");
             }
             let drains = actor.metadata.drains();
-            actor
-                .drains
-                .send_if_modified(|known| std::mem::replace(known, drains) != drains);
+            actor.drains.send_if_modified(|known| std::mem::replace(known, drains) != drains);
             actor.drive(ctx);
         }));
     }
@@ -268,12 +252,8 @@ impl ReplicasActor {
     /// Sends each exchange its binding changes in order. The futures complete once connections can see the changes.
     fn send(&self, updates: Updates, catalog: &Catalog) -> Vec<impl Future<Output = ()> + use<>> {
         let catalog = Arc::new(catalog.clone());
-        let known = updates
-            .into_iter()
-            .filter_map(|(id, updates)| Some((self.exchanges.get(&id)?.clone(), updates)));
-        known
-            .map(|(actor, updates)| ExchangeActor::apply(actor, updates, Arc::clone(&catalog)))
-            .collect()
+        let known = updates.into_iter().filter_map(|(id, updates)| Some((self.exchanges.get(&id)?.clone(), updates)));
+        known.map(|(actor, updates)| ExchangeActor::apply(actor, updates, Arc::clone(&catalog))).collect()
     }
 }
 

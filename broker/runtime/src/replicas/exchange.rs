@@ -186,10 +186,7 @@ impl Handler<Describe> for ExchangeActor {
     type Result = MessageResult<Describe>;
 
     fn handle(&mut self, _: Describe, _: &mut Self::Context) -> Self::Result {
-        MessageResult(Description {
-            exchange: self.0.exchange.clone(),
-            bindings: self.0.bindings,
-        })
+        MessageResult(Description { exchange: self.0.exchange.clone(), bindings: self.0.bindings })
     }
 }
 
@@ -268,10 +265,7 @@ mod tests {
         for (change, bindings) in [(Change::Bind(binding("a.#")), 1), (Change::Unbind(binding("a.#")), 0)] {
             let round = updates(&mut node, &change);
             ExchangeActor::apply(actor.clone(), round, Arc::new(node.catalog().clone())).await;
-            let routed = node
-                .catalog()
-                .route("/", "amq.topic", &RoutingInput::by_key(&["a.b"]))
-                .expect("an exchange");
+            let routed = node.catalog().route("/", "amq.topic", &RoutingInput::by_key(&["a.b"])).expect("an exchange");
             assert_eq!(routed.len(), bindings);
             let description = actor.send(Describe).await.expect("the actor runs");
             assert_eq!(description.bindings, bindings);

@@ -364,11 +364,7 @@ impl MetadataReplica {
         Round {
             exchanges: Vec::new(),
             updates: Updates::new(),
-            applied: Unpublished {
-                catalog: Catalog::default(),
-                index: 0,
-                answers: Vec::new(),
-            },
+            applied: Unpublished { catalog: Catalog::default(), index: 0, answers: Vec::new() },
         }
     }
 
@@ -410,11 +406,7 @@ impl MetadataReplica {
     /// Publishes the catalog of a round. Returns the decisions about queues, which the owner of this node's replicas
     /// must apply before [`MetadataReplica::finish_round`].
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
-        let Unpublished {
-            catalog,
-            index,
-            answers,
-        } = applied;
+        let Unpublished { catalog, index, answers } = applied;
         self.use_version(catalog.version());
         self.setup.client.view().publish(catalog);
         self.publish_membership();
@@ -499,9 +491,7 @@ impl MetadataReplica {
                 let known = self.shell.core().machine().catalog();
                 let known = known.nodes().find(|(_, node)| node.process == node_incarnation);
                 let from = known.map_or(0, |(_, node)| node.sessions_from);
-                self.setup
-                    .directory
-                    .marked_alive(node_incarnation.node, node_incarnation.incarnation, from);
+                self.setup.directory.marked_alive(node_incarnation.node, node_incarnation.incarnation, from);
                 self.incarnation_ended(NodeIncarnation {
                     node: node_incarnation.node,
                     incarnation: node_incarnation.incarnation.saturating_sub(1),
@@ -586,9 +576,7 @@ impl MetadataReplica {
     }
 
     fn incarnation_ended(&self, node_incarnation: NodeIncarnation) {
-        self.setup
-            .directory
-            .marked_down(node_incarnation.node, node_incarnation.incarnation);
+        self.setup.directory.marked_down(node_incarnation.node, node_incarnation.incarnation);
         for mailbox in self.setup.directory.mailboxes() {
             mailbox.force_send(Inbound::IncarnationEnded {
                 node: node_incarnation.node,
@@ -629,22 +617,12 @@ impl MetadataReplica {
         }
         tracing::info!("became metadata leader");
         if !self.shell.core().machine().catalog().is_bootstrapped() {
-            self.setup
-                .client
-                .submit_later(Change::Bootstrap(self.setup.bootstrap.clone()));
+            self.setup.client.submit_later(Change::Bootstrap(self.setup.bootstrap.clone()));
         }
         if let Some(recovery) = self.pending_recovery(self.shell.core().machine().catalog()) {
-            let Recovery {
-                survivors,
-                until,
-                cluster_id,
-            } = recovery.clone();
+            let Recovery { survivors, until, cluster_id } = recovery.clone();
             tracing::warn!(?survivors, "forced recovery: removing the lost nodes");
-            self.setup.client.submit_later(Change::ForceRecovery {
-                survivors,
-                until,
-                cluster_id,
-            });
+            self.setup.client.submit_later(Change::ForceRecovery { survivors, until, cluster_id });
         }
         // Resets the counts of unreachable ticks, so that later ticks detect the node failures that happened before
         // this replica became the leader.
@@ -660,12 +638,8 @@ impl MetadataReplica {
         let catalog = core.machine().catalog();
         // A node that is still joining serves no clients yet.
         let serves = |node: NodeId| core.members().contains(&node) || catalog.node(node).is_some_and(|node| node.live);
-        let nodes: BTreeSet<NodeId> = self
-            .peers
-            .iter()
-            .filter(|(node, state)| state.is_up() && serves(**node))
-            .map(|(node, _)| *node)
-            .collect();
+        let nodes: BTreeSet<NodeId> =
+            self.peers.iter().filter(|(node, state)| state.is_up() && serves(**node)).map(|(node, _)| *node).collect();
         if nodes.is_empty() {
             respond(answers);
             return;
@@ -673,9 +647,7 @@ impl MetadataReplica {
         let request = self.next_barrier;
         self.next_barrier += 1;
         for node in &nodes {
-            self.setup
-                .directory
-                .tell(*node, Kind::Barrier(Barrier { index, request }));
+            self.setup.directory.tell(*node, Kind::Barrier(Barrier { index, request }));
         }
         self.barriers.insert(request, Waiting { nodes, answers, age: 0 });
     }
@@ -698,12 +670,7 @@ impl MetadataReplica {
         self.foreign_barriers.retain(|(node, barrier)| {
             let reached = barrier.index <= published;
             if reached {
-                directory.tell(
-                    *node,
-                    Kind::BarrierPassed(BarrierPassed {
-                        request: barrier.request,
-                    }),
-                );
+                directory.tell(*node, Kind::BarrierPassed(BarrierPassed { request: barrier.request }));
             }
             !reached
         });
@@ -828,11 +795,7 @@ impl MetadataReplica {
                 let description = crate::directory::Description {
                     group: GROUP,
                     node: self.setup.directory.node(),
-                    role: if self.role == Role::Leader {
-                        "leader"
-                    } else {
-                        "follower"
-                    },
+                    role: if self.role == Role::Leader { "leader" } else { "follower" },
                     leader: status.leader,
                     raft: Some(status),
                     voters: self.shell.core().members().to_vec(),
@@ -866,21 +829,12 @@ impl MetadataReplica {
 
     /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
     pub fn submit(&mut self, message: Submit) {
-        let Submit {
-            request: Request { id, .. },
-            command,
-            answer,
-        } = message;
+        let Submit { request: Request { id, .. }, command, answer } = message;
         if self.requests.len() >= WAITING_MAX {
             // Dropping the reply channel fails the request.
             return;
         }
-        let mut waiter = Waiter {
-            command,
-            answer,
-            age: 0,
-            sent_at: None,
-        };
+        let mut waiter = Waiter { command, answer, age: 0, sent_at: None };
         // The node's own changes, such as the end of another node, do not wait behind those of clients.
         if waiter.answer.is_none() {
             self.forward(waiter.send());
@@ -916,9 +870,7 @@ impl MetadataReplica {
 
     fn end_incarnation(&self, node_incarnation: NodeIncarnation) {
         if self.role == Role::Leader {
-            self.setup.client.submit_later(Change::NodeDown {
-                process: node_incarnation,
-            });
+            self.setup.client.submit_later(Change::NodeDown { process: node_incarnation });
         }
     }
 }

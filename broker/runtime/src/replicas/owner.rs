@@ -90,10 +90,7 @@ impl<S: Start> Owner<S> {
             let event = match decision {
                 // A queue that is declared and deleted in the same round never starts.
                 Decision::Placed(queue) | Decision::Configured(queue) if deleted.contains(&queue.group) => continue,
-                Decision::Placed(queue) => Event::Placed {
-                    stored: self.stored(&queue),
-                    queue,
-                },
+                Decision::Placed(queue) => Event::Placed { stored: self.stored(&queue), queue },
                 Decision::Configured(queue) => Event::Configured(queue),
                 Decision::Deleted(group) => Event::Deleted(group),
                 Decision::Joined => Event::Joined { stored: self.groups() },
@@ -158,13 +155,7 @@ impl<S: Start> Owner<S> {
                 let others = queue.replicas().iter().filter(|other| **other != self.io.node);
                 for other in others {
                     let group = queue.group;
-                    self.directory.tell(
-                        *other,
-                        Kind::ReplicaStatus(ReplicaStatus {
-                            group,
-                            placement_epoch: 0,
-                        }),
-                    );
+                    self.directory.tell(*other, Kind::ReplicaStatus(ReplicaStatus { group, placement_epoch: 0 }));
                 }
             }
         }
@@ -177,17 +168,12 @@ impl<S: Start> Owner<S> {
         }
         // A read error is ignored here. It is reported when the replica is opened.
         let state = self.io.stored(queue.group).ok().flatten()?;
-        Some(Stored {
-            placement_epoch: state.placement_epoch,
-            recovery_epoch: state.recovery_epoch,
-        })
+        Some(Stored { placement_epoch: state.placement_epoch, recovery_epoch: state.recovery_epoch })
     }
 
     fn groups(&self) -> Vec<(GroupId, Option<Arc<Queue>>)> {
         let groups = self.io.stored_groups().unwrap_or_default();
-        let queues = groups
-            .into_iter()
-            .filter(|group| *group != warren_core::metadata::GROUP);
+        let queues = groups.into_iter().filter(|group| *group != warren_core::metadata::GROUP);
         queues.map(|group| (group, self.view.queue_by_group(group))).collect()
     }
 }

@@ -6,10 +6,7 @@ use warren_core::model::table::PackedTable;
 
 use super::*;
 
-const OWN: NodeIncarnation = NodeIncarnation {
-    node: 1,
-    incarnation: 7,
-};
+const OWN: NodeIncarnation = NodeIncarnation { node: 1, incarnation: 7 };
 
 fn queue(placement: Placement) -> Arc<Queue> {
     Arc::new(Queue {
@@ -60,17 +57,12 @@ fn placed(queue: Arc<Queue>) -> Event {
 }
 
 fn stored(queue: Arc<Queue>, placement_epoch: u64, recovery_epoch: u64) -> Event {
-    let stored = Some(Stored {
-        placement_epoch,
-        recovery_epoch,
-    });
+    let stored = Some(Stored { placement_epoch, recovery_epoch });
     Event::Placed { queue, stored }
 }
 
 fn joined(stored: &[(GroupId, Option<Arc<Queue>>)]) -> Event {
-    Event::Joined {
-        stored: stored.to_vec(),
-    }
+    Event::Joined { stored: stored.to_vec() }
 }
 
 fn name(effect: &Effect) -> &'static str {
@@ -104,11 +96,7 @@ fn check(steps: &[(Event, &str, &str)]) {
         let mut out = Vec::new();
         replicas.handle(event.clone(), &mut out);
         let done: Vec<&str> = out.iter().map(name).collect();
-        assert_eq!(
-            (done.join(", ").as_str(), state(&replicas)),
-            (*effects, *after),
-            "step {at}"
-        );
+        assert_eq!((done.join(", ").as_str(), state(&replicas)), (*effects, *after), "step {at}");
     }
 }
 
@@ -185,20 +173,12 @@ fn what_is_left_of_earlier_runs_goes_once_the_node_has_joined() {
 fn a_replica_that_a_forced_recovery_gave_up_does_not_come_back() {
     // Placed here again after the recovery: the replica starts without its old data.
     check(&[
-        (
-            stored(recovered(2, &[1, 2], 5), 0, 0),
-            "announce abandoned, retire stored",
-            "retiring, then starts",
-        ),
+        (stored(recovered(2, &[1, 2], 5), 0, 0), "announce abandoned, retire stored", "retiring, then starts"),
         (Event::Retired(9), "start", "running"),
     ]);
     check(&[
         (stored(on(&[1, 2, 3], 0), 0, 0), "start", "running"),
-        (
-            stored(recovered(2, &[1, 2], 5), 0, 0),
-            "announce abandoned, retire",
-            "retiring, then starts",
-        ),
+        (stored(recovered(2, &[1, 2], 5), 0, 0), "announce abandoned, retire", "retiring, then starts"),
     ]);
     // The surviving replica starts with its data, and so does a replica that was added after the recovery.
     check(&[(stored(recovered(1, &[1, 2], 5), 0, 0), "start", "running")]);

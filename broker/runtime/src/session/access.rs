@@ -14,27 +14,18 @@ impl Session {
     /// Refuses unless the user has this permission for the queue or exchange. `kind` is "queue" or "exchange", for the
     /// error text.
     pub fn allow(&mut self, access: Access, kind: &'static str, name: &str) -> Result<(), Refusal> {
-        let name = if kind == "exchange" && name.is_empty() {
-            "amq.default"
-        } else {
-            name
-        };
+        let name = if kind == "exchange" && name.is_empty() { "amq.default" } else { name };
         if self.is_granted(access, name) {
             return Ok(());
         }
-        let text = format!(
-            "{access} access to {kind} '{name}' in vhost '{}' refused for user '{}'",
-            self.vhost, self.user
-        );
+        let text =
+            format!("{access} access to {kind} '{name}' in vhost '{}' refused for user '{}'", self.vhost, self.user);
         Err(Refusal::new(Reason::AccessRefused, text))
     }
 
     /// Refuses unless the user has at least one permission for the queue or exchange.
     pub(crate) fn allow_any(&mut self, kind: &'static str, name: &str) -> Result<(), Refusal> {
-        if [Access::Write, Access::Read]
-            .into_iter()
-            .any(|access| self.is_granted(access, name))
-        {
+        if [Access::Write, Access::Read].into_iter().any(|access| self.is_granted(access, name)) {
             return Ok(());
         }
         self.allow(Access::Configure, kind, name)
@@ -66,16 +57,10 @@ impl Session {
             return Ok(());
         }
         let catalog = self.catalog();
-        if catalog
-            .user(&self.user)
-            .is_some_and(|user| user.has_tag("impersonator"))
-        {
+        if catalog.user(&self.user).is_some_and(|user| user.has_tag("impersonator")) {
             return Ok(());
         }
-        let text = format!(
-            "user_id property set to '{user_id}' but authenticated user was '{}'",
-            self.user
-        );
+        let text = format!("user_id property set to '{user_id}' but authenticated user was '{}'", self.user);
         Err(Refusal::new(Reason::PreconditionFailed, text))
     }
 

@@ -57,11 +57,7 @@ impl BackPressure {
 
     /// Makes a large message that the client has announced wait for room before its body is read.
     pub(super) fn on_large_message(&mut self, size: usize, now_ms: u64) {
-        self.large_message = LargeMessage::Waiting {
-            size,
-            since_ms: now_ms,
-            check_ms: now_ms,
-        };
+        self.large_message = LargeMessage::Waiting { size, since_ms: now_ms, check_ms: now_ms };
     }
 
     /// Updates the connection's bytes in flight, and decides whether to pause it. Must be called at the end of each
@@ -78,27 +74,16 @@ impl BackPressure {
         // Compute the share while this connection's previous reservation still counts as in flight. Otherwise a client
         // could keep its reservation forever, by announcing one large message after the other.
         let share = self.in_flight.share();
-        let admitted = |size| LargeMessage::Admitted {
-            size,
-            received: unfinished_bytes,
-            until_ms: now_ms + RESERVATION_MS,
-        };
+        let admitted =
+            |size| LargeMessage::Admitted { size, received: unfinished_bytes, until_ms: now_ms + RESERVATION_MS };
         self.large_message = match self.large_message {
             _ if unfinished_bytes == 0 => LargeMessage::None,
-            LargeMessage::Waiting {
-                size,
-                since_ms,
-                check_ms,
-            } if now_ms >= check_ms => {
+            LargeMessage::Waiting { size, since_ms, check_ms } if now_ms >= check_ms => {
                 if share.is_none_or(|share| unapplied_bytes + size <= share) || now_ms >= since_ms + ADMISSION_WAIT_MS {
                     admitted(size)
                 } else {
                     let check_ms = now_ms + ADMISSION_POLL_MS;
-                    LargeMessage::Waiting {
-                        size,
-                        since_ms,
-                        check_ms,
-                    }
+                    LargeMessage::Waiting { size, since_ms, check_ms }
                 }
             }
             LargeMessage::Admitted { size, received, .. } | LargeMessage::Stalled { size, received }
@@ -106,11 +91,9 @@ impl BackPressure {
             {
                 admitted(size)
             }
-            LargeMessage::Admitted {
-                size,
-                received,
-                until_ms,
-            } if now_ms >= until_ms => LargeMessage::Stalled { size, received },
+            LargeMessage::Admitted { size, received, until_ms } if now_ms >= until_ms => {
+                LargeMessage::Stalled { size, received }
+            }
             unchanged => unchanged,
         };
         let (reserved, is_paused) = match self.large_message {

@@ -105,10 +105,7 @@ mod tests {
     use super::{CertLogin, CertName, Certificate};
 
     fn from(from: CertLogin) -> CertName {
-        CertName {
-            from,
-            ..CertName::default()
-        }
+        CertName { from, ..CertName::default() }
     }
 
     #[test]
@@ -128,11 +125,7 @@ mod tests {
         let made = params.self_signed(&key).expect("a certificate");
         let read = Certificate::parse(made.der()).expect("a certificate");
         let check = |san_type, san_index, expected| {
-            let wanted = CertName {
-                from: CertLogin::SubjectAlternativeName,
-                san_type,
-                san_index,
-            };
+            let wanted = CertName { from: CertLogin::SubjectAlternativeName, san_type, san_index };
             assert_eq!(read.login(wanted), expected, "{wanted:?}");
         };
         use warren_core::auth::SanType as Type;
@@ -162,10 +155,7 @@ mod tests {
         assert_eq!(read.validity, "2026-01-02T00:00:00Z - 2027-03-04T00:00:00Z");
         assert_eq!(read.valid_until, 1_804_118_400);
         assert_eq!(read.login(from(CertLogin::CommonName)), Some("orders"));
-        assert_eq!(
-            read.login(from(CertLogin::DistinguishedName)),
-            Some(read.subject.as_str())
-        );
+        assert_eq!(read.login(from(CertLogin::DistinguishedName)), Some(read.subject.as_str()));
     }
 
     #[test]

@@ -56,12 +56,7 @@ pub(super) struct Confirms {
 
 impl Default for Confirms {
     fn default() -> Self {
-        Self {
-            lowest: 1,
-            slots: VecDeque::new(),
-            refused: Vec::new(),
-            acked: Vec::new(),
-        }
+        Self { lowest: 1, slots: VecDeque::new(), refused: Vec::new(), acked: Vec::new() }
     }
 }
 
@@ -157,10 +152,7 @@ impl Confirms {
             self.lowest += 1;
         }
         if let Some(tag) = covered {
-            out.push(Confirm::Ack {
-                tag,
-                multiple: count > 1,
-            });
+            out.push(Confirm::Ack { tag, multiple: count > 1 });
         }
         let mut acked = std::mem::take(&mut self.acked);
         acked.retain(|&tag| tag >= self.lowest);

@@ -81,26 +81,12 @@ impl Session {
         let timeout_ms = self.consumer_timeout_ms(&queue, &consume)?;
         let id = self.next_consumer;
         self.next_consumer = self.next_consumer.wrapping_add(1).max(1);
-        Ok(NewConsumer {
-            id,
-            queue,
-            consume,
-            stream,
-            priority,
-            timeout_ms,
-        })
+        Ok(NewConsumer { id, queue, consume, stream, priority, timeout_ms })
     }
 
     /// Asks the queue to start the consumer. `allowance` is its share of the channel-wide limit, if there is one.
     pub fn attach(&mut self, channel: ChannelId, tag: &str, consumer: NewConsumer, allowance: Option<u32>) -> Progress {
-        let NewConsumer {
-            id,
-            queue,
-            consume,
-            stream,
-            priority,
-            timeout_ms,
-        } = consumer;
+        let NewConsumer { id, queue, consume, stream, priority, timeout_ms } = consumer;
         let attach = queue::Attach {
             consumer: id,
             channel: u32::from(channel.number),
@@ -126,8 +112,7 @@ impl Session {
         let parsed = attach.expressions.len() * filter::MEMORY_PER_BYTE;
         let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored + parsed;
         let own = (consume.no_ack, consume.has_link_credit, consume.prefetch, timeout_ms);
-        self.consumers
-            .insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
+        self.consumers.insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
         self.ask(queue.group, channel, RequestKind::Attach(id), &Command::Attach(attach));
         Progress::Pending(Operation::Attach { consumer: id, queue })
     }
@@ -213,12 +198,7 @@ impl Session {
             return Err(Refusal::new(Reason::Locked, text));
         }
         let publish_count = Some(self.queues.publish_counts.count(queue.group));
-        Ok(Progress::Pending(self.ask_for_one(
-            channel,
-            queue,
-            no_ack,
-            publish_count,
-        )))
+        Ok(Progress::Pending(self.ask_for_one(channel, queue, no_ack, publish_count)))
     }
 
     pub(super) fn ask_for_one(
@@ -228,16 +208,9 @@ impl Session {
         no_ack: bool,
         publish_count: Option<u64>,
     ) -> Operation {
-        let get = Command::Get(queue::Get {
-            no_ack,
-            peek_position: 0,
-        });
+        let get = Command::Get(queue::Get { no_ack, peek_position: 0 });
         self.ask(queue.group, channel, RequestKind::Get, &get);
-        Operation::Get {
-            queue,
-            no_ack,
-            publish_count,
-        }
+        Operation::Get { queue, no_ack, publish_count }
     }
 
     /// The queue, unless it does not exist or is exclusive to another session.

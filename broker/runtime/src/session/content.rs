@@ -36,10 +36,7 @@ impl<'a> Content<'a> {
         let annotation = match kind {
             Kind::Quorum if acquired > 0 => Some(DeliveryAnnotation::Counts { acquired, failed }),
             // As in RabbitMQ, a dead letter's first delivery shows its earlier failures in both counts.
-            Kind::Quorum if failed > 0 => Some(DeliveryAnnotation::Counts {
-                acquired: failed,
-                failed,
-            }),
+            Kind::Quorum if failed > 0 => Some(DeliveryAnnotation::Counts { acquired: failed, failed }),
             Kind::Stream => Some(DeliveryAnnotation::Offset(delivery.seq)),
             Kind::Quorum | Kind::Classic => None,
         };
@@ -48,11 +45,7 @@ impl<'a> Content<'a> {
             routing_key: message.stored.routing_key,
             payload: &delivery.payload,
             message,
-            attempt: Attempt {
-                is_redelivered: delivery.redelivered,
-                failed,
-                annotation,
-            },
+            attempt: Attempt { is_redelivered: delivery.redelivered, failed, annotation },
         })
     }
 

@@ -29,11 +29,7 @@ impl std::ops::Add for LimitUsage {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self {
-            vhost: self.vhost + other.vhost,
-            user: self.user + other.user,
-            channels: self.channels + other.channels,
-        }
+        Self { vhost: self.vhost + other.vhost, user: self.user + other.user, channels: self.channels + other.channels }
     }
 }
 
@@ -65,11 +61,7 @@ impl ConnectionCounts {
     pub fn count(&self, vhost: &str, user: &str) -> LimitUsage {
         let counts = self.counts();
         let (connections, channels) = counts.users.get(user).copied().unwrap_or_default();
-        LimitUsage {
-            vhost: counts.vhosts.get(vhost).copied().unwrap_or_default(),
-            user: connections,
-            channels,
-        }
+        LimitUsage { vhost: counts.vhosts.get(vhost).copied().unwrap_or_default(), user: connections, channels }
     }
 
     /// The number of channels on this node.
@@ -83,12 +75,7 @@ impl ConnectionCounts {
         *counts.vhosts.entry(vhost.clone()).or_default() += 1;
         counts.users.entry(user.clone()).or_default().0 += 1;
         drop(counts);
-        CountedConnection {
-            node: Arc::clone(self),
-            vhost,
-            user,
-            channels: 0,
-        }
+        CountedConnection { node: Arc::clone(self), vhost, user, channels: 0 }
     }
 }
 

@@ -36,9 +36,7 @@ impl HiddenQueueTtls {
     /// not hidden.
     pub(crate) fn ttl_ms(&self, group: u64, own_ms: Option<u64>) -> Option<u64> {
         let mut hidden_ttls = self.0.iter().flat_map(|groups| groups.iter());
-        hidden_ttls
-            .find(|hidden| hidden.group == group)
-            .map_or(own_ms, |hidden| hidden.ttl_ms)
+        hidden_ttls.find(|hidden| hidden.group == group).map_or(own_ms, |hidden| hidden.ttl_ms)
     }
 }
 
@@ -123,9 +121,7 @@ impl Session {
 
     /// Whether a message of the channel was not yet sent to all its queues.
     pub(super) fn has_deferred_publish(&self, channel: ChannelId) -> bool {
-        self.deferred_publishes
-            .iter()
-            .any(|deferred| deferred.channel == channel)
+        self.deferred_publishes.iter().any(|deferred| deferred.channel == channel)
     }
 
     /// Whether any message was not yet sent to all its queues.

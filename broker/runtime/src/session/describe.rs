@@ -172,11 +172,7 @@ impl Session {
             vhost: self.vhost.clone(),
             peer: self.origin.peer,
             local: self.origin.local,
-            state: if self.is_blocked() {
-                "blocked"
-            } else {
-                self.phase.name()
-            },
+            state: if self.is_blocked() { "blocked" } else { self.phase.name() },
             channels: details.channels.len() as u32,
             protocol,
             container_id: details.container_id,
@@ -212,7 +208,6 @@ impl Session {
 
     pub(super) fn finish_report(&mut self, protocol: &'static str, channels: Vec<ChannelReport>) -> SessionReport {
         let who = (protocol, &self.user, &self.vhost);
-        self.tally
-            .take_report(who, self.io.traffic, self.io.output.len() as u64, channels)
+        self.tally.take_report(who, self.io.traffic, self.io.output.len() as u64, channels)
     }
 }

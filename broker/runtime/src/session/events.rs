@@ -128,17 +128,13 @@ impl Session {
         match completion {
             Completion::Submit(channel, outcome) => {
                 self.submitted = self.submitted.saturating_sub(1);
-                self.resume(channel, |session, operation| {
-                    session.on_outcome(channel, operation, outcome)
-                });
+                self.resume(channel, |session, operation| session.on_outcome(channel, operation, outcome));
             }
             Completion::EndExclusive => self.on_exclusive_deleted(),
             Completion::CountConnections(channel, others) => self.on_other_counts(channel, others),
             Completion::CheckPassword(is_right) => self.on_password_checked(is_right),
             Completion::CatchUp(channel) => {
-                self.resume(channel, |session, operation| {
-                    Ok(session.on_caught_up(channel, operation))
-                });
+                self.resume(channel, |session, operation| Ok(session.on_caught_up(channel, operation)));
             }
         }
     }
@@ -168,8 +164,7 @@ impl Session {
 
     fn stop_routing_to(&mut self, group: u64) {
         let catalog = self.catalog();
-        self.ended_queues
-            .retain(|other| *other != group && catalog.queue_by_group(*other).is_some());
+        self.ended_queues.retain(|other| *other != group && catalog.queue_by_group(*other).is_some());
         self.ended_queues.push(group);
         self.routes.trim(0);
     }
@@ -199,14 +194,7 @@ impl Session {
         };
         delivery.redelivered |= Stored::peek_repeat(&delivery.payload);
         let (events, group) = (&arrived.events, arrived.events.group);
-        if self.queues.skip(
-            events,
-            &delivery,
-            OutputBacklog {
-                bytes,
-                ..arrived.backlog
-            },
-        ) {
+        if self.queues.skip(events, &delivery, OutputBacklog { bytes, ..arrived.backlog }) {
             return None;
         }
         match self.queues.known(group)?.accept(events, &delivery, now_ms) {
@@ -214,13 +202,7 @@ impl Session {
             Accepted::Deliver => return Some(Event::Deliver(self.consumer(delivery.consumer)?.channel, delivery)),
             Accepted::Got(channel, ready) => match self.operations.remove(&channel) {
                 Some(Operation::Get { queue, no_ack, .. }) => {
-                    let got = Got {
-                        delivery,
-                        ready,
-                        group,
-                        kind: queue.kind,
-                        no_ack,
-                    };
+                    let got = Got { delivery, ready, group, kind: queue.kind, no_ack };
                     return Some(Event::Got(channel, got));
                 }
                 Some(Operation::CopyHistory(history)) => {
@@ -251,8 +233,7 @@ impl Session {
         ids.sort_unstable();
         for id in ids {
             let ended = self.consumers.remove(&id);
-            self.events
-                .extend(ended.map(|consumer| Event::ConsumerEnded(id, consumer, None)));
+            self.events.extend(ended.map(|consumer| Event::ConsumerEnded(id, consumer, None)));
         }
     }
 
@@ -307,9 +288,7 @@ impl Session {
             | QueueNotice::TimedOut(channel, asked) => match asked {
                 RequestKind::Use => {}
                 RequestKind::Allow(consumer) => return Some(Event::Allowed(channel, consumer)),
-                _ => self.resume(channel, |session, operation| {
-                    session.on_answer(channel, operation, &notice)
-                }),
+                _ => self.resume(channel, |session, operation| session.on_answer(channel, operation, &notice)),
             },
         }
         None

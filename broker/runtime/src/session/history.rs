@@ -116,9 +116,7 @@ impl History {
         let len = ((bytes_max / largest.max(1)) as u64).clamp(1, REQUESTS_MAX);
         let first = self.requested + 1;
         self.requested = count.min(self.requested + len);
-        (first..=self.requested)
-            .map(|position| Request::Get { group, position })
-            .collect()
+        (first..=self.requested).map(|position| Request::Get { group, position }).collect()
     }
 }
 

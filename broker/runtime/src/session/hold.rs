@@ -69,10 +69,7 @@ impl Default for Holding {
                 METRICS.held_seconds.with_label_values(&[hold.name()]);
             }
         });
-        Self {
-            hold: None,
-            counted_ms: 0,
-        }
+        Self { hold: None, counted_ms: 0 }
     }
 }
 

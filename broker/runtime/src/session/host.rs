@@ -61,22 +61,9 @@ impl Host {
 
     /// The session as it begins.
     pub fn session(&self) -> Session {
-        let Shared {
-            limits,
-            neighbours,
-            metadata,
-            ..
-        } = &*self.shared;
+        let Shared { limits, neighbours, metadata, .. } = &*self.shared;
         let (view, rng) = (metadata.view().clone(), StdRng::from_os_rng());
-        Session::new(
-            Arc::clone(limits),
-            neighbours,
-            self.id,
-            self.origin,
-            view,
-            rng,
-            self.now_ms(),
-        )
+        Session::new(Arc::clone(limits), neighbours, self.id, self.origin, view, rng, self.now_ms())
     }
 
     /// The session's time. It starts at 1, so that 0 can mean never.

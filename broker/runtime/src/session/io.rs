@@ -91,10 +91,7 @@ impl Session {
 
     /// Whether the shell should read the socket.
     pub fn wants_input(&self) -> bool {
-        !matches!(
-            self.phase,
-            Phase::Lost | Phase::CheckingPassword | Phase::CheckingLimits
-        ) && self.hold().is_none()
+        !matches!(self.phase, Phase::Lost | Phase::CheckingPassword | Phase::CheckingLimits) && self.hold().is_none()
     }
 
     /// Why the socket of an open connection must not be read.
@@ -108,10 +105,7 @@ impl Session {
             (Hold::DirectReplies, self.replies_in_transit.is_paused()),
             (Hold::InputBudget, memory.buffers.exceeded_limit().is_some()),
             (Hold::InFlightBudget, memory.back_pressure.is_paused()),
-            (
-                Hold::OutputBudget,
-                !output.is_empty() && memory.unread.exceeded_limit().is_some(),
-            ),
+            (Hold::OutputBudget, !output.is_empty() && memory.unread.exceeded_limit().is_some()),
         ];
         let hold = holds.into_iter().find_map(|(hold, applies)| applies.then_some(hold));
         hold.filter(|_| self.phase == Phase::Running)

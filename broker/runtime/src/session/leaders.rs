@@ -32,15 +32,7 @@ pub struct Leaders {
 impl Leaders {
     /// Starts with no known leaders. A queue's leader is looked up when a batch is sent to the queue.
     pub fn new(directory: Arc<Directory>, view: View, session: SessionId) -> Self {
-        Self {
-            directory,
-            view,
-            session,
-            known: FxHashMap::default(),
-            gone: Vec::new(),
-            may_ask: false,
-            asked_ms: 0,
-        }
+        Self { directory, view, session, known: FxHashMap::default(), gone: Vec::new(), may_ask: false, asked_ms: 0 }
     }
 
     /// To be called regularly: allows asking other nodes for unknown leaders again.
@@ -82,13 +74,7 @@ impl Leaders {
     }
 
     fn leader(&mut self, group: u64) -> &Leader {
-        let Self {
-            directory,
-            view,
-            gone,
-            session,
-            ..
-        } = self;
+        let Self { directory, view, gone, session, .. } = self;
         self.known.entry(group).or_insert_with(|| {
             let leader = directory.watch(group, *session);
             if view.queue_by_group(group).is_none() {

@@ -112,10 +112,7 @@ impl Ledger {
         mandatory: bool,
         own_number: Option<u64>,
     ) -> Sent {
-        let number = self
-            .confirms
-            .as_mut()
-            .map(|confirms| confirms.publish(targets.queue_count()));
+        let number = self.confirms.as_mut().map(|confirms| confirms.publish(targets.queue_count()));
         let sent = session.send(self.channel, message, targets, own_number.or(number));
         let outcome = match sent.is_routed {
             true => RoutingOutcome::Routed(targets.groups.len()),
@@ -123,14 +120,7 @@ impl Ledger {
             false => RoutingOutcome::Dropped,
         };
         let size = message.body.iter().map(Bytes::len).sum();
-        self.tally.publish(
-            &mut session.tally,
-            message.exchange,
-            &targets.groups,
-            size,
-            outcome,
-            number,
-        );
+        self.tally.publish(&mut session.tally, message.exchange, &targets.groups, size, outcome, number);
         sent
     }
 
@@ -150,20 +140,10 @@ impl Ledger {
         let group = session.catalog().expect_queue(&session.vhost, queue)?.group;
         let number = self.confirms.as_mut().map(|confirms| confirms.publish(1));
         let size = message.body.iter().map(Bytes::len).sum();
-        let message = Publish {
-            is_moved: true,
-            ..message
-        };
+        let message = Publish { is_moved: true, ..message };
         let (confirm, now_ms) = (number.map(|number| (self.channel, number)), session.now_ms);
         session.queues.client(group).publish(&message, confirm, now_ms);
-        self.tally.publish(
-            &mut session.tally,
-            "",
-            &[group].into(),
-            size,
-            RoutingOutcome::Routed(1),
-            number,
-        );
+        self.tally.publish(&mut session.tally, "", &[group].into(), size, RoutingOutcome::Routed(1), number);
         Ok(())
     }
 
@@ -187,8 +167,7 @@ impl Ledger {
     /// Appends the confirms that have become due to `out`. The client must get them in this order.
     pub fn take_confirms(&mut self, session: &mut Session, out: &mut Vec<Confirm>) {
         let Some(confirms) = &mut self.confirms else { return };
-        self.tally
-            .confirm(&mut session.tally, confirms.acked(), confirms.lowest());
+        self.tally.confirm(&mut session.tally, confirms.acked(), confirms.lowest());
         confirms.drain(out);
     }
 
@@ -216,8 +195,7 @@ impl Ledger {
             return false;
         };
         write(&mut session.io.output, consumer, self.next_tag(), &content);
-        self.tally
-            .deliver(&mut session.tally, group, kind, no_ack, delivery.redelivered);
+        self.tally.deliver(&mut session.tally, group, kind, no_ack, delivery.redelivered);
         self.record(session, delivery, group, kind, no_ack);
         session.track_delivery(Receipt {
             consumer: delivery.consumer,
@@ -231,23 +209,14 @@ impl Ledger {
     /// Records the message that answers a get, and returns its delivery tag and content. If it is unreadable,
     /// [`Answer::Empty`] follows.
     pub fn got<'a>(&mut self, session: &mut Session, got: &'a Got) -> Option<(u64, Content<'a>)> {
-        let &Got {
-            ref delivery,
-            group,
-            kind,
-            no_ack,
-            ..
-        } = got;
+        let &Got { ref delivery, group, kind, no_ack, .. } = got;
         let Some(content) = Content::of(delivery, kind) else {
             session.settle(Settlement::Discard, group, delivery.seq, 0);
-            session
-                .events
-                .push_back(Event::Answered(self.channel, Ok(Answer::Empty(group, kind))));
+            session.events.push_back(Event::Answered(self.channel, Ok(Answer::Empty(group, kind))));
             return None;
         };
         let tag = self.next_tag();
-        self.tally
-            .got(&mut session.tally, group, kind, no_ack, delivery.redelivered);
+        self.tally.got(&mut session.tally, group, kind, no_ack, delivery.redelivered);
         self.record(session, delivery, group, kind, no_ack);
         Some((tag, content))
     }
@@ -261,13 +230,8 @@ impl Ledger {
     #[inline]
     fn record(&mut self, session: &mut Session, delivery: &Delivery, group: u64, kind: Kind, no_ack: bool) {
         if !no_ack {
-            let message = UnackedMessage {
-                group,
-                seq: delivery.seq,
-                consumer: delivery.consumer,
-                kind,
-                is_timed_out: false,
-            };
+            let message =
+                UnackedMessage { group, seq: delivery.seq, consumer: delivery.consumer, kind, is_timed_out: false };
             self.unacked.push(self.last_tag, message);
             self.count_memory(session);
         }

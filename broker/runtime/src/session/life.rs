@@ -236,12 +236,8 @@ impl Session {
 
     pub(super) fn next_tick_ms(&self) -> Option<u64> {
         let after = |applies: bool, delay_ms: u64| applies.then_some(self.now_ms + delay_ms);
-        let heartbeat = |interval_ms: u64| {
-            after(
-                self.phase == Phase::Running && interval_ms > 0,
-                (interval_ms / 4).max(250),
-            )
-        };
+        let heartbeat =
+            |interval_ms: u64| after(self.phase == Phase::Running && interval_ms > 0, (interval_ms / 4).max(250));
         let ending = match self.ending {
             Ending::Draining { until_ms } | Ending::Deleting { until_ms } => Some(until_ms),
             Ending::No | Ending::Done => None,
@@ -256,10 +252,7 @@ impl Session {
             heartbeat(self.io.client_heartbeat_ms),
             after(self.is_blocked(), HANG_UP_POLL_MS),
             // Other connections change the node's use of memory without telling this one.
-            after(
-                self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(),
-                TICK_MS,
-            ),
+            after(self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(), TICK_MS),
             self.tally.pace.next_check_ms(),
             self.memory.back_pressure.next_update_ms(),
             self.replies_in_transit.next_update_ms(self.now_ms),

@@ -128,9 +128,7 @@ impl Session {
         let has_opened_more = opened > std::mem::replace(&mut memory.opened, opened);
         let bytes = opened + self.login.client_properties.encoded_len() + self.queues.own_bytes();
         let mut share = memory.declared.share().unwrap_or(usize::MAX);
-        memory
-            .declared
-            .set(bytes + self.routes.trim(share.saturating_sub(bytes)));
+        memory.declared.set(bytes + self.routes.trim(share.saturating_sub(bytes)));
         if !memory.declared.is_node_above(1) {
             share = share.max(MODEST_OPENED_BYTES);
         }

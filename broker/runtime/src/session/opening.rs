@@ -84,9 +84,7 @@ impl Session {
     /// Keeps what the client says of itself, for listings.
     pub fn set_client_properties(&mut self, properties: &Table) -> Result<(), Refusal> {
         if properties.count_values() > TABLE_VALUES_MAX {
-            return not_allowed(format!(
-                "the client properties have more than {TABLE_VALUES_MAX} values"
-            ));
+            return not_allowed(format!("the client properties have more than {TABLE_VALUES_MAX} values"));
         }
         self.login.client_properties = properties.into();
         Ok(())
@@ -107,8 +105,7 @@ impl Session {
     }
 
     fn identify(&mut self, client_properties: &Table, name: &str, response: &Bytes) -> Result<(), String> {
-        self.set_client_properties(client_properties)
-            .map_err(|refusal| refusal.text)?;
+        self.set_client_properties(client_properties).map_err(|refusal| refusal.text)?;
         let mechanism = self.mechanisms().find(|mechanism| mechanism.name() == name);
         let mechanism = mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
         if let Some(certificate) = self.certificate().filter(|_| mechanism == Mechanism::External) {
@@ -310,9 +307,7 @@ impl Session {
     /// The maximum number of connections of the virtual host and of the user.
     fn connections_max(&mut self) -> (Option<u64>, Option<u64>) {
         let catalog = self.catalog();
-        let of_vhost = catalog
-            .vhost(&self.vhost)
-            .and_then(|vhost| vhost.limits.connections_max());
+        let of_vhost = catalog.vhost(&self.vhost).and_then(|vhost| vhost.limits.connections_max());
         let of_user = catalog.user(&self.user).and_then(|user| user.limits.connections_max());
         (of_vhost, of_user)
     }

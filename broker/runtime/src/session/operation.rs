@@ -15,10 +15,7 @@ use super::{Effect, Event, Reason, Refusal, Session};
 pub enum Operation {
     /// Waits for the message and consumer counts of an existing queue. `declare` is set for a queue.declare that is not
     /// passive: the queue is declared again if it turns out to be deleted.
-    Count {
-        queue: QueueName,
-        declare: Option<Box<DeclareQueue>>,
-    },
+    Count { queue: QueueName, declare: Option<Box<DeclareQueue>> },
     /// Waits until the metadata group has added a queue.
     Declare,
     /// First step of queue.delete: waits until the queue has refused it or has shut down. After a shutdown, `Remove`
@@ -120,8 +117,7 @@ impl Session {
 
     pub(super) fn proceed(&mut self, channel: ChannelId, progress: Result<Progress, Refusal>) {
         let result = progress.map(|progress| self.wait_for(channel, progress)).transpose();
-        self.events
-            .extend(result.map(|result| Event::Answered(channel, result)));
+        self.events.extend(result.map(|result| Event::Answered(channel, result)));
     }
 
     /// The refusal for a queue that does not exist.
@@ -148,15 +144,11 @@ impl Session {
 
     fn on_reply(&mut self, channel: ChannelId, operation: Operation, reply: &Reply) -> Result<Progress, Refusal> {
         let answer = match (operation, reply) {
-            (Operation::Count { queue, .. }, Reply::Stats(stats)) => Answer::Queue {
-                name: queue,
-                ready: stats.ready,
-                consumers: stats.consumers,
-            },
+            (Operation::Count { queue, .. }, Reply::Stats(stats)) => {
+                Answer::Queue { name: queue, ready: stats.ready, consumers: stats.consumers }
+            }
             (Operation::Delete { queue }, Reply::Deleted(deleted)) => {
-                let remove = Operation::Remove {
-                    messages: deleted.count,
-                };
+                let remove = Operation::Remove { messages: deleted.count };
                 return Ok(self.change(channel, Change::DeleteQueue { group: queue.group }, remove));
             }
             (Operation::Delete { queue }, Reply::DeleteRefused(refused)) => {
@@ -165,12 +157,7 @@ impl Session {
                 return Err(Refusal::new(Reason::PreconditionFailed, text));
             }
             (Operation::Purge { .. }, Reply::Purged(purged)) => Answer::Purged(purged.count),
-            (
-                operation @ Operation::Get {
-                    publish_count: Some(_), ..
-                },
-                Reply::GetEmpty(_),
-            ) => {
+            (operation @ Operation::Get { publish_count: Some(_), .. }, Reply::GetEmpty(_)) => {
                 self.effects.push(Effect::CatchUp(channel));
                 return Ok(Progress::Pending(operation));
             }
@@ -207,9 +194,7 @@ impl Session {
     fn on_queue_ended(&mut self, channel: ChannelId, operation: Operation) -> Result<Progress, Refusal> {
         let answer = match operation {
             // The queue was deleted after the declaration had found it, so it has to be created.
-            Operation::Count {
-                declare: Some(declare), ..
-            } => return self.declare(channel, *declare, true),
+            Operation::Count { declare: Some(declare), .. } => return self.declare(channel, *declare, true),
             Operation::Count { queue, .. } | Operation::Purge { queue } => return Err(self.no_queue(&queue)),
             Operation::Get { queue, .. } => return Err(self.no_queue(&queue.name)),
             Operation::Attach { consumer, queue } => {
@@ -242,19 +227,13 @@ impl Session {
             Operation::Count { queue, .. } | Operation::Purge { queue } => queue,
             other => return Ok(Progress::Pending(other)),
         };
-        Err(Refusal::new(
-            Reason::NotFound,
-            has_crashed(&Resource::queue(&self.vhost, &queue)),
-        ))
+        Err(Refusal::new(Reason::NotFound, has_crashed(&Resource::queue(&self.vhost, &queue))))
     }
 
     /// Why the session cannot go on after this queue has crashed.
     pub(super) fn crashed_text(&self, group: u64) -> String {
         let queue = self.view.queue_by_group(group);
-        queue.map_or_else(
-            || "a queue has crashed".to_owned(),
-            |queue| has_crashed(&queue.resource()),
-        )
+        queue.map_or_else(|| "a queue has crashed".to_owned(), |queue| has_crashed(&queue.resource()))
     }
 
     /// Continues or fails an operation whose queue did not answer in time, because it has no leader.
@@ -291,11 +270,7 @@ impl Session {
             Some(Outcome::Queue(queue)) => Some(queue),
         };
         let answer = match (operation, queue) {
-            (Operation::Declare, Some(queue)) => Answer::Queue {
-                name: queue.name.clone(),
-                ready: 0,
-                consumers: 0,
-            },
+            (Operation::Declare, Some(queue)) => Answer::Queue { name: queue.name.clone(), ready: 0, consumers: 0 },
             (Operation::Remove { messages }, _) => Answer::Deleted(messages),
             (Operation::Change, _) => Answer::Changed,
             (Operation::Bind(history), _) => return Ok(self.continue_history(channel, history)),
@@ -309,11 +284,9 @@ impl Session {
     /// [`catch_up`](super::catch_up).
     pub(super) fn on_caught_up(&mut self, channel: ChannelId, operation: Operation) -> Progress {
         match operation {
-            Operation::Get {
-                queue,
-                no_ack,
-                publish_count: Some(before),
-            } if self.queues.publish_counts.count(queue.group) != before => {
+            Operation::Get { queue, no_ack, publish_count: Some(before) }
+                if self.queues.publish_counts.count(queue.group) != before =>
+            {
                 Progress::Pending(self.ask_for_one(channel, queue, no_ack, None))
             }
             Operation::Get { queue, .. } => Progress::Done(Answer::Empty(queue.group, queue.kind)),

@@ -75,9 +75,7 @@ impl Offer {
     /// tell. The port's first protocol answers a header that none knows.
     pub fn choose(offers: &[Self], first: &[u8]) -> Option<usize> {
         let first = first.get(..Self::HEADER_LEN)?;
-        let known = offers
-            .iter()
-            .position(|offer| offer.prefixes.iter().any(|prefix| first.starts_with(prefix)));
+        let known = offers.iter().position(|offer| offer.prefixes.iter().any(|prefix| first.starts_with(prefix)));
         Some(known.unwrap_or(0))
     }
 }
@@ -165,11 +163,7 @@ mod tests {
     #[test]
     fn the_first_bytes_choose_the_protocol() {
         let offer = |prefixes| Offer {
-            name: &Name {
-                label: "",
-                title: "",
-                version: "",
-            },
+            name: &Name { label: "", title: "", version: "" },
             prefixes,
             start: |_| unreachable!("none is started"),
         };

@@ -42,10 +42,9 @@ impl Message<'_> {
     fn decoded_properties(&self) -> Properties {
         match self.protocol {
             Protocol::Amqp091 => Properties::decode(self.stored_properties()).unwrap_or_default(),
-            Protocol::Amqp10 => to_properties(&Sections::of(
-                self.properties,
-                self.body.first().map_or(&[], |body| body),
-            )),
+            Protocol::Amqp10 => {
+                to_properties(&Sections::of(self.properties, self.body.first().map_or(&[], |body| body)))
+            }
         }
     }
 }
@@ -110,10 +109,7 @@ impl Session {
         } else if exchange.is_empty() {
             Ok(Some(catalog.expect_queue(&self.vhost, routing_key)?.group))
         } else if catalog.expect_exchange(&self.vhost, exchange)?.internal {
-            let text = format!(
-                "forbidden to publish to internal {}",
-                Resource::exchange(&self.vhost, exchange)
-            );
+            let text = format!("forbidden to publish to internal {}", Resource::exchange(&self.vhost, exchange));
             Err(Refusal::new(Reason::Forbidden, text))
         } else {
             Ok(None)
@@ -131,10 +127,7 @@ impl Session {
         let Some(copies) = &message.attributes.copies else {
             let requesters = super::replies::requesters(exchange, &[message.routing_key]);
             if !requesters.is_empty() || super::replies::is_reply(exchange, message.routing_key) {
-                return Ok(Targets {
-                    requesters,
-                    ..Targets::default()
-                });
+                return Ok(Targets { requesters, ..Targets::default() });
             }
             return self.route_by_key(message, summary);
         };
@@ -167,16 +160,10 @@ impl Session {
     fn route_by_key(&mut self, message: &Message<'_>, summary: &PropertySummary) -> Result<Targets, Refusal> {
         let (exchange, routing_key) = (message.exchange, message.routing_key);
         if let Some(groups) = self.routes.get(exchange, routing_key) {
-            return Ok(Targets {
-                is_routed: !groups.is_empty(),
-                groups,
-                ..Targets::default()
-            });
+            return Ok(Targets { is_routed: !groups.is_empty(), groups, ..Targets::default() });
         }
         let catalog = self.catalog();
-        let is_cacheable = !self
-            .routes
-            .depends_on_more_than_key(&catalog, &self.vhost, exchange, &mut self.work);
+        let is_cacheable = !self.routes.depends_on_more_than_key(&catalog, &self.vhost, exchange, &mut self.work);
         let targets = self.route_by(message, &[routing_key], (!is_cacheable).then_some(summary))?;
         if is_cacheable {
             self.routes.insert(exchange, routing_key, Arc::clone(&targets.groups));
@@ -193,10 +180,7 @@ impl Session {
     ) -> Result<Targets, Refusal> {
         let catalog = self.catalog();
         let exchange = message.exchange;
-        if catalog
-            .exchange(&self.vhost, exchange)
-            .is_some_and(|exchange| exchange.internal)
-        {
+        if catalog.exchange(&self.vhost, exchange).is_some_and(|exchange| exchange.internal) {
             let resource = Resource::exchange(&self.vhost, exchange);
             let text = format!("cannot publish to internal {resource}");
             return Err(Refusal::new(Reason::Forbidden, text));
@@ -277,10 +261,7 @@ impl Session {
             body: message.body,
         };
         let is_replied = self.send_replies(&publish, &targets.requesters);
-        let mut sent = Sent {
-            is_routed: targets.is_routed || is_replied,
-            is_waiting: false,
-        };
+        let mut sent = Sent { is_routed: targets.is_routed || is_replied, is_waiting: false };
         let groups = &targets.groups;
         if groups.is_empty() {
             return sent;
@@ -357,18 +338,9 @@ impl Session {
     fn trace_message(&mut self, channel: ChannelId, message: &Message<'_>, targets: &Targets) {
         let copies = message.attributes.copies.as_ref();
         let mut keys = vec![message.routing_key];
-        keys.extend(
-            copies
-                .iter()
-                .flat_map(|copies| &copies.routing_keys)
-                .map(String::as_str),
-        );
+        keys.extend(copies.iter().flat_map(|copies| &copies.routing_keys).map(String::as_str));
         let to = (message.exchange, keys.as_slice());
-        let body: Vec<Bytes> = message
-            .body
-            .iter()
-            .map(|part| body_of(message.protocol, part.clone()))
-            .collect();
+        let body: Vec<Bytes> = message.body.iter().map(|part| body_of(message.protocol, part.clone())).collect();
         self.trace_publish(channel, to, message.decoded_properties(), &body, &targets.groups);
     }
 }

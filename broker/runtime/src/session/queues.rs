@@ -43,11 +43,7 @@ pub(crate) struct OutputBacklog {
 
 impl OutputBacklog {
     /// An empty output without a limit, for a session that has no socket.
-    pub(crate) const NONE: Self = Self {
-        bytes: 0,
-        max: usize::MAX,
-        is_node_full: false,
-    };
+    pub(crate) const NONE: Self = Self { bytes: 0, max: usize::MAX, is_node_full: false };
 
     /// The backlog of a connection that has `bytes` of output not yet written to its socket. `unread` is what the
     /// connection holds of the node's memory budget for such output ([`Limits::unread`]). Deliveries are skipped from
@@ -55,11 +51,7 @@ impl OutputBacklog {
     /// ([`HeldMemory::share`]) is smaller.
     pub(crate) fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
         let max = limits.unread_bytes_max;
-        Self {
-            bytes,
-            max: unread.share().map_or(max, |share| share.min(max)),
-            is_node_full: unread.is_node_above(1),
-        }
+        Self { bytes, max: unread.share().map_or(max, |share| share.min(max)), is_node_full: unread.is_node_above(1) }
     }
 
     /// Whether the output is full and the node is over its limit.
@@ -157,11 +149,7 @@ impl Queues {
 
     /// The client of a queue that the session has used and that still exists.
     pub(crate) fn known(&mut self, group: u64) -> Option<&mut QueueClient> {
-        if self.entries.contains_key(&group) {
-            Some(self.client(group))
-        } else {
-            None
-        }
+        if self.entries.contains_key(&group) { Some(self.client(group)) } else { None }
     }
 
     /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
@@ -268,8 +256,7 @@ impl Queues {
         self.has_unsent = false;
         self.flush_dirty(unwritten, now_ms, sender);
         let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
-        self.fetching
-            .take_if(|group| !self.entries.get(group).is_some_and(is_fetching));
+        self.fetching.take_if(|group| !self.entries.get(group).is_some_and(is_fetching));
         self.awaits_node &= unwritten.is_node_full;
         while self.fetching.is_none()
             && !self.awaits_node

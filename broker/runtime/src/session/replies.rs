@@ -93,11 +93,7 @@ impl Session {
     /// Lets a channel get direct replies, until the result is dropped. Needs no permission: the client only reads what is
     /// sent to itself.
     pub fn consume_replies(&mut self, channel: ChannelId) -> Registration {
-        let token = Token {
-            session: self.id,
-            channel: channel.number,
-            secret: self.random_bytes(),
-        };
+        let token = Token { session: self.id, channel: channel.number, secret: self.random_bytes() };
         self.replies.register(token, self.vhost.clone(), channel)
     }
 
@@ -133,20 +129,13 @@ impl Session {
     }
 
     pub(super) fn time_out_requesters(&mut self) {
-        if self
-            .requester_deadline_ms
-            .take_if(|until_ms| *until_ms <= self.now_ms)
-            .is_none()
-        {
+        if self.requester_deadline_ms.take_if(|until_ms| *until_ms <= self.now_ms).is_none() {
             return;
         }
-        let asked = self
-            .operations
-            .iter()
-            .filter_map(|(channel, operation)| match operation {
-                Operation::FindRequester { name, until_ms } => Some((*until_ms, *channel, name.clone())),
-                _ => None,
-            });
+        let asked = self.operations.iter().filter_map(|(channel, operation)| match operation {
+            Operation::FindRequester { name, until_ms } => Some((*until_ms, *channel, name.clone())),
+            _ => None,
+        });
         let (late, waiting): (Vec<_>, Vec<_>) = asked.partition(|(until_ms, ..)| *until_ms <= self.now_ms);
         self.requester_deadline_ms = waiting.iter().map(|(until_ms, ..)| *until_ms).min();
         for (_, channel, name) in late {
@@ -157,11 +146,7 @@ impl Session {
     pub(super) fn find_requester(&mut self, token: &Token) -> Requester {
         let (own, other) = (self.id, token.session);
         if own.node == other.node {
-            return if self.replies.contains(token, &self.vhost) {
-                Requester::Here
-            } else {
-                Requester::Gone
-            };
+            return if self.replies.contains(token, &self.vhost) { Requester::Here } else { Requester::Gone };
         }
         let catalog = self.catalog();
         match catalog.nodes().find(|(id, _)| *id == other.node) {

@@ -65,10 +65,7 @@ impl StreamOptions {
             None => Vec::new(),
         };
         Ok(Self {
-            from: Some(StreamFrom {
-                at: Some(at),
-                not_before_ms: 0,
-            }),
+            from: Some(StreamFrom { at: Some(at), not_before_ms: 0 }),
             filter,
             match_unfiltered: matches!(arguments.get(MATCH_UNFILTERED), Some(Value::Bool(true))),
         })

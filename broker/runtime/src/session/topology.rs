@@ -46,11 +46,7 @@ pub struct NewQueue<'a> {
 
 /// Removes line breaks from a name, as RabbitMQ does.
 pub fn without_line_breaks(name: &str) -> Cow<'_, str> {
-    if name.contains(['\r', '\n']) {
-        Cow::Owned(name.replace(['\r', '\n'], ""))
-    } else {
-        Cow::Borrowed(name)
-    }
+    if name.contains(['\r', '\n']) { Cow::Owned(name.replace(['\r', '\n'], "")) } else { Cow::Borrowed(name) }
 }
 
 pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
@@ -99,12 +95,7 @@ impl Session {
         self.count_declaration(&declare.arguments)?;
         if declare.kind.parse().is_ok_and(Kind::keeps_messages) {
             let limits = &self.limits;
-            declare.delays = Some(place_hidden_queue(
-                &catalog,
-                self.id.node,
-                &limits.members,
-                limits.group_size,
-            ));
+            declare.delays = Some(place_hidden_queue(&catalog, self.id.node, &limits.members, limits.group_size));
         }
         Ok(self.change(channel, Change::DeclareExchange(declare), Operation::Change))
     }
@@ -145,11 +136,7 @@ impl Session {
             session: self.id,
         };
         let catalog = self.catalog();
-        let existing = if is_bound {
-            catalog.check_bind(&bind)?
-        } else {
-            catalog.check_unbind(&bind)?
-        };
+        let existing = if is_bound { catalog.check_bind(&bind)? } else { catalog.check_unbind(&bind)? };
         if existing.is_some() == is_bound {
             return Ok(Progress::Done(Answer::Changed));
         }
@@ -189,10 +176,7 @@ impl Session {
         self.allow_binding(source, destination, key)?;
         let (catalog, mut steps) = (self.catalog(), 0);
         let all = catalog.bindings_to(&self.vhost, destination).inspect(|_| steps += 1);
-        let found = all
-            .filter(|binding| *binding.source == *source && *binding.routing_key == *key)
-            .cloned()
-            .collect();
+        let found = all.filter(|binding| *binding.source == *source && *binding.routing_key == *key).cloned().collect();
         self.add_work(steps);
         Ok(found)
     }
@@ -204,10 +188,7 @@ impl Session {
 
     /// The name of the queue with this group id; empty if it was deleted.
     pub fn queue_name(&mut self, group: u64) -> QueueName {
-        self.catalog()
-            .queue_by_group(group)
-            .map(|queue| queue.name.clone())
-            .unwrap_or_default()
+        self.catalog().queue_by_group(group).map(|queue| queue.name.clone()).unwrap_or_default()
     }
 
     /// The names of a queue's nodes: the leader that the session's last request went to, and all. Without a queue,
@@ -222,10 +203,7 @@ impl Session {
         };
         let catalog = self.catalog();
         let name = |node| Some(catalog.node(node)?.name.clone());
-        (
-            name(leader).unwrap_or_default(),
-            replicas.into_iter().filter_map(name).collect(),
-        )
+        (name(leader).unwrap_or_default(), replicas.into_iter().filter_map(name).collect())
     }
 
     /// Asks for a queue's message and consumer counts, even if it is exclusive to another session.
@@ -276,13 +254,7 @@ impl Session {
     pub fn declare_temporary(&mut self, channel: ChannelId) -> Result<Progress, Refusal> {
         self.tally.queues_declared += 1;
         let name = QueueName::from(self.random_name("amq.dyn-"));
-        let new = NewQueue {
-            name: "",
-            durable: false,
-            exclusive: true,
-            auto_delete: false,
-            arguments: &Table::new(),
-        };
+        let new = NewQueue { name: "", durable: false, exclusive: true, auto_delete: false, arguments: &Table::new() };
         self.declare_as(channel, name, &new, false)
     }
 
@@ -310,10 +282,7 @@ impl Session {
             exclusive_owner: new.exclusive.then_some(self.id),
             arguments: new.arguments.detach(),
             placement: Placement::Transient {
-                home: NodeIncarnation {
-                    node: self.id.node,
-                    incarnation: self.id.incarnation,
-                },
+                home: NodeIncarnation { node: self.id.node, incarnation: self.id.incarnation },
             },
         };
         self.declare(channel, declare, is_counted)
@@ -343,14 +312,8 @@ impl Session {
         }
         if !declare.is_transient() {
             let (local, limits) = (self.id.node, &self.limits);
-            declare.placement = place_replicas(
-                &catalog,
-                local,
-                &limits.members,
-                limits.group_size,
-                limits.leader_locator,
-                &declare,
-            );
+            declare.placement =
+                place_replicas(&catalog, local, &limits.members, limits.group_size, limits.leader_locator, &declare);
         }
         self.owns_exclusive |= declare.exclusive_owner.is_some();
         Ok(self.change(channel, Change::DeclareQueue(declare), Operation::Declare))
@@ -361,11 +324,7 @@ impl Session {
     fn count_declaration(&mut self, arguments: &Table) -> Result<(), Refusal> {
         self.declarations += 1 + arguments.to_bytes().len() / 1_024;
         let limit = self.limits.topology_bytes_max;
-        let max = if self.declarations > FEW_DECLARATIONS {
-            limit / 4 * 3
-        } else {
-            limit
-        };
+        let max = if self.declarations > FEW_DECLARATIONS { limit / 4 * 3 } else { limit };
         let memory = self.catalog().topology_memory(&self.vhost);
         if memory.has_room(max) {
             return Ok(());
@@ -394,11 +353,7 @@ impl Session {
         if existing.settings.expires_ms.is_some() {
             self.ask(existing.group, channel, RequestKind::Use, &Command::Stat);
         }
-        Progress::Done(Answer::Queue {
-            name,
-            ready: 0,
-            consumers: 0,
-        })
+        Progress::Done(Answer::Queue { name, ready: 0, consumers: 0 })
     }
 
     /// Deletes the queue's ready messages.
@@ -421,9 +376,7 @@ impl Session {
         };
         queue.check_access(self.id)?;
         self.ask(queue.group, channel, RequestKind::Delete, &Command::Delete(delete));
-        Ok(Progress::Pending(Operation::Delete {
-            queue: Arc::clone(queue),
-        }))
+        Ok(Progress::Pending(Operation::Delete { queue: Arc::clone(queue) }))
     }
 
     pub(super) fn change(&mut self, channel: ChannelId, change: Change, operation: Operation) -> Progress {

@@ -81,18 +81,9 @@ impl Session {
         let catalog = self.catalog();
         let names = groups.iter().filter_map(|group| catalog.queue_by_group(*group));
         let names = names.map(|queue| text(&queue.name)).collect();
-        let traced = Traced {
-            exchange,
-            routing_keys: routing_keys.iter().map(|key| text(key)).collect(),
-            properties,
-            body,
-        };
-        self.trace(
-            &format!("publish.{exchange}"),
-            channel,
-            &traced,
-            ("routed_queues", Value::Array(names)),
-        );
+        let traced =
+            Traced { exchange, routing_keys: routing_keys.iter().map(|key| text(key)).collect(), properties, body };
+        self.trace(&format!("publish.{exchange}"), channel, &traced, ("routed_queues", Value::Array(names)));
     }
 
     /// Copies a message that a client receives from the queue with group id `group`.
@@ -116,18 +107,10 @@ impl Session {
         };
         let properties = message.properties().unwrap_or_default();
         let mut routing_keys = vec![text(&routing_key)];
-        let copied = properties
-            .headers
-            .as_ref()
-            .and_then(|headers| headers.get("CC")?.as_array());
+        let copied = properties.headers.as_ref().and_then(|headers| headers.get("CC")?.as_array());
         routing_keys.extend(copied.into_iter().flatten().filter_map(Value::as_str).map(text));
         routing_keys.extend(short_strings(stored.bcc).map(|key| Value::LongStr(Bytes::copy_from_slice(key))));
-        let traced = Traced {
-            exchange: &exchange,
-            routing_keys,
-            properties,
-            body: &[message.body(payload)],
-        };
+        let traced = Traced { exchange: &exchange, routing_keys, properties, body: &[message.body(payload)] };
         let redelivered = ("redelivered", Value::I32(i32::from(redelivered)));
         self.trace(&format!("deliver.{}", queue.name), channel, &traced, redelivered);
     }
@@ -145,10 +128,7 @@ impl Session {
         headers.insert("channel", Value::I32(i32::from(channel.number)));
         headers.insert("user", text(&self.user));
         headers.insert(name, value);
-        let mut properties = Properties {
-            headers: Some(headers),
-            ..Properties::default()
-        };
+        let mut properties = Properties { headers: Some(headers), ..Properties::default() };
         // The properties of an AMQP 1.0 message can be much larger than a frame.
         properties.shrink_to(CONVERTED_LEN_MAX.max(self.limits.frame_max as usize));
         let properties = properties.to_bytes();
@@ -188,10 +168,7 @@ fn as_table(properties: &Properties) -> Table {
         ("content_type", string(&properties.content_type)),
         ("content_encoding", string(&properties.content_encoding)),
         ("headers", properties.headers.clone().map(Value::Table)),
-        (
-            "delivery_mode",
-            properties.delivery_mode.map(|mode| number(mode.into())),
-        ),
+        ("delivery_mode", properties.delivery_mode.map(|mode| number(mode.into()))),
         ("priority", properties.priority.map(|priority| number(priority.into()))),
         ("correlation_id", string(&properties.correlation_id)),
         ("reply_to", string(&properties.reply_to)),

@@ -56,10 +56,7 @@ impl Unacked {
 
     /// Adds a delivery. `tag` must be higher than all earlier ones.
     pub(super) fn push(&mut self, tag: u64, message: UnackedMessage) {
-        assert!(
-            self.entries.back().is_none_or(|(last, _)| *last < tag),
-            "delivery tags ascend"
-        );
+        assert!(self.entries.back().is_none_or(|(last, _)| *last < tag), "delivery tags ascend");
         self.entries.push_back((tag, Some(message)));
     }
 

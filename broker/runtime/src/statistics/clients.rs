@@ -106,10 +106,7 @@ pub(super) struct Sum {
 
 impl Clients {
     pub(super) fn open(&mut self, session: u64, name: String) {
-        let connection = Connection {
-            name,
-            ..Connection::default()
-        };
+        let connection = Connection { name, ..Connection::default() };
         self.connections.insert(session, connection);
     }
 
@@ -219,9 +216,7 @@ impl Clients {
             }
             self.all.gauges.replace(&connection.gauges, &ChannelGauges::default());
             if let Some(of_protocol) = self.protocols.get_mut(connection.protocol) {
-                of_protocol
-                    .gauges
-                    .replace(&connection.gauges, &ChannelGauges::default());
+                of_protocol.gauges.replace(&connection.gauges, &ChannelGauges::default());
             }
             self.all.channels -= connection.open;
             self.all.send_pend -= connection.send_pend;
@@ -259,14 +254,7 @@ impl Clients {
 
 fn count(all: &mut BTreeMap<Source, Logins>, source: Source, failed: u64, succeeded: u64) {
     let has_own_entry = all.len() < SOURCES_MAX || all.contains_key(&source);
-    let source = if has_own_entry {
-        source
-    } else {
-        Source {
-            protocol: source.protocol,
-            ..Source::default()
-        }
-    };
+    let source = if has_own_entry { source } else { Source { protocol: source.protocol, ..Source::default() } };
     let logins = all.entry(source).or_default();
     logins.failed += failed;
     logins.succeeded += succeeded;

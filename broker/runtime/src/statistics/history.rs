@@ -25,21 +25,9 @@ struct Level {
 
 /// The resolutions of the history. With a tick of 5 s, they cover five minutes, one hour and one day.
 const LEVELS: [Level; 3] = [
-    Level {
-        ticks: 1,
-        from: 0,
-        len: 60,
-    },
-    Level {
-        ticks: 12,
-        from: 60,
-        len: 60,
-    },
-    Level {
-        ticks: 360,
-        from: 120,
-        len: 48,
-    },
+    Level { ticks: 1, from: 0, len: 60 },
+    Level { ticks: 12, from: 60, len: 60 },
+    Level { ticks: 360, from: 120, len: 48 },
 ];
 
 /// The history of one counter or gauge: its change per time slot, at each resolution. `f32` is exact for message counts
@@ -59,10 +47,7 @@ impl Clock {
     /// The clock at `now_ms`, in milliseconds since 1970.
     pub fn at(now_ms: u64, interval_ms: u64) -> Self {
         let interval_ms = interval_ms.max(1);
-        Self {
-            tick: now_ms / interval_ms,
-            interval_ms,
-        }
+        Self { tick: now_ms / interval_ms, interval_ms }
     }
 }
 
@@ -79,12 +64,7 @@ pub(super) struct TimeSeries<T> {
 
 impl<T: Default> Default for TimeSeries<T> {
     fn default() -> Self {
-        Self {
-            now: T::default(),
-            sampled: T::default(),
-            last: 0,
-            rings: Vec::new(),
-        }
+        Self { now: T::default(), sampled: T::default(), last: 0, rings: Vec::new() }
     }
 }
 
@@ -101,11 +81,7 @@ impl<T: Figures> TimeSeries<T> {
 
     /// Starts with `now` as the baseline, so that these values do not count as a change.
     pub(super) fn starting_at(now: T) -> Self {
-        Self {
-            now,
-            sampled: now,
-            ..Self::default()
-        }
+        Self { now, sampled: now, ..Self::default() }
     }
 
     /// Records the deltas since the last sample.
@@ -170,11 +146,7 @@ impl<T: Figures> TimeSeries<T> {
             timestamp: tick * clock.interval_ms,
             values: indexes.clone().map(|index| value(tick, index)).collect(),
         });
-        Reading {
-            now: self.now,
-            rates,
-            samples: samples.collect(),
-        }
+        Reading { now: self.now, rates, samples: samples.collect() }
     }
 }
 
@@ -195,10 +167,7 @@ impl Span {
     /// Shortens the range to its share of [`LIST_SAMPLES_MAX`] in a list of `rows` rows, but not below one interval.
     fn for_rows(self, rows: usize) -> Self {
         let intervals = (LIST_SAMPLES_MAX / rows.max(1) as u64).max(1);
-        Self {
-            age_s: self.age_s.min(self.incr_s.saturating_mul(intervals)),
-            ..self
-        }
+        Self { age_s: self.age_s.min(self.incr_s.saturating_mul(intervals)), ..self }
     }
 
     /// The clock ticks to report a sample for, newest first: one every `incr_s`, going back `age_s` from now.
@@ -207,9 +176,7 @@ impl Span {
         let count = (self.age_s.saturating_mul(1_000) / clock.interval_ms / step).min(SAMPLES_MAX);
         // Align to multiples of the step, so that charts do not jitter between refreshes.
         let newest = clock.tick / step;
-        (0..=count)
-            .map_while(|back| Some(newest.checked_sub(back)? * step))
-            .collect()
+        (0..=count).map_while(|back| Some(newest.checked_sub(back)? * step)).collect()
     }
 }
 
@@ -235,11 +202,9 @@ impl Spans {
             let number = |what| parameter(&format!("{name}_{what}")).map(|text| text.parse::<u64>().ok());
             match (number("age"), number("incr")) {
                 (None, _) | (_, None) => Ok(None),
-                (Some(age), Some(incr)) => age
-                    .zip(incr)
-                    .and_then(|(age, incr)| Span::new(age, incr))
-                    .map(Some)
-                    .ok_or(name),
+                (Some(age), Some(incr)) => {
+                    age.zip(incr).and_then(|(age, incr)| Span::new(age, incr)).map(Some).ok_or(name)
+                }
             }
         };
         Ok(Self {
@@ -275,10 +240,7 @@ pub struct Sample {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(
     default,
-    bound(
-        serialize = "T: Default + PartialEq + Serialize",
-        deserialize = "T: Default + Deserialize<'de>"
-    )
+    bound(serialize = "T: Default + PartialEq + Serialize", deserialize = "T: Default + Deserialize<'de>")
 )]
 pub struct Reading<T> {
     #[serde(skip_serializing_if = "is_default")]
@@ -390,10 +352,8 @@ impl<T: Figures> Reading<T> {
             let change = value(newest).wrapping_sub(value(oldest)).cast_signed() as f64;
             (sum / self.samples.len() as f64, change / seconds)
         };
-        let samples = self
-            .samples
-            .iter()
-            .map(|sample| json!({ "sample": value(sample), "timestamp": sample.timestamp }));
+        let samples =
+            self.samples.iter().map(|sample| json!({ "sample": value(sample), "timestamp": sample.timestamp }));
         json!({
             "rate": rate,
             "samples": samples.collect::<Vec<_>>(),
@@ -409,17 +369,11 @@ mod tests {
     use super::*;
 
     fn lengths(messages: u64) -> Lengths {
-        Lengths {
-            messages,
-            ..Lengths::default()
-        }
+        Lengths { messages, ..Lengths::default() }
     }
 
     fn clock(tick: u64) -> Clock {
-        Clock {
-            tick,
-            interval_ms: 5_000,
-        }
+        Clock { tick, interval_ms: 5_000 }
     }
 
     /// Increments a value at each of `ticks`, then reads it at `now`.
@@ -436,13 +390,9 @@ mod tests {
     fn a_rate_is_the_change_of_the_last_interval() {
         let mut track = TimeSeries::starting_at(lengths(100));
         assert!(track.read(clock(9), None).rates.is_empty());
-        for (tick, messages, rate) in [
-            (10, 150, 10.0),
-            (11, 150, 0.0),
-            (12, 100, -10.0),
-            (13, 100, 0.0),
-            (200, 105, 1.0),
-        ] {
+        for (tick, messages, rate) in
+            [(10, 150, 10.0), (11, 150, 0.0), (12, 100, -10.0), (13, 100, 0.0), (200, 105, 1.0)]
+        {
             track.now = lengths(messages);
             track.sample(tick);
             let reading = track.read(clock(tick), None);

@@ -151,10 +151,7 @@ impl Deltas {
         if self.exchange == *exchange {
             self.of_exchange.confirm += confirm;
         } else {
-            let counted = Messages {
-                confirm,
-                ..Messages::default()
-            };
+            let counted = Messages { confirm, ..Messages::default() };
             self.items.count(&Item::Exchange(exchange.clone()), &counted, quota);
         }
     }
@@ -178,8 +175,7 @@ impl Deltas {
 
     fn flush_exchange(&mut self, quota: &mut SessionQuota) {
         let counted = std::mem::take(&mut self.of_exchange);
-        self.items
-            .count(&Item::Exchange(self.exchange.clone()), &counted, quota);
+        self.items.count(&Item::Exchange(self.exchange.clone()), &counted, quota);
         self.flush_targets(quota);
     }
 
@@ -188,13 +184,9 @@ impl Deltas {
         if publish == 0 {
             return;
         }
-        let counted = Messages {
-            publish,
-            ..Messages::default()
-        };
+        let counted = Messages { publish, ..Messages::default() };
         for group in self.targets.iter() {
-            self.items
-                .count(&Item::Route(self.exchange.clone(), *group), &counted, quota);
+            self.items.count(&Item::Route(self.exchange.clone(), *group), &counted, quota);
         }
     }
 

@@ -64,10 +64,7 @@ pub(super) struct QueueState {
 /// The index of the queue's dead-letter strategy in [`Queues::dead_lettered`].
 fn strategy(queue: &Queue) -> usize {
     use warren_core::metadata::arguments::DeadLetterStrategy;
-    match (
-        &queue.settings.dead_letter_exchange,
-        queue.settings.dead_letter_strategy,
-    ) {
+    match (&queue.settings.dead_letter_exchange, queue.settings.dead_letter_strategy) {
         (None, _) => 0,
         (Some(_), DeadLetterStrategy::AtMostOnce) => 1,
         (Some(_), DeadLetterStrategy::AtLeastOnce) => 2,
@@ -141,11 +138,7 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     pub(crate) fn new(statistics: Arc<Statistics>) -> Self {
-        Self {
-            statistics,
-            pace: Pace::default(),
-            last: None,
-        }
+        Self { statistics, pace: Pace::default(), last: None }
     }
 
     /// Reports the statistics if a report is due and they have changed. The leader calls this after any activity.

@@ -35,10 +35,7 @@ pub enum RowKind {
     /// A [`QueueRow`] for each of these queues that the node leads. An empty list selects all queues.
     Queues(Vec<GroupId>),
     /// An [`ExchangeRow`] for each exchange that has been published to, optionally filtered by vhost and name.
-    Exchanges {
-        vhost: Option<String>,
-        name: Option<String>,
-    },
+    Exchanges { vhost: Option<String>, name: Option<String> },
     /// A [`ConnectionRow`] for each connection.
     Connections,
     /// One [`super::ItemsRow`] if the node has this channel. Session ids are unique only within a node.
@@ -225,10 +222,8 @@ impl Statistics {
             rows.insert(name.clone(), row);
         }
         for (name, lengths) in &self.queues().vhosts {
-            let row = rows.entry(name.clone()).or_insert_with(|| VhostRow {
-                vhost: name.into(),
-                ..VhostRow::default()
-            });
+            let row =
+                rows.entry(name.clone()).or_insert_with(|| VhostRow { vhost: name.into(), ..VhostRow::default() });
             row.lengths = lengths.read(clock, spans.lengths);
         }
         rows.into_values().collect()
@@ -242,10 +237,7 @@ impl Statistics {
     /// The queues that this node leads and that have consumers.
     pub fn consumed(&self) -> Vec<GroupId> {
         let queues = self.queues();
-        let consumed = queues
-            .queues
-            .iter()
-            .filter(|(_, queue)| queue.last.gauges.consumers > 0);
+        let consumed = queues.queues.iter().filter(|(_, queue)| queue.last.gauges.consumers > 0);
         consumed.map(|(group, _)| *group).collect()
     }
 
@@ -272,11 +264,7 @@ impl Statistics {
                     gauges: queue.last.gauges,
                     utilisation: queue.last.utilisation,
                     head_timestamp: queue.last.head_timestamp,
-                    idle_since_ms: if idle_since_ms < clock.tick * clock.interval_ms {
-                        idle_since_ms
-                    } else {
-                        0
-                    },
+                    idle_since_ms: if idle_since_ms < clock.tick * clock.interval_ms { idle_since_ms } else { 0 },
                 })
             }));
         }
@@ -287,10 +275,7 @@ impl Statistics {
     pub fn exchanges(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> Vec<ExchangeRow> {
         let clock = self.clock();
         let clients = self.clients();
-        let vhosts = clients
-            .exchanges
-            .iter()
-            .filter(|(of, _)| vhost.is_none_or(|vhost| **of == *vhost));
+        let vhosts = clients.exchanges.iter().filter(|(of, _)| vhost.is_none_or(|vhost| **of == *vhost));
         let all = vhosts.flat_map(|(vhost, exchanges)| exchanges.iter().map(move |(name, of)| (vhost, name, of)));
         let wanted = all.filter(|(_, of, _)| name.is_none_or(|name| **of == *name));
         let spans = spans.for_rows(wanted.clone().count());

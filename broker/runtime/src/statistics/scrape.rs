@@ -102,9 +102,7 @@ impl Statistics {
     pub fn routes(&self) -> Vec<(VhostName, Items)> {
         let clients = self.clients();
         let vhosts = clients.vhosts.iter();
-        vhosts
-            .map(|(name, vhost)| (name.clone(), vhost.routes.clone()))
-            .collect()
+        vhosts.map(|(name, vhost)| (name.clone(), vhost.routes.clone())).collect()
     }
 
     /// The connections of this node that have logged in.

@@ -42,16 +42,7 @@ impl Pace {
 }
 
 /// The upper bounds of the buckets of the message size histogram, in bytes.
-pub const SIZES: [u64; 8] = [
-    100,
-    1_000,
-    10_000,
-    100_000,
-    1_000_000,
-    10_000_000,
-    50_000_000,
-    100_000_000,
-];
+pub const SIZES: [u64; 8] = [100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 50_000_000, 100_000_000];
 
 /// A histogram of the sizes of published messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -107,10 +98,7 @@ impl ChannelTally {
 
     /// Removes and returns the itemized counts since the last report.
     pub(crate) fn take_items(&mut self, quota: &mut SessionQuota) -> Items {
-        self.deltas
-            .take()
-            .map(|mut deltas| deltas.take(quota))
-            .unwrap_or_default()
+        self.deltas.take().map(|mut deltas| deltas.take(quota)).unwrap_or_default()
     }
 
     #[inline]
@@ -384,10 +372,7 @@ mod tests {
     use super::*;
 
     fn report(session: &mut SessionTally, recv_oct: u64, channel: &ChannelTally) -> SessionReport {
-        let traffic = Traffic {
-            recv_oct,
-            ..Traffic::default()
-        };
+        let traffic = Traffic { recv_oct, ..Traffic::default() };
         let channels = vec![ChannelReport {
             number: 1,
             opening: 1,
@@ -405,14 +390,7 @@ mod tests {
     fn confirms_count_for_the_exchange_that_was_published_to() {
         let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
         for (number, exchange) in [(1, "a"), (2, "b"), (3, "b"), (4, "a"), (5, "c")] {
-            channel.publish(
-                &mut session,
-                exchange,
-                &Arc::default(),
-                10,
-                RoutingOutcome::Routed(2),
-                Some(number),
-            );
+            channel.publish(&mut session, exchange, &Arc::default(), 10, RoutingOutcome::Routed(2), Some(number));
         }
         channel.confirm(&mut session, &[1, 3, 4], 2);
         let first = report(&mut session, 1, &channel);
@@ -442,10 +420,7 @@ mod tests {
         let next = ChannelTally::default();
         let report = report(&mut session, 1, &next);
         let messages = report.tally.messages();
-        assert_eq!(
-            (messages.drop_unroutable, messages.deliver_get, messages.redeliver),
-            (1, 2, 1)
-        );
+        assert_eq!((messages.drop_unroutable, messages.deliver_get, messages.redeliver), (1, 2, 1));
         assert_eq!(report.channels_closed, 1);
     }
 

@@ -11,19 +11,12 @@ use super::figures::{ChannelGauges, Delivered};
 use super::session::Sizes;
 use super::*;
 
-const SESSION: SessionId = SessionId {
-    node: 1,
-    incarnation: 1,
-    id: 7,
-};
+const SESSION: SessionId = SessionId { node: 1, incarnation: 1, id: 7 };
 
 fn tally(received: u64, acknowledged: u64) -> Tally {
     let mut tally = Tally::default();
     tally.published.received = received;
-    tally.delivered[1] = Delivered {
-        acknowledged,
-        ..Delivered::default()
-    };
+    tally.delivered[1] = Delivered { acknowledged, ..Delivered::default() };
     tally
 }
 
@@ -35,36 +28,22 @@ fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
             opening: *opening,
             tally: tally(*received, 1),
             items: super::items::Items::default(),
-            gauges: ChannelGauges {
-                consumers: 2,
-                ..ChannelGauges::default()
-            },
+            gauges: ChannelGauges { consumers: 2, ..ChannelGauges::default() },
         })
         .collect();
     let mut all = Tally::default();
-    channels
-        .iter()
-        .for_each(|channel| all.replace(&Tally::default(), &channel.tally));
+    channels.iter().for_each(|channel| all.replace(&Tally::default(), &channel.tally));
     SessionReport {
         protocol: "amqp091",
         user: "u".into(),
         vhost: vhost.into(),
-        traffic: Traffic {
-            recv_oct: 100 * all.published.received,
-            ..Traffic::default()
-        },
+        traffic: Traffic { recv_oct: 100 * all.published.received, ..Traffic::default() },
         tally: all,
         ended_routes: super::items::Items::default(),
         send_pend: 30,
         channels,
         sizes: Sizes::default(),
-        exchanges: vec![(
-            "x".into(),
-            ExchangeMessages {
-                publish_in: 1,
-                ..ExchangeMessages::default()
-            },
-        )],
+        exchanges: vec![("x".into(), ExchangeMessages { publish_in: 1, ..ExchangeMessages::default() })],
         channels_opened: 1,
         channels_closed: 0,
         queues_declared: 0,
@@ -74,15 +53,10 @@ fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
 
 /// Runs a query through a JSON round trip, as another node would.
 fn asked<T: serde::de::DeserializeOwned>(statistics: &Statistics, what: RowKind) -> Vec<T> {
-    let ask = serde_json::to_string(&StatsQuery {
-        what,
-        spans: Spans::default(),
-    });
+    let ask = serde_json::to_string(&StatsQuery { what, spans: Spans::default() });
     let ask: StatsQuery = serde_json::from_str(&ask.expect("a question")).expect("the same question");
     let rows = statistics.answer(&ask);
-    rows.iter()
-        .map(|row| serde_json::from_str(row).expect("a row"))
-        .collect()
+    rows.iter().map(|row| serde_json::from_str(row).expect("a row")).collect()
 }
 
 #[test]
@@ -98,10 +72,7 @@ fn totals_are_those_of_all_connections_and_outlive_them() {
     assert_eq!((now.connections, now.channels, now.consumers), (1, 2, 4));
     let vhosts = asked::<VhostRow>(&statistics, RowKind::Vhosts);
     assert_eq!((vhosts[0].vhost.as_str(), vhosts[0].traffic.now.recv_oct), ("v", 900));
-    let of = |name: &str| RowKind::Exchanges {
-        vhost: Some("v".to_owned()),
-        name: Some(name.to_owned()),
-    };
+    let of = |name: &str| RowKind::Exchanges { vhost: Some("v".to_owned()), name: Some(name.to_owned()) };
     assert_eq!(asked::<ExchangeRow>(&statistics, of("x"))[0].messages.now.publish_in, 2);
     assert!(asked::<ExchangeRow>(&statistics, of("y")).is_empty());
     let connections = asked::<ConnectionRow>(&statistics, RowKind::Connections);
@@ -114,10 +85,7 @@ fn totals_are_those_of_all_connections_and_outlive_them() {
     let now = node();
     assert_eq!((now.connections, now.channels, now.consumers), (0, 0, 0));
     assert_eq!(now.messages.now.publish, 9);
-    assert_eq!(
-        (now.churn.now.connection_created, now.churn.now.connection_closed),
-        (1, 1)
-    );
+    assert_eq!((now.churn.now.connection_created, now.churn.now.connection_closed), (1, 1));
 }
 
 #[test]
@@ -126,10 +94,7 @@ fn rates_come_with_the_next_sample_and_fade_with_the_one_after() {
     statistics.connection_opened(SESSION, String::new());
     let catalog = View::new().catalog();
     let sample = |tick| {
-        let clock = Clock {
-            tick,
-            interval_ms: 5_000,
-        };
+        let clock = Clock { tick, interval_ms: 5_000 };
         statistics.sample(clock, Host::default(), &catalog);
         let rates = statistics.node(Spans::default()).messages.rates;
         rates.first().copied().unwrap_or_default()
@@ -156,12 +121,7 @@ fn queue(group: u64, vhost: &str) -> Arc<Queue> {
         policies: EffectivePolicies::default(),
         settings: Arguments::default(),
         configured: 0,
-        placement: Placement::Transient {
-            home: NodeIncarnation {
-                node: 1,
-                incarnation: 1,
-            },
-        },
+        placement: Placement::Transient { home: NodeIncarnation { node: 1, incarnation: 1 } },
         purpose: Purpose::default(),
         skipped_entries: Vec::new(),
     })
@@ -173,20 +133,9 @@ fn a_queue_is_counted_only_by_its_leader() {
     let statistics = Arc::new(Statistics::default());
     let (one, two) = (queue(1, "v"), queue(2, "w"));
     let of = |ready, publish| QueueReport {
-        messages: Messages {
-            publish,
-            ..Messages::default()
-        },
-        lengths: Lengths {
-            messages: ready,
-            messages_ready: ready,
-            messages_unacknowledged: 0,
-        },
-        gauges: QueueGauges {
-            queues: 1,
-            consumers: 1,
-            ..QueueGauges::default()
-        },
+        messages: Messages { publish, ..Messages::default() },
+        lengths: Lengths { messages: ready, messages_ready: ready, messages_unacknowledged: 0 },
+        gauges: QueueGauges { queues: 1, consumers: 1, ..QueueGauges::default() },
         raft: Some(Status {
             role: Role::Leader,
             leader: Some(1),
@@ -211,20 +160,10 @@ fn a_queue_is_counted_only_by_its_leader() {
     };
     assert_eq!(node(&statistics), (12, 2, 2));
     first.note(&one, 1_001, || of(6, 1_010));
-    statistics.sample(
-        Clock {
-            tick: 9,
-            interval_ms: 5_000,
-        },
-        Host::default(),
-        &view.catalog(),
-    );
+    statistics.sample(Clock { tick: 9, interval_ms: 5_000 }, Host::default(), &view.catalog());
     let rows = statistics.queue_rows(&[1], Spans::default());
     assert_eq!(rows[0].messages.now.publish, 1_010);
-    assert_eq!(
-        rows[0].messages.rates[0], 2.0,
-        "what came before it was led from here is no change"
-    );
+    assert_eq!(rows[0].messages.rates[0], 2.0, "what came before it was led from here is no change");
     first.step_down(1);
     assert_eq!(node(&statistics), (7, 1, 1));
     second.deleted(&two);
@@ -240,10 +179,7 @@ fn a_channel_is_idle_after_a_sample_interval_without_changes() {
     statistics.report(SESSION, report("v", &[(1, 1, 50)]));
     let catalog = View::new().catalog();
     let idle_since_ms = |now_ms: u64| {
-        let clock = Clock {
-            tick: now_ms / 5_000,
-            interval_ms: 5_000,
-        };
+        let clock = Clock { tick: now_ms / 5_000, interval_ms: 5_000 };
         statistics.sample(clock, Host::default(), &catalog);
         statistics.connections(Spans::default())[0].channels[0].idle_since_ms
     };
@@ -256,10 +192,7 @@ fn long_lists_have_fewer_samples_in_each_row() {
     let statistics = Statistics::default();
     statistics.connection_opened(SESSION, String::new());
     statistics.sample(Clock::at(10_000_000, 5_000), Host::default(), &View::new().catalog());
-    let spans = Spans {
-        msg_rates: Span::new(2_500, 5),
-        ..Spans::default()
-    };
+    let spans = Spans { msg_rates: Span::new(2_500, 5), ..Spans::default() };
     let samples = |channels: u16| {
         let channels: Vec<(u16, u32, u64)> = (1..=channels).map(|number| (number, 1, 0)).collect();
         statistics.report(SESSION, report("v", &channels));

@@ -30,21 +30,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn main(args: Vec<OsString>) -> ExitCode {
     let Exit { status, text } = run(args).unwrap_or_else(|exit| exit);
     // A write error is ignored: the reader has closed the pipe.
-    let _closed = if status == 0 {
-        show(&text)
-    } else {
-        io::stderr().write_all(text.as_bytes())
-    };
+    let _closed = if status == 0 { show(&text) } else { io::stderr().write_all(text.as_bytes()) };
     ExitCode::from(status)
 }
 
 fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
     let parse = || Invocation::parse(args.clone(), process_env(), |path| std::fs::read_to_string(path));
     let mut invocation = parse()?;
-    let failed = |error: io::Error| Exit {
-        status: status::SOFTWARE,
-        text: format!("Error:\n{error}\n"),
-    };
+    let failed = |error: io::Error| Exit { status: status::SOFTWARE, text: format!("Error:\n{error}\n") };
     if invocation.wants_password() {
         let mut line = String::new();
         io::stdin().lock().read_line(&mut line).map_err(failed)?;
@@ -57,10 +50,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         }
     }
     if let Some(file) = invocation.wants_document() {
-        let unusable = |text: String| Exit {
-            status: status::DATA,
-            text: format!("Error:\n{text}\n"),
-        };
+        let unusable = |text: String| Exit { status: status::DATA, text: format!("Error:\n{text}\n") };
         let text = match file {
             Some(file) => {
                 std::fs::read_to_string(file).map_err(|error| unusable(format!("{file} cannot be read: {error}")))?
@@ -89,9 +79,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         runtime.block_on(async { sleep(PAUSE).await });
         invocation = parse()?;
     }
-    invocation.timeout = invocation
-        .timeout
-        .saturating_sub(Duration::from_secs(began.elapsed().as_secs()));
+    invocation.timeout = invocation.timeout.saturating_sub(Duration::from_secs(began.elapsed().as_secs()));
     if let Some(duration) = invocation.follows_log() {
         let outcome = runtime.block_on(follow_log(&invocation, duration));
         let (Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit)) =
@@ -121,18 +109,13 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         }
     }
     if let Some(config) = invocation.joins().cloned() {
-        let refused = |text: String| Exit {
-            status: status::DATA,
-            text: format!("Error:\n{text}\n"),
-        };
+        let refused = |text: String| Exit { status: status::DATA, text: format!("Error:\n{text}\n") };
         let directory =
             joining::assign_data_dir_id(&config.node.data_dir).map_err(|error| refused(format!("{error:#}")))?;
         if joining::read(&config.node.data_dir).is_ok_and(|joined| joined.is_some()) {
             return Err(refused("the node has joined a cluster already: start it".to_owned()));
         }
-        invocation
-            .set_data_dir_id(directory)
-            .map_err(|error| refused(error.to_string()))?;
+        invocation.set_data_dir_id(directory).map_err(|error| refused(error.to_string()))?;
     }
     let exit = match reached {
         Some(reached) => runtime.block_on(order::carry_out(&invocation, &reached)),
@@ -142,10 +125,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         && exit.status == status::TEMPORARY
         && runtime.block_on(order::ask_to_leave(&invocation, node)).is_ok()
     {
-        return Ok(Exit {
-            status: 0,
-            text: String::new(),
-        });
+        return Ok(Exit { status: 0, text: String::new() });
     }
     if let Some(file) = invocation.output_file()
         && exit.status == 0
@@ -154,10 +134,7 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
             status: status::DATA,
             text: format!("Error:\n{file} cannot be written: {error}\n"),
         })?;
-        return Ok(Exit {
-            status: 0,
-            text: String::new(),
-        });
+        return Ok(Exit { status: 0, text: String::new() });
     }
     Ok(exit)
 }
@@ -255,10 +232,7 @@ async fn await_end(invocation: &Invocation, node: &str, ending: &ProcessRow, dea
         if !ending.is_here() {
             let answer = timeout_at(deadline, call(invocation, node, &question, &mut None)).await;
             // A new process may already answer at the same address.
-            let row = answer
-                .ok()
-                .and_then(Result::ok)
-                .and_then(|rows| rows.into_iter().next());
+            let row = answer.ok().and_then(Result::ok).and_then(|rows| rows.into_iter().next());
             if row.is_none_or(|row| serde_json::from_value(row).is_ok_and(|process: ProcessRow| process != *ending)) {
                 return exit;
             }
@@ -317,10 +291,7 @@ fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Re
     let (Some(config), Request::JoinCluster { data_dir_id, .. }) = (invocation.joins(), invocation.request()) else {
         return Ok(rows);
     };
-    let failed = |text: String| Failure::Refused {
-        status: status::SOFTWARE,
-        text,
-    };
+    let failed = |text: String| Failure::Refused { status: status::SOFTWARE, text };
     let answer = rows.first().cloned().and_then(|row| serde_json::from_value(row).ok());
     let joined = Joined {
         data_dir_id: *data_dir_id,
@@ -348,16 +319,10 @@ async fn call(
 /// Sends one request. Returns once the node has accepted it.
 async fn connect(invocation: &Invocation, node: &str, request: &Request) -> Result<AdminRows, Failure> {
     let cluster = &invocation.cluster;
-    let tls = cluster_port::credentials(cluster).map_err(|error| Failure::Refused {
-        status: status::CONFIG,
-        text: error.to_string(),
-    })?;
+    let tls = cluster_port::credentials(cluster)
+        .map_err(|error| Failure::Refused { status: status::CONFIG, text: error.to_string() })?;
     cluster_port::call(cluster, node, tls, request).await.map_err(|error| {
-        if error.status == u32::from(status::UNAVAILABLE) {
-            Failure::Unreachable(error.text)
-        } else {
-            refused(&error)
-        }
+        if error.status == u32::from(status::UNAVAILABLE) { Failure::Unreachable(error.text) } else { refused(&error) }
     })
 }
 
@@ -367,8 +332,5 @@ fn refused(error: &AdminError) -> Failure {
         return Failure::Unreachable(error.text.clone());
     }
     let status = u8::try_from(error.status).unwrap_or(status::SOFTWARE);
-    Failure::Refused {
-        status,
-        text: error.text.clone(),
-    }
+    Failure::Refused { status, text: error.text.clone() }
 }

@@ -57,10 +57,7 @@ pub(super) fn main() -> ExitCode {
         // Keep the process alive, so that the operator who started the node gets the error and can react.
         Err(error) if Stage::is_awaited() && !is_stopped => {
             let failed = Some(format!("the node cannot start: {error:#}"));
-            tracing::error!(
-                reason = format!("{error:#}"),
-                "the node cannot start, and stays stopped"
-            );
+            tracing::error!(reason = format!("{error:#}"), "the node cannot start, and stays stopped");
             Stage::Stopped { failed }.enter().into()
         }
         Err(error) => error,

@@ -9,11 +9,7 @@ use crate::version::Versions;
 fn stored(alone: &Single) -> Vec<u64> {
     let last = alone.core.status().last_index;
     let entries = alone.store.entries(GROUP, 0, 0..last + 1, usize::MAX);
-    entries
-        .expect("a healthy store")
-        .iter()
-        .map(|entry| entry.index)
-        .collect()
+    entries.expect("a healthy store").iter().map(|entry| entry.index).collect()
 }
 
 /// Indexes of stored entries that are compacted and no longer live, and so could be deleted.
@@ -28,13 +24,7 @@ fn useless(alone: &Single) -> Vec<u64> {
 impl Single {
     /// Proposes one value, and runs until the group is idle or has stored a snapshot. Returns whether it stored one.
     fn propose_until_stored(&mut self, value: u64) -> bool {
-        let stored_at = |store: &MemoryStore| {
-            store
-                .state(GROUP)
-                .ok()
-                .flatten()
-                .map_or(0, |state| state.snapshot_index)
-        };
+        let stored_at = |store: &MemoryStore| store.state(GROUP).ok().flatten().map_or(0, |state| state.snapshot_index);
         let before = stored_at(&self.store);
         let payload = Bytes::copy_from_slice(&value.to_le_bytes());
         self.core.propose(&[payload], 5).expect("it leads");
@@ -124,10 +114,7 @@ fn opening_a_replica_drops_only_what_earlier_incarnations_have_staged() {
         data: Bytes::from_static(b"state"),
     };
     store.write(&[staged(49), staged(50)], true).expect("a healthy store");
-    let options = Options {
-        incarnation: 50_000,
-        ..options()
-    };
+    let options = Options { incarnation: 50_000, ..options() };
     Single::open_with(&store, options).expect("it opens");
     assert_eq!(store.generations(GROUP).expect("a healthy store"), [50]);
 }

@@ -60,10 +60,7 @@ fn a_sole_survivor_keeps_its_log_and_stays_alone_after_a_restart() {
             world.settle();
         }
         let core = world.replicas[&2].core.as_ref().expect("it is open");
-        assert_eq!(
-            (core.role(), core.members(), core.recovery_epoch()),
-            (Role::Leader, &[2][..], ERA)
-        );
+        assert_eq!((core.role(), core.members(), core.recovery_epoch()), (Role::Leader, &[2][..], ERA));
         assert!(holds(&world, 2, &[2, 4, 6]));
         assert!(world.propose(8 + round));
         world.settle();
@@ -113,10 +110,7 @@ fn new_members_skip_membership_changes_from_before_the_recovery() {
     assert_eq!((world.members_of(4), holds(&world, 4, &[2, 4, 6])), (&[4][..], true));
     // A new member and a former member both replay the log from the start.
     for node in [1, 5] {
-        let replica = world
-            .replicas
-            .entry(node)
-            .or_insert_with(|| Replica::new(Arc::new(MemoryStore::new())));
+        let replica = world.replicas.entry(node).or_insert_with(|| Replica::new(Arc::new(MemoryStore::new())));
         replica.store = Arc::new(MemoryStore::new());
         world.joined.push(node);
         world.nodes.push(node);
@@ -138,24 +132,15 @@ fn new_members_skip_membership_changes_from_before_the_recovery() {
 #[test]
 fn a_forced_recovery_is_applied_only_once() {
     let mut world = led_with(&[2, 4]);
-    let state = world.replicas[&2]
-        .store
-        .state(GROUP)
-        .expect("a healthy store")
-        .expect("it was written");
+    let state = world.replicas[&2].store.state(GROUP).expect("a healthy store").expect("it was written");
     let store = world.replicas[&2].store.clone();
     let mut tape = Tape::default();
     let last =
         forced_recovery::replay(&*store, GROUP, &state, &mut tape, &Versions::default()).expect("a healthy store");
-    assert!(
-        last > 0 && tape.payloads == [2, 4],
-        "what does not run is read to its end"
-    );
+    assert!(last > 0 && tape.payloads == [2, 4], "what does not run is read to its end");
     lose_for_good(&mut world, &[1, 2, 3]);
     // An offline recovery.
-    store
-        .write(&forced_recovery::recovery_writes(&state, GROUP, &[2], ERA), true)
-        .expect("a healthy store");
+    store.write(&forced_recovery::recovery_writes(&state, GROUP, &[2], ERA), true).expect("a healthy store");
     world.nodes.push(2);
     world.open(2);
     for _ in 0..30 {
@@ -181,9 +166,7 @@ fn abandoned_replicas_that_keep_running_are_fenced_off() {
     world.settle_between(2, 3);
     for value in [6, 8, 10] {
         let core = world.replicas.get_mut(&2).and_then(|replica| replica.core.as_mut());
-        core.expect("it is open")
-            .propose(&[Bytes::copy_from_slice(&u64::to_le_bytes(value))], 5)
-            .expect("it leads");
+        core.expect("it is open").propose(&[Bytes::copy_from_slice(&u64::to_le_bytes(value))], 5).expect("it leads");
         world.poll(2);
         world.settle_between(2, 3);
     }
@@ -228,12 +211,7 @@ fn an_abandoned_replica_rejoins_without_its_old_promises() {
     // Node 3 was removed. Its tombstone forbids later replicas on that node to vote for a candidate whose log is behind
     // the removed replica's. The group is recovered with node 1.
     let before = world.replicas.get_mut(&3).expect("a known node");
-    let mut writes = before
-        .core
-        .take()
-        .expect("it is open")
-        .retire()
-        .expect("a healthy store");
+    let mut writes = before.core.take().expect("it is open").retire().expect("a healthy store");
     for write in &mut writes {
         if let Write::State { state, .. } = write {
             (state.promised_term, state.promised_index) = (u64::MAX, u64::MAX);
@@ -255,10 +233,7 @@ fn an_abandoned_replica_rejoins_without_its_old_promises() {
     world.become_of(&[1, 3]);
     let state = world.replicas[&3].store.state(GROUP).expect("a healthy store");
     let state = state.expect("it is there");
-    assert_eq!(
-        (state.promised_index, state.recovery_epoch, state.may_have_lost_log),
-        (0, ERA, false)
-    );
+    assert_eq!((state.promised_index, state.recovery_epoch, state.may_have_lost_log), (0, ERA, false));
     assert!(holds(&world, 3, &[2, 4]));
     // The group needs node 3 for a quorum, so a commit shows that node 3 takes part.
     assert!(world.propose(6));
@@ -292,10 +267,7 @@ fn a_replica_that_lost_its_disk_learns_the_recovery_epoch_from_a_peer() {
         world.settle();
     }
     let core = world.replicas[&2].core.as_ref().expect("it is open");
-    assert_eq!(
-        (core.members(), core.recovery_epoch(), core.may_have_lost_log()),
-        (&[1, 2][..], ERA, false)
-    );
+    assert_eq!((core.members(), core.recovery_epoch(), core.may_have_lost_log()), (&[1, 2][..], ERA, false));
     assert!(holds(&world, 2, &[2, 4]));
     assert!(world.propose(6));
     world.settle();
@@ -326,10 +298,7 @@ fn a_survivor_does_not_repeat_the_recovery_after_disk_loss() {
     for _ in 0..5 {
         world.event(1, Event::Tick);
     }
-    assert_ne!(
-        world.replicas[&1].core.as_ref().expect("it is open").role(),
-        Role::Leader
-    );
+    assert_ne!(world.replicas[&1].core.as_ref().expect("it is open").role(), Role::Leader);
     world.event(4, Event::PeerUp(1));
     for _ in 0..60 {
         for node in [1, 4] {

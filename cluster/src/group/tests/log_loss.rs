@@ -73,10 +73,7 @@ fn a_new_group_begins_once_all_replicas_are_there() {
 #[test]
 fn a_sole_replica_bootstraps_without_waiting() {
     let mut effects = Vec::new();
-    let options = Options {
-        may_have_lost_log: true,
-        ..options()
-    };
+    let options = Options { may_have_lost_log: true, ..options() };
     let store = Arc::new(MemoryStore::new());
     let core = GroupCore::open(1, GROUP, &[1], store, Tape::default(), options, &mut effects).expect("a new store");
     assert!(!core.may_have_lost_log());
@@ -85,26 +82,14 @@ fn a_sole_replica_bootstraps_without_waiting() {
 #[test]
 fn of_two_replicas_one_that_lost_its_log_is_filled_by_the_other() {
     const TWO: [NodeId; 2] = [1, 2];
-    let options = |incarnation| Options {
-        incarnation,
-        may_have_lost_log: true,
-        ..options()
-    };
+    let options = |incarnation| Options { incarnation, may_have_lost_log: true, ..options() };
     let mut world = new_group(7);
     world.replicas.remove(&3);
     let open = |world: &mut World, node: NodeId, incarnation: u64| {
         let store: Arc<dyn LogStore> = world.replicas[&node].store.clone();
         let mut effects = Vec::new();
-        let core = GroupCore::open(
-            node,
-            GROUP,
-            &TWO,
-            store,
-            Tape::default(),
-            options(incarnation),
-            &mut effects,
-        )
-        .expect("a replica opens on what it wrote");
+        let core = GroupCore::open(node, GROUP, &TWO, store, Tape::default(), options(incarnation), &mut effects)
+            .expect("a replica opens on what it wrote");
         world.replicas.get_mut(&node).expect("a known node").core = Some(core);
         world.perform(node, effects);
         world.poll(node);
@@ -195,11 +180,7 @@ fn a_new_group_waits_for_an_existing_one_before_bootstrapping() {
 fn a_sole_replica_also_waits_and_does_not_bootstrap_if_the_group_exists() {
     for (told, begins) in [(false, true), (true, false)] {
         let mut effects = Vec::new();
-        let options = Options {
-            may_have_lost_log: true,
-            bootstrap_after_ticks: 10,
-            ..options()
-        };
+        let options = Options { may_have_lost_log: true, bootstrap_after_ticks: 10, ..options() };
         let store = Arc::new(MemoryStore::new());
         let core = GroupCore::open(1, GROUP, &[1], store, Tape::default(), options, &mut effects);
         let mut core = core.expect("a new store");
@@ -211,19 +192,13 @@ fn a_sole_replica_also_waits_and_does_not_bootstrap_if_the_group_exists() {
             core.handle(Event::Tick);
             core.poll(&mut effects).expect("a healthy store");
             for effect in std::mem::take(&mut effects) {
-                if let Effect::Write {
-                    number: Some(number), ..
-                } = effect
-                {
+                if let Effect::Write { number: Some(number), .. } = effect {
                     core.handle(Event::Persisted(number));
                     core.poll(&mut effects).expect("a healthy store");
                 }
             }
         }
-        assert_eq!(
-            (core.role() == Role::Leader, core.may_have_lost_log()),
-            (begins, !begins)
-        );
+        assert_eq!((core.role() == Role::Leader, core.may_have_lost_log()), (begins, !begins));
     }
 }
 
@@ -303,10 +278,7 @@ fn a_founder_that_lost_its_log_catches_up_from_later_members() {
         world.settle();
     }
     assert!(NODES.iter().all(|node| world.core(*node).role() == Role::Follower));
-    assert!(
-        NODES.iter().all(|node| world.core(*node).may_have_lost_log()),
-        "a second group began"
-    );
+    assert!(NODES.iter().all(|node| world.core(*node).may_have_lost_log()), "a second group began");
     for node in [2, 3] {
         let replica = world.replicas.get_mut(&node).and_then(|replica| replica.core.as_mut());
         assert!(replica.expect("it runs").await_existing_group(0));
@@ -353,11 +325,7 @@ fn the_addition_of_its_predecessor_does_not_readmit_a_replica() {
             world.settle_between(leader, 4);
         }
         assert_eq!(world.members_of(4), [1, 2, 3, 4], "it has applied its addition");
-        assert_eq!(
-            world.core(4).may_have_lost_log(),
-            !is_whole,
-            "added since {added_since_epoch}"
-        );
+        assert_eq!(world.core(4).may_have_lost_log(), !is_whole, "added since {added_since_epoch}");
         world.heal();
         world.pass(2);
         assert!(!world.core(4).may_have_lost_log());
@@ -381,12 +349,7 @@ fn log_loss_does_not_elect_a_candidate_that_lacks_confirmed_entries() {
     let mut world = new_group(2);
     world.heal();
     // One follower lags, so the next commits are only on the other two nodes.
-    let leader = world
-        .cores()
-        .find(|core| core.role() == Role::Leader)
-        .expect("a leader")
-        .status()
-        .leader;
+    let leader = world.cores().find(|core| core.role() == Role::Leader).expect("a leader").status().leader;
     if leader != Some(1) {
         world.event(leader.expect("it leads itself"), Event::TransferLeader(1));
         world.pass(5);
@@ -449,11 +412,7 @@ fn after_log_loss_a_replica_assumes_it_voted_for_the_leader() {
     world.open(lost);
     world.pass(20);
     assert!(world.is_whole());
-    let state = world.replicas[&lost]
-        .store
-        .state(GROUP)
-        .expect("a healthy store")
-        .expect("a state");
+    let state = world.replicas[&lost].store.state(GROUP).expect("a healthy store").expect("a state");
     assert_eq!((state.term, Some(state.vote)), (leader.term, leader.leader));
 }
 
@@ -551,8 +510,7 @@ impl World {
     fn propose_on(&mut self, node: NodeId, value: u64) {
         let replica = self.replicas.get_mut(&node).expect("a known node");
         let core = replica.core.as_mut().expect("a running replica");
-        core.propose(&[Bytes::copy_from_slice(&value.to_le_bytes())], 5)
-            .expect("a leader");
+        core.propose(&[Bytes::copy_from_slice(&value.to_le_bytes())], 5).expect("a leader");
         self.poll(node);
     }
 
@@ -565,8 +523,7 @@ impl World {
                 }
             }
             let ends = [one, other];
-            self.packets
-                .retain(|(from, to, _)| ends.contains(from) && ends.contains(to));
+            self.packets.retain(|(from, to, _)| ends.contains(from) && ends.contains(to));
             if self.packets.is_empty() {
                 return;
             }

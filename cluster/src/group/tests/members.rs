@@ -18,9 +18,7 @@ impl World {
             self.nodes.push(node);
             self.nodes.sort_unstable();
             self.joined.push(node);
-            self.replicas
-                .entry(node)
-                .or_insert_with(|| Replica::new(Arc::new(MemoryStore::new())));
+            self.replicas.entry(node).or_insert_with(|| Replica::new(Arc::new(MemoryStore::new())));
             self.open(node);
         }
         for peer in self.nodes.clone() {
@@ -35,18 +33,12 @@ impl World {
             Some(core) => core.retire().expect("a healthy store"),
             None => retire(&*replica.store, GROUP).expect("a healthy store"),
         };
-        for Waiting {
-            writes: before, sync, ..
-        } in std::mem::take(&mut replica.writes)
-        {
+        for Waiting { writes: before, sync, .. } in std::mem::take(&mut replica.writes) {
             replica.store.write(&before, sync).expect("a healthy store");
         }
         replica.store.write(&writes, true).expect("a healthy store");
         let left = replica.store.state(GROUP).expect("a healthy store");
-        assert!(
-            left.is_none_or(|state| state.removed),
-            "more is left of it than its promises"
-        );
+        assert!(left.is_none_or(|state| state.removed), "more is left of it than its promises");
         assert_eq!(replica.store.last_index(GROUP, 0), Ok(None), "its log is still there");
         self.nodes.retain(|other| *other != node);
         self.joined.push(node);
@@ -74,11 +66,7 @@ impl World {
         let Some(core) = replica.core.as_mut() else {
             return false;
         };
-        let goal = TargetMembers {
-            voters: wanted,
-            preferred_leader: 0,
-            placement_epoch: 1,
-        };
+        let goal = TargetMembers { voters: wanted, preferred_leader: 0, placement_epoch: 1 };
         let course = core.reconfigure(&goal, &|node| up.contains(&node));
         let is_reconfiguration_durable = course == Reconfiguration::Done && core.is_reconfiguration_durable();
         self.poll(node);
@@ -109,10 +97,7 @@ impl World {
                 self.event(node, Event::Tick);
             }
         }
-        let states: Vec<_> = self
-            .cores()
-            .map(|core| (core.members(), core.learners(), core.status()))
-            .collect();
+        let states: Vec<_> = self.cores().map(|core| (core.members(), core.learners(), core.status())).collect();
         panic!("the group did not become {wanted:?}: {states:?}");
     }
 
@@ -137,13 +122,7 @@ fn led_by_the_first() -> World {
 fn a_group_grows_and_shrinks() {
     let mut world = led_by_the_first();
     assert!(world.propose(2));
-    for (value, wanted) in [
-        (3, &[1, 2, 3, 4, 5][..]),
-        (5, &[4, 5]),
-        (7, &[3, 4, 5]),
-        (9, &[2]),
-        (11, &[1, 2, 3]),
-    ] {
+    for (value, wanted) in [(3, &[1, 2, 3, 4, 5][..]), (5, &[4, 5]), (7, &[3, 4, 5]), (9, &[2]), (11, &[1, 2, 3])] {
         world.become_of(wanted);
         assert_eq!(world.nodes, wanted);
         assert!(world.propose(value));
@@ -191,11 +170,7 @@ fn a_new_member_gets_a_snapshot_that_names_it_and_the_live_entries() {
         assert!(world.propose(value));
         world.settle();
     }
-    let stored = world.replicas[&1]
-        .store
-        .state(GROUP)
-        .expect("healthy")
-        .expect("a state");
+    let stored = world.replicas[&1].store.state(GROUP).expect("healthy").expect("a state");
     assert!(stored.compacted_index > 0, "the log was not compacted");
     world.become_of(&[1, 2, 3, 4]);
     world.heal();

@@ -13,10 +13,7 @@ pub(super) struct Single {
 
 impl Single {
     pub(super) fn open(store: &Arc<MemoryStore>, versions: &Versions) -> Self {
-        let options = Options {
-            versions: versions.clone(),
-            ..options()
-        };
+        let options = Options { versions: versions.clone(), ..options() };
         Self::open_with(store, options).expect("a replica opens on what it wrote")
     }
 
@@ -24,10 +21,7 @@ impl Single {
         let mut effects = Vec::new();
         let log: Arc<dyn LogStore> = store.clone();
         let core = GroupCore::open(1, GROUP, &[1], log, Tape::default(), options, &mut effects)?;
-        let mut alone = Self {
-            core,
-            store: store.clone(),
-        };
+        let mut alone = Self { core, store: store.clone() };
         alone.write(effects);
         Ok(alone)
     }
@@ -75,22 +69,14 @@ impl Single {
         self.core.propose(&[payload], now_ms).expect("it leads");
         self.settle().expect("a healthy store");
         let last = self.core.status().last_index;
-        let stored = self
-            .store
-            .entry(GROUP, 0, last)
-            .expect("a healthy store")
-            .expect("it was written");
+        let stored = self.store.entry(GROUP, 0, last).expect("a healthy store").expect("it was written");
         (&stored.data[..]).get_u16_le()
     }
 }
 
 #[test]
 fn a_corrupt_or_missing_entry_read_by_raft_is_reported() {
-    let long = || Options {
-        cache_bytes_max: 0,
-        snapshot_log_bytes: u64::MAX,
-        ..options()
-    };
+    let long = || Options { cache_bytes_max: 0, snapshot_log_bytes: u64::MAX, ..options() };
     let stored = || {
         let store = Arc::new(MemoryStore::new());
         let mut alone = Single::open_with(&store, long()).expect("a new store");
@@ -121,11 +107,7 @@ fn a_corrupt_or_missing_entry_read_by_raft_is_reported() {
     for index in 1..last {
         let store = stored();
         let gone = index..index + 1;
-        let remove = Write::Remove {
-            group: GROUP,
-            generation: 0,
-            ranges: vec![gone],
-        };
+        let remove = Write::Remove { group: GROUP, generation: 0, ranges: vec![gone] };
         store.write(&[remove], true).expect("a healthy store");
         assert_eq!(error(&store), log::Error::Missing { group: GROUP, index });
     }
@@ -133,10 +115,7 @@ fn a_corrupt_or_missing_entry_read_by_raft_is_reported() {
 
 #[test]
 fn the_caches_of_many_groups_have_a_common_limit() {
-    let shared = Options {
-        cache_bytes_max: 160,
-        ..options()
-    };
+    let shared = Options { cache_bytes_max: 160, ..options() };
     let mut groups = Vec::new();
     for _ in 0..200 {
         let mut alone = Single::open_with(&Arc::new(MemoryStore::new()), shared.clone()).expect("a new store");
@@ -147,10 +126,7 @@ fn the_caches_of_many_groups_have_a_common_limit() {
         groups.push(alone);
     }
     let cached: u64 = groups.iter().map(|alone| alone.core.cache().bytes).sum();
-    assert!(
-        (5_000..8_000).contains(&cached),
-        "{cached} bytes: 32 full caches, and little of the others"
-    );
+    assert!((5_000..8_000).contains(&cached), "{cached} bytes: 32 full caches, and little of the others");
     drop(groups);
     let mut next = Single::open_with(&Arc::new(MemoryStore::new()), shared).expect("a new store");
     next.lead();

@@ -28,12 +28,8 @@ impl Machine for Tape {
             if value.is_multiple_of(2) {
                 self.live.insert(meta.index, value);
             } else {
-                let done: Vec<u64> = self
-                    .live
-                    .iter()
-                    .filter(|(_, live)| **live + 1 == value)
-                    .map(|(index, _)| *index)
-                    .collect();
+                let done: Vec<u64> =
+                    self.live.iter().filter(|(_, live)| **live + 1 == value).map(|(index, _)| *index).collect();
                 for index in done {
                     self.live.remove(&index);
                     self.freed.push(index);
@@ -101,22 +97,13 @@ pub(super) struct Waiting {
 
 impl Replica {
     pub(super) fn new(store: Arc<MemoryStore>) -> Self {
-        Self {
-            store,
-            core: None,
-            writes: VecDeque::new(),
-            once_stored: Vec::new(),
-        }
+        Self { store, core: None, writes: VecDeque::new(), once_stored: Vec::new() }
     }
 }
 
 pub(super) enum Packet {
     Raft(Bytes),
-    Snapshot {
-        message: Bytes,
-        chunks: Vec<Bytes>,
-        entries: Vec<LogEntry>,
-    },
+    Snapshot { message: Bytes, chunks: Vec<Bytes>, entries: Vec<LogEntry> },
 }
 
 /// The simulated cluster: replicas, stores and network.
@@ -146,11 +133,7 @@ pub(super) struct World {
 }
 
 pub(super) fn options() -> Options {
-    Options {
-        snapshot_log_bytes: 600,
-        cache_bytes_max: 200,
-        ..Options::default()
-    }
+    Options { snapshot_log_bytes: 600, cache_bytes_max: 200, ..Options::default() }
 }
 
 impl World {
@@ -280,29 +263,16 @@ impl World {
                 Effect::Write { writes, sync, number } => {
                     let replica = self.replicas.get_mut(&node).expect("a known node");
                     let messages = std::mem::take(&mut replica.once_stored);
-                    replica.writes.push_back(Waiting {
-                        writes,
-                        sync,
-                        number,
-                        messages,
-                    });
+                    replica.writes.push_back(Waiting { writes, sync, number, messages });
                 }
                 Effect::Machine((index, value)) => {
                     self.confirmed.push(value);
                     let replica = self.replicas.get_mut(&node).expect("a known node");
                     let core = replica.core.as_mut().expect("it has just been polled");
-                    let payload = core
-                        .payload(index)
-                        .expect("a healthy store")
-                        .expect("an applied entry is readable");
+                    let payload = core.payload(index).expect("a healthy store").expect("an applied entry is readable");
                     assert!(payload.chunks(8).any(|chunk| chunk == value.to_le_bytes()));
                 }
-                Effect::SendSnapshot {
-                    to,
-                    message,
-                    state,
-                    live,
-                } => {
+                Effect::SendSnapshot { to, message, state, live } => {
                     self.snapshots += 1;
                     let store = self.replicas[&node].store.clone();
                     let chunks = (0..state.snapshot_chunks)
@@ -319,15 +289,7 @@ impl World {
                         .flatten()
                         .filter_map(|index| store.entry(GROUP, state.generation, index).expect("a healthy store"))
                         .collect();
-                    self.packets.push((
-                        node,
-                        to,
-                        Packet::Snapshot {
-                            message,
-                            chunks,
-                            entries,
-                        },
-                    ));
+                    self.packets.push((node, to, Packet::Snapshot { message, chunks, entries }));
                 }
                 Effect::Role { .. } | Effect::Restored | Effect::Members => {}
             }
@@ -339,13 +301,9 @@ impl World {
         let Some(waiting) = replica.writes.pop_front() else {
             return;
         };
-        replica
-            .store
-            .write(&waiting.writes, waiting.sync)
-            .expect("a healthy store");
+        replica.store.write(&waiting.writes, waiting.sync).expect("a healthy store");
         let messages = waiting.messages.into_iter();
-        self.packets
-            .extend(messages.map(|(to, message)| (node, to, Packet::Raft(message))));
+        self.packets.extend(messages.map(|(to, message)| (node, to, Packet::Raft(message))));
         if let Some(number) = waiting.number {
             self.event(node, Event::Persisted(number));
         }
@@ -359,43 +317,21 @@ impl World {
         let (from, to, packet) = self.packets.remove(index);
         match packet {
             Packet::Raft(message) => self.event(to, Event::Message(message)),
-            Packet::Snapshot {
-                message,
-                chunks,
-                entries,
-            } => {
+            Packet::Snapshot { message, chunks, entries } => {
                 let generation = self.generation;
                 self.generation += 1;
                 let snapshot_index = snapshot_index(&message).expect("it announces a snapshot");
                 let mut writes: Vec<Write> = entries
                     .into_iter()
-                    .map(|entry| Write::Append {
-                        group: GROUP,
-                        generation,
-                        entries: vec![entry],
-                        stored_last: 0,
-                    })
+                    .map(|entry| Write::Append { group: GROUP, generation, entries: vec![entry], stored_last: 0 })
                     .collect();
                 let count = chunks.len() as u32;
                 for (number, data) in (0..).zip(chunks) {
-                    writes.push(Write::SnapshotChunk {
-                        group: GROUP,
-                        generation,
-                        snapshot_index,
-                        number,
-                        data,
-                    });
+                    writes.push(Write::SnapshotChunk { group: GROUP, generation, snapshot_index, number, data });
                 }
                 let store = self.replicas[&to].store.clone();
                 store.write(&writes, true).expect("a healthy store");
-                self.event(
-                    to,
-                    Event::SnapshotStaged {
-                        message,
-                        generation,
-                        chunks: count,
-                    },
-                );
+                self.event(to, Event::SnapshotStaged { message, generation, chunks: count });
                 self.event(from, Event::SnapshotSent { to, ok: true });
             }
         }
@@ -451,10 +387,7 @@ impl World {
                 self.event(node, Event::Tick);
             }
         }
-        let states: Vec<_> = self
-            .cores()
-            .map(|core| (core.may_have_lost_log(), core.status()))
-            .collect();
+        let states: Vec<_> = self.cores().map(|core| (core.may_have_lost_log(), core.status())).collect();
         panic!("the group did not come to rest: {states:?}");
     }
 
@@ -492,12 +425,7 @@ impl World {
                 .cores()
                 .all(|core| Some(core.machine().payloads.clone()) == first.as_ref().map(|m| m.payloads.clone()))
             && self.cores().all(|core| core.status().applied == core.status().commit)
-            && self
-                .cores()
-                .map(|core| core.status().commit)
-                .collect::<std::collections::BTreeSet<_>>()
-                .len()
-                == 1
+            && self.cores().map(|core| core.status().commit).collect::<std::collections::BTreeSet<_>>().len() == 1
     }
 
     pub(super) fn check(&self) {
@@ -507,12 +435,7 @@ impl World {
         }
         for replica in self.nodes.iter().map(|node| &self.replicas[node]) {
             let core = replica.core.as_ref().expect("all are open");
-            let generation = replica
-                .store
-                .state(GROUP)
-                .expect("a healthy store")
-                .expect("a state")
-                .generation;
+            let generation = replica.store.state(GROUP).expect("a healthy store").expect("a state").generation;
             for index in core.machine().live().into_iter().flatten() {
                 let entry = replica.store.entry(GROUP, generation, index).expect("a healthy store");
                 assert!(entry.is_some(), "the body of live entry {index} is gone");

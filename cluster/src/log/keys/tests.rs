@@ -12,10 +12,8 @@ fn entry_keys_sort_as_their_numbers_do() {
         (256, 0, 0),
         (u64::MAX, u32::MAX, u64::MAX),
     ];
-    let keys: Vec<EntryKey> = numbers
-        .iter()
-        .map(|&(group, generation, index)| entry(group, generation, index))
-        .collect();
+    let keys: Vec<EntryKey> =
+        numbers.iter().map(|&(group, generation, index)| entry(group, generation, index)).collect();
     assert!(keys.is_sorted());
     for (key, (_, _, index)) in keys.iter().zip(numbers) {
         assert_eq!(entry_index(key), Some(index));
@@ -31,10 +29,7 @@ fn key_ranges_contain_exactly_their_group_or_generation() {
         let whole = group_entries(group);
         for index in [0, 1, u64::MAX] {
             let key = entry(group, generation, index);
-            assert!(
-                within(&entries, &key) && within(&whole, &key),
-                "{group} {generation} {index}"
-            );
+            assert!(within(&entries, &key) && within(&whole, &key), "{group} {generation} {index}");
         }
         if let Some(next) = generation.checked_add(1) {
             assert!(!within(&entries, &entry(group, next, 0)));
@@ -51,10 +46,7 @@ fn key_ranges_contain_exactly_their_group_or_generation() {
         assert!(
             !within(&chunks, &chunk(group, generation, 10, 0)) && !within(&chunks, &chunk(group, generation, 8, 0))
         );
-        assert!(within(
-            &generation_chunks(group, generation),
-            &chunk(group, generation, u64::MAX, 0)
-        ));
+        assert!(within(&generation_chunks(group, generation), &chunk(group, generation, u64::MAX, 0)));
         assert!(!within(&states(), &chunk(group, generation, 9, 0)));
         assert!(within(&states(), &state(group)) && !within(&states(), &IDENTITY));
         assert_eq!(state_group(&state(group)), Some(group));

@@ -35,10 +35,7 @@ impl Drop for Directory {
 }
 
 fn identity(cluster: &str, node: &str) -> Identity {
-    Identity {
-        cluster: cluster.into(),
-        node: node.into(),
-    }
+    Identity { cluster: cluster.into(), node: node.into() }
 }
 
 fn refusal(directory: &Directory) -> Error {
@@ -115,28 +112,14 @@ fn passes_the_store_contract_suite_when_memory_is_flushed_at_every_write() {
 fn every_write_survives_a_killed_process() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    store
-        .write(
-            &[
-                append(1, 1..101, 1, 0),
-                Write::State {
-                    group: 1,
-                    state: state(90),
-                },
-            ],
-            true,
-        )
-        .expect("a write");
+    store.write(&[append(1, 1..101, 1, 0), Write::State { group: 1, state: state(90) }], true).expect("a write");
     store.write(&[append(1, 90..96, 2, 100)], true).expect("a write");
     store.write(&[remove(1, 1, 1..50)], false).expect("a write");
     let copy = killed(&directory);
     let reopened = copy.open().expect("the killed process's store");
     let mut expected = entries(50..90, 1);
     expected.extend(entries(90..96, 2));
-    assert_eq!(
-        LogStore::entries(&reopened, 1, 1, 0..u64::MAX, usize::MAX),
-        Ok(expected.clone())
-    );
+    assert_eq!(LogStore::entries(&reopened, 1, 1, 0..u64::MAX, usize::MAX), Ok(expected.clone()));
     assert_eq!(reopened.state(1), Ok(Some(state(90))));
     // The entries also survive a clean shutdown.
     drop(reopened);
@@ -156,9 +139,7 @@ fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Err
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     for index in 1..=20 {
-        store
-            .write(&[append(1, index..index + 1, 1, index - 1)], index < 20 || is_synced)
-            .expect("a write");
+        store.write(&[append(1, index..index + 1, 1, index - 1)], index < 20 || is_synced).expect("a write");
     }
     let copy = killed(&directory);
     let log = |directory: &Directory| {
@@ -174,10 +155,7 @@ fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Err
     let path = log(&copy);
     let bytes = std::fs::read(&path).expect("a readable file");
     std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
-    assert_eq!(
-        RocksStore::open_damaged(&copy.0)?.entry(1, 1, 19),
-        Ok(Some(entry(19, 1, 20)))
-    );
+    assert_eq!(RocksStore::open_damaged(&copy.0)?.entry(1, 1, 19), Ok(Some(entry(19, 1, 20))));
     copy.open()?.last_index(1, 1)
 }
 
@@ -186,20 +164,13 @@ fn a_missing_or_cut_write_ahead_log_is_damage() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     for index in 1..=3 {
-        let state = Write::State {
-            group: 1,
-            state: state(index),
-        };
+        let state = Write::State { group: 1, state: state(index) };
         // A flush of one family starts a new file. The old one stays, for the entries.
         store.db.flush_cf(store.replicas()).expect("a flush");
-        store
-            .write(&[append(1, index..index + 1, 1, index - 1), state], true)
-            .expect("a write");
+        store.write(&[append(1, index..index + 1, 1, index - 1), state], true).expect("a write");
     }
     let files = std::fs::read_dir(&directory.0).expect("a readable directory");
-    let mut logs: Vec<_> = files
-        .map(|file| file.expect("a readable directory").file_name())
-        .collect();
+    let mut logs: Vec<_> = files.map(|file| file.expect("a readable directory").file_name()).collect();
     logs.retain(|name| name.to_string_lossy().ends_with(".log"));
     assert!(logs.len() >= 3, "{logs:?}");
     for (name, is_cut) in logs.iter().flat_map(|name| [(name, true), (name, false)]) {
@@ -219,24 +190,9 @@ fn a_missing_or_cut_write_ahead_log_is_damage() {
 fn a_corrupt_entry_is_named() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    store
-        .write(
-            &[
-                append(4, 1..11, 1, 0),
-                Write::State {
-                    group: 4,
-                    state: state(1),
-                },
-            ],
-            true,
-        )
-        .expect("a write");
+    store.write(&[append(4, 1..11, 1, 0), Write::State { group: 4, state: state(1) }], true).expect("a write");
     let flip = |family: &ColumnFamily, key: &[u8]| {
-        let mut value = store
-            .db
-            .get_cf(family, key)
-            .expect("a readable store")
-            .expect("a stored value");
+        let mut value = store.db.get_cf(family, key).expect("a readable store").expect("a stored value");
         *value.last_mut().expect("a value with bytes") ^= 1;
         store.db.put_cf(family, key, value).expect("a writable store");
     };
@@ -249,24 +205,13 @@ fn a_corrupt_entry_is_named() {
     assert_eq!(store.entry(4, 1, 8), Ok(Some(entry(8, 1, 20))));
 
     flip(store.replicas(), &keys::state(4));
-    assert_eq!(
-        store.state(4).expect_err("a corrupt state").to_string(),
-        "the replica state of group 4 is corrupt"
-    );
-    let chunk = Write::SnapshotChunk {
-        group: 4,
-        generation: 1,
-        snapshot_index: 9,
-        number: 2,
-        data: Bytes::from_static(b"x"),
-    };
+    assert_eq!(store.state(4).expect_err("a corrupt state").to_string(), "the replica state of group 4 is corrupt");
+    let chunk =
+        Write::SnapshotChunk { group: 4, generation: 1, snapshot_index: 9, number: 2, data: Bytes::from_static(b"x") };
     store.write(&[chunk], true).expect("a write");
     flip(store.replicas(), &keys::chunk(4, 1, 9, 2));
     let error = store.snapshot_chunk(4, 1, 9, 2).expect_err("a corrupt chunk");
-    assert_eq!(
-        error.to_string(),
-        "the chunk 2 of the snapshot at 9 of group 4 is corrupt"
-    );
+    assert_eq!(error.to_string(), "the chunk 2 of the snapshot at 9 of group 4 is corrupt");
 }
 
 #[test]
@@ -288,10 +233,7 @@ fn a_corrupt_file_is_named() {
     let error = LogStore::entries(&store, 1, 1, 1..2001, usize::MAX).expect_err("a corrupt block");
     let name = table.file_name().expect("a file's name").to_string_lossy().into_owned();
     assert!(matches!(&error, Error::Damaged { .. }), "{error}");
-    assert!(
-        error.to_string().contains(&name) && error.to_string().contains("damaged"),
-        "{error}"
-    );
+    assert!(error.to_string().contains(&name) && error.to_string().contains("damaged"), "{error}");
 }
 
 #[test]
@@ -300,24 +242,13 @@ fn another_owner_is_refused() {
     drop(directory.open().expect("a new store"));
     drop(directory.open().expect("the same owner"));
     for other in [identity("rabbits", "b"), identity("hares", "a")] {
-        let error = RocksStore::open(&directory.0, &other)
-            .map(|_| ())
-            .expect_err("another owner");
+        let error = RocksStore::open(&directory.0, &other).map(|_| ()).expect_err("another owner");
         let expected = other.clone();
         assert_eq!(
             error,
-            Error::WrongIdentity {
-                path: directory.0.clone(),
-                found: identity("rabbits", "a"),
-                expected
-            }
+            Error::WrongIdentity { path: directory.0.clone(), found: identity("rabbits", "a"), expected }
         );
-        assert!(
-            error
-                .to_string()
-                .contains(r#"belongs to node "a" of cluster "rabbits""#),
-            "{error}"
-        );
+        assert!(error.to_string().contains(r#"belongs to node "a" of cluster "rabbits""#), "{error}");
     }
 }
 
@@ -325,12 +256,7 @@ fn another_owner_is_refused() {
 fn an_open_store_is_refused() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    assert_eq!(
-        refusal(&directory),
-        Error::Locked {
-            path: directory.0.clone()
-        }
-    );
+    assert_eq!(refusal(&directory), Error::Locked { path: directory.0.clone() });
     drop(store);
     drop(directory.open().expect("the lock goes with the store"));
 }
@@ -341,15 +267,9 @@ fn the_format_of_unreleased_builds_is_refused() {
     let store = directory.open().expect("a new store");
     let mut record = encode_identity(&identity("rabbits", "a"));
     record[0] = 1;
-    store
-        .db
-        .put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record))
-        .expect("a write");
+    store.db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record)).expect("a write");
     drop(store);
-    let expected = Error::OlderFormat {
-        path: directory.0.clone(),
-        found: 1,
-    };
+    let expected = Error::OlderFormat { path: directory.0.clone(), found: 1 };
     assert_eq!(refusal(&directory), expected);
 }
 
@@ -360,16 +280,9 @@ fn a_later_format_is_refused() {
     let mut record = encode_identity(&identity("rabbits", "a"));
     record[0] = 9;
     record.extend_from_slice(b"something new");
-    store
-        .db
-        .put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record))
-        .expect("a write");
+    store.db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record)).expect("a write");
     drop(store);
-    let expected = Error::NewerFormat {
-        path: directory.0.clone(),
-        found: 9,
-        supported: FORMAT_VERSION,
-    };
+    let expected = Error::NewerFormat { path: directory.0.clone(), found: 9, supported: FORMAT_VERSION };
     assert_eq!(refusal(&directory), expected);
 }
 
@@ -387,18 +300,8 @@ fn a_directory_that_is_not_a_store_is_refused() {
     let directory = Directory::new();
     directory.file("notes.txt", b"mine");
     let error = refusal(&directory);
-    assert_eq!(
-        error,
-        Error::Foreign {
-            path: directory.0.clone(),
-            reason: "it holds notes.txt".into()
-        }
-    );
-    assert_eq!(
-        std::fs::read_dir(&directory.0).expect("a readable directory").count(),
-        1,
-        "it is left as it was"
-    );
+    assert_eq!(error, Error::Foreign { path: directory.0.clone(), reason: "it holds notes.txt".into() });
+    assert_eq!(std::fs::read_dir(&directory.0).expect("a readable directory").count(), 1, "it is left as it was");
 
     let directory = Directory::new();
     let mut options = Options::default();
@@ -443,17 +346,10 @@ fn an_unusable_directory_is_named() {
     let directory = Directory::new();
     directory.file("file", b"");
     let path = directory.0.join("file/below");
-    let error = RocksStore::open(&path, &identity("rabbits", "a"))
-        .map(|_| ())
-        .expect_err("a file is in the way");
-    assert!(
-        matches!(&error, Error::Unusable { path: named, .. } if *named == path),
-        "{error}"
-    );
+    let error = RocksStore::open(&path, &identity("rabbits", "a")).map(|_| ()).expect_err("a file is in the way");
+    assert!(matches!(&error, Error::Unusable { path: named, .. } if *named == path), "{error}");
     // Not writable, even for root.
-    let error = RocksStore::open("/proc/self/warren", &identity("rabbits", "a"))
-        .map(|_| ())
-        .expect_err("no directory");
+    let error = RocksStore::open("/proc/self/warren", &identity("rabbits", "a")).map(|_| ()).expect_err("no directory");
     assert!(matches!(error, Error::Unusable { .. }), "{error}");
 }
 
@@ -472,17 +368,9 @@ fn the_direct_io_probe_leaves_no_file() {
 fn opening_a_new_group_reads_no_snapshot_of_another() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    let chunk = Write::SnapshotChunk {
-        group: 1,
-        generation: 0,
-        snapshot_index: 1,
-        number: 0,
-        data: vec![0; MIB].into(),
-    };
-    let state = Write::State {
-        group: 1,
-        state: ReplicaState::default(),
-    };
+    let chunk =
+        Write::SnapshotChunk { group: 1, generation: 0, snapshot_index: 1, number: 0, data: vec![0; MIB].into() };
+    let state = Write::State { group: 1, state: ReplicaState::default() };
     store.write(&[state, chunk], true).expect("a working disk");
     store.db.flush_cf(store.replicas()).expect("a working disk");
 
@@ -493,8 +381,5 @@ fn opening_a_new_group_reads_no_snapshot_of_another() {
     assert_eq!(store.generations(2), Ok(Vec::new()));
     assert!(reads.metric(PerfMetric::BlockReadByte) < BLOCK as u64);
     store.snapshot_chunk(1, 0, 1, 0).expect("a working disk");
-    assert!(
-        reads.metric(PerfMetric::BlockReadByte) >= MIB as u64,
-        "reads are counted"
-    );
+    assert!(reads.metric(PerfMetric::BlockReadByte) >= MIB as u64, "reads are counted");
 }

@@ -76,10 +76,7 @@ impl Upkeep {
             // compact everything.
             shared.lock().ranges.push(everything());
         }
-        Self {
-            shared: Arc::new(shared),
-            thread: None,
-        }
+        Self { shared: Arc::new(shared), thread: None }
     }
 
     pub(super) fn start(&mut self) -> Result<(), Error> {
@@ -138,9 +135,7 @@ impl Drop for Upkeep {
 fn run(shared: &Shared) {
     let (mut last_round, mut pause) = (Instant::now(), Duration::ZERO);
     loop {
-        let waited = shared
-            .wake
-            .wait_timeout_while(shared.lock(), QUIET_PERIOD, |tasks| !tasks.stop);
+        let waited = shared.wake.wait_timeout_while(shared.lock(), QUIET_PERIOD, |tasks| !tasks.stop);
         if waited.unwrap_or_else(PoisonError::into_inner).0.stop {
             return;
         }
@@ -199,8 +194,7 @@ impl Shared {
         let family = entries(&self.db);
         self.flush()?;
         for range in ranges {
-            self.db
-                .compact_range_cf_opt(family, Some(range.start), Some(range.end), &non_exclusive_compaction());
+            self.db.compact_range_cf_opt(family, Some(range.start), Some(range.end), &non_exclusive_compaction());
         }
         Ok(())
     }
@@ -212,14 +206,11 @@ impl Shared {
         if garbage < bytes_min.max(size / 2) {
             return Ok(());
         }
-        self.db
-            .set_options_cf(family, &[("enable_blob_garbage_collection", "true")])?;
+        self.db.set_options_cf(family, &[("enable_blob_garbage_collection", "true")])?;
         let mut options = non_exclusive_compaction();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.db
-            .compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
-        self.db
-            .set_options_cf(family, &[("enable_blob_garbage_collection", "false")])
+        self.db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
+        self.db.set_options_cf(family, &[("enable_blob_garbage_collection", "false")])
     }
 
     fn compact_replicas(&self) {
@@ -229,19 +220,14 @@ impl Shared {
         if size() < 2 * before + REPLICAS_SLACK {
             return;
         }
-        self.db
-            .compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &non_exclusive_compaction());
+        self.db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &non_exclusive_compaction());
         self.replicas_size.store(size(), Ordering::Relaxed);
     }
 
     fn holds_range_tombstones(&self) -> bool {
-        let properties = self
-            .db
-            .property_value_cf(entries(&self.db), "rocksdb.aggregated-table-properties");
+        let properties = self.db.property_value_cf(entries(&self.db), "rocksdb.aggregated-table-properties");
         let Ok(Some(properties)) = properties else { return true };
-        let count = properties
-            .split(';')
-            .find_map(|property| property.trim().strip_prefix("# range deletions="));
+        let count = properties.split(';').find_map(|property| property.trim().strip_prefix("# range deletions="));
         count.is_none_or(|count| count.trim() != "0")
     }
 

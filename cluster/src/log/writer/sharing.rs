@@ -137,24 +137,10 @@ mod tests {
     use crate::log::LogEntry;
 
     fn request(group: GroupId, index: u64, len: usize) -> (Request, usize) {
-        let entry = LogEntry {
-            index,
-            term: 1,
-            kind: 0,
-            data: vec![0; len].into(),
-        };
-        let append = Write::Append {
-            group,
-            generation: 0,
-            entries: vec![entry],
-            stored_last: 0,
-        };
+        let entry = LogEntry { index, term: 1, kind: 0, data: vec![0; len].into() };
+        let append = Write::Append { group, generation: 0, entries: vec![entry], stored_last: 0 };
         let bytes = append.len();
-        let request = Request {
-            writes: vec![append],
-            sync: true,
-            done: None,
-        };
+        let request = Request { writes: vec![append], sync: true, done: None };
         (request, bytes)
     }
 
@@ -187,11 +173,7 @@ mod tests {
             (vec![100, 100, 2], 12, 5),
             (vec![7, 7, 7], 2, 1),
         ] {
-            assert_eq!(
-                fair_share(wanted.clone(), available),
-                expected,
-                "{wanted:?} {available}"
-            );
+            assert_eq!(fair_share(wanted.clone(), available), expected, "{wanted:?} {available}");
         }
     }
 
@@ -225,17 +207,9 @@ mod tests {
             let own = taken.iter().filter(|(of, _)| *of == Some(group));
             own.map(|(_, index)| *index).collect()
         };
-        assert_eq!(
-            (of(1), of(2), of(3)),
-            ((1..=5).collect(), vec![1], (101..=105).collect())
-        );
+        assert_eq!((of(1), of(2), of(3)), ((1..=5).collect(), vec![1], (101..=105).collect()));
         let left: Vec<_> = waiting.iter().map(|(request, _)| index(request)).collect();
         let expected = (6..=100).map(|index| (Some(1), index));
-        assert_eq!(
-            left,
-            expected
-                .chain((106..=200).map(|index| (Some(3), index)))
-                .collect::<Vec<_>>()
-        );
+        assert_eq!(left, expected.chain((106..=200).map(|index| (Some(3), index))).collect::<Vec<_>>());
     }
 }

@@ -31,9 +31,7 @@ macro_rules! impl_caller_message {
     ($request:ident, $kind:ident) => {
         impl CallerMessage for wire::$request {
             fn from_handshake(handshake: CallerHandshake) -> Self {
-                Self {
-                    kind: Some(wire::$kind::Kind::Handshake(handshake)),
-                }
+                Self { kind: Some(wire::$kind::Kind::Handshake(handshake)) }
             }
 
             fn into_handshake(self) -> Option<CallerHandshake> {
@@ -50,9 +48,7 @@ macro_rules! impl_callee_message {
     ($response:ident, $kind:ident) => {
         impl CalleeMessage for wire::$response {
             fn from_handshake(handshake: CalleeHandshake) -> Self {
-                Self {
-                    kind: Some(wire::$kind::Kind::Handshake(handshake)),
-                }
+                Self { kind: Some(wire::$kind::Kind::Handshake(handshake)) }
             }
 
             fn into_handshake(self) -> Option<CalleeHandshake> {
@@ -73,9 +69,7 @@ impl_callee_message!(AdminResponse, admin_response);
 
 impl CalleeMessage for wire::PeerLinkResponse {
     fn from_handshake(handshake: CalleeHandshake) -> Self {
-        Self {
-            handshake: Some(handshake),
-        }
+        Self { handshake: Some(handshake) }
     }
 
     fn into_handshake(self) -> Option<CalleeHandshake> {
@@ -137,9 +131,7 @@ pub(in crate::transport) async fn accept<Q: CallerMessage, A: CalleeMessage>(
         }
         Ok(None) => None,
         Err(_elapsed) => {
-            let _gone = responses
-                .send(Err(Status::deadline_exceeded("the handshake took too long")))
-                .await;
+            let _gone = responses.send(Err(Status::deadline_exceeded("the handshake took too long"))).await;
             None
         }
     }
@@ -225,9 +217,7 @@ async fn next<Q: CallerMessage>(requests: &mut Streaming<Q>) -> Option<Option<ca
 
 /// Builds the message with the caller's hello, which opens the stream.
 pub(in crate::transport) fn first_message<Q: CallerMessage>(caller: &Caller) -> Q {
-    Q::from_handshake(CallerHandshake {
-        kind: Some(caller_handshake::Kind::Hello(caller.hello())),
-    })
+    Q::from_handshake(CallerHandshake { kind: Some(caller_handshake::Kind::Hello(caller.hello())) })
 }
 
 /// Runs the caller's side of the handshake, after [`first_message`] was sent. `admit` decides whether to accept the
@@ -247,9 +237,7 @@ pub(in crate::transport) async fn call<Q: CallerMessage, A: CalleeMessage>(
         Err(refusal) => return Err(refuse(requests, responses, refusal).await),
     };
     let proof = caller_handshake::Kind::Proof(proof);
-    let _gone = requests
-        .send(Q::from_handshake(CallerHandshake { kind: Some(proof) }))
-        .await;
+    let _gone = requests.send(Q::from_handshake(CallerHandshake { kind: Some(proof) })).await;
     let Some(callee_handshake::Kind::Proof(proof)) = next_response(responses).await? else {
         return Err(malformed("the node", "it did not authenticate"));
     };
@@ -285,9 +273,7 @@ async fn refuse<Q: CallerMessage, A: CalleeMessage>(
     responses: &mut Streaming<A>,
     refusal: Refusal,
 ) -> HandshakeError {
-    let refused = CallerHandshake {
-        kind: Some(caller_handshake::Kind::Refused(refusal.to_string())),
-    };
+    let refused = CallerHandshake { kind: Some(caller_handshake::Kind::Refused(refusal.to_string())) };
     let _gone = requests.send(Q::from_handshake(refused)).await;
     // Wait until the callee ends the stream, which shows that it has read why it was refused.
     while let Ok(Some(_)) = responses.message().await {}

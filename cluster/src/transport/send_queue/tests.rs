@@ -3,11 +3,7 @@
 use super::*;
 
 fn envelope(to: u64, len: usize) -> Envelope {
-    Envelope {
-        port: Port::RAFT,
-        to,
-        payload: Bytes::from(vec![u8::try_from(to % 251).unwrap_or(0); len]),
-    }
+    Envelope { port: Port::RAFT, to, payload: Bytes::from(vec![u8::try_from(to % 251).unwrap_or(0); len]) }
 }
 
 fn take(queue: &Queue, token: &StreamToken) -> Option<Batch> {
@@ -56,10 +52,7 @@ fn limits_are_lower_while_the_peer_link_is_down() {
 fn long_deliveries_leave_room_for_replication_and_for_short_events() {
     let queue = Queue::new(4 << 20, 100_000);
     let token = queue.open();
-    let event = |len| Envelope {
-        port: Port::SESSION,
-        ..envelope(1, len)
-    };
+    let event = |len| Envelope { port: Port::SESSION, ..envelope(1, len) };
     let fill = || (0..).take_while(|_| queue.push(event(BATCH_LEN)).is_ok()).count();
     assert_eq!(fill(), 4);
     queue.push(event(EXPRESS_LEN_MAX)).expect("it is short");
@@ -80,9 +73,7 @@ fn writable_is_reported_once_after_a_refusal() {
     while queue.push(envelope(to, 100_000)).is_ok() {
         to += 1;
     }
-    let told: Vec<bool> = std::iter::from_fn(|| take(&queue, &token))
-        .map(|batch| batch.writable)
-        .collect();
+    let told: Vec<bool> = std::iter::from_fn(|| take(&queue, &token)).map(|batch| batch.writable).collect();
     assert_eq!(told.iter().filter(|told| **told).count(), 1, "{told:?}");
     assert!(!told[0], "half must have gone first");
 }
@@ -98,10 +89,7 @@ fn a_reset_empties_the_queue_and_invalidates_the_token() {
     assert!(!queue.end(&token), "it has ended already");
     let token = queue.open();
     let batch = take(&queue, &token).expect("what came after the reset");
-    assert_eq!(
-        batch.envelopes.iter().map(|envelope| envelope.to).collect::<Vec<_>>(),
-        [2]
-    );
+    assert_eq!(batch.envelopes.iter().map(|envelope| envelope.to).collect::<Vec<_>>(), [2]);
     assert!(queue.end(&token));
     assert_eq!(queue.counters().resets, 2);
 }
@@ -132,19 +120,7 @@ async fn a_replaced_stream_does_not_take_the_new_ones_wake_up() {
 
 #[test]
 fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
-    let lens = [
-        0,
-        1,
-        100,
-        BATCH_LEN - 1,
-        BATCH_LEN,
-        BATCH_LEN + 1,
-        3,
-        3 * BATCH_LEN + 17,
-        0,
-        BATCH_LEN / 2,
-        7,
-    ];
+    let lens = [0, 1, 100, BATCH_LEN - 1, BATCH_LEN, BATCH_LEN + 1, 3, 3 * BATCH_LEN + 17, 0, BATCH_LEN / 2, 7];
     let queue = Queue::new(64 << 20, 65_536);
     let token = queue.open();
     for len in lens {
@@ -181,10 +157,8 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
     };
     let (long_append, heartbeat) = ((Port::RAFT, 4, 2 * BATCH_LEN + 1), (Port::RAFT, 4, 10));
     let (short_append, confirm) = ((Port::RAFT, 2, 10), (Port::SESSION, 1, 10));
-    let (long_batch, deletion) = (
-        (Port::QUEUE, 3, EXPRESS_LEN_MAX + 1),
-        (Port::RAFT, warren_proto::METADATA_GROUP, 10),
-    );
+    let (long_batch, deletion) =
+        ((Port::QUEUE, 3, EXPRESS_LEN_MAX + 1), (Port::RAFT, warren_proto::METADATA_GROUP, 10));
     push(long_append);
     assert_eq!(arriving(), []);
     for envelope in [heartbeat, confirm, long_batch, deletion, short_append] {
@@ -240,12 +214,8 @@ fn a_flood_of_short_envelopes_stays_in_order_and_does_not_starve_long_ones() {
 
 #[test]
 fn inconsistent_fragments_are_refused() {
-    let piece = |to: u64, len: usize, rest: u64| wire::Envelope {
-        port: 1,
-        to,
-        payload: Bytes::from(vec![0; len]),
-        rest,
-    };
+    let piece =
+        |to: u64, len: usize, rest: u64| wire::Envelope { port: 1, to, payload: Bytes::from(vec![0; len]), rest };
     let check = |pieces: &[wire::Envelope]| {
         let mut reassembler = Reassembler::default();
         let (last, before) = pieces.split_last().expect("some pieces");
@@ -266,16 +236,8 @@ fn inconsistent_fragments_are_refused() {
 #[test]
 fn a_received_payload_does_not_keep_the_receive_buffer() {
     let buffer = Bytes::from(vec![7; BATCH_LEN]);
-    let piece = wire::Envelope {
-        port: 1,
-        to: 1,
-        payload: buffer.slice(1..),
-        rest: 0,
-    };
+    let piece = wire::Envelope { port: 1, to: 1, payload: buffer.slice(1..), rest: 0 };
     let received = Reassembler::default().join(piece).expect("a valid piece");
-    assert_eq!(
-        received.as_ref().map(|envelope| &envelope.payload[..]),
-        Some(&buffer[1..])
-    );
+    assert_eq!(received.as_ref().map(|envelope| &envelope.payload[..]), Some(&buffer[1..]));
     assert!(buffer.is_unique());
 }

@@ -62,14 +62,8 @@ fn a_broken_peer_link_reports_losses_and_preserves_order() {
     let mut to = 0;
     for _ in 0..10 {
         for _ in 0..500 {
-            let next = Envelope {
-                port: Port::QUEUE,
-                to,
-                payload: Bytes::from(vec![0; 20_000]),
-            };
-            h1.transport()
-                .send(2, next)
-                .expect("the peer link is open and has room");
+            let next = Envelope { port: Port::QUEUE, to, payload: Bytes::from(vec![0; 20_000]) };
+            h1.transport().send(2, next).expect("the peer link is open and has room");
             to += 1;
         }
         r2.wait(
@@ -80,30 +74,17 @@ fn a_broken_peer_link_reports_losses_and_preserves_order() {
         proxy.cut();
         r1.wait("the peer link to break and come back", |seen| {
             let since = &seen[before..];
-            let reset = since
-                .iter()
-                .position(|seen| *seen == Seen::Reset(2))
-                .unwrap_or(since.len());
+            let reset = since.iter().position(|seen| *seen == Seen::Reset(2)).unwrap_or(since.len());
             since[reset..].contains(&Seen::Writable(2))
         });
     }
     // An envelope that `send` accepts after the last peer link reset must be delivered.
-    let last = Envelope {
-        port: Port::QUEUE,
-        to,
-        payload: Bytes::new(),
-    };
+    let last = Envelope { port: Port::QUEUE, to, payload: Bytes::new() };
     h1.transport().send(2, last.clone()).expect("room");
     let seen = r2.wait_for(&Seen::Envelope(1, last));
     let arrived: Vec<u64> = seen
         .iter()
-        .filter_map(|seen| {
-            if let Seen::Envelope(1, envelope) = seen {
-                Some(envelope.to)
-            } else {
-                None
-            }
-        })
+        .filter_map(|seen| if let Seen::Envelope(1, envelope) = seen { Some(envelope.to) } else { None })
         .collect();
     let gaps = arrived.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
     assert!(arrived.windows(2).all(|pair| pair[0] < pair[1]), "shuffled or twice");

@@ -7,10 +7,7 @@ use warren_proto::transport as wire;
 use super::*;
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime")
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
 /// Checks two nodes of which at least one refuses the other: both report the reason, and nothing is delivered.
@@ -43,10 +40,7 @@ fn a_wrong_secret_is_refused_at_both_ends() {
         identity(2, 1, "other"),
         (peer(2, at2), peer(1, at1)),
         (at1, at2),
-        [
-            "node \"n1\" refuses a peer: \"n2\" has another",
-            "node \"n2\" refuses a peer: \"n1\" has another",
-        ],
+        ["node \"n1\" refuses a peer: \"n2\" has another", "node \"n2\" refuses a peer: \"n1\" has another"],
     );
     let (at1, at2) = (free(), free());
     check_refused(
@@ -61,19 +55,13 @@ fn a_wrong_secret_is_refused_at_both_ends() {
 #[test]
 fn a_foreign_cluster_is_refused() {
     let (at1, at2) = (free(), free());
-    let foreign = Identity {
-        cluster: "warren".to_owned(),
-        ..identity(2, 1, "s")
-    };
+    let foreign = Identity { cluster: "warren".to_owned(), ..identity(2, 1, "s") };
     check_refused(
         identity(1, 1, "s"),
         foreign,
         (peer(2, at2), peer(1, at1)),
         (at1, at2),
-        [
-            "belongs to the cluster \"warren\", not \"burrow\"",
-            "belongs to the cluster \"burrow\", not \"warren\"",
-        ],
+        ["belongs to the cluster \"warren\", not \"burrow\"", "belongs to the cluster \"burrow\", not \"warren\""],
     );
 }
 
@@ -85,81 +73,39 @@ fn an_unknown_node_is_refused() {
         identity(3, 1, "s"),
         (peer(2, at2), peer(1, at1)),
         (at1, at2),
-        [
-            "\"n3\" (id 3) is not part of the cluster: a new node has to join it",
-            "was refused by \"n1\"",
-        ],
+        ["\"n3\" (id 3) is not part of the cluster: a new node has to join it", "was refused by \"n1\""],
     );
 }
 
 #[test]
 fn another_node_with_this_nodes_id_is_refused() {
     let (at1, at2) = (free(), free());
-    let double = Identity {
-        name: "n7".to_owned(),
-        ..identity(1, 1, "s")
-    };
+    let double = Identity { name: "n7".to_owned(), ..identity(1, 1, "s") };
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
-    let (h2, r2) = start(
-        double,
-        at2,
-        vec![Peer {
-            node: 9,
-            name: "n1".to_owned(),
-            address: at1.to_string(),
-        }],
-        patient(),
-    );
+    let (h2, r2) =
+        start(double, at2, vec![Peer { node: 9, name: "n1".to_owned(), address: at1.to_string() }], patient());
     wait_refusal(&h1, "\"n7\" has the id 1, which is that of \"n1\"");
     wait_refusal(&h2, "\"n7\" has the id 1, which is that of \"n1\"");
-    assert_eq!(
-        (
-            r1.seen.lock().expect("no panic").len(),
-            r2.seen.lock().expect("no panic").len()
-        ),
-        (0, 0)
-    );
+    assert_eq!((r1.seen.lock().expect("no panic").len(), r2.seen.lock().expect("no panic").len()), (0, 0));
 }
 
 #[test]
 fn configurations_that_cannot_work_are_refused() {
     let check = |identity: Identity, listen: SocketAddr, peers: Vec<Peer>, text: &str| {
         let inbox = Arc::new(RecorderInbox(Arc::default()));
-        let error = GrpcTransport::start(
-            identity,
-            listen,
-            peers,
-            Options::default(),
-            inbox,
-            Arc::new(TestAdminHandler),
-        );
+        let error =
+            GrpcTransport::start(identity, listen, peers, Options::default(), inbox, Arc::new(TestAdminHandler));
         assert_eq!(error.err().map(|error| error.to_string()).as_deref(), Some(text));
     };
     let at = free();
     let any = || SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     check(identity(1, 1, ""), any(), Vec::new(), "the cluster secret is empty");
     check(identity(0, 1, "s"), any(), Vec::new(), "node \"n0\" has the id 0");
-    check(
-        identity(1, 1, "s"),
-        any(),
-        vec![peer(1, at)],
-        "nodes \"n1\" and \"n1\" share an id or a name",
-    );
-    let same_id = Peer {
-        name: "n3".to_owned(),
-        ..peer(2, at)
-    };
-    check(
-        identity(1, 1, "s"),
-        any(),
-        vec![peer(2, at), same_id],
-        "nodes \"n2\" and \"n3\" share an id or a name",
-    );
+    check(identity(1, 1, "s"), any(), vec![peer(1, at)], "nodes \"n1\" and \"n1\" share an id or a name");
+    let same_id = Peer { name: "n3".to_owned(), ..peer(2, at) };
+    check(identity(1, 1, "s"), any(), vec![peer(2, at), same_id], "nodes \"n2\" and \"n3\" share an id or a name");
     for address in ["nowhere", ":5", "host:", "host:99999", "a b:5"] {
-        let bad = Peer {
-            address: address.to_owned(),
-            ..peer(2, at)
-        };
+        let bad = Peer { address: address.to_owned(), ..peer(2, at) };
         let text = format!("the address of node \"n2\" is not host:port: {address:?}");
         check(identity(1, 1, "s"), any(), vec![bad], &text);
     }
@@ -183,21 +129,10 @@ fn envelopes_without_a_handshake_are_not_delivered() {
         let endpoint = grpc::endpoint(&address).expect("an address");
         let mut client = grpc::client(endpoint.connect().await.expect("connected"));
         let batch = wire::Envelopes {
-            envelopes: vec![wire::Envelope {
-                port: 1,
-                to: 1,
-                payload: Bytes::from_static(b"x"),
-                rest: 0,
-            }],
+            envelopes: vec![wire::Envelope { port: 1, to: 1, payload: Bytes::from_static(b"x"), rest: 0 }],
         };
-        let request = wire::PeerLinkRequest {
-            kind: Some(wire::peer_link_request::Kind::Envelopes(batch)),
-        };
-        let mut responses = client
-            .peer_link(tokio_stream::iter([request]))
-            .await
-            .expect("opened")
-            .into_inner();
+        let request = wire::PeerLinkRequest { kind: Some(wire::peer_link_request::Kind::Envelopes(batch)) };
+        let mut responses = client.peer_link(tokio_stream::iter([request])).await.expect("opened").into_inner();
         responses.message().await.expect_err("refused")
     });
     assert!(grpc::Failure::from(status).is_refusal());
@@ -206,10 +141,7 @@ fn envelopes_without_a_handshake_are_not_delivered() {
 
 #[test]
 fn a_stranger_is_cut_off_when_it_sends_much_or_waits_long() {
-    let options = Options {
-        handshake_ms: 300,
-        ..patient()
-    };
+    let options = Options { handshake_ms: 300, ..patient() };
     let (h1, _) = start(identity(1, 1, "s"), free(), Vec::new(), options);
     // A client that sends nothing.
     let mut idle = TcpStream::connect(h1.address()).expect("connected");
@@ -220,8 +152,7 @@ fn a_stranger_is_cut_off_when_it_sends_much_or_waits_long() {
     assert!(start.elapsed() < DEADLINE, "it was not cut off");
     // A client that never stops sending.
     let mut loud = TcpStream::connect(h1.address()).expect("connected");
-    loud.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
-        .expect("the preface");
+    loud.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("the preface");
     let ping = [0, 0, 8, 6, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
     let mut written = 0;
     while loud.write_all(&ping.repeat(100)).is_ok() {
@@ -233,10 +164,7 @@ fn a_stranger_is_cut_off_when_it_sends_much_or_waits_long() {
 #[test]
 fn a_stopped_nodes_process_tells_peers_and_answers_operators() {
     let (at1, at2, at3) = (free(), free(), free());
-    let stopped = Options {
-        is_stopped: true,
-        ..patient()
-    };
+    let stopped = Options { is_stopped: true, ..patient() };
     // A stopped node's process listens at the address that n1 has for n2, so connections are not refused. Only that
     // process's answer in the handshake tells n1 that n2's incarnation has ended.
     let (h3, _) = start(identity(2, 1, "s"), at3, Vec::new(), stopped);
@@ -268,10 +196,7 @@ fn an_operators_call_is_answered() {
     assert_eq!(call("s", "fail"), Err(AdminError::new(64u8, "no such verb")));
     let gave_up = AdminError::new(70u8, "the node gave up on the call");
     assert_eq!(call("s", "drop"), Err(gave_up));
-    let denied = AdminError::new(
-        77u8,
-        "node \"n1\" refuses a peer: \"warrenctl\" has another cluster secret",
-    );
+    let denied = AdminError::new(77u8, "node \"n1\" refuses a peer: \"warrenctl\" has another cluster secret");
     assert_eq!(call("other", "count"), Err(denied));
     h1.shutdown();
     assert_eq!(call("s", "count").expect_err("nobody listens").status, 69);

@@ -6,17 +6,11 @@ use crate::tls::{ClientAuth, Credentials, Files};
 
 fn secured(files: Files) -> Options {
     let credentials = Credentials::read(files, ClientAuth::Verified).expect("they fit");
-    Options {
-        tls: Some(credentials),
-        ..patient()
-    }
+    Options { tls: Some(credentials), ..patient() }
 }
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime")
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
 #[test]
@@ -43,12 +37,7 @@ fn envelopes_pass_between_nodes_of_one_authority() {
     let address = at1.to_string();
     let call = |tls| {
         let secret = Secret::new(&b"s"[..]);
-        runtime().block_on(async {
-            admin_call(&address, "burrow", secret, tls, "count".into())
-                .await?
-                .collect()
-                .await
-        })
+        runtime().block_on(async { admin_call(&address, "burrow", secret, tls, "count".into()).await?.collect().await })
     };
     let tls = Credentials::read(authority.issue("tool"), ClientAuth::Verified).expect("they fit");
     assert_eq!(call(Some(tls)).expect("an answer").len(), 1_000);
@@ -84,11 +73,7 @@ fn certificates_of_another_authority_are_not_trusted() {
 #[test]
 fn a_node_without_tls_is_not_talked_to() {
     let authority = Authority::new("plain");
-    check_apart(
-        secured(authority.issue("n1")),
-        patient(),
-        "has no TLS connection to \"n2\"",
-    );
+    check_apart(secured(authority.issue("n1")), patient(), "has no TLS connection to \"n2\"");
 }
 
 #[test]
@@ -99,12 +84,7 @@ fn certificates_are_rotated_by_restart_or_reload() {
     let credentials = options.tls.clone().expect("given");
     let (at1, at2) = (free(), free());
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], options);
-    let (h2, r2) = start(
-        identity(2, 1, "s"),
-        at2,
-        vec![peer(1, at1)],
-        secured(authority.issue("n2")),
-    );
+    let (h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], secured(authority.issue("n2")));
     r2.wait_for(&up(1, 1));
     r1.wait_for(&Seen::Writable(2));
     authority.issue("n1");
@@ -118,12 +98,7 @@ fn certificates_are_rotated_by_restart_or_reload() {
     assert_eq!(resets(&r1), 0, "the peer link goes on");
 
     h2.shutdown();
-    let (_h2, r2) = start(
-        identity(2, 2, "s"),
-        at2,
-        vec![peer(1, at1)],
-        secured(authority.issue("n2")),
-    );
+    let (_h2, r2) = start(identity(2, 2, "s"), at2, vec![peer(1, at1)], secured(authority.issue("n2")));
     r2.wait_for(&up(1, 1));
     r1.wait_for(&up(2, 2));
 }

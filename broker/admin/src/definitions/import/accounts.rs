@@ -11,9 +11,7 @@ use super::{Catalog, Checked, Entry, Importer, Phase, PlannedChange, Target};
 
 /// Whether the document comes from RabbitMQ before 3.6, which used MD5 for passwords without naming the algorithm.
 pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
-    let version = document
-        .get("rabbitmq_version")
-        .or_else(|| document.get("rabbit_version"));
+    let version = document.get("rabbitmq_version").or_else(|| document.get("rabbit_version"));
     let numbers = version.and_then(Value::as_str).map(|version| version.split('.'));
     let mut numbers = numbers.into_iter().flatten().map(str::parse::<u32>);
     matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) < (3, 6))
@@ -31,12 +29,7 @@ pub(super) fn replace_first(
     if catalog.users().count() != 1 || !catalog.user(&first.user).is_some_and(|user| is_untouched(user)) {
         return Vec::new();
     }
-    let listed = |section: &str| {
-        document
-            .get(section)
-            .and_then(Value::as_array)
-            .map_or(&[][..], Vec::as_slice)
-    };
+    let listed = |section: &str| document.get(section).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
     let (user, vhost) = (first.user.as_str(), first.vhost.as_str());
     // Several nodes import at once, so a default user that the document lists is updated in place: deleting it could
     // fail another node's import. A user whose entry has nested permissions is still deleted first, because those are
@@ -48,10 +41,7 @@ pub(super) fn replace_first(
     if !listed("users").iter().any(keeps_user) {
         changes.push(Change::DeleteUser { name: user.into() });
     } else if catalog.permission(user, vhost).is_some() && !listed("permissions").iter().any(keeps_permission) {
-        changes.push(Change::ClearPermissions {
-            user: user.into(),
-            vhost: vhost.into(),
-        });
+        changes.push(Change::ClearPermissions { user: user.into(), vhost: vhost.into() });
     }
     let vhosts = listed("vhosts");
     let is_unused = catalog.vhost(vhost).is_some() && catalog.queues(vhost).next().is_none();
@@ -90,11 +80,7 @@ impl Importer<'_> {
         let password = self.password(entry, name)?;
         match self.catalog.user(name) {
             None => {
-                let add = AddUser {
-                    name: name.into(),
-                    password,
-                    tags,
-                };
+                let add = AddUser { name: name.into(), password, tags };
                 self.phase(Phase::Users, entry, Change::AddUser(add), true);
                 self.users.insert(name.to_owned());
                 self.own_permissions(entry, name)?;
@@ -145,9 +131,7 @@ impl Importer<'_> {
         match PasswordHash::imported(algorithm, hash) {
             Ok(Some(hash)) => Ok(Some(hash)),
             Ok(None) => {
-                self.note(format!(
-                    "user '{name}' cannot log in with a password: the password_hash is no salted hash"
-                ));
+                self.note(format!("user '{name}' cannot log in with a password: the password_hash is no salted hash"));
                 Ok(None)
             }
             Err(error) => entry.fault(format_args!("password_hash is {error}")),
@@ -210,9 +194,7 @@ impl Importer<'_> {
                 Some(Value::Null) => false,
                 Some(Value::Bool(is_protected)) => *is_protected,
                 Some(other) => {
-                    return entry.fault(format_args!(
-                        "protected_from_deletion must be true or false, not {other}"
-                    ));
+                    return entry.fault(format_args!("protected_from_deletion must be true or false, not {other}"));
                 }
             },
         };
@@ -269,10 +251,7 @@ impl Importer<'_> {
         }
         let limits = std::mem::take(&mut self.limits).into_iter();
         let planned = limits.map(|(vhost, (entry, limits))| PlannedChange {
-            change: Change::SetVhostLimits {
-                vhost: vhost.into(),
-                limits,
-            },
+            change: Change::SetVhostLimits { vhost: vhost.into(), limits },
             entry,
             may_exist: false,
         });
@@ -285,11 +264,7 @@ impl Importer<'_> {
         let (configure, write, read) = (entry.text("configure")?, entry.text("write")?, entry.text("read")?);
         let permission = Permission::new(configure, write, read);
         permission.check().or_else(|refusal| entry.fault(refusal))?;
-        if self
-            .catalog
-            .permission(&user, &vhost)
-            .is_none_or(|known| **known != permission)
-        {
+        if self.catalog.permission(&user, &vhost).is_none_or(|known| **known != permission) {
             let set = SetPermissions {
                 user: user.into(),
                 vhost: vhost.into(),

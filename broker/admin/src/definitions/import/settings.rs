@@ -33,11 +33,7 @@ impl Importer<'_> {
         name: String,
         operator: bool,
     ) -> Checked<()> {
-        let value = Entry {
-            section: entry.section,
-            at: entry.at,
-            fields,
-        };
+        let value = Entry { section: entry.section, at: entry.at, fields };
         let apply_to = value.text_or("apply-to", "all").or_else(|fault| entry.fault(fault))?;
         let Some(apply_to) = ApplyTo::from_name(apply_to) else {
             return entry.fault(ApplyTo::unrecognised(apply_to));
@@ -76,10 +72,7 @@ impl Importer<'_> {
         if number.fract() != 0.0 {
             self.note(format!("{}: the priority {number} is rounded down", entry.label()));
         }
-        #[expect(
-            clippy::cast_possible_truncation,
-            reason = "beyond the bounds the greatest or the least one is meant"
-        )]
+        #[expect(clippy::cast_possible_truncation, reason = "beyond the bounds the greatest or the least one is meant")]
         Ok(number.floor() as i64)
     }
 
@@ -117,9 +110,7 @@ impl Importer<'_> {
 
     /// Keeps a parameter even if it is invalid or its component unknown, so that the rest of the document is imported.
     fn component_parameter(&mut self, entry: &Entry<'_>, parameter: Parameter) {
-        let Parameter {
-            vhost, component, name, ..
-        } = &parameter;
+        let Parameter { vhost, component, name, .. } = &parameter;
         let kept = format!("{component} '{name}' in vhost '{vhost}' is kept, but");
         match faults(self.catalog, &parameter, None) {
             None => self.note(format!("{kept} has no effect: nothing here reads such parameters")),

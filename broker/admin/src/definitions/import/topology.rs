@@ -29,9 +29,7 @@ impl Importer<'_> {
         arguments: &Table,
     ) -> Checked<()> {
         if self.target.is_restore && (entry.text("type")? != kind || self.arguments(entry)? != *arguments) {
-            self.note(format!(
-                "{resource} exists with another type or other arguments, and keeps them"
-            ));
+            self.note(format!("{resource} exists with another type or other arguments, and keeps them"));
         }
         Ok(())
     }
@@ -50,9 +48,7 @@ impl Importer<'_> {
         let kind = entry.text("type")?;
         // Skip the exchanges that federation links declare for themselves, which some exports include.
         if kind == "x-federation-upstream" {
-            self.note(format!(
-                "exchange '{name}' in vhost '{vhost}' left out: its federation link declares it again"
-            ));
+            self.note(format!("exchange '{name}' in vhost '{vhost}' left out: its federation link declares it again"));
             return Ok(());
         }
         let Ok(parsed) = kind.parse::<exchange::Kind>() else {
@@ -62,16 +58,9 @@ impl Importer<'_> {
         validate_exchange(name, &vhost, &arguments).or_else(|refusal| entry.fault(refusal))?;
         exchange::validate_arguments(parsed, &arguments).or_else(|error| entry.fault(error))?;
         let matching = parsed.matching(&arguments);
-        let Target {
-            home,
-            members,
-            group_size,
-            ..
-        } = *self.target;
+        let Target { home, members, group_size, .. } = *self.target;
         let declare = DeclareExchange {
-            delays: parsed
-                .keeps_messages()
-                .then(|| place_hidden_queue(self.catalog, home.node, members, group_size)),
+            delays: parsed.keeps_messages().then(|| place_hidden_queue(self.catalog, home.node, members, group_size)),
             vhost: vhost.as_str().into(),
             name: name.into(),
             kind: kind.to_owned(),
@@ -97,9 +86,7 @@ impl Importer<'_> {
             return Ok(());
         }
         if name.is_empty() || name.starts_with("amq.") {
-            self.note(format!(
-                "queue '{name}' in vhost '{vhost}' left out: only the broker gives such names"
-            ));
+            self.note(format!("queue '{name}' in vhost '{vhost}' left out: only the broker gives such names"));
             return Ok(());
         }
         let mut declare = DeclareQueue {
@@ -131,12 +118,7 @@ impl Importer<'_> {
             Err(refusal) => return entry.fault(refusal),
         }
         if !declare.is_transient() {
-            let Target {
-                home,
-                members,
-                group_size,
-                ..
-            } = *self.target;
+            let Target { home, members, group_size, .. } = *self.target;
             declare.placement = self.placer.place(home.node, members, group_size, &declare);
         }
         *self.new_queues.entry(vhost).or_default() += 1;
@@ -151,26 +133,18 @@ impl Importer<'_> {
         loop {
             let key = match check_new_queue(declare) {
                 Ok(_) => return Ok(()),
-                Err(Refusal::UnsupportedArgument {
-                    key,
-                    kind: Kind::Classic,
-                    ..
-                }) => key,
+                Err(Refusal::UnsupportedArgument { key, kind: Kind::Classic, .. }) => key,
                 Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => key,
                 Err(Refusal::InvalidArgument { key, resource, .. }) if key == "x-message-deduplication" => {
                     declare.arguments.remove(key.as_str());
-                    self.note(format!(
-                        "argument {key} of {resource} left out: it must be true or false"
-                    ));
+                    self.note(format!("argument {key} of {resource} left out: it must be true or false"));
                     continue;
                 }
                 Err(refusal) => return Err(refusal),
             };
             declare.arguments.remove(key.as_str());
             let queue = Resource::queue(&declare.vhost, &declare.name);
-            self.note(format!(
-                "argument {key} of {queue} left out: classic queues do not support it"
-            ));
+            self.note(format!("argument {key} of {queue} left out: classic queues do not support it"));
         }
     }
 
@@ -203,16 +177,11 @@ impl Importer<'_> {
             self.catalog.queue(&vhost, name).is_some() || self.queues.contains_key(&(vhost.clone(), name.to_owned()))
         };
         let (is_there, missing, destination) = match entry.text_or("destination_type", "queue")? {
-            "queue" => (
-                has_queue(destination),
-                Resource::queue(&vhost, destination),
-                Destination::Queue(destination.into()),
-            ),
+            "queue" => {
+                (has_queue(destination), Resource::queue(&vhost, destination), Destination::Queue(destination.into()))
+            }
             "exchange" if destination.is_empty() => {
-                self.note(format!(
-                    "{} left out: the default exchange cannot be bound",
-                    entry.label()
-                ));
+                self.note(format!("{} left out: the default exchange cannot be bound", entry.label()));
                 return Ok(());
             }
             "exchange" => (

@@ -16,11 +16,7 @@ fn files_are_refused_or_imported_with_the_expected_notes() {
         world.import(&read(row["before"].as_str().unwrap_or_default()), None);
         let (name, vhost) = (&row["name"], row["into"].as_str());
         let file = row["file"].as_str().expect("each row has a file");
-        let file = if vhost.is_some() {
-            read(&confine_to_vhost(file))
-        } else {
-            read(file)
-        };
+        let file = if vhost.is_some() { read(&confine_to_vhost(file)) } else { read(file) };
         let notes = world.whole_plan(&file, vhost, None).map(|plan| json!(plan.notes));
         if row["refused"].as_bool().unwrap_or(false) {
             assert!(notes.is_err(), "{name}");
@@ -43,17 +39,12 @@ fn an_exceeded_queue_limit_is_reported_in_rabbitmqs_words() {
 
 #[test]
 fn a_new_cluster_has_the_users_of_its_definitions() {
-    let first = DefaultAccount {
-        user: "guest".to_owned(),
-        vhost: "/".to_owned(),
-    };
+    let first = DefaultAccount { user: "guest".to_owned(), vhost: "/".to_owned() };
     let imported = |text: &str| {
         let mut world = World::new_with(None);
         for _ in 0..2 {
             let document = document::read(text).expect("JSON");
-            let plan = world
-                .whole_plan(&document, None, Some(&first))
-                .expect("every entry does");
+            let plan = world.whole_plan(&document, None, Some(&first)).expect("every entry does");
             for planned in plan.phases.into_values().flatten() {
                 world.apply(&planned.change);
             }

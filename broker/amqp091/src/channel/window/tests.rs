@@ -62,19 +62,12 @@ struct World {
 
 impl World {
     fn new(limit: u16, queues: usize) -> Self {
-        let mut world = Self {
-            window: ChannelPrefetch::default(),
-            queues: Vec::new(),
-            held: Vec::new(),
-            done: vec![0; queues],
-        };
+        let mut world =
+            Self { window: ChannelPrefetch::default(), queues: Vec::new(), held: Vec::new(), done: vec![0; queues] };
         world.window.set_limit(limit, std::iter::empty(), std::iter::empty());
         for number in 0..queues {
             let allowance = world.window.add_consumer(number as u32 + 1, number as u64);
-            world.queues.push(Queue {
-                allowance,
-                ..Queue::default()
-            });
+            world.queues.push(Queue { allowance, ..Queue::default() });
         }
         world
     }
@@ -162,11 +155,7 @@ fn unused_allowance_goes_to_other_consumers() {
     world.run_until_idle();
     world.publish(1, 100);
     world.run_until_idle();
-    assert_eq!(
-        world.held.len(),
-        12,
-        "one queue has messages, so it gets the whole limit"
-    );
+    assert_eq!(world.held.len(), 12, "one queue has messages, so it gets the whole limit");
     world.publish(0, 100);
     world.run_until_idle();
     assert_eq!(world.held.len(), 12);

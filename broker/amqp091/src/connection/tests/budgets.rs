@@ -65,10 +65,7 @@ fn with_unacked(broker: &mut Broker, thousands: usize) -> usize {
 }
 
 fn ack_all() -> Method {
-    Method::BasicAck {
-        delivery_tag: 0,
-        multiple: true,
-    }
+    Method::BasicAck { delivery_tag: 0, multiple: true }
 }
 
 fn unsettled_bytes(broker: &Broker, at: usize) -> usize {
@@ -100,12 +97,7 @@ fn unread_deliveries_wait_in_their_queues_and_arrive_once_in_order() {
     let at = stalled_consumer(&mut broker, &["a", "b"]);
     let mut next = [0, 0];
     for (method, body) in read(&mut broker, at) {
-        let Method::BasicDeliver {
-            consumer_tag,
-            redelivered: false,
-            ..
-        } = method
-        else {
+        let Method::BasicDeliver { consumer_tag, redelivered: false, .. } = method else {
             panic!("{method:?}");
         };
         let expected = &mut next[usize::from(consumer_tag == "b")];
@@ -120,14 +112,7 @@ fn unread_deliveries_wait_in_their_queues_and_arrive_once_in_order() {
 fn skipped_deliveries_of_a_cancelled_consumer_are_requeued() {
     let mut broker = Broker::new();
     let at = stalled_consumer(&mut broker, &["q"]);
-    broker.send(
-        at,
-        1,
-        &Method::BasicCancel {
-            consumer_tag: short("q"),
-            no_wait: false,
-        },
-    );
+    broker.send(at, 1, &Method::BasicCancel { consumer_tag: short("q"), no_wait: false });
     let received = read(&mut broker, at).len() as u64;
     let stats = broker.stats("q");
     assert_eq!((stats.unacked, stats.ready), (received, 100 - received));
@@ -144,14 +129,7 @@ fn gets_on_many_channels_wait_until_the_client_reads() {
     for channel in 2..102 {
         broker.call(at, channel, &Method::ChannelOpen {});
         for _ in 0..2 {
-            put_method(
-                &mut gets,
-                channel,
-                &Method::BasicGet {
-                    queue: short("q"),
-                    no_ack: false,
-                },
-            );
+            put_method(&mut gets, channel, &Method::BasicGet { queue: short("q"), no_ack: false });
         }
     }
     broker.clients[at].is_not_reading = true;
@@ -242,11 +220,7 @@ fn methods_that_visit_deliveries_or_consumers_count_as_work() {
     assert_eq!(work(Method::TxRollback {}), 0);
     work(ack_all());
     assert_eq!(work(Method::TxRollback {}), 1_000);
-    let qos = Method::BasicQos {
-        prefetch_size: 0,
-        prefetch_count: 2_000,
-        global: true,
-    };
+    let qos = Method::BasicQos { prefetch_size: 0, prefetch_count: 2_000, global: true };
     assert!(work(qos) > 1_000);
     assert_eq!(work(ack_all()), 1);
 }
@@ -304,23 +278,11 @@ fn the_connection_that_declares_most_is_refused_first() {
         Some((count, text))
     });
     let (count, text) = refused.expect("it is refused");
-    assert!(
-        count > FEW_DECLARATIONS && text.contains("limits.client_memory_max"),
-        "{count}: {text}"
-    );
+    assert!(count > FEW_DECLARATIONS && text.contains("limits.client_memory_max"), "{count}: {text}");
     assert_eq!(close_text(&broker.call(modest, 1, &declare(&count.to_string()))), None);
     for number in 0..=count {
         let queue = short(&number.to_string());
-        broker.call(
-            modest,
-            1,
-            &Method::QueueDelete {
-                queue,
-                if_unused: false,
-                if_empty: false,
-                no_wait: false,
-            },
-        );
+        broker.call(modest, 1, &Method::QueueDelete { queue, if_unused: false, if_empty: false, no_wait: false });
     }
     assert_eq!(broker.view.catalog().topology_memory("/").total, 0);
 }
@@ -362,25 +324,12 @@ fn a_close_does_not_overtake_publishes_that_wait_for_a_fan_out() {
     }
     let mut input = BytesMut::new();
     for _ in 0..50 {
-        put_publish(
-            &mut input,
-            1,
-            "amq.fanout",
-            "",
-            false,
-            &Properties::default(),
-            &[0; BODY_LEN],
-        );
+        put_publish(&mut input, 1, "amq.fanout", "", false, &Properties::default(), &[0; BODY_LEN]);
     }
     put_method(
         &mut input,
         0,
-        &Method::ConnectionClose {
-            reply_code: 200,
-            reply_text: short(""),
-            class_id: 0,
-            method_id: 0,
-        },
+        &Method::ConnectionClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 },
     );
     broker.feed(at, &input);
     assert_eq!(broker.clients[at].methods(), [Method::ConnectionCloseOk {}]);

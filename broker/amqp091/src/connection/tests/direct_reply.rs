@@ -15,9 +15,7 @@ fn requester(broker: &mut Broker) -> usize {
     let at = broker.channel();
     assert_eq!(
         broker.call(at, 1, &consume(QUEUE, "replies", true)),
-        [Method::BasicConsumeOk {
-            consumer_tag: short("replies")
-        }]
+        [Method::BasicConsumeOk { consumer_tag: short("replies") }]
     );
     at
 }
@@ -32,31 +30,14 @@ fn publish(broker: &mut Broker, at: usize, key: &str, mandatory: bool, propertie
 
 /// Sends a request and returns the reply-to name in it.
 fn requested(broker: &mut Broker, at: usize) -> String {
-    let request = Properties {
-        reply_to: Some(short(QUEUE)),
-        correlation_id: Some(short("c")),
-        ..Properties::default()
-    };
+    let request =
+        Properties { reply_to: Some(short(QUEUE)), correlation_id: Some(short("c")), ..Properties::default() };
     broker.send(at, 1, &declare("requests"));
     assert_eq!(publish(broker, at, "requests", false, &Properties::default()), []);
     broker.clients[at].received.clear();
-    broker.send(
-        at,
-        1,
-        &Method::QueuePurge {
-            queue: short("requests"),
-            no_wait: true,
-        },
-    );
+    broker.send(at, 1, &Method::QueuePurge { queue: short("requests"), no_wait: true });
     publish(broker, at, "requests", false, &request);
-    broker.send(
-        at,
-        1,
-        &Method::BasicGet {
-            queue: short("requests"),
-            no_ack: true,
-        },
-    );
+    broker.send(at, 1, &Method::BasicGet { queue: short("requests"), no_ack: true });
     let received = std::mem::take(&mut broker.clients[at].received);
     let Some(Received::Content(_, Method::BasicGetOk { .. }, properties, _)) = received.last() else {
         panic!("no request: {received:?}");
@@ -83,22 +64,12 @@ fn delivery(tag: u64, name: &str) -> Received {
 }
 
 fn returned(received: &[Received]) -> bool {
-    matches!(
-        received,
-        [
-            Received::Content(_, Method::BasicReturn { reply_code: 312, .. }, ..),
-            ..
-        ]
-    )
+    matches!(received, [Received::Content(_, Method::BasicReturn { reply_code: 312, .. }, ..), ..])
 }
 
 fn closed(methods: &[Method]) -> (u16, &str) {
     match methods {
-        [
-            Method::ChannelClose {
-                reply_code, reply_text, ..
-            },
-        ] => (*reply_code, reply_text.as_str()),
+        [Method::ChannelClose { reply_code, reply_text, .. }] => (*reply_code, reply_text.as_str()),
         other => panic!("not closed: {other:?}"),
     }
 }
@@ -116,18 +87,11 @@ fn inspect(queue: &str) -> Method {
 }
 
 fn found(queue: &str) -> [Method; 1] {
-    [Method::QueueDeclareOk {
-        queue: short(queue),
-        message_count: 0,
-        consumer_count: 1,
-    }]
+    [Method::QueueDeclareOk { queue: short(queue), message_count: 0, consumer_count: 1 }]
 }
 
 fn cancel() -> Method {
-    Method::BasicCancel {
-        consumer_tag: short("replies"),
-        no_wait: false,
-    }
+    Method::BasicCancel { consumer_tag: short("replies"), no_wait: false }
 }
 
 #[test]
@@ -150,19 +114,8 @@ fn replies_are_confirmed() {
     let (requester, replier) = (requester(&mut broker), broker.channel());
     let name = requested(&mut broker, requester);
     broker.call(replier, 1, &Method::ConfirmSelect { no_wait: true });
-    let ack = |tag| {
-        Received::Method(
-            1,
-            Method::BasicAck {
-                delivery_tag: tag,
-                multiple: false,
-            },
-        )
-    };
-    assert_eq!(
-        publish(&mut broker, replier, &name, true, &Properties::default()),
-        [ack(1)]
-    );
+    let ack = |tag| Received::Method(1, Method::BasicAck { delivery_tag: tag, multiple: false });
+    assert_eq!(publish(&mut broker, replier, &name, true, &Properties::default()), [ack(1)]);
     broker.call(requester, 1, &cancel());
     let received = publish(&mut broker, replier, &name, true, &Properties::default());
     assert!(returned(&received), "{received:?}");
@@ -182,12 +135,7 @@ fn the_name_becomes_invalid_with_its_consumer_channel_or_connection() {
                 broker.call(requester, 1, &cancel());
             }
             1 => {
-                let close = Method::ChannelClose {
-                    reply_code: 200,
-                    reply_text: short(""),
-                    class_id: 0,
-                    method_id: 0,
-                };
+                let close = Method::ChannelClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 };
                 assert_eq!(broker.call(requester, 1, &close), [Method::ChannelCloseOk {}]);
                 broker.call(requester, 1, &Method::ChannelOpen {});
             }
@@ -204,11 +152,7 @@ fn the_name_becomes_invalid_with_its_consumer_channel_or_connection() {
         assert!(returned(&received), "{case}: {received:?}");
         assert!(broker.sent_replies.is_empty());
         let text = format!("NOT_FOUND - no queue '{name}' in vhost '/'");
-        assert_eq!(
-            closed(&broker.call(replier, 1, &inspect(&name))),
-            (404, &*text),
-            "{case}"
-        );
+        assert_eq!(closed(&broker.call(replier, 1, &inspect(&name))), (404, &*text), "{case}");
     }
 }
 
@@ -242,10 +186,7 @@ fn replies_in_a_transaction_are_sent_at_its_commit() {
 /// Adds a second live node, and returns the reply-to name of a requester there.
 fn with_other_node(broker: &mut Broker) -> String {
     broker.change(Change::NodeUp {
-        process: NodeIncarnation {
-            node: 2,
-            incarnation: 7,
-        },
+        process: NodeIncarnation { node: 2, incarnation: 7 },
         name: "two".to_owned(),
         address: "127.0.0.1:2".to_owned(),
         data_dir_id: 0,
@@ -256,16 +197,8 @@ fn with_other_node(broker: &mut Broker) -> String {
 }
 
 fn name_of_incarnation(node: u64, incarnation: u64) -> String {
-    let session = SessionId {
-        node,
-        incarnation,
-        id: 1,
-    };
-    let token = Token {
-        session,
-        channel: 1,
-        secret: [1; 16],
-    };
+    let session = SessionId { node, incarnation, id: 1 };
+    let token = Token { session, channel: 1, secret: [1; 16] };
     token.name()
 }
 
@@ -285,11 +218,7 @@ fn replies_are_only_sent_to_incarnations_that_may_be_alive() {
     ] {
         let received = publish(&mut broker, replier, &name, true, &Properties::default());
         assert_eq!(returned(&received), !is_sent, "{name}: {received:?}");
-        assert_eq!(
-            std::mem::take(&mut broker.sent_replies).len(),
-            usize::from(is_sent),
-            "{name}"
-        );
+        assert_eq!(std::mem::take(&mut broker.sent_replies).len(), usize::from(is_sent), "{name}");
     }
 }
 
@@ -355,18 +284,12 @@ fn the_copies_of_a_reply_are_together_no_larger_than_a_message() {
         let names = (0..count).map(|number| Value::LongStr(name_of_incarnation(2, 7 + number).into()));
         let mut headers = Table::new();
         headers.insert("CC", Value::Array(names.collect()));
-        Properties {
-            headers: Some(headers),
-            ..Properties::default()
-        }
+        Properties { headers: Some(headers), ..Properties::default() }
     };
     assert_eq!(publish(&mut broker, replier, "", true, &copies(2)), []);
     let received = publish(&mut broker, replier, "", true, &copies(10));
     assert!(
-        matches!(
-            received[..],
-            [Received::Method(1, Method::ChannelClose { reply_code: 406, .. })]
-        ),
+        matches!(received[..], [Received::Method(1, Method::ChannelClose { reply_code: 406, .. })]),
         "{received:?}"
     );
     assert_eq!(broker.sent_replies.len(), 2);

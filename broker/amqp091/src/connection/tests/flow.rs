@@ -53,15 +53,7 @@ fn a_large_message_is_sent_to_a_few_queues_at_a_time() {
     broker.send(at, 1, &Method::ConfirmSelect { no_wait: true });
     broker.clients[at].received.clear();
     let mut bytes = BytesMut::new();
-    put_publish(
-        &mut bytes,
-        1,
-        "amq.fanout",
-        "",
-        false,
-        &Properties::default(),
-        &[7; 100_000],
-    );
+    put_publish(&mut bytes, 1, "amq.fanout", "", false, &Properties::default(), &[7; 100_000]);
     put_publish(&mut bytes, 1, "amq.fanout", "", false, &Properties::default(), b"next");
     put_method(&mut bytes, 1, &get("q0", true));
     broker.wire.is_full = true;
@@ -151,10 +143,7 @@ fn partly_received_messages_are_bounded_over_all_channels() {
         broker.clients[at].received.clear();
         broker.bytes(at, &unfinished(3, parts, len));
         let methods = broker.clients[at].methods();
-        assert!(
-            matches!(methods[..], [Method::ConnectionClose { reply_code: 506, .. }]),
-            "{methods:?}"
-        );
+        assert!(matches!(methods[..], [Method::ConnectionClose { reply_code: 506, .. }]), "{methods:?}");
     }
 }
 
@@ -164,30 +153,19 @@ fn publishers_are_blocked_during_an_alarm() {
     let (at, consumer) = (broker.channel(), broker.channel());
     broker.send(at, 1, &declare("q"));
     broker.send(consumer, 1, &consume("q", "t", false));
-    broker.set_alarms(ActiveAlarms {
-        memory: true,
-        disk: true,
-    });
+    broker.set_alarms(ActiveAlarms { memory: true, disk: true });
     broker.clients[at].received.clear();
     broker.clients[consumer].received.clear();
-    assert!(
-        broker.clients[at].core.session().wants_input(),
-        "it has not published yet"
-    );
+    assert!(broker.clients[at].core.session().wants_input(), "it has not published yet");
     broker.feed(at, &publishes(2, "q", 4));
-    let blocked = Method::ConnectionBlocked {
-        reason: short("low on memory & low on disk"),
-    };
+    let blocked = Method::ConnectionBlocked { reason: short("low on memory & low on disk") };
     assert_eq!(broker.clients[at].methods(), [blocked]);
     assert!(!broker.clients[at].core.session().wants_input());
     assert!(!broker.clients[at].core.has_unfinished_work());
     assert_eq!(broker.stats("q").totals.published, 0, "not even the first is stored");
     assert!(broker.clients[consumer].core.session().wants_input());
 
-    broker.set_alarms(ActiveAlarms {
-        memory: false,
-        disk: true,
-    });
+    broker.set_alarms(ActiveAlarms { memory: false, disk: true });
     assert!(broker.clients[at].methods().is_empty());
     assert!(!broker.clients[at].core.session().wants_input());
     broker.set_alarms(ActiveAlarms::default());
@@ -205,22 +183,13 @@ fn publishes_of_one_read_are_confirmed_together() {
     let mut broker = Broker::new();
     let at = broker.channel();
     broker.send(at, 1, &declare("q"));
-    assert_eq!(
-        broker.call(at, 1, &Method::ConfirmSelect { no_wait: false }),
-        [Method::ConfirmSelectOk {}]
-    );
+    assert_eq!(broker.call(at, 1, &Method::ConfirmSelect { no_wait: false }), [Method::ConfirmSelectOk {}]);
     let mut bytes = BytesMut::new();
     for _ in 0..100 {
         put_publish(&mut bytes, 1, "", "q", false, &Properties::default(), b"body");
     }
     broker.bytes(at, &bytes);
-    assert_eq!(
-        broker.clients[at].methods(),
-        [Method::BasicAck {
-            delivery_tag: 100,
-            multiple: true
-        }]
-    );
+    assert_eq!(broker.clients[at].methods(), [Method::BasicAck { delivery_tag: 100, multiple: true }]);
     assert_eq!(broker.stats("q").ready, 100);
 }
 
@@ -239,16 +208,7 @@ fn a_mandatory_message_is_returned_before_its_confirm() {
         exchange: short(""),
         routing_key: short("nowhere"),
     };
-    assert_eq!(
-        broker.clients[at].methods(),
-        [
-            returned,
-            Method::BasicAck {
-                delivery_tag: 1,
-                multiple: false
-            }
-        ]
-    );
+    assert_eq!(broker.clients[at].methods(), [returned, Method::BasicAck { delivery_tag: 1, multiple: false }]);
 }
 
 #[test]
@@ -264,22 +224,13 @@ fn held_frames_keep_their_order() {
     put_method(
         &mut bytes,
         1,
-        &Method::ChannelClose {
-            reply_code: 200,
-            reply_text: short(""),
-            class_id: 0,
-            method_id: 0,
-        },
+        &Method::ChannelClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 },
     );
     put_method(&mut bytes, 1, &Method::ChannelOpen {});
     put_method(&mut bytes, 1, &get("q", true));
     broker.clients[at].received.clear();
     broker.bytes(at, &bytes);
-    let ok = |count| Method::QueueDeclareOk {
-        queue: short("q"),
-        message_count: count,
-        consumer_count: 0,
-    };
+    let ok = |count| Method::QueueDeclareOk { queue: short("q"), message_count: count, consumer_count: 0 };
     let got = |redelivered| Method::BasicGetOk {
         delivery_tag: 1,
         redelivered,
@@ -321,13 +272,7 @@ fn a_message_goes_once_to_each_queue_and_is_confirmed_by_all() {
     broker.send(at, 1, &Method::ConfirmSelect { no_wait: true });
     broker.clients[at].received.clear();
     broker.publish(at, 1, "amq.topic", "x", b"body");
-    assert_eq!(
-        broker.clients[at].methods(),
-        [Method::BasicAck {
-            delivery_tag: 1,
-            multiple: false
-        }]
-    );
+    assert_eq!(broker.clients[at].methods(), [Method::BasicAck { delivery_tag: 1, multiple: false }]);
     assert_eq!((broker.stats("a").ready, broker.stats("b").ready), (1, 1));
 }
 
@@ -349,10 +294,7 @@ fn routes_by_headers_are_not_cached() {
     for colour in ["red", "blue", "red"] {
         let mut headers = Table::new();
         headers.insert("colour", Value::LongStr(Bytes::copy_from_slice(colour.as_bytes())));
-        let properties = Properties {
-            headers: Some(headers),
-            ..Properties::default()
-        };
+        let properties = Properties { headers: Some(headers), ..Properties::default() };
         let mut bytes = BytesMut::new();
         put_publish(&mut bytes, 1, "amq.headers", "k", false, &properties, b"body");
         broker.bytes(at, &bytes);
@@ -382,13 +324,8 @@ fn a_message_over_the_limit_closes_the_channel() {
     let at = broker.channel();
     broker.publish(at, 1, "", "q", b"01234567890");
     let methods = broker.clients[at].methods();
-    let Some(Method::ChannelClose { reply_text, .. }) = methods.last() else {
-        panic!("not closed")
-    };
-    assert_eq!(
-        *reply_text,
-        "PRECONDITION_FAILED - message size 11 is larger than configured max size 10"
-    );
+    let Some(Method::ChannelClose { reply_text, .. }) = methods.last() else { panic!("not closed") };
+    assert_eq!(*reply_text, "PRECONDITION_FAILED - message size 11 is larger than configured max size 10");
 }
 
 #[test]
@@ -420,50 +357,14 @@ fn settlements_reach_the_queue() {
     }
     broker.send(at, 1, &consume("q", "t", false));
     assert_eq!(broker.stats("q").unacked, 10);
-    broker.send(
-        at,
-        1,
-        &Method::BasicAck {
-            delivery_tag: 4,
-            multiple: true,
-        },
-    );
-    broker.send(
-        at,
-        1,
-        &Method::BasicReject {
-            delivery_tag: 6,
-            requeue: false,
-        },
-    );
+    broker.send(at, 1, &Method::BasicAck { delivery_tag: 4, multiple: true });
+    broker.send(at, 1, &Method::BasicReject { delivery_tag: 6, requeue: false });
     assert_eq!(broker.stats("q").unacked, 5);
     broker.clients[at].received.clear();
-    broker.send(
-        at,
-        1,
-        &Method::BasicNack {
-            delivery_tag: 8,
-            multiple: true,
-            requeue: true,
-        },
-    );
+    broker.send(at, 1, &Method::BasicNack { delivery_tag: 8, multiple: true, requeue: true });
     let again = delivered(&broker.clients[at].received);
-    assert_eq!(
-        again,
-        [
-            (11, Bytes::from(vec![4])),
-            (12, Bytes::from(vec![6])),
-            (13, Bytes::from(vec![7]))
-        ]
-    );
-    broker.send(
-        at,
-        1,
-        &Method::BasicAck {
-            delivery_tag: 0,
-            multiple: true,
-        },
-    );
+    assert_eq!(again, [(11, Bytes::from(vec![4])), (12, Bytes::from(vec![6])), (13, Bytes::from(vec![7]))]);
+    broker.send(at, 1, &Method::BasicAck { delivery_tag: 0, multiple: true });
     assert_eq!(broker.stats("q").unacked, 0);
 }
 
@@ -474,27 +375,10 @@ fn messages_of_a_cancelled_consumer_can_still_be_acknowledged() {
     broker.send(at, 1, &declare("q"));
     broker.send(at, 1, &consume("q", "t", false));
     broker.publish(at, 1, "", "q", b"1");
-    broker.send(
-        at,
-        1,
-        &Method::BasicCancel {
-            consumer_tag: short("t"),
-            no_wait: false,
-        },
-    );
+    broker.send(at, 1, &Method::BasicCancel { consumer_tag: short("t"), no_wait: false });
     broker.publish(at, 1, "", "q", b"2");
     assert_eq!((broker.stats("q").ready, broker.stats("q").unacked), (1, 1));
-    assert_eq!(
-        broker.call(
-            at,
-            1,
-            &Method::BasicAck {
-                delivery_tag: 1,
-                multiple: false
-            }
-        ),
-        []
-    );
+    assert_eq!(broker.call(at, 1, &Method::BasicAck { delivery_tag: 1, multiple: false }), []);
     assert_eq!((broker.stats("q").ready, broker.stats("q").unacked), (1, 0));
 }
 
@@ -510,22 +394,12 @@ fn a_publish_that_no_leader_accepts_is_nacked_after_a_timeout() {
     broker.tick(29_000);
     assert_eq!(broker.clients[at].methods(), []);
     broker.tick(1_000);
-    let refused = Method::BasicNack {
-        delivery_tag: 1,
-        multiple: false,
-        requeue: true,
-    };
+    let refused = Method::BasicNack { delivery_tag: 1, multiple: false, requeue: true };
     assert_eq!(broker.clients[at].methods(), [refused]);
     broker.wire.is_full = false;
     broker.publish(at, 1, "", "q", b"2");
     // The queue applies the first publish after it was nacked. The client gets no second confirm for it.
-    assert_eq!(
-        broker.clients[at].methods(),
-        [Method::BasicAck {
-            delivery_tag: 2,
-            multiple: false
-        }]
-    );
+    assert_eq!(broker.clients[at].methods(), [Method::BasicAck { delivery_tag: 2, multiple: false }]);
     assert_eq!(broker.stats("q").ready, 2);
 }
 
@@ -691,14 +565,9 @@ fn the_end_of_a_consumer_is_not_taken_for_the_answer_to_the_next_request() {
     broker.call(at, 1, &declare("b"));
     broker.call(at, 1, &consume("a", "a", false));
     broker.permit(".*", ".*", "b");
-    broker.clients[at]
-        .core
-        .act(|session| session.check_access().expect("access to the virtual host"));
+    broker.clients[at].core.act(|session| session.check_access().expect("access to the virtual host"));
     let answers = broker.call(at, 1, &consume("b", "b", false));
-    assert!(
-        matches!(answers[..], [Method::BasicCancel { .. }, Method::BasicConsumeOk { .. }]),
-        "{answers:?}"
-    );
+    assert!(matches!(answers[..], [Method::BasicCancel { .. }, Method::BasicConsumeOk { .. }]), "{answers:?}");
 }
 
 /// This protocol ignores reports of overdue messages, as AMQP 1.0 does for those behind a closed window.

@@ -28,10 +28,7 @@ struct RandomArguments(TestRunner);
 
 impl<T: generate::Generate + std::fmt::Debug> Source<T> for RandomArguments {
     fn draw(&mut self) -> T {
-        T::strategy()
-            .new_tree(&mut self.0)
-            .expect("nothing is filtered")
-            .current()
+        T::strategy().new_tree(&mut self.0).expect("nothing is filtered").current()
     }
 }
 
@@ -41,60 +38,12 @@ const CHANNELS: u16 = 3;
 /// Delivery tags below this number are relative: 0 is the last delivery, 1 the one before.
 const RELATIVE_TAGS: u64 = 4;
 /// The queue names to draw from. Those that are listed several times are chosen more often.
-const QUEUES: [&str; 12] = [
-    "q",
-    "q",
-    "q",
-    "q",
-    "q",
-    "r",
-    "r",
-    "r",
-    "",
-    "missing",
-    "amq.rabbitmq.reply-to",
-    "amq.own",
-];
-const EXCHANGES: [&str; 14] = [
-    "",
-    "",
-    "",
-    "",
-    "",
-    "",
-    "e",
-    "f",
-    "missing",
-    "amq.direct",
-    "amq.topic",
-    "amq.fanout",
-    "amq.headers",
-    "amq.own",
-];
-const KINDS: [&str; 8] = [
-    "direct",
-    "topic",
-    "fanout",
-    "headers",
-    "x-local-random",
-    "x-recent-history",
-    "x-consistent-hash",
-    "unknown",
-];
-const KEYS: [&str; 12] = [
-    "q",
-    "q",
-    "q",
-    "q",
-    "r",
-    "r",
-    "",
-    "a.b",
-    "a.*",
-    "#.b.#",
-    "*",
-    "amq.rabbitmq.reply-to",
-];
+const QUEUES: [&str; 12] = ["q", "q", "q", "q", "q", "r", "r", "r", "", "missing", "amq.rabbitmq.reply-to", "amq.own"];
+const EXCHANGES: [&str; 14] =
+    ["", "", "", "", "", "", "e", "f", "missing", "amq.direct", "amq.topic", "amq.fanout", "amq.headers", "amq.own"];
+const KINDS: [&str; 8] =
+    ["direct", "topic", "fanout", "headers", "x-local-random", "x-recent-history", "x-consistent-hash", "unknown"];
+const KEYS: [&str; 12] = ["q", "q", "q", "q", "r", "r", "", "a.b", "a.*", "#.b.#", "*", "amq.rabbitmq.reply-to"];
 const TAGS: [&str; 3] = ["", "s", "t"];
 /// Arguments that the broker recognises.
 const ARGUMENTS: [&str; 22] = [
@@ -172,9 +121,7 @@ fn value() -> BoxedStrategy<Value> {
         4 => select(&TEXTS[..]).prop_map(|text| Value::LongStr(Bytes::from_static(text.as_bytes()))),
         1 => Just(Value::LongStr(Bytes::from(vec![b'x'; 300]))),
     ];
-    scalar
-        .prop_recursive(2, 8, 3, |inner| vec(inner, 0..3).prop_map(Value::Array))
-        .boxed()
+    scalar.prop_recursive(2, 8, 3, |inner| vec(inner, 0..3).prop_map(Value::Array)).boxed()
 }
 
 fn table() -> BoxedStrategy<Table> {
@@ -193,10 +140,7 @@ fn table() -> BoxedStrategy<Table> {
 fn method() -> BoxedStrategy<Method> {
     let (flag, queue) = (any::<bool>, || select(&QUEUES[..]).prop_map(short));
     let exchange = || select(&EXCHANGES[..]).prop_map(short);
-    let (key, tag) = (
-        || select(&KEYS[..]).prop_map(short),
-        || select(&TAGS[..]).prop_map(short),
-    );
+    let (key, tag) = (|| select(&KEYS[..]).prop_map(short), || select(&TAGS[..]).prop_map(short));
     // Small tags are relative to the last delivery.
     let delivery_tag = || prop_oneof![20 => 0..RELATIVE_TAGS, 1 => any::<u64>()];
     let declare = (queue(), (flag(), flag(), flag(), flag(), flag()), table()).prop_map(
@@ -216,27 +160,12 @@ fn method() -> BoxedStrategy<Method> {
         (flag(), flag(), flag(), flag(), flag()),
         table(),
     )
-        .prop_map(
-            |(exchange, kind, (passive, durable, auto_delete, internal, no_wait), arguments)| Method::ExchangeDeclare {
-                exchange,
-                kind,
-                passive,
-                durable,
-                auto_delete,
-                internal,
-                no_wait,
-                arguments,
-            },
-        );
+        .prop_map(|(exchange, kind, (passive, durable, auto_delete, internal, no_wait), arguments)| {
+            Method::ExchangeDeclare { exchange, kind, passive, durable, auto_delete, internal, no_wait, arguments }
+        });
     let bind =
         (queue(), exchange(), key(), flag(), table()).prop_map(|(queue, exchange, routing_key, no_wait, arguments)| {
-            Method::QueueBind {
-                queue,
-                exchange,
-                routing_key,
-                no_wait,
-                arguments,
-            }
+            Method::QueueBind { queue, exchange, routing_key, no_wait, arguments }
         });
     let bind_exchange = (exchange(), exchange(), key(), flag(), table()).prop_map(
         |(destination, source, routing_key, no_wait, arguments)| Method::ExchangeBind {
@@ -262,11 +191,7 @@ fn method() -> BoxedStrategy<Method> {
         (delivery_tag(), flag(), flag(), 0..3).prop_map(|(delivery_tag, multiple, requeue, kind)| match kind {
             0 => Method::BasicAck { delivery_tag, multiple },
             1 => Method::BasicReject { delivery_tag, requeue },
-            _ => Method::BasicNack {
-                delivery_tag,
-                multiple,
-                requeue,
-            },
+            _ => Method::BasicNack { delivery_tag, multiple, requeue },
         });
     let qos = (0..12_u16, flag()).prop_map(|(prefetch_count, global)| Method::BasicQos {
         prefetch_size: 0,
@@ -284,12 +209,7 @@ fn method() -> BoxedStrategy<Method> {
     let disruptive = select(vec![
         Method::ChannelOpen {},
         Method::ChannelCloseOk {},
-        Method::ChannelClose {
-            reply_code: 200,
-            reply_text: short(""),
-            class_id: 0,
-            method_id: 0,
-        },
+        Method::ChannelClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 },
         Method::TxSelect {},
     ]);
     let any_method = select(builders::<RandomArguments>()).prop_perturb(|build, rng| {
@@ -346,17 +266,15 @@ fn step() -> BoxedStrategy<Step> {
         properties,
         prop_oneof![8 => 0..50_usize, 1 => Just(300_000)],
     )
-        .prop_map(
-            |((client, channel), exchange, key, mandatory, properties, len)| Step::Publish {
-                client,
-                channel,
-                exchange,
-                key,
-                mandatory,
-                properties,
-                len,
-            },
-        );
+        .prop_map(|((client, channel), exchange, key, mandatory, properties, len)| Step::Publish {
+            client,
+            channel,
+            exchange,
+            key,
+            mandatory,
+            properties,
+            len,
+        });
     let kind = select(vec![Kind::Method, Kind::Header, Kind::Body, Kind::Heartbeat]);
     let payload = || vec(any::<u8>(), 0..30).prop_map(Bytes::from);
     prop_oneof![
@@ -390,12 +308,7 @@ impl Fuzzed {
     fn new() -> Self {
         let mut broker = Broker::new();
         let connections = [(); CLIENTS].map(|()| broker.connect());
-        let mut fuzzed = Self {
-            broker,
-            connections,
-            last_tags: Default::default(),
-            received: 0,
-        };
+        let mut fuzzed = Self { broker, connections, last_tags: Default::default(), received: 0 };
         for client in 0..CLIENTS {
             fuzzed.log_in(client);
         }
@@ -410,11 +323,7 @@ impl Fuzzed {
     fn log_in(&mut self, client: usize) {
         let mut bytes = BytesMut::from(&frame::PROTOCOL_HEADER[..]);
         put_method(&mut bytes, 0, &start_ok("PLAIN", b"\0guest\0guest"));
-        let tuned = Method::ConnectionTuneOk {
-            channel_max: CHANNELS,
-            frame_max: 131_072,
-            heartbeat: 60,
-        };
+        let tuned = Method::ConnectionTuneOk { channel_max: CHANNELS, frame_max: 131_072, heartbeat: 60 };
         put_method(&mut bytes, 0, &tuned);
         let virtual_host = short("/");
         put_method(&mut bytes, 0, &Method::ConnectionOpen { virtual_host });
@@ -485,32 +394,12 @@ impl Fuzzed {
                     self.feed(*client, &bytes);
                 }
             }
-            Step::Publish {
-                client,
-                channel,
-                exchange,
-                key,
-                mandatory,
-                properties,
-                len,
-            } => {
-                put_publish(
-                    &mut bytes,
-                    *channel,
-                    exchange,
-                    key,
-                    *mandatory,
-                    properties,
-                    &vec![b'm'; *len],
-                );
+            Step::Publish { client, channel, exchange, key, mandatory, properties, len } => {
+                put_publish(&mut bytes, *channel, exchange, key, *mandatory, properties, &vec![b'm'; *len]);
                 self.feed(*client, &bytes);
             }
             Step::Frame(client, kind, channel, payload) => {
-                let frame = Frame {
-                    kind: *kind,
-                    channel: *channel,
-                    payload: payload.clone(),
-                };
+                let frame = Frame { kind: *kind, channel: *channel, payload: payload.clone() };
                 frame.encode(&mut bytes);
                 self.feed(*client, &bytes);
             }
@@ -550,11 +439,7 @@ impl Fuzzed {
 
 /// Tries `cases` random sequences. Returns the number of messages that the clients have received.
 fn try_sequences(cases: u32) -> u64 {
-    let mut runner = TestRunner::new(Config {
-        cases,
-        failure_persistence: None,
-        ..Config::default()
-    });
+    let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
     let received = Cell::new(0);
     let result = runner.run(&vec(step(), 1..150), |steps| {
         let mut fuzzed = Fuzzed::new();
@@ -576,13 +461,9 @@ fn clients_can_send_anything() {
     let cases = std::env::var("FUZZ_CASES").ok();
     let cases: u32 = cases.map_or(300, |cases| cases.parse().expect("FUZZ_CASES is a number"));
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u32;
-    let workers: Vec<_> = (0..threads)
-        .map(|_| std::thread::spawn(move || try_sequences(cases.div_ceil(threads))))
-        .collect();
-    let received: u64 = workers
-        .into_iter()
-        .map(|worker| worker.join().expect("no sequence fails"))
-        .sum();
+    let workers: Vec<_> =
+        (0..threads).map(|_| std::thread::spawn(move || try_sequences(cases.div_ceil(threads)))).collect();
+    let received: u64 = workers.into_iter().map(|worker| worker.join().expect("no sequence fails")).sum();
     // Too few deliveries would mean that the sequences do not get far enough to test anything.
     assert!(received > u64::from(cases), "only {received} messages were received");
 }

@@ -49,11 +49,7 @@ struct Gathered {
 impl Gathered {
     fn of(&mut self, session: SessionId) -> &mut Events {
         let group = self.group;
-        self.per_session.entry(session).or_insert_with(|| Events {
-            group,
-            term: 1,
-            ..Events::default()
-        })
+        self.per_session.entry(session).or_insert_with(|| Events { group, term: 1, ..Events::default() })
     }
 }
 
@@ -166,8 +162,7 @@ impl Client {
 
     fn assemble(&mut self, channel: u16, method: Method, header: Header, body: BytesMut) {
         if body.len() as u64 == header.body_size {
-            self.received
-                .push(Received::Content(channel, method, header.properties, body.freeze()));
+            self.received.push(Received::Content(channel, method, header.properties, body.freeze()));
         } else {
             self.assembling = Some((channel, method, Some(header), body));
         }
@@ -202,10 +197,7 @@ pub(super) struct Broker {
     pub(super) asked_replies: Vec<(usize, ChannelId, Token)>,
 }
 
-pub(super) const PROCESS: NodeIncarnation = NodeIncarnation {
-    node: 1,
-    incarnation: 1,
-};
+pub(super) const PROCESS: NodeIncarnation = NodeIncarnation { node: 1, incarnation: 1 };
 
 impl Broker {
     pub(super) fn new() -> Self {
@@ -230,11 +222,7 @@ impl Broker {
             publish_counts: Arc::default(),
         };
         let password = Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest"));
-        let user = AddUser {
-            name: "guest".into(),
-            password,
-            tags: vec!["administrator".to_owned()],
-        };
+        let user = AddUser { name: "guest".into(), password, tags: vec!["administrator".to_owned()] };
         broker.change(Change::Bootstrap(Bootstrap {
             cluster_id: "test".to_owned(),
             token_key: "key".into(),
@@ -266,17 +254,8 @@ impl Broker {
     /// Applies a metadata change and its effects.
     pub(super) fn change(&mut self, change: Change) -> Outcome {
         self.index += 1;
-        let meta = Meta {
-            index: self.index,
-            term: 1,
-            time_ms: self.now_ms,
-            version: 1,
-        };
-        let request = Request {
-            node: 1,
-            incarnation: 1,
-            id: self.index,
-        };
+        let meta = Meta { index: self.index, term: 1, time_ms: self.now_ms, version: 1 };
+        let request = Request { node: 1, incarnation: 1, id: self.index };
         let mut effects = Vec::new();
         self.metadata.apply(&meta, &change.encode(request), &mut effects);
         self.view.publish(self.metadata.catalog().clone());
@@ -295,19 +274,14 @@ impl Broker {
                     exchange.publish_routes(Arc::new(routes));
                 }
                 metadata::Effect::QueueDeclared(queue) => {
-                    let log = Log {
-                        machine: QueueMachine::new(queue::declared(&queue)),
-                        entries: BTreeMap::new(),
-                    };
+                    let log = Log { machine: QueueMachine::new(queue::declared(&queue)), entries: BTreeMap::new() };
                     self.queues.insert(queue.group, log);
                 }
                 metadata::Effect::QueueDeleted(queue) => {
                     self.queues.remove(&queue.group);
                     for client in &mut self.clients {
                         client.core.begin(self.now_ms);
-                        client
-                            .core
-                            .act(|session| session.on_event(SessionEvent::QueueGone { group: queue.group }));
+                        client.core.act(|session| session.on_event(SessionEvent::QueueGone { group: queue.group }));
                     }
                 }
                 _ => {}
@@ -319,17 +293,9 @@ impl Broker {
     /// A client that has connected and sent nothing yet.
     pub(super) fn connect(&mut self) -> usize {
         let at = self.clients.len();
-        let id = SessionId {
-            node: PROCESS.node,
-            incarnation: PROCESS.incarnation,
-            id: at as u64 + 1,
-        };
+        let id = SessionId { node: PROCESS.node, incarnation: PROCESS.incarnation, id: at as u64 + 1 };
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let origin = Origin {
-            peer: address(40_000 + at as u16),
-            local: address(5672),
-            connected_at_ms: 0,
-        };
+        let origin = Origin { peer: address(40_000 + at as u16), local: address(5672), connected_at_ms: 0 };
         let rng = StdRng::seed_from_u64(at as u64);
         let neighbours = Neighbours {
             counts: Arc::clone(&self.counts),
@@ -361,22 +327,8 @@ impl Broker {
         let at = self.connect();
         self.bytes(at, &frame::PROTOCOL_HEADER);
         self.send(at, 0, &start_ok("PLAIN", b"\0guest\0guest"));
-        self.send(
-            at,
-            0,
-            &Method::ConnectionTuneOk {
-                channel_max: 2047,
-                frame_max: 131_072,
-                heartbeat,
-            },
-        );
-        self.send(
-            at,
-            0,
-            &Method::ConnectionOpen {
-                virtual_host: "/".into(),
-            },
-        );
+        self.send(at, 0, &Method::ConnectionTuneOk { channel_max: 2047, frame_max: 131_072, heartbeat });
+        self.send(at, 0, &Method::ConnectionOpen { virtual_host: "/".into() });
         assert_eq!(self.clients[at].methods().last(), Some(&Method::ConnectionOpenOk {}));
         at
     }
@@ -453,12 +405,9 @@ impl Broker {
         for client in &mut self.clients {
             client.core.begin(self.now_ms);
             for group in self.queues.keys() {
-                client.core.act(|session| {
-                    session.on_event(SessionEvent::Leader {
-                        group: *group,
-                        leader: Leader::Unknown,
-                    })
-                });
+                client
+                    .core
+                    .act(|session| session.on_event(SessionEvent::Leader { group: *group, leader: Leader::Unknown }));
             }
         }
     }
@@ -602,12 +551,7 @@ impl Broker {
                 continue;
             };
             self.index += 1;
-            let meta = Meta {
-                index: self.index,
-                term: 1,
-                time_ms: self.now_ms,
-                version: 1,
-            };
+            let meta = Meta { index: self.index, term: 1, time_ms: self.now_ms, version: 1 };
             log.entries.insert(self.index, batch.clone());
             let mut effects = Vec::new();
             log.machine.apply(&meta, &batch, &mut effects);
@@ -626,10 +570,7 @@ impl Broker {
 
     fn effects(&mut self, group: u64, effects: Vec<machine::Effect>, keeps: &mut impl FnMut(&Events) -> bool) -> bool {
         use machine::Effect;
-        let mut gathered = Gathered {
-            group,
-            per_session: BTreeMap::new(),
-        };
+        let mut gathered = Gathered { group, per_session: BTreeMap::new() };
         let mut is_gone = false;
         let Some(log) = self.queues.get_mut(&group) else {
             return false;
@@ -655,9 +596,7 @@ impl Broker {
             };
             if keeps(&events) {
                 client.core.begin(self.now_ms);
-                client
-                    .core
-                    .act(|session| session.on_event(SessionEvent::Events(events)));
+                client.core.act(|session| session.on_event(SessionEvent::Events(events)));
                 moved = true;
             }
         }
@@ -685,11 +624,7 @@ impl Broker {
 
 pub(super) fn start_ok(mechanism: &str, response: &[u8]) -> Method {
     let mut capabilities = Table::new();
-    for name in [
-        "authentication_failure_close",
-        "connection.blocked",
-        "consumer_cancel_notify",
-    ] {
+    for name in ["authentication_failure_close", "connection.blocked", "consumer_cancel_notify"] {
         capabilities.insert(name, warren_codec::amqp091::Value::Bool(true));
     }
     let mut client_properties = Table::new();
@@ -715,28 +650,15 @@ pub(super) fn put_publish(
     properties: &Properties,
     body: &[u8],
 ) {
-    let method = Method::BasicPublish {
-        exchange: short(exchange),
-        routing_key: short(key),
-        mandatory,
-        immediate: false,
-    };
+    let method =
+        Method::BasicPublish { exchange: short(exchange), routing_key: short(key), mandatory, immediate: false };
     put_method(out, channel, &method);
-    put_content(
-        out,
-        channel,
-        &properties.to_bytes(),
-        &Bytes::copy_from_slice(body),
-        131_072,
-    );
+    put_content(out, channel, &properties.to_bytes(), &Bytes::copy_from_slice(body), 131_072);
 }
 
 /// The frames of `count` persistent messages for a queue, on channel 1.
 pub(super) fn publishes(count: usize, queue: &str, body_len: usize) -> Vec<u8> {
-    let properties = Properties {
-        delivery_mode: Some(2),
-        ..Properties::default()
-    };
+    let properties = Properties { delivery_mode: Some(2), ..Properties::default() };
     let mut one = BytesMut::new();
     put_publish(&mut one, 1, "", queue, false, &properties, &vec![b'm'; body_len]);
     one.repeat(count)
@@ -789,15 +711,9 @@ pub(super) fn consume(queue: &str, tag: &str, no_ack: bool) -> Method {
 }
 
 pub(super) fn get(queue: &str, no_ack: bool) -> Method {
-    Method::BasicGet {
-        queue: short(queue),
-        no_ack,
-    }
+    Method::BasicGet { queue: short(queue), no_ack }
 }
 
 pub(super) fn ack(delivery_tag: u64) -> Method {
-    Method::BasicAck {
-        delivery_tag,
-        multiple: false,
-    }
+    Method::BasicAck { delivery_tag, multiple: false }
 }

@@ -16,17 +16,11 @@ fn limits(name: &str, max: i64) -> Limits {
 }
 
 fn limit_vhost(broker: &mut Broker, max: i64) {
-    broker.change(Change::SetVhostLimits {
-        vhost: "/".into(),
-        limits: limits("max-connections", max),
-    });
+    broker.change(Change::SetVhostLimits { vhost: "/".into(), limits: limits("max-connections", max) });
 }
 
 fn limit_user(broker: &mut Broker, name: &str, max: i64) {
-    broker.change(Change::SetUserLimits {
-        user: "guest".into(),
-        limits: limits(name, max),
-    });
+    broker.change(Change::SetUserLimits { user: "guest".into(), limits: limits(name, max) });
 }
 
 /// Connects a client and sends connection.open. Returns the client and the methods that the broker replied with.
@@ -34,15 +28,9 @@ fn open(broker: &mut Broker) -> (usize, Vec<Method>) {
     let at = broker.connect();
     broker.bytes(at, &PROTOCOL_HEADER);
     broker.send(at, 0, &start_ok("PLAIN", b"\0guest\0guest"));
-    let tune = Method::ConnectionTuneOk {
-        channel_max: 2047,
-        frame_max: 131_072,
-        heartbeat: 0,
-    };
+    let tune = Method::ConnectionTuneOk { channel_max: 2047, frame_max: 131_072, heartbeat: 0 };
     broker.send(at, 0, &tune);
-    let open = Method::ConnectionOpen {
-        virtual_host: "/".into(),
-    };
+    let open = Method::ConnectionOpen { virtual_host: "/".into() };
     let received = broker.call(at, 0, &open);
     (at, received)
 }
@@ -77,15 +65,9 @@ fn input_waits_while_other_nodes_are_asked() {
     broker.bytes(at, &PROTOCOL_HEADER);
     broker.send(at, 0, &start_ok("PLAIN", b"\0guest\0guest"));
     let mut input = BytesMut::new();
-    let tune = Method::ConnectionTuneOk {
-        channel_max: 2047,
-        frame_max: 131_072,
-        heartbeat: 0,
-    };
+    let tune = Method::ConnectionTuneOk { channel_max: 2047, frame_max: 131_072, heartbeat: 0 };
     put_method(&mut input, 0, &tune);
-    let open = Method::ConnectionOpen {
-        virtual_host: "/".into(),
-    };
+    let open = Method::ConnectionOpen { virtual_host: "/".into() };
     put_method(&mut input, 0, &open);
     put_method(&mut input, 1, &Method::ChannelOpen {});
     let core = &mut broker.clients[at].core;
@@ -98,10 +80,7 @@ fn input_waits_while_other_nodes_are_asked() {
     assert!(input.is_empty());
     broker.run();
     let received = broker.clients[at].methods();
-    assert!(
-        received.ends_with(&[Method::ConnectionOpenOk {}, Method::ChannelOpenOk {}]),
-        "{received:?}"
-    );
+    assert!(received.ends_with(&[Method::ConnectionOpenOk {}, Method::ChannelOpenOk {}]), "{received:?}");
 }
 
 #[test]
@@ -146,10 +125,7 @@ fn the_session_limits_the_consumers_of_each_channel() {
     let text = "reached maximum (2) of consumers per channel";
     assert_eq!(refusal(&mut broker, 1).as_deref(), Some(text));
     assert_eq!(refusal(&mut broker, 2), None);
-    let cancel = Method::BasicCancel {
-        consumer_tag: short("a"),
-        no_wait: false,
-    };
+    let cancel = Method::BasicCancel { consumer_tag: short("a"), no_wait: false };
     broker.call(at, 1, &cancel);
     assert_eq!(refusal(&mut broker, 1), None);
 }

@@ -16,11 +16,7 @@ fn reported(broker: &mut Broker, at: usize) -> SessionReport {
 }
 
 fn requeue(delivery_tag: u64) -> Method {
-    Method::BasicNack {
-        delivery_tag,
-        multiple: false,
-        requeue: true,
-    }
+    Method::BasicNack { delivery_tag, multiple: false, requeue: true }
 }
 
 #[test]
@@ -34,15 +30,7 @@ fn connection_and_queue_count_the_same() {
     }
     broker.publish(at, 1, "amq.direct", "nowhere", b"dropped");
     let mut bytes = BytesMut::new();
-    put_publish(
-        &mut bytes,
-        1,
-        "amq.direct",
-        "nowhere",
-        true,
-        &Properties::default(),
-        b"returned",
-    );
+    put_publish(&mut bytes, 1, "amq.direct", "nowhere", true, &Properties::default(), b"returned");
     broker.bytes(at, &bytes);
     broker.send(at, 1, &get("q", true));
     broker.send(at, 1, &get("q", false));
@@ -54,10 +42,7 @@ fn connection_and_queue_count_the_same() {
     broker.send(at, 1, &ack(4));
     broker.send(at, 1, &ack(5));
     broker.send(at, 1, &get("q", true));
-    let stopped = Method::BasicCancel {
-        consumer_tag: short("manual"),
-        no_wait: true,
-    };
+    let stopped = Method::BasicCancel { consumer_tag: short("manual"), no_wait: true };
     broker.send(at, 1, &stopped);
     broker.send(at, 1, &requeue(6));
     broker.send(at, 1, &consume("q", "automatic", true));
@@ -77,23 +62,12 @@ fn connection_and_queue_count_the_same() {
     };
     assert_eq!(report(broker.machine("q"), ReplicaStats::default()).messages, expected);
     let first = reported(&mut broker, at);
-    let publisher = Messages {
-        publish: 8,
-        confirm: 8,
-        return_unroutable: 1,
-        drop_unroutable: 1,
-        ..expected
-    };
+    let publisher = Messages { publish: 8, confirm: 8, return_unroutable: 1, drop_unroutable: 1, ..expected };
     assert_eq!(first.tally.messages(), publisher);
     assert_eq!((first.channels_opened, first.queues_declared), (1, 1));
     let mut exchanges = first.exchanges;
     exchanges.sort_by(|one, other| one.0.cmp(&other.0));
-    let default = ExchangeMessages {
-        publish_in: 6,
-        publish_out: 6,
-        confirm: 6,
-        ..ExchangeMessages::default()
-    };
+    let default = ExchangeMessages { publish_in: 6, publish_out: 6, confirm: 6, ..ExchangeMessages::default() };
     let direct = ExchangeMessages {
         publish_in: 2,
         confirm: 2,
@@ -104,12 +78,7 @@ fn connection_and_queue_count_the_same() {
     assert_eq!(exchanges, [("".into(), default), ("amq.direct".into(), direct)]);
 
     // The connection's counts include those of its closed channels.
-    let close = Method::ChannelClose {
-        reply_code: 200,
-        reply_text: short(""),
-        class_id: 0,
-        method_id: 0,
-    };
+    let close = Method::ChannelClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 };
     broker.send(at, 1, &close);
     broker.send(at, 2, &Method::ChannelOpen {});
     broker.publish(at, 2, "", "q", b"message");

@@ -123,10 +123,7 @@ fn a_second_word_of_flags_is_refused() {
 
 #[test]
 fn the_unused_flag_is_ignored() {
-    assert_eq!(
-        peek_properties(&Bytes::from_static(b"\0\x02")),
-        Ok(PropertySummary::default())
-    );
+    assert_eq!(peek_properties(&Bytes::from_static(b"\0\x02")), Ok(PropertySummary::default()));
     let summary = peek_properties(&Bytes::from_static(b"\x10\x02\x02")).expect("a delivery mode");
     assert_eq!(summary.delivery_mode, Some(2));
 }
@@ -163,11 +160,7 @@ fn headers_are_bounded_in_depth_as_tables_are() {
     for is_array in [false, true] {
         for (depth, expected) in [(DEPTH_MAX, None), (DEPTH_MAX + 1, Some(Error::TooDeep))] {
             let headers = Some(nested(depth, is_array));
-            let bytes = Properties {
-                headers,
-                ..Properties::default()
-            }
-            .to_bytes();
+            let bytes = Properties { headers, ..Properties::default() }.to_bytes();
             assert_eq!(peek_properties(&bytes).err(), expected);
             assert_eq!(Properties::decode(&bytes).err(), expected);
         }

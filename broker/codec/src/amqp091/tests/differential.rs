@@ -73,10 +73,7 @@ impl Theirs for Value {
             Self::I64(value) => AMQPValue::LongLongInt(*value),
             Self::F32(value) => AMQPValue::Float(*value),
             Self::F64(value) => AMQPValue::Double(*value),
-            Self::Decimal { scale, value } => AMQPValue::DecimalValue(DecimalValue {
-                scale: *scale,
-                value: *value,
-            }),
+            Self::Decimal { scale, value } => AMQPValue::DecimalValue(DecimalValue { scale: *scale, value: *value }),
             Self::LongStr(bytes) => AMQPValue::LongString(bytes.theirs()),
             Self::Array(values) => {
                 AMQPValue::FieldArray(FieldArray::from(values.iter().map(Self::theirs).collect::<Vec<_>>()))
@@ -236,14 +233,8 @@ fn plain(table: &mut Table) {
 /// Normalises a method so that the `amq-protocol` crate can represent it.
 fn plain_method(mut method: Method) -> Method {
     match &mut method {
-        Method::ConnectionStart {
-            server_properties: table,
-            ..
-        }
-        | Method::ConnectionStartOk {
-            client_properties: table,
-            ..
-        }
+        Method::ConnectionStart { server_properties: table, .. }
+        | Method::ConnectionStartOk { client_properties: table, .. }
         | Method::ExchangeDeclare { arguments: table, .. }
         | Method::ExchangeBind { arguments: table, .. }
         | Method::ExchangeUnbind { arguments: table, .. }
@@ -272,9 +263,7 @@ fn their_frame(bytes: &[u8]) -> AMQPFrame {
 
 fn our_frame(bytes: &[u8]) -> Frame {
     let mut buffer = BytesMut::from(bytes);
-    let frame = frame::decode(&mut buffer, u32::MAX)
-        .expect("a frame")
-        .expect("all of it");
+    let frame = frame::decode(&mut buffer, u32::MAX).expect("a frame").expect("all of it");
     assert!(buffer.is_empty());
     frame
 }

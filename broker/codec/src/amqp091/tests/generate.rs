@@ -78,52 +78,33 @@ impl Generate for Value {
 
 impl Generate for Table {
     fn strategy() -> BoxedStrategy<Self> {
-        vec((ShortStr::strategy(), Value::strategy()), 0..6)
-            .prop_map(Table)
-            .boxed()
+        vec((ShortStr::strategy(), Value::strategy()), 0..6).prop_map(Table).boxed()
     }
 }
 
 impl Generate for Properties {
     fn strategy() -> BoxedStrategy<Self> {
         let text = || proptest::option::of(ShortStr::strategy());
-        let strings = (
-            text(),
-            text(),
-            text(),
-            text(),
-            text(),
-            text(),
-            text(),
-            text(),
-            text(),
-            text(),
-        );
-        let others = (
-            proptest::option::of(Table::strategy()),
-            any::<Option<u8>>(),
-            any::<Option<u8>>(),
-            any::<Option<u64>>(),
-        );
+        let strings = (text(), text(), text(), text(), text(), text(), text(), text(), text(), text());
+        let others =
+            (proptest::option::of(Table::strategy()), any::<Option<u8>>(), any::<Option<u8>>(), any::<Option<u64>>());
         (strings, others)
-            .prop_map(
-                |(mut strings, (headers, delivery_mode, priority, timestamp))| Properties {
-                    content_type: strings.0.take(),
-                    content_encoding: strings.1.take(),
-                    headers,
-                    delivery_mode,
-                    priority,
-                    correlation_id: strings.2.take(),
-                    reply_to: strings.3.take(),
-                    expiration: strings.4.take(),
-                    message_id: strings.5.take(),
-                    timestamp,
-                    kind: strings.6.take(),
-                    user_id: strings.7.take(),
-                    app_id: strings.8.take(),
-                    cluster_id: strings.9.take(),
-                },
-            )
+            .prop_map(|(mut strings, (headers, delivery_mode, priority, timestamp))| Properties {
+                content_type: strings.0.take(),
+                content_encoding: strings.1.take(),
+                headers,
+                delivery_mode,
+                priority,
+                correlation_id: strings.2.take(),
+                reply_to: strings.3.take(),
+                expiration: strings.4.take(),
+                message_id: strings.5.take(),
+                timestamp,
+                kind: strings.6.take(),
+                user_id: strings.7.take(),
+                app_id: strings.8.take(),
+                cluster_id: strings.9.take(),
+            })
             .boxed()
     }
 }

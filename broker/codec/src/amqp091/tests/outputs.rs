@@ -131,13 +131,7 @@ proptest! {
 }
 
 fn deliver_method() -> impl Strategy<Value = (ShortStr, u64, bool, ShortStr, ShortStr)> {
-    (
-        ShortStr::strategy(),
-        any::<u64>(),
-        any::<bool>(),
-        ShortStr::strategy(),
-        ShortStr::strategy(),
-    )
+    (ShortStr::strategy(), any::<u64>(), any::<bool>(), ShortStr::strategy(), ShortStr::strategy())
 }
 
 proptest! {
@@ -174,18 +168,7 @@ fn big_bodies_are_shared_and_small_ones_are_coalesced() {
     let mut output = Output::new();
     let (small, big) = (Bytes::from(vec![1; 100]), Bytes::from(vec![2; SHARE_MIN]));
     for body in [&small, &small, &big, &small] {
-        put_deliver(
-            &mut output,
-            1,
-            b"c",
-            1,
-            false,
-            b"",
-            b"q",
-            b"\0\0",
-            body.clone(),
-            131_072,
-        );
+        put_deliver(&mut output, 1, b"c", 1, false, b"", b"q", b"\0\0", body.clone(), 131_072);
     }
     let mut slices = [IoSlice::new(&[]); 8];
     assert_eq!(output.chunks(&mut slices), 3);
@@ -196,21 +179,8 @@ fn big_bodies_are_shared_and_small_ones_are_coalesced() {
 #[test]
 fn an_empty_body_has_no_body_frame() {
     let mut output = Output::new();
-    put_return(
-        &mut output,
-        1,
-        312,
-        b"NO_ROUTE",
-        b"x",
-        b"k",
-        b"\0\0",
-        Bytes::new(),
-        FRAME_MAX,
-    );
-    let kinds: Vec<_> = frames(drain(&mut output, 1, 9))
-        .into_iter()
-        .map(|frame| frame.kind)
-        .collect();
+    put_return(&mut output, 1, 312, b"NO_ROUTE", b"x", b"k", b"\0\0", Bytes::new(), FRAME_MAX);
+    let kinds: Vec<_> = frames(drain(&mut output, 1, 9)).into_iter().map(|frame| frame.kind).collect();
     assert_eq!(kinds, [Kind::Method, Kind::Header]);
 }
 
@@ -218,27 +188,13 @@ fn an_empty_body_has_no_body_frame() {
 fn a_frame_max_of_zero_still_makes_frames() {
     let mut out = BytesMut::new();
     put_content(&mut out, 1, b"\0\0", &Bytes::from(vec![0; 5_000]), 0);
-    assert_eq!(
-        frames(out).iter().map(|frame| frame.payload.len()).collect::<Vec<_>>(),
-        [14, 4_088, 912]
-    );
+    assert_eq!(frames(out).iter().map(|frame| frame.payload.len()).collect::<Vec<_>>(), [14, 4_088, 912]);
 }
 
 #[test]
 fn names_that_do_not_fit_are_cut_and_the_stream_stays_whole() {
     let mut output = Output::new();
-    put_deliver(
-        &mut output,
-        1,
-        &[b'c'; 300],
-        1,
-        false,
-        b"",
-        b"q",
-        b"\0\0",
-        Bytes::new(),
-        FRAME_MAX,
-    );
+    put_deliver(&mut output, 1, &[b'c'; 300], 1, false, b"", b"q", b"\0\0", Bytes::new(), FRAME_MAX);
     let (_, method, _, _) = take_message(&mut frames(drain(&mut output, 1, 4_096)).into_iter());
     assert!(matches!(method, Method::BasicDeliver { consumer_tag, .. } if consumer_tag.len() == 255));
 }

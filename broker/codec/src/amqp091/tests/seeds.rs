@@ -33,10 +33,7 @@ fn every_type() -> Table {
         Value::ByteArray(Bytes::from_static(b"\x00\xff")),
         Value::Void,
     ];
-    let mut table: Table = values
-        .iter()
-        .map(|value| (value.type_name().into(), value.clone()))
-        .collect();
+    let mut table: Table = values.iter().map(|value| (value.type_name().into(), value.clone())).collect();
     let inner = table.clone();
     table.insert("array", values);
     table.insert("table", inner);
@@ -76,22 +73,8 @@ fn handshake(out: &mut BytesMut) {
         locale: "en_US".into(),
     };
     put_method(out, 0, &start_ok);
-    put_method(
-        out,
-        0,
-        &Method::ConnectionTuneOk {
-            channel_max: 2047,
-            frame_max: 131_072,
-            heartbeat: 60,
-        },
-    );
-    put_method(
-        out,
-        0,
-        &Method::ConnectionOpen {
-            virtual_host: "/".into(),
-        },
-    );
+    put_method(out, 0, &Method::ConnectionTuneOk { channel_max: 2047, frame_max: 131_072, heartbeat: 60 });
+    put_method(out, 0, &Method::ConnectionOpen { virtual_host: "/".into() });
     put_method(out, 1, &Method::ChannelOpen {});
     frame::put_heartbeat(out);
 }
@@ -131,15 +114,7 @@ fn publishes(out: &mut BytesMut) {
         put_method(out, 1, &publish);
         put_content(out, 1, &properties, &Bytes::from(vec![b'x'; len]), FRAME_MAX);
     }
-    put_method(
-        out,
-        1,
-        &Method::BasicNack {
-            delivery_tag: 2,
-            multiple: true,
-            requeue: true,
-        },
-    );
+    put_method(out, 1, &Method::BasicNack { delivery_tag: 2, multiple: true, requeue: true });
 }
 
 /// Each method with all arguments zeroed, which is valid for every type.
@@ -151,12 +126,7 @@ fn every_method(out: &mut BytesMut) {
             payload.extend_from_slice(&[0]);
             assert!(payload.len() < 64, "{name} has no instance of zeros");
         }
-        Frame {
-            kind: Kind::Method,
-            channel: 1,
-            payload: payload.freeze(),
-        }
-        .encode(out);
+        Frame { kind: Kind::Method, channel: 1, payload: payload.freeze() }.encode(out);
     }
 }
 
@@ -164,17 +134,12 @@ fn every_method(out: &mut BytesMut) {
 fn check(name: &str, fill: impl FnOnce(&mut BytesMut)) {
     let mut bytes = BytesMut::new();
     fill(&mut bytes);
-    let path = [env!("CARGO_MANIFEST_DIR"), "..", "fuzz", "corpus", "frame", name]
-        .iter()
-        .collect::<PathBuf>();
+    let path = [env!("CARGO_MANIFEST_DIR"), "..", "fuzz", "corpus", "frame", name].iter().collect::<PathBuf>();
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(&path, &bytes).expect("a place to write seeds to");
     }
     let kept = std::fs::read(&path).expect("the seed");
-    assert!(
-        kept == bytes,
-        "{name} is not what it is made from; rewrite it with UPDATE_EXPECT=1"
-    );
+    assert!(kept == bytes, "{name} is not what it is made from; rewrite it with UPDATE_EXPECT=1");
 }
 
 #[test]

@@ -21,9 +21,7 @@ const CHARACTERS_MAX: usize = 4_096;
 const TOKENS_MAX: usize = 200;
 
 /// A sign comes before those that it begins with.
-const SIGNS: [&str; 15] = [
-    "<>", "!=", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "%", "(", ")", ",",
-];
+const SIGNS: [&str; 15] = ["<>", "!=", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "%", "(", ")", ","];
 /// These words are no names, in any case of letters.
 const RESERVED: &str =
     "AND DATE ESCAPE EXISTS FALSE IN INF IS LEFT LIKE LOWER NAN NOT NULL OR RIGHT SUBSTRING TRUE UPPER UTC";
@@ -100,9 +98,7 @@ fn take_literal(rest: &mut &str) -> Option<Scalar<'static>> {
     if skip(rest, "0x") {
         let digits = take_while(rest, |digit| matches!(digit, '0'..='9' | 'A'..='F'))?;
         let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-        return Some(Scalar::Text(
-            (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>()?,
-        ));
+        return Some(Scalar::Text((0..digits.len()).step_by(2).map(byte).collect::<Option<_>>()?));
     }
     let start = *rest;
     let is_digit = |digit: char| digit.is_ascii_digit();
@@ -126,11 +122,7 @@ fn take_name<'a>(rest: &mut &'a str) -> Option<Token<'a>> {
     if RESERVED.split(' ').any(|reserved| reserved.eq_ignore_ascii_case(word)) {
         return Some(Token::Keyword(word));
     }
-    let qualified = if skip(rest, ".") {
-        (word, take_word(rest)?)
-    } else {
-        ("a", word)
-    };
+    let qualified = if skip(rest, ".") { (word, take_word(rest)?) } else { ("a", word) };
     Some(Token::Name(match qualified {
         ("a" | "application_properties", name) => Expression::ApplicationProperty(name.to_owned()),
         ("p" | "properties", name) => Expression::Property(property_named(name)?),
@@ -149,11 +141,7 @@ fn is_printable(text: &str) -> bool {
 }
 
 fn negated_if(is_negated: bool, expression: Expression) -> Expression {
-    if is_negated {
-        Expression::Not(Box::new(expression))
-    } else {
-        expression
-    }
+    if is_negated { Expression::Not(Box::new(expression)) } else { expression }
 }
 
 impl Parser<'_> {
@@ -194,10 +182,8 @@ impl Parser<'_> {
         if self.skip("NOT") {
             return Some(Expression::Not(Box::new(self.predicate()?)));
         }
-        let is_null_test = matches!(
-            (self.0.front(), self.0.get(1)),
-            (Some(Token::Name(_)), Some(Token::Keyword("IS")))
-        );
+        let is_null_test =
+            matches!((self.0.front(), self.0.get(1)), (Some(Token::Name(_)), Some(Token::Keyword("IS"))));
         let left = self.sum()?;
         if is_null_test && self.skip("IS") {
             let test = negated_if(self.skip("NOT"), Expression::IsNull(Box::new(left)));
@@ -223,10 +209,7 @@ impl Parser<'_> {
         if self.skip("IN") {
             Some(negated_if(is_negated, Expression::In(Box::new(left), self.list()?)))
         } else if self.skip("LIKE") {
-            Some(negated_if(
-                is_negated,
-                Expression::Like(Box::new(left), self.pattern()?),
-            ))
+            Some(negated_if(is_negated, Expression::Like(Box::new(left), self.pattern()?)))
         } else {
             (!is_negated).then_some(left)
         }
@@ -242,15 +225,9 @@ impl Parser<'_> {
 
     fn pattern(&mut self) -> Option<Like> {
         let pattern = self.string().filter(|pattern| is_printable(pattern))?;
-        let escape = if self.skip("ESCAPE") {
-            Some(self.string()?.parse::<char>().ok()?)
-        } else {
-            None
-        };
+        let escape = if self.skip("ESCAPE") { Some(self.string()?.parse::<char>().ok()?) } else { None };
         let final_escapes = pattern.chars().rev().take_while(|last| Some(*last) == escape).count();
-        final_escapes
-            .is_multiple_of(2)
-            .then(|| Like::new(&pattern, escape, Dialect::Sql))
+        final_escapes.is_multiple_of(2).then(|| Like::new(&pattern, escape, Dialect::Sql))
     }
 
     fn sum(&mut self) -> Option<Expression> {
@@ -266,11 +243,7 @@ impl Parser<'_> {
     }
 
     fn product(&mut self) -> Option<Expression> {
-        let operators = [
-            ("*", Operator::Multiply),
-            ("/", Operator::Divide),
-            ("%", Operator::Remainder),
-        ];
+        let operators = [("*", Operator::Multiply), ("/", Operator::Divide), ("%", Operator::Remainder)];
         let mut left = self.signed()?;
         while let Some(operator) = self.choose(&operators) {
             left = Expression::Calculate(operator, Box::new([left, self.signed()?]));

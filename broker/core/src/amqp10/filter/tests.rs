@@ -51,17 +51,13 @@ fn filter(kind: &str, text: &str) -> BytesMut {
 fn evaluate(filters: &[u8], given: &[(&str, &str)]) -> (bool, usize) {
     let entries = |kind| given.iter().filter(move |line| line.0 == kind).map(|line| line.1);
     let message = Writer::collect(|out| {
-        out.described(0x73)
-            .list(|list| entries("properties").for_each(|text| put_entries(list, "", text)));
-        out.described(0x74)
-            .map(|map| entries("application").for_each(|text| put_entries(map, "application", text)));
+        out.described(0x73).list(|list| entries("properties").for_each(|text| put_entries(list, "", text)));
+        out.described(0x74).map(|map| entries("application").for_each(|text| put_entries(map, "application", text)));
         out.described(0x77).put(Value::Null);
     });
     let priority = entries("priority").next().map(|text| text.parse().expect("a number"));
     let (sections, mut cost) = (Sections::read(&message).expect("it is valid"), 0);
-    let is_match = Expressions::parse(filters)
-        .expect("it is valid")
-        .matches(&sections, priority, NOW_MS, &mut cost);
+    let is_match = Expressions::parse(filters).expect("it is valid").matches(&sections, priority, NOW_MS, &mut cost);
     (is_match, cost)
 }
 
@@ -81,9 +77,7 @@ fn result(kind: &str, text: &str, given: &[(&str, &str)]) -> &'static str {
 
 #[test]
 fn cases() {
-    let lines = include_str!("cases.txt")
-        .lines()
-        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines = include_str!("cases.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let lines: Vec<_> = lines.map(|line| line.replace('␊', "\n")).collect();
     let (mut given, mut wrong) = (Vec::new(), Vec::new());
     for line in &lines {
@@ -100,11 +94,7 @@ fn cases() {
 
 #[test]
 fn a_message_must_match_every_filter() {
-    let both = [
-        filter("properties", "message-id=ulong:1"),
-        filter("application", "a=true"),
-    ]
-    .concat();
+    let both = [filter("properties", "message-id=ulong:1"), filter("application", "a=true")].concat();
     let matches = |id, entry| evaluate(&both, &[("properties", id), ("application", entry)]).0;
     assert!(matches("id=ulong:1", "a=true"));
     assert!(!matches("id=ulong:2", "a=true"));
@@ -136,10 +126,7 @@ fn a_message_that_costs_too_much_does_not_match() {
         filter("application", "a=null").repeat(1_000),
     ] {
         let (is_match, cost) = evaluate(&filters, &given);
-        assert!(
-            !is_match && (COST_MAX..COST_MAX + entry.len()).contains(&cost),
-            "{cost}"
-        );
+        assert!(!is_match && (COST_MAX..COST_MAX + entry.len()).contains(&cost), "{cost}");
     }
 }
 

@@ -136,16 +136,12 @@ impl Reader<'_> {
             text.push(b'.');
             text.extend(self.take_while(|byte| byte.is_ascii_digit() || matches!(byte, b'e' | b'E' | b'-' | b'+')));
         }
-        let number = std::str::from_utf8(&text)
-            .ok()
-            .and_then(|text| text.parse::<f64>().ok());
+        let number = std::str::from_utf8(&text).ok().and_then(|text| text.parse::<f64>().ok());
         let number = number.ok_or("a number cannot be read")?;
         Ok(Term::Number(sign * number))
     }
 }
 
 fn atom(name: Vec<u8>) -> Result<Term, String> {
-    String::from_utf8(name)
-        .map(Term::Atom)
-        .map_err(|error| error.to_string())
+    String::from_utf8(name).map(Term::Atom).map_err(|error| error.to_string())
 }

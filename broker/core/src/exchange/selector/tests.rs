@@ -6,21 +6,11 @@ use crate::pattern::Pattern;
 
 #[track_caller]
 fn check(selector: &str, expected: bool) {
-    let headers = table([
-        "colour=blue",
-        "altcol='blue",
-        "likevar=bl_ue",
-        "weight=2501",
-        "no=false",
-        "yes=true",
-    ]);
+    let headers = table(["colour=blue", "altcol='blue", "likevar=bl_ue", "weight=2501", "no=false", "yes=true"]);
     let parsed = Selector::parse(selector.as_bytes()).unwrap_or_else(|error| panic!("{selector}: {error}"));
     let work = Work::default();
     assert_eq!(parsed.matches(Some(&headers), &work), expected, "{selector}");
-    assert!(
-        !parsed.matches(None, &work) || !selector.contains("ident") || selector.contains("null"),
-        "{selector}"
-    );
+    assert!(!parsed.matches(None, &work) || !selector.contains("ident") || selector.contains("null"), "{selector}");
 }
 
 #[test]
@@ -50,14 +40,8 @@ fn selectors_have_their_jms_meaning() {
         (r#"{'like',{'ident',<<"colour">>},<<"bl%%">>,<<"%">>}"#, false),
         (r#"{'not_like',{'ident',<<"altcol">>},<<"bl%">>,no_escape}"#, true),
         (r#"{'like',{'ident',<<"altcol">>},<<"'b%">>,no_escape}"#, true),
-        (
-            r#"{'and',{'ident',<<"yes">>},{'>',{'+',{'ident',<<"weight">>},1},2501}}"#,
-            true,
-        ),
-        (
-            r#"{'or',{'ident',<<"no">>},{'=',{'-',{'ident',<<"weight">>}},-2501}}"#,
-            true,
-        ),
+        (r#"{'and',{'ident',<<"yes">>},{'>',{'+',{'ident',<<"weight">>},1},2501}}"#, true),
+        (r#"{'or',{'ident',<<"no">>},{'=',{'-',{'ident',<<"weight">>}},-2501}}"#, true),
         (r#"{'=',{'/',{'ident',<<"weight">>},{'*',2,{'-',3,1}}},625.25}"#, true),
         // A comparison with a missing header is unknown.
         (r#"{'=',{'ident',<<"none">>},1}"#, false),

@@ -70,9 +70,7 @@ pub(super) static KEYS: &[Key] = &[
         .operator(operator_wins)
         .read(ALL, |to, given| to.overflow = given.overflow())
         .show(5, |from, _| Some(overflow_name(from.overflow).into())),
-    key("x-queue-mode")
-        .argument(C, super::anything)
-        .policy(C, checks::mode, "queue-mode value"),
+    key("x-queue-mode").argument(C, super::anything).policy(C, checks::mode, "queue-mode value"),
     key("x-queue-version")
         .argument(C, super::queue_version)
         .policy(ALL, checks::version, "queue-version value")
@@ -85,9 +83,7 @@ pub(super) static KEYS: &[Key] = &[
     key("x-quorum-initial-group-size")
         .argument(Q, super::positive)
         .read(CQ, |to, given| to.group_size = given.argument())
-        .show(20, |from, kind| {
-            from.group_size.filter(|_| kind != Kind::Stream).map(Json::from)
-        }),
+        .show(20, |from, kind| from.group_size.filter(|_| kind != Kind::Stream).map(Json::from)),
     key("x-delivery-limit")
         .argument(Q, super::anything)
         .policy(Q, checks::integer, "delivery limit")
@@ -106,39 +102,25 @@ pub(super) static KEYS: &[Key] = &[
         .show(18, |from, _| from.disconnected_timeout_ms.map(Json::from)),
     key("x-delayed-retry-type")
         .argument(Q, super::anything)
-        .policy(
-            ALL,
-            checks::retry_type,
-            "delayed retry type. Must be one of: all, failed, returned, disabled",
-        )
+        .policy(ALL, checks::retry_type, "delayed retry type. Must be one of: all, failed, returned, disabled")
         .operator(operator_wins)
         .read(Q, |to, given| to.delayed_retry = given.delayed_retry())
         .show(17, show_delayed_retry_type),
     key("x-delayed-retry-min")
         .argument(Q, super::anything)
-        .policy(
-            ALL,
-            checks::positive,
-            "delayed retry minimum delay. Must be a positive integer",
-        )
+        .policy(ALL, checks::positive, "delayed retry minimum delay. Must be a positive integer")
         .operator(i64::max)
         .show(13, |from, _| from.delayed_retry.map(|retry| retry.min_ms.into())),
     key("x-delayed-retry-max")
         .argument(Q, super::anything)
-        .policy(
-            ALL,
-            checks::positive,
-            "delayed retry maximum delay. Must be a positive integer",
-        )
+        .policy(ALL, checks::positive, "delayed retry maximum delay. Must be a positive integer")
         .operator(i64::min)
         .show(14, |from, _| from.delayed_retry.map(|retry| retry.max_ms.into())),
     key("x-max-age")
         .argument(S, super::max_age)
         .policy(S, checks::max_age, "max age")
         .read(S, |to, given| to.age_max_ms = given.age_ms())
-        .show(15, |from, _| {
-            from.age_max_ms.map(|age_ms| format!("{}s", age_ms / 1_000).into())
-        }),
+        .show(15, |from, _| from.age_max_ms.map(|age_ms| format!("{}s", age_ms / 1_000).into())),
     key("x-stream-max-segment-size-bytes")
         .argument(S, super::natural)
         .policy(S, checks::segment_size, "segment size")
@@ -153,9 +135,7 @@ pub(super) static KEYS: &[Key] = &[
         .argument(S, super::positive)
         .policy(S, checks::natural, "cluster size")
         .read(S, |to, given| to.group_size = given.policy_or_argument())
-        .show(21, |from, kind| {
-            from.group_size.filter(|_| kind == Kind::Stream).map(Json::from)
-        }),
+        .show(21, |from, kind| from.group_size.filter(|_| kind == Kind::Stream).map(Json::from)),
     key("x-message-deduplication")
         .argument(CQ, super::boolean)
         .read(ALL, |to, given| to.deduplicates = given.is_true())
@@ -165,31 +145,21 @@ pub(super) static KEYS: &[Key] = &[
         .policy(ALL, checks::locator, "queue leader locator value")
         .read(ALL, |to, given| to.leader_locator = given.leader_locator())
         .show(22, show_leader_locator),
-    key("x-queue-master-locator")
-        .argument(C, super::anything)
-        .policy(C, checks::text, "queue master locator value"),
+    key("x-queue-master-locator").argument(C, super::anything).policy(C, checks::text, "queue master locator value"),
     key("alternate-exchange").policy(ALL, checks::text, "alternate exchange name"),
     key("federation-upstream").policy(ALL, checks::text, "federation upstream name"),
     key("federation-upstream-pattern").policy(ALL, checks::text, "federation upstream name pattern"),
     key("federation-upstream-set").policy(ALL, checks::text, "federation upstream set name"),
     key("filter-field-names").policy(QS, checks::anything, "list of filter fields"),
-    key("ha-mode")
-        .policy(C, checks::text, "ha-mode")
-        .operator(operator_wins),
-    key("ha-params")
-        .policy(C, checks::anything, "ha-params")
-        .operator(operator_wins),
+    key("ha-mode").policy(C, checks::text, "ha-mode").operator(operator_wins),
+    key("ha-params").policy(C, checks::anything, "ha-params").operator(operator_wins),
     key("ha-promote-on-failure").policy(C, checks::text, "ha-promote-on-failure"),
     key("ha-promote-on-shutdown").policy(C, checks::text, "ha-promote-on-shutdown"),
     key("ha-sync-batch-size").policy(ALL, checks::natural, "ha-sync-batch-size"),
-    key("ha-sync-mode")
-        .policy(C, checks::text, "ha-sync-mode")
-        .operator(operator_wins),
+    key("ha-sync-mode").policy(C, checks::text, "ha-sync-mode").operator(operator_wins),
     key("routing-key").policy(ALL, checks::text, "routing key"),
     key("shards-per-node").policy(ALL, checks::positive, "number of shards"),
-    key("target-group-size")
-        .policy(Q, checks::positive, "qq target count value")
-        .operator(i64::max),
+    key("target-group-size").policy(Q, checks::positive, "qq target count value").operator(i64::max),
 ];
 
 /// The default delivery limit of quorum queues.
@@ -234,14 +204,7 @@ pub(crate) struct PolicyRule {
 }
 
 const fn key(name: &'static str) -> Key {
-    Key {
-        name,
-        argument: None,
-        policy: None,
-        operator: None,
-        read: None,
-        show: None,
-    }
+    Key { name, argument: None, policy: None, operator: None, read: None, show: None }
 }
 
 impl Key {
@@ -328,12 +291,7 @@ impl Arguments {
             if let Some((kinds, read)) = read
                 && kinds.contains(&kind)
             {
-                let given = Given {
-                    name,
-                    kind,
-                    arguments,
-                    definition,
-                };
+                let given = Given { name, kind, arguments, definition };
                 read(&mut settings, given);
             }
         }
@@ -446,12 +404,7 @@ impl<'a> Given<'a> {
         };
         let delay_ms = |name: &'static str| Self { name, ..self }.argument_or_policy();
         let min_ms = delay_ms("x-delayed-retry-min").filter(|min_ms| *min_ms > 0)?;
-        Some(DelayedRetry {
-            failed,
-            returned,
-            min_ms,
-            max_ms: delay_ms("x-delayed-retry-max").unwrap_or(min_ms),
-        })
+        Some(DelayedRetry { failed, returned, min_ms, max_ms: delay_ms("x-delayed-retry-max").unwrap_or(min_ms) })
     }
 
     fn age_ms(self) -> Option<u64> {
@@ -521,10 +474,7 @@ mod tests {
             "x-delayed-retry-min=3",
         ]);
         let effective = Arguments::read(Kind::Quorum, &arguments).effective(Kind::Quorum);
-        let listed: Vec<String> = effective
-            .iter()
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect();
+        let listed: Vec<String> = effective.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let expected = [
             "message-ttl=1",
             "expires=2",

@@ -7,19 +7,13 @@ use crate::model::ShortStr;
 /// Checks the error for declaring a new queue `q` with these arguments. `expected` is empty if they are valid.
 #[track_caller]
 fn check<'a>(kind: Kind, fields: impl IntoIterator<Item = &'a str>, expected: &str) {
-    let refused = validate(kind, "q", "/", &table(fields))
-        .err()
-        .map(|refusal| refusal.to_string());
+    let refused = validate(kind, "q", "/", &table(fields)).err().map(|refusal| refusal.to_string());
     assert_eq!(refused.unwrap_or_default(), expected);
 }
 
 #[track_caller]
 fn check_term(key: &str, value: &str, term: &str) {
-    let kind = if CLASSIC_ONLY.contains(&key) {
-        Kind::Classic
-    } else {
-        Kind::Quorum
-    };
+    let kind = if CLASSIC_ONLY.contains(&key) { Kind::Classic } else { Kind::Quorum };
     let field = format!("{key}={value}");
     let text = format!("invalid arg '{key}' for queue 'q' in vhost '/': {term}");
     check(kind, [field.as_str()], if term.is_empty() { "" } else { &text });
@@ -101,14 +95,9 @@ fn stream_argument_values_are_checked_with_rabbitmqs_error_texts() {
         check(Kind::Stream, [field], "Invalid value for x-stream-filter-size-bytes");
     }
     check(Kind::Stream, ["x-stream-filter-size-bytes=16"], "");
-    for key in [
-        "x-expires",
-        "x-message-ttl",
-        "x-max-length",
-        "x-overflow",
-        "x-single-active-consumer",
-        "x-delivery-limit",
-    ] {
+    for key in
+        ["x-expires", "x-message-ttl", "x-max-length", "x-overflow", "x-single-active-consumer", "x-delivery-limit"]
+    {
         let text = format!("invalid arg '{key}' for queue 'q' in vhost '/' of queue type rabbit_stream_queue");
         check(Kind::Stream, [format!("{key}=1").as_str()], &text);
     }
@@ -118,16 +107,11 @@ fn stream_argument_values_are_checked_with_rabbitmqs_error_texts() {
 fn a_ttl_may_be_at_most_ten_years() {
     let check = |ms, expected: &str| {
         let table = Table(vec![("x-message-ttl".into(), Value::I64(ms))]);
-        let refused = validate(Kind::Classic, "q", "/", &table)
-            .err()
-            .map(|refusal| refusal.to_string());
+        let refused = validate(Kind::Classic, "q", "/", &table).err().map(|refusal| refusal.to_string());
         assert_eq!(refused.unwrap_or_default(), expected);
     };
     check(315_360_000_000, "");
-    check(
-        315_360_000_001,
-        "invalid arg 'x-message-ttl' for queue 'q' in vhost '/': {value_too_large,315360000001}",
-    );
+    check(315_360_000_001, "invalid arg 'x-message-ttl' for queue 'q' in vhost '/': {value_too_large,315360000001}");
 }
 
 #[test]
@@ -162,22 +146,12 @@ fn wrong_types_and_unsupported_arguments_have_their_own_error_texts() {
 
 #[test]
 fn integers_of_any_width_are_accepted() {
-    for value in [
-        Value::I8(1),
-        Value::U8(1),
-        Value::I16(1),
-        Value::U16(1),
-        Value::I32(1),
-        Value::U32(1),
-        Value::I64(1),
-    ] {
+    for value in [Value::I8(1), Value::U8(1), Value::I16(1), Value::U16(1), Value::I32(1), Value::U32(1), Value::I64(1)]
+    {
         for key in ["x-expires", "x-message-ttl", "x-max-length"] {
             let table = Table(vec![(ShortStr::new(key).expect("short"), value.clone())]);
             let arguments = validate(Kind::Classic, "q", "/", &table).expect("integers of any width");
-            assert_eq!(
-                arguments.message_ttl_ms.or(arguments.expires_ms).or(arguments.len_max),
-                Some(1)
-            );
+            assert_eq!(arguments.message_ttl_ms.or(arguments.expires_ms).or(arguments.len_max), Some(1));
         }
     }
 }
@@ -186,26 +160,14 @@ fn integers_of_any_width_are_accepted() {
 fn valid_arguments_are_parsed_into_settings() {
     let read = |kind, fields: &[&str]| validate(kind, "q", "/", &table(fields.iter().copied())).expect("valid");
     assert_eq!(read(Kind::Classic, &[]), Arguments::default());
-    let quorum = Arguments {
-        delivery_limit: Some(20),
-        ..Arguments::default()
-    };
+    let quorum = Arguments { delivery_limit: Some(20), ..Arguments::default() };
     assert_eq!(read(Kind::Quorum, &[]), quorum);
     assert_eq!(read(Kind::Quorum, &["x-delivery-limit=3"]).delivery_limit, Some(3));
     assert_eq!(read(Kind::Quorum, &["x-delivery-limit=0"]).delivery_limit, Some(0));
     assert_eq!(read(Kind::Quorum, &["x-delivery-limit=-1"]).delivery_limit, None);
-    assert_eq!(
-        read(Kind::Quorum, &["x-overflow=reject-publish-dlx"]).overflow,
-        Overflow::DropHead
-    );
-    assert_eq!(
-        read(Kind::Classic, &["x-overflow=reject-publish-dlx"]).overflow,
-        Overflow::RejectPublishDlx
-    );
-    let dead = read(
-        Kind::Classic,
-        &["x-dead-letter-exchange=", "x-dead-letter-routing-key=k"],
-    );
+    assert_eq!(read(Kind::Quorum, &["x-overflow=reject-publish-dlx"]).overflow, Overflow::DropHead);
+    assert_eq!(read(Kind::Classic, &["x-overflow=reject-publish-dlx"]).overflow, Overflow::RejectPublishDlx);
+    let dead = read(Kind::Classic, &["x-dead-letter-exchange=", "x-dead-letter-routing-key=k"]);
     assert_eq!(dead.dead_letter_exchange, Some("".into()));
     assert_eq!(dead.dead_letter_routing_key, Some("k".into()));
 }
@@ -215,9 +177,7 @@ fn valid_arguments_are_parsed_into_settings() {
 fn check_again(kind: Kind, current: &[&str], received: &[&str], expected: &str) {
     let (current, received) = (table(current.iter().copied()), table(received.iter().copied()));
     let resource = || Resource::queue("/", "q");
-    let refused = check_queue_arguments(kind, &current, &received, resource)
-        .err()
-        .map(|refusal| refusal.to_string());
+    let refused = check_queue_arguments(kind, &current, &received, resource).err().map(|refusal| refusal.to_string());
     let refused = refused.unwrap_or_default();
     assert_eq!(refused.strip_prefix("inequivalent arg ").unwrap_or(&refused), expected);
 }
@@ -313,34 +273,10 @@ fn a_quorum_queue_cannot_be_transient_exclusive_or_auto_delete() {
         assert_eq!(refused.unwrap_or_default(), expected);
     };
     check(true, false, false, "foo=1", "");
-    check(
-        true,
-        true,
-        false,
-        "foo=1",
-        "invalid property 'exclusive-owner' for queue 'q' in vhost '/'",
-    );
-    check(
-        true,
-        false,
-        true,
-        "foo=1",
-        "invalid property 'auto-delete' for queue 'q' in vhost '/'",
-    );
-    check(
-        false,
-        false,
-        false,
-        "foo=1",
-        "invalid property 'non-durable' for queue 'q' in vhost '/'",
-    );
-    check(
-        false,
-        true,
-        true,
-        "foo=1",
-        "invalid property 'auto-delete' for queue 'q' in vhost '/'",
-    );
+    check(true, true, false, "foo=1", "invalid property 'exclusive-owner' for queue 'q' in vhost '/'");
+    check(true, false, true, "foo=1", "invalid property 'auto-delete' for queue 'q' in vhost '/'");
+    check(false, false, false, "foo=1", "invalid property 'non-durable' for queue 'q' in vhost '/'");
+    check(false, true, true, "foo=1", "invalid property 'auto-delete' for queue 'q' in vhost '/'");
     let text = "invalid arg 'x-max-length' for queue 'q' in vhost '/': {value_negative,-1}";
     check(false, false, false, "x-max-length=-1", text);
 }

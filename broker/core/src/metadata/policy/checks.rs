@@ -52,30 +52,19 @@ pub fn check_definition(definition: &Definition, operator: bool) -> Result<(), S
             return Err(format!("{RETRY_MIN} is required when {RETRY_TYPE} is {kind}"));
         }
     }
-    if definition
-        .keys()
-        .filter(|key| key.starts_with("federation-upstream"))
-        .count()
-        > 1
-    {
+    if definition.keys().filter(|key| key.starts_with("federation-upstream")).count() > 1 {
         return Err(format!(
             "cannot specify federation-upstream, federation-upstream-set or {UPSTREAM_PATTERN} together"
         ));
     }
-    if let Some(Err(error)) = definition
-        .get(UPSTREAM_PATTERN)
-        .and_then(Value::as_str)
-        .map(Pattern::new)
-    {
-        return Err(format!(
-            "{UPSTREAM_PATTERN} should be regular expression but is invalid: {error}"
-        ));
+    if let Some(Err(error)) = definition.get(UPSTREAM_PATTERN).and_then(Value::as_str).map(Pattern::new) {
+        return Err(format!("{UPSTREAM_PATTERN} should be regular expression but is invalid: {error}"));
     }
     let number = |key: &str| definition.get(key).and_then(Value::as_u64);
     match (number(RETRY_MIN), number(RETRY_MAX)) {
-        (Some(min), Some(max)) if max < min => Err(format!(
-            "{RETRY_MAX} ({max}) must not be smaller than {RETRY_MIN} ({min})"
-        )),
+        (Some(min), Some(max)) if max < min => {
+            Err(format!("{RETRY_MAX} ({max}) must not be smaller than {RETRY_MIN} ({min})"))
+        }
         _ => Ok(()),
     }
 }
@@ -146,10 +135,7 @@ pub(crate) fn mode(value: &Value) -> bool {
 }
 
 pub(crate) fn locator(value: &Value) -> bool {
-    one_of(
-        value,
-        &["client-local", "balanced", "random", "least-leaders", "min-masters"],
-    )
+    one_of(value, &["client-local", "balanced", "random", "least-leaders", "min-masters"])
 }
 
 pub(crate) fn retry_type(value: &Value) -> bool {

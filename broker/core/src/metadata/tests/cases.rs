@@ -9,9 +9,7 @@ use crate::exchange::tests::cases;
 fn the_machine_answers_as_the_scripts_say() {
     let mut node = Node::default();
     for file in ["exchanges", "queues", "bindings", "nodes", "policies"] {
-        cases::check(&format!("metadata/tests/{file}.txt"), |command| {
-            run_command(&mut node, command)
-        });
+        cases::check(&format!("metadata/tests/{file}.txt"), |command| run_command(&mut node, command));
     }
 }
 
@@ -25,9 +23,7 @@ fn run_command(node: &mut Node, command: &str) -> String {
         }
         ["state"] => return state(node.catalog()),
         ["route", exchange, word] => {
-            let queues = node
-                .catalog()
-                .route("/", &key(exchange), &RoutingInput::by_key(&[&key(word)]));
+            let queues = node.catalog().route("/", &key(exchange), &RoutingInput::by_key(&[&key(word)]));
             let names: Vec<_> = match &queues {
                 Ok(queues) => queues.iter().map(|queue| &*queue.name).collect(),
                 Err(error) => return error.to_string(),
@@ -42,20 +38,11 @@ fn run_command(node: &mut Node, command: &str) -> String {
             version: warren_proto::version::LATEST,
             sessions_from: 0,
         },
-        ["down", word] => Change::NodeDown {
-            process: parse_process(word),
-        },
-        ["forget", word] => Change::NodeForgotten {
-            node: word.parse().expect("a node"),
-        },
-        ["vhost", name] => Change::AddVhost(DescribeVhost {
-            name: name.into(),
-            ..DescribeVhost::default()
-        }),
+        ["down", word] => Change::NodeDown { process: parse_process(word) },
+        ["forget", word] => Change::NodeForgotten { node: word.parse().expect("a node") },
+        ["vhost", name] => Change::AddVhost(DescribeVhost { name: name.into(), ..DescribeVhost::default() }),
         ["delete-vhost", name] => Change::DeleteVhost { name: name.into() },
-        ["session-ended", word] => Change::SessionEnded {
-            session: parse_session(word),
-        },
+        ["session-ended", word] => Change::SessionEnded { session: parse_session(word) },
         ["exchange", name, kind, ref flags @ ..] => {
             let declare = exchange(&key(name), kind);
             Change::DeclareExchange(DeclareExchange {
@@ -77,23 +64,16 @@ fn run_command(node: &mut Node, command: &str) -> String {
             name: name.into(),
             operator: flags.contains(&"operator"),
             pattern: pattern.into(),
-            apply_to: flags
-                .iter()
-                .find_map(|flag| ApplyTo::from_name(flag))
-                .unwrap_or_default(),
+            apply_to: flags.iter().find_map(|flag| ApplyTo::from_name(flag)).unwrap_or_default(),
             priority: priority.parse().expect("a number"),
             definition: serde_json::from_str(definition).expect("an object"),
         }),
-        ["clear-policy", name, ref flags @ ..] => Change::ClearPolicy {
-            vhost: "/".into(),
-            name: name.into(),
-            operator: flags.contains(&"operator"),
-        },
+        ["clear-policy", name, ref flags @ ..] => {
+            Change::ClearPolicy { vhost: "/".into(), name: name.into(), operator: flags.contains(&"operator") }
+        }
         ["queues-max", max] => Change::SetVhostLimits {
             vhost: "/".into(),
-            limits: [("max-queues".to_owned(), max.parse().expect("a number"))]
-                .into_iter()
-                .collect(),
+            limits: [("max-queues".to_owned(), max.parse().expect("a number"))].into_iter().collect(),
         },
         ["delete-queue", name] => {
             let group = node.catalog().queue("/", name).map_or(0, |queue| queue.group);
@@ -110,11 +90,7 @@ fn run_command(node: &mut Node, command: &str) -> String {
                 session: by.map_or_else(|| session(1), parse_session),
                 ..bind(&key(source), destination, &key(word))
             };
-            if verb == "bind" {
-                Change::Bind(bind)
-            } else {
-                Change::Unbind(bind)
-            }
+            if verb == "bind" { Change::Bind(bind) } else { Change::Unbind(bind) }
         }
         _ => panic!("unknown command {command}"),
     };
@@ -129,27 +105,17 @@ fn run_command(node: &mut Node, command: &str) -> String {
 
 fn parse_process(word: &str) -> NodeIncarnation {
     let (node, incarnation) = word.split_once('.').expect("a run is node.incarnation");
-    process(
-        node.parse().expect("a node"),
-        incarnation.parse().expect("an incarnation"),
-    )
+    process(node.parse().expect("a node"), incarnation.parse().expect("an incarnation"))
 }
 
 fn parse_session(word: &str) -> SessionId {
     let number: u64 = word.parse().expect("a session");
-    SessionId {
-        node: number / 10,
-        incarnation: 1,
-        id: number % 10,
-    }
+    SessionId { node: number / 10, incarnation: 1, id: number % 10 }
 }
 
 /// Parses a queue declaration. The flags are `transient`, `auto-delete`, `exclusive:SESSION` and `home:INCARNATION`.
 fn parse_queue(name: &str, flags: &[&str]) -> DeclareQueue {
-    let owner = flags
-        .iter()
-        .find_map(|flag| flag.strip_prefix("exclusive:"))
-        .map(parse_session);
+    let owner = flags.iter().find_map(|flag| flag.strip_prefix("exclusive:")).map(parse_session);
     let mut queue = DeclareQueue {
         durable: !flags.contains(&"transient"),
         auto_delete: flags.contains(&"auto-delete"),
@@ -159,9 +125,7 @@ fn parse_queue(name: &str, flags: &[&str]) -> DeclareQueue {
     };
     if queue.is_transient() {
         let home = flags.iter().find_map(|flag| flag.strip_prefix("home:"));
-        queue.placement = Placement::Transient {
-            home: home.map_or_else(|| process(1, 1), parse_process),
-        };
+        queue.placement = Placement::Transient { home: home.map_or_else(|| process(1, 1), parse_process) };
     }
     queue
 }
@@ -172,17 +136,9 @@ fn arguments(flags: &[&str]) -> Table {
 
 fn describe(effect: &Effect) -> Option<String> {
     Some(match effect {
-        Effect::Answer {
-            outcome: Outcome::Done, ..
-        } => "done".to_owned(),
-        Effect::Answer {
-            outcome: Outcome::Queue(queue),
-            ..
-        } => format!("queue {}", queue.name),
-        Effect::Answer {
-            outcome: Outcome::Refused(refusal),
-            ..
-        } => {
+        Effect::Answer { outcome: Outcome::Done, .. } => "done".to_owned(),
+        Effect::Answer { outcome: Outcome::Queue(queue), .. } => format!("queue {}", queue.name),
+        Effect::Answer { outcome: Outcome::Refused(refusal), .. } => {
             let code = match refusal.reason() {
                 Reason::Forced => 320,
                 Reason::AccessRefused | Reason::Forbidden => 403,
@@ -208,15 +164,8 @@ fn describe(effect: &Effect) -> Option<String> {
         Effect::QueuePlaced(queue) => format!("= {}", queue.resource()),
         Effect::QueueConfigured(queue) => {
             let definition = serde_json::Value::Object(queue.policies.definition());
-            let Arguments {
-                len_max,
-                message_ttl_ms,
-                ..
-            } = queue.settings;
-            format!(
-                "~ {} {definition}: length {len_max:?}, ttl {message_ttl_ms:?}",
-                queue.resource()
-            )
+            let Arguments { len_max, message_ttl_ms, .. } = queue.settings;
+            format!("~ {} {definition}: length {len_max:?}, ttl {message_ttl_ms:?}", queue.resource())
         }
         Effect::NodeUp(process) => format!("+ run {}.{}", process.node, process.incarnation),
         Effect::NodeDown(process) => format!("- run {}.{}", process.node, process.incarnation),
@@ -226,23 +175,9 @@ fn describe(effect: &Effect) -> Option<String> {
 }
 
 fn describe_binding(binding: &Binding) -> String {
-    let Binding {
-        source,
-        destination,
-        routing_key,
-        arguments,
-        ..
-    } = binding;
-    let arguments = if arguments.unpack().is_empty() {
-        ""
-    } else {
-        " with arguments"
-    };
-    format!(
-        "{source} -> {} {} '{routing_key}'{arguments}",
-        destination.kind(),
-        destination.name()
-    )
+    let Binding { source, destination, routing_key, arguments, .. } = binding;
+    let arguments = if arguments.unpack().is_empty() { "" } else { " with arguments" };
+    format!("{source} -> {} {} '{routing_key}'{arguments}", destination.kind(), destination.name())
 }
 
 fn state(catalog: &Catalog) -> String {

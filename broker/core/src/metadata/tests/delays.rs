@@ -4,9 +4,7 @@ use super::*;
 
 fn delayed(name: &str) -> Change {
     let mut declare = exchange(name, "x-delayed-message");
-    declare
-        .arguments
-        .insert("x-delayed-type", Value::LongStr("direct".into()));
+    declare.arguments.insert("x-delayed-type", Value::LongStr("direct".into()));
     Change::DeclareExchange(declare)
 }
 
@@ -16,10 +14,7 @@ fn routed_with_delay(node: &Node, exchange: &str, delay: Option<Value>) -> Vec<S
     if let Some(delay) = delay {
         headers.insert("x-delay", delay);
     }
-    let arrival = RoutingInput {
-        headers: Some(&headers),
-        ..RoutingInput::by_key(&["k"])
-    };
+    let arrival = RoutingInput { headers: Some(&headers), ..RoutingInput::by_key(&["k"]) };
     let queues = node.catalog().route("/", exchange, &arrival).expect("an exchange");
     let shown = queues.iter().map(|queue| match queue.is_delay() {
         true => format!("({})", queue.name),
@@ -41,12 +36,7 @@ fn a_delayed_exchange_holds_back_messages_with_a_delay() {
     for delay in [Value::LongStr("5".into()), Value::F32(1.5), Value::F64(1e300), decimal] {
         assert_eq!(routed_with_delay(&node, "later", Some(delay)), ["(later)"]);
     }
-    for none in [
-        Value::I32(0),
-        Value::I32(-5),
-        Value::LongStr("soon".into()),
-        Value::Void,
-    ] {
+    for none in [Value::I32(0), Value::I32(-5), Value::LongStr("soon".into()), Value::Void] {
         assert_eq!(routed_with_delay(&node, "later", Some(none)), ["q"]);
     }
     assert_eq!(routed_with_delay(&node, "later", None), ["q"]);
@@ -56,10 +46,7 @@ fn a_delayed_exchange_holds_back_messages_with_a_delay() {
     node.apply(&Change::Bind(bind("front", Destination::Exchange("later".into()), "")));
     node.apply(&Change::DeclareQueue(declare("now")));
     node.apply(&Change::Bind(bind("front", to_queue("now"), "")));
-    assert_eq!(
-        routed_with_delay(&node, "front", Some(Value::I32(5))),
-        ["(later)", "now"]
-    );
+    assert_eq!(routed_with_delay(&node, "front", Some(Value::I32(5))), ["(later)", "now"]);
     check_delays(&node, &["later"]);
 }
 
@@ -87,11 +74,7 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
     // The hidden queue cannot be deleted on its own, but moves like any queue.
     node.apply(&Change::DeleteQueue { group });
     check_delays(&node, &["later"]);
-    node.apply(&Change::PlaceQueue {
-        group,
-        replicas: vec![2, 3],
-        leader: 3,
-    });
+    node.apply(&Change::PlaceQueue { group, replicas: vec![2, 3], leader: 3 });
     check_delays(&node, &["later"]);
     let restored = node.restored();
     check_delays(&restored, &["later"]);
@@ -119,9 +102,7 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
 
     node.apply(&delayed("later"));
     let effects = node.apply(&Change::DeleteVhost { name: "/".into() });
-    let ended = effects
-        .iter()
-        .filter(|effect| matches!(effect, Effect::QueueDeleted(_)));
+    let ended = effects.iter().filter(|effect| matches!(effect, Effect::QueueDeleted(_)));
     assert_eq!(ended.count(), 2);
     assert_eq!(node.catalog().all_queues().count(), 0);
 }
@@ -138,26 +119,14 @@ fn a_delayed_exchange_needs_a_type_and_replicas() {
         declare
     };
     for (kind, text) in [
-        (
-            None,
-            "Invalid argument, 'x-delayed-type' must be an existing exchange type",
-        ),
+        (None, "Invalid argument, 'x-delayed-type' must be an existing exchange type"),
         (Some("nope"), "unknown exchange type 'nope'"),
-        (
-            Some("x-delayed-message"),
-            "Invalid argument, 'x-delayed-message' can't be used for 'x-delayed-type'",
-        ),
+        (Some("x-delayed-message"), "Invalid argument, 'x-delayed-message' can't be used for 'x-delayed-type'"),
     ] {
         let refusal = node.refused(&Change::DeclareExchange(with_type(kind)));
-        assert_eq!(
-            (refusal.reason(), refusal.to_string()),
-            (Reason::PreconditionFailed, text.to_owned())
-        );
+        assert_eq!((refusal.reason(), refusal.to_string()), (Reason::PreconditionFailed, text.to_owned()));
     }
-    let homeless = DeclareExchange {
-        delays: None,
-        ..with_type(Some("topic"))
-    };
+    let homeless = DeclareExchange { delays: None, ..with_type(Some("topic")) };
     node.refused(&Change::DeclareExchange(homeless));
     node.apply(&Change::DeclareExchange(with_type(Some("topic"))));
     let pattern = bind("later", to_queue("q"), "#.#.#");

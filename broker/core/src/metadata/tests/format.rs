@@ -12,9 +12,9 @@ const SNAPSHOT: &str = include_str!("format/snapshot.jsonl");
 /// Whether `new` equals `old`, apart from additional fields.
 fn extends(new: &Json, old: &Json) -> bool {
     match (new, old) {
-        (Json::Object(new), Json::Object(old)) => old
-            .iter()
-            .all(|(key, old)| new.get(key).is_some_and(|new| extends(new, old))),
+        (Json::Object(new), Json::Object(old)) => {
+            old.iter().all(|(key, old)| new.get(key).is_some_and(|new| extends(new, old)))
+        }
         (Json::Array(new), Json::Array(old)) => {
             new.len() == old.len() && new.iter().zip(old).all(|(new, old)| extends(new, old))
         }

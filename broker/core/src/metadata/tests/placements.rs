@@ -30,27 +30,18 @@ fn new_queues_are_placed_on_live_nodes_with_the_declaring_node_first() {
     check(&node, &[2, 3, 4], 3, &[2, 3, 4]);
     check(&node, &[2, 3], 3, &[2, 3, 1]);
     let placement = Placement::on(vec![1, 3], 1);
-    node.apply(&Change::DeclareQueue(DeclareQueue {
-        placement,
-        ..declare("q")
-    }));
+    node.apply(&Change::DeclareQueue(DeclareQueue { placement, ..declare("q") }));
     check(&node, &[1, 2, 3, 4], 2, &[2, 4]);
 }
 
 #[test]
 fn a_moved_queue_keeps_its_identity() {
     let mut node = Node::bootstrapped();
-    let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else {
-        panic!("not declared")
-    };
+    let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else { panic!("not declared") };
     let group = queue.group;
     let before = node.catalog().routing_version();
     assert_eq!(queue.founders(), [1, 2, 3]);
-    let place = |replicas: &[u64], leader| Change::PlaceQueue {
-        group,
-        replicas: replicas.to_vec(),
-        leader,
-    };
+    let place = |replicas: &[u64], leader| Change::PlaceQueue { group, replicas: replicas.to_vec(), leader };
     let check = |node: &Node, replicas: &[u64], wanted: &[u64]| {
         let by_name = node.catalog().queue("/", "q").expect("it is there").clone();
         assert_eq!((by_name.replicas(), by_name.wanted()), (replicas, wanted));
@@ -72,20 +63,9 @@ fn a_moved_queue_keeps_its_identity() {
     node.apply(&place(&[1, 4], 0));
     let second = check(&node, &[1, 2, 3, 4, 5], &[1, 4]).moves().expect("it moves");
     assert_ne!(first, second);
-    assert!(
-        node.apply(&Change::QueueMoved {
-            group,
-            placement_epoch: first
-        })
-        .len()
-            == 1,
-        "only the answer"
-    );
+    assert!(node.apply(&Change::QueueMoved { group, placement_epoch: first }).len() == 1, "only the answer");
     check(&node, &[1, 2, 3, 4, 5], &[1, 4]);
-    node.apply(&Change::QueueMoved {
-        group,
-        placement_epoch: second,
-    });
+    node.apply(&Change::QueueMoved { group, placement_epoch: second });
     assert_eq!(check(&node, &[1, 4], &[1, 4]).moves(), None);
     // A placement that only adds replicas is not a move.
     node.apply(&place(&[1, 2, 4], 1));
@@ -129,18 +109,9 @@ fn a_placement_must_suit_its_queue() {
     let home = Placement::Transient { home: process(1, 1) };
     let nowhere = Placement::on(Vec::new(), 0);
     for placement in [home, nowhere] {
-        let refusal = node.refused(&Change::DeclareQueue(DeclareQueue {
-            placement,
-            ..declare("q")
-        }));
+        let refusal = node.refused(&Change::DeclareQueue(DeclareQueue { placement, ..declare("q") }));
         assert!(matches!(refusal, Refusal::Malformed(_)));
     }
-    let exclusive = DeclareQueue {
-        exclusive_owner: Some(session(1)),
-        ..declare("q")
-    };
-    assert!(matches!(
-        node.refused(&Change::DeclareQueue(exclusive)),
-        Refusal::Malformed(_)
-    ));
+    let exclusive = DeclareQueue { exclusive_owner: Some(session(1)), ..declare("q") };
+    assert!(matches!(node.refused(&Change::DeclareQueue(exclusive)), Refusal::Malformed(_)));
 }

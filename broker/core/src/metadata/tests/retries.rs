@@ -3,20 +3,15 @@
 use super::*;
 
 fn request(id: u64) -> Request {
-    Request {
-        node: 2,
-        incarnation: 1,
-        id,
-    }
+    Request { node: 2, incarnation: 1, id }
 }
 
 /// Applies the change as request `id`. Returns the reply; `None` if the outcome is unknown.
 fn reply(node: &mut Node, id: u64, change: &Change) -> Option<Result<(), (Reason, String)>> {
     match node.apply_payload(&change.encode(request(id))).pop() {
-        Some(Effect::Answer {
-            outcome: Outcome::Refused(refusal),
-            ..
-        }) => Some(Err((refusal.reason(), refusal.to_string()))),
+        Some(Effect::Answer { outcome: Outcome::Refused(refusal), .. }) => {
+            Some(Err((refusal.reason(), refusal.to_string())))
+        }
         Some(Effect::Answer { .. }) => Some(Ok(())),
         Some(Effect::OutcomeUnknown(_)) => None,
         other => panic!("the last effect is {other:?}"),
@@ -24,11 +19,7 @@ fn reply(node: &mut Node, id: u64, change: &Change) -> Option<Result<(), (Reason
 }
 
 fn add_user() -> Change {
-    Change::AddUser(AddUser {
-        name: "u".into(),
-        password: None,
-        tags: Vec::new(),
-    })
+    Change::AddUser(AddUser { name: "u".into(), password: None, tags: Vec::new() })
 }
 
 fn delete_user() -> Change {
@@ -60,13 +51,8 @@ fn a_retry_gets_the_first_reply_although_the_state_has_changed() {
 fn a_request_that_was_refused_before_an_upgrade_is_not_performed_after_it() {
     let mut node = Node::bootstrapped();
     node.index += 1;
-    let before = Meta {
-        index: node.index,
-        version: version::FIRST - 1,
-        ..Meta::default()
-    };
-    node.machine
-        .apply(&before, &add_user().encode(request(1)), &mut Vec::new());
+    let before = Meta { index: node.index, version: version::FIRST - 1, ..Meta::default() };
+    node.machine.apply(&before, &add_user().encode(request(1)), &mut Vec::new());
     assert!(matches!(reply(&mut node, 1, &add_user()), Some(Err(_))));
     assert!(node.catalog().user("u").is_none());
 }

@@ -26,25 +26,14 @@ fn a_version_is_agreed_on_once_every_node_supports_it() {
         version,
         sessions_from: 0,
     };
-    let raise = |nodes: &[NodeIncarnation]| Change::RaiseVersion {
-        version: version::NEXT,
-        nodes: nodes.to_vec(),
-    };
+    let raise = |nodes: &[NodeIncarnation]| Change::RaiseVersion { version: version::NEXT, nodes: nodes.to_vec() };
     node.apply(&up(1, version::FIRST));
     assert_eq!(node.catalog().supported(&[1]), version::FIRST, "the second is known");
     node.apply(&up(2, version::NEXT));
     assert_eq!(node.catalog().supported(&[1, 2]), version::NEXT);
-    assert_eq!(
-        node.catalog().supported(&[1, 2, 3]),
-        version::FIRST,
-        "nobody knows of the third"
-    );
+    assert_eq!(node.catalog().supported(&[1, 2, 3]), version::FIRST, "nobody knows of the third");
     node.apply(&Change::NodeDown { process: process(2, 2) });
-    assert_eq!(
-        node.catalog().supported(&[1, 2]),
-        version::FIRST,
-        "the second may return as another build"
-    );
+    assert_eq!(node.catalog().supported(&[1, 2]), version::FIRST, "the second may return as another build");
     node.apply(&up(3, version::NEXT));
 
     // Raising the version is refused if the proposal omits a node or predates the second node's restart.
@@ -87,19 +76,12 @@ fn changes_that_older_nodes_do_not_know_are_refused() {
     let change = declare("q");
     let payload = Change::DeclareQueue(change).encode(Request::default());
     let mut effects = Vec::new();
-    let before = Meta {
-        index: 100,
-        version: version::FIRST - 1,
-        ..Meta::default()
-    };
+    let before = Meta { index: 100, version: version::FIRST - 1, ..Meta::default() };
     node.machine.apply(&before, &payload, &mut effects);
     assert!(
         matches!(
             effects.as_slice(),
-            [Effect::Answer {
-                outcome: Outcome::Refused(Refusal::NotYet { since: 1, agreed: 0 }),
-                ..
-            }]
+            [Effect::Answer { outcome: Outcome::Refused(Refusal::NotYet { since: 1, agreed: 0 }), .. }]
         ),
         "{effects:?}"
     );

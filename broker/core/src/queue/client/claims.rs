@@ -48,9 +48,7 @@ impl QueueClient {
         if !self.claims.is_empty() {
             let claims = std::mem::take(&mut self.claims);
             let size = claims.len() * CLAIM_BYTES_MAX;
-            self.push_command(now_ms, size, |batch| {
-                batch.push(&Command::Claims(queue::Claims { claims }))
-            });
+            self.push_command(now_ms, size, |batch| batch.push(&Command::Claims(queue::Claims { claims })));
         }
     }
 

@@ -86,11 +86,7 @@ impl QueueClient {
         self.answer_allowed(out);
         self.report_links(out);
         if !overdue.is_empty() {
-            out.extend(
-                overdue
-                    .into_iter()
-                    .map(|(consumer, messages)| QueueNotice::Overdue(consumer, messages)),
-            );
+            out.extend(overdue.into_iter().map(|(consumer, messages)| QueueNotice::Overdue(consumer, messages)));
         }
         self.drop_applied();
     }
@@ -117,11 +113,7 @@ impl QueueClient {
         {
             self.ended_consumers.push_back((consumer, consumer_state.next));
             let misses_deliveries = self.is_behind || self.pending_resync.is_some();
-            let max = if misses_deliveries {
-                ENDED_WHILE_BEHIND_MAX
-            } else {
-                ENDED_MAX
-            };
+            let max = if misses_deliveries { ENDED_WHILE_BEHIND_MAX } else { ENDED_MAX };
             while self.ended_consumers.len() > max {
                 self.ended_consumers.pop_front();
             }
@@ -176,11 +168,7 @@ impl QueueClient {
             }
             return Accepted::Deliver;
         }
-        match self
-            .ended_consumers
-            .iter_mut()
-            .find(|(consumer, _)| *consumer == delivery.consumer)
-        {
+        match self.ended_consumers.iter_mut().find(|(consumer, _)| *consumer == delivery.consumer) {
             Some((_, next)) if delivery.delivery_id >= *next => {
                 *next = delivery.delivery_id + 1;
                 self.delivered_ms = now_ms;
@@ -230,33 +218,16 @@ impl QueueClient {
                 range.len -= covered;
             }
             if refused.is_empty() {
-                out.push(QueueNotice::Confirmed(
-                    channel,
-                    NumberRange {
-                        first: tag,
-                        len: covered,
-                    },
-                ));
+                out.push(QueueNotice::Confirmed(channel, NumberRange { first: tag, len: covered }));
                 continue;
             }
             let mut confirmed = Vec::new();
             let mut not_accepted = Vec::new();
             for n in 0..u64::from(covered) {
                 let seq = seq + n;
-                NumberRange::push(
-                    if is_refused(seq) {
-                        &mut not_accepted
-                    } else {
-                        &mut confirmed
-                    },
-                    tag + n,
-                );
+                NumberRange::push(if is_refused(seq) { &mut not_accepted } else { &mut confirmed }, tag + n);
             }
-            out.extend(
-                confirmed
-                    .into_iter()
-                    .map(|range| QueueNotice::Confirmed(channel, range)),
-            );
+            out.extend(confirmed.into_iter().map(|range| QueueNotice::Confirmed(channel, range)));
             let mut replies = events.replies.iter();
             let has_ended = replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Deleted(_))));
             out.extend(not_accepted.into_iter().map(|range| match has_ended {
@@ -273,16 +244,10 @@ impl QueueClient {
             let RequestKind::Allow(consumer) = request.asked else {
                 return true;
             };
-            self.consumers
-                .get(&consumer)
-                .is_none_or(|consumer| consumer.next > allowed.last)
+            self.consumers.get(&consumer).is_none_or(|consumer| consumer.next > allowed.last)
         };
         for (request, allowed) in self.allowed.extract_if(.., is_complete) {
-            out.push(QueueNotice::Answer(
-                request.channel,
-                request.asked,
-                Reply::Allowed(allowed),
-            ));
+            out.push(QueueNotice::Answer(request.channel, request.asked, Reply::Allowed(allowed)));
         }
     }
 

@@ -48,12 +48,7 @@ impl QueueClient {
         let first_open = self.next_seq - u64::from(open_commands);
         let Some(link) = self.link(consumer) else { return };
         link.grants += 1;
-        link.grant = queue::Grant {
-            consumer,
-            upto,
-            echo: if drain || echo { link.grants } else { 0 },
-            drain,
-        };
+        link.grant = queue::Grant { consumer, upto, echo: if drain || echo { link.grants } else { 0 }, drain };
         link.upto_max = link.upto_max.max(upto);
         link.answer_after = None;
         // A client that stops its link and then releases messages must not get them again.
@@ -148,11 +143,7 @@ impl QueueClient {
             let Some(link) = state.link.as_mut().filter(|_| state.attached.is_some()) else {
                 return true;
             };
-            out.extend(
-                link.is_active
-                    .take()
-                    .map(|is_active| QueueNotice::Active(consumer, is_active)),
-            );
+            out.extend(link.is_active.take().map(|is_active| QueueNotice::Active(consumer, is_active)));
             if link.answer_after.take_if(|last| *last < state.next).is_some() {
                 if std::mem::take(&mut link.grant.drain) {
                     link.grant.upto = state.next - 1;

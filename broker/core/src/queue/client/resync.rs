@@ -31,8 +31,7 @@ impl QueueClient {
     /// Whether the leader has yet to answer a resync or credit request that was sent less than `REPEAT_MS` ago.
     #[inline]
     pub fn is_fetching(&self, now_ms: u64) -> bool {
-        self.pending_resync
-            .is_some_and(|pending| now_ms < pending.since_ms + REPEAT_MS)
+        self.pending_resync.is_some_and(|pending| now_ms < pending.since_ms + REPEAT_MS)
     }
 
     /// Returns the request for about `bytes_max` of the skipped deliveries; `None` if no consumer is left.
@@ -47,9 +46,7 @@ impl QueueClient {
     /// due again until the leader has answered.
     pub fn take_resync(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
         let may_repeat = self.resynced_ms == 0 || now_ms >= self.resynced_ms + REPEAT_MS;
-        let is_silent = self
-            .pending_resync
-            .is_some_and(|pending| self.is_silent(pending.since_ms, now_ms));
+        let is_silent = self.pending_resync.is_some_and(|pending| self.is_silent(pending.since_ms, now_ms));
         if self.is_behind || !((self.needs_resync && may_repeat) || is_silent) {
             return None;
         }
@@ -68,10 +65,7 @@ impl QueueClient {
             Some(reader) => reader.restart(consumer, consumer_state.next, share),
             None => delivery_request(consumer, consumer_state.next),
         });
-        let ended_consumers = self
-            .ended_consumers
-            .iter()
-            .map(|(consumer, next)| delivery_request(*consumer, *next));
+        let ended_consumers = self.ended_consumers.iter().map(|(consumer, next)| delivery_request(*consumer, *next));
         let consumers = live.chain(ended_consumers).collect();
         Some(self.resync_request(consumers, true, now_ms))
     }
@@ -88,11 +82,7 @@ impl QueueClient {
             Some(pending) if !is_resync => pending.since_ms,
             _ => now_ms,
         };
-        self.pending_resync = Some(PendingResync {
-            number: self.resyncs,
-            since_ms,
-            is_resync,
-        });
+        self.pending_resync = Some(PendingResync { number: self.resyncs, since_ms, is_resync });
         queue::Resync {
             node: self.session.node,
             incarnation: self.session.incarnation,
@@ -121,9 +111,5 @@ impl QueueClient {
 
 /// Builds the part of a resync request that asks for a consumer's deliveries from number `next` on.
 pub(super) fn delivery_request(consumer: u32, next: u64) -> queue::ResyncConsumer {
-    queue::ResyncConsumer {
-        consumer,
-        next,
-        ..queue::ResyncConsumer::default()
-    }
+    queue::ResyncConsumer { consumer, next, ..queue::ResyncConsumer::default() }
 }

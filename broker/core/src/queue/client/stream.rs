@@ -74,11 +74,7 @@ impl StreamReader {
     pub(super) fn new(position: u64, prefetch: u32, is_link: bool) -> Self {
         Self {
             position,
-            prefetch: if is_link {
-                WINDOW_MAX
-            } else {
-                u64::from(prefetch).max(1)
-            },
+            prefetch: if is_link { WINDOW_MAX } else { u64::from(prefetch).max(1) },
             link: is_link.then(queue::Grant::default),
             has_new_link_credit: false,
             accepted: 0,
@@ -179,10 +175,7 @@ impl StreamReader {
     /// Builds a resync request with position and credit, for a leader that may not know the reader or its position.
     pub(super) fn restart(&mut self, consumer: u32, next: u64, share: Share) -> queue::ResyncConsumer {
         self.is_unconfirmed = false;
-        queue::ResyncConsumer {
-            credit_only: false,
-            ..self.grant(consumer, next, share)
-        }
+        queue::ResyncConsumer { credit_only: false, ..self.grant(consumer, next, share) }
     }
 }
 
@@ -222,9 +215,7 @@ impl QueueClient {
             return 0;
         }
         let consumer_state = self.consumers.values();
-        consumer_state
-            .filter(|consumer_state| consumer_state.reader.is_some())
-            .count()
+        consumer_state.filter(|consumer_state| consumer_state.reader.is_some()).count()
     }
 
     /// Returns the credit to send to the leader, if there is enough new credit. It can be lost on the way; if no answer
@@ -238,10 +229,7 @@ impl QueueClient {
         if !self.is_stream || waits {
             return None;
         }
-        let mut readings = self
-            .consumers
-            .values()
-            .filter_map(|consumer_state| consumer_state.reader.as_ref());
+        let mut readings = self.consumers.values().filter_map(|consumer_state| consumer_state.reader.as_ref());
         if !readings.any(|reader| reader.is_due(share)) {
             return None;
         }

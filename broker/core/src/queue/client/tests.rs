@@ -4,11 +4,7 @@ use warren_proto::record::{Delivery, Events};
 
 use super::*;
 
-const SESSION: SessionId = SessionId {
-    node: 1,
-    incarnation: 1,
-    id: 7,
-};
+const SESSION: SessionId = SessionId { node: 1, incarnation: 1, id: 7 };
 const CHANNEL: ChannelId = ChannelId { number: 1, opening: 1 };
 
 fn client() -> QueueClient {
@@ -35,12 +31,7 @@ fn publish(client: &mut QueueClient, tag: u64, body: &'static [u8], now_ms: u64)
 }
 
 fn applied(upto: u64) -> Events {
-    Events {
-        group: 5,
-        term: 1,
-        applied: upto,
-        ..Events::default()
-    }
+    Events { group: 5, term: 1, applied: upto, ..Events::default() }
 }
 
 fn receive(client: &mut QueueClient, events: &Events, now_ms: u64) -> Vec<QueueNotice> {
@@ -81,10 +72,7 @@ fn range(first: u64, len: u32) -> NumberRange {
 }
 
 fn attach(client: &mut QueueClient, consumer: u32, now_ms: u64) {
-    let attach = queue::Attach {
-        consumer,
-        ..queue::Attach::default()
-    };
+    let attach = queue::Attach { consumer, ..queue::Attach::default() };
     client.ask(CHANNEL, RequestKind::Attach(consumer), &Command::Attach(attach), now_ms);
 }
 
@@ -118,15 +106,10 @@ fn publishes_are_collected_into_one_batch() {
     assert_eq!(numbers(&batches_sent), [(1, 3)]);
     let batch = batches(&batches_sent[0]).next().expect("one").expect("well formed");
     for command in batch.commands() {
-        let Ok(Command::Publish { payload, .. }) = command else {
-            panic!("not a publish")
-        };
+        let Ok(Command::Publish { payload, .. }) = command else { panic!("not a publish") };
         assert_eq!(Stored::decode(payload).expect("well formed").body, b"body");
     }
-    assert_eq!(
-        receive(&mut client, &applied(3), 11),
-        [QueueNotice::Confirmed(CHANNEL, range(1, 3))]
-    );
+    assert_eq!(receive(&mut client, &applied(3), 11), [QueueNotice::Confirmed(CHANNEL, range(1, 3))]);
     assert!(client.is_all_applied() && !client.needs_tick());
     assert_eq!(client.unapplied_bytes(), 0);
 }
@@ -138,17 +121,11 @@ fn applied_publishes_are_confirmed() {
         publish(&mut client, tag, b"", 10);
     }
     client.seal(10);
-    assert_eq!(
-        receive(&mut client, &applied(1), 11),
-        [QueueNotice::Confirmed(CHANNEL, range(1, 1))]
-    );
+    assert_eq!(receive(&mut client, &applied(1), 11), [QueueNotice::Confirmed(CHANNEL, range(1, 1))]);
     // A repeated event and an outdated one from a former leader are both ignored.
     assert_eq!(receive(&mut client, &applied(1), 11), []);
     assert_eq!(receive(&mut client, &applied(0), 11), []);
-    let refused = Events {
-        refused: vec![range(3, 1)],
-        ..applied(4)
-    };
+    let refused = Events { refused: vec![range(3, 1)], ..applied(4) };
     assert_eq!(
         receive(&mut client, &refused, 12),
         [
@@ -244,14 +221,8 @@ fn a_batch_is_kept_until_its_requests_are_answered() {
     client.tick(1_100, 30_000, &mut out);
     assert_eq!(numbers(&sent(&mut client)), [(1, 1)]);
     let stats = Reply::Stats(queue::Stats { ready: 3, consumers: 0 });
-    let answered = Events {
-        replies: vec![(1, reply(stats))],
-        ..applied(1)
-    };
-    assert_eq!(
-        receive(&mut client, &answered, 1_200),
-        [QueueNotice::Answer(CHANNEL, RequestKind::Stat, stats)]
-    );
+    let answered = Events { replies: vec![(1, reply(stats))], ..applied(1) };
+    assert_eq!(receive(&mut client, &answered, 1_200), [QueueNotice::Answer(CHANNEL, RequestKind::Stat, stats)]);
     assert_eq!(receive(&mut client, &answered, 1_200), []);
     assert!(!client.needs_tick());
 }
@@ -261,25 +232,16 @@ fn deliveries_are_accepted_once_and_in_order() {
     let mut client = client();
     attach(&mut client, 9, 1);
     client.seal(1);
-    let events = Events {
-        replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))],
-        ..applied(1)
-    };
+    let events = Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
     // A delivery that arrives before the consumer's start was confirmed is requested again.
     assert_eq!(client.accept(&events, &delivery(9, 1), 1), Accepted::Drop);
     receive(&mut client, &events, 2);
-    assert_eq!(
-        client.take_resync(Share::of(1), 2).expect("due").consumers,
-        [super::resync::delivery_request(9, 1)]
-    );
+    assert_eq!(client.take_resync(Share::of(1), 2).expect("due").consumers, [super::resync::delivery_request(9, 1)]);
     assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Deliver);
     assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Drop);
     assert_eq!(client.take_resync(Share::of(1), 1_000), None);
     assert_eq!(client.accept(&events, &delivery(9, 3), 3), Accepted::Drop);
-    assert_eq!(
-        client.take_resync(Share::of(1), 1_000).expect("due").consumers[0].next,
-        2
-    );
+    assert_eq!(client.take_resync(Share::of(1), 1_000).expect("due").consumers[0].next, 2);
     assert_eq!(client.accept(&events, &delivery(9, 2), 3), Accepted::Deliver);
     assert_eq!(client.accept(&events, &delivery(9, 3), 3), Accepted::Deliver);
 }
@@ -289,10 +251,7 @@ fn a_resync_is_repeated_until_it_is_answered() {
     let mut client = client();
     attach(&mut client, 9, 1);
     client.seal(1);
-    let events = Events {
-        replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))],
-        ..applied(1)
-    };
+    let events = Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
     receive(&mut client, &events, 2);
     assert!(!client.needs_tick());
     client.rewind(10);
@@ -301,10 +260,8 @@ fn a_resync_is_repeated_until_it_is_answered() {
     assert_eq!(client.take_resync(Share::of(1), 900), None);
     let second = client.take_resync(Share::of(1), 1_100).expect("due again");
     assert!(second.number > first.number);
-    let answer = |number| Events {
-        replies: vec![(number, reply(Reply::Resynced(queue::Resynced::default())))],
-        ..applied(1)
-    };
+    let answer =
+        |number| Events { replies: vec![(number, reply(Reply::Resynced(queue::Resynced::default())))], ..applied(1) };
     receive(&mut client, &answer(first.number), 1_200);
     assert!(client.needs_tick(), "this answers an older request");
     receive(&mut client, &answer(second.number), 1_200);
@@ -316,24 +273,12 @@ fn a_resync_is_repeated_until_it_is_answered() {
 fn late_deliveries_to_an_ended_consumer_are_returned() {
     let mut client = client();
     attach(&mut client, 9, 1);
-    client.ask(
-        CHANNEL,
-        RequestKind::Cancel(9),
-        &Command::Cancel(queue::Cancel {
-            consumer: 9,
-            requeue: false,
-        }),
-        1,
-    );
+    client.ask(CHANNEL, RequestKind::Cancel(9), &Command::Cancel(queue::Cancel { consumer: 9, requeue: false }), 1);
     let replies = vec![
         (1, reply(Reply::Attached(queue::Attached { offset: None }))),
         (2, reply(Reply::Cancelled(queue::Cancelled::default()))),
     ];
-    let events = Events {
-        replies,
-        deliveries: vec![delivery(9, 1)],
-        ..applied(2)
-    };
+    let events = Events { replies, deliveries: vec![delivery(9, 1)], ..applied(2) };
     let mut out = Vec::new();
     client.apply(&events, 2, &mut out);
     assert_eq!(client.accept(&events, &events.deliveries[0], 2), Accepted::Deliver);
@@ -348,27 +293,11 @@ fn late_deliveries_to_an_ended_consumer_are_returned() {
 #[test]
 fn a_get_is_answered_once() {
     let mut client = client();
-    client.ask(
-        CHANNEL,
-        RequestKind::Get,
-        &Command::Get(queue::Get {
-            no_ack: false,
-            peek_position: 0,
-        }),
-        1,
-    );
+    client.ask(CHANNEL, RequestKind::Get, &Command::Get(queue::Get { no_ack: false, peek_position: 0 }), 1);
     client.seal(1);
-    let answer = Delivery {
-        get_seq: 1,
-        delivery_id: 0,
-        ..delivery(0, 4)
-    };
+    let answer = Delivery { get_seq: 1, delivery_id: 0, ..delivery(0, 4) };
     let replies = vec![(1, reply(Reply::GetOk(queue::GetOk { ready: 6 })))];
-    let events = Events {
-        replies,
-        deliveries: vec![answer.clone()],
-        ..applied(1)
-    };
+    let events = Events { replies, deliveries: vec![answer.clone()], ..applied(1) };
     assert_eq!(receive(&mut client, &events, 2), []);
     assert_eq!(client.accept(&events, &answer, 2), Accepted::Got(CHANNEL, 6));
     assert_eq!(client.accept(&events, &answer, 2), Accepted::Drop);
@@ -388,14 +317,8 @@ fn settlements_are_combined_into_ranges() {
     assert_eq!(
         commands,
         [
-            Command::Settle {
-                outcome: Outcome::Ack,
-                ranges: vec![range(1, 3), range(9, 1)]
-            },
-            Command::Settle {
-                outcome: Outcome::Release,
-                ranges: vec![range(5, 1)]
-            },
+            Command::Settle { outcome: Outcome::Ack, ranges: vec![range(1, 3), range(9, 1)] },
+            Command::Settle { outcome: Outcome::Release, ranges: vec![range(5, 1)] },
         ]
     );
 }
@@ -405,12 +328,7 @@ fn a_publish_with_a_deduplication_key_follows_earlier_settlements() {
     for (properties, publishes_first) in [(&b"\0\0"[..], true), (b"\0\0 x-deduplication-header", false)] {
         let mut client = client();
         client.settle(Outcome::Ack, 3, 9, 1);
-        let message = Publish {
-            exchange: b"",
-            routing_key: b"q",
-            properties,
-            ..Publish::default()
-        };
+        let message = Publish { exchange: b"", routing_key: b"q", properties, ..Publish::default() };
         client.publish(&message, None, 1);
         client.seal(1);
         let bytes = client.next_send().expect("a batch");
@@ -437,18 +355,12 @@ fn a_timeout_is_reported_once() {
             QueueNotice::TimedOut(CHANNEL, RequestKind::Purge)
         ]
     );
-    assert_eq!(
-        receive(&mut client, &applied(3), 30_001),
-        [QueueNotice::Confirmed(CHANNEL, range(2, 1))]
-    );
+    assert_eq!(receive(&mut client, &applied(3), 30_001), [QueueNotice::Confirmed(CHANNEL, range(2, 1))]);
 }
 
 #[test]
 fn pending_requests_are_answered_when_their_queue_ends() {
-    let lost = [
-        QueueNotice::Lost(CHANNEL, range(1, 1)),
-        QueueNotice::Ended(CHANNEL, RequestKind::Delete),
-    ];
+    let lost = [QueueNotice::Lost(CHANNEL, range(1, 1)), QueueNotice::Ended(CHANNEL, RequestKind::Delete)];
     let crashed = [
         QueueNotice::Refused(CHANNEL, range(1, 1), NackCause::Unavailable(5)),
         QueueNotice::Crashed(CHANNEL, RequestKind::Delete),
@@ -456,12 +368,7 @@ fn pending_requests_are_answered_when_their_queue_ends() {
     for (has_crashed, expected) in [(false, lost), (true, crashed)] {
         let mut client = client();
         publish(&mut client, 1, b"", 0);
-        client.ask(
-            CHANNEL,
-            RequestKind::Delete,
-            &Command::Delete(queue::Delete::default()),
-            0,
-        );
+        client.ask(CHANNEL, RequestKind::Delete, &Command::Delete(queue::Delete::default()), 0);
         let mut out = Vec::new();
         client.end(has_crashed, &mut out);
         assert_eq!(out, expected);
@@ -508,25 +415,15 @@ fn refusals_are_reported_once_and_acknowledged() {
     }
     client.seal(10);
     sent(&mut client);
-    let events = Events {
-        refused: vec![range(2, 2)],
-        ..applied(3)
-    };
-    let expected = [
-        QueueNotice::Confirmed(CHANNEL, range(1, 1)),
-        QueueNotice::Refused(CHANNEL, range(2, 2), NackCause::Full(5)),
-    ];
+    let events = Events { refused: vec![range(2, 2)], ..applied(3) };
+    let expected =
+        [QueueNotice::Confirmed(CHANNEL, range(1, 1)), QueueNotice::Refused(CHANNEL, range(2, 2), NackCause::Full(5))];
     assert_eq!(receive(&mut client, &events, 11), expected);
     // The queue repeats refusals until the session acknowledges them. A repeated range can cover more publishes than
     // before.
-    let events = Events {
-        refused: vec![range(2, 2), range(2, 3)],
-        ..applied(5)
-    };
-    let expected = [
-        QueueNotice::Confirmed(CHANNEL, range(5, 1)),
-        QueueNotice::Refused(CHANNEL, range(4, 1), NackCause::Full(5)),
-    ];
+    let events = Events { refused: vec![range(2, 2), range(2, 3)], ..applied(5) };
+    let expected =
+        [QueueNotice::Confirmed(CHANNEL, range(5, 1)), QueueNotice::Refused(CHANNEL, range(4, 1), NackCause::Full(5))];
     assert_eq!(receive(&mut client, &events, 12), expected);
     // The session does not send a batch only to acknowledge the queue's replies.
     client.seal(13);
@@ -534,14 +431,8 @@ fn refusals_are_reported_once_and_acknowledged() {
     publish(&mut client, 6, b"", 14);
     client.seal(14);
     let batches_sent = sent(&mut client);
-    assert_eq!(
-        (numbers(&batches_sent), acknowledged(&batches_sent[0])),
-        (vec![(6, 2)], Some(5))
-    );
-    assert_eq!(
-        receive(&mut client, &applied(7), 15),
-        [QueueNotice::Confirmed(CHANNEL, range(6, 1))]
-    );
+    assert_eq!((numbers(&batches_sent), acknowledged(&batches_sent[0])), (vec![(6, 2)], Some(5)));
+    assert_eq!(receive(&mut client, &applied(7), 15), [QueueNotice::Confirmed(CHANNEL, range(6, 1))]);
     publish(&mut client, 7, b"", 16);
     client.seal(16);
     assert_eq!(acknowledged(&sent(&mut client)[0]), None);
@@ -549,27 +440,14 @@ fn refusals_are_reported_once_and_acknowledged() {
 
 #[test]
 fn a_timeout_that_may_be_older_than_the_consumer_is_ignored() {
-    let timed_out = (
-        0,
-        reply(Reply::ConsumerTimedOut(queue::ConsumerTimedOut { consumer: 4 })),
-    );
+    let timed_out = (0, reply(Reply::ConsumerTimedOut(queue::ConsumerTimedOut { consumer: 4 })));
     let attached = (1, reply(Reply::Attached(queue::Attached { offset: None })));
     let mut client = client();
     attach(&mut client, 4, 10);
-    for (term, replies, ends) in [
-        (2, vec![timed_out, attached], false),
-        (1, vec![timed_out], false),
-        (2, vec![timed_out], true),
-    ] {
-        let notices = receive(
-            &mut client,
-            &Events {
-                term,
-                replies,
-                ..applied(1)
-            },
-            11,
-        );
+    for (term, replies, ends) in
+        [(2, vec![timed_out, attached], false), (1, vec![timed_out], false), (2, vec![timed_out], true)]
+    {
+        let notices = receive(&mut client, &Events { term, replies, ..applied(1) }, 11);
         assert_eq!(notices.contains(&QueueNotice::ConsumerTimedOut(4)), ends);
     }
 }
@@ -580,29 +458,15 @@ fn a_consumer_that_timed_out_ends_after_its_deliveries() {
     attach(&mut client, 4, 10);
     client.seal(10);
     sent(&mut client);
-    let timed_out = || {
-        (
-            0,
-            reply(Reply::ConsumerTimedOut(queue::ConsumerTimedOut { consumer: 4 })),
-        )
-    };
+    let timed_out = || (0, reply(Reply::ConsumerTimedOut(queue::ConsumerTimedOut { consumer: 4 })));
     // The session ignores a timeout for a consumer whose start is not confirmed yet: the leader may not have applied
     // the start.
-    let early = Events {
-        replies: vec![timed_out()],
-        ..applied(0)
-    };
+    let early = Events { replies: vec![timed_out()], ..applied(0) };
     assert_eq!(receive(&mut client, &early, 11), []);
-    let attached = Events {
-        replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))],
-        ..applied(1)
-    };
+    let attached =
+        Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
     receive(&mut client, &attached, 12);
-    let events = Events {
-        replies: vec![timed_out()],
-        deliveries: vec![delivery(4, 1)],
-        ..applied(1)
-    };
+    let events = Events { replies: vec![timed_out()], deliveries: vec![delivery(4, 1)], ..applied(1) };
     let mut out = Vec::new();
     client.apply(&events, 13, &mut out);
     assert_eq!(client.accept(&events, &events.deliveries[0], 13), Accepted::Deliver);
@@ -618,11 +482,7 @@ fn a_consumer_that_timed_out_ends_after_its_deliveries() {
 /// A client whose consumer 1 has link credit.
 fn client_with_link() -> QueueClient {
     let mut client = client();
-    let attach = queue::Attach {
-        consumer: 1,
-        upto: Some(0),
-        ..queue::Attach::default()
-    };
+    let attach = queue::Attach { consumer: 1, upto: Some(0), ..queue::Attach::default() };
     client.ask(CHANNEL, RequestKind::Attach(1), &Command::Attach(attach), 0);
     client.seal(0);
     let replies = vec![(1, reply(Reply::Attached(queue::Attached::default())))];
@@ -634,10 +494,7 @@ fn client_with_link() -> QueueClient {
 fn sent_grants(client: &mut QueueClient) -> Vec<Option<u64>> {
     client.seal(0);
     let sent = sent(client);
-    let commands = sent
-        .iter()
-        .flat_map(|bytes| batches(bytes).flatten())
-        .flat_map(|batch| batch.commands());
+    let commands = sent.iter().flat_map(|bytes| batches(bytes).flatten()).flat_map(|batch| batch.commands());
     commands
         .map(|command| match command {
             Ok(Command::Grant(grant)) => Some(grant.upto),
@@ -677,16 +534,8 @@ fn a_drain_never_times_out_and_its_answer_follows_skipped_deliveries() {
     client.seal(0);
     client.tick(600_000, 30_000, &mut notices);
     assert_eq!(notices, []);
-    let granted = queue::Granted {
-        consumer: 1,
-        echo: 1,
-        last: 1,
-        ready: 0,
-    };
-    let events = Events {
-        replies: vec![(0, reply(Reply::Granted(granted)))],
-        ..applied(2)
-    };
+    let granted = queue::Granted { consumer: 1, echo: 1, last: 1, ready: 0 };
+    let events = Events { replies: vec![(0, reply(Reply::Granted(granted)))], ..applied(2) };
     assert!(client.skip(&events, &delivery(1, 1)));
     assert_eq!(receive(&mut client, &events, 600_000), []);
     assert_eq!(client.accept(&events, &delivery(1, 1), 600_000), Accepted::Deliver);
@@ -702,9 +551,6 @@ fn an_earlier_leader_does_not_say_who_is_active() {
         replies: vec![(0, reply(Reply::Active(queue::Active { consumer: 1, is_active })))],
         ..applied(1)
     };
-    assert_eq!(
-        receive(&mut client, &active(2, true), 0),
-        [QueueNotice::Active(1, true)]
-    );
+    assert_eq!(receive(&mut client, &active(2, true), 0), [QueueNotice::Active(1, true)]);
     assert_eq!(receive(&mut client, &active(1, false), 0), []);
 }

@@ -107,9 +107,7 @@ impl AttributeIndex {
         if self.modified.is_empty() {
             return None;
         }
-        self.modified
-            .remove(&seq)
-            .inspect(|old| self.modified_bytes -= old.memory())
+        self.modified.remove(&seq).inspect(|old| self.modified_bytes -= old.memory())
     }
 
     #[inline]

@@ -177,11 +177,7 @@ impl Cut {
             let (time_ms, payload) = entry(index)?;
             let times = MessageTimes::of(&payload, time_ms);
             for (start, len) in cut.stream.message_spans(index, &payload) {
-                let state = Restore {
-                    offset: cut.offset,
-                    time_ms: times.at(start),
-                    ..Restore::default()
-                };
+                let state = Restore { offset: cut.offset, time_ms: times.at(start), ..Restore::default() };
                 has_room = add(state, span(&payload, start, len)?);
                 cut.offset += 1;
             }

@@ -28,10 +28,7 @@ struct Block<T> {
 
 impl<T: Copy + Default> Block<T> {
     fn new() -> Arc<Self> {
-        Arc::new(Self {
-            present: 0,
-            slots: [T::default(); BLOCK_LEN as usize],
-        })
+        Arc::new(Self { present: 0, slots: [T::default(); BLOCK_LEN as usize] })
     }
 }
 
@@ -50,10 +47,7 @@ fn split(number: u64) -> (u64, u32) {
 
 impl<T: Copy + Default> BlockMap<T> {
     pub(super) const fn new() -> Self {
-        Self {
-            blocks: BTreeMap::new(),
-            len: 0,
-        }
+        Self { blocks: BTreeMap::new(), len: 0 }
     }
 
     pub(super) fn len(&self) -> usize {

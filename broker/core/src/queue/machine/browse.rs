@@ -83,11 +83,7 @@ impl QueueMachine {
             (number, log_ref, MessageState::Delayed(delayed.until_ms), acquired)
         });
         // Each of the three iterators is sorted, so its first `count` messages are enough.
-        let mut found: Vec<_> = ready
-            .take(count)
-            .chain(unacked.take(count))
-            .chain(delayed.take(count))
-            .collect();
+        let mut found: Vec<_> = ready.take(count).chain(unacked.take(count)).chain(delayed.take(count)).collect();
         found.sort_by_key(|(number, ..)| *number);
         found.truncate(count);
         found

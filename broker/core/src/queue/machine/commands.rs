@@ -18,12 +18,8 @@ impl QueueMachine {
     pub(super) fn end_sessions(&mut self, slots: &[u32], out: &mut Vec<Effect>) {
         let attached = self.consumers.len();
         let sessions = || slots.iter().map(|slot| (*slot, &self.sessions[*slot]));
-        let consumers: Vec<u32> = sessions()
-            .flat_map(|(_, session)| session.consumers.values().copied())
-            .collect();
-        let holders = sessions()
-            .filter(|(_, session)| session.unacked > 0)
-            .map(|(slot, _)| slot);
+        let consumers: Vec<u32> = sessions().flat_map(|(_, session)| session.consumers.values().copied()).collect();
+        let holders = sessions().filter(|(_, session)| session.unacked > 0).map(|(slot, _)| slot);
         let mut holders: Vec<u32> = holders.collect();
         self.consumers.cancel(&consumers);
         holders.sort_unstable();
@@ -57,10 +53,8 @@ impl QueueMachine {
         }
         let attached = self.consumers.len();
         self.report_ended_consumers(&slots, out);
-        let consumers: Vec<u32> = slots
-            .iter()
-            .flat_map(|slot| std::mem::take(&mut self.sessions[*slot].consumers).into_values())
-            .collect();
+        let consumers: Vec<u32> =
+            slots.iter().flat_map(|slot| std::mem::take(&mut self.sessions[*slot].consumers).into_values()).collect();
         self.consumers.cancel(&consumers);
         slots.sort_unstable();
         let is_unreachable = |unacked: &Unacked| slots.binary_search(&unacked.session).is_ok();
@@ -77,19 +71,13 @@ impl QueueMachine {
             let session = &self.sessions[*slot];
             let ends = session.consumers.iter();
             let ends = ends.filter(|(_, at)| !self.ended && !self.consumers.get(**at).cancelled);
-            out.extend(ends.map(|(consumer, _)| Effect::ConsumerTimedOut {
-                session: session.id,
-                consumer: *consumer,
-            }));
+            out.extend(ends.map(|(consumer, _)| Effect::ConsumerTimedOut { session: session.id, consumer: *consumer }));
         }
     }
 
     pub(super) fn attach(&mut self, slot: u32, mut attach: queue::Attach) -> ReplyKind {
         let known = self.sessions[slot].consumers.get(&attach.consumer);
-        if let Some(known) = known
-            .map(|known| self.consumers.get(*known))
-            .filter(|known| !known.cancelled)
-        {
+        if let Some(known) = known.map(|known| self.consumers.get(*known)).filter(|known| !known.cancelled) {
             return ReplyKind::Attached(attached(&known.attach));
         }
         // Consumer number 0 stands for basic.get. A number stays in use while its cancelled consumer has unsettled
@@ -108,10 +96,7 @@ impl QueueMachine {
         self.sessions[slot].is_receiver = true;
         // A stream consumer's start position is resolved to an offset here, once, so that a repeated request gets the
         // same offset.
-        attach.from = self
-            .stream
-            .as_ref()
-            .map(|stream| stream.resolve(attach.from.as_ref(), self.now_ms));
+        attach.from = self.stream.as_ref().map(|stream| stream.resolve(attach.from.as_ref(), self.now_ms));
         let number = attach.consumer;
         let reply = attached(&attach);
         let consumer = self.consumers.attach(slot, attach);
@@ -162,13 +147,8 @@ impl QueueMachine {
         let Some((number, log_ref)) = self.ready.messages().nth(skipped) else {
             return self.reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out);
         };
-        let unacked = Unacked {
-            log_ref: *log_ref,
-            delivery: seq,
-            session: slot,
-            consumer: Unacked::GET,
-            ..Unacked::default()
-        };
+        let unacked =
+            Unacked { log_ref: *log_ref, delivery: seq, session: slot, consumer: Unacked::GET, ..Unacked::default() };
         out.push(self.deliver(number, &unacked));
         let ready = self.ready.len() as u64;
         self.reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
@@ -212,8 +192,7 @@ impl QueueMachine {
         }
         self.ready.clear();
         let unacked = self.unacked.iter().map(|(seq, _)| seq);
-        self.attribute_index
-            .keep_only(unacked.chain(leased.iter().map(|(seq, _)| *seq)));
+        self.attribute_index.keep_only(unacked.chain(leased.iter().map(|(seq, _)| *seq)));
         for (seq, message) in leased {
             self.ready.requeue(seq, message);
             self.attribute_index.mark_ready(seq);
@@ -234,10 +213,7 @@ impl QueueMachine {
     }
 
     pub(super) fn stat(&self, slot: u32, seq: u64, out: &mut Vec<Effect>) {
-        let ready = self
-            .stream
-            .as_ref()
-            .map_or(self.ready.len() as u64, |stream| stream.len());
+        let ready = self.stream.as_ref().map_or(self.ready.len() as u64, |stream| stream.len());
         let consumers = self.consumers.len() as u64;
         self.reply(slot, seq, ReplyKind::Stats(queue::Stats { ready, consumers }), out);
     }
@@ -246,12 +222,7 @@ impl QueueMachine {
         let in_use = delete.if_unused && self.consumers.len() > 0;
         let not_empty = delete.if_empty && self.message_count() > 0;
         if in_use || not_empty {
-            return self.reply(
-                slot,
-                seq,
-                ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }),
-                out,
-            );
+            return self.reply(slot, seq, ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }), out);
         }
         let count = self.message_count();
         self.reply(slot, seq, ReplyKind::Deleted(queue::Deleted { count }), out);
@@ -318,14 +289,9 @@ impl QueueMachine {
                 };
                 self.reply(slot, seq, kind, out);
             }
-            Command::Cancel(_) => self.reply(
-                slot,
-                seq,
-                ReplyKind::Cancelled(queue::Cancelled {
-                    queue_ended: self.ended,
-                }),
-                out,
-            ),
+            Command::Cancel(_) => {
+                self.reply(slot, seq, ReplyKind::Cancelled(queue::Cancelled { queue_ended: self.ended }), out)
+            }
             Command::Get(get) if get.peek_position > 0 => self.peek(slot, seq, get.peek_position, out),
             Command::Get(_) => {
                 let mut messages = self.unacked.iter().filter(|(_, unacked)| {
@@ -382,11 +348,7 @@ impl QueueMachine {
         self.repeat_overdue(session, out);
         if request.number > 0 {
             let kind = Some(ReplyKind::Resynced(queue::Resynced { is_partial }));
-            out.push(Effect::Reply {
-                session,
-                seq: request.number,
-                reply: queue::Reply { kind },
-            });
+            out.push(Effect::Reply { session, seq: request.number, reply: queue::Reply { kind } });
         }
     }
 
@@ -417,10 +379,7 @@ impl QueueMachine {
                 }
             }
             if consumer.is_none_or(|consumer| self.consumers.get(consumer).cancelled) && !self.ended {
-                out.push(Effect::ConsumerTimedOut {
-                    session: id,
-                    consumer: asked.consumer,
-                });
+                out.push(Effect::ConsumerTimedOut { session: id, consumer: asked.consumer });
             }
         }
         if session.unacked == 0 {
@@ -430,11 +389,7 @@ impl QueueMachine {
             .unacked
             .iter()
             .filter(|(_, unacked)| unacked.session == slot)
-            .filter(|(_, unacked)| {
-                wanted
-                    .get(&unacked.consumer)
-                    .is_some_and(|next| unacked.delivery >= *next)
-            })
+            .filter(|(_, unacked)| wanted.get(&unacked.consumer).is_some_and(|next| unacked.delivery >= *next))
             .map(|(number, unacked)| (self.consumer_number(unacked), unacked.delivery, number, unacked))
             .collect();
         again.sort_unstable_by_key(|(consumer, delivery, _, _)| (*consumer, *delivery));
@@ -450,11 +405,7 @@ impl QueueMachine {
     }
 
     fn consumer_number(&self, unacked: &Unacked) -> u32 {
-        if unacked.consumer == Unacked::GET {
-            0
-        } else {
-            self.consumers.get(unacked.consumer).attach.consumer
-        }
+        if unacked.consumer == Unacked::GET { 0 } else { self.consumers.get(unacked.consumer).attach.consumer }
     }
 }
 
@@ -491,11 +442,7 @@ fn keep_oldest(deliveries: &mut Vec<Repeated<'_>>, bytes_max: u64) -> bool {
 
 pub(super) fn more_waits_effect(session: SessionId, consumer: u32) -> Effect {
     let kind = Some(ReplyKind::MoreWaits(queue::MoreWaits { consumer }));
-    Effect::Reply {
-        session,
-        seq: 0,
-        reply: queue::Reply { kind },
-    }
+    Effect::Reply { session, seq: 0, reply: queue::Reply { kind } }
 }
 
 /// The reply to the command that started this consumer.

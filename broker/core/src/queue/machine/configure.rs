@@ -15,10 +15,7 @@ impl Config {
     /// The command that makes a queue use these settings.
     pub fn to_proto(&self, version: u64) -> Configure {
         let settings = serde_json::to_vec(&self.settings).expect("settings are numbers and strings");
-        Configure {
-            version,
-            settings: settings.into(),
-        }
+        Configure { version, settings: settings.into() }
     }
 
     /// These settings, with the changeable ones replaced by those in `configure`; `None` if it does not decode.
@@ -52,10 +49,7 @@ impl QueueMachine {
             self.totals.malformed += 1;
             return;
         };
-        let (old, new) = (
-            self.config.settings.bytes_max.is_some(),
-            config.settings.bytes_max.is_some(),
-        );
+        let (old, new) = (self.config.settings.bytes_max.is_some(), config.settings.bytes_max.is_some());
         if old != new {
             self.recount_sizes(new);
         }
@@ -82,8 +76,7 @@ impl QueueMachine {
         };
         for (seq, len) in messages {
             let is_ready = self.ready.contains(seq);
-            self.attribute_index
-                .resize(seq, if is_limited { len } else { 0 }, is_ready);
+            self.attribute_index.resize(seq, if is_limited { len } else { 0 }, is_ready);
         }
     }
 }

@@ -51,17 +51,7 @@ impl Consumer {
     pub(super) fn new(session: u32, attach: Attach) -> Self {
         let (order, last_id, written, unsettled) = (0, 0, 0, 0);
         let (cancelled, is_standby, in_rotation) = (false, false, false);
-        Self {
-            session,
-            attach,
-            order,
-            last_id,
-            written,
-            unsettled,
-            cancelled,
-            is_standby,
-            in_rotation,
-        }
+        Self { session, attach, order, last_id, written, unsettled, cancelled, is_standby, in_rotation }
     }
 
     /// Whether this is a consumer in the eyes of clients and operators: not cancelled, and not a mover.
@@ -250,12 +240,7 @@ impl Consumers {
 
     /// Removes consumers without credit from the rotations.
     fn leave_rotation_without_credit(&mut self) {
-        let Self {
-            all,
-            rotations,
-            in_rotation,
-            ..
-        } = self;
+        let Self { all, rotations, in_rotation, .. } = self;
         for rotation in rotations.iter_mut() {
             rotation.slots.retain(|&slot| {
                 let consumer = &mut all[slot];
@@ -422,12 +407,9 @@ impl Consumers {
     /// reported only once until its allowance is set again. Call this only while messages are ready.
     pub(super) fn notify_more_waits(&mut self, mut each: impl FnMut(&Consumer)) {
         let all = &mut self.all;
-        self.unnotified
-            .sort_unstable_by_key(|slot| all.get(*slot).map(|consumer| consumer.order));
+        self.unnotified.sort_unstable_by_key(|slot| all.get(*slot).map(|consumer| consumer.order));
         self.unnotified.retain(|slot| {
-            let Some(consumer) = all
-                .get_mut(*slot)
-                .filter(|consumer| !consumer.cancelled && consumer.is_unnotified())
+            let Some(consumer) = all.get_mut(*slot).filter(|consumer| !consumer.cancelled && consumer.is_unnotified())
             else {
                 return false;
             };
@@ -486,29 +468,16 @@ impl Consumers {
         consumer.in_rotation = true;
         self.in_rotation += 1;
         let priority = consumer.attach.priority;
-        match self
-            .rotations
-            .binary_search_by(|rotation| priority.cmp(&rotation.priority))
-        {
+        match self.rotations.binary_search_by(|rotation| priority.cmp(&rotation.priority)) {
             Ok(at) => self.rotations[at].slots.push_back(slot),
-            Err(at) => self.rotations.insert(
-                at,
-                Rotation {
-                    priority,
-                    slots: VecDeque::from([slot]),
-                },
-            ),
+            Err(at) => self.rotations.insert(at, Rotation { priority, slots: VecDeque::from([slot]) }),
         }
     }
 
     /// Adds a consumer to its rotation, in the order of a snapshot. Returns false if the consumer has no credit, or is
     /// in the rotation already.
     pub(super) fn restore_to_rotation(&mut self, slot: u32) -> bool {
-        if self
-            .all
-            .get(slot)
-            .is_none_or(|consumer| consumer.in_rotation || !consumer.has_credit())
-        {
+        if self.all.get(slot).is_none_or(|consumer| consumer.in_rotation || !consumer.has_credit()) {
             return false;
         }
         self.join_rotation(slot);
@@ -524,17 +493,10 @@ impl Consumers {
     /// of `len` bytes to it. Returns its index in `all` and the consumer, or `None` if no consumer has credit.
     #[inline]
     pub(super) fn deliver(&mut self, len: u32) -> Option<(u32, &Consumer)> {
-        let slots = &mut self
-            .rotations
-            .iter_mut()
-            .find(|rotation| !rotation.slots.is_empty())?
-            .slots;
+        let slots = &mut self.rotations.iter_mut().find(|rotation| !rotation.slots.is_empty())?.slots;
         let slot = *slots.front()?;
         let consumer = &mut self.all[slot];
-        assert!(
-            consumer.in_rotation && !consumer.cancelled,
-            "only a consumer in its rotation gets messages"
-        );
+        assert!(consumer.in_rotation && !consumer.cancelled, "only a consumer in its rotation gets messages");
         consumer.last_id += 1;
         consumer.unsettled += 1;
         consumer.attach.largest = consumer.attach.largest.max(len);
@@ -577,10 +539,7 @@ impl Consumers {
 
     /// Removes all consumers.
     pub(super) fn clear(&mut self) {
-        *self = Self {
-            next_order: self.next_order,
-            ..Self::new(self.active_consumers)
-        };
+        *self = Self { next_order: self.next_order, ..Self::new(self.active_consumers) };
     }
 
     pub(super) fn get(&self, slot: u32) -> &Consumer {
@@ -600,9 +559,7 @@ impl Consumers {
 
     /// The slots of all consumers in the rotations, in the order in which they get the next messages.
     pub(super) fn rotation(&self) -> impl Iterator<Item = u32> {
-        self.rotations
-            .iter()
-            .flat_map(|rotation| rotation.slots.iter().copied())
+        self.rotations.iter().flat_map(|rotation| rotation.slots.iter().copied())
     }
 
     pub(super) fn rotation_len(&self) -> usize {

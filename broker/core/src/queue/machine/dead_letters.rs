@@ -110,19 +110,13 @@ impl DeadLetters {
 
     /// The dead letters from a number on, ascending.
     pub(super) fn from(&self, first: u64) -> impl Iterator<Item = (u64, &DeadLetter)> {
-        self.by_number
-            .range(first..)
-            .map(|(id, dead_letter)| (*id, dead_letter))
+        self.by_number.range(first..).map(|(id, dead_letter)| (*id, dead_letter))
     }
 
     /// Creates an empty collection whose next dead letter has the number `next`. [`DeadLetters::restore`] then adds the
     /// dead letters from the snapshot.
     pub(super) const fn with_next(next: u64) -> Self {
-        Self {
-            by_number: BTreeMap::new(),
-            next,
-            modified_bytes: 0,
-        }
+        Self { by_number: BTreeMap::new(), next, modified_bytes: 0 }
     }
 
     /// Restores a dead letter from a snapshot. Returns false if its number is 0, not below the next number, or taken.

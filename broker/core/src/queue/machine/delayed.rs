@@ -36,10 +36,7 @@ pub(super) struct DelayedMessages {
 
 impl DelayedMessages {
     pub(super) const fn new() -> Self {
-        Self {
-            by_seq: BTreeMap::new(),
-            due: BTreeSet::new(),
-        }
+        Self { by_seq: BTreeMap::new(), due: BTreeSet::new() }
     }
 
     /// Adds a message. Returns false if it was delayed already.

@@ -52,18 +52,13 @@ impl QueueMachine {
     /// miss an older unacked message of another priority.
     pub fn approximate_head(&self) -> Option<LogRef> {
         let unacked = self.unacked.iter().next().map(|(_, unacked)| unacked.log_ref);
-        self.ready
-            .heads()
-            .chain(unacked)
-            .min_by_key(|log_ref| (log_ref.index, log_ref.offset))
+        self.ready.heads().chain(unacked).min_by_key(|log_ref| (log_ref.index, log_ref.offset))
     }
 
     fn head(&self) -> Option<LogRef> {
         let unacked = self.unacked.iter().map(|(_, unacked)| unacked.log_ref);
         let ready = self.ready.heads();
-        ready
-            .chain(unacked)
-            .min_by_key(|log_ref| (log_ref.index, log_ref.offset))
+        ready.chain(unacked).min_by_key(|log_ref| (log_ref.index, log_ref.offset))
     }
 
     fn cached(&self, from: u64) -> Cached {

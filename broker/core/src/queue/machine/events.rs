@@ -63,9 +63,7 @@ impl Effect {
                 is_early,
                 acquired,
                 failed,
-                payload: modified
-                    .and_then(|modified| modified.annotate(&payload))
-                    .unwrap_or(payload),
+                payload: modified.and_then(|modified| modified.annotate(&payload)).unwrap_or(payload),
             }),
             Self::SessionEnded { .. } | Self::QueueEnded => {}
         }

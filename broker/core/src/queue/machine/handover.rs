@@ -117,12 +117,7 @@ impl QueueMachine {
         }
         for claim in claims {
             for nth in 0..u64::from(claim.len) {
-                self.claim_one(
-                    slot,
-                    claim,
-                    claim.delivery.saturating_add(nth),
-                    claim.message.saturating_add(nth),
-                );
+                self.claim_one(slot, claim, claim.delivery.saturating_add(nth), claim.message.saturating_add(nth));
             }
         }
     }
@@ -147,11 +142,7 @@ impl QueueMachine {
             // If the consumer was cancelled before the delivery arrived, its session holds the message as if it had got
             // it with a basic.get that has no sequence number.
             let get_seq = if claim.consumer == 0 { delivery } else { 0 };
-            self.delivered_to_get(
-                seq,
-                Unacked::new(message, slot, Unacked::GET, get_seq),
-                claim.is_settled,
-            );
+            self.delivered_to_get(seq, Unacked::new(message, slot, Unacked::GET, get_seq), claim.is_settled);
         }
     }
 
@@ -182,11 +173,7 @@ impl QueueMachine {
     }
 
     pub(super) fn end_handover_if_answered(&mut self, out: &mut Vec<Effect>) {
-        if self
-            .handover
-            .as_ref()
-            .is_some_and(|handover| handover.awaited.is_empty())
-        {
+        if self.handover.as_ref().is_some_and(|handover| handover.awaited.is_empty()) {
             self.end_handover(out);
         }
     }
@@ -231,9 +218,7 @@ impl QueueMachine {
             return (Vec::new(), 0);
         };
         let unclaimed = handover.leased.iter().filter(|(_, is_claimed)| !**is_claimed);
-        let leased: Vec<_> = unclaimed
-            .filter_map(|(seq, _)| Some((*seq, self.ready.remove(*seq)?)))
-            .collect();
+        let leased: Vec<_> = unclaimed.filter_map(|(seq, _)| Some((*seq, self.ready.remove(*seq)?))).collect();
         let was_purged = std::mem::replace(&mut handover.is_purged, true);
         let count = if was_purged { 0 } else { leased.len() as u64 };
         (leased, count)

@@ -25,10 +25,8 @@ impl QueueMachine {
     pub(super) fn report_active(&self, slot: u32, out: &mut Vec<Effect>) {
         if self.consumers.reports_active(slot) {
             let consumer = self.consumers.get(slot);
-            let active = queue::Active {
-                consumer: consumer.attach.consumer,
-                is_active: self.consumers.active() == Some(slot),
-            };
+            let active =
+                queue::Active { consumer: consumer.attach.consumer, is_active: self.consumers.active() == Some(slot) };
             self.reply(consumer.session, 0, ReplyKind::Active(active), out);
         }
     }

@@ -27,10 +27,7 @@ struct EntryCount {
 }
 
 impl EntryCount {
-    const NONE: Self = Self {
-        index: NONE,
-        messages: 0,
-    };
+    const NONE: Self = Self { index: NONE, messages: 0 };
 }
 
 impl LiveEntries {
@@ -80,8 +77,7 @@ impl LiveEntries {
             }
         }
         let indexes = before.iter().map(|(index, _)| index);
-        self.freed
-            .extend(indexes.filter(|index| self.counts.get(*index).is_none()));
+        self.freed.extend(indexes.filter(|index| self.counts.get(*index).is_none()));
     }
 
     fn flush(&mut self) {

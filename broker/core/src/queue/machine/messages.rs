@@ -51,13 +51,7 @@ impl Remover<'_> {
         let is_full = reason == Reason::MaxLen && self.dead_letters.len() >= self.overflowed_max;
         if self.config.settings.dead_letter_exchange.is_some() && !is_full {
             let time_ms = self.now_ms;
-            self.dead_letters.push(DeadLetter {
-                log_ref,
-                reason,
-                time_ms,
-                failed,
-                modified,
-            });
+            self.dead_letters.push(DeadLetter { log_ref, reason, time_ms, failed, modified });
             self.totals.dead_lettered += 1;
         } else {
             self.live_entries.remove(log_ref.index);
@@ -83,19 +77,11 @@ impl QueueMachine {
             self.totals.published += 1;
             return true;
         }
-        let key = if self.config.settings.deduplicates {
-            deduplication_key(payload)
-        } else {
-            0
-        };
+        let key = if self.config.settings.deduplicates { deduplication_key(payload) } else { 0 };
         if key > 0 && self.attribute_index.has_key(key) {
             // During a handover the key may belong to a message that is expired or purged, and only waits for the end.
             let has_due = self.attribute_index.has_due(self.now_ms);
-            if self
-                .handover
-                .as_ref()
-                .is_some_and(|handover| handover.is_purged || has_due)
-            {
+            if self.handover.as_ref().is_some_and(|handover| handover.is_purged || has_due) {
                 self.totals.refused += 1;
                 return false;
             }
@@ -218,13 +204,9 @@ impl QueueMachine {
             self.expired_left -= 1;
             self.attribute_index.mark_not_ready(seq);
             let modified = self.attribute_index.remove(seq);
-            let message = self
-                .ready
-                .remove(seq)
-                .expect("expiry times are only kept for ready messages");
+            let message = self.ready.remove(seq).expect("expiry times are only kept for ready messages");
             self.totals.expired += 1;
-            self.remover()
-                .dead_letter_or_drop(message.log_ref, Reason::Expired, message.failed, modified);
+            self.remover().dead_letter_or_drop(message.log_ref, Reason::Expired, message.failed, modified);
         }
     }
 
@@ -238,10 +220,7 @@ impl QueueMachine {
     /// clock may be behind the group's time, so the later of the two times is used.
     #[inline]
     pub fn has_expiry_backlog(&self, now_ms: u64) -> bool {
-        self.handover.is_none()
-            && self
-                .attribute_index
-                .has_more_due(3 * EXPIRED_MAX, now_ms.max(self.now_ms))
+        self.handover.is_none() && self.attribute_index.has_more_due(3 * EXPIRED_MAX, now_ms.max(self.now_ms))
     }
 
     /// Whether every entry other than a [`Command::Tick`] removes all expired messages.
@@ -278,12 +257,7 @@ impl QueueMachine {
     pub(super) fn remove_dead_letters(&mut self, ranges: &[NumberRange]) {
         for range in ranges {
             let last = range.first.saturating_add(u64::from(range.len) - 1);
-            let Self {
-                dead_letters,
-                live_entries,
-                totals,
-                ..
-            } = self;
+            let Self { dead_letters, live_entries, totals, .. } = self;
             dead_letters.remove(range.first, last, |dead_letter| {
                 totals.dead_letters_removed += 1;
                 live_entries.remove(dead_letter.log_ref.index);
@@ -296,25 +270,17 @@ impl QueueMachine {
     pub(super) fn remove_lost(&mut self, entries: &[NumberRange], out: &mut Vec<Effect>) {
         let is_lost = |index: u64| {
             let after = entries.partition_point(|range| range.first <= index);
-            entries[..after]
-                .last()
-                .is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
+            entries[..after].last().is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
         };
         // Cancel the consumers of sessions that have a lost message unacked. A session accepts deliveries only without
         // gaps, so its consumers would wait for the lost message forever.
-        let undelivered = self
-            .unacked
-            .iter()
-            .filter(|(_, unacked)| is_lost(unacked.log_ref.index));
+        let undelivered = self.unacked.iter().filter(|(_, unacked)| is_lost(unacked.log_ref.index));
         let mut sessions: Vec<u32> = undelivered.map(|(_, unacked)| unacked.session).collect();
         sessions.sort_unstable();
         sessions.dedup();
         self.disconnect(sessions, out);
         let ready = self.ready.messages().map(|(seq, log_ref)| (seq, log_ref.index));
-        let delayed = self
-            .delayed
-            .iter()
-            .map(|(seq, delayed)| (seq, delayed.message.log_ref.index));
+        let delayed = self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref.index));
         let lost: Vec<(u64, u64)> = ready.chain(delayed).filter(|(_, index)| is_lost(*index)).collect();
         for (seq, index) in lost {
             if self.ready.remove(seq).is_some() {
@@ -405,10 +371,7 @@ impl QueueMachine {
         let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.now_ms + 1));
         let delay_ends = self.delayed.first_due();
         let aged = self.stream.as_ref().and_then(|stream| stream.first_due(&self.config));
-        [message, timed_out, self.next_idle_check(), delay_ends, aged]
-            .into_iter()
-            .flatten()
-            .min()
+        [message, timed_out, self.next_idle_check(), delay_ends, aged].into_iter().flatten().min()
     }
 
     /// When `x-expires` needs the next entry: to start the idle time, to show that the leader still works, or to end the
@@ -473,14 +436,8 @@ impl QueueMachine {
             let failed = unacked.failed.saturating_add(u32::from(is_failed));
             let mut dead_letter_or_drop = |attribute_index: &mut AttributeIndex, totals: &mut Totals, reason| {
                 let modified = attribute_index.remove(seq);
-                let mut remover = Remover {
-                    config,
-                    dead_letters,
-                    live_entries,
-                    totals,
-                    now_ms,
-                    overflowed_max: OVERFLOWED_MAX,
-                };
+                let mut remover =
+                    Remover { config, dead_letters, live_entries, totals, now_ms, overflowed_max: OVERFLOWED_MAX };
                 remover.dead_letter_or_drop(unacked.log_ref, reason, failed, modified);
             };
             match outcome {
@@ -507,11 +464,7 @@ impl QueueMachine {
                 return dead_letter_or_drop(attribute_index, totals, Reason::Expired);
             }
             totals.requeued += 1;
-            let message = Message {
-                log_ref: unacked.log_ref,
-                acquired: unacked.acquired.saturating_add(1),
-                failed,
-            };
+            let message = Message { log_ref: unacked.log_ref, acquired: unacked.acquired.saturating_add(1), failed };
             let delay_ms = match config.settings.delayed_retry {
                 _ if until_ms > now_ms => until_ms - now_ms,
                 Some(delayed_retry) => delayed_retry.delay_ms(is_failed, failed),
@@ -541,10 +494,7 @@ impl QueueMachine {
         if self.consumers.has_unnotified() && !self.ready.is_empty() {
             let sessions = &self.sessions;
             self.consumers.notify_more_waits(|consumer| {
-                out.push(more_waits_effect(
-                    sessions[consumer.session].id,
-                    consumer.attach.consumer,
-                ));
+                out.push(more_waits_effect(sessions[consumer.session].id, consumer.attach.consumer));
             });
         }
     }
@@ -554,10 +504,7 @@ impl QueueMachine {
         while self.consumers.any_credit()
             && let Some((seq, message)) = self.ready.pop()
         {
-            let (slot, consumer) = self
-                .consumers
-                .deliver(message.log_ref.len)
-                .expect("a consumer has credit");
+            let (slot, consumer) = self.consumers.deliver(message.log_ref.len).expect("a consumer has credit");
             let unacked = Unacked::new(message, consumer.session, slot, consumer.last_id);
             out.push(self.deliver(seq, &unacked));
             self.delivered_to_consumer(seq, unacked);

@@ -49,10 +49,7 @@ impl Modified {
         let mut annotations = Annotations::decode(stored.annotations).ok()?;
         self.add_to(&mut annotations);
         let body = [payload.slice_ref(stored.body)];
-        let message = Publish {
-            annotations: &annotations.encode_to_vec(),
-            ..stored.with_body(&body)
-        };
+        let message = Publish { annotations: &annotations.encode_to_vec(), ..stored.with_body(&body) };
         let mut out = BytesMut::with_capacity(message.payload_len());
         message.encode(&mut out);
         Some(out.freeze())
@@ -74,9 +71,7 @@ impl QueueMachine {
     /// The publish payload of the message with this number, with what consumers have added to it.
     pub fn annotated(&self, number: u64, payload: Bytes) -> Bytes {
         let modified = self.attribute_index.modified(number);
-        modified
-            .and_then(|modified| modified.annotate(&payload))
-            .unwrap_or(payload)
+        modified.and_then(|modified| modified.annotate(&payload)).unwrap_or(payload)
     }
 
     /// Annotates and settles those of the messages that this session holds.

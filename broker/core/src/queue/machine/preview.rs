@@ -56,10 +56,7 @@ impl Preview {
     /// are proposed already.
     pub fn new(committed: &QueueMachine) -> Self {
         Self {
-            machine: QueueMachine {
-                cut: None,
-                ..committed.clone()
-            },
+            machine: QueueMachine { cut: None, ..committed.clone() },
             index: 0,
             effects: Vec::new(),
             uncommitted: VecDeque::new(),
@@ -85,8 +82,7 @@ impl Preview {
         self.machine.apply_batches(self.index, batches, &mut self.effects);
         let (taken, ready) = (self.machine.taken_total(), self.machine.ready_len());
         let deliveries = self.effects.drain(..).filter(|effect| effect.log_ref().is_some());
-        self.uncommitted
-            .extend(deliveries.map(|effect| Uncommitted { effect, taken, ready }));
+        self.uncommitted.extend(deliveries.map(|effect| Uncommitted { effect, taken, ready }));
     }
 
     /// Appends the deliveries that may be sent now. `time_ms` is the group's time. Every effect of `committed` must have
@@ -127,11 +123,7 @@ impl Preview {
             return false;
         };
         let previewed = self.uncommitted.pop_front().and_then(|first| identity(&first.effect));
-        assert_eq!(
-            previewed,
-            Some(committed),
-            "the preview makes the deliveries of the log"
-        );
+        assert_eq!(previewed, Some(committed), "the preview makes the deliveries of the log");
         let was_sent = self.sent > 0;
         self.sent -= usize::from(was_sent);
         was_sent
@@ -177,16 +169,7 @@ impl QueueMachine {
     /// receiver.
     fn early(&self, previewed: &Effect) -> Option<Effect> {
         let mut delivery = previewed.clone();
-        let Effect::Deliver {
-            session,
-            consumer,
-            seq,
-            acquired,
-            is_early,
-            log_ref,
-            ..
-        } = &mut delivery
-        else {
+        let Effect::Deliver { session, consumer, seq, acquired, is_early, log_ref, .. } = &mut delivery else {
             return None;
         };
         let message = self.ready.get(*seq).filter(|message| message.acquired == *acquired)?;
@@ -202,11 +185,7 @@ impl QueueMachine {
 fn push_with_reply(delivery: Effect, ready: u64, out: &mut Vec<Effect>) {
     let reply = identity(&delivery).and_then(|(session, _, _, get_seq, _)| {
         let kind = Some(ReplyKind::GetOk(queue::GetOk { ready }));
-        (get_seq > 0).then_some(Effect::Reply {
-            session,
-            seq: get_seq,
-            reply: queue::Reply { kind },
-        })
+        (get_seq > 0).then_some(Effect::Reply { session, seq: get_seq, reply: queue::Reply { kind } })
     });
     out.push(delivery);
     out.extend(reply);
@@ -214,15 +193,7 @@ fn push_with_reply(delivery: Effect, ready: u64, out: &mut Vec<Effect>) {
 
 /// The session, the consumer, and the numbers of the delivery, the basic.get and the message.
 fn identity(effect: &Effect) -> Option<(SessionId, u32, u64, u64, u64)> {
-    let &Effect::Deliver {
-        session,
-        consumer,
-        delivery_id,
-        get_seq,
-        seq,
-        ..
-    } = effect
-    else {
+    let &Effect::Deliver { session, consumer, delivery_id, get_seq, seq, .. } = effect else {
         return None;
     };
     Some((session, consumer, delivery_id, get_seq, seq))

@@ -38,11 +38,7 @@ pub(super) struct Message {
 
 impl Message {
     const fn new(log_ref: LogRef) -> Self {
-        Self {
-            log_ref,
-            acquired: 0,
-            failed: 0,
-        }
+        Self { log_ref, acquired: 0, failed: 0 }
     }
 }
 
@@ -57,11 +53,7 @@ pub(super) struct Level {
 
 impl Level {
     const fn new(next_seq: u64) -> Self {
-        Self {
-            sparse: BlockMap::new(),
-            dense: DenseQueue::new(),
-            next_seq,
-        }
+        Self { sparse: BlockMap::new(), dense: DenseQueue::new(), next_seq }
     }
 
     #[inline]
@@ -182,13 +174,7 @@ pub(super) struct Ready {
 
 impl Ready {
     pub(super) const fn new(default_priority: u8) -> Self {
-        Self {
-            default_priority,
-            base: Level::new(1),
-            others: BTreeMap::new(),
-            len: 0,
-            bytes: 0,
-        }
+        Self { default_priority, base: Level::new(1), others: BTreeMap::new(), len: 0, bytes: 0 }
     }
 
     /// The byte that identifies this priority in message numbers, shifted to the top byte.
@@ -224,10 +210,7 @@ impl Ready {
         match priority {
             Some(priority) if priority != self.default_priority => {
                 let first = self.priority_byte(priority) + 1;
-                self.others
-                    .entry(priority)
-                    .or_insert_with(|| Level::new(first))
-                    .push(log_ref)
+                self.others.entry(priority).or_insert_with(|| Level::new(first)).push(log_ref)
             }
             _ => self.base.push(log_ref),
         }
@@ -250,11 +233,7 @@ impl Ready {
     /// Removes and returns the next message: the one with the lowest number in the highest priority.
     #[inline]
     pub(super) fn pop(&mut self) -> Option<(u64, Message)> {
-        let (seq, message) = if self.others.is_empty() {
-            self.base.pop()?
-        } else {
-            self.pop_highest()?
-        };
+        let (seq, message) = if self.others.is_empty() { self.base.pop()? } else { self.pop_highest()? };
         self.len -= 1;
         self.bytes -= u64::from(message.log_ref.len);
         Some((seq, message))
@@ -405,7 +384,6 @@ impl Ready {
 
     /// Whether the restored messages of a priority obey this module's limit for tombstones.
     pub(super) fn is_level_valid(&self, priority: u8) -> bool {
-        self.level(self.priority_byte(priority))
-            .is_some_and(|level| !level.dense.is_mostly_tombstones())
+        self.level(self.priority_byte(priority)).is_some_and(|level| !level.dense.is_mostly_tombstones())
     }
 }

@@ -28,9 +28,7 @@ pub(super) struct ReceivedOrigins {
 
 impl ReceivedOrigins {
     pub(super) const fn new() -> Self {
-        Self {
-            queues: BTreeMap::new(),
-        }
+        Self { queues: BTreeMap::new() }
     }
 
     pub(super) fn contains(&self, origin: &Origin) -> bool {
@@ -54,10 +52,7 @@ impl ReceivedOrigins {
             received.ranges.pop_first();
         }
         if self.queues.len() > SOURCES_MAX {
-            let quiet = self
-                .queues
-                .iter()
-                .min_by_key(|(group, received)| (received.index, **group));
+            let quiet = self.queues.iter().min_by_key(|(group, received)| (received.index, **group));
             if let Some(group) = quiet.map(|(group, _)| *group) {
                 self.queues.remove(&group);
             }

@@ -166,24 +166,12 @@ impl Reader<'_> {
     }
 
     fn session(&mut self) -> Result<SessionId> {
-        let id = SessionId {
-            node: self.u64()?,
-            incarnation: self.u64()?,
-            id: self.u64()?,
-        };
-        if id == SessionId::SYSTEM {
-            Err(Error::Invalid("session"))
-        } else {
-            Ok(id)
-        }
+        let id = SessionId { node: self.u64()?, incarnation: self.u64()?, id: self.u64()? };
+        if id == SessionId::SYSTEM { Err(Error::Invalid("session")) } else { Ok(id) }
     }
 
     fn log_ref(&mut self) -> Result<LogRef> {
-        Ok(LogRef {
-            index: self.u64()?,
-            offset: self.u32()?,
-            len: self.u32()?,
-        })
+        Ok(LogRef { index: self.u64()?, offset: self.u32()?, len: self.u32()? })
     }
 
     /// The number of bytes that were not read yet.
@@ -201,11 +189,7 @@ struct Ascending<T>(Option<T>);
 
 impl<T: Copy + Ord> Ascending<T> {
     fn check(&mut self, value: T, what: &'static str) -> Result<()> {
-        if self.0.replace(value).is_some_and(|before| before >= value) {
-            Err(Error::Invalid(what))
-        } else {
-            Ok(())
-        }
+        if self.0.replace(value).is_some_and(|before| before >= value) { Err(Error::Invalid(what)) } else { Ok(()) }
     }
 }
 
@@ -224,18 +208,7 @@ impl Totals {
             malformed,
             ..
         } = self;
-        [
-            published,
-            delivered,
-            got,
-            redelivered,
-            acked,
-            discarded,
-            requeued,
-            over_delivery_limit,
-            purged,
-            malformed,
-        ]
+        [published, delivered, got, redelivered, acked, discarded, requeued, over_delivery_limit, purged, malformed]
     }
 
     fn from_array(totals: [u64; 10]) -> Self {
@@ -270,10 +243,7 @@ impl Totals {
 impl QueueMachine {
     /// Encodes the whole state, in chunks of at most 1 MiB.
     pub fn snapshot(&self) -> Vec<Bytes> {
-        let mut out = Writer {
-            chunks: Vec::new(),
-            tail: Vec::new(),
-        };
+        let mut out = Writer { chunks: Vec::new(), tail: Vec::new() };
         out.bytes(&FORMAT.to_le_bytes());
         out.bytes(&self.version.to_le_bytes());
         out.u64(self.now_ms);
@@ -334,10 +304,7 @@ impl QueueMachine {
     /// Restores the state that [`QueueMachine::snapshot`] has encoded. Log entries that [`QueueMachine::take_freed`]
     /// had not returned yet are not part of a snapshot.
     pub fn restore(config: Config, chunks: &[Bytes]) -> std::result::Result<Self, Error> {
-        let mut reader = Reader {
-            chunks: chunks.iter(),
-            rest: &[],
-        };
+        let mut reader = Reader { chunks: chunks.iter(), rest: &[] };
         let format = u16::from_le_bytes(reader.array()?);
         if format != FORMAT {
             return Err(Error::Format(format));
@@ -363,11 +330,7 @@ impl QueueMachine {
         machine.read_unacked(&mut reader, &sessions, &consumers)?;
         let mut rotation = Vec::new();
         for _ in 0..reader.u32()? {
-            rotation.push(
-                *consumers
-                    .get(reader.u32()? as usize)
-                    .ok_or(Error::Invalid("rotation"))?,
-            );
+            rotation.push(*consumers.get(reader.u32()? as usize).ok_or(Error::Invalid("rotation"))?);
         }
         let active = machine.read_sections(&mut reader, &sessions, &consumers)?;
         if !reader.at_end() {
@@ -376,10 +339,7 @@ impl QueueMachine {
         if !machine.consumers.restore_active(active) {
             return Err(Error::Invalid("active consumer"));
         }
-        if !rotation
-            .into_iter()
-            .all(|slot| machine.consumers.restore_to_rotation(slot))
-        {
+        if !rotation.into_iter().all(|slot| machine.consumers.restore_to_rotation(slot)) {
             return Err(Error::Invalid("rotation"));
         }
         machine.check_restored(&consumers)?;
@@ -441,11 +401,7 @@ impl QueueMachine {
             last_index = Some(index);
             follows_tombstone = false;
             for _ in 0..messages {
-                let log_ref = LogRef {
-                    index,
-                    offset: reader.u32()?,
-                    len: reader.u32()?,
-                };
+                let log_ref = LogRef { index, offset: reader.u32()?, len: reader.u32()? };
                 self.ready.push(log_ref, Some(priority));
             }
             self.live_entries.restore(index, messages);
@@ -457,11 +413,7 @@ impl QueueMachine {
             if self.ready.priority(seq) != priority || !self.ready.was_delivered(seq) || !self.ready.is_valid_seq(seq) {
                 return Err(Error::Invalid("requeued message"));
             }
-            let message = Message {
-                log_ref: reader.log_ref()?,
-                acquired: reader.u32()?,
-                failed: reader.u32()?,
-            };
+            let message = Message { log_ref: reader.log_ref()?, acquired: reader.u32()?, failed: reader.u32()? };
             self.live_entries.restore(message.log_ref.index, 1);
             self.ready.requeue(seq, message);
         }
@@ -539,18 +491,7 @@ impl QueueMachine {
                 slot
             };
             self.live_entries.restore(log_ref.index, 1);
-            self.add_unacked(
-                seq,
-                Unacked {
-                    log_ref,
-                    delivery,
-                    session,
-                    consumer,
-                    acquired,
-                    failed,
-                    delivered_ms: 0,
-                },
-            );
+            self.add_unacked(seq, Unacked { log_ref, delivery, session, consumer, acquired, failed, delivered_ms: 0 });
         }
         Ok(())
     }

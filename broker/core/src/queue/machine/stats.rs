@@ -139,24 +139,20 @@ impl QueueMachine {
 
     /// The sequence number of a session's last applied command; 0 if the session is unknown.
     pub fn last_seq(&self, session: SessionId) -> u64 {
-        self.session_slots
-            .get(&session)
-            .map_or(0, |slot| self.sessions[*slot].last_seq)
+        self.session_slots.get(&session).map_or(0, |slot| self.sessions[*slot].last_seq)
     }
 
     /// The consumers that are not cancelled, in the order of attachment.
     pub fn consumers(&self) -> impl Iterator<Item = ConsumerRow<'_>> {
-        self.consumers
-            .in_order()
-            .into_iter()
-            .filter(|(_, consumer)| consumer.is_counted())
-            .map(|(_, consumer)| ConsumerRow {
+        self.consumers.in_order().into_iter().filter(|(_, consumer)| consumer.is_counted()).map(|(_, consumer)| {
+            ConsumerRow {
                 session: self.sessions[consumer.session].id,
                 attach: &consumer.attach,
                 unsettled: consumer.unsettled,
                 has_credit: consumer.has_credit(),
                 is_active: !consumer.is_standby,
-            })
+            }
+        })
     }
 
     /// The queue's totals at the time when this replica started, and the replica's local counts since then.
@@ -168,10 +164,7 @@ impl QueueMachine {
     /// The current counts.
     pub fn stats(&self) -> Stats {
         Stats {
-            ready: self
-                .stream
-                .as_ref()
-                .map_or(self.ready.len() as u64, |stream| stream.len()),
+            ready: self.stream.as_ref().map_or(self.ready.len() as u64, |stream| stream.len()),
             unacked: self.unacked.len() as u64,
             delayed: self.delayed.len() as u64,
             dead_letters: self.dead_letters.len() as u64,

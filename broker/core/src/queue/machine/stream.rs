@@ -122,11 +122,7 @@ impl Stream {
     /// The offset of the oldest message; [`Stream::next`] if the stream is empty.
     #[inline]
     pub fn first(&self) -> u64 {
-        self.chunks
-            .front()
-            .map_or(self.next - self.current.accepted.len() as u64, |chunk| {
-                chunk.first_offset
-            })
+        self.chunks.front().map_or(self.next - self.current.accepted.len() as u64, |chunk| chunk.first_offset)
     }
 
     /// The offset that the next message gets.
@@ -155,11 +151,7 @@ impl Stream {
 
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        let skipped: usize = self
-            .skipped
-            .values()
-            .map(|ranges| ranges.len() * size_of::<NumberRange>())
-            .sum();
+        let skipped: usize = self.skipped.values().map(|ranges| ranges.len() * size_of::<NumberRange>()).sum();
         size_of::<Self>() + self.chunks.capacity() * size_of::<Chunk>() + skipped
     }
 
@@ -208,10 +200,7 @@ impl Stream {
                 NumberRange::push(&mut skipped, at);
             }
         }
-        assert!(
-            accepted.next().is_none(),
-            "entry {index} does not hold the messages that were accepted from it"
-        );
+        assert!(accepted.next().is_none(), "entry {index} does not hold the messages that were accepted from it");
         if !skipped.is_empty() {
             self.skipped.insert(index, skipped);
         }
@@ -232,13 +221,7 @@ impl Stream {
                 chunk.bytes += bytes;
                 chunk.last_ms = last_ms;
             }
-            _ => self.chunks.push_back(Chunk {
-                first_index: index,
-                entries: 1,
-                first_offset,
-                bytes,
-                last_ms,
-            }),
+            _ => self.chunks.push_back(Chunk { first_index: index, entries: 1, first_offset, bytes, last_ms }),
         }
     }
 
@@ -247,14 +230,9 @@ impl Stream {
         while let Some(chunk) = self.chunks.front()
             && chunk.first_offset < self.segment_start
         {
-            let is_expired = config
-                .settings
-                .age_max_ms
-                .is_some_and(|age_ms| chunk.last_ms.saturating_add(age_ms) <= now_ms);
-            let is_over_limit = config
-                .settings
-                .bytes_max
-                .is_some_and(|max| self.bytes - chunk.bytes >= max);
+            let is_expired =
+                config.settings.age_max_ms.is_some_and(|age_ms| chunk.last_ms.saturating_add(age_ms) <= now_ms);
+            let is_over_limit = config.settings.bytes_max.is_some_and(|max| self.bytes - chunk.bytes >= max);
             let first = chunk.first_offset;
             let count = match (is_expired, is_over_limit) {
                 (true, _) => &mut dropped.expired,
@@ -283,10 +261,7 @@ impl Stream {
 
     /// When the next chunk becomes too old, in milliseconds since 1970.
     pub(super) fn first_due(&self, config: &Config) -> Option<u64> {
-        let chunk = self
-            .chunks
-            .front()
-            .filter(|chunk| chunk.first_offset < self.segment_start)?;
+        let chunk = self.chunks.front().filter(|chunk| chunk.first_offset < self.segment_start)?;
         chunk.last_ms.checked_add(config.settings.age_max_ms?)
     }
 
@@ -295,10 +270,7 @@ impl Stream {
         while !self.chunks.is_empty() {
             self.drop_first_chunk();
         }
-        self.current = CurrentEntry {
-            index: self.current.index,
-            ..CurrentEntry::default()
-        };
+        self.current = CurrentEntry { index: self.current.index, ..CurrentEntry::default() };
         self.segment_start = self.next;
         self.segment_bytes = 0;
     }
@@ -326,22 +298,16 @@ impl Stream {
             Some(At::TimeMs(time_ms)) => not_before(time_ms),
             Some(At::AgeMs(age_ms)) => not_before(now_ms.saturating_sub(age_ms)),
         };
-        StreamFrom {
-            at: Some(At::Offset(offset)),
-            not_before_ms,
-        }
+        StreamFrom { at: Some(At::Offset(offset)), not_before_ms }
     }
 
     fn chunk_of_index(&self, index: u64) -> Option<usize> {
-        self.chunks
-            .partition_point(|chunk| chunk.first_index <= index)
-            .checked_sub(1)
+        self.chunks.partition_point(|chunk| chunk.first_index <= index).checked_sub(1)
     }
 
     /// Whether the log entry at `index` holds a message of the stream.
     pub(super) fn is_live(&self, index: u64) -> bool {
-        self.chunk_of_index(index)
-            .is_some_and(|at| self.chunks[at].holds(index))
+        self.chunk_of_index(index).is_some_and(|at| self.chunks[at].holds(index))
     }
 
     /// The indexes of the log entries that hold messages of the stream, as ascending ranges.
@@ -410,18 +376,8 @@ impl Stream {
             && chunks.iter().zip(chunks.iter().skip(1)).all(ascends)
             && chunks.back().is_none_or(|last| last.first_offset < next)
             && segment_start <= next;
-        let bytes = chunks
-            .iter()
-            .try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes))?;
-        let stream = Self {
-            chunks,
-            next,
-            bytes,
-            segment_start,
-            segment_bytes,
-            skipped,
-            ..Self::default()
-        };
+        let bytes = chunks.iter().try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes))?;
+        let stream = Self { chunks, next, bytes, segment_start, segment_bytes, skipped, ..Self::default() };
         let known = stream.skipped.keys().all(|index| stream.is_live(*index));
         let countable = bytes.max(segment_bytes) < u64::MAX / 2;
         (is_valid && known && countable).then_some(stream)

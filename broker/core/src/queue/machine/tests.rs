@@ -23,29 +23,18 @@ fn keyed_properties(key: Option<u8>) -> Bytes {
         headers.insert("x-deduplication-header", crate::model::Value::U8(key));
         headers
     });
-    let properties = crate::model::Properties {
-        headers,
-        ..crate::model::Properties::default()
-    };
+    let properties = crate::model::Properties { headers, ..crate::model::Properties::default() };
     properties.to_bytes()
 }
 
 fn meta(index: u64) -> Meta {
-    Meta {
-        index,
-        term: 1,
-        time_ms: 1_000 * index,
-        version: version::LATEST,
-    }
+    Meta { index, term: 1, time_ms: 1_000 * index, version: version::LATEST }
 }
 
 #[test]
 fn a_snapshot_of_a_newer_build_reports_its_version() {
     let mut machine = QueueMachine::new(Config::default());
-    let newer = Meta {
-        version: version::NEXT,
-        ..meta(1)
-    };
+    let newer = Meta { version: version::NEXT, ..meta(1) };
     machine.apply(&newer, &[], &mut Vec::new());
     let mut chunks = machine.snapshot();
     let restored = QueueMachine::restore(Config::default(), &chunks).expect("its own snapshot");
@@ -81,10 +70,7 @@ fn check(machine: &QueueMachine) {
     let unacked = machine.unacked.iter().map(|(seq, unacked)| (seq, &unacked.log_ref));
     let mut seqs = BTreeSet::new();
     let mut entries: BTreeMap<u64, u32> = BTreeMap::new();
-    let delayed = machine
-        .delayed
-        .iter()
-        .map(|(seq, delayed)| (seq, &delayed.message.log_ref));
+    let delayed = machine.delayed.iter().map(|(seq, delayed)| (seq, &delayed.message.log_ref));
     for (seq, log_ref) in machine.ready.messages().chain(unacked).chain(delayed) {
         assert!(seqs.insert(seq), "message {seq} is in two states");
         *entries.entry(log_ref.index).or_default() += 1;
@@ -99,26 +85,13 @@ fn check(machine: &QueueMachine) {
     assert!(machine.delayed.iter().all(|(seq, _)| machine.ready.was_delivered(seq)));
     let first_due = machine.delayed.iter().map(|(_, delayed)| delayed.until_ms).min();
     assert_eq!(machine.delayed.first_due(), first_due);
-    assert!(
-        first_due.is_none_or(|due_ms| due_ms > machine.now_ms),
-        "the delay has passed"
-    );
+    assert!(first_due.is_none_or(|due_ms| due_ms > machine.now_ms), "the delay has passed");
     check_details(machine, entries.keys().nth(entries.len() / 2).copied().unwrap_or(0));
-    assert_eq!(
-        machine.live_entries.counts().collect::<BTreeMap<_, _>>(),
-        entries,
-        "messages by entry"
-    );
+    assert_eq!(machine.live_entries.counts().collect::<BTreeMap<_, _>>(), entries, "messages by entry");
     assert_eq!(machine.ready.len(), machine.ready.messages().count());
     let bytes = |places: &mut dyn Iterator<Item = &LogRef>| places.map(|log_ref| u64::from(log_ref.len)).sum::<u64>();
-    assert_eq!(
-        machine.ready.bytes(),
-        bytes(&mut machine.ready.messages().map(|(_, log_ref)| log_ref))
-    );
-    assert_eq!(
-        machine.unacked_bytes,
-        bytes(&mut machine.unacked.iter().map(|(_, unacked)| &unacked.log_ref))
-    );
+    assert_eq!(machine.ready.bytes(), bytes(&mut machine.ready.messages().map(|(_, log_ref)| log_ref)));
+    assert_eq!(machine.unacked_bytes, bytes(&mut machine.unacked.iter().map(|(_, unacked)| &unacked.log_ref)));
     assert_eq!(machine.unacked.len(), machine.unacked.iter().count());
     check_unacked(machine);
     check_limits(machine, &seqs);
@@ -130,40 +103,20 @@ fn check(machine: &QueueMachine) {
         + totals.expired
         + totals.overflowed;
     if !machine.ended {
-        assert_eq!(
-            totals.published,
-            seqs.len() as u64 + gone,
-            "a message was lost or duplicated: {totals:?}"
-        );
+        assert_eq!(totals.published, seqs.len() as u64 + gone, "a message was lost or duplicated: {totals:?}");
     }
-    assert_eq!(
-        totals.dead_lettered - totals.dead_letters_removed,
-        machine.dead_letters.len() as u64
-    );
+    assert_eq!(totals.dead_lettered - totals.dead_letters_removed, machine.dead_letters.len() as u64);
     let numbered = |level: &ready::Level| (level.next_seq() & !(0xFF << 56)) - 1;
-    assert_eq!(
-        totals.published,
-        machine.ready.levels().map(|(_, level)| numbered(level)).sum::<u64>()
-    );
+    assert_eq!(totals.published, machine.ready.levels().map(|(_, level)| numbered(level)).sum::<u64>());
 }
 
 /// Checks that nothing exceeds the limits, and that sizes, expiry times and keys are counted correctly.
 fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
     let attribute_index = &machine.attribute_index;
-    assert!(
-        attribute_index.iter().all(|(seq, _)| seqs.contains(&seq)),
-        "attributes without a message"
-    );
+    assert!(attribute_index.iter().all(|(seq, _)| seqs.contains(&seq)), "attributes without a message");
     let ready = || attribute_index.iter().filter(|(seq, _)| machine.ready.contains(*seq));
-    assert_eq!(
-        attribute_index.ready_size(),
-        ready().map(|(_, attributes)| u64::from(attributes.size)).sum::<u64>()
-    );
-    let keys: Vec<u128> = attribute_index
-        .iter()
-        .map(|(_, attributes)| attributes.key)
-        .filter(|key| *key > 0)
-        .collect();
+    assert_eq!(attribute_index.ready_size(), ready().map(|(_, attributes)| u64::from(attributes.size)).sum::<u64>());
+    let keys: Vec<u128> = attribute_index.iter().map(|(_, attributes)| attributes.key).filter(|key| *key > 0).collect();
     assert_eq!(keys.len(), attribute_index.keys_len(), "two messages have the same key");
     assert!(keys.iter().all(|key| attribute_index.has_key(*key)));
     let due = ready().filter(|(_, attributes)| attributes.expires_ms > 0);
@@ -172,20 +125,8 @@ fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
     let has_handover = machine.handover.is_some();
     assert!(has_handover || machine.has_expired_left() || first_due.is_none_or(|(due_ms, _)| due_ms > machine.now_ms));
     if machine.config.settings.overflow == Overflow::DropHead && !has_handover {
-        assert!(
-            machine
-                .config
-                .settings
-                .len_max
-                .is_none_or(|max| machine.ready.len() as u64 <= max)
-        );
-        assert!(
-            machine
-                .config
-                .settings
-                .bytes_max
-                .is_none_or(|max| attribute_index.ready_size() <= max)
-        );
+        assert!(machine.config.settings.len_max.is_none_or(|max| machine.ready.len() as u64 <= max));
+        assert!(machine.config.settings.bytes_max.is_none_or(|max| attribute_index.ready_size() <= max));
     }
     for (_, unacked) in machine.unacked.iter().filter(|(_, unacked)| unacked.delivered_ms > 0) {
         let consumer = machine.consumers.get(unacked.consumer);
@@ -208,10 +149,7 @@ fn check_unacked(machine: &QueueMachine) {
         if unacked.consumer != Unacked::GET {
             assert_eq!(machine.consumers.get(unacked.consumer).session, unacked.session);
             let deliveries = by_consumer.entry(unacked.consumer).or_default();
-            assert!(
-                deliveries.insert(unacked.delivery),
-                "two messages have the same delivery id"
-            );
+            assert!(deliveries.insert(unacked.delivery), "two messages have the same delivery id");
         }
     }
     assert_eq!(machine.sessions.iter().count(), machine.session_slots.len());
@@ -225,28 +163,14 @@ fn check_unacked(machine: &QueueMachine) {
         }
     }
     let consumers = machine.consumers.in_order();
-    assert_eq!(
-        consumers.len(),
-        machine
-            .sessions
-            .iter()
-            .map(|(_, session)| session.consumers.len())
-            .sum::<usize>()
-    );
-    assert_eq!(
-        machine.consumers.len(),
-        consumers.iter().filter(|(_, consumer)| !consumer.cancelled).count()
-    );
+    assert_eq!(consumers.len(), machine.sessions.iter().map(|(_, session)| session.consumers.len()).sum::<usize>());
+    assert_eq!(machine.consumers.len(), consumers.iter().filter(|(_, consumer)| !consumer.cancelled).count());
     let rotation: Vec<u32> = machine.consumers.rotation().collect();
     assert_eq!(rotation.len(), machine.consumers.rotation_len());
     for (slot, consumer) in &consumers {
         let unacked = by_consumer.get(slot);
         assert_eq!(consumer.unsettled, unacked.map_or(0, BTreeSet::len) as u64);
-        assert!(
-            unacked
-                .and_then(BTreeSet::last)
-                .is_none_or(|last| *last <= consumer.last_id)
-        );
+        assert!(unacked.and_then(BTreeSet::last).is_none_or(|last| *last <= consumer.last_id));
         assert!(
             !consumer.cancelled || consumer.unsettled > 0,
             "a cancelled consumer without unsettled deliveries remains"
@@ -261,10 +185,7 @@ fn check_unacked(machine: &QueueMachine) {
     }
     let attached = || consumers.iter().filter(|(_, consumer)| !consumer.cancelled);
     assert!(attached().all(|(_, consumer)| !consumer.attach.exclusive) || machine.consumers.len() == 1);
-    let priorities: Vec<i64> = rotation
-        .iter()
-        .map(|slot| machine.consumers.get(*slot).attach.priority)
-        .collect();
+    let priorities: Vec<i64> = rotation.iter().map(|slot| machine.consumers.get(*slot).attach.priority).collect();
     assert!(priorities.is_sorted_by(|before, after| before >= after));
     assert!(
         machine.ready.is_empty() || rotation.is_empty() || machine.has_expired_left() || machine.handover.is_some(),
@@ -275,29 +196,18 @@ fn check_unacked(machine: &QueueMachine) {
 #[test]
 fn large_messages_wait_until_earlier_ones_are_written() {
     let mut machine = QueueMachine::new(Config::default());
-    let session = SessionId {
-        node: 1,
-        incarnation: 1,
-        id: 1,
-    };
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
     let mut effects = Vec::new();
     let mut index = 0;
     let mut apply = |machine: &mut QueueMachine, batch: BatchWriter| {
         index += 1;
         machine.apply(&meta(index), &batch.finish(), &mut effects);
-        let delivered = effects
-            .iter()
-            .filter(|effect| matches!(effect, Effect::Deliver { .. }))
-            .count();
+        let delivered = effects.iter().filter(|effect| matches!(effect, Effect::Deliver { .. })).count();
         effects.clear();
         delivered
     };
     let mut batch = BatchWriter::new(session, 1);
-    batch.push(&Command::Attach(queue::Attach {
-        consumer: 1,
-        prefetch: 1_000,
-        ..Default::default()
-    }));
+    batch.push(&Command::Attach(queue::Attach { consumer: 1, prefetch: 1_000, ..Default::default() }));
     let body = Bytes::from(vec![0; 1 << 20]);
     let message = Publish {
         persistent: true,
@@ -319,21 +229,14 @@ fn large_messages_wait_until_earlier_ones_are_written() {
     }
     assert_eq!(apply(&mut machine, batch), 8);
     let mut batch = BatchWriter::new(session, 22);
-    batch.push(&Command::Credit(queue::Credit {
-        consumer: 1,
-        written: 5,
-    }));
+    batch.push(&Command::Credit(queue::Credit { consumer: 1, written: 5 }));
     assert_eq!(apply(&mut machine, batch), 5);
 }
 
 #[test]
 fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
     let mut machine = QueueMachine::new(Config::default());
-    let session = SessionId {
-        node: 1,
-        incarnation: 1,
-        id: 1,
-    };
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
     let mut batch = BatchWriter::new(session, 1);
     batch.push(&Command::Attach(queue::Attach {
         consumer: 1,
@@ -358,10 +261,7 @@ fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
     });
     machine.apply(&meta(1), &batch.finish(), &mut Vec::new());
     let mut batch = BatchWriter::new(session, 3);
-    batch.push(&Command::Cancel(queue::Cancel {
-        consumer: 1,
-        ..Default::default()
-    }));
+    batch.push(&Command::Cancel(queue::Cancel { consumer: 1, ..Default::default() }));
     machine.apply(&meta(2), &batch.finish(), &mut Vec::new());
     let (_, consumer) = machine.consumers.in_order()[0];
     assert!(consumer.cancelled && consumer.unsettled == 1);
@@ -371,16 +271,9 @@ fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
 #[test]
 fn messages_that_expire_together_are_removed_in_steps() {
     const COUNT: usize = 2 * EXPIRED_MAX + 5;
-    let session = SessionId {
-        node: 1,
-        incarnation: 1,
-        id: 1,
-    };
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
     let config = Config {
-        settings: Arguments {
-            dead_letter_exchange: Some("dead".into()),
-            ..Arguments::default()
-        },
+        settings: Arguments { dead_letter_exchange: Some("dead".into()), ..Arguments::default() },
         ..Config::default()
     };
     let mut machine = QueueMachine::new(config.clone());
@@ -391,13 +284,8 @@ fn messages_that_expire_together_are_removed_in_steps() {
         let is_delivery = |effect: &Effect| matches!(effect, Effect::Deliver { .. });
         effects.drain(..).filter(is_delivery).count()
     };
-    let message = |ttl_ms| Publish {
-        persistent: true,
-        ttl_ms,
-        routing_key: b"q",
-        properties: &[0, 0],
-        ..Publish::default()
-    };
+    let message =
+        |ttl_ms| Publish { persistent: true, ttl_ms, routing_key: b"q", properties: &[0, 0], ..Publish::default() };
     let mut batch = BatchWriter::new(session, 1);
     for _ in 0..COUNT {
         batch.publish(&message(Some(1_000)));
@@ -408,17 +296,11 @@ fn messages_that_expire_together_are_removed_in_steps() {
 
     // Expired messages are removed over several entries, and a consumer gets no delivery until all of them are gone.
     let mut attach = BatchWriter::new(session, COUNT as u64 + 2);
-    attach.push(&Command::Attach(queue::Attach {
-        consumer: 1,
-        ..Default::default()
-    }));
+    attach.push(&Command::Attach(queue::Attach { consumer: 1, ..Default::default() }));
     let mut got = machine.clone();
     let tick = warren_proto::record::system(&Command::Tick);
     assert_eq!(apply(&mut machine, 2, 2_000, &attach.finish()), 0);
-    assert_eq!(
-        (machine.ready.len(), machine.next_deadline()),
-        (EXPIRED_MAX + 6, Some(2_001))
-    );
+    assert_eq!((machine.ready.len(), machine.next_deadline()), (EXPIRED_MAX + 6, Some(2_001)));
     let restored = QueueMachine::restore(config, &machine.snapshot()).expect("its own snapshot");
     assert_eq!(restored.next_deadline(), machine.next_deadline());
     assert_eq!(apply(&mut machine, 3, 2_001, &tick), 0);
@@ -436,26 +318,15 @@ fn messages_that_expire_together_are_removed_in_steps() {
 #[test]
 fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
     const COUNT: usize = 3 * EXPIRED_MAX + 1;
-    let session = SessionId {
-        node: 1,
-        incarnation: 1,
-        id: 1,
-    };
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
     let mut machine = QueueMachine::new(Config {
-        settings: Arguments {
-            len_max: Some(COUNT as u64),
-            ..Arguments::default()
-        },
+        settings: Arguments { len_max: Some(COUNT as u64), ..Arguments::default() },
         ..Config::default()
     });
     let publishes = |first: usize, count: usize| {
         let mut batch = BatchWriter::new(session, first as u64);
         for _ in 0..count {
-            batch.publish(&Publish {
-                ttl_ms: Some(1_000),
-                properties: &[0, 0],
-                ..Publish::default()
-            });
+            batch.publish(&Publish { ttl_ms: Some(1_000), properties: &[0, 0], ..Publish::default() });
         }
         batch.finish()
     };
@@ -471,22 +342,13 @@ fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
 
 #[test]
 fn time_without_a_working_leader_does_not_count_towards_the_expiry() {
-    let config = Config {
-        settings: Arguments {
-            expires_ms: Some(10_000),
-            ..Arguments::default()
-        },
-        ..Config::default()
-    };
+    let config =
+        Config { settings: Arguments { expires_ms: Some(10_000), ..Arguments::default() }, ..Config::default() };
     let ends = |entries: &[(u64, u64)]| {
         let mut machine = QueueMachine::new(config.clone());
         let mut effects = Vec::new();
         for (index, &(term, time_ms)) in (1..).zip(entries) {
-            let meta = Meta {
-                term,
-                time_ms,
-                ..meta(index)
-            };
+            let meta = Meta { term, time_ms, ..meta(index) };
             machine.apply(&meta, &warren_proto::record::system(&Command::Tick), &mut effects);
             machine = QueueMachine::restore(config.clone(), &machine.snapshot()).expect("its own snapshot");
         }
@@ -495,23 +357,13 @@ fn time_without_a_working_leader_does_not_count_towards_the_expiry() {
     assert!(ends(&[(1, 1_000), (1, 6_000), (1, 11_000)]), "the leader has waited");
     assert!(!ends(&[(1, 1_000), (1, 6_000), (2, 11_000)]), "a new leader has begun");
     assert!(!ends(&[(1, 1_000), (1, 60_000)]), "the leader was frozen");
-    assert!(
-        !ends(&[(1, 1_000), (1, 10_000), (1, 11_000)]),
-        "the leader was frozen until just before the end"
-    );
-    assert!(
-        ends(&[(1, 1_000), (1, 60_000), (1, 65_000), (1, 70_000)]),
-        "the leader has waited after a freeze"
-    );
+    assert!(!ends(&[(1, 1_000), (1, 10_000), (1, 11_000)]), "the leader was frozen until just before the end");
+    assert!(ends(&[(1, 1_000), (1, 60_000), (1, 65_000), (1, 70_000)]), "the leader has waited after a freeze");
 }
 
 #[test]
 fn messages_of_lost_entries_are_removed_and_their_consumers_cancelled() {
-    let session = SessionId {
-        node: 1,
-        incarnation: 1,
-        id: 1,
-    };
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
     let apply = |machine: &mut QueueMachine, index: u64, payload: Bytes| {
         let mut effects = Vec::new();
         machine.apply(&meta(index), &payload, &mut effects);
@@ -520,38 +372,22 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_cancelled() {
     };
     let attach = |seq: u64, consumer: u32| {
         let mut batch = BatchWriter::new(session, seq);
-        batch.push(&Command::Attach(queue::Attach {
-            consumer,
-            prefetch: 1,
-            ..Default::default()
-        }));
+        batch.push(&Command::Attach(queue::Attach { consumer, prefetch: 1, ..Default::default() }));
         batch.finish()
     };
     let entries = [1, 3].map(|first| NumberRange { first, len: 1 });
     let lost = warren_proto::record::system(&Command::EntriesLost(entries.to_vec()));
     // With a retry delay, the cancelled consumer's message becomes delayed instead of ready.
-    let delay = DelayedRetry {
-        failed: true,
-        returned: true,
-        min_ms: 60_000,
-        max_ms: 60_000,
-    };
+    let delay = DelayedRetry { failed: true, returned: true, min_ms: 60_000, max_ms: 60_000 };
     for delayed_retry in [None, Some(delay)] {
         let mut machine = QueueMachine::new(Config {
             kind: Kind::Quorum,
-            settings: Arguments {
-                delayed_retry,
-                ..Arguments::default()
-            },
+            settings: Arguments { delayed_retry, ..Arguments::default() },
             ..Config::default()
         });
         for index in 1..=4 {
             let mut batch = BatchWriter::new(session, index);
-            batch.publish(&Publish {
-                ttl_ms: Some(600_000),
-                properties: &[0, 0],
-                ..Publish::default()
-            });
+            batch.publish(&Publish { ttl_ms: Some(600_000), properties: &[0, 0], ..Publish::default() });
             apply(&mut machine, index, batch.finish());
         }
         apply(&mut machine, 5, attach(5, 1));
@@ -560,15 +396,8 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_cancelled() {
         assert_eq!((machine.live(), machine.totals.purged), (vec![2..3, 4..5], 2));
 
         let effects = apply(&mut machine, 7, attach(6, 2));
-        assert!(
-            effects
-                .iter()
-                .any(|effect| matches!(effect, Effect::Deliver { seq: 2, .. }))
-        );
-        assert!(
-            apply(&mut machine, 8, lost.clone()).is_empty(),
-            "a repeated command has no effect"
-        );
+        assert!(effects.iter().any(|effect| matches!(effect, Effect::Deliver { seq: 2, .. })));
+        assert!(apply(&mut machine, 8, lost.clone()).is_empty(), "a repeated command has no effect");
     }
 }
 
@@ -577,9 +406,6 @@ fn check_credit(consumer: &Consumer) {
     if consumer.attach.no_ack || consumer.attach.prefetch == 0 {
         assert!((consumer.last_id - consumer.written).min(consumer.unsettled) <= UNWRITTEN_MAX);
     } else {
-        assert!(
-            consumer.unsettled <= u64::from(consumer.attach.prefetch),
-            "over its prefetch limit"
-        );
+        assert!(consumer.unsettled <= u64::from(consumer.attach.prefetch), "over its prefetch limit");
     }
 }

@@ -92,11 +92,6 @@ impl QueueMachine {
 
     fn report_overdue(&self, message: u64, unacked: &Unacked, out: &mut Vec<Effect>) {
         let consumer = self.consumers.get(unacked.consumer).attach.consumer;
-        self.reply(
-            unacked.session,
-            0,
-            ReplyKind::Overdue(queue::Overdue { consumer, message }),
-            out,
-        );
+        self.reply(unacked.session, 0, ReplyKind::Overdue(queue::Overdue { consumer, message }), out);
     }
 }

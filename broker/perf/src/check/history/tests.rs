@@ -9,11 +9,7 @@ fn sent(text: &str) -> BTreeMap<u32, Vec<Sending>> {
         channel += u32::from(rest.is_some());
         let rest = rest.unwrap_or(word);
         let number = rest.strip_suffix('?');
-        Sending {
-            message: number.unwrap_or(rest).parse().expect("a number"),
-            channel,
-            confirmed: number.is_none(),
-        }
+        Sending { message: number.unwrap_or(rest).parse().expect("a number"), channel, confirmed: number.is_none() }
     });
     BTreeMap::from([(0, sendings.collect())])
 }
@@ -23,14 +19,9 @@ fn received(text: &str) -> Vec<Vec<Receipt>> {
     let receipt = |word: &str| {
         let number = word.strip_suffix('r');
         let key = (0, number.unwrap_or(word).parse().expect("a number"));
-        Receipt {
-            key,
-            redelivered: number.is_some(),
-        }
+        Receipt { key, redelivered: number.is_some() }
     };
-    text.split('|')
-        .map(|one| one.split_whitespace().map(receipt).collect())
-        .collect()
+    text.split('|').map(|one| one.split_whitespace().map(receipt).collect()).collect()
 }
 
 #[track_caller]
@@ -40,31 +31,21 @@ fn good(sendings: &str, receipts: &str) -> Account {
 
 #[track_caller]
 fn bad(sendings: &str, receipts: &str, expected: &[Violation]) -> Account {
-    let account = check(&History {
-        sendings: sent(sendings),
-        receipts: received(receipts),
-    });
+    let account = check(&History { sendings: sent(sendings), receipts: received(receipts) });
     assert_eq!(account.violations, expected, "{sendings} / {receipts}");
     account
 }
 
 #[test]
 fn an_undisturbed_run_is_good() {
-    let expected = Account {
-        confirmed: 3,
-        delivered: 3,
-        ..Account::default()
-    };
+    let expected = Account { confirmed: 3, delivered: 3, ..Account::default() };
     assert_eq!(good("1 2 3", "0 1 2"), expected);
     good("", "");
 }
 
 #[test]
 fn the_account_counts_each_kind_of_violation() {
-    let account = check(&History {
-        sendings: sent("1 2 3 4 5?"),
-        receipts: received("2 1 4 | 2 3r 9"),
-    });
+    let account = check(&History { sendings: sent("1 2 3 4 5?"), receipts: received("2 1 4 | 2 3r 9") });
     let expected = "\
 confirmed                                 4
 delivered                                 4  (1 without a confirm; 1 redeliveries with the flag)
@@ -108,11 +89,7 @@ fn a_duplicate_without_the_flag_is_seen() {
 
 #[test]
 fn order_violations_are_seen() {
-    let late = |consumer, late, after| Order {
-        consumer,
-        late: (0, late),
-        after: (0, after),
-    };
+    let late = |consumer, late, after| Order { consumer, late: (0, late), after: (0, after) };
     bad("1 2 3", "0 2 1", &[late(0, 1, 2)]);
     bad("1 2 3", "2 | 1 0", &[late(1, 0, 1)]);
     // Order must also hold across channels, for messages that were sent only once.
@@ -130,13 +107,7 @@ fn order_violations_are_seen() {
 #[test]
 fn what_was_never_sent_is_seen() {
     bad("1", "0 1", &[Unknown((0, 1))]);
-    let stranger = Receipt {
-        key: (7, 0),
-        redelivered: false,
-    };
-    let history = History {
-        sendings: BTreeMap::new(),
-        receipts: vec![vec![stranger]],
-    };
+    let stranger = Receipt { key: (7, 0), redelivered: false };
+    let history = History { sendings: BTreeMap::new(), receipts: vec![vec![stranger]] };
     assert_eq!(check(&history).violations, [Unknown((7, 0))]);
 }

@@ -131,9 +131,7 @@ async fn a_close_by_the_client_ends_the_input() {
     })
     .await;
     let mut input = BytesMut::new();
-    read(&socket, &mut tls, &mut input, usize::MAX)
-        .await
-        .expect("an orderly end");
+    read(&socket, &mut tls, &mut input, usize::MAX).await.expect("an orderly end");
     assert_eq!(&input[..], b"bye");
     assert_eq!(tls.read(&socket, &mut input).expect("an end"), 0, "and it stays one");
     drop(client.join().expect("no panic"));

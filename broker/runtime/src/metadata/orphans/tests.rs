@@ -11,9 +11,7 @@ fn declare_exclusive(name: &str, owner: SessionId) -> Change {
     Change::DeclareQueue(DeclareQueue {
         durable: false,
         exclusive_owner: Some(owner),
-        placement: Placement::Transient {
-            home: process(owner.node, 1),
-        },
+        placement: Placement::Transient { home: process(owner.node, 1) },
         ..declare(name)
     })
 }

@@ -131,9 +131,7 @@ impl<'a> OutgoingMessage<'a> {
     /// consumer has rejected it since.
     pub(super) fn is_cycle(&self, queue: &str) -> bool {
         let deaths = self.message.annotations.deaths.iter();
-        deaths
-            .take_while(|death| death.reason != Reason::Rejected.name())
-            .any(|death| death.queue == queue)
+        deaths.take_while(|death| death.reason != Reason::Rejected.name()).any(|death| death.queue == queue)
     }
 }
 
@@ -152,10 +150,7 @@ impl Revived {
         let (exchange, key);
         if let Some(first) = deaths.iter().find(|death| death.is_first) {
             let mut keys = first.routing_keys.iter().map(String::as_str);
-            (exchange, key) = (
-                ShortStr::cut(&first.exchange),
-                ShortStr::cut(keys.next().unwrap_or_default()),
-            );
+            (exchange, key) = (ShortStr::cut(&first.exchange), ShortStr::cut(keys.next().unwrap_or_default()));
             (stored.exchange, stored.routing_key) = (exchange.as_bytes(), key.as_bytes());
             let known: BTreeSet<&[u8]> = short_strings(stored.bcc).collect();
             for key in keys.filter(|key| !known.contains(key.as_bytes())) {

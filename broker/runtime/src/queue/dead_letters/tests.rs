@@ -18,10 +18,7 @@ const TARGETS: usize = 6;
 /// Three copies of this size exceed [`FANOUT_BYTES_MAX`].
 const LARGE: usize = 3 << 20;
 const AT_MOST_ONCE: &[(&str, &str)] = &[];
-const AT_LEAST_ONCE: &[(&str, &str)] = &[
-    ("x-dead-letter-strategy", "at-least-once"),
-    ("x-overflow", "reject-publish"),
-];
+const AT_LEAST_ONCE: &[(&str, &str)] = &[("x-dead-letter-strategy", "at-least-once"), ("x-overflow", "reject-publish")];
 
 /// Keeps what is sent to the node of the target queues.
 #[derive(Default)]
@@ -81,12 +78,7 @@ struct World {
 }
 
 fn meta(index: u64, time_ms: u64) -> Meta {
-    Meta {
-        index,
-        term: 1,
-        time_ms,
-        version: 1,
-    }
+    Meta { index, term: 1, time_ms, version: 1 }
 }
 
 fn run_of(node: NodeId) -> NodeIncarnation {
@@ -116,11 +108,7 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
         token_key: "key".into(),
         vhost: "/".into(),
         permissions: None,
-        user: AddUser {
-            name: "guest".into(),
-            password: None,
-            tags: Vec::new(),
-        },
+        user: AddUser { name: "guest".into(), password: None, tags: Vec::new() },
     });
     let mut changes = vec![bootstrap, declare("source", true, arguments, Placement::on(vec![2], 2))];
     for number in 0..TARGETS {
@@ -129,11 +117,7 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
     }
     let mut machine = MetadataMachine::new();
     for (id, change) in (1_u64..).zip(changes) {
-        let request = Request {
-            node: 1,
-            incarnation: 1,
-            id,
-        };
+        let request = Request { node: 1, incarnation: 1, id };
         machine.apply(&meta(id, 1), &change.encode(request), &mut Vec::new());
     }
     let view = View::new();
@@ -154,11 +138,7 @@ impl World {
         for number in 1..keys {
             put_short_string(&mut bcc, format!("t{number}").as_bytes());
         }
-        let client = SessionId {
-            node: 1,
-            incarnation: 1,
-            id: 1,
-        };
+        let client = SessionId { node: 1, incarnation: 1, id: 1 };
         let mut batch = BatchWriter::new(client, 1);
         for _ in 0..count {
             batch.publish(&Publish {
@@ -219,11 +199,7 @@ impl World {
             };
             let mut effects: Vec<Effect> = Vec::new();
             target.apply(&meta, &envelope.payload, &mut effects);
-            let mut events = Events {
-                group,
-                term: 1,
-                ..Events::default()
-            };
+            let mut events = Events { group, term: 1, ..Events::default() };
             for effect in effects.into_iter().filter(|effect| effect.session().is_some()) {
                 effect.add_to(&mut events, Bytes::new());
             }

@@ -33,20 +33,13 @@ impl Transport for PeerLink {
 
 fn outbox() -> (Arc<PeerLink>, Outbox) {
     let link = Arc::new(PeerLink::default());
-    let process = NodeIncarnation {
-        node: 1,
-        incarnation: 1,
-    };
+    let process = NodeIncarnation { node: 1, incarnation: 1 };
     let directory = Arc::new(Directory::new(process, View::new(), link.clone()));
     (link, Outbox::new(7, directory))
 }
 
 fn session(id: u64) -> SessionId {
-    SessionId {
-        node: 2,
-        incarnation: 3,
-        id,
-    }
+    SessionId { node: 2, incarnation: 3, id }
 }
 
 #[test]
@@ -77,9 +70,7 @@ fn messages_for_a_full_peer_link_stay_in_order() {
 /// What was sent: the message number of each delivery, and 0 for anything else.
 fn sent(link: &PeerLink) -> Vec<u64> {
     let sent = std::mem::take(&mut *link.sent.lock().expect("one thread"));
-    let events = sent
-        .iter()
-        .map(|envelope| Events::decode(&envelope.payload.slice(8..)).expect("it was encoded"));
+    let events = sent.iter().map(|envelope| Events::decode(&envelope.payload.slice(8..)).expect("it was encoded"));
     let mut numbers = Vec::new();
     for events in events {
         numbers.extend(events.deliveries.iter().map(|delivery| delivery.seq));
@@ -108,11 +99,7 @@ fn deliver(id: u64, consumer: u32, seq: u64) -> Effect {
         modified: None,
         acquired: 0,
         failed: 0,
-        log_ref: LogRef {
-            index: seq,
-            offset: 0,
-            len: 1 << 20,
-        },
+        log_ref: LogRef { index: seq, offset: 0, len: 1 << 20 },
     }
 }
 
@@ -133,10 +120,7 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
         // A message for a basic.get is read at once, because the log may not have it later.
         deliver(4, 0, 4),
         deliver(5, 1, 5),
-        Effect::Applied {
-            session: session(5),
-            upto: 9,
-        },
+        Effect::Applied { session: session(5), upto: 9 },
         deliver(4, 1, 6),
     ] {
         outbox.add(effect, 1, payload);
@@ -174,11 +158,7 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
 fn announced_terms(link: &PeerLink) -> Vec<u64> {
     let sent = std::mem::take(&mut *link.sent.lock().expect("one thread"));
     let messages = sent.iter().filter(|envelope| envelope.port == Port::NODE);
-    let kinds = messages.map(|envelope| {
-        NodeMessage::decode(envelope.payload.clone())
-            .expect("it was encoded")
-            .kind
-    });
+    let kinds = messages.map(|envelope| NodeMessage::decode(envelope.payload.clone()).expect("it was encoded").kind);
     kinds
         .map(|kind| match kind {
             Some(Kind::LeaderAnnouncement(is)) => {
@@ -221,9 +201,7 @@ fn the_reply_to_a_deletion_is_sent_before_the_queue_disappears() {
     let reply = || Effect::Reply {
         session: session(4),
         seq: 1,
-        reply: queue::Reply {
-            kind: Some(ReplyKind::Deleted(queue::Deleted { count: 5 })),
-        },
+        reply: queue::Reply { kind: Some(ReplyKind::Deleted(queue::Deleted { count: 5 })) },
     };
     outbox.add(reply(), 1, |_| None);
     outbox.add(Effect::QueueEnded, 1, |_| None);

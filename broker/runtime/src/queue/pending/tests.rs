@@ -7,11 +7,7 @@ use super::*;
 const ALL: usize = 10_000;
 
 fn session(id: u64) -> SessionId {
-    SessionId {
-        node: 1,
-        incarnation: 1,
-        id,
-    }
+    SessionId { node: 1, incarnation: 1, id }
 }
 
 fn publish(id: u64, first_seq: u64) -> Bytes {
@@ -48,10 +44,7 @@ fn consumers_go_before_publishers() {
     for batch in &batches {
         pending.push(batch.clone());
     }
-    assert_eq!(
-        pending.take(ALL, None),
-        [batches[2].clone(), batches[0].clone(), batches[1].clone()]
-    );
+    assert_eq!(pending.take(ALL, None), [batches[2].clone(), batches[0].clone(), batches[1].clone()]);
     assert!(pending.is_empty() && pending.bytes() == 0);
 }
 
@@ -62,10 +55,7 @@ fn a_session_that_publishes_keeps_its_order() {
     for batch in &batches {
         pending.push(batch.clone());
     }
-    assert_eq!(
-        pending.take(ALL, None),
-        [batches[2].clone(), batches[0].clone(), batches[1].clone()]
-    );
+    assert_eq!(pending.take(ALL, None), [batches[2].clone(), batches[0].clone(), batches[1].clone()]);
 }
 
 #[test]
@@ -76,12 +66,8 @@ fn commands_that_read_messages_wait_for_earlier_publishes() {
         batch.push(command);
         batch.finish()
     };
-    let commands = [
-        Command::Get(queue::Get::default()),
-        Command::Purge,
-        Command::Stat,
-        Command::Delete(queue::Delete::default()),
-    ];
+    let commands =
+        [Command::Get(queue::Get::default()), Command::Purge, Command::Stat, Command::Delete(queue::Delete::default())];
     for command in commands {
         let mut pending = PendingBatches::default();
         let busy = Some(1);
@@ -113,23 +99,14 @@ fn system_commands_go_before_publishes() {
 
 #[test]
 fn the_end_of_a_session_stays_behind_its_publishes() {
-    let ends = [
-        Command::SessionDown(session(1)),
-        Command::NodeDown {
-            node: 1,
-            incarnation: 1,
-        },
-    ];
+    let ends = [Command::SessionDown(session(1)), Command::NodeDown { node: 1, incarnation: 1 }];
     for end in ends {
         let mut pending = PendingBatches::default();
         let batches = [publish(1, 1), record::system(&end), settle(3, 1)];
         for batch in &batches {
             pending.push(batch.clone());
         }
-        assert_eq!(
-            pending.take(ALL, None),
-            [batches[2].clone(), batches[0].clone(), batches[1].clone()]
-        );
+        assert_eq!(pending.take(ALL, None), [batches[2].clone(), batches[0].clone(), batches[1].clone()]);
     }
 }
 

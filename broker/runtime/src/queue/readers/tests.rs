@@ -20,11 +20,7 @@ const PUBLISHER: SessionId = session(1);
 const READER: SessionId = session(2);
 
 const fn session(id: u64) -> SessionId {
-    SessionId {
-        node: 1,
-        incarnation: 1,
-        id,
-    }
+    SessionId { node: 1, incarnation: 1, id }
 }
 
 /// The log of a stream's leader.
@@ -49,10 +45,7 @@ impl StreamLog for Log {
 impl Log {
     fn new(config: Config) -> Self {
         Self {
-            machine: QueueMachine::new(Config {
-                kind: Kind::Stream,
-                ..config
-            }),
+            machine: QueueMachine::new(Config { kind: Kind::Stream, ..config }),
             entries: BTreeMap::new(),
             index: 0,
             time_ms: 0,
@@ -62,12 +55,7 @@ impl Log {
     fn apply(&mut self, payload: Bytes) -> Vec<Effect> {
         self.index += 1;
         self.time_ms += 10;
-        let meta = Meta {
-            index: self.index,
-            term: 1,
-            time_ms: self.time_ms,
-            version: 1,
-        };
+        let meta = Meta { index: self.index, term: 1, time_ms: self.time_ms, version: 1 };
         let mut effects = Vec::new();
         self.machine.apply(&meta, &payload, &mut effects);
         self.entries.insert(self.index, (self.time_ms, payload));
@@ -81,11 +69,7 @@ impl Log {
         let mut batch = BatchWriter::new(PUBLISHER, first);
         for number in first..first + messages {
             let body = [Bytes::from(vec![1; body])];
-            batch.publish(&Publish {
-                properties: &properties(number - 1),
-                body: &body,
-                ..Publish::default()
-            });
+            batch.publish(&Publish { properties: &properties(number - 1), body: &body, ..Publish::default() });
         }
         self.apply(batch.finish());
     }
@@ -102,15 +86,9 @@ impl Log {
 fn properties(offset: u64) -> Bytes {
     let mut headers = Table::new();
     if offset % 10 < 9 {
-        headers.insert(
-            "x-stream-filter-value",
-            Value::LongStr((offset % 10).to_string().into()),
-        );
+        headers.insert("x-stream-filter-value", Value::LongStr((offset % 10).to_string().into()));
     }
-    let properties = Properties {
-        headers: Some(headers),
-        ..Properties::default()
-    };
+    let properties = Properties { headers: Some(headers), ..Properties::default() };
     properties.to_bytes()
 }
 
@@ -153,27 +131,16 @@ impl World {
             consumer: 3,
             prefetch,
             upto: (prefetch == 0).then_some(0),
-            from: Some(StreamFrom {
-                at: Some(from),
-                not_before_ms: 0,
-            }),
+            from: Some(StreamFrom { at: Some(from), not_before_ms: 0 }),
             filter: filter.iter().map(u64::to_string).collect(),
             match_unfiltered: filter.contains(&9),
             ..queue::Attach::default()
         };
-        client.ask(
-            ChannelId::default(),
-            RequestKind::Attach(3),
-            &Command::Attach(attach),
-            1,
-        );
+        client.ask(ChannelId::default(), RequestKind::Attach(3), &Command::Attach(attach), 1);
         client.seal(1);
         let batch = client.next_send().expect("an attach");
         let effects = log.apply(batch);
-        let mut events = Events {
-            group: GROUP,
-            ..Events::default()
-        };
+        let mut events = Events { group: GROUP, ..Events::default() };
         for effect in effects {
             effect.add_to(&mut events, Bytes::new());
         }
@@ -209,24 +176,17 @@ impl World {
 
     /// The leader handles the requests and gives its readers one turn.
     fn work(&mut self, is_stalled: bool) {
-        let mut events = Events {
-            group: GROUP,
-            term: self.term,
-            ..Events::default()
-        };
+        let mut events = Events { group: GROUP, term: self.term, ..Events::default() };
         for request in self.requests.drain(..) {
             self.readers.on_resync(&request, &self.log.machine);
             let mut effects = Vec::new();
             self.log.machine.resync(&request, &mut effects);
-            effects
-                .into_iter()
-                .for_each(|effect| effect.add_to(&mut events, Bytes::new()));
+            effects.into_iter().for_each(|effect| effect.add_to(&mut events, Bytes::new()));
         }
         let stalls = |_| is_stalled;
-        self.readers
-            .work(&mut self.log, self.now_ms, stalls, |effect, payload| {
-                effect.add_to(&mut events, payload);
-            });
+        self.readers.work(&mut self.log, self.now_ms, stalls, |effect, payload| {
+            effect.add_to(&mut events, payload);
+        });
         assert!(!is_stalled || events.deliveries.is_empty());
         self.events.push_back(events);
     }
@@ -299,16 +259,10 @@ impl World {
         self.readers = Readers::default();
         self.requests.clear();
         self.term += 1;
-        let mut events = Events {
-            group: GROUP,
-            term: self.term,
-            ..Events::default()
-        };
+        let mut events = Events { group: GROUP, term: self.term, ..Events::default() };
         let mut effects = Vec::new();
         self.log.machine.entered_leader(&mut effects);
-        effects
-            .into_iter()
-            .for_each(|effect| effect.add_to(&mut events, Bytes::new()));
+        effects.into_iter().for_each(|effect| effect.add_to(&mut events, Bytes::new()));
         self.events.push_back(events);
         if is_announced {
             self.client.rewind(self.now_ms);
@@ -338,18 +292,12 @@ impl World {
         }
         assert_eq!(self.asked, None, "every grant is answered");
         let got: Vec<u64> = self.got.iter().copied().filter(|at| *at >= self.lost_below).collect();
-        let expected: Vec<u64> = self
-            .expected(start)
-            .into_iter()
-            .filter(|at| *at >= self.lost_below)
-            .collect();
+        let expected: Vec<u64> = self.expected(start).into_iter().filter(|at| *at >= self.lost_below).collect();
         assert_eq!(got, expected);
     }
 
     fn expected(&self, start: u64) -> Vec<u64> {
-        (start..self.log.next())
-            .filter(|offset| self.matches(*offset))
-            .collect()
+        (start..self.log.next()).filter(|offset| self.matches(*offset)).collect()
     }
 }
 
@@ -457,13 +405,7 @@ fn a_turn_reads_a_limited_amount() {
     while world.got.len() < 80 {
         world.work(false);
         let events = world.events.back().expect("of this turn");
-        bytes.push(
-            events
-                .deliveries
-                .iter()
-                .map(|delivery| delivery.payload.len())
-                .sum::<usize>(),
-        );
+        bytes.push(events.deliveries.iter().map(|delivery| delivery.payload.len()).sum::<usize>());
         world.arrive();
         world.flush(false);
         world.now_ms += 1;
@@ -485,24 +427,14 @@ fn messages_before_the_start_time_are_skipped() {
     let attach = queue::Attach {
         consumer: 1,
         prefetch: 100,
-        from: Some(StreamFrom {
-            at: Some(At::TimeMs(time_ms)),
-            not_before_ms: 0,
-        }),
+        from: Some(StreamFrom { at: Some(At::TimeMs(time_ms)), not_before_ms: 0 }),
         ..queue::Attach::default()
     };
-    client.ask(
-        ChannelId::default(),
-        RequestKind::Attach(1),
-        &Command::Attach(attach),
-        1,
-    );
+    client.ask(ChannelId::default(), RequestKind::Attach(1), &Command::Attach(attach), 1);
     client.seal(1);
     let effects = world.log.apply(client.next_send().expect("an attach"));
     let mut events = Events::default();
-    effects
-        .into_iter()
-        .for_each(|effect| effect.add_to(&mut events, Bytes::new()));
+    effects.into_iter().for_each(|effect| effect.add_to(&mut events, Bytes::new()));
     client.apply(&events, 1, &mut Vec::new());
     client.finish(&events, 1, &mut Vec::new());
     let request = client.take_credit(Share::of(1), 1).expect("it has credit to give");
@@ -574,10 +506,7 @@ fn many_readers_at_different_positions_share_one_limit() {
         batch.push(&Command::Attach(queue::Attach {
             consumer: 1,
             prefetch: 1,
-            from: Some(StreamFrom {
-                at: Some(At::First(true)),
-                not_before_ms: 0,
-            }),
+            from: Some(StreamFrom { at: Some(At::First(true)), not_before_ms: 0 }),
             ..queue::Attach::default()
         }));
         world.log.apply(batch.finish());
@@ -600,9 +529,7 @@ fn many_readers_at_different_positions_share_one_limit() {
     };
     // All requests arrive within one millisecond, each followed by a turn.
     for id in 0..READERS {
-        world
-            .readers
-            .on_resync(&request(session(100 + id), id * MESSAGES, 1), &world.log.machine);
+        world.readers.on_resync(&request(session(100 + id), id * MESSAGES, 1), &world.log.machine);
         work(&mut world, 1_000, &mut served);
         assert!(world.readers.read <= BYTES_PER_MS + cost + READER_BYTES);
     }
@@ -629,11 +556,7 @@ fn the_readers_of_a_session_share_its_turns() {
     for (id, consumers) in [(100, 3), (101, 1)] {
         for consumer in 1..=consumers {
             let mut batch = BatchWriter::new(session(id), consumer.into());
-            batch.push(&Command::Attach(queue::Attach {
-                consumer,
-                prefetch: 9,
-                ..queue::Attach::default()
-            }));
+            batch.push(&Command::Attach(queue::Attach { consumer, prefetch: 9, ..queue::Attach::default() }));
             log.apply(batch.finish());
             let mut request = request(session(id), 0, 1);
             (request.consumers[0].consumer, request.consumers[0].delivery_max) = (consumer, 9);
@@ -683,10 +606,7 @@ fn a_client_that_does_not_read_gets_only_its_share() {
     }
     world.requests.extend(world.client.take_credit(share, world.now_ms));
     world.work(false);
-    assert!(
-        !world.events[0].deliveries.is_empty(),
-        "written messages give new credit"
-    );
+    assert!(!world.events[0].deliveries.is_empty(), "written messages give new credit");
 }
 
 #[test]
@@ -710,10 +630,7 @@ fn a_session_learns_which_messages_its_filter_has_skipped() {
     let mut world = World::new(Config::default(), At::First(true), &[8], 100, 100);
     let mut publisher = world.log.machine.last_seq(PUBLISHER) + 1;
     let properties = properties(9);
-    let publish = Publish {
-        properties: &properties,
-        ..Publish::default()
-    };
+    let publish = Publish { properties: &properties, ..Publish::default() };
     for _ in 0..5 {
         let mut batch = BatchWriter::new(PUBLISHER, publisher);
         (0..100).for_each(|_| batch.publish(&publish));

@@ -65,10 +65,7 @@ impl QueueReplica {
             }
             BackupStep::Read { part } if part == backup.parts => {
                 let mut log = Log::of(&mut self.shell);
-                let part = backup
-                    .cut
-                    .as_mut()
-                    .and_then(|cut| cut.take_part(|index| log.entry(index)));
+                let part = backup.cut.as_mut().and_then(|cut| cut.take_part(|index| log.entry(index)));
                 log.end()?;
                 let Some(part) = part else {
                     self.end_backup();

@@ -95,15 +95,7 @@ impl QueueReplica {
 
     fn caught_up_voters(&self) -> Vec<NodeId> {
         let core = self.shell.core();
-        let caught_up = core
-            .members()
-            .iter()
-            .copied()
-            .filter(|member| core.has_caught_up(*member));
-        if self.role == Role::Leader {
-            caught_up.collect()
-        } else {
-            Vec::new()
-        }
+        let caught_up = core.members().iter().copied().filter(|member| core.has_caught_up(*member));
+        if self.role == Role::Leader { caught_up.collect() } else { Vec::new() }
     }
 }

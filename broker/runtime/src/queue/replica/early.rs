@@ -84,16 +84,8 @@ impl QueueReplica {
             early.since_ms = now_ms;
             early.held.iter_mut().for_each(|held| held.set(preview.memory()));
             lease = lease.or_else(|| preview.shrink_lease(machine));
-            early.unused_periods = if preview.is_unused(machine) {
-                early.unused_periods + 1
-            } else {
-                0
-            };
-            let kept_periods = if is_over_budget {
-                0
-            } else {
-                machine.ready_len() / KEPT_PERIOD_MESSAGES
-            };
+            early.unused_periods = if preview.is_unused(machine) { early.unused_periods + 1 } else { 0 };
+            let kept_periods = if is_over_budget { 0 } else { machine.ready_len() / KEPT_PERIOD_MESSAGES };
             if early.unused_periods > kept_periods {
                 (early.preview, early.held) = (None, None);
                 (early.delivered, early.unused_periods) = (machine.delivered_total(), 0);
@@ -138,9 +130,7 @@ impl QueueReplica {
         let awaited = self.shell.core().machine().awaited_sessions();
         let Some(mut awaited) = awaited.filter(|_| !self.early.has_ended_handover) else {
             if let Some(since_ms) = self.early.handover_ms.take() {
-                METRICS
-                    .handover
-                    .observe(Duration::from_millis(now_ms.abs_diff(since_ms)));
+                METRICS.handover.observe(Duration::from_millis(now_ms.abs_diff(since_ms)));
             }
             return false;
         };

@@ -69,8 +69,7 @@ impl QueueReplica {
                 return;
             }
             tracing::info!(queue = %self.queue.name, replicas = ?self.queue.wanted(), "the queue's replicas have moved");
-            self.metadata
-                .submit_later(Change::QueueMoved { group, placement_epoch });
+            self.metadata.submit_later(Change::QueueMoved { group, placement_epoch });
         }
         self.placement.reconfigured();
     }
@@ -86,10 +85,7 @@ impl QueueReplica {
     /// Whether this leader's placement is at least as recent as that of every earlier leader. Starts a read of the
     /// metadata if that is not known yet.
     fn knows_latest_placement(&mut self, now_ms: u64) -> bool {
-        if !self
-            .placement
-            .has_read_metadata(|| self.metadata.ask(Change::NoOp), now_ms)
-        {
+        if !self.placement.has_read_metadata(|| self.metadata.ask(Change::NoOp), now_ms) {
             return false;
         }
         // If the metadata have a later placement, `Inbound::Placed` is on its way.
@@ -110,10 +106,7 @@ impl QueueReplica {
 
     /// Transfers leadership if another replica should lead.
     pub(super) fn transfer_leadership(&mut self, now_ms: u64) {
-        let is_due = self
-            .placement
-            .next_check_ms()
-            .is_some_and(|check_ms| check_ms <= now_ms);
+        let is_due = self.placement.next_check_ms().is_some_and(|check_ms| check_ms <= now_ms);
         if self.role != Role::Leader || !is_due || !self.directory.is_up_to_date() {
             return;
         }
@@ -127,9 +120,7 @@ impl QueueReplica {
         let voters: Vec<Voter> = core.members().iter().map(voter).collect();
         let is_for_skew = self.directory.is_skewed(self.io.node) && !self.placement.was_handed_back(self.term, now_ms);
         let is_draining = is_for_skew || self.is_in_maintenance(self.io.node);
-        let target = self
-            .placement
-            .transfer_target(&self.queue, self.io.node, is_draining, &voters, now_ms);
+        let target = self.placement.transfer_target(&self.queue, self.io.node, is_draining, &voters, now_ms);
         if let Some(target) = target {
             if is_for_skew {
                 self.placement.record_skew_transfer(self.term, now_ms);

@@ -71,10 +71,7 @@ impl QueueReplica {
             match self.shell.propose_at(&proposals.entry, proposals.time_ms) {
                 Ok(()) => {
                     self.credit.proposed(&proposals.entry, self.shell.status().last_index);
-                    *proposals = Proposals {
-                        proposed_ms: now_ms,
-                        ..Proposals::default()
-                    };
+                    *proposals = Proposals { proposed_ms: now_ms, ..Proposals::default() };
                 }
                 // After `NotLeader`, the next poll reports the new role. The batches are then dropped, and their
                 // sessions resend them to the next leader.

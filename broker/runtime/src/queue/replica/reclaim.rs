@@ -25,11 +25,7 @@ pub(super) struct Reclaim {
 
 impl Reclaim {
     pub(super) fn new(options: &Options) -> Self {
-        Self {
-            after_ms: options.reclaim_after_ms,
-            urgent_bytes: options.snapshot_log_bytes / 16,
-            due: None,
-        }
+        Self { after_ms: options.reclaim_after_ms, urgent_bytes: options.snapshot_log_bytes / 16, due: None }
     }
 
     /// When [`Reclaim::wake`] has to be called.

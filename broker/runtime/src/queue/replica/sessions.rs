@@ -37,21 +37,14 @@ impl QueueReplica {
                     gone.push(session);
                 }
             } else {
-                asked
-                    .entry((session.node, session.incarnation))
-                    .or_default()
-                    .push(session.id);
+                asked.entry((session.node, session.incarnation)).or_default().push(session.id);
             }
         }
         for session in gone {
             self.pending.push(system(&Command::SessionDown(session)));
         }
         for ((node, incarnation), ids) in asked {
-            let check = SessionCheck {
-                group: self.group(),
-                incarnation,
-                ids,
-            };
+            let check = SessionCheck { group: self.group(), incarnation, ids };
             self.directory.tell(node, Kind::SessionCheck(check));
         }
     }
@@ -95,8 +88,7 @@ impl QueueReplica {
             let known = incarnations.map(|session| session.incarnation).max();
             if let Some(incarnation) = known.or_else(|| self.possible_incarnation(node)) {
                 tracing::info!(queue = %self.queue.name, node, "requeueing the messages of an unreachable node");
-                self.pending
-                    .push(system(&Command::NodeUnreachable { node, incarnation }));
+                self.pending.push(system(&Command::NodeUnreachable { node, incarnation }));
             }
         }
     }

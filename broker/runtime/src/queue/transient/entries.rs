@@ -53,11 +53,7 @@ impl Entries {
     }
 
     fn fits_in_memory(&self, len: usize) -> bool {
-        let memory_max = if self.files.memory() > NODE_MEMORY_MAX {
-            SMALL_QUEUE_MEMORY_MAX
-        } else {
-            QUEUE_MEMORY_MAX
-        };
+        let memory_max = if self.files.memory() > NODE_MEMORY_MAX { SMALL_QUEUE_MEMORY_MAX } else { QUEUE_MEMORY_MAX };
         self.memory + len <= memory_max
     }
 
@@ -189,19 +185,11 @@ mod tests {
         for index in 1..=100 {
             queue.insert(index, 0, bytes(index, 100_000));
         }
-        assert!(
-            (1_900_000..=QUEUE_MEMORY_MAX).contains(&queue.memory()),
-            "{}",
-            queue.memory()
-        );
+        assert!((1_900_000..=QUEUE_MEMORY_MAX).contains(&queue.memory()), "{}", queue.memory());
         for index in 1..=100 {
             let whole = bytes(index, 100_000);
             assert_eq!(queue.entry(index), Some(whole.clone()), "entry {index}");
-            let at = LogRef {
-                index,
-                offset: 5,
-                len: 10,
-            };
+            let at = LogRef { index, offset: 5, len: 10 };
             assert_eq!(queue.payload(at), Some(whole.slice(5..15)), "entry {index}");
         }
         for index in 1..=100 {
@@ -221,10 +209,7 @@ mod tests {
         }
         let total = queues.iter().map(Entries::memory).sum::<usize>();
         assert_eq!(total, files.memory());
-        assert!(
-            (NODE_MEMORY_MAX..NODE_MEMORY_MAX + 100 * QUEUE_MEMORY_MAX / 16).contains(&total),
-            "{total}"
-        );
+        assert!((NODE_MEMORY_MAX..NODE_MEMORY_MAX + 100 * QUEUE_MEMORY_MAX / 16).contains(&total), "{total}");
         drop(queues);
         assert_eq!(files.memory(), 0);
     }

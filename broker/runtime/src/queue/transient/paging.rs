@@ -96,10 +96,7 @@ struct DirtyEntry {
 impl DirtyEntry {
     fn new(bytes: Bytes, shared: &Arc<Shared>) -> Self {
         shared.unwritten.fetch_add(bytes.len(), Ordering::Relaxed);
-        Self {
-            bytes,
-            shared: Arc::clone(shared),
-        }
+        Self { bytes, shared: Arc::clone(shared) }
     }
 }
 
@@ -145,15 +142,8 @@ impl PagingFiles {
     pub(super) fn write(&self, bytes: Bytes) -> io::Result<Paged> {
         let len = bytes.len();
         let (file, start) = self.reserve(len as u64)?;
-        let paged = Paged {
-            file,
-            start,
-            len,
-            unwritten: Arc::default(),
-        };
-        let Shared {
-            unwritten, has_failed, ..
-        } = &*self.shared;
+        let paged = Paged { file, start, len, unwritten: Arc::default() };
+        let Shared { unwritten, has_failed, .. } = &*self.shared;
         let is_full = unwritten.load(Ordering::Relaxed) + len > UNWRITTEN_MAX;
         let jobs = self.jobs().filter(|_| !is_full && !has_failed.load(Ordering::Relaxed));
         match jobs {
@@ -302,12 +292,7 @@ impl Shared {
 
 impl Paged {
     fn clone(&self) -> Self {
-        Self {
-            file: Arc::clone(&self.file),
-            start: self.start,
-            len: self.len,
-            unwritten: Arc::clone(&self.unwritten),
-        }
+        Self { file: Arc::clone(&self.file), start: self.start, len: self.len, unwritten: Arc::clone(&self.unwritten) }
     }
 
     fn unwritten(&self) -> MutexGuard<'_, Option<DirtyEntry>> {
@@ -327,11 +312,7 @@ impl Paged {
 impl Hole {
     pub(super) fn new(paged: Paged) -> Self {
         let end = paged.start + (paged.len as u64).next_multiple_of(BLOCK_LEN);
-        Self {
-            file: paged.file,
-            start: paged.start,
-            end,
-        }
+        Self { file: paged.file, start: paged.start, end }
     }
 
     /// Merges `next` into this hole if it directly follows in the same file; otherwise returns it as the error.
@@ -388,9 +369,7 @@ mod tests {
     #[test]
     fn an_entry_can_be_read_before_it_is_written() {
         let files = PagingFiles::new(std::env::temp_dir());
-        let all: Vec<Paged> = (0..200)
-            .map(|byte| files.write(vec![byte; 300_000].into()).expect("a file"))
-            .collect();
+        let all: Vec<Paged> = (0..200).map(|byte| files.write(vec![byte; 300_000].into()).expect("a file")).collect();
         for (paged, byte) in all.iter().zip(0..) {
             assert_eq!(paged.read().expect("readable"), vec![byte; 300_000]);
         }

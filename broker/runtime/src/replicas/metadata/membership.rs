@@ -218,10 +218,7 @@ impl MetadataReplica {
         let unlisted_by = self.introductions.values().find(|other| other.lists_us == Some(false));
         // Nodes that are down do not count: they may have missed the removal.
         let is_up = |other: &Introduction| matches!(self.peers.get(&other.node), Some(PeerState::Up { .. }));
-        let is_listed = self
-            .introductions
-            .values()
-            .any(|other| other.lists_us == Some(true) && is_up(other));
+        let is_listed = self.introductions.values().any(|other| other.lists_us == Some(true) && is_up(other));
         match unlisted_by {
             Some(by) if self.has_no_data() && !is_listed => {
                 self.unlisted_ticks += 1;
@@ -240,11 +237,7 @@ impl MetadataReplica {
 
     /// Connects to a member of this node's cluster that is not in the local metadata yet.
     fn learn_peer(&mut self, other: &Introduction) {
-        let peer = Peer {
-            node: other.node,
-            name: other.name.clone(),
-            address: other.address.clone(),
-        };
+        let peer = Peer { node: other.node, name: other.name.clone(), address: other.address.clone() };
         let known = self.setup.peers.iter().position(|known| known.node == other.node);
         match known {
             _ if peer.address.is_empty() => return,
@@ -307,11 +300,7 @@ mod tests {
             (true, true, 0, Some(1 << 56), &not_a_member),
             (true, true, 0, None, &not_a_member),
         ] {
-            let own = Clusterless {
-                may_bootstrap,
-                may_have_lost_log,
-                recovery_epoch,
-            };
+            let own = Clusterless { may_bootstrap, may_have_lost_log, recovery_epoch };
             assert_eq!(
                 own.unlisted_by(&other(theirs)),
                 *conflict,

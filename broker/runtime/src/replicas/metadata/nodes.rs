@@ -14,11 +14,7 @@ impl MetadataReplica {
     pub(super) fn use_version(&self, version: u16) {
         let versions = &self.setup.io.versions;
         if version > versions.agreed() {
-            tracing::info!(
-                version,
-                supported = versions.supported(),
-                "the cluster's entry version was raised"
-            );
+            tracing::info!(version, supported = versions.supported(), "the cluster's entry version was raised");
             versions.agree(version);
         }
     }
@@ -65,11 +61,7 @@ impl MetadataReplica {
         });
         for (node, known) in catalog.nodes() {
             if !peers.iter().any(|peer| peer.node == node) {
-                peers.push(Peer {
-                    node,
-                    name: known.name.clone(),
-                    address: known.address.clone(),
-                });
+                peers.push(Peer { node, name: known.name.clone(), address: known.address.clone() });
             }
         }
         // A node that has moved cannot change the metadata before others reach it, so its own word counts. Only among
@@ -109,11 +101,8 @@ impl MetadataReplica {
         voters.retain(|node| !catalog.is_gone(*node) && !self.leaving.contains_key(node));
         voters.sort_unstable();
         voters.dedup();
-        let target = TargetMembers {
-            voters: &voters,
-            preferred_leader: 0,
-            placement_epoch: catalog.membership_epoch(),
-        };
+        let target =
+            TargetMembers { voters: &voters, preferred_leader: 0, placement_epoch: catalog.membership_epoch() };
         self.shell.reconfigure(&target, &voters);
     }
 

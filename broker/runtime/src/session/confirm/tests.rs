@@ -21,22 +21,10 @@ fn one_ack_covers_contiguous_numbers() {
     }
     assert_eq!(
         drained(&mut confirms),
-        [
-            Confirm::Ack { tag: 3, multiple: true },
-            Confirm::Ack {
-                tag: 5,
-                multiple: false
-            }
-        ]
+        [Confirm::Ack { tag: 3, multiple: true }, Confirm::Ack { tag: 5, multiple: false }]
     );
     confirms.confirmed(4);
-    assert_eq!(
-        drained(&mut confirms),
-        [Confirm::Ack {
-            tag: 4,
-            multiple: false
-        }]
-    );
+    assert_eq!(drained(&mut confirms), [Confirm::Ack { tag: 4, multiple: false }]);
     assert_eq!(confirms.unfinished_len(), 0);
 }
 
@@ -53,13 +41,7 @@ fn a_nack_is_sent_once_and_before_the_ack_that_covers_its_number() {
     }
     assert_eq!(
         drained(&mut confirms),
-        [
-            Confirm::Nack {
-                tag: 2,
-                cause: NackCause::Full(7)
-            },
-            Confirm::Ack { tag: 3, multiple: true }
-        ]
+        [Confirm::Nack { tag: 2, cause: NackCause::Full(7) }, Confirm::Ack { tag: 3, multiple: true }]
     );
     assert_eq!(drained(&mut confirms), []);
 }
@@ -76,38 +58,17 @@ fn a_publish_is_nacked_if_all_its_queues_ended_without_an_answer() {
     confirms.confirmed(2);
     assert_eq!(
         drained(&mut confirms),
-        [
-            Confirm::Nack {
-                tag: 1,
-                cause: NackCause::Deleted
-            },
-            Confirm::Ack {
-                tag: 2,
-                multiple: false
-            }
-        ]
+        [Confirm::Nack { tag: 1, cause: NackCause::Deleted }, Confirm::Ack { tag: 2, multiple: false }]
     );
     confirms.confirmed(3);
-    assert_eq!(
-        drained(&mut confirms),
-        [Confirm::Ack {
-            tag: 3,
-            multiple: false
-        }]
-    );
+    assert_eq!(drained(&mut confirms), [Confirm::Ack { tag: 3, multiple: false }]);
 }
 
 #[test]
 fn an_unroutable_publish_is_acknowledged_at_once() {
     let mut confirms = Confirms::default();
     assert_eq!(confirms.publish(0), 1);
-    assert_eq!(
-        drained(&mut confirms),
-        [Confirm::Ack {
-            tag: 1,
-            multiple: false
-        }]
-    );
+    assert_eq!(drained(&mut confirms), [Confirm::Ack { tag: 1, multiple: false }]);
 }
 
 #[derive(Clone, Debug)]

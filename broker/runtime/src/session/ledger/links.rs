@@ -28,12 +28,7 @@ impl Ledger {
     /// Settles deliveries and changes their messages. As in RabbitMQ, only quorum queues annotate and delay them.
     /// Refuses annotations that are too large, and then settles nothing.
     pub fn modify(&mut self, session: &mut Session, tags: Tags, modification: Modification<'_>) -> Result<(), Refusal> {
-        let Modification {
-            is_failed,
-            is_undeliverable,
-            annotations,
-            delivery_time_ms,
-        } = modification;
+        let Modification { is_failed, is_undeliverable, annotations, delivery_time_ms } = modification;
         if !Modified::fits(annotations) {
             let (entries, bytes) = (Modified::ENTRIES_MAX, Modified::BYTES_MAX);
             let text = format!("the annotations of a modified outcome exceed {entries} entries or {bytes} bytes");
@@ -95,9 +90,7 @@ impl Ledger {
     /// Ends a consumer, unless it has ended already, without waiting for its queue. The queue requeues all that the
     /// consumer holds, and does not count these deliveries as failed.
     pub fn detach(&mut self, session: &mut Session, consumer: u32) {
-        let visited = self
-            .unacked
-            .take_if(0, u64::MAX, |_, message| message.consumer == consumer);
+        let visited = self.unacked.take_if(0, u64::MAX, |_, message| message.consumer == consumer);
         session.add_work(visited / ENTRIES_PER_STEP);
         self.count_memory(session);
         if let Some(removed) = session.consumers.remove(&consumer)

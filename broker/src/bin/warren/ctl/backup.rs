@@ -67,9 +67,7 @@ impl Job<'_> {
                 let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
                 let directory = directory.unwrap_or_else(|| Path::new("."));
                 // Its mode is 0600, and it is deleted if the backup fails.
-                let partial = tempfile::Builder::new()
-                    .prefix("partial-backup-")
-                    .tempfile_in(directory);
+                let partial = tempfile::Builder::new().prefix("partial-backup-").tempfile_in(directory);
                 let partial = partial.map_err(|error| failed(error.kind().into()))?;
                 let copied = tokio::select! {
                     copied = self.download(partial.as_file()) => copied?,
@@ -77,9 +75,7 @@ impl Job<'_> {
                 };
                 partial.as_file().sync_all().map_err(failed)?;
                 partial.persist(&path).map_err(|error| failed(error.error))?;
-                File::open(directory)
-                    .and_then(|directory| directory.sync_all())
-                    .map_err(failed)?;
+                File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
                 copied
             }
         };
@@ -150,9 +146,7 @@ impl Job<'_> {
     async fn call(&self) -> Result<AdminRows, Failure> {
         let invocation = self.invocation;
         let called = async { connect(invocation, &find_node(invocation).await?, invocation.request()).await };
-        timeout(invocation.timeout, called)
-            .await
-            .map_err(|_| Failure::TimedOut)?
+        timeout(invocation.timeout, called).await.map_err(|_| Failure::TimedOut)?
     }
 
     /// The timeout applies to each item, since the whole may take hours.
@@ -204,8 +198,7 @@ impl Progress {
             (Kind::Header(header), None) => {
                 let selects = |queue: &Queue| call.selects(&queue.vhost, &queue.name, queue.role() > Role::Queue);
                 let selected = header.queues.iter().filter(|queue| selects(queue));
-                self.bar
-                    .set_length(selected.map(|queue| queue.messages).fold(0, u64::saturating_add));
+                self.bar.set_length(selected.map(|queue| queue.messages).fold(0, u64::saturating_add));
                 self.queues = Some(header.queues.iter().map(selects).collect());
                 true
             }
@@ -233,11 +226,7 @@ impl Progress {
 
 fn summary(messages: u64, queues: u64) -> String {
     let plural = |count| if count == 1 { "" } else { "s" };
-    format!(
-        "{messages} message{} in {queues} queue{}",
-        plural(messages),
-        plural(queues)
-    )
+    format!("{messages} message{} in {queues} queue{}", plural(messages), plural(queues))
 }
 
 /// Opens a file, or standard input.
@@ -262,9 +251,6 @@ fn rereadable(mut input: File) -> io::Result<File> {
 }
 
 fn not_understood() -> Failure {
-    let (status, text) = (
-        status::SOFTWARE,
-        "the tool does not understand the node's answer".to_owned(),
-    );
+    let (status, text) = (status::SOFTWARE, "the tool does not understand the node's answer".to_owned());
     Failure::Refused { status, text }
 }

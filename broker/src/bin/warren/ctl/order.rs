@@ -33,11 +33,7 @@ pub(super) async fn reach(invocation: &Invocation) -> Result<Reached, Failure> {
     let rows = ask(invocation, &address, &Request::Node(NodeCall::Process), deadline).await?;
     let row = rows.into_iter().next().unwrap_or_default();
     let process: ProcessRow = serde_json::from_value(row).unwrap_or_default();
-    Ok(Reached {
-        address,
-        is_here: process.is_here(),
-        process,
-    })
+    Ok(Reached { address, is_here: process.is_here(), process })
 }
 
 /// Repeats the request while the node is starting.
@@ -73,11 +69,7 @@ pub(super) async fn ask_to_leave(invocation: &Invocation, member: &str) -> Resul
     let reset = Request::Node(NodeCall::Reset { force: false });
     let rows = ask(invocation, &address, &Request::Node(NodeCall::Process), deadline).await?;
     let process: ProcessRow = serde_json::from_value(rows.into_iter().next().unwrap_or_default()).unwrap_or_default();
-    let leaving = Reached {
-        address,
-        is_here: process.is_here(),
-        process,
-    };
+    let leaving = Reached { address, is_here: process.is_here(), process };
     repeat(invocation, &leaving, &reset, deadline).await
 }
 

@@ -12,18 +12,8 @@ const ENTRY: usize = 256 << 10;
 fn fill(store: &RocksStore, group: u64, first: u64, count: u64) {
     let data = Bytes::from(vec![7; ENTRY]);
     for index in first..first + count {
-        let entries = vec![LogEntry {
-            index,
-            term: 1,
-            kind: 0,
-            data: data.clone(),
-        }];
-        let append = Write::Append {
-            group,
-            generation: 1,
-            entries,
-            stored_last: index - 1,
-        };
+        let entries = vec![LogEntry { index, term: 1, kind: 0, data: data.clone() }];
+        let append = Write::Append { group, generation: 1, entries, stored_last: index - 1 };
         store.write(&[append], false).expect("a write");
     }
     store.db.flush_cf(store.entries()).expect("a flush");
@@ -111,10 +101,7 @@ fn sparse_blob_files_are_garbage_collected() {
     }
     settles_at(&store, 16 * MIB);
     for index in (16..=512).step_by(16) {
-        let entry = store
-            .entry(1, 1, index)
-            .expect("a readable store")
-            .expect("an entry that stayed");
+        let entry = store.entry(1, 1, index).expect("a readable store").expect("an entry that stayed");
         assert_eq!(entry.data.len(), ENTRY);
     }
 }
@@ -131,15 +118,8 @@ fn replaced_snapshots_give_their_disk_back() {
             number,
             data: Bytes::from(vec![7; MIB as usize]),
         };
-        let writes = [
-            chunk(0),
-            chunk(1),
-            Write::RemoveSnapshot {
-                group: 1,
-                generation: 1,
-                snapshot_index: snapshot_index - 1,
-            },
-        ];
+        let writes =
+            [chunk(0), chunk(1), Write::RemoveSnapshot { group: 1, generation: 1, snapshot_index: snapshot_index - 1 }];
         store.write(&writes, false).expect("a write");
         store.upkeep.round().expect("upkeep");
         let size = number(&store.db, store.replicas(), "rocksdb.total-sst-files-size");

@@ -16,11 +16,7 @@ const CHUNK_LEN: usize = 512;
 const TOMBSTONES_MAX: usize = 1_024;
 
 /// Marks a removed message. No message has this value, since log indexes start at 1.
-const TOMBSTONE: LogRef = LogRef {
-    index: 0,
-    offset: 0,
-    len: 0,
-};
+const TOMBSTONE: LogRef = LogRef { index: 0, offset: 0, len: 0 };
 
 /// A queue of consecutively numbered messages, stored in chunks.
 #[derive(Clone, Debug)]
@@ -37,12 +33,7 @@ pub(in crate::queue::machine) struct DenseQueue {
 
 impl DenseQueue {
     pub(super) const fn new() -> Self {
-        Self {
-            chunks: VecDeque::new(),
-            head: 0,
-            len: 0,
-            span: 0,
-        }
+        Self { chunks: VecDeque::new(), head: 0, len: 0, span: 0 }
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -142,10 +133,7 @@ impl DenseQueue {
     /// The message at a position; `None` for a tombstone or beyond the end.
     pub(super) fn get(&self, position: usize) -> Option<&LogRef> {
         let (chunk, slot) = self.slot(position)?;
-        self.chunks
-            .get(chunk)?
-            .get(slot)
-            .filter(|log_ref| **log_ref != TOMBSTONE)
+        self.chunks.get(chunk)?.get(slot).filter(|log_ref| **log_ref != TOMBSTONE)
     }
 
     /// The messages, newest first.

@@ -63,23 +63,11 @@ const MODIFIED: u8 = 17;
 
 impl Totals {
     fn later(&self) -> [u64; 5] {
-        [
-            self.expired,
-            self.overflowed,
-            self.refused,
-            self.dead_lettered,
-            self.dead_letters_removed,
-        ]
+        [self.expired, self.overflowed, self.refused, self.dead_lettered, self.dead_letters_removed]
     }
 
     fn set_later(&mut self, later: [u64; 5]) {
-        [
-            self.expired,
-            self.overflowed,
-            self.refused,
-            self.dead_lettered,
-            self.dead_letters_removed,
-        ] = later;
+        [self.expired, self.overflowed, self.refused, self.dead_lettered, self.dead_letters_removed] = later;
     }
 }
 
@@ -106,10 +94,7 @@ impl QueueMachine {
         }
         // The attributes of delayed messages are written in the `delayed` section, and deduplication keys in `keys`.
         let attributes = || {
-            let attributes = self
-                .attribute_index
-                .iter()
-                .filter(|(seq, _)| !self.delayed.contains(*seq));
+            let attributes = self.attribute_index.iter().filter(|(seq, _)| !self.delayed.contains(*seq));
             attributes.filter(|(_, attributes)| attributes.expires_ms > 0 || attributes.size > 0)
         };
         if attributes().next().is_some() {
@@ -136,11 +121,7 @@ impl QueueMachine {
                 out.bytes(annotations);
             }
         }
-        let refused = || {
-            self.session_slots
-                .values()
-                .filter(|slot| !self.sessions[**slot].refused.is_empty())
-        };
+        let refused = || self.session_slots.values().filter(|slot| !self.sessions[**slot].refused.is_empty());
         if refused().next().is_some() {
             out.u8(REFUSED);
             out.count(refused().count());
@@ -313,11 +294,8 @@ impl QueueMachine {
     }
 
     fn read_handover(&mut self, reader: &mut Reader<'_>, sessions: &[u32]) -> Result<()> {
-        let mut handover = Handover {
-            has_lost_session: reader.flag()?,
-            is_purged: reader.flag()?,
-            ..Handover::default()
-        };
+        let mut handover =
+            Handover { has_lost_session: reader.flag()?, is_purged: reader.flag()?, ..Handover::default() };
         for _ in 0..reader.u32()? {
             let slot = sessions.get(reader.u32()? as usize).ok_or(Error::Invalid("handover"))?;
             handover.awaited.insert(self.sessions[*slot].id);
@@ -351,11 +329,7 @@ impl QueueMachine {
         let mut seqs = Ascending(Some(0));
         for _ in 0..reader.u64()? {
             let seq = reader.u64()?;
-            let attributes = Attributes {
-                expires_ms: reader.u64()?,
-                size: reader.u32()?,
-                key: 0,
-            };
+            let attributes = Attributes { expires_ms: reader.u64()?, size: reader.u32()?, key: 0 };
             seqs.check(seq, "attributes")?;
             let is_ready = self.ready.contains(seq);
             if attributes == Attributes::default() || !(is_ready || self.unacked.get(seq).is_some()) {
@@ -375,21 +349,13 @@ impl QueueMachine {
         for _ in 0..reader.u64()? {
             let (seq, until_ms, log_ref) = (reader.u64()?, reader.u64()?, reader.log_ref()?);
             let (acquired, failed) = (reader.u32()?, reader.u32()?);
-            let attributes = Attributes {
-                expires_ms: reader.u64()?,
-                size: reader.u32()?,
-                key: 0,
-            };
+            let attributes = Attributes { expires_ms: reader.u64()?, size: reader.u32()?, key: 0 };
             seqs.check(seq, "delayed message")?;
             let was_delivered = self.ready.is_valid_seq(seq) && self.ready.was_delivered(seq);
             if !was_delivered || self.ready.contains(seq) || self.unacked.get(seq).is_some() {
                 return Err(INVALID);
             }
-            let message = Message {
-                log_ref,
-                acquired,
-                failed,
-            };
+            let message = Message { log_ref, acquired, failed };
             self.delayed.insert(seq, DelayedMessage { until_ms, message });
             self.attribute_index.add(seq, attributes);
             self.live_entries.restore(log_ref.index, 1);
@@ -465,10 +431,7 @@ impl QueueMachine {
             let slot = *sessions.get(at as usize).ok_or(INVALID)?;
             let mut next = 0;
             for _ in 0..reader.u32()? {
-                let range = NumberRange {
-                    first: reader.u64()?,
-                    len: reader.u32()?,
-                };
+                let range = NumberRange { first: reader.u64()?, len: reader.u32()? };
                 if range.len == 0 || range.first <= next || range.first > NUMBER_MAX {
                     return Err(INVALID);
                 }
@@ -497,11 +460,7 @@ impl QueueMachine {
             if ranges as usize > RANGES_MAX {
                 return Err(INVALID);
             }
-            let mut seen = ReceivedFrom {
-                floor,
-                index,
-                ..ReceivedFrom::default()
-            };
+            let mut seen = ReceivedFrom { floor, index, ..ReceivedFrom::default() };
             let mut ids = Ascending(None);
             for _ in 0..ranges {
                 let (first, last) = (reader.u64()?, reader.u64()?);
@@ -574,10 +533,7 @@ fn read_stream(reader: &mut Reader<'_>) -> Result<Stream> {
         let index = reader.u64()?;
         let mut ranges: Vec<NumberRange> = Vec::new();
         for _ in 0..reader.u32()? {
-            let range = NumberRange {
-                first: reader.u64()?,
-                len: reader.u32()?,
-            };
+            let range = NumberRange { first: reader.u64()?, len: reader.u32()? };
             let behind = ranges.last().map_or(0, |last| last.first + u64::from(last.len));
             if range.first < behind || range.len == 0 || range.first > NUMBER_MAX {
                 return Err(INVALID);

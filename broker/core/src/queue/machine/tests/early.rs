@@ -79,11 +79,7 @@ struct Client {
 
 impl Client {
     fn new(id: u64) -> Self {
-        let id = SessionId {
-            node: 1,
-            incarnation: 1,
-            id,
-        };
+        let id = SessionId { node: 1, incarnation: 1, id };
         Self {
             id,
             core: QueueClient::new(id, 1),
@@ -133,12 +129,7 @@ impl World {
         self.next_id += 1;
         match *step {
             Step::Publish(priority, ttl_ms) => (0..5).for_each(|_| {
-                let message = Publish {
-                    priority,
-                    ttl_ms,
-                    properties: &[0, 0],
-                    ..Publish::default()
-                };
+                let message = Publish { priority, ttl_ms, properties: &[0, 0], ..Publish::default() };
                 client.core.publish(&message, None, now_ms);
             }),
             Step::Settle(outcome) => {
@@ -157,9 +148,7 @@ impl World {
                 });
                 client.core.ask(CHANNEL, RequestKind::Attach(consumer), &attach, now_ms);
                 client.consumers.push(consumer);
-                client
-                    .links
-                    .extend((prefetch == 0).then(|| (consumer, Link::default())));
+                client.links.extend((prefetch == 0).then(|| (consumer, Link::default())));
             }
             Step::Grant(credit, drain, echo) => {
                 for (consumer, link) in client.links.iter_mut().filter(|(_, link)| link.drain.is_none()) {
@@ -171,19 +160,13 @@ impl World {
             }
             Step::Cancel => {
                 if let Some(consumer) = client.consumers.pop() {
-                    let cancel = Command::Cancel(queue::Cancel {
-                        consumer,
-                        requeue: false,
-                    });
+                    let cancel = Command::Cancel(queue::Cancel { consumer, requeue: false });
                     client.core.ask(CHANNEL, RequestKind::Cancel(consumer), &cancel, now_ms);
                 }
             }
             Step::Get(no_ack) if !client.core.has_requests() => {
                 client.no_ack = no_ack;
-                let get = Command::Get(queue::Get {
-                    no_ack,
-                    peek_position: 0,
-                });
+                let get = Command::Get(queue::Get { no_ack, peek_position: 0 });
                 client.core.ask(CHANNEL, RequestKind::Get, &get, now_ms);
             }
             Step::Get(_) => {}
@@ -236,11 +219,7 @@ impl World {
 
     /// Adds a batch to the latest entry or to a new one.
     fn propose(&mut self, batch: &[u8]) {
-        if self
-            .uncommitted
-            .back()
-            .is_none_or(|(last, _)| last.term < self.meta.term)
-            || !self.next_id.is_multiple_of(3)
+        if self.uncommitted.back().is_none_or(|(last, _)| last.term < self.meta.term) || !self.next_id.is_multiple_of(3)
         {
             self.meta.index += 1;
             self.uncommitted.push_back((self.meta, Vec::new()));
@@ -264,8 +243,7 @@ impl World {
         let chunks = self.machine.snapshot();
         self.machine = QueueMachine::restore(self.machine.declared().clone(), &chunks).expect("its own snapshot");
         assert_eq!(self.machine.snapshot(), chunks);
-        self.early
-            .retain(|seq| !effects.iter().any(|effect| number(effect) == Some(*seq)));
+        self.early.retain(|seq| !effects.iter().any(|effect| number(effect) == Some(*seq)));
         if let Some(preview) = &mut self.preview {
             effects.retain(|effect| !preview.was_sent(effect));
         }
@@ -291,14 +269,8 @@ impl World {
 
     fn send(&mut self, effects: Vec<Effect>) {
         for client in &mut self.clients {
-            let mut events = Events {
-                term: self.meta.term,
-                ..Events::default()
-            };
-            let mut own = effects
-                .iter()
-                .filter(|effect| effect.session() == Some(client.id))
-                .peekable();
+            let mut events = Events { term: self.meta.term, ..Events::default() };
+            let mut own = effects.iter().filter(|effect| effect.session() == Some(client.id)).peekable();
             if own.peek().is_some() {
                 own.for_each(|effect| effect.clone().add_to(&mut events, Bytes::new()));
                 client.inbox.push_back(events);
@@ -352,16 +324,11 @@ impl World {
         for _ in 0..10 {
             self.meta.time_ms += 1_100;
             for who in 0..SESSIONS {
-                self.clients[who]
-                    .core
-                    .tick(self.meta.time_ms, u64::MAX, &mut Vec::new());
+                self.clients[who].core.tick(self.meta.time_ms, u64::MAX, &mut Vec::new());
                 self.flush(who);
                 // A basic.get is repeated for as long as a handover waits for a session that needs its timer.
                 for round in 1..=1_000 {
-                    assert!(
-                        round < 1_000 || self.machine.handover.is_some(),
-                        "the sessions come to rest"
-                    );
+                    assert!(round < 1_000 || self.machine.handover.is_some(), "the sessions come to rest");
                     if self.uncommitted.is_empty() && self.clients[who].inbox.is_empty() {
                         break;
                     }
@@ -375,15 +342,8 @@ impl World {
         assert!(self.machine.handover.is_none(), "the handover has ended");
         for client in &self.clients {
             for (consumer, link) in client.links.iter().filter(|(id, _)| client.consumers.contains(id)) {
-                let attach = self
-                    .machine
-                    .attached(client.id, *consumer)
-                    .expect("the link has survived");
-                assert_eq!(
-                    (link.drain, attach.upto),
-                    (None, Some(link.upto)),
-                    "its answer and its credit"
-                );
+                let attach = self.machine.attached(client.id, *consumer).expect("the link has survived");
+                assert_eq!((link.drain, attach.upto), (None, Some(link.upto)), "its answer and its credit");
             }
             let slot = self.machine.session_slots.get(&client.id);
             let unacked = self.machine.unacked.iter();
@@ -419,11 +379,7 @@ fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
 fn a_link_with_credit_for_one_message_waits_for_no_commit() {
     for drain in [false, true] {
         let mut world = World::new(Config::default());
-        for step in [
-            Step::Publish(None, None),
-            Step::Attach(0, 0),
-            Step::Grant(1, drain, false),
-        ] {
+        for step in [Step::Publish(None, None), Step::Attach(0, 0), Step::Grant(1, drain, false)] {
             world.step(0, &step);
         }
         world.finish();

@@ -101,23 +101,14 @@ pub(super) struct Options {
 
 fn options() -> impl Strategy<Value = Options> {
     use proptest::option::weighted;
-    let origin = (7..9u64, 1..30u64).prop_map(|(group, id)| Origin {
-        group,
-        id,
-        floor: id.saturating_sub(6),
-    });
+    let origin = (7..9u64, 1..30u64).prop_map(|(group, id)| Origin { group, id, floor: id.saturating_sub(6) });
     (
         weighted(0.25, 0..6_000u64),
         weighted(0.3, prop_oneof![0..8u8, 28..40u8]),
         weighted(0.1, origin),
         weighted(0.3, 0..6u8),
     )
-        .prop_map(|(ttl_ms, priority, origin, key)| Options {
-            ttl_ms,
-            priority,
-            origin,
-            key,
-        })
+        .prop_map(|(ttl_ms, priority, origin, key)| Options { ttl_ms, priority, origin, key })
 }
 
 /// Generates an allowance with probability `chance`, otherwise `None`.
@@ -165,11 +156,8 @@ fn step() -> impl Strategy<Value = Step> {
 
 pub(super) fn config() -> impl Strategy<Value = Config> {
     use proptest::option::weighted;
-    let overflow = prop_oneof![
-        Just(Overflow::DropHead),
-        Just(Overflow::RejectPublish),
-        Just(Overflow::RejectPublishDlx)
-    ];
+    let overflow =
+        prop_oneof![Just(Overflow::DropHead), Just(Overflow::RejectPublish), Just(Overflow::RejectPublishDlx)];
     let kind = prop_oneof![Just(Kind::Classic), Just(Kind::Quorum)];
     let first = (
         kind,
@@ -223,10 +211,7 @@ pub(super) fn plain() -> impl Strategy<Value = Config> {
     (proptest::option::of(0..3u32), proptest::bool::weighted(0.2)).prop_map(|(delivery_limit, auto_delete)| Config {
         kind: Kind::Quorum,
         auto_delete,
-        settings: Arguments {
-            delivery_limit,
-            ..Arguments::default()
-        },
+        settings: Arguments { delivery_limit, ..Arguments::default() },
     })
 }
 

@@ -77,10 +77,7 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new(config: Config) -> Self {
-        Self {
-            config,
-            ..Self::default()
-        }
+        Self { config, ..Self::default() }
     }
 
     pub(super) fn take_effects(&mut self) -> Vec<Effect> {
@@ -89,20 +86,13 @@ impl Model {
 
     /// The indexes of the log entries that hold a message.
     pub(super) fn live(&self) -> BTreeSet<u64> {
-        let dead_letters = self
-            .dead_letters
-            .values()
-            .map(|dead_letters| dead_letters.log_ref.index);
+        let dead_letters = self.dead_letters.values().map(|dead_letters| dead_letters.log_ref.index);
         let living = self.messages.values().map(|message| message.log_ref.index);
         living.chain(dead_letters).collect()
     }
 
     pub(super) fn counts(&self) -> (u64, u64, u64) {
-        let unacked = self
-            .messages
-            .values()
-            .filter(|message| message.holder.is_some())
-            .count();
+        let unacked = self.messages.values().filter(|message| message.holder.is_some()).count();
         let consumers = self.attached().count();
         let ready = self.messages.values().filter(|message| message.is_ready()).count();
         (ready as u64, unacked as u64, consumers as u64)
@@ -110,21 +100,14 @@ impl Model {
 
     /// The number of requeued messages that are delayed.
     pub(super) fn delayed(&self) -> u64 {
-        let delayed = self
-            .messages
-            .values()
-            .filter(|message| message.delayed_until_ms.is_some());
+        let delayed = self.messages.values().filter(|message| message.delayed_until_ms.is_some());
         delayed.count() as u64
     }
 
     /// The unacked messages of a session.
     pub(super) fn unacked_by(&self, session: SessionId) -> Vec<u64> {
         let unacked = |message: &Message| message.holder.is_some_and(|holder| holder.session == session);
-        self.messages
-            .iter()
-            .filter(|(_, message)| unacked(message))
-            .map(|(seq, _)| *seq)
-            .collect()
+        self.messages.iter().filter(|(_, message)| unacked(message)).map(|(seq, _)| *seq).collect()
     }
 
     pub(super) fn last_seq(&self, session: SessionId) -> u64 {
@@ -134,8 +117,7 @@ impl Model {
     /// A session's consumers, each with the number of its last delivery.
     pub(super) fn consumers_of(&self, session: SessionId) -> Vec<(u32, u64)> {
         let of = self.consumers.iter().filter(|consumer| consumer.session == session);
-        of.map(|consumer| (consumer.attach.consumer, consumer.last_id))
-            .collect()
+        of.map(|consumer| (consumer.attach.consumer, consumer.last_id)).collect()
     }
 
     pub(super) fn dead_letters(&self) -> Vec<(u64, DeadLetter)> {
@@ -143,11 +125,7 @@ impl Model {
     }
 
     pub(super) fn first_dead(&self) -> u64 {
-        self.dead_letters
-            .keys()
-            .next()
-            .copied()
-            .unwrap_or(self.dead_letter_count)
+        self.dead_letters.keys().next().copied().unwrap_or(self.dead_letter_count)
     }
 
     /// The earliest deadline: a message's expiry, the end of a retry delay, a consumer timeout or the queue's expiry.
@@ -158,19 +136,12 @@ impl Model {
         let ready = self.messages.values().filter(|message| message.is_ready());
         let expires = ready.filter_map(|message| message.expires_ms);
         let rested = self.messages.values().filter_map(|message| message.delayed_until_ms);
-        let late = self
-            .messages
-            .values()
-            .filter_map(|message| self.next_timeout_ms(message.holder?));
+        let late = self.messages.values().filter_map(|message| self.next_timeout_ms(message.holder?));
         expires.chain(rested).chain(late).chain(self.next_idle_check()).min()
     }
 
     fn next_idle_check(&self) -> Option<u64> {
-        let after = self
-            .config
-            .settings
-            .expires_ms
-            .filter(|_| self.attached().count() == 0)?;
+        let after = self.config.settings.expires_ms.filter(|_| self.attached().count() == 0)?;
         let check_ms = self.time_ms + (after / 4).max(5_000);
         Some(self.last_used_ms.map_or(0, |used| check_ms.min(used + after)))
     }
@@ -204,8 +175,7 @@ impl Model {
                 holders
                     .filter(|holder| (holder.session, holder.consumer) == (consumer.session, consumer.attach.consumer))
                     .any(|holder| {
-                        self.next_timeout_ms(holder)
-                            .is_some_and(|next_timeout_ms| next_timeout_ms <= time_ms)
+                        self.next_timeout_ms(holder).is_some_and(|next_timeout_ms| next_timeout_ms <= time_ms)
                     })
             })
             .map(|consumer| (consumer.session, consumer.attach.consumer))
@@ -240,17 +210,10 @@ impl Model {
         let late = |message: &Message| {
             message.holder.is_some_and(|holder| {
                 (holder.session, holder.consumer) == (session, consumer)
-                    && self
-                        .next_timeout_ms(holder)
-                        .is_some_and(|next_timeout_ms| next_timeout_ms <= self.time_ms)
+                    && self.next_timeout_ms(holder).is_some_and(|next_timeout_ms| next_timeout_ms <= self.time_ms)
             })
         };
-        let late: Vec<u64> = self
-            .messages
-            .iter()
-            .filter(|(_, message)| late(message))
-            .map(|(seq, _)| *seq)
-            .collect();
+        let late: Vec<u64> = self.messages.iter().filter(|(_, message)| late(message)).map(|(seq, _)| *seq).collect();
         for seq in late {
             self.requeue(seq, false);
         }
@@ -268,27 +231,15 @@ impl Model {
     /// Removes a message for this reason, as a dead letter if the queue has a dead-letter exchange.
     fn remove_dead(&mut self, seq: u64, reason: Reason) {
         let message = self.messages.remove(&seq).expect("the message exists");
-        self.dead_letter(
-            message.log_ref,
-            reason,
-            message.failed + u32::from(reason == Reason::Rejected),
-        );
+        self.dead_letter(message.log_ref, reason, message.failed + u32::from(reason == Reason::Rejected));
     }
 
     fn dead_letter(&mut self, log_ref: LogRef, reason: Reason, failed: u32) {
         if self.config.settings.dead_letter_exchange.is_some() {
             self.dead_letter_count += 1;
             let time_ms = self.time_ms;
-            self.dead_letters.insert(
-                self.dead_letter_count,
-                DeadLetter {
-                    log_ref,
-                    reason,
-                    time_ms,
-                    failed,
-                    modified: None,
-                },
-            );
+            self.dead_letters
+                .insert(self.dead_letter_count, DeadLetter { log_ref, reason, time_ms, failed, modified: None });
         }
     }
 
@@ -306,11 +257,7 @@ impl Model {
             let counted = |config: &Config| config.settings.bytes_max.is_some();
             if counted(&self.config) != counted(config) {
                 for message in self.messages.values_mut() {
-                    message.size = if counted(config) {
-                        u64::from(message.log_ref.len)
-                    } else {
-                        0
-                    };
+                    message.size = if counted(config) { u64::from(message.log_ref.len) } else { 0 };
                 }
             }
             if self.config.settings.expires_ms != config.settings.expires_ms {
@@ -323,9 +270,7 @@ impl Model {
 
     fn next_ready(&self) -> Option<u64> {
         let ready = self.messages.iter().filter(|(_, message)| message.is_ready());
-        ready
-            .max_by_key(|(seq, message)| (message.priority, std::cmp::Reverse(**seq)))
-            .map(|(seq, _)| *seq)
+        ready.max_by_key(|(seq, message)| (message.priority, std::cmp::Reverse(**seq))).map(|(seq, _)| *seq)
     }
 
     fn expire(&mut self) {
@@ -351,11 +296,7 @@ impl Model {
             return;
         }
         while self.config.settings.len_max.is_some_and(|max| self.ready() > max)
-            || self
-                .config
-                .settings
-                .bytes_max
-                .is_some_and(|max| self.ready_size() > max)
+            || self.config.settings.bytes_max.is_some_and(|max| self.ready_size() > max)
         {
             let next = self.next_ready().expect("there are ready messages");
             self.remove_dead(next, Reason::MaxLen);
@@ -382,24 +323,12 @@ impl Model {
         }
         let quorum = self.config.kind == Kind::Quorum;
         let body = stored.body.len() + if quorum { stored.properties.len() } else { 0 };
-        let size = if self.config.settings.bytes_max.is_some() {
-            body as u64
-        } else {
-            0
-        };
+        let size = if self.config.settings.bytes_max.is_some() { body as u64 } else { 0 };
         let credit_available = self.consumers.iter().any(|consumer| self.has_credit(consumer));
-        let dead_letters = if stored.origin.is_some() {
-            0
-        } else {
-            self.dead_letters.len()
-        };
+        let dead_letters = if stored.origin.is_some() { 0 } else { self.dead_letters.len() };
         let len = self.ready() + self.delayed() + dead_letters as u64;
         let is_full = self.config.settings.len_max.is_some_and(|max| len + 1 > max)
-            || self
-                .config
-                .settings
-                .bytes_max
-                .is_some_and(|max| self.ready_size() + size > max);
+            || self.config.settings.bytes_max.is_some_and(|max| self.ready_size() + size > max);
         if is_full && !credit_available && self.config.settings.overflow != Overflow::DropHead {
             NumberRange::push(self.refused.entry(session).or_default(), number);
             if self.config.settings.overflow == Overflow::RejectPublishDlx {
@@ -413,19 +342,12 @@ impl Model {
             *known = floor.max(*known);
         }
         let absent = if quorum { 4 } else { 0 };
-        let max = if quorum {
-            31
-        } else {
-            self.config.settings.priority_max.unwrap_or(0)
-        };
+        let max = if quorum { 31 } else { self.config.settings.priority_max.unwrap_or(0) };
         let priority = stored.priority.map_or(absent, |priority| priority.min(max));
         let count = self.published.entry(priority).or_default();
         *count += 1;
         let seq = (u64::from(priority ^ absent) << 56) | *count;
-        let ttl_ms = [stored.ttl_ms, self.config.settings.message_ttl_ms]
-            .into_iter()
-            .flatten()
-            .min();
+        let ttl_ms = [stored.ttl_ms, self.config.settings.message_ttl_ms].into_iter().flatten().min();
         let message = Message {
             log_ref,
             acquired: 0,
@@ -469,9 +391,7 @@ impl Model {
             return false;
         }
         let is_preempted = self.config.kind == Kind::Quorum
-            && self
-                .attached()
-                .any(|other| other.attach.priority > consumer.attach.priority);
+            && self.attached().any(|other| other.attach.priority > consumer.attach.priority);
         self.active != Some((consumer.session, consumer.attach.consumer)) || is_preempted
     }
 
@@ -500,11 +420,7 @@ impl Model {
         !consumer.cancelled
             && !self.is_standby(consumer)
             && !self.is_allowance_used_up(consumer)
-            && if unlimited {
-                unwritten < UNWRITTEN_MAX
-            } else {
-                unsettled < limit
-            }
+            && if unlimited { unwritten < UNWRITTEN_MAX } else { unsettled < limit }
     }
 
     fn is_allowance_used_up(&self, consumer: &ModelConsumer) -> bool {
@@ -515,11 +431,8 @@ impl Model {
     /// Removes cancelled consumers without unsettled deliveries, and updates which consumers are in the rotation.
     fn update_rotation(&mut self) {
         self.choose_active();
-        let gone: Vec<bool> = self
-            .consumers
-            .iter()
-            .map(|consumer| consumer.cancelled && self.unsettled(consumer) == 0)
-            .collect();
+        let gone: Vec<bool> =
+            self.consumers.iter().map(|consumer| consumer.cancelled && self.unsettled(consumer) == 0).collect();
         let mut gone = gone.into_iter();
         self.consumers.retain(|_| gone.next() != Some(true));
         for at in 0..self.consumers.len() {
@@ -534,28 +447,14 @@ impl Model {
     }
 
     fn reply(&mut self, session: SessionId, seq: u64, kind: ReplyKind) {
-        self.effects.push(Effect::Reply {
-            session,
-            seq,
-            reply: queue::Reply { kind: Some(kind) },
-        });
+        self.effects.push(Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } });
     }
 
     fn deliver_effect(&self, seq: u64) -> Effect {
         let message = &self.messages[&seq];
-        let Holder {
-            session,
-            consumer,
-            delivery,
-            ..
-        } = message.holder.expect("a held message");
+        let Holder { session, consumer, delivery, .. } = message.holder.expect("a held message");
         let (delivery_id, get_seq) = if consumer == 0 { (0, delivery) } else { (delivery, 0) };
-        let Message {
-            log_ref,
-            acquired,
-            failed,
-            ..
-        } = message.clone();
+        let Message { log_ref, acquired, failed, .. } = message.clone();
         let redelivered = acquired > 0;
         Effect::Deliver {
             session,
@@ -575,12 +474,7 @@ impl Model {
     fn add_unacked(&mut self, session: SessionId, consumer: u32, delivery: u64) -> Option<u64> {
         let seq = self.next_ready()?;
         let message = self.messages.get_mut(&seq)?;
-        message.holder = Some(Holder {
-            session,
-            consumer,
-            delivery,
-            delivered_ms: self.time_ms,
-        });
+        message.holder = Some(Holder { session, consumer, delivery, delivered_ms: self.time_ms });
         self.effects.push(self.deliver_effect(seq));
         Some(seq)
     }
@@ -617,15 +511,9 @@ impl Model {
         loop {
             self.update_rotation();
             let turn = |consumer: &&mut ModelConsumer| {
-                (
-                    std::cmp::Reverse(consumer.attach.priority),
-                    consumer.joined_rotation.expect("it is in the rotation"),
-                )
+                (std::cmp::Reverse(consumer.attach.priority), consumer.joined_rotation.expect("it is in the rotation"))
             };
-            let candidates = self
-                .consumers
-                .iter_mut()
-                .filter(|consumer| consumer.joined_rotation.is_some());
+            let candidates = self.consumers.iter_mut().filter(|consumer| consumer.joined_rotation.is_some());
             let Some(next) = candidates.min_by_key(turn) else {
                 return;
             };
@@ -633,10 +521,8 @@ impl Model {
             if !self.messages.values().any(Message::is_ready) {
                 return;
             }
-            let next = self
-                .consumers
-                .iter_mut()
-                .find(|other| (other.session, other.attach.consumer) == (session, number));
+            let next =
+                self.consumers.iter_mut().find(|other| (other.session, other.attach.consumer) == (session, number));
             let next = next.expect("found before");
             next.last_id = delivery;
             self.now += 1;
@@ -651,27 +537,16 @@ impl Model {
         message.holder = None;
         message.acquired += 1;
         message.failed += u32::from(failed);
-        if self
-            .config
-            .settings
-            .delivery_limit
-            .is_some_and(|limit| failed && message.failed > limit)
-        {
+        if self.config.settings.delivery_limit.is_some_and(|limit| failed && message.failed > limit) {
             self.remove_dead(seq, Reason::DeliveryLimit);
         } else if message.expires_ms.is_some_and(|expires_ms| expires_ms <= self.time_ms) {
             self.remove_dead(seq, Reason::Expired);
         } else if let Some(delayed_retry) = self.config.settings.delayed_retry
-            && (if failed {
-                delayed_retry.failed
-            } else {
-                delayed_retry.returned
-            })
+            && (if failed { delayed_retry.failed } else { delayed_retry.returned })
         {
             let wait_ms = (delayed_retry.min_ms * u64::from(message.failed.max(1))).min(delayed_retry.max_ms);
             let until_ms = self.time_ms + wait_ms;
-            let until_ms = message
-                .expires_ms
-                .map_or(until_ms, |expires_ms| expires_ms.min(until_ms));
+            let until_ms = message.expires_ms.map_or(until_ms, |expires_ms| expires_ms.min(until_ms));
             message.delayed_until_ms = Some(until_ms).filter(|until_ms| *until_ms > self.time_ms);
         }
         self.update_rotation();

@@ -5,11 +5,7 @@ use prost::Message as _;
 use super::*;
 use crate::amqp10::{Value, Writer};
 
-const SESSION: SessionId = SessionId {
-    node: 1,
-    incarnation: 1,
-    id: 1,
-};
+const SESSION: SessionId = SessionId { node: 1, incarnation: 1, id: 1 };
 
 struct Queue {
     machine: QueueMachine,
@@ -20,28 +16,13 @@ struct Queue {
 impl Queue {
     /// A quorum queue with a dead-letter exchange, whose consumer holds this many messages.
     fn holding(messages: usize) -> Self {
-        let mut config = Config {
-            kind: Kind::Quorum,
-            ..Config::default()
-        };
+        let mut config = Config { kind: Kind::Quorum, ..Config::default() };
         config.settings.dead_letter_exchange = Some("dead".into());
-        let mut queue = Self {
-            machine: QueueMachine::new(config),
-            log: Vec::new(),
-            next_seq: 1,
-        };
+        let mut queue = Self { machine: QueueMachine::new(config), log: Vec::new(), next_seq: 1 };
         queue.send(|batch| {
             let body = &[Bytes::from_static(b"body")];
-            (0..messages).for_each(|_| {
-                batch.publish(&Publish {
-                    body,
-                    ..Publish::default()
-                })
-            });
-            batch.push(&Command::Attach(queue::Attach {
-                consumer: 1,
-                ..queue::Attach::default()
-            }));
+            (0..messages).for_each(|_| batch.publish(&Publish { body, ..Publish::default() }));
+            batch.push(&Command::Attach(queue::Attach { consumer: 1, ..queue::Attach::default() }));
         });
         queue
     }
@@ -69,11 +50,7 @@ impl Queue {
         let shown = events.deliveries.iter().map(|delivery| {
             let stored = Stored::decode(&delivery.payload).expect("a message");
             assert_eq!(stored.body, b"body");
-            show(
-                &queue::Annotations::decode(stored.annotations)
-                    .expect("annotations")
-                    .modified,
-            )
+            show(&queue::Annotations::decode(stored.annotations).expect("annotations").modified)
         });
         shown.collect()
     }
@@ -98,9 +75,7 @@ fn annotate(messages: impl IntoIterator<Item = u64>, key: &str, len: usize) -> q
 
 /// The sorted keys of a map, each with the length of its value.
 fn show(map: &[u8]) -> String {
-    let pairs = Value::of(map)
-        .pairs()
-        .filter_map(|(key, value)| key.as_str().zip(value.as_str()));
+    let pairs = Value::of(map).pairs().filter_map(|(key, value)| key.as_str().zip(value.as_str()));
     let mut pairs: Vec<_> = pairs.map(|(key, value)| format!("{key}={}", value.len())).collect();
     pairs.sort();
     pairs.join(" ")
@@ -113,22 +88,13 @@ fn annotations_and_failures_stay_with_a_message_and_its_dead_letter() {
     assert_eq!(queue.modify(annotate([1, 2], "x-b", 2)), ["x-a=1 x-b=2", "x-b=2"]);
     queue.send(|batch| batch.push(&Command::Purge));
     let both = [NumberRange { first: 1, len: 2 }];
-    assert_eq!(
-        queue.send(|batch| batch.settle(Outcome::Reject, &both)),
-        ["x-a=1 x-b=2", "x-b=2"]
-    );
-    queue.modify(queue::Modify {
-        is_undeliverable: true,
-        ..annotate([1], "x-a", 3)
-    });
+    assert_eq!(queue.send(|batch| batch.settle(Outcome::Reject, &both)), ["x-a=1 x-b=2", "x-b=2"]);
+    queue.modify(queue::Modify { is_undeliverable: true, ..annotate([1], "x-a", 3) });
     queue.send(|batch| batch.settle(Outcome::Discard, &both));
-    let letters = queue.machine.dead_letters(0).map(|(_, letter)| {
-        format!(
-            "{} {}",
-            letter.failed,
-            show(&letter.modified.as_ref().expect("annotations").0)
-        )
-    });
+    let letters = queue
+        .machine
+        .dead_letters(0)
+        .map(|(_, letter)| format!("{} {}", letter.failed, show(&letter.modified.as_ref().expect("annotations").0)));
     assert_eq!(letters.collect::<Vec<_>>(), ["1 x-a=3 x-b=2", "2 x-b=2"]);
     queue.machine.remove_dead_letters(&both);
     assert_eq!(queue.used(), 0);

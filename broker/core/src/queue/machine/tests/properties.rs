@@ -41,13 +41,7 @@ struct World {
 
 impl World {
     fn new(config: Config) -> Self {
-        let current: Vec<_> = (1..=4)
-            .map(|id| SessionId {
-                node: 1 + id % 2,
-                incarnation: 1,
-                id,
-            })
-            .collect();
+        let current: Vec<_> = (1..=4).map(|id| SessionId { node: 1 + id % 2, incarnation: 1, id }).collect();
         Self {
             model: Model::new(config.clone()),
             machine: QueueMachine::new(config.clone()),
@@ -69,11 +63,7 @@ impl World {
     fn step(&mut self, who: usize, step: &Step) {
         let session = self.current[who % self.current.len()];
         match step {
-            Step::Publish {
-                messages,
-                body,
-                options,
-            } => {
+            Step::Publish { messages, body, options } => {
                 (0..*messages).for_each(|_| self.queue(session, Sent::Publish(*body, *options)));
             }
             Step::Settle { outcome, picks, stale } => {
@@ -85,33 +75,16 @@ impl World {
                 let mut ranges = Vec::new();
                 for pick in picks {
                     if *stale {
-                        ranges.push(NumberRange {
-                            first: u64::from(*pick) / 8,
-                            len: 1 + u32::from(*pick) % 4,
-                        });
+                        ranges.push(NumberRange { first: u64::from(*pick) / 8, len: 1 + u32::from(*pick) % 4 });
                     } else if !unacked.is_empty() {
                         NumberRange::push(&mut ranges, unacked[usize::from(*pick) % unacked.len()]);
                     }
                 }
                 if !ranges.is_empty() {
-                    self.queue(
-                        session,
-                        Sent::Other(Command::Settle {
-                            outcome: *outcome,
-                            ranges,
-                        }),
-                    );
+                    self.queue(session, Sent::Other(Command::Settle { outcome: *outcome, ranges }));
                 }
             }
-            &Step::Attach {
-                number,
-                prefetch,
-                priority,
-                no_ack,
-                exclusive,
-                timeout_ms,
-                allowance,
-            } => {
+            &Step::Attach { number, prefetch, priority, no_ack, exclusive, timeout_ms, allowance } => {
                 let attach = queue::Attach {
                     allowance,
                     consumer: number,
@@ -128,26 +101,16 @@ impl World {
                 self.queue(session, Sent::Other(Command::Attach(attach)));
             }
             &Step::Allow { number, allowance } => {
-                let allow = queue::Allow {
-                    consumer: number,
-                    allowance,
-                };
+                let allow = queue::Allow { consumer: number, allowance };
                 self.queue(session, Sent::Other(Command::Allow(allow)));
             }
             &Step::Cancel { number, requeue } => {
-                let cancel = queue::Cancel {
-                    consumer: number,
-                    requeue,
-                };
+                let cancel = queue::Cancel { consumer: number, requeue };
                 self.queue(session, Sent::Other(Command::Cancel(cancel)));
             }
-            &Step::Get { no_ack } => self.queue(
-                session,
-                Sent::Other(Command::Get(queue::Get {
-                    no_ack,
-                    peek_position: 0,
-                })),
-            ),
+            &Step::Get { no_ack } => {
+                self.queue(session, Sent::Other(Command::Get(queue::Get { no_ack, peek_position: 0 })))
+            }
             Step::Purge => self.queue(session, Sent::Other(Command::Purge)),
             Step::Stat => self.queue(session, Sent::Other(Command::Stat)),
             &Step::Delete { if_unused, if_empty } => {
@@ -155,10 +118,7 @@ impl World {
                 self.queue(session, Sent::Other(Command::Delete(delete)));
             }
             &Step::Credit { number, written } => {
-                let credit = queue::Credit {
-                    consumer: number,
-                    written,
-                };
+                let credit = queue::Credit { consumer: number, written };
                 self.queue(session, Sent::Other(Command::Credit(credit)));
             }
             Step::Send { repeat } => {
@@ -205,10 +165,7 @@ impl World {
             &Step::NodeDown { incarnation } => {
                 self.start_entry();
                 self.model.node_down(session.node, incarnation);
-                let down = Command::NodeDown {
-                    node: session.node,
-                    incarnation,
-                };
+                let down = Command::NodeDown { node: session.node, incarnation };
                 self.entry.extend_from_slice(&system(&down));
                 self.apply();
                 for other in self.current.clone() {
@@ -221,8 +178,7 @@ impl World {
                 self.start_entry();
                 self.model.node_unreachable(session.node, incarnation);
                 let node = session.node;
-                self.entry
-                    .extend_from_slice(&system(&Command::NodeUnreachable { node, incarnation }));
+                self.entry.extend_from_slice(&system(&Command::NodeUnreachable { node, incarnation }));
                 self.apply();
             }
             Step::Resync { next } => {
@@ -252,10 +208,7 @@ impl World {
             }
             &Step::RepliesReceived { less } => {
                 let upto = self.model.last_seq(session).saturating_sub(less);
-                self.queue(
-                    session,
-                    Sent::Other(Command::RepliesReceived(queue::RepliesReceived { upto })),
-                );
+                self.queue(session, Sent::Other(Command::RepliesReceived(queue::RepliesReceived { upto })));
             }
             &Step::Tick { wait_ms } => {
                 self.apply();
@@ -269,8 +222,7 @@ impl World {
                 let ranges = vec![NumberRange { first, len }];
                 self.start_entry();
                 self.model.remove_dead_letters(&ranges);
-                self.entry
-                    .extend_from_slice(&system(&Command::DeadLettersDelivered(ranges)));
+                self.entry.extend_from_slice(&system(&Command::DeadLettersDelivered(ranges)));
             }
             Step::Configure { later, config } => {
                 self.version += later;
@@ -320,10 +272,7 @@ impl World {
     }
 
     fn meta(&self) -> Meta {
-        Meta {
-            time_ms: self.time_ms,
-            ..meta(self.index)
-        }
+        Meta { time_ms: self.time_ms, ..meta(self.index) }
     }
 
     /// Adds a batch with a range of the session's commands to the entry.
@@ -363,10 +312,7 @@ impl World {
             }
         }
         let bytes = batch.finish();
-        let batch = batches(&bytes)
-            .next()
-            .expect("one batch")
-            .expect("the test has encoded it");
+        let batch = batches(&bytes).next().expect("one batch").expect("the test has encoded it");
         let expected: Vec<_> = batch
             .commands()
             .map(|command| {
@@ -402,11 +348,8 @@ impl World {
         check(&self.restored);
         let stats = self.machine.stats();
         assert_eq!((stats.ready, stats.unacked, stats.consumers), self.model.counts());
-        let dead_letters: Vec<_> = self
-            .machine
-            .dead_letters(0)
-            .map(|(id, dead_letters)| (id, dead_letters.clone()))
-            .collect();
+        let dead_letters: Vec<_> =
+            self.machine.dead_letters(0).map(|(id, dead_letters)| (id, dead_letters.clone())).collect();
         assert_eq!(dead_letters, self.model.dead_letters());
         self.check_deadline();
         for session in self.machine.sessions() {
@@ -422,10 +365,7 @@ impl World {
         let (deadline, due) = (self.machine.next_deadline(), self.model.next_due());
         assert_eq!(deadline, self.restored.next_deadline());
         if let Some(due) = due {
-            assert!(
-                deadline.is_some_and(|deadline| deadline <= due),
-                "{deadline:?} is after {due}"
-            );
+            assert!(deadline.is_some_and(|deadline| deadline <= due), "{deadline:?} is after {due}");
         }
         assert!(deadline.is_none_or(|deadline| deadline == 0 || deadline > self.time_ms));
     }
@@ -453,11 +393,7 @@ impl World {
     /// back is delivered again without the `redelivered` flag, so only its first delivery is checked.
     fn check_order(&mut self, effects: &[Effect]) {
         for effect in effects {
-            if let Effect::Deliver {
-                seq,
-                redelivered: false,
-                ..
-            } = effect
+            if let Effect::Deliver { seq, redelivered: false, .. } = effect
                 && self.delivered.insert(*seq)
             {
                 let last = self.first_delivered.entry(seq >> 56).or_insert(0);
@@ -554,20 +490,13 @@ fn a_snapshot_of_another_format_is_refused() {
     chunk[0] = 200;
     let result = QueueMachine::restore(Config::default(), &[Bytes::from(chunk)]);
     assert_eq!(result.err(), Some(RestoreError::Format(200)));
-    assert_eq!(
-        QueueMachine::restore(Config::default(), &[]).err(),
-        Some(RestoreError::Truncated)
-    );
+    assert_eq!(QueueMachine::restore(Config::default(), &[]).err(), Some(RestoreError::Truncated));
 }
 
 #[test]
 fn a_large_snapshot_comes_in_chunks() {
     let mut machine = QueueMachine::new(Config::default());
-    let session = SessionId {
-        node: 1,
-        incarnation: 1,
-        id: 1,
-    };
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
     for index in 1..=300 {
         let mut batch = BatchWriter::new(session, (index - 1) * 500 + 1);
         for _ in 0..500 {
@@ -602,22 +531,14 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
     const MESSAGES: u64 = 20_000;
     let config = Config::default();
     let mut machine = QueueMachine::new(config.clone());
-    let session = SessionId {
-        node: 1,
-        incarnation: 1,
-        id: 1,
-    };
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
     // Every 97th message has no TTL. The others, including the first message, expire at three different times.
     let stays = |number: u64| number.is_multiple_of(97);
     let mut expected = Vec::new();
     let mut batch = BatchWriter::new(session, 1);
     for number in 1..=MESSAGES {
         let ttl_ms = (!stays(number)).then_some(1_000 * (1 + number % 3));
-        batch.publish(&Publish {
-            ttl_ms,
-            properties: &[0, 0],
-            ..Publish::default()
-        });
+        batch.publish(&Publish { ttl_ms, properties: &[0, 0], ..Publish::default() });
         expected.extend(stays(number).then_some(number));
     }
     machine.apply(&meta(1), &batch.finish(), &mut Vec::new());
@@ -633,10 +554,7 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
     assert_eq!(machine.ready_len(), expected.len() as u64);
     let mut batch = BatchWriter::new(session, MESSAGES + 1);
     for _ in &expected {
-        batch.push(&Command::Get(queue::Get {
-            no_ack: true,
-            peek_position: 0,
-        }));
+        batch.push(&Command::Get(queue::Get { no_ack: true, peek_position: 0 }));
     }
     let mut effects = Vec::new();
     machine.apply(&meta(6), &batch.finish(), &mut effects);

@@ -71,11 +71,7 @@ struct World {
 }
 
 fn session(id: u64) -> SessionId {
-    SessionId {
-        node: 1,
-        incarnation: 1,
-        id,
-    }
+    SessionId { node: 1, incarnation: 1, id }
 }
 
 impl World {
@@ -102,14 +98,7 @@ impl World {
 
     fn step(&mut self, step: &Step) {
         match step {
-            Step::Publish {
-                who,
-                sizes,
-                again,
-                gap,
-                dead_letter,
-                damage,
-            } => {
+            Step::Publish { who, sizes, again, gap, dead_letter, damage } => {
                 let (id, sent) = &mut self.sent[*who];
                 let from = sent.len() - again.min(&sent.len());
                 // The test cannot tell which dead letters of a damaged batch, or of one with a gap, are accepted.
@@ -120,12 +109,7 @@ impl World {
                 for (size, dead_letter) in &batch_of {
                     let body = [Bytes::from(vec![7; usize::from(*size)])];
                     let origin = dead_letter.map(|id| Origin { group: 9, id, floor: 0 });
-                    batch.publish(&Publish {
-                        origin,
-                        properties: &[0, 0],
-                        body: &body,
-                        ..Publish::default()
-                    });
+                    batch.publish(&Publish { origin, properties: &[0, 0], body: &body, ..Publish::default() });
                 }
                 let mut bytes = batch.finish().to_vec();
                 if let Some(at) = damage {
@@ -178,10 +162,7 @@ impl World {
                 batch.push(&Command::Attach(queue::Attach {
                     consumer: 1,
                     prefetch: 1,
-                    from: Some(StreamFrom {
-                        at: Some(*from),
-                        not_before_ms: 0,
-                    }),
+                    from: Some(StreamFrom { at: Some(*from), not_before_ms: 0 }),
                     ..queue::Attach::default()
                 }));
                 self.entry.extend_from_slice(&batch.finish());
@@ -223,13 +204,7 @@ impl World {
             self.segment = (self.messages.len() as u64, 0);
         }
         self.segment.1 += u64::from(len);
-        self.messages.push(Message {
-            index: self.index,
-            offset,
-            len,
-            time_ms: self.time_ms,
-            segment: self.segment.0,
-        });
+        self.messages.push(Message { index: self.index, offset, len, time_ms: self.time_ms, segment: self.segment.0 });
     }
 
     /// Applies an entry for which the test cannot predict the accepted messages, and adds those that the machine has
@@ -268,10 +243,7 @@ impl World {
     }
 
     fn apply(&mut self, payload: &[u8]) -> Vec<Effect> {
-        let meta = Meta {
-            time_ms: self.time_ms,
-            ..meta(self.index)
-        };
+        let meta = Meta { time_ms: self.time_ms, ..meta(self.index) };
         let (mut effects, mut again) = (Vec::new(), Vec::new());
         self.machine.apply(&meta, payload, &mut effects);
         self.restored.apply(&meta, payload, &mut again);
@@ -338,10 +310,8 @@ impl World {
             let age_ms = self.config.settings.age_max_ms;
             age_ms.is_some_and(|age_ms| message.time_ms + age_ms <= self.time_ms)
         };
-        let mut following_bytes: u64 = self.messages[first as usize..]
-            .iter()
-            .map(|message| u64::from(message.len))
-            .sum();
+        let mut following_bytes: u64 =
+            self.messages[first as usize..].iter().map(|message| u64::from(message.len)).sum();
         assert_eq!(stream.bytes(), following_bytes);
         // Only messages beyond a limit may be dropped, and never those of the current segment.
         if first > self.first {
@@ -349,20 +319,13 @@ impl World {
             assert!(first <= segment, "a message of the current segment was dropped");
             assert!(last.segment < segment);
             let is_over_limit = self.config.settings.bytes_max.is_some_and(|max| following_bytes >= max);
-            assert!(
-                is_expired(last) || is_over_limit,
-                "message {} was dropped without a reason",
-                first - 1
-            );
+            assert!(is_expired(last) || is_over_limit, "message {} was dropped without a reason", first - 1);
         }
         self.first = first;
         // Messages beyond a limit must be dropped, unless their chunk also holds messages within the limit.
         let mut expected = BTreeMap::<u64, Vec<(u32, u32)>>::new();
         for (offset, message) in (first..).zip(&self.messages[first as usize..]) {
-            expected
-                .entry(message.index)
-                .or_default()
-                .push((message.offset, message.len));
+            expected.entry(message.index).or_default().push((message.offset, message.len));
             following_bytes -= u64::from(message.len);
             let is_over =
                 is_expired(message) || self.config.settings.bytes_max.is_some_and(|max| following_bytes >= max);
@@ -412,21 +375,13 @@ impl World {
 
 fn config() -> impl Strategy<Value = Config> {
     use proptest::option::weighted;
-    (
-        weighted(0.6, 0..2_000u64),
-        weighted(0.5, 1..4_000u64),
-        weighted(0.9, 0..600u64),
-    )
-        .prop_map(|(bytes_max, age_max_ms, segment_bytes)| Config {
+    (weighted(0.6, 0..2_000u64), weighted(0.5, 1..4_000u64), weighted(0.9, 0..600u64)).prop_map(
+        |(bytes_max, age_max_ms, segment_bytes)| Config {
             kind: Kind::Stream,
-            settings: Arguments {
-                bytes_max,
-                age_max_ms,
-                segment_bytes,
-                ..Arguments::default()
-            },
+            settings: Arguments { bytes_max, age_max_ms, segment_bytes, ..Arguments::default() },
             ..Config::default()
-        })
+        },
+    )
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -513,10 +468,7 @@ proptest! {
 fn check_ended(world: &mut World) {
     let mut batch = BatchWriter::new(session(500), 1);
     batch.push(&Command::Delete(queue::Delete::default()));
-    batch.publish(&Publish {
-        properties: &[0, 0],
-        ..Publish::default()
-    });
+    batch.publish(&Publish { properties: &[0, 0], ..Publish::default() });
     let live: Vec<u64> = world.machine.live().into_iter().flatten().collect();
     let effects = world.apply(&batch.finish());
     assert!(effects.contains(&Effect::QueueEnded));
@@ -530,20 +482,13 @@ fn check_ended(world: &mut World) {
 /// The machine's state and its snapshot are much smaller than one record per message.
 #[test]
 fn a_long_stream_needs_few_records() {
-    let config = Config {
-        kind: Kind::Stream,
-        ..Config::default()
-    };
+    let config = Config { kind: Kind::Stream, ..Config::default() };
     let mut machine = QueueMachine::new(config.clone());
     let body = [Bytes::from(vec![1; 100])];
     const ENTRIES: u64 = 20_000;
     for index in 1..=ENTRIES {
         let mut batch = BatchWriter::new(session(1), index);
-        batch.publish(&Publish {
-            properties: &[0, 0],
-            body: &body,
-            ..Publish::default()
-        });
+        batch.publish(&Publish { properties: &[0, 0], body: &body, ..Publish::default() });
         machine.apply(&meta(index), &batch.finish(), &mut Vec::new());
     }
     assert_eq!(machine.stats().ready, ENTRIES);
@@ -560,11 +505,7 @@ fn a_long_stream_needs_few_records() {
 fn a_snapshot_survives_a_clock_that_was_set_back() {
     let config = Config {
         kind: Kind::Stream,
-        settings: Arguments {
-            age_max_ms: Some(10_000),
-            segment_bytes: Some(1),
-            ..Arguments::default()
-        },
+        settings: Arguments { age_max_ms: Some(10_000), segment_bytes: Some(1), ..Arguments::default() },
         ..Config::default()
     };
     let mut machine = QueueMachine::new(config.clone());
@@ -581,14 +522,7 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
         let meta = Meta { time_ms, ..meta(index) };
         machine.apply(&meta, &batch.finish(), &mut Vec::new());
     }
-    let times: Vec<u64> = machine
-        .stream()
-        .expect("a stream")
-        .parts()
-        .2
-        .iter()
-        .map(|chunk| chunk.last_ms)
-        .collect();
+    let times: Vec<u64> = machine.stream().expect("a stream").parts().2.iter().map(|chunk| chunk.last_ms).collect();
     assert_eq!(times, [90_000, 90_000, 90_000]);
     let restored = QueueMachine::restore(config, &machine.snapshot()).expect("a machine can restore its own snapshot");
     assert_eq!(restored.snapshot(), machine.snapshot());
@@ -599,20 +533,13 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
 fn an_unlimited_age_has_no_deadline() {
     let config = Config {
         kind: Kind::Stream,
-        settings: Arguments {
-            age_max_ms: Some(u64::MAX),
-            segment_bytes: Some(1),
-            ..Arguments::default()
-        },
+        settings: Arguments { age_max_ms: Some(u64::MAX), segment_bytes: Some(1), ..Arguments::default() },
         ..Config::default()
     };
     let mut machine = QueueMachine::new(config);
     for index in 1..=2 {
         let mut batch = BatchWriter::new(session(1), index);
-        batch.publish(&Publish {
-            properties: &[0, 0],
-            ..Publish::default()
-        });
+        batch.publish(&Publish { properties: &[0, 0], ..Publish::default() });
         machine.apply(&meta(index), &batch.finish(), &mut Vec::new());
     }
     assert_eq!(machine.stream().expect("a stream").len(), 2);

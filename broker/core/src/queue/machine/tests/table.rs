@@ -79,10 +79,7 @@ fn check_file(name: &str, text: &str) {
         let path = format!("{}/src/queue/machine/tests/cases/{name}", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(path, actual).expect("the case file can be written");
     } else {
-        assert_eq!(
-            text, actual,
-            "{name}: run with UPDATE_EXPECT=1 and look at what changed"
-        );
+        assert_eq!(text, actual, "{name}: run with UPDATE_EXPECT=1 and look at what changed");
     }
 }
 
@@ -100,11 +97,7 @@ fn session(name: &str) -> SessionId {
     let (letter, node) = name.split_once('@').unwrap_or((name, "1.1"));
     let (node, incarnation) = node.split_once('.').expect("NODE.INCARNATION");
     let letter = letter.bytes().next().expect("a letter");
-    SessionId {
-        node: number(node),
-        incarnation: number(incarnation),
-        id: u64::from(letter - b'a') + 1,
-    }
+    SessionId { node: number(node), incarnation: number(incarnation), id: u64::from(letter - b'a') + 1 }
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> T {
@@ -123,10 +116,7 @@ fn ranges(text: &str) -> Vec<NumberRange> {
     let range = |range: &str| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (first, last): (u64, u64) = (number(first), number(last));
-        NumberRange {
-            first,
-            len: (last - first) as u32 + 1,
-        }
+        NumberRange { first, len: (last - first) as u32 + 1 }
     };
     text.split(',').map(range).collect()
 }
@@ -142,10 +132,7 @@ fn expand(command: &str) -> Vec<String> {
 
 /// The value of the option `key=value`.
 fn option<T: std::str::FromStr>(words: &[&str], key: &str) -> Option<T> {
-    words
-        .iter()
-        .find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
-        .map(number)
+    words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('=')).map(number)
 }
 
 /// The settings that a line specifies.
@@ -156,11 +143,7 @@ fn config(words: &[&str]) -> Config {
         _ => Overflow::DropHead,
     };
     Config {
-        kind: if words.contains(&"quorum") {
-            Kind::Quorum
-        } else {
-            Kind::Classic
-        },
+        kind: if words.contains(&"quorum") { Kind::Quorum } else { Kind::Classic },
         auto_delete: words.contains(&"auto-delete"),
         settings: Arguments {
             delivery_limit: option(words, "limit"),
@@ -210,18 +193,16 @@ impl World {
             ["tick"] => self.apply(&warren_proto::record::system(&Command::Tick)),
             ["lease", messages] => {
                 let messages = number(messages);
-                self.apply(&warren_proto::record::system(&Command::Lease(queue::Lease {
-                    messages,
-                })));
+                self.apply(&warren_proto::record::system(&Command::Lease(queue::Lease { messages })));
             }
             ["new-term"] => {
                 self.term += 1;
                 return self.perform("tick");
             }
             ["end-handover"] => self.apply(&warren_proto::record::system(&Command::EndHandover)),
-            ["delivered", ids] => self.apply(&warren_proto::record::system(&Command::DeadLettersDelivered(ranges(
-                ids,
-            )))),
+            ["delivered", ids] => {
+                self.apply(&warren_proto::record::system(&Command::DeadLettersDelivered(ranges(ids))))
+            }
             ["wait", ms] => {
                 let ms: u64 = number(ms);
                 self.time_ms += ms;
@@ -229,17 +210,11 @@ impl World {
             }
             ["down", who] => self.apply(&warren_proto::record::system(&Command::SessionDown(session(who)))),
             ["node-down", node, incarnation] => {
-                let command = Command::NodeDown {
-                    node: number(node),
-                    incarnation: number(incarnation),
-                };
+                let command = Command::NodeDown { node: number(node), incarnation: number(incarnation) };
                 self.apply(&warren_proto::record::system(&command));
             }
             ["node-unreachable", node, incarnation] => {
-                let command = Command::NodeUnreachable {
-                    node: number(node),
-                    incarnation: number(incarnation),
-                };
+                let command = Command::NodeUnreachable { node: number(node), incarnation: number(incarnation) };
                 self.apply(&warren_proto::record::system(&command));
             }
             ["resync", who, ref consumers @ ..] => {
@@ -254,15 +229,7 @@ impl World {
                 let SessionId { node, incarnation, id } = session(who);
                 let consumers = consumers.iter().map(consumer).collect();
                 self.machine.resync(
-                    &queue::Resync {
-                        bytes_max: 0,
-                        first_get: 0,
-                        node,
-                        incarnation,
-                        id,
-                        consumers,
-                        number: 7,
-                    },
+                    &queue::Resync { bytes_max: 0, first_get: 0, node, incarnation, id, consumers, number: 7 },
                     &mut self.effects,
                 );
             }
@@ -281,10 +248,7 @@ impl World {
             }
             [who, ..] => {
                 let id = session(who);
-                let commands = line
-                    .trim_start()
-                    .strip_prefix(who)
-                    .expect("the line starts with the session");
+                let commands = line.trim_start().strip_prefix(who).expect("the line starts with the session");
                 let mut commands: Vec<String> = commands.split(';').flat_map(expand).collect();
                 let sent = self.sent.entry(id).or_default();
                 if commands[0] == "skip" {
@@ -321,11 +285,7 @@ impl World {
     fn apply(&mut self, payload: &[u8]) {
         self.index += 1;
         self.time_ms += 1_000;
-        let meta = Meta {
-            term: self.term,
-            time_ms: self.time_ms,
-            ..meta(self.index)
-        };
+        let meta = Meta { term: self.term, time_ms: self.time_ms, ..meta(self.index) };
         self.machine.apply(&meta, payload, &mut self.effects);
     }
 
@@ -359,11 +319,8 @@ impl World {
             None => String::new(),
             Some(due_ms) => format!(", due in {}", due_ms.saturating_sub(self.time_ms)),
         };
-        writeln!(
-            text,
-            "= ready {ready}, unacked {unacked}, consumers {consumers}{dead_letters}{due}{ended}"
-        )
-        .expect("a string grows");
+        writeln!(text, "= ready {ready}, unacked {unacked}, consumers {consumers}{dead_letters}{due}{ended}")
+            .expect("a string grows");
         text
     }
 }
@@ -377,11 +334,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
             let body = [Bytes::from(vec![b'x'; option(&words, "body").unwrap_or(0)])];
             let origin = option::<String>(&words, "origin").map(|text| {
                 let parts: Vec<u64> = text.split(':').map(number).collect();
-                Origin {
-                    group: parts[0],
-                    id: parts[1],
-                    floor: parts[2],
-                }
+                Origin { group: parts[0], id: parts[1], floor: parts[2] }
             });
             batch.publish(&Publish {
                 ttl_ms: option(&words, "ttl"),
@@ -407,14 +360,8 @@ fn push(batch: &mut BatchWriter, command: &str) {
         "discard" => settle(batch, Outcome::Discard),
         "reject" => settle(batch, Outcome::Reject),
         "release" => settle(batch, Outcome::Release),
-        "get" => batch.push(&Command::Get(queue::Get {
-            no_ack: flag("no-ack"),
-            peek_position: 0,
-        })),
-        "peek" => batch.push(&Command::Get(queue::Get {
-            no_ack: true,
-            peek_position: number(words[1]),
-        })),
+        "get" => batch.push(&Command::Get(queue::Get { no_ack: flag("no-ack"), peek_position: 0 })),
+        "peek" => batch.push(&Command::Get(queue::Get { no_ack: true, peek_position: number(words[1]) })),
         "purge" => batch.push(&Command::Purge),
         "stat" => batch.push(&Command::Stat),
         "delete" => {
@@ -439,15 +386,10 @@ fn push(batch: &mut BatchWriter, command: &str) {
             echo: option(&words, "echo").unwrap_or(0),
             drain: flag("drain"),
         })),
-        "allow" => batch.push(&Command::Allow(queue::Allow {
-            consumer: number(words[1]),
-            allowance: option(&words, "allowance"),
-        })),
+        "allow" => batch
+            .push(&Command::Allow(queue::Allow { consumer: number(words[1]), allowance: option(&words, "allowance") })),
         "cancel" => {
-            batch.push(&Command::Cancel(queue::Cancel {
-                consumer: number(words[1]),
-                requeue: flag("requeue"),
-            }));
+            batch.push(&Command::Cancel(queue::Cancel { consumer: number(words[1]), requeue: flag("requeue") }));
         }
         "claim" => {
             let claims = ranges(words[3]).into_iter().map(|range| queue::Claim {
@@ -463,10 +405,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
         }
         "fenced" => batch.push(&Command::Fenced(queue::Fenced { term: number(words[1]) })),
         "credit" => {
-            batch.push(&Command::Credit(queue::Credit {
-                consumer: number(words[1]),
-                written: number(words[2]),
-            }));
+            batch.push(&Command::Credit(queue::Credit { consumer: number(words[1]), written: number(words[2]) }));
         }
         "down" => batch.push(&Command::SessionDown(session(words[1]))),
         unknown => panic!("no command {unknown:?}"),
@@ -492,15 +431,7 @@ const MESSAGE: Publish<'static> = Publish {
 /// Whether `b` delivers the next message after `a`, to the same consumer and under the next delivery number.
 fn continues(a: &Effect, b: &Effect) -> bool {
     let key = |effect: &Effect, plus| {
-        if let Effect::Deliver {
-            session,
-            consumer,
-            delivery_id,
-            seq,
-            redelivered: false,
-            log_ref,
-            ..
-        } = effect
+        if let Effect::Deliver { session, consumer, delivery_id, seq, redelivered: false, log_ref, .. } = effect
             && *consumer > 0
         {
             return Some((*session, *consumer, delivery_id + plus, seq + plus, log_ref.index));
@@ -514,12 +445,7 @@ fn describe(effect: &Effect) -> String {
     match effect {
         Effect::Applied { session, upto } => format!("{} applied {upto}", name(*session)),
         Effect::Refused { session, range } => {
-            format!(
-                "{} refused {}-{}",
-                name(*session),
-                range.first,
-                range.first + u64::from(range.len) - 1
-            )
+            format!("{} refused {}-{}", name(*session), range.first, range.first + u64::from(range.len) - 1)
         }
         Effect::Reply { session, seq, reply } => {
             let kind = reply.kind.as_ref().map(|kind| format!("{kind:?}")).unwrap_or_default();
@@ -527,9 +453,7 @@ fn describe(effect: &Effect) -> String {
             // only the message.
             let kind = kind.replace("Attached { offset: None }", "Attached");
             let kind = kind.replace("Cancelled { queue_ended: false }", "Cancelled");
-            let kind = kind
-                .split_once('(')
-                .map_or("", |(_, message)| message.trim_end_matches(')'));
+            let kind = kind.split_once('(').map_or("", |(_, message)| message.trim_end_matches(')'));
             format!("{} reply {seq} {kind}", name(*session))
         }
         Effect::Deliver {
@@ -544,16 +468,8 @@ fn describe(effect: &Effect) -> String {
             log_ref,
             ..
         } => {
-            let recipient = if *consumer == 0 {
-                format!("get {get_seq}")
-            } else {
-                format!("{consumer}#{delivery_id}")
-            };
-            let mut text = format!(
-                "{} {recipient} <- message {seq}, entry {}",
-                name(*session),
-                log_ref.index
-            );
+            let recipient = if *consumer == 0 { format!("get {get_seq}") } else { format!("{consumer}#{delivery_id}") };
+            let mut text = format!("{} {recipient} <- message {seq}, entry {}", name(*session), log_ref.index);
             if *redelivered {
                 write!(text, ", again, acquired {acquired}, failed {failed}").expect("a string grows");
             }

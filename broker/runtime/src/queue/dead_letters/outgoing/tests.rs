@@ -23,10 +23,7 @@ fn encode(publish: &Publish<'_>) -> Bytes {
 
 /// The payload that a target queue stores for `letter`, which was built from `payload`.
 fn sent(letter: &OutgoingMessage<'_>, exchange: &str, payload: &Bytes) -> Bytes {
-    encode(&Publish {
-        origin: Some(Origin::default()),
-        ..letter.to_publish(exchange.as_bytes(), payload).as_publish()
-    })
+    encode(&Publish { origin: Some(Origin::default()), ..letter.to_publish(exchange.as_bytes(), payload).as_publish() })
 }
 
 /// The properties that a consumer gets.
@@ -82,12 +79,7 @@ fn queue(name: &str, key: Option<&str>) -> Queue {
         configured: 0,
         settings: warren_core::metadata::Arguments::read(Kind::Classic, &arguments),
         arguments: (&arguments).into(),
-        placement: Placement::Transient {
-            home: NodeIncarnation {
-                node: 1,
-                incarnation: 1,
-            },
-        },
+        placement: Placement::Transient { home: NodeIncarnation { node: 1, incarnation: 1 } },
         purpose: warren_core::metadata::Purpose::Clients,
         skipped_entries: Vec::new(),
     }
@@ -95,13 +87,7 @@ fn queue(name: &str, key: Option<&str>) -> Queue {
 
 fn dead_letter(reason: Reason, time_ms: u64) -> DeadLetter {
     let log_ref = LogRef::default();
-    DeadLetter {
-        failed: 0,
-        modified: None,
-        log_ref,
-        reason,
-        time_ms,
-    }
+    DeadLetter { failed: 0, modified: None, log_ref, reason, time_ms }
 }
 
 fn keys(names: &[&str]) -> Value {
@@ -109,12 +95,7 @@ fn keys(names: &[&str]) -> Value {
 }
 
 fn table(fields: Vec<(&'static str, Value)>) -> Table {
-    Table(
-        fields
-            .into_iter()
-            .map(|(name, value)| (ShortStr::from(name), value))
-            .collect(),
-    )
+    Table(fields.into_iter().map(|(name, value)| (ShortStr::from(name), value)).collect())
 }
 
 #[test]
@@ -131,10 +112,7 @@ fn the_first_dead_lettering_adds_the_headers() {
         ("exchange", long_str("x")),
         ("routing-keys", keys(&["k"])),
     ]);
-    let mut expected = vec![
-        ("own", Value::I32(1)),
-        ("x-death", Value::Array(vec![Value::Table(death)])),
-    ];
+    let mut expected = vec![("own", Value::I32(1)), ("x-death", Value::Array(vec![Value::Table(death)]))];
     for (name, value) in [
         ("x-first-death-exchange", "x"),
         ("x-first-death-queue", "q"),
@@ -147,10 +125,7 @@ fn the_first_dead_lettering_adds_the_headers() {
     }
     let properties = received(&sent(&letter, "dlx", &payload));
     assert_eq!(properties.headers, Some(table(expected)));
-    assert_eq!(
-        (properties.message_id.as_deref(), properties.expiration),
-        (Some("id"), None)
-    );
+    assert_eq!((properties.message_id.as_deref(), properties.expiration), (Some("id"), None));
     assert_eq!(letter.routing_keys, ["k"]);
 }
 
@@ -158,13 +133,8 @@ fn the_first_dead_lettering_adds_the_headers() {
 fn all_keys_are_kept_but_bcc_is_not_visible() {
     let copied = || Some(table(vec![("CC", keys(&["cc"]))]));
     let shown = |letter: &OutgoingMessage<'_>| {
-        let Some(Value::Array(deaths)) = letter.headers.get(DEATHS) else {
-            panic!("no history")
-        };
-        deaths[0]
-            .as_table()
-            .and_then(|death| death.get("routing-keys"))
-            .cloned()
+        let Some(Value::Array(deaths)) = letter.headers.get(DEATHS) else { panic!("no history") };
+        deaths[0].as_table().and_then(|death| death.get("routing-keys")).cloned()
     };
     let first = payload(copied(), None, &["bcc"], false);
     let letter = OutgoingMessage::from_dead_letter(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &first)
@@ -219,10 +189,7 @@ fn the_history_grows_and_reveals_cycles() {
     assert_eq!(circles, [false; 3]);
     let (headers, circles) = die(Some(headers), true, "b", Reason::DeliveryLimit);
     assert_eq!(circles, [false, true, false]);
-    assert_eq!(
-        summary(&headers),
-        ["b delivery_limit 1", "c rejected 1", "a expired 2", "b maxlen 1"]
-    );
+    assert_eq!(summary(&headers), ["b delivery_limit 1", "c rejected 1", "a expired 2", "b maxlen 1"]);
     let first = headers.get("x-first-death-queue").and_then(Value::as_str);
     let last = headers.get("x-last-death-queue").and_then(Value::as_str);
     assert_eq!((first, last), (Some("a"), Some("b")));
@@ -240,11 +207,7 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
         let letter = OutgoingMessage::from_dead_letter(&queue(name, Some("other")), &dead, payload).expect("a message");
         let cycles = ["a", "b"].map(|target| letter.is_cycle(target));
         let next = sent(&letter, &format!("{name}.dlx"), payload);
-        assert_eq!(
-            received(&next).headers,
-            Some(letter.headers),
-            "routing sees what consumers see"
-        );
+        assert_eq!(received(&next).headers, Some(letter.headers), "routing sees what consumers see");
         (next, cycles)
     };
     let forged = table(vec![("x-death", keys(&["?"])), ("x-first-death-queue", long_str("?"))]);
@@ -255,21 +218,11 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
     assert_eq!(cycles, [true, true]);
     let (thrice, _) = die(&twice, "a", 3_000);
     let headers = received(&thrice).headers.expect("headers");
-    let summary = [
-        "first-death-queue",
-        "first-death-exchange",
-        "last-death-queue",
-        "last-death-exchange",
-    ];
-    assert_eq!(
-        summary.map(|name| field(&headers, &format!("x-{name}"))),
-        ["a", "x", "a", "b.dlx"]
-    );
+    let summary = ["first-death-queue", "first-death-exchange", "last-death-queue", "last-death-exchange"];
+    assert_eq!(summary.map(|name| field(&headers, &format!("x-{name}"))), ["a", "x", "a", "b.dlx"]);
     let deaths = Message::read(&thrice).expect("a message").annotations.deaths;
-    let deaths: Vec<_> = deaths
-        .iter()
-        .map(|death| (&*death.queue, death.count, death.time_ms, death.last_time_ms))
-        .collect();
+    let deaths: Vec<_> =
+        deaths.iter().map(|death| (&*death.queue, death.count, death.time_ms, death.last_time_ms)).collect();
     assert_eq!(deaths, [("a", 2, 1_000, 3_000), ("b", 1, 2_000, 2_000)]);
 
     let original = Stored::decode(&published).expect("a message");
@@ -277,10 +230,7 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
         let revived = encode(&Revived::new(&thrice, target).expect("a message").as_publish());
         let stored = Stored::decode(&revived).expect("a message");
         assert_eq!((stored.properties, stored.body), (original.properties, original.body));
-        assert_eq!(
-            (stored.exchange, stored.routing_key, stored.ttl_ms),
-            (&b"x"[..], &b"k"[..], ttl_ms)
-        );
+        assert_eq!((stored.exchange, stored.routing_key, stored.ttl_ms), (&b"x"[..], &b"k"[..], ttl_ms));
         assert_eq!(received(&revived).expiration.as_deref(), expiration);
         assert_eq!(received(&revived).headers.as_ref(), Some(&headers));
     }
@@ -294,11 +244,7 @@ fn invalid_payloads_are_refused() {
 
 #[test]
 fn a_delayed_message_is_sent_as_published() {
-    let headers = table(vec![
-        ("x-delay", Value::U32(5_000)),
-        ("CC", keys(&["c"])),
-        ("own", Value::I32(1)),
-    ]);
+    let headers = table(vec![("x-delay", Value::U32(5_000)), ("CC", keys(&["c"])), ("own", Value::I32(1))]);
     let payload = payload(Some(headers), Some("500"), &["b"], false);
     let letter = OutgoingMessage::from_delayed(&payload).expect("a message");
     assert_eq!(letter.routing_keys, ["k", "c", "b"]);
@@ -326,20 +272,11 @@ fn a_delay_applies_only_once() {
 #[test]
 fn the_failed_deliveries_of_all_queues_add_up() {
     let mut payload = payload(None, None, &[], false);
-    let dead = DeadLetter {
-        failed: 2,
-        ..dead_letter(Reason::Rejected, 1)
-    };
+    let dead = DeadLetter { failed: 2, ..dead_letter(Reason::Rejected, 1) };
     for (kind, failed) in [(Kind::Quorum, 2), (Kind::Classic, 4)] {
-        let queue = Queue {
-            kind,
-            ..queue("q", None)
-        };
-        let next = sent(
-            &OutgoingMessage::from_dead_letter(&queue, &dead, &payload).expect("a message"),
-            "dlx",
-            &payload,
-        );
+        let queue = Queue { kind, ..queue("q", None) };
+        let next =
+            sent(&OutgoingMessage::from_dead_letter(&queue, &dead, &payload).expect("a message"), "dlx", &payload);
         payload = next;
         assert_eq!(Message::read(&payload).expect("a message").annotations.failed, failed);
     }
@@ -363,8 +300,5 @@ fn a_delayed_amqp10_message_keeps_its_sections_its_ttl_and_its_keys() {
     assert_eq!(due.routing_keys, ["k", "c"]);
     let replayed = Revived::new(&sent(&due, "x", &payload), "q").expect("a message");
     let copy = replayed.as_publish();
-    assert_eq!(
-        (copy.protocol, copy.properties, copy.body),
-        (protocol, &properties[..], &[body][..])
-    );
+    assert_eq!((copy.protocol, copy.properties, copy.body), (protocol, &properties[..], &[body][..]));
 }

@@ -64,11 +64,7 @@ pub(super) struct Reader<R> {
 
 impl<R: Read> Reader<R> {
     pub(super) fn new(input: R) -> Result<Self, Error> {
-        let mut reader = Self {
-            input,
-            checksum: Hasher::new(),
-            position: 0,
-        };
+        let mut reader = Self { input, checksum: Hasher::new(), position: 0 };
         if reader.bytes(MAGIC.len() as u32)? != MAGIC {
             return Err(Error::Foreign);
         }

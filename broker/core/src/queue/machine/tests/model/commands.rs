@@ -23,10 +23,7 @@ impl Model {
         let last_seq = self.last_seq(session);
         if first_seq > last_seq + 1 {
             self.report_refused(session);
-            self.effects.push(Effect::Gap {
-                session,
-                expected: last_seq + 1,
-            });
+            self.effects.push(Effect::Gap { session, expected: last_seq + 1 });
             return;
         }
         for ((command, log_ref), seq) in commands.iter().zip(first_seq..) {
@@ -136,11 +133,7 @@ impl Model {
                 let ready = ready + self.delayed();
                 let (in_use, not_empty) = (delete.if_unused && consumers > 0, delete.if_empty && ready > 0);
                 if in_use || not_empty {
-                    self.reply(
-                        session,
-                        seq,
-                        ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }),
-                    );
+                    self.reply(session, seq, ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }));
                     return;
                 }
                 self.reply(session, seq, ReplyKind::Deleted(queue::Deleted { count: ready }));

@@ -10,19 +10,14 @@ impl Model {
             }
             Command::Get(_) | Command::Purge | Command::Stat if self.ended => return,
             Command::Attach(attach) => {
-                let known = self
-                    .consumers_of(session)
-                    .iter()
-                    .any(|(number, _)| *number == attach.consumer);
+                let known = self.consumers_of(session).iter().any(|(number, _)| *number == attach.consumer);
                 if known {
                     ReplyKind::Attached(queue::Attached { offset: None })
                 } else {
                     ReplyKind::AttachRefused(queue::AttachRefused { exclusive: !self.ended })
                 }
             }
-            Command::Cancel(_) => ReplyKind::Cancelled(queue::Cancelled {
-                queue_ended: self.ended,
-            }),
+            Command::Cancel(_) => ReplyKind::Cancelled(queue::Cancelled { queue_ended: self.ended }),
             Command::Get(_) => {
                 let mine = |message: &Message| {
                     message

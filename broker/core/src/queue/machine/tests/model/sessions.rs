@@ -19,14 +19,7 @@ impl Model {
         self.record_use();
         let attach = attach.clone();
         let (last_id, written, cancelled, joined_rotation) = (0, 0, false, None);
-        self.consumers.push(ModelConsumer {
-            session,
-            attach,
-            last_id,
-            written,
-            cancelled,
-            joined_rotation,
-        });
+        self.consumers.push(ModelConsumer { session, attach, last_id, written, cancelled, joined_rotation });
         ReplyKind::Attached(queue::Attached { offset: None })
     }
 
@@ -53,13 +46,10 @@ impl Model {
         }
         let reported = self.consumers.iter().filter(|consumer| !consumer.cancelled);
         let reported = reported.filter(|consumer| ends(consumer.session));
-        let mut reported: Vec<_> = reported
-            .map(|consumer| (consumer.session, consumer.attach.consumer))
-            .collect();
+        let mut reported: Vec<_> = reported.map(|consumer| (consumer.session, consumer.attach.consumer)).collect();
         reported.sort_unstable();
         let reported = reported.into_iter();
-        self.effects
-            .extend(reported.map(|(session, consumer)| Effect::ConsumerTimedOut { session, consumer }));
+        self.effects.extend(reported.map(|(session, consumer)| Effect::ConsumerTimedOut { session, consumer }));
     }
 
     pub(in crate::queue::machine::tests) fn node_unreachable(&mut self, node: u64, incarnation: u64) {
@@ -69,19 +59,11 @@ impl Model {
         let is_unreachable = |session: SessionId| session.node == node && session.incarnation <= incarnation;
         self.report_ended_consumers(is_unreachable);
         let mut has_ended = false;
-        for consumer in self
-            .consumers
-            .iter_mut()
-            .filter(|consumer| is_unreachable(consumer.session))
-        {
+        for consumer in self.consumers.iter_mut().filter(|consumer| is_unreachable(consumer.session)) {
             has_ended |= !std::mem::replace(&mut consumer.cancelled, true);
         }
-        let sessions: Vec<SessionId> = self
-            .last_seqs
-            .keys()
-            .copied()
-            .filter(|session| is_unreachable(*session))
-            .collect();
+        let sessions: Vec<SessionId> =
+            self.last_seqs.keys().copied().filter(|session| is_unreachable(*session)).collect();
         let unacked = sessions.into_iter().flat_map(|session| self.unacked_by(session));
         let mut unacked: Vec<u64> = unacked.collect();
         // The machine requeues in the order of message numbers, whatever the session.
@@ -103,11 +85,7 @@ impl Model {
             consumer.cancelled = true;
         }
         let unacked = |message: &Message| message.holder.is_some_and(|holder| ends(holder.session));
-        let numbers = self
-            .messages
-            .iter()
-            .filter(|(_, message)| unacked(message))
-            .map(|(number, _)| *number);
+        let numbers = self.messages.iter().filter(|(_, message)| unacked(message)).map(|(number, _)| *number);
         for number in numbers.collect::<Vec<_>>() {
             self.requeue(number, true);
         }
@@ -139,31 +117,19 @@ impl Model {
                 Some(_) => {}
             }
         }
-        let mut gets: Vec<_> = self
-            .unacked_by(session)
-            .into_iter()
-            .map(|seq| (self.holder(seq), seq))
-            .collect();
+        let mut gets: Vec<_> = self.unacked_by(session).into_iter().map(|seq| (self.holder(seq), seq)).collect();
         gets.sort_by_key(|(holder, _)| holder.delivery);
         for (holder, seq) in gets.iter().filter(|(holder, _)| holder.consumer == 0) {
             out.push(self.deliver_effect(*seq));
             let kind = Some(ReplyKind::GetOk(queue::GetOk { ready: self.ready() }));
-            out.push(Effect::Reply {
-                session,
-                seq: holder.delivery,
-                reply: queue::Reply { kind },
-            });
+            out.push(Effect::Reply { session, seq: holder.delivery, reply: queue::Reply { kind } });
         }
         let mut consumers = consumers.to_vec();
         consumers.sort_unstable();
         consumers.dedup_by_key(|(number, _)| *number);
         for (number, next) in consumers.into_iter().filter(|(number, _)| *number != 0) {
             let wanted = |holder: &Holder| holder.consumer == number && holder.delivery >= next;
-            out.extend(
-                gets.iter()
-                    .filter(|(holder, _)| wanted(holder))
-                    .map(|(_, seq)| self.deliver_effect(*seq)),
-            );
+            out.extend(gets.iter().filter(|(holder, _)| wanted(holder)).map(|(_, seq)| self.deliver_effect(*seq)));
         }
         out
     }

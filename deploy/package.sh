@@ -32,7 +32,7 @@ while [ $# -gt 0 ]; do
   shift
 done
 [ ${#wanted[@]} -gt 0 ] || { usage >&2; exit 64; }
-wants() { [[ " ${wanted[*]} " == *" $1 "* ]]; }
+wants() { is_in "$1" "${wanted[@]}"; }
 ! wants image || docker version >/dev/null || die "The image needs a running Docker that this user may use"
 
 if [ -z "$program" ]; then
@@ -116,13 +116,13 @@ make_tar() {
 }
 
 make_deb() {
-  PATH=$TARGET/tools/bin:$PATH:$HOME/.cargo/bin
+  PATH=$PATH:$HOME/.cargo/bin
   # shellcheck disable=SC2046 # a list of words
   install $(missing dpkg-shlibdeps dpkg-dev)
-  command -v cargo-deb >/dev/null || cargo install --locked --root "$TARGET/tools" "$CARGO_DEB"
+  install_tool "$CARGO_DEB"
   # The manifest names the files below `target/release`.
   prefix_files "$STAGE/deb/release/usr"
-  (cd "$TOP" && CARGO_TARGET_DIR=$STAGE/deb cargo-deb --package warren-broker --no-build --no-strip --output "$out/")
+  (cd "$TOP" && CARGO_TARGET_DIR=$STAGE/deb cargo deb --package warren-broker --no-build --no-strip --output "$out/")
 }
 
 for what in "${wanted[@]}"; do "make_$what"; done

@@ -7,6 +7,9 @@ die() { say "$*"; exit 1; }
 # Prints the comment at the head of the script.
 usage() { sed -n '2,/^set /s/^# \{0,1\}//p' "$0"; }
 
+# is_in WORD OTHER...: whether WORD is one of the others.
+is_in() { [[ " ${*:2} " == *" $1 "* ]]; }
+
 minutes() { if [ "$1" -lt 90 ]; then echo "$1 s"; else echo "$((($1 + 30) / 60)) min"; fi; }
 
 # `set -e` ends a script without a word, so this names the command that failed. A command that says why by itself is
@@ -19,18 +22,21 @@ trap 'interrupted 129' HUP
 trap 'interrupted 130' INT
 trap 'interrupted 143' TERM
 interrupted() {
-  local group=$JOB until=$((SECONDS + 10))
-  end_job
-  # Let the job's processes clean up before this script does.
-  while [ -n "$group" ] && [ $SECONDS -lt $until ] && kill -0 -- "-$group" 2>/dev/null; do sleep 0.1; done
+  local job jobs=("${!JOBS[@]}") until=$((SECONDS + 10))
+  for job in "${jobs[@]}"; do end_job "$job"; done
+  # Let the jobs' processes clean up before this script does.
+  for job in "${jobs[@]}"; do
+    while [ $SECONDS -lt $until ] && kill -0 -- "-$job" 2>/dev/null; do sleep 0.1; done
+  done
   # After a hangup, the terminal is gone.
   say "Interrupted. What was installed and built so far is kept for the next time." || true
   exit "$1"
 }
 
-# start_job LOG COMMAND...: runs COMMAND in the background, with its output in LOG. One job runs at a time. It has a
-# process group of its own, which ends when this script does, even by SIGKILL.
-JOB=
+# start_job LOG COMMAND...: runs COMMAND in the background, with its output in LOG, and sets JOB to its process id.
+# A job has a process group of its own, which ends when this script does, even by SIGKILL.
+# JOBS has the log of each job that has not been awaited, by its process id.
+JOBS=()
 start_job() {
   local log=$1
   shift
@@ -43,21 +49,21 @@ start_job() {
     "$@"
   ) >>"$log" 2>&1 </dev/null &
   JOB=$!
+  JOBS[JOB]=$log
   set +m
 }
 
-# Waits for the job, ends what it left behind, and returns its status.
+# await_job JOB: waits for the job, ends what it left behind, and returns its status.
 await_job() {
   local status=0
-  wait "$JOB" || status=$?
-  end_job
+  wait "$1" || status=$?
+  end_job "$1"
   return "$status"
 }
 
 end_job() {
-  [ -n "$JOB" ] || return 0
-  { kill -TERM -- "-$JOB" && wait "$JOB"; } 2>/dev/null || true
-  JOB=
+  { kill -TERM -- "-$1" && wait "$1"; } 2>/dev/null || true
+  unset "JOBS[$1]"
 }
 
 # missing COMMAND PACKAGE: prints PACKAGE if COMMAND is not installed, for this user or for root.
@@ -101,7 +107,10 @@ prepare_build() {
   packages=$(missing clang clang; missing protoc protobuf-compiler; missing make make; missing g++ g++
              missing pkg-config pkg-config; missing ccache ccache)
   # bindgen needs libclang and its headers at build time.
-  compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ] || packages+=libclang-dev
+  compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ] || packages+='libclang-dev '
+  # .cargo/config.toml names this library.
+  [ "$(uname -m)" != x86_64 ] ||
+    [ -e "${X86_64_UNKNOWN_LINUX_GNU_JEMALLOC_OVERRIDE:-/usr/lib/x86_64-linux-gnu/libjemalloc_pic.a}" ] || packages+=libjemalloc-dev
   # shellcheck disable=SC2086 # a list of words
   install $packages
 
@@ -111,6 +120,14 @@ prepare_build() {
     # With this link, a plain `cargo` command finds what the scripts have built. It fails if `target` exists.
     ln -sT "$CARGO_TARGET_DIR" "$TOP/target" 2>/dev/null || true
   fi
+}
+
+# install_tool CRATE[@VERSION]: installs a cargo command that is missing. It runs for seconds, so optimizing it would not pay.
+install_tool() {
+  local crate=${1%@*}
+  cargo "${crate#cargo-}" --version >/dev/null 2>&1 ||
+    CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_DEBUG=false \
+      cargo install --quiet --locked "$1"
 }
 
 # Builds the program `warren` into $CARGO_TARGET_DIR/release.
@@ -132,8 +149,6 @@ build() {
     say "Building $what and the libraries that it uses. Later builds only compile what has changed."
     is_first=1
   fi
-  forget_interrupted_builds
-  : >"$CARGO_TARGET_DIR/unfinished.$$"
   start_job "$log" in_top "$@"
   while kill -0 "$JOB" 2>/dev/null; do
     if [ -t 2 ]; then
@@ -145,8 +160,7 @@ build() {
     sleep 0.5
   done
   [ ! -t 2 ] || printf '\033[K' >&2
-  await_job || status=$?
-  rm -f "$CARGO_TARGET_DIR/unfinished.$$"
+  await_job "$JOB" || status=$?
   if [ "$status" -ne 0 ]; then
     # Hide cargo's progress lines.
     sed -E '/^ +(Compiling|Downloaded|Downloading|Locking|Updating) /d' "$log" | tail -n 60 >&2
@@ -154,14 +168,6 @@ build() {
   fi
   rm -f "$log"
   say "Built in $(minutes $((SECONDS - began)))"
-}
-
-# A compiler that was interrupted can leave an incremental cache from which later builds do not link.
-forget_interrupted_builds() {
-  local mark
-  for mark in "$CARGO_TARGET_DIR"/unfinished.*; do
-    if [ -e "$mark" ] && [ ! -d "/proc/${mark##*.}" ]; then rm -rf "$CARGO_TARGET_DIR/release/incremental" "$mark"; fi
-  done
 }
 
 in_top() {
@@ -183,7 +189,7 @@ progress() {
     crates=$(grep -c '^name = ' "$TOP/Cargo.lock")
     if [ "$groups" -lt 6 ] && grep -q 'Compiling librocksdb-sys' "$1"; then what="compiling RocksDB"; fi
     # The shares of a build's time on 2 cores.
-    percent="$((35 * libraries / crates + 5 * (groups < 6 ? groups : 6) + 5 * (own < 6 ? own : 6))) %"
+    percent="$((40 * libraries / crates + 4 * (groups < 6 ? groups : 6) + 3 * (own < 15 ? own : 15))) %"
   fi
   printf '%7s  %s%s' "$(minutes "$2")" "${percent:+$percent, }" "${what:-fetching libraries}"
 }

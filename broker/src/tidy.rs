@@ -18,9 +18,12 @@ const WHOLE_CRATES: [&str; 6] = ["admin", "admin-api", "config", "ctl", "host", 
 /// The sources of `warren_cluster`.
 const CLUSTER: &str = "../cluster/src";
 
+/// The sources of `warren_store`.
+const STORE: &str = "../cluster/store/src";
+
 /// Pairs of a crate and the only dependencies that it may have outside its tests.
 const MAY_DEPEND_ON: &[(&str, &str)] = &[
-    // These four do not need the store, so they are built while RocksDB is.
+    // These four do not need the runtime, so they are built while it is.
     ("admin-api", "warren-config warren-core warren-host serde serde_json thiserror"),
     (
         "config",
@@ -368,9 +371,10 @@ fn impure_names_are_found_as_whole_words() {
 #[test]
 fn every_source_file_is_a_module() {
     let mut unused = Vec::new();
-    for package in [".", "amqp091", "amqp10", "codec", "core", "perf", "runtime", "../cluster", "../proto"]
-        .into_iter()
-        .chain(WHOLE_CRATES)
+    for package in
+        [".", "amqp091", "amqp10", "codec", "core", "perf", "runtime", "../cluster", "../cluster/store", "../proto"]
+            .into_iter()
+            .chain(WHOLE_CRATES)
     {
         let root = broker().join(package).join("src");
         let mut folders = vec![root.clone()];

@@ -1,4 +1,4 @@
-//! Replicated groups: Raft, the log in RocksDB, and the peer links.
+//! Replicated groups: Raft, the log, and the peer links.
 //!
 //! This crate knows nothing of AMQP, queues or exchanges: a group replicates opaque bytes into a
 //! [`machine::Machine`], and envelopes carry opaque bytes to mailboxes.

@@ -15,9 +15,7 @@ pub use warren_proto::transport::ReplicaState;
 
 use crate::GroupId;
 
-mod keys;
 pub mod memory;
-pub mod rocks;
 pub mod scrub;
 pub mod writer;
 
@@ -105,7 +103,7 @@ pub enum Write {
 }
 
 /// A range with more entries than this is removed with a range tombstone, others entry by entry.
-const REMOVED_SINGLY_MAX: u64 = 1 << 16;
+pub const REMOVED_SINGLY_MAX: u64 = 1 << 16;
 
 impl Write {
     /// The group whose data this write changes.

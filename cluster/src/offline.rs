@@ -1,25 +1,21 @@
 //! Offline access to the replicas in a stopped node's data directory. An operator's tools use it to read them, and for
 //! forced recovery after quorum loss.
 
-use std::path::Path;
-
 use crate::group::{Error, forced_recovery};
-use crate::log::rocks::RocksStore;
-use crate::log::{self, Identity, LogStore, ReplicaState};
+use crate::log::{self, LogStore, ReplicaState};
 use crate::machine::Machine;
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
 
 /// An opened data directory. No other process can use it meanwhile.
 pub struct OfflineStore {
-    store: RocksStore,
+    store: Box<dyn LogStore>,
 }
 
 impl OfflineStore {
-    /// Opens the log in the directory `log`, which must belong to the node with `identity`.
-    pub fn open(log: impl AsRef<Path>, identity: &Identity) -> Result<Self, log::Error> {
-        let store = RocksStore::open(log, identity)?;
-        Ok(Self { store })
+    /// `store` is the store of a node that does not run.
+    pub fn new(store: Box<dyn LogStore>) -> Self {
+        Self { store }
     }
 
     /// The stored state of the group's replica. `None` if the store has no replica of the group, or only a tombstone.
@@ -32,7 +28,7 @@ impl OfflineStore {
         let Some(state) = self.state(group)? else {
             return Ok(false);
         };
-        forced_recovery::replay(&self.store, group, &state, machine, &Versions::default())?;
+        forced_recovery::replay(self.store.as_ref(), group, &state, machine, &Versions::default())?;
         Ok(true)
     }
 

@@ -40,6 +40,17 @@ fn names(what: &str, failed: &Failed, parts: &[&str]) {
     }
 }
 
+/// jemalloc ignores options that it does not find, and would then keep an idle node's freed memory.
+#[test]
+fn a_node_has_the_thread_that_returns_freed_memory() {
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.start_single();
+    let threads = fs::read_dir(format!("/proc/{}/task", cluster.pid(0))).expect("the node runs");
+    let mut names = threads.flatten().flat_map(|thread| fs::read_to_string(thread.path().join("comm")));
+    assert!(names.any(|name| name.starts_with("jemalloc_bg")));
+    cluster.finish();
+}
+
 #[test]
 fn a_misconfigured_node_says_why_it_cannot_start_and_the_others_keep_running() {
     // No other test cluster may run meanwhile: a child process that another test forks would hold this test's listening

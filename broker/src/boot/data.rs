@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use warren_cluster::log::rocks::RocksStore;
 use warren_cluster::log::{self, Identity, LogStore};
 use warren_cluster::offline::OfflineStore;
 use warren_config::Config;
@@ -12,6 +11,7 @@ use warren_host::resources::memory_bytes;
 use warren_runtime::alarms::Reserve;
 use warren_runtime::replicas::metadata::Recovery;
 use warren_runtime::{fatal, files, stage};
+use warren_store::RocksStore;
 
 use super::{Certificates, rebuild};
 use crate::joining::{self, Joined};
@@ -98,7 +98,7 @@ pub fn open_replicas(config: &Config) -> anyhow::Result<Option<OfflineStore>> {
     if !path.exists() {
         return Ok(None);
     }
-    Ok(Some(OfflineStore::open(path, &identity(config))?))
+    Ok(Some(OfflineStore::new(Box::new(RocksStore::open(path, &identity(config))?))))
 }
 
 fn identity(config: &Config) -> Identity {

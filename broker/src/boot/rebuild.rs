@@ -19,7 +19,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use warren_admin::Admin;
 use warren_cluster::group::{self, salvage};
-use warren_cluster::log::rocks::RocksStore;
 use warren_cluster::log::scrub::Scrub;
 use warren_cluster::log::{self, Identity, LogStore, Write};
 use warren_cluster::{GroupId, NodeId};
@@ -28,6 +27,7 @@ use warren_core::metadata::{GROUP, View};
 use warren_core::name::node_id;
 use warren_host::data_dir::{self, DAMAGE, DIRECTORY, INCARNATION, JOINED, LOG, REBUILD, RECOVERED, SET_ASIDE, remove};
 use warren_runtime::{clock, fatal};
+use warren_store::RocksStore;
 
 /// The directory in which the new store is prepared.
 const NEW_LOG: &str = "log.new";

@@ -1,6 +1,6 @@
 //! Checks the README's invariants: identifiers that could break one may appear only in the modules listed here.
 
-use super::{CLUSTER, ROOTS, broker, is_within, sources};
+use super::{CLUSTER, ROOTS, STORE, broker, is_within, sources};
 
 /// Names that only certain modules may contain.
 struct Rule {
@@ -14,12 +14,12 @@ struct Rule {
     only_in: &'static [&'static str],
 }
 
-const NODE: [&str; 4] = [ROOTS[0], ROOTS[1], ROOTS[2], CLUSTER];
+const NODE: [&str; 5] = [ROOTS[0], ROOTS[1], ROOTS[2], CLUSTER, STORE];
 
 const RULES: &[Rule] = &[
     Rule {
         invariant: "`cluster` never sees",
-        roots: &[CLUSTER],
+        roots: &[CLUSTER, STORE],
         names: "warren_core warren_proto::node warren_proto::queue warren_proto::record amqp vhost queue_name",
         only_in: &[],
     },
@@ -32,7 +32,7 @@ const RULES: &[Rule] = &[
     Rule {
         invariant: "Only `boot` opens the store",
         roots: &ROOTS,
-        names: "rocksdb RocksStore LogStore OfflineStore::open log::Write Writer::start GrpcTransport",
+        names: "rocksdb RocksStore LogStore OfflineStore::new log::Write Writer::start GrpcTransport",
         only_in: &["boot"],
     },
     // `recovery` is allowed only because it names the type of the store handle that `boot` gives it.
@@ -162,7 +162,7 @@ fn the_readme_says_what_checks_each_invariant() {
 
 #[test]
 fn names_are_found_as_whole_words() {
-    assert!(contains_name("offline::OfflineStore::open(path)", "OfflineStore::open"));
+    assert!(contains_name("offline::OfflineStore::new(store)", "OfflineStore::new"));
     assert!(contains_name("secret.expose()", ".expose"));
     assert!(!contains_name("operand random", "rand"));
 }

@@ -1,4 +1,5 @@
-//! The contract tests for every store: one function for each guarantee of [`LogStore`].
+//! The contract tests for every store: one function for each guarantee of [`LogStore`]. The crate
+//! `warren-store` includes this file too.
 
 use super::*;
 

@@ -609,8 +609,7 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
         .max_concurrent_streams(STREAMS_MAX)
         .http2_keepalive_interval(Some(unreachable_after))
         .http2_keepalive_timeout(Some(2 * unreachable_after))
-        .add_service(service)
-        .serve_with_incoming(incoming);
+        .serve_with_incoming(service, incoming);
     tokio::select! {
         served = server => {
             if let Err(error) = served {

@@ -15,6 +15,12 @@ mod server;
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
+/// jemalloc's options, as a C string. Without a background thread, an idle process would keep the memory that it has
+/// freed.
+#[expect(unsafe_code, reason = "jemalloc finds its options by this name")]
+#[unsafe(export_name = "malloc_conf")]
+static ALLOCATOR_OPTIONS: &[u8; 23] = b"background_thread:true\0";
+
 /// Program names under which the operator's command line runs: `warrenctl`, and RabbitMQ's tools for existing scripts.
 const TOOLS: [&str; 7] = [
     "warrenctl",

@@ -1,10 +1,9 @@
 use bytes::Bytes;
 
-use super::super::super::suite::remove;
-use super::super::tests::Directory;
-use super::super::{LogStore, Removals, RocksStore};
 use super::*;
-use crate::log::{LogEntry, Write};
+use crate::suite::remove;
+use crate::tests::Directory;
+use crate::{LogEntry, LogStore, Removals, RocksStore, Write};
 
 const ENTRY: usize = 256 << 10;
 

@@ -1,4 +1,5 @@
-//! The [`LogStore`] on RocksDB. No other module uses RocksDB directly.
+//! The [`LogStore`] on RocksDB. No other crate uses RocksDB, and only the program uses this crate, so the others are
+//! compiled while RocksDB is.
 //!
 //! Entries are written once and removed once, usually soon after, so they have their own column family. A single delete
 //! and its put cancel out in the first flush or compaction that sees both. Larger entries are flushed to blob files,
@@ -20,12 +21,13 @@ use rocksdb::{
     DBRecoveryMode, ErrorKind, LogLevel, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 use rustix::fs::OFlags;
+use warren_cluster::GroupId;
+use warren_cluster::log::{Error, Identity, LogEntry, LogStore, REMOVED_SINGLY_MAX, ReplicaState, Write};
 
 use self::synced::Synced;
 use self::upkeep::Upkeep;
-use super::{Error, Identity, LogEntry, LogStore, REMOVED_SINGLY_MAX, ReplicaState, Write, keys};
-use crate::GroupId;
 
+mod keys;
 mod synced;
 mod upkeep;
 
@@ -675,5 +677,8 @@ fn replicas_options(cache: &Cache) -> Options {
     options
 }
 
+#[cfg(test)]
+#[path = "../../src/log/suite.rs"]
+mod suite;
 #[cfg(test)]
 mod tests;

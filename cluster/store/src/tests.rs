@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
-use super::super::suite::{self, append, entries, entry, remove, state};
+use super::suite::{self, append, entries, entry, remove, state};
 use super::*;
 
 /// A temporary directory that is deleted on drop.

@@ -15,8 +15,7 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
-
-use crate::GroupId;
+use warren_cluster::GroupId;
 
 /// Column family of the log entries.
 pub(crate) const ENTRIES: &str = "entries";

@@ -24,17 +24,17 @@ services:
     <<: *node
     hostname: a
     ports: ["127.0.0.1:5672:5672", "127.0.0.1:15672:15672", "127.0.0.1:15692:15692"]
-    volumes: ["a:/var/lib/rabbitmq"]
+    volumes: ["data-a:/var/lib/rabbitmq"]
   b:
     <<: *node
     hostname: b
     ports: ["127.0.0.1:5673:5672", "127.0.0.1:15673:15672", "127.0.0.1:15693:15692"]
-    volumes: ["b:/var/lib/rabbitmq"]
+    volumes: ["data-b:/var/lib/rabbitmq"]
   c:
     <<: *node
     hostname: c
     ports: ["127.0.0.1:5674:5672", "127.0.0.1:15674:15672", "127.0.0.1:15694:15692"]
-    volumes: ["c:/var/lib/rabbitmq"]
+    volumes: ["data-c:/var/lib/rabbitmq"]
 
   prometheus:
     profiles: [monitoring]
@@ -59,7 +59,7 @@ services:
       - ./monitoring/dashboard.json:/etc/grafana/dashboards/warren.json:ro
 
 volumes:
-  a:
-  b:
-  c:
+  data-a:
+  data-b:
+  data-c:
   prometheus:

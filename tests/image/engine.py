@@ -16,7 +16,8 @@ TOP = Path(__file__).resolve().parents[2]
 CACHE, WORK, PROGRAM = (Path(os.environ[name]) for name in ("CACHE", "WORK", "PROGRAM"))
 PATIENCE = 90
 STARTED = "Server startup complete"
-THREE_NODES = ("docker-compose", "-p", "warren", "-f", TOP / "deploy" / "compose.yaml")
+# Compose as Debian has it, and the current version.
+COMPOSES = {"debian": "docker-compose", "current": CACHE / "compose" / "bin" / "docker-compose"}
 
 
 def attempt(*command, **options):
@@ -77,11 +78,17 @@ def compose(services, files=None):
     run("docker-compose", "up", "-d")
 
 
-def start_three_nodes():
+def three_nodes(version="current"):
+    """The start of a command line for deploy/compose.yaml, with one of COMPOSES."""
+    return COMPOSES[version], "-p", "warren", "-f", TOP / "deploy" / "compose.yaml"
+
+
+def start_three_nodes(version="current"):
     """Starts deploy/compose.yaml, and returns the names of its containers."""
+    line = three_nodes(version)
     os.environ["RABBITMQ_ERLANG_COOKIE"] = "a cookie that is long enough"
-    run(*THREE_NODES, "up", "-d", "--no-build")
-    names = [docker("inspect", "-f", "{{.Name}}", run(*THREE_NODES, "ps", "-q", node).strip())[1:-1] for node in "abc"]
+    run(*line, "up", "-d", "--no-build")
+    names = [docker("inspect", "-f", "{{.Name}}", run(*line, "ps", "-q", node).strip())[1:-1] for node in "abc"]
     for name in names:
         await_start(name)
     return names

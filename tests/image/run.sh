@@ -37,6 +37,13 @@ make_python() { python3 -m venv . && bin/pip install -r "$HERE/requirements.txt"
 make_node() { cp "$HERE"/package{,-lock}.json . && npm ci --no-audit --no-fund --ignore-scripts; }
 # Installing the package would start a server.
 make_prometheus() { apt-get download prometheus && dpkg-deb -x ./*.deb .; }
+make_compose() {
+  local conda
+  conda=$(command -v micromamba mamba conda | head -n 1)
+  [ -n "$conda" ] || die "Debian's Compose is old. The current one comes from conda-forge: install micromamba or conda"
+  "$conda" create --yes --prefix "$PWD/environment" --override-channels --channel conda-forge docker-compose &&
+    ln -s environment/bin .
+}
 
 # Runs in the new namespaces.
 isolated() {
@@ -66,6 +73,6 @@ PROGRAM=$(realpath -e "$1")
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/warren-image.XXXXXX")
 export PROGRAM WORK
 trap 'rm -rf --one-file-system "$WORK"' EXIT
-for name in debian python node prometheus; do cached "$name"; done
+for name in debian python node prometheus compose; do cached "$name"; done
 "$TOP/deploy/package.sh" deb tar --program "$PROGRAM" --out "$WORK/packages"
 unshare --net --mount "$0" isolated "${@:2}" || exit

@@ -334,9 +334,10 @@ def test_testcontainers_for_node():
     assert "got a job" in run("env", "TESTCONTAINERS_RYUK_DISABLED=true", "node", "testcontainers.js")
 
 
-def test_three_nodes_lose_nothing_when_containers_are_killed_replaced_and_stopped():
-    names = start_three_nodes()
-    line = shlex.join(map(str, THREE_NODES))
+@pytest.mark.parametrize("version", COMPOSES)
+def test_three_nodes_lose_nothing_when_containers_are_killed_replaced_and_stopped(version):
+    names = start_three_nodes(version)
+    line = shlex.join(map(str, three_nodes(version)))
     again = line + " up -d --no-build %s && " + line + " exec -T %s warrenctl await_startup"
     faults = [
         ("b killed and made anew", "docker rm -f " + names[1], again % ("b", "b")),
@@ -350,6 +351,6 @@ def test_three_nodes_lose_nothing_when_containers_are_killed_replaced_and_stoppe
         print(report)
         assert fault[0] in report
     publish()
-    run(*THREE_NODES, "down")
-    start_three_nodes()
+    run(*three_nodes(version), "down")
+    start_three_nodes(version)
     consume()

@@ -56,7 +56,8 @@ def test_the_configuration_and_the_queries_are_valid():
     rules = [{"record": "q%d" % n, "expr": query.replace("$__rate_interval", "1m")} for n, query in enumerate(QUERIES)]
     write({"queries.yaml": {"groups": [{"name": "dashboard", "rules": rules}]}})
     run(PROMTOOL, "check", "rules", "queries.yaml")
-    assert "grafana" in run("env", "RABBITMQ_ERLANG_COOKIE=c", *THREE_NODES, "--profile", "monitoring", "config")
+    for version in COMPOSES:
+        assert "grafana" in run("env", "RABBITMQ_ERLANG_COOKIE=c", *three_nodes(version), "--profile", "monitoring", "config")
 
 
 def test_nodes_have_the_metrics_that_are_asked_for():

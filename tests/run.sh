@@ -6,24 +6,25 @@
 #                injected bugs that must be caught
 #   conformance  AMQP 0-9-1, 1.0 and HTTP over raw sockets: three nodes, with clients and their queues' leaders apart
 #   durability   confirmed messages survive when nodes are killed
-# `long` is these, which install what they need from Debian and other registries, and `all` is both:
+# The others install what they need from Debian and other registries. `long` is these, and `all` adds the first four:
 #   chaos        disk and clock faults, and partitions of five nodes in network namespaces; needs root or sudo
+#   hostile      malicious clients harm neither a node nor another client; each attack takes HOSTILE_S (2) seconds
+#   console      the web console in Chromium
+#   interop      old and current clients in several languages, and other projects' own tests
 #   single       the conformance cases against a single node
-#   seeds        more of the simulation: SIMULATION_SEEDS (5,000) seeds, the same ones each time, or as many as fit in
-#                SIMULATION_S (240) seconds
+#   seeds        the simulation with new seeds for SIMULATION_S (240) seconds; SIMULATION_FIRST repeats a run
 #   fuzz         the AMQP codecs against random bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
 #                send random methods to a broker's cores
-#   interop      old and current clients in several languages against the same cluster
-#   console      the web console in Chromium
-#   hostile      malicious clients harm neither a node nor another client; each attack takes HOSTILE_S (2) seconds
-# `image` only runs when it is named. It needs root or sudo, and installs Docker:
-#   image        the image, the packages, Kubernetes' pods, monitoring and the guide's commands, in containers;
-#                WARREN_TEST_PROGRAM names another program to pack, such as the shipped one
+# These only run when they are named:
+#   clients      a part of interop: one stock client for each protocol, and RabbitMQ's tutorials
+#   strict       hostile with longer attacks, and with limits for bystanders' latency and the nodes' memory
+#   image        the image, the packages, Kubernetes' pods, monitoring and the guide's commands, in containers; it needs
+#                root or sudo, and micromamba or conda. WARREN_TEST_PROGRAM names another program to pack
 # tests/run.sh fresh [all] runs the README's commands on a bare Debian: see tests/install/fresh.sh.
-# It prints a line for each suite and the output of what failed; with -v, all output. The last line is
-# `N passed, N failed`, and the status is 0 only if every suite ran and nothing failed. The suites have directories and
-# ports of their own, so that a cluster started with deploy/cluster.sh is left alone. Logs of a failed run stay in the
-# directory that it names.
+# A suite that mostly waits runs beside one that does not. Each gets a line when it ends, with the output of what failed.
+# With -v, they run one after the other and show all their output. The last line is `N passed, N failed`, and the status
+# is 0 only if every suite ran and nothing failed. The suites have directories and ports of their own, so that a cluster
+# started with deploy/cluster.sh is left alone. Logs of a failed run stay in the directory that it names.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -31,9 +32,11 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 . "$TOP/deploy/prepare.sh"
 
 QUICK=(unit simulation conformance durability)
-# `chaos` comes first, while sudo may still remember the password.
-LONG=(chaos single seeds fuzz interop console hostile)
-SUITES=("${QUICK[@]}" "${LONG[@]}" image)
+LONG=(chaos hostile console interop single seeds fuzz)
+SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image)
+# The suites that wait for timers and disks, and those that need the machine for themselves.
+WAITING=(chaos hostile durability interop)
+ALONE=(strict image)
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 [ "${1:-}" != fresh ] || exec "$TOP/tests/install/fresh.sh" "${@:2}"
@@ -45,12 +48,11 @@ for name; do
     long) wanted+=("${LONG[@]}") ;;
     all) wanted+=("${QUICK[@]}" "${LONG[@]}") ;;
     *)
-      [[ " ${SUITES[*]} " == *" $name "* ]] || { say "No such suite: $name. There are: ${SUITES[*]}"; exit 64; }
+      is_in "$name" "${SUITES[@]}" || { say "No such suite: $name. There are: ${SUITES[*]}"; exit 64; }
       wanted+=("$name") ;;
   esac
 done
 [ ${#wanted[@]} -gt 0 ] || wanted=("${QUICK[@]}")
-wants() { [[ " ${wanted[*]} " == *" $1 "* ]]; }
 cd "$TOP"
 
 # Unset inherited variables that would reconfigure the clusters under test.
@@ -91,15 +93,35 @@ count() {
 # failures LOG: the first lines that name a failed test, indented.
 failures() { grep -aE '^test .* FAILED$|^thread .* panicked at|^ *FAIL(ED)?[ :]|^NOT RUN ' "$1" | head -n 10 | cut -c 1-300 | sed 's/^ */  /'; }
 
-# suite NAME: runs the function NAME, and prints its line. A non-zero status without a failed test counts as one
-# failure, and so does a suite that ran no test.
-suite() {
-  local name=$1 log=$WORK/$1.log began=$SECONDS status=0 p f n note=
-  [ ! -t 1 ] || printf '%-12s runs; its log is %s\r' "$name" "$log"
-  start_job "$log" "$name"
-  [ -z "$is_verbose" ] || tail -n +1 -s 0.2 --pid="$JOB" -f "$log"
-  await_job || status=$?
-  [ ! -t 1 ] || printf '\033[K'
+# start SUITE: starts the function of that name as a job.
+start() {
+  # If sudo refuses now, only that suite fails.
+  (root_for "$1") || true
+  start_job "$WORK/$1.log" "$1"
+  running[JOB]=$1 started[JOB]=$SECONDS
+  [ -z "$is_verbose" ] || tail -n +1 -s 0.2 --pid="$JOB" -f "$WORK/$1.log"
+}
+
+kind() { if is_in "$1" "${ALONE[@]}"; then echo alone; elif is_in "$1" "${WAITING[@]}"; then echo waiting; else echo busy; fi; }
+
+# may_start SUITE: whether it may run beside the suites that run now.
+may_start() {
+  local other
+  for other in "${running[@]}"; do
+    [ -z "$is_verbose" ] || return 1
+    case $(kind "$1"):$(kind "$other") in waiting:busy | busy:waiting) ;; *) return 1 ;; esac
+  done
+}
+
+# all_run JOB...: whether none of the jobs has ended.
+all_run() { local job; for job; do kill -0 "$job" 2>/dev/null || return 1; done; }
+
+# finish JOB: prints the line of a suite that has ended. A non-zero status without a failed test counts as one failure,
+# and so does a suite that ran no test.
+finish() {
+  local name=${running[$1]} log=${JOBS[$1]} began=${started[$1]} status=0 p f n note=
+  unset "running[$1]"
+  await_job "$1" || status=$?
   read -r p f n < <(count "$log")
   if [ "$n" -gt 0 ]; then f=$((f + n)) note=" ($n not run)"; fi
   if [ "$status" -ne 0 ] && [ "$f" -eq 0 ]; then f=1 note=" (ended with status $status)"; fi
@@ -113,38 +135,30 @@ suite() {
     tail -n 200 | cut -c 1-2000
 }
 
-# Runs the tests inside the crates, unoptimized: optimizing a second copy of the broker would take longer than running
-# the tests.
-crate_tests() {
-  local crate options=()
-  while read -r crate; do
-    options+=(--config "profile.release.package.$crate.opt-level=0")
-    options+=(--config "profile.release.package.$crate.debug=false")
-  done < <(sed -s -n '2s/^name = "\(.*\)"$/\1/p' broker/Cargo.toml broker/*/Cargo.toml | grep -v fuzz)
-  cargo test --release --workspace "${options[@]}" --no-fail-fast --lib "$@"
-}
-
 # Builds the program and the tests. With --workspace, cargo reuses the program's libraries: for a single package it
 # would resolve other features and rebuild them.
 build_tests() {
-  cargo build --release --locked --workspace --bins --test '*'
-  if wants unit || wants fuzz; then
-    crate_tests --no-run
-    cargo test --release --workspace --bins --no-run
-  fi
+  local suite targets=(--bins)
+  for suite in "${wanted[@]}"; do
+    case $suite in
+      unit | fuzz) is_in --tests "${targets[@]}" || targets+=(--tests) ;;
+      simulation | conformance | durability | chaos) targets+=(--test "$suite") ;;
+      seeds) targets+=(--test simulation) ;;
+      single) targets+=(--test conformance) ;;
+    esac
+  done
+  cargo build --release --locked --workspace "${targets[@]}"
 }
 
 # test_binary NAME ARGUMENT...: runs the test target NAME of any crate.
 test_binary() { cargo test --release --workspace --test "$@"; }
 
 unit() {
-  local file targets=(--test first_build) status=0
+  local file targets=(--test first_build)
   for file in {proto,cluster,broker,broker/*}/tests/*.rs; do
     [ ! -f "$file" ] || targets+=(--test "$(basename "$file" .rs)")
   done
-  crate_tests || status=1
-  cargo test --release --workspace --no-fail-fast --bins "${targets[@]}" || status=1
-  return "$status"
+  cargo test --release --workspace --no-fail-fast --lib --bins "${targets[@]}"
 }
 
 simulation() { test_binary simulation; }
@@ -153,13 +167,13 @@ durability() { test_binary durability; }
 single() { WARREN_NODES=1 conformance; }
 
 seeds() {
-  SIMULATION_SEEDS=${SIMULATION_SEEDS:-5000} SIMULATION_S=${SIMULATION_S:-240} test_binary simulation -- \
+  SIMULATION_FIRST=${SIMULATION_FIRST:-$SRANDOM} SIMULATION_S=${SIMULATION_S:-240} test_binary simulation -- \
     random_seeds_violate_no_invariant --exact --nocapture
 }
 
 fuzz() {
   local new=$WORK/corpus log=$WORK/fuzz-run.log runs target
-  cargo fuzz --version || cargo install --locked cargo-fuzz --target-dir "$CARGO_TARGET_DIR/tools"
+  install_tool cargo-fuzz
   for target in frame amqp10; do
     mkdir -p "$new/$target"
     # cargo-fuzz needs nightly flags, which RUSTC_BOOTSTRAP enables on the stable compiler. New inputs go to the first
@@ -172,7 +186,7 @@ fuzz() {
     [ "${runs:-0}" -gt 0 ] || die "The fuzzer has tried no input"
     echo "1 passed, 0 failed"
   done
-  FUZZ_CASES=${FUZZ_CASES:-2000} crate_tests -- clients_can_send_anything
+  FUZZ_CASES=${FUZZ_CASES:-2000} cargo test --release --workspace --lib -- clients_can_send_anything
 }
 
 chaos() {
@@ -185,10 +199,16 @@ chaos() {
 # addresses HOST PORT: the addresses of three nodes, with commas.
 addresses() { seq -s , -f "$1:%.0f" "$2" $(($2 + 2)); }
 
-# cluster_up NAME: starts three nodes with TLS for a suite, and exports their addresses.
+# cluster_up SUITE: starts three nodes with TLS for a suite, and exports their addresses. Each suite has 100 ports.
 cluster_up() {
-  export WARREN_CLUSTER_DIR=$WORK/$1.cluster WARREN_CLUSTER_BASE=27101 WARREN_AMQP_BASE=25872 WARREN_TLS_BASE=25922
-  export WARREN_HTTP_BASE=25942 WARREN_METRICS_BASE=25962 WARREN_HTTPS_BASE=25972
+  local suite port=26000
+  for suite in "${SUITES[@]}"; do
+    [ "$suite" != "$1" ] || break
+    port=$((port + 100))
+  done
+  export WARREN_CLUSTER_DIR=$WORK/$1.cluster WARREN_CLUSTER_BASE=$((port + 1)) WARREN_AMQP_BASE=$((port + 11))
+  export WARREN_TLS_BASE=$((port + 21)) WARREN_HTTP_BASE=$((port + 31)) WARREN_HTTPS_BASE=$((port + 41))
+  export WARREN_METRICS_BASE=$((port + 51))
   WARREN_TEST_AMQP=$(addresses 127.0.0.1 $WARREN_AMQP_BASE)
   WARREN_TEST_AMQPS=$(addresses localhost $WARREN_TLS_BASE)
   WARREN_TEST_HTTP=$(addresses 127.0.0.1 $WARREN_HTTP_BASE)
@@ -216,6 +236,11 @@ interop() {
   live python3 tests/interop/run.py
 }
 
+clients() {
+  cluster_up clients
+  live python3 tests/interop/run.py --only '^(pika|amqp10 python|tutorial .*)$'
+}
+
 console() {
   cp -r tests/console "$WORK/console"
   (cd "$WORK/console" && npm ci --no-audit --no-fund)
@@ -224,28 +249,33 @@ console() {
 }
 
 hostile() {
+  local suite=${1:-hostile}
   # The nodes have a low limit on open files, and the memory limits that are the defaults on a machine with 512 MiB.
-  (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up hostile)
-  cluster_up hostile
+  (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up "$suite")
+  cluster_up "$suite"
   live python3 -B tests/hostile/hostile.py
 }
+
+strict() { HOSTILE_STRICT=1 HOSTILE_S=${HOSTILE_S:-20} hostile strict; }
 
 image() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/image/run.sh "${WARREN_TEST_PROGRAM:-$WARREN_BIN/warren}"; }
 
 # packages SUITE: prints the Debian packages that it needs and that are missing.
 packages() {
-  case $1 in interop | console | hostile | image) missing openssl openssl ;; esac
-  case $1 in interop | chaos | hostile | image) missing python3 python3 ;; esac
+  case $1 in interop | clients | console | hostile | strict | image) missing openssl openssl ;; esac
+  case $1 in interop | clients | chaos | hostile | strict | image) missing python3 python3 ;; esac
   case $1 in interop | console | image) missing node nodejs; missing npm npm ;; esac
-  case $1 in interop | chaos | image) missing ip iproute2; python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv ;; esac
+  case $1 in interop | clients | chaos | image)
+    missing ip iproute2; python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv ;;
+  esac
+  case $1 in interop | clients) missing python3-config python3-dev; pkg-config --exists openssl || echo libssl-dev ;; esac
   case $1 in
     console) missing chromium chromium ;;
     image) missing dockerd docker.io; missing docker-compose docker-compose; missing debootstrap debootstrap
       missing curl curl ;;
     chaos) missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace; missing iptables iptables
       missing ping iputils-ping ;;
-    interop) missing go golang-go; missing javac default-jdk-headless; missing mvn maven; missing amqp-publish amqp-tools
-      missing python3-config python3-dev; pkg-config --exists openssl || echo libssl-dev ;;
+    interop) missing go golang-go; missing javac default-jdk-headless; missing mvn maven; missing amqp-publish amqp-tools ;;
   esac
 }
 
@@ -259,11 +289,18 @@ install $(for name in "${wanted[@]}"; do packages "$name"; done | tr ' ' '\n' | 
 build 'Warren and its tests' build_tests
 export WARREN_BIN=$CARGO_TARGET_DIR/release
 
-began=$SECONDS
-for name in "${wanted[@]}"; do
-  # If sudo refuses now, only that suite fails.
-  (root_for "$name") || true
-  suite "$name"
+began=$SECONDS queued=("${wanted[@]}") running=() started=()
+while [ $((${#queued[@]} + ${#running[@]})) -gt 0 ]; do
+  for at in "${!queued[@]}"; do
+    if may_start "${queued[at]}"; then
+      start "${queued[at]}"
+      unset "queued[at]"
+    fi
+  done
+  [ ! -t 1 ] || printf 'Running: %s; logs in %s\r' "${running[*]}" "$WORK"
+  while all_run "${!running[@]}"; do sleep 0.2; done
+  [ ! -t 1 ] || printf '\033[K'
+  for job in "${!running[@]}"; do all_run "$job" || finish "$job"; done
 done
 [ "$failed" -eq 0 ] || printf '%s\n' "${failed_names[@]}" "Logs: $WORK"
 echo "The suites took $((SECONDS - began)) s"

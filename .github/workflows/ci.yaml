@@ -2,13 +2,18 @@ name: CI
 on:
   push: { branches: [main] }
   pull_request:
+  schedule: [{ cron: "17 2 * * *" }]
+  workflow_dispatch:
 permissions: { contents: read }
 jobs:
   check:
     strategy:
       fail-fast: false
       matrix:
-        command: [.ci/run, tests/run.sh image]
+        # Each part of the nightly run has a machine of its own.
+        command: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[".ci/run"]' ||
+          '[".ci/nightly change", ".ci/nightly interop single seeds fuzz", ".ci/nightly strict", ".ci/nightly image", ".ci/nightly fresh"]') }}
     runs-on: ubuntu-latest
     timeout-minutes: 120
     # The scripts install what they need from Debian. Some suites mount disks and make network namespaces.
@@ -19,4 +24,7 @@ jobs:
       TMPDIR: /var/tmp
     steps:
       - uses: actions/checkout@v4
+      - if: endsWith(matrix.command, 'image')
+        uses: mamba-org/setup-micromamba@v2
+        with: { micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none }
       - run: git config --global --add safe.directory "$PWD" && ${{ matrix.command }}

@@ -91,6 +91,7 @@ class Cluster:
 
     def wire(self):
         self.unwire()
+        sh("ip", "link", "set", "lo", "up")
         sh("ip", "link", "add", BRIDGE, "type", "bridge")
         sh("ip", "address", "add", f"{NET}.254/24", "dev", BRIDGE)
         sh("ip", "link", "set", BRIDGE, "up")
@@ -105,12 +106,7 @@ class Cluster:
 
     def unwire(self):
         for node in range(1, NODES + 1):
-            # Delete the veth interface explicitly: sockets that are still closing can keep it and its deleted namespace
-            # alive for minutes. It must not outlive this suite, because browsers on this machine abort their requests
-            # when an interface vanishes.
-            subprocess.run(["ip", "link", "delete", f"{BRIDGE}v{node}"], capture_output=True, check=False)
             subprocess.run(["ip", "netns", "delete", self.space(node)], capture_output=True, check=False)
-        subprocess.run(["ip", "link", "delete", BRIDGE], capture_output=True, check=False)
 
     def config(self, node):
         return self.directory / f"node{node}.toml"

@@ -29,4 +29,5 @@ if ! "$clients/bin/python" -c 'import pika' 2>/dev/null; then
   rm -f "$log"
 fi
 need_root "make network namespaces"
-exec "${AS_ROOT[@]}" env "WARREN_BIN=$WARREN_BIN" "$clients/bin/python" -B "$TOP/tests/chaos/chaos.py" "$@"
+# The bridge is in a namespace too: browsers on this machine abort their requests when an interface comes or goes.
+exec "${AS_ROOT[@]}" unshare --net env "WARREN_BIN=$WARREN_BIN" "$clients/bin/python" -B "$TOP/tests/chaos/chaos.py" "$@"

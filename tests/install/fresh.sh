@@ -71,12 +71,16 @@ readme() {
 
 # step NAME COMMAND...: runs COMMAND and adds its time to `times`.
 step() {
-  local name=$1 began=$SECONDS
+  local name=$1 began=$SECONDS ticks
   shift
   printf '\n$ %s\n' "$name"
+  ticks=$(children_ticks)
   "$@" </dev/null 3<&- || die "$(printf '%s\n' '' "${times[@]}" "FAILED with status $?: $name")"
-  times+=("$(printf '%6d s  %s' $((SECONDS - began)) "$name")")
+  times+=("$(printf '%6d s, %6d processor s  %s' $((SECONDS - began)) $((($(children_ticks) - ticks) / 100)) "$name")")
 }
+
+# The processor time of this script's children that have ended, in hundredths of a second.
+children_ticks() { awk '{ print $16 + $17 }' /proc/$$/stat; }
 
 case ${1:-} in
   furnish | enter | readme) "$@" ;;

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Stock AMQP clients against running brokers.
 
-    run.py --amqp HOST:PORT[,HOST:PORT...] [--ctl COMMAND] [--only TEXT] [--jobs N] [--dashboards DIRECTORY]
+    run.py --amqp HOST:PORT[,HOST:PORT...] [--ctl COMMAND] [--only PATTERN] [--jobs N] [--dashboards DIRECTORY]
 
 `tests/run.sh interop` installs the Debian packages that it needs. It fetches and builds the clients below
 ~/.cache/warren-interop, keyed by content, runs every program with a time limit, and prints a line for each:
@@ -475,7 +475,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--amqp", default=os.environ.get("WARREN_TEST_AMQP"), help="brokers, HOST:PORT[,HOST:PORT...]")
     parser.add_argument("--ctl", default=os.environ.get("WARREN_TEST_CTL"), help="the operator's command line")
-    parser.add_argument("--only", help="run the cases with this in their name")
+    parser.add_argument("--only", help="run the cases whose name matches this regular expression")
     parser.add_argument("--jobs", type=int, default=1, help="how many clients' own cases may run at once")
     parser.add_argument(
         "--dashboards", default=os.environ.get("WARREN_TEST_DASHBOARDS"), help="RabbitMQ's dashboards and alert rules",
@@ -490,7 +490,7 @@ def main():
     password = os.environ.get("WARREN_TEST_PASSWORD", "guest")
     endpoints = [endpoint.strip() for endpoint in arguments.amqp.split(",")]
     urls = ["amqp://%s:%s@%s/%%2F" % (user, password, endpoint) for endpoint in endpoints]
-    chosen = [case for case in cases(arguments.ctl) if not arguments.only or arguments.only in case.name]
+    chosen = [case for case in cases(arguments.ctl) if re.search(arguments.only or "", case.name)]
     run_id = "%x" % int(time.time() * 1000)
     outcomes = []
 
@@ -542,7 +542,7 @@ def main():
     counts = Counter(outcomes)
     not_run = ", %d not run" % counts["not run"] if counts["not run"] else ""
     print("%d passed, %d failed%s" % (counts["passed"], counts["failed"] + counts["not run"], not_run))
-    return 1 if counts["failed"] or counts["not run"] else 0
+    return 1 if counts["failed"] or counts["not run"] or not counts["passed"] else 0
 
 
 if __name__ == "__main__":

@@ -110,10 +110,13 @@ impl Mutation {
     /// has done so before, which saves time.
     pub(crate) fn first_seed(self) -> u64 {
         match self {
-            Self::LosesEvents => 219,
+            Self::ForgetsVote => 36,
+            Self::DropsLiveEntry | Self::KeepsOldCopy => 14,
+            Self::LosesEvents => 231,
             Self::HidesLoss => 223,
-            Self::DoesNotFence => 138,
-            Self::FoundsAnew => 148,
+            Self::DoesNotFence => 406,
+            Self::FoundsAnew => 214,
+            Self::IgnoresFence => 144,
             _ => 1,
         }
     }

@@ -9,7 +9,7 @@
 use std::any::Any;
 use std::fs;
 use std::io::Write as _;
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -613,9 +613,12 @@ pub fn send(pid: u32, signal: &str) -> bool {
 pub(crate) fn free_ports() -> u16 {
     for _ in 0..200 {
         let first = NEXT_PORTS.fetch_add(PORTS_EACH, Ordering::Relaxed);
+        // Suites run side by side. A process reserves a range for its whole life by binding its first port for UDP.
+        let Ok(reservation) = UdpSocket::bind(("127.0.0.1", first)) else { continue };
         // Probe by connecting, not by binding: a child process that another thread forks would inherit the listener,
         // and block the port until its exec.
         if (first..first + PORTS_EACH).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err()) {
+            std::mem::forget(reservation);
             return first;
         }
     }

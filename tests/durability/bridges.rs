@@ -216,11 +216,12 @@ fn a_shovel_that_moves_a_queue_once_also_moves_what_a_silent_node_had_prefetched
     until_ready(&mut client, channel, "source", 0);
     cluster.signal(1, "STOP");
     await_status(&cluster, "silent node");
+    // A kill alone goes unnoticed once the peer links to the silent node have timed out.
     cluster.kill(1);
+    cluster.start_node(1);
     ctl(&cluster, 0, &["clear_policy", "full"]);
     until_ready(&mut client, channel, "target", 50);
     drop(client);
-    cluster.start_node(1);
     cluster.finish();
 }
 

@@ -47,9 +47,10 @@ def with_setup(setup):
     return register
 
 
-def with_messages(count, size, arguments=None, headers=None):
-    """An attack on a queue that holds these messages."""
-    return with_setup(lambda: fill(BACKLOG, count, size, arguments, headers))
+def with_messages(count, size, arguments=None, headers=None, leader=None):
+    """An attack on a queue that holds these messages. `leader` is the AMQP port of the node that leads it, if that
+    matters."""
+    return with_setup(lambda: fill(leader or port(), count, size, arguments, headers))
 
 
 def until(end):
@@ -114,11 +115,11 @@ def port():
 # Clients that do not read.
 
 
-def fill(queue, count, size, arguments, headers):
-    connection = Connection(port())
-    connection.queue(queue, arguments=arguments)
+def fill(leader, count, size, arguments, headers):
+    connection = Connection(leader)
+    connection.queue(BACKLOG, arguments=arguments)
     connection.confirm()
-    message = publish(1, queue, bytes(size), headers=headers)
+    message = publish(1, BACKLOG, bytes(size), headers=headers)
     for _ in range(count):
         connection.send(message)
     while struct.unpack(">Q", connection.expect(60, 80)[:8])[0] < count:
@@ -832,7 +833,8 @@ def messages_with_large_headers_are_browsed(end, me):
     repeat(end, lambda: ask("GET", f"/warren/queues/{amqp.VHOST}/{BACKLOG}/messages?count=500"))
 
 
-@with_messages(8, 4 << 20)
+# The node that is asked leads the queue. On a busy machine, another node's 24 MB would come too late to be an answer.
+@with_messages(8, 4 << 20, leader=PORTS[0])
 @expects("http 200")
 def browsed_messages_are_never_read(end, me):
     path = f"/api/warren/queues/{amqp.VHOST}/{BACKLOG}/messages?body_max=4000000".encode()
@@ -948,6 +950,9 @@ def strangers_filter_metrics_with_unicode_classes(end, me):
 @expects("refused 403")
 def strangers_stay_after_a_refused_login(end, me):
     properties = {"capabilities": {"authentication_failure_close": True}}
+    # In the flood, a stranger may always be evicted before its refusal. So the first one comes alone.
+    with contextlib.suppress(Closed):
+        Connection(port(), password="wrong", properties=properties)
     strangers(end, PORTS, amqp.PROTOCOL + amqp.login("guest", "wrong", properties))
 
 

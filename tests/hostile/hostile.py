@@ -226,7 +226,8 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
     unexpected = [refusal for refusal in refusals if not re.match(named, refusal)]
     missed = attack and missing(attack, seen())
     checks = [
-        (missed or unexpected, f"the attack missed its target: it did not see {missed}, and did not expect {unexpected}"),
+        (missed, f"the attack missed its target: it did not see {missed}, only {sorted(seen())}"),
+        (unexpected, f"the attack missed its target: it did not expect {unexpected}"),
         (any(process.exitcode == BROKEN for process in attackers), "the attack itself failed"),
         (error or not times, f"a bystander: {error or 'no message'}"),
         (locked_out, f"the newcomer: {locked_out}"),

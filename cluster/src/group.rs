@@ -7,26 +7,24 @@
 //!   Persisted ────┘                Role
 //! ```
 //!
-//! No actor, no await, no clock, no thread. The log is read synchronously through [`LogStore`]; everything is
+//! No actor, no await, no clock, no thread. The log is read synchronously through [`log::LogStore`]; everything is
 //! written through `Write` effects, whose order is the order in which they must reach the disk.
 //!
 //! A group does not tick while it is idle. Failures are detected per node, not per group, and arrive as
 //! [`Event::PeerDown`].
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use raft::eraftpb::{EntryType, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
 
-use crate::log::{LogStore, ReplicaState, Write};
+use crate::log::{self, Write};
 use crate::machine::{Machine, Meta};
 use crate::{GroupId, NodeId};
 use clock::Clock;
 use codec::EntryId;
-use compaction::restore;
 pub use members::{Reconfiguration, TargetMembers};
 pub use storage::CachesSize;
 use storage::LogView;
@@ -38,12 +36,15 @@ mod compaction;
 pub mod forced_recovery;
 mod log_loss;
 mod members;
+mod open;
 mod ready;
+mod repair;
 pub mod salvage;
 pub mod shell;
 pub mod staging;
 mod storage;
 mod stored;
+mod terms;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -173,141 +174,13 @@ pub struct GroupCore<M: Machine> {
     log_loss: log_loss::LogLoss,
     /// A forced recovery has changed the members or the recovery epoch, and the next poll must persist that.
     members_replaced: bool,
+    /// A failed read, for which the next poll begins a repair.
+    damage: Option<Box<log::Error>>,
+    repair: Option<Box<repair::Repair>>,
+    peers: repair::Peers,
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Opens the stored replica, or creates one with `members`, the group's initial voters. If those are unknown,
-    /// `members` is empty and the replica learns them from its leader.
-    ///
-    /// A new replica's first state is among the first effects of [`GroupCore::poll`].
-    pub fn open(
-        node: NodeId,
-        group: GroupId,
-        members: &[NodeId],
-        store: Arc<dyn LogStore>,
-        mut machine: M,
-        options: Options,
-        out: &mut Vec<Effect<M::Effect>>,
-    ) -> Result<Self, Error> {
-        let state = match store.state(group)? {
-            Some(state) if !state.removed => state,
-            known => {
-                let state = match known {
-                    // The tombstone predates a forced recovery, which voids its restrictions on this replica's votes.
-                    // To be safe, the replica only votes once it has caught up.
-                    Some(state) if state.recovery_epoch < options.recovery_epoch => ReplicaState {
-                        term: state.term,
-                        vote: state.vote,
-                        voters: members.to_vec(),
-                        placement_epoch: options.placement_epoch,
-                        recovery_epoch: options.recovery_epoch,
-                        may_have_lost_log: members != [node],
-                        ..ReplicaState::default()
-                    },
-                    Some(state) => ReplicaState {
-                        removed: false,
-                        // The initial voters may have left, so a replica with log loss must not bootstrap with them.
-                        voters: if state.may_have_lost_log { Vec::new() } else { members.to_vec() },
-                        placement_epoch: options.placement_epoch,
-                        recovery_epoch: options.recovery_epoch.max(state.recovery_epoch),
-                        ..state
-                    },
-                    None => ReplicaState {
-                        voters: members.to_vec(),
-                        // A sole voter has no peer to catch up from, unless it learns of one during the bootstrap
-                        // delay.
-                        may_have_lost_log: options.may_have_lost_log
-                            && (members != [node] || options.bootstrap_after_ticks > 0),
-                        placement_epoch: options.placement_epoch,
-                        recovery_epoch: options.recovery_epoch,
-                        ..ReplicaState::default()
-                    },
-                };
-                out.push(Effect::Write {
-                    writes: vec![Write::State { group, state: state.clone() }],
-                    sync: true,
-                    number: None,
-                });
-                state
-            }
-        };
-        // Drop snapshots that an earlier incarnation staged but never installed. Those of this incarnation must stay: a
-        // replica can be opened, or opened again after a panic, while a snapshot for it arrives.
-        let first_staged = staging::first_generation(options.incarnation);
-        let staged = store.generations(group)?.into_iter();
-        let left_over: Vec<Write> = staged
-            .filter(|generation| *generation != state.generation && *generation < first_staged)
-            .map(|generation| Write::DropGeneration { group, generation })
-            .collect();
-        if !left_over.is_empty() {
-            out.push(Effect::Write { writes: left_over, sync: false, number: None });
-        }
-        let (snapshot_bytes, stamp) = restore(&*store, group, &state, &mut machine, &options.versions)?;
-        let (members, learners) = (state.voters.clone(), state.learners.clone());
-        let config = raft::Config {
-            id: node,
-            election_tick: ELECTION_TICKS,
-            heartbeat_tick: 1,
-            applied: state.snapshot_index,
-            max_size_per_msg: options.append_bytes_max,
-            max_inflight_msgs: options.appends_in_flight_max,
-            check_quorum: true,
-            pre_vote: true,
-            skip_bcast_commit: !options.eager_commit,
-            max_committed_size_per_ready: 8 << 20,
-            ..raft::Config::default()
-        };
-        let applied = state.snapshot_index;
-        let freed = state.freed.clone();
-        let view = LogView::open(store, group, state, options.cache_bytes_max, options.caches_size.clone())?;
-        let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&config, view, &logger).map_err(|source| Error::Raft { group, source })?;
-        let mut core = Self {
-            group,
-            node,
-            members,
-            learners,
-            last_change_index: applied,
-            durability_probe: None,
-            was_removed_as_leader: false,
-            announces_removal: false,
-            options,
-            raw,
-            machine,
-            applied,
-            last_time_ms: stamp.time_ms,
-            clock: None,
-            version: stamp.version,
-            role: Role::Follower,
-            reported_role: None,
-            messages_after_write: VecDeque::new(),
-            writes_in_flight: VecDeque::new(),
-            log_bytes_since_snapshot: 0,
-            reclaim: None,
-            uncommitted_bytes: 0,
-            snapshot_bytes,
-            unreachable: Vec::new(),
-            snapshots_in_flight: BTreeMap::new(),
-            active_ticks: ACTIVE_TICKS,
-            heartbeats: Heartbeats::default(),
-            leader_expiry_ticks: None,
-            election_in_ticks: 0,
-            elections_without_result: 0,
-            random: (node ^ group.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
-            staged: None,
-            effects: Vec::new(),
-            applying: None,
-            failed: None,
-            freed,
-            may_remove_freed: false,
-            keeps_freed: false,
-            log_loss: log_loss::LogLoss::default(),
-            members_replaced: false,
-        };
-        core.restart_election_timer();
-        Ok(core)
-    }
-
     /// Read access to the group's state machine.
     pub fn machine(&self) -> &M {
         &self.machine
@@ -345,6 +218,7 @@ impl<M: Machine> GroupCore<M> {
             commit: raft.raft_log.committed,
             applied: self.applied,
             snapshot_index: self.raw.store().state.snapshot_index,
+            is_repairing: self.is_repairing(),
             commit_latency: Duration::ZERO,
         }
     }
@@ -375,6 +249,8 @@ impl<M: Machine> GroupCore<M> {
         (self.leader().is_none() && stands)
             || self.leader_expiry_ticks.is_some()
             || self.may_have_lost_log()
+            || self.is_repairing()
+            || self.damage.is_some()
             || (raft.state == StateRole::Leader && leads_on)
     }
 
@@ -389,8 +265,17 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// The timestamp (see [`Meta::time_ms`]) and the payload of an entry that is live or recent.
+    ///
+    /// # Errors
+    /// If the error can be repaired, the caller must drop the effects that it has not performed, and pass the error
+    /// back as [`Event::Damaged`].
     pub fn payload_with_time(&mut self, index: u64) -> Result<Option<(u64, Bytes)>, Error> {
         let entry = self.raw.mut_store().entry(index)?;
+        // Any other role may be applying its log again, and have removed the entry when it did so the first time.
+        let is_needed = || self.role == Role::Leader && self.machine.is_live(index);
+        if entry.is_none() && is_needed() && self.raw.store().state.lost.binary_search(&index).is_err() {
+            return Err(log::Error::Missing { group: self.group, index }.into());
+        }
         Ok(entry.and_then(|entry| {
             let (_, time_ms, payload) = decode_entry(&entry.data)?;
             Some((time_ms, entry.data.slice_ref(payload)))
@@ -503,10 +388,18 @@ impl<M: Machine> GroupCore<M> {
                 self.active_ticks = ACTIVE_TICKS;
             }
             Event::TransferLeader(to) => self.transfer_leadership(to),
+            Event::Damaged(error) if error.repairable_by().is_some() => self.damage = Some(error),
+            Event::Damaged(error) => self.failed = Some(Error::Log(*error)),
         }
     }
 
     fn message(&mut self, bytes: &Bytes, staged: bool) {
+        if let Some(message) = codec::decode_repair(bytes) {
+            return self.receive_repair(message);
+        }
+        if self.is_repairing() {
+            return;
+        }
         if let Some(report) = codec::decode_report(bytes) {
             self.receive_report(&report);
             return;
@@ -616,7 +509,9 @@ impl<M: Machine> GroupCore<M> {
     }
 
     fn tick(&mut self) {
-        if self.raw.raft.state == StateRole::Leader {
+        if self.is_repairing() {
+            self.tick_repair();
+        } else if self.raw.raft.state == StateRole::Leader {
             self.tick_leader();
         } else if self.may_have_lost_log() {
             self.tick_log_loss();
@@ -795,6 +690,9 @@ impl<M: Machine> GroupCore<M> {
             self.log_loss_cleared();
             return;
         }
+        if let Some(repair) = &mut self.repair {
+            return repair.persisted(number);
+        }
         let mut last_entry = None;
         while let Some((written, last)) = self.writes_in_flight.front().copied() {
             if written > number {
@@ -825,6 +723,7 @@ impl<M: Machine> GroupCore<M> {
         // A sole voter becomes leader immediately, so its whole log must be persisted first.
         let is_stored = self.members.len() > 1 || log.last_index() == log.persisted;
         !self.may_have_lost_log()
+            && !self.is_repairing()
             && !self.members.is_empty()
             && is_stored
             && log.applied >= state.compacted_index
@@ -874,6 +773,7 @@ impl<M: Machine> GroupCore<M> {
         self.raw.mut_store().evict(applied, storage::Retention::Nothing);
         self.effects.shrink_to_fit();
         self.freed.shrink_to_fit();
+        self.peers.release_memory();
     }
 }
 

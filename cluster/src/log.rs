@@ -213,7 +213,7 @@ pub struct Identity {
     pub node: String,
 }
 
-/// Why a store cannot be opened, read or written. Only [`Error::NoSpace`] is retryable.
+/// Why a store cannot be opened, read or written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The directory cannot be made, listed or written to.
@@ -312,7 +312,17 @@ pub enum Error {
         /// Names the corrupt record, for the error message.
         what: String,
     },
-    /// Reading or writing failed.
+    /// The device has failed to read an entry. That says nothing about the entry, and may pass.
+    #[error("entry {index} of group {group} cannot be read: {reason}")]
+    Unreadable {
+        /// The group whose log has the entry.
+        group: GroupId,
+        /// The entry's index.
+        index: u64,
+        /// The operating system's error.
+        reason: String,
+    },
+    /// Other reading, or writing, failed.
     #[error("the store failed: {0}")]
     Io(String),
 }
@@ -321,6 +331,17 @@ impl Error {
     /// Whether stored data is corrupt or missing, so that opening the store again would not help.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Damaged { .. } | Self::Corrupt { .. } | Self::CorruptRecord { .. })
+    }
+
+    /// The group whose running replica can repair this by itself; `None` if the store as a whole has failed.
+    pub fn repairable_by(&self) -> Option<GroupId> {
+        match self {
+            Self::Missing { group, .. }
+            | Self::Corrupt { group, .. }
+            | Self::CorruptRecord { group, .. }
+            | Self::Unreadable { group, .. } => Some(*group),
+            _ => None,
+        }
     }
 }
 

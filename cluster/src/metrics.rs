@@ -27,6 +27,7 @@ pub struct Metrics {
     pub(crate) waiting_bytes: IntGauge,
     pub(crate) stall_seconds: Counter,
     pub(crate) elections: IntCounter,
+    pub(crate) repairs: IntCounter,
     pub(crate) peer_link_full: IntCounter,
 }
 
@@ -53,6 +54,10 @@ impl Metrics {
             elections: register(IntCounter::new(
                 "warren_elections_won_total",
                 "Times that a replica on this node has become its group's leader",
+            )),
+            repairs: register(IntCounter::new(
+                "warren_replica_repairs_total",
+                "Times that a running replica on this node could not read its log, and began to repair it",
             )),
             peer_link_full: register(IntCounter::new(
                 "warren_peer_link_full_total",

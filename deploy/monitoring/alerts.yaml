@@ -19,6 +19,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} replicas on {{ $labels.instance }} have crashed and stay down"
+      - alert: WarrenMessagesLost
+        expr: warren_lost_entries_total > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Queues on {{ $labels.instance }} have lost {{ $value }} damaged log entries"
       - alert: WarrenSlowSyncs
         expr: histogram_quantile(0.9, rate(warren_log_sync_seconds_bucket[5m])) > 0.1
         for: 10m

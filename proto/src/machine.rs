@@ -56,6 +56,10 @@ pub trait Machine: 'static {
     /// Applies one entry. Must accept any bytes: every replica ignores undecodable input in the same way.
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Self::Effect>);
 
+    /// Takes the place of [`Machine::apply`] for the entry at `index`, of which no copy is left. The entries that follow
+    /// were proposed for a machine that had applied it.
+    fn apply_lost(&mut self, _index: u64) {}
+
     /// Serializes the whole state into chunks of at most 1 MiB. Message bodies are left out: they stay in live entries.
     fn snapshot(&self) -> Vec<Bytes>;
 
@@ -72,6 +76,11 @@ pub trait Machine: 'static {
 
     /// The entries that must stay readable: ascending ranges of their indexes, which do not overlap.
     fn live(&self) -> Vec<Range<u64>>;
+
+    /// The approximate size of the live entries, in bytes.
+    fn live_bytes(&self) -> u64 {
+        0
+    }
 
     /// Appends to `out` the indexes of the entries that stopped being live since the last call.
     fn take_freed(&mut self, out: &mut Vec<u64>);

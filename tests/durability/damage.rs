@@ -168,12 +168,7 @@ fn a_queue_without_other_replicas_outlives_the_replacement_of_its_store() {
     fs::remove_file(cluster.data(2).join("log/CURRENT")).expect("a store has this file");
     cluster.start_node(2);
     all_there("only replica", &cluster, 0, COUNT);
-    await_some("the old store says why it is kept", PATIENCE, || {
-        let mut places = fs::read_dir(cluster.data(2).join("set-aside")).expect("a store was set aside");
-        let place = places.next().expect("it is kept").expect("it can be read").path();
-        let queues = fs::read_to_string(place.join("KEPT-FOR")).unwrap_or_default();
-        queues.contains(QUEUE).then_some(()).ok_or(queues)
-    });
+    await_mended(&mut cluster, 2);
     cluster.finish();
 }
 

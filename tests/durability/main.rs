@@ -25,6 +25,7 @@ mod operators;
 mod policies;
 mod recovery;
 mod refusals;
+mod repair;
 mod starts;
 mod streams;
 mod tls;

@@ -31,6 +31,7 @@ SERIES = {
         ("rabbitmq_alarms_free_disk_space_watermark", "0x60", "1x60"),
         ("rabbitmq_alarms_memory_used_watermark", "0x60", "0x60"),
     ],
+    "WarrenMessagesLost": [("warren_lost_entries_total", "0x60", "1x60")],
     "WarrenClockOff": [("warren_clock_skewed", "0x60", "1x60")],
 }
 

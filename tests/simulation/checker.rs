@@ -258,6 +258,10 @@ impl Checker {
     /// Checks a queue replica after a step.
     pub(crate) fn queue(&mut self, node: u64, replica: &QueueReplica) {
         let (group, core) = (replica.queue().group, replica.core());
+        // Only a forced recovery takes the last copy of an entry away.
+        if core.machine().losses().entries > 0 && core.recovery_epoch() == 0 {
+            self.fail(format!("node {node}, group {group}: an entry with an intact copy was given up"));
+        }
         self.machine(node, group, core.machine());
         self.group(node, group, core);
     }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use warren_cluster::GroupId;
 use warren_cluster::group::salvage;
-use warren_cluster::log::memory::{MemoryStore, Record};
+use warren_cluster::log::memory::MemoryStore;
 use warren_cluster::log::writer::{Backlog, Request, Stopped, Submit};
 use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, Write};
 
@@ -19,11 +19,11 @@ use super::random::Random;
 pub(crate) struct Store {
     memory: MemoryStore,
     mutation: Option<Mutation>,
-    /// The node has read a record that is corrupt.
-    has_read_corruption: AtomicBool,
+    /// While this is set, the device fails to read entries.
+    pub(crate) is_unreadable: AtomicBool,
     /// A write failure was injected, so the node is expected to stop.
     pub(crate) broken: AtomicBool,
-    /// The store is an old copy or has a hole, so the node may report damage.
+    /// The store is an old copy, so the node may report damage.
     pub(crate) has_forgotten: AtomicBool,
 }
 
@@ -32,7 +32,7 @@ impl Store {
         Arc::new(Self {
             memory: MemoryStore::new(),
             mutation,
-            has_read_corruption: AtomicBool::new(false),
+            is_unreadable: AtomicBool::new(false),
             broken: AtomicBool::new(false),
             has_forgotten: AtomicBool::new(false),
         })
@@ -48,43 +48,18 @@ impl Store {
         self.memory.fail_next_write(Error::Io("made to fail".into()));
     }
 
-    /// Corrupts a random record. Returns `None` if there is no record of the chosen kind.
-    pub(crate) fn rot(&self, random: &mut Random) -> Option<Record> {
-        const HEALTHY: &str = "a healthy store";
-        let groups = self.memory.groups().expect(HEALTHY);
-        if groups.is_empty() {
-            return None;
-        }
-        let group = *random.pick(&groups);
-        let state = self.memory.state(group).expect(HEALTHY)?;
-        let generation = state.generation;
-        let record = match random.below(4) {
-            0 => Record::State(group),
-            1 if state.snapshot_chunks > 0 => Record::Chunk(group, generation, state.snapshot_index, 0),
-            _ => {
-                let entries = self.memory.entries(group, generation, 0..u64::MAX, usize::MAX);
-                let entries = entries.expect(HEALTHY);
-                if entries.is_empty() {
-                    return None;
-                }
-                Record::Entry(group, generation, random.pick(&entries).index)
-            }
-        };
-        self.memory.corrupt(record);
-        self.memory.is_corrupt().then_some(record)
+    /// The stored entries of a group that are not corrupt.
+    pub(crate) fn intact_entries(&self, group: GroupId) -> Vec<LogEntry> {
+        let generation = self.memory.state(group).ok().flatten().unwrap_or_default().generation;
+        let last = self.memory.last_index(group, generation).expect("the end of a log is never corrupt");
+        (1..=last.unwrap_or(0)).filter_map(|index| self.memory.entry(group, generation, index).ok()?).collect()
     }
 
-    /// A copy of the store, as a snapshot of its volume would be. The store must not be corrupt.
-    pub(crate) fn copy(&self) -> Arc<Self> {
-        let copy = Self::new(self.mutation);
-        for group in self.memory.groups().expect("a healthy store") {
-            let state = self.memory.state(group).expect("a healthy store");
-            if let Some(state) = state {
-                salvage::copy(&self.memory, &copy.memory, group, state.may_have_lost_log).expect("a healthy store");
-            }
-        }
-        copy.memory.write(&[], true).expect("a healthy store");
-        copy
+    /// The store that a node makes from this one when it cannot go on with it.
+    pub(crate) fn salvaged(&self, has_forgotten: bool) -> Arc<Self> {
+        let new = Self::new(self.mutation);
+        salvage::copy(&self.memory, &new.memory, has_forgotten).expect("the device works");
+        new
     }
 
     /// Removes a random entry that is neither in a snapshot nor the last of its log. Returns its group and index.
@@ -107,32 +82,21 @@ impl Store {
             _ => Write::Remove { group, generation, ranges: vec![hole] },
         };
         self.memory.write(&[write], true).expect(HEALTHY);
-        self.has_forgotten.store(true, Ordering::Relaxed);
         Some((group, index))
     }
 
     /// The size of the group's stored entries.
     pub(crate) fn log_bytes(&self, group: GroupId) -> u64 {
-        let state = self.memory.state(group).expect("a healthy store").unwrap_or_default();
-        let entries = self.memory.entries(group, state.generation, 0..u64::MAX, usize::MAX);
-        let entries = entries.expect("a healthy store");
-        entries.iter().map(|entry| entry.data.len() as u64).sum()
+        self.intact_entries(group).iter().map(|entry| entry.data.len() as u64).sum()
     }
 
-    pub(crate) fn has_read_corruption(&self) -> bool {
-        self.has_read_corruption.load(Ordering::Relaxed)
-    }
-
-    /// Records that a read found corruption. The `SkipsCorrupt` mutation treats the record as absent instead.
-    fn note_rot<T: Default>(&self, read: Result<T, Error>) -> Result<T, Error> {
-        if !matches!(read, Err(Error::Corrupt { .. } | Error::CorruptRecord { .. })) {
-            return read;
+    /// Applies the device's errors, and the mutations of reads, to a read that begins at `index`.
+    fn read<T>(&self, group: GroupId, index: u64, read: Result<T, Error>) -> Result<T, Error> {
+        match self.is_unreadable.load(Ordering::Relaxed) {
+            true if self.mutation == Some(Mutation::BlamesData) => Err(Error::Corrupt { group, index }),
+            true => Err(Error::Unreadable { group, index, reason: "made to fail".into() }),
+            false => read,
         }
-        if self.mutation == Some(Mutation::SkipsCorrupt) {
-            return Ok(T::default());
-        }
-        self.has_read_corruption.store(true, Ordering::Relaxed);
-        read
     }
 
     /// Reopens the store after a crash. `kept` is the number of unsynced write batches that survive.
@@ -176,7 +140,10 @@ impl LogStore for Store {
     }
 
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-        self.note_rot(self.memory.state(group))
+        match self.memory.state(group) {
+            Err(_) if self.mutation == Some(Mutation::SkipsCorrupt) => Ok(None),
+            read => read,
+        }
     }
 
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
@@ -194,17 +161,11 @@ impl LogStore for Store {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, Error> {
-        let read = self.memory.entries(group, generation, range.clone(), bytes_max);
-        if let (Some(Mutation::SkipsCorrupt), Err(Error::Corrupt { index, .. })) = (self.mutation, &read) {
-            let mut entries = self.memory.entries(group, generation, range.start..*index, bytes_max)?;
-            entries.extend(self.memory.entries(group, generation, index + 1..range.end, bytes_max)?);
-            return Ok(entries);
-        }
-        self.note_rot(read)
+        self.read(group, range.start, self.memory.entries(group, generation, range, bytes_max))
     }
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
-        self.note_rot(self.memory.entry(group, generation, index))
+        self.read(group, index, self.memory.entry(group, generation, index))
     }
 
     fn snapshot_chunk(
@@ -214,8 +175,7 @@ impl LogStore for Store {
         snapshot_index: u64,
         number: u32,
     ) -> Result<Option<Bytes>, Error> {
-        let chunk = self.memory.snapshot_chunk(group, generation, snapshot_index, number);
-        self.note_rot(chunk)
+        self.memory.snapshot_chunk(group, generation, snapshot_index, number)
     }
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {

@@ -52,6 +52,8 @@ impl World {
             faults.rots,
             faults.old_copies,
             faults.holes,
+            faults.read_errors,
+            faults.restores,
         ];
         let sum: u64 = kinds.iter().sum();
         if sum == 0 {
@@ -145,18 +147,14 @@ impl World {
                 }
             }
             11 => self.move_queue(id),
-            // Corrupt a record only if the cluster could survive losing that disk, as corruption leads to its loss.
-            12 => {
-                let may = !self.has_recovered && self.task == Task::Idle && !self.is_only_founder(id);
-                if may && self.is_whole() && self.is_spread(2) {
-                    self.rot(id);
-                }
-            }
+            12 => self.rot(id),
+            15 => self.fail_reads(id),
             _ if !self.is_whole() || self.ready_nodes().len() < self.members.len() => {}
             // These faults end all others, which would let a frozen node's new events overtake its deferred ones.
             _ if self.nodes.values().any(|node| node.frozen_until_us >= now_us) => {}
             13 => self.copy_or_restore(id),
-            _ => self.make_hole(id),
+            14 => self.make_hole(id),
+            _ => self.doubt_all_stores(),
         }
     }
 
@@ -164,7 +162,7 @@ impl World {
     fn copy_or_restore(&mut self, id: NodeId) {
         let Some((id, data_dir_id, copy)) = self.copy.take() else {
             self.say(|| format!("the disk of node {id} is copied"));
-            self.copy = Some((id, self.nodes[&id].data_dir_id, self.nodes[&id].store.copy()));
+            self.copy = Some((id, self.nodes[&id].data_dir_id, self.nodes[&id].store.salvaged(false)));
             return;
         };
         let is_failing = |node: &super::node::Node| node.store.broken.load(Ordering::Relaxed);
@@ -221,22 +219,8 @@ impl World {
         self.after_step(id, Ok(()));
     }
 
-    fn is_only_founder(&self, id: NodeId) -> bool {
+    pub(crate) fn is_only_founder(&self, id: NodeId) -> bool {
         self.founders == [id] && !self.nodes[&id].is_late
-    }
-
-    /// Corrupts a record in a node's store. Usually also crashes the node, so that it reads the record on restart.
-    fn rot(&mut self, id: NodeId) {
-        let Some(node) = self.nodes.get(&id) else { return };
-        let Some(rot) = node.store.clone().rot(&mut self.faults) else {
-            return;
-        };
-        self.summary.rots += 1;
-        self.say(|| format!("node {id}: {rot:?} rots"));
-        if self.faults.below(3) > 0 {
-            let killed = self.faults.below(2) == 0;
-            self.crash(id, killed);
-        }
     }
 
     /// Cuts a node's power and replaces its disk with an empty one.
@@ -523,15 +507,19 @@ impl World {
                     }
                 }
             }
+            (Mutation::DeniesCopies | Mutation::HidesLongerLog, Port::RAFT) => {
+                if let Some(payload) = mutation.spoil_answer(&envelope.payload) {
+                    return Envelope { payload, ..envelope };
+                }
+            }
             (Mutation::GrantsVotes | Mutation::AcksEarly | Mutation::DoesNotFence, Port::RAFT) => {
                 // The envelope holds a length, the sender's recovery epoch and the Raft message; the payloads of its
                 // entries follow.
                 let (len, rest) = envelope.payload.split_at(4);
                 let len = len.try_into().map_or(0, u32::from_le_bytes) as usize;
-                let (head, payloads) = rest.split_at(len);
-                if len == 0 {
+                let Some((head, payloads)) = rest.split_at_checked(len).filter(|_| len > 0) else {
                     return envelope;
-                }
+                };
                 let (epoch, head) = head.split_at(8);
                 let mut epoch = epoch.try_into().map_or(0, u64::from_le_bytes);
                 if let Ok(mut message) = Message::decode(head) {

@@ -14,6 +14,7 @@
 mod boxes;
 mod checker;
 mod client;
+mod damage;
 mod disk;
 mod early;
 mod faults;
@@ -109,7 +110,8 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.old_copies += summary.old_copies;
                             found.1.holes += summary.holes;
                             found.1.found_forgotten += summary.found_forgotten;
-                            found.1.found_corrupt += summary.found_corrupt;
+                            found.1.repairs += summary.repairs;
+                            found.1.resumes += summary.resumes;
                             found.1.snapshots += summary.snapshots;
                             found.1.forgotten += summary.forgotten;
                             found.1.recoveries += summary.recoveries;
@@ -160,7 +162,8 @@ fn random_seeds_violate_no_invariant() {
         sum.handovers,
         sum.panics,
         sum.lost_disks,
-        sum.found_corrupt,
+        sum.repairs,
+        sum.resumes,
         sum.old_copies,
         sum.holes,
         sum.found_forgotten,

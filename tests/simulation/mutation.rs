@@ -1,6 +1,7 @@
 //! Mutation testing: bugs injected around the production code. The checkers must catch each one.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use prost::Message as _;
 use warren_cluster::NodeId;
 use warren_cluster::log::Write;
 use warren_cluster::machine::Meta;
@@ -9,6 +10,7 @@ use warren_core::queue::machine::{Config, QueueMachine};
 use warren_proto::record::{
     BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, NumberRange, Outcome, SessionId, batches, system,
 };
+use warren_proto::transport::{RepairMessage, repair_message};
 use warren_runtime::directory::Inbound;
 use warren_runtime::queue::transient::TransientQueue;
 use warren_runtime::replicas::exchange::Update;
@@ -50,8 +52,14 @@ pub(crate) enum Mutation {
     DoesNotFence,
     /// A node that lost its disk bootstraps again with the original founders, ignoring its peers.
     FoundsAnew,
-    /// A corrupt record is read as if it had never been written.
+    /// A corrupt replica state is read as if it had never been written.
     SkipsCorrupt,
+    /// An error of the device is taken for damage.
+    BlamesData,
+    /// A replica that is asked for an entry says that it has no copy.
+    DeniesCopies,
+    /// A replica without a vote understates its log, so that the others go on without it.
+    HidesLongerLog,
     /// Exchanges ignore new bindings.
     IgnoresBind,
     /// Exchanges keep bindings that were removed.
@@ -60,7 +68,7 @@ pub(crate) enum Mutation {
     PurgesTransient,
     /// A transient queue keeps the sessions of a node that has crashed, and their unsettled messages.
     KeepsDeadSessions,
-    /// A node that finds out that it has forgotten starts again with the same disk.
+    /// A node that finds out that it has forgotten keeps its votes.
     KeepsOldCopy,
     /// A hole in a log is read as an empty entry.
     FillsHoles,
@@ -74,7 +82,7 @@ pub(crate) enum Mutation {
     ForgetsLeased,
 }
 
-pub(crate) const ALL: [Mutation; 28] = [
+pub(crate) const ALL: [Mutation; 31] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -93,6 +101,9 @@ pub(crate) const ALL: [Mutation; 28] = [
     Mutation::DoesNotFence,
     Mutation::FoundsAnew,
     Mutation::SkipsCorrupt,
+    Mutation::BlamesData,
+    Mutation::DeniesCopies,
+    Mutation::HidesLongerLog,
     Mutation::IgnoresBind,
     Mutation::IgnoresUnbind,
     Mutation::PurgesTransient,
@@ -142,6 +153,18 @@ impl Mutation {
                 _ => {}
             }
         }
+    }
+
+    /// Applies this mutation to a message between replicas. `None` unless it is an answer to a repair.
+    pub(crate) fn spoil_answer(self, payload: &[u8]) -> Option<Bytes> {
+        let mark = [u8::MAX; 4];
+        let mut message = RepairMessage::decode(payload.strip_prefix(&mark)?).ok()?;
+        let Some(repair_message::Kind::Answer(answer)) = &mut message.kind else { return None };
+        match self {
+            Self::DeniesCopies => answer.absent.extend(answer.entries.drain(..).map(|entry| entry.index)),
+            _ => answer.log.as_mut().filter(|log| log.may_have_lost_log)?.last_index = 0,
+        }
+        Some([&mark[..], &message.encode_to_vec()].concat().into())
     }
 
     /// Whether an exchange misses this change of its bindings.

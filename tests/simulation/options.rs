@@ -72,6 +72,10 @@ pub(crate) struct Faults {
     pub(crate) old_copies: u64,
     /// An entry vanishes from the middle of a log.
     pub(crate) holes: u64,
+    /// Devices fail to read for a while.
+    pub(crate) read_errors: u64,
+    /// All nodes start from stores that may have forgotten.
+    pub(crate) restores: u64,
     pub(crate) lost: u64,
     pub(crate) doubled: u64,
     pub(crate) late: u64,
@@ -141,6 +145,8 @@ pub(crate) struct Options {
     pub(crate) loses_node: bool,
     /// Quick workers with a small prefetch limit meet a slow disk, and leaders fail right after an early delivery.
     pub(crate) workers: bool,
+    /// Records rot on all nodes at once, and no disk is lost.
+    pub(crate) rots_everywhere: bool,
     /// The size limit for one write to a disk.
     pub(crate) batch_bytes_max: usize,
 }
@@ -169,6 +175,8 @@ impl Options {
             rots: 0,
             old_copies: 0,
             holes: 0,
+            read_errors: 0,
+            restores: 0,
             lost: some(random, 40, 400),
             doubled: some(random, 40, 400),
             late: some(random, 40, 400),
@@ -214,6 +222,7 @@ impl Options {
             down_after_ticks: *random.pick(&[600, 600, 15]),
             loses_node: random.below(6) == 0,
             workers: false,
+            rots_everywhere: false,
             amqp10: false,
             batch_bytes_max: usize::MAX,
             joins: false,
@@ -255,6 +264,15 @@ impl Options {
             (options.workers, options.getters, options.messages) = (true, 1, 500);
             (options.prefetch, options.disk_us) = (vec![1, 1, 3], (5_000, 30_000));
             (options.window, options.body_max) = (500, options.body_max.min(300));
+        }
+        if mutation.map_or_else(|| is_drawn(60), |mutation| mutation == Mutation::BlamesData) && !options.recovers {
+            options.faults.read_errors = 10;
+        }
+        let needs_damage = |mutation| matches!(mutation, Mutation::DeniesCopies | Mutation::HidesLongerLog);
+        if is_static && mutation.map_or_else(|| is_drawn(61) || is_drawn(62), needs_damage) {
+            let faults = &mut options.faults;
+            (faults.lost_disks, faults.old_copies, faults.holes, options.rots_everywhere) = (0, 0, 0, true);
+            (faults.rots, faults.restores) = if is_drawn(63) { (0, 30) } else { (200, 0) };
         }
         match mutation {
             Some(Mutation::KeepsOldCopy) if is_static => options.faults.old_copies = 60,

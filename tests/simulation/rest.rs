@@ -19,10 +19,12 @@ impl World {
         let Some(process) = &node.process else { return false };
         let holds = |group| {
             let state = node.store.memory().state(group).expect("a healthy store");
-            state.is_some_and(|state| !state.may_have_lost_log)
+            state.is_some_and(|state| !state.may_have_lost_log && state.unverified_end == 0)
         };
         let waits = process.metadata.core().may_have_lost_log()
-            || process.replicas().any(|(_, replica)| replica.core().may_have_lost_log());
+            || process
+                .replicas()
+                .any(|(_, replica)| replica.core().may_have_lost_log() || replica.core().is_repairing());
         !node.store.memory().is_corrupt()
             && process.is_ready()
             && !waits
@@ -55,7 +57,8 @@ impl World {
                 let groups = node.store.groups().expect("a healthy store");
                 let states =
                     groups.iter().filter_map(|group| node.store.memory().state(*group).expect("a healthy store"));
-                !groups.is_empty() && states.into_iter().all(|state| !state.may_have_lost_log)
+                !groups.is_empty()
+                    && states.into_iter().all(|state| !state.may_have_lost_log && state.unverified_end == 0)
             })
     }
 

@@ -78,6 +78,10 @@ pub(crate) enum Event {
     Panic,
     /// The partition of these peer links heals.
     Unblock(Vec<(NodeId, NodeId)>),
+    /// A device reads again.
+    Readable(std::sync::Arc<Store>),
+    /// The nodes scrub their stores.
+    Scrub,
     /// The operator polls for work.
     Operate,
     /// The faults end.
@@ -121,10 +125,12 @@ pub(crate) struct Summary {
     pub(crate) old_copies: u64,
     /// Entries that were removed from the middle of a log.
     pub(crate) holes: u64,
-    /// Nodes that found out that their store was an old copy or had a hole.
+    /// Nodes that found out that their store was an old copy.
     pub(crate) found_forgotten: u64,
-    /// The number of nodes that stopped because they read a corrupt record.
-    pub(crate) found_corrupt: u64,
+    /// Steps that replicas took during repairs.
+    pub(crate) repairs: u64,
+    /// Times that all nodes started without their votes.
+    pub(crate) resumes: u64,
     /// The number of snapshot installs.
     pub(crate) snapshots: u64,
     /// Nodes that were forgotten.
@@ -405,6 +411,8 @@ impl World {
                     self.unblock(pair);
                 }
             }
+            Event::Readable(store) => store.is_unreadable.store(false, Ordering::Relaxed),
+            Event::Scrub => self.scrub_all(),
             Event::Operate => self.operate(),
             Event::Heal => self.heal(),
         }
@@ -620,6 +628,7 @@ impl World {
                 }
                 if let Some(replica) = supervised.replica() {
                     role = replica.core().role();
+                    self.summary.repairs += u64::from(replica.core().is_repairing());
                     self.checker.queue(id, replica);
                 }
             }
@@ -667,15 +676,10 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let made_to_fail = node.store.broken.load(std::sync::atomic::Ordering::Relaxed);
         let failed = node.process.as_ref().is_some_and(|process| process.disk.has_failed());
-        if (result.is_err() || failed) && node.store.has_read_corruption() {
-            self.summary.found_corrupt += 1;
-            return self.set_store_aside(id);
-        }
-        if result.as_ref().is_err_and(|error| error.is_damage()) && node.store.has_forgotten.load(Ordering::Relaxed) {
-            self.summary.found_forgotten += 1;
-            return self.set_store_aside(id);
-        }
         if let Err(error) = result {
+            if self.handle_damage(id, &error) {
+                return;
+            }
             if !made_to_fail {
                 return self.checker.fail(format!("node {id} stops: {error}"));
             }
@@ -754,20 +758,6 @@ impl World {
         }
     }
 
-    /// Restarts a node that has found damage, with a new store.
-    fn set_store_aside(&mut self, id: NodeId) {
-        match self.mutation {
-            Some(Mutation::KeepsOldCopy) if !self.nodes[&id].store.has_read_corruption() => self.crash(id, true),
-            _ => self.lose_disk(id),
-        }
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        node.was_member = true;
-        // If the damage was found during the start, there was no process to crash.
-        if !std::mem::replace(&mut node.starting, true) {
-            self.after(50_000, Event::Start(id));
-        }
-    }
-
     /// Ends the fault phase and starts the drain phase, in which all messages must be consumed.
     fn heal(&mut self) {
         self.healed = true;
@@ -788,16 +778,7 @@ impl World {
         if self.options.loses_node && (!is_changing || is_large && self.is_spread(3)) {
             self.lose_node();
         }
-        // Corruption that has not been read yet is detected now.
-        let rotten: Vec<NodeId> = self
-            .nodes
-            .values()
-            .filter(|node| node.store.memory().is_corrupt() && self.gone != Some(node.id))
-            .map(|node| node.id)
-            .collect();
-        for id in rotten {
-            self.lose_disk(id);
-        }
+        self.scrub_all();
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
             if let Some(node) = self.nodes.get_mut(&id) {

@@ -191,6 +191,7 @@ impl From<Description> for Replica {
             recovery_epoch,
             caught_up_voters,
             stats,
+            losses: _,
             consumers,
             utilisation,
             reads,

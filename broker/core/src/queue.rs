@@ -18,6 +18,10 @@ impl Machine for QueueMachine {
         QueueMachine::apply(self, meta, payload, out);
     }
 
+    fn apply_lost(&mut self, index: u64) {
+        QueueMachine::apply_lost(self, index);
+    }
+
     fn snapshot(&self) -> Vec<Bytes> {
         QueueMachine::snapshot(self)
     }
@@ -42,6 +46,10 @@ impl Machine for QueueMachine {
 
     fn live(&self) -> Vec<Range<u64>> {
         QueueMachine::live(self)
+    }
+
+    fn live_bytes(&self) -> u64 {
+        self.stats().log_bytes()
     }
 
     #[inline]

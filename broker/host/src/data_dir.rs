@@ -23,7 +23,9 @@ pub const RECOVERED: &str = "recovered";
 
 /// The file that says what damage the node has found in its log. The next start replaces the log.
 pub const DAMAGE: &str = "damage";
-/// The file with which an operator orders the same.
+/// The same for a log that has turned out to lack what it once had.
+pub const OUTDATED: &str = "outdated";
+/// The file with which an operator orders the same. It may name a log in [`SET_ASIDE`] that is to be put back.
 pub const REBUILD: &str = "rebuild";
 /// The directory with the logs that were replaced.
 pub const SET_ASIDE: &str = "set-aside";

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use warren_cluster::{group, log};
-use warren_host::data_dir::{DAMAGE, store_text};
+use warren_host::data_dir::{DAMAGE, OUTDATED, store_text};
 
 use crate::contain;
 use crate::files::free_bytes;
@@ -50,7 +50,7 @@ pub fn watch(data_dir: &Path) {
 /// and waits for space. If the log is damaged, it restarts itself with a new one.
 pub fn stop(reason: &log::Error) -> ! {
     if reason.is_damage() {
-        stop_for_damage(reason);
+        stop_for_damage(DAMAGE, reason);
     }
     if let log::Error::NoSpace { .. } = reason {
         tracing::error!(%reason, "the node starts again: its disk is full");
@@ -61,13 +61,13 @@ pub fn stop(reason: &log::Error) -> ! {
     stop_for_store(reason)
 }
 
-/// Records the damage, so that no later start votes with this store, and restarts the process.
-fn stop_for_damage(reason: &dyn Display) -> ! {
+/// Records the damage in `file`, so that the next start replaces the store, and restarts the process.
+fn stop_for_damage(file: &str, reason: &dyn Display) -> ! {
     // Several threads may find the damage. The others wait here for the end of the process.
     static FIRST: Mutex<()> = Mutex::new(());
     let _first = FIRST.lock();
     if let Some(data_dir) = DATA_DIR.get() {
-        let recorded = store_text(&data_dir.join(DAMAGE), &reason.to_string());
+        let recorded = store_text(&data_dir.join(file), &reason.to_string());
         tracing::error!(%reason, "the node starts again: its store is damaged or outdated");
         let error = recorded.map_or_else(|error| error, |()| Stage::start_again(None).into());
         tracing::error!(error = format!("{error:#}"), "the node cannot start again by itself");
@@ -123,7 +123,7 @@ pub fn stop_group(reason: &group::Error) -> ! {
             exit(EXIT_VERSION)
         }
         group::Error::Log(error) => stop(error),
-        _ if reason.is_damage() => stop_for_damage(reason),
+        _ if reason.is_damage() => stop_for_damage(OUTDATED, reason),
         _ => stop_for_store(reason),
     }
 }

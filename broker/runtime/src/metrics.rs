@@ -22,6 +22,8 @@ pub(crate) struct Metrics {
     pub(crate) throttled_proposals: IntCounter,
     pub(crate) early_deliveries: IntCounter,
     pub(crate) ended_turns: IntCounter,
+    pub(crate) lost_entries: IntCounter,
+    pub(crate) lost_messages: IntCounter,
     pub(crate) crashed_replicas: IntGauge,
 }
 
@@ -63,6 +65,11 @@ impl Metrics {
             ended_turns: counter(
                 "warren_ended_turns_total",
                 "Times that a busy queue made way for others on its thread",
+            ),
+            lost_entries: counter("warren_lost_entries_total", "Log entries of which no replica had an intact copy"),
+            lost_messages: counter(
+                "warren_lost_messages_total",
+                "Messages in the lost log entries, where their number is known",
             ),
             crashed_replicas: register(IntGauge::new(
                 "warren_crashed_replicas",

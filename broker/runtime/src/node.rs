@@ -253,8 +253,8 @@ impl Persisted for Reports {
 }
 
 impl Events for Reports {
-    fn snapshot_sent(&self, group: GroupId, to: NodeId, ok: bool) {
-        // The mailbox bound can be ignored: at most one message per snapshot that the group began to send.
-        self.0.deliver_always(group, Inbound::Group(Event::SnapshotSent { to, ok }));
+    fn report(&self, group: GroupId, event: Event) {
+        // The mailbox bound can be ignored: at most two messages per snapshot that the group began to send.
+        self.0.deliver_always(group, Inbound::Group(event));
     }
 }

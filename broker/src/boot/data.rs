@@ -50,7 +50,7 @@ impl Data {
         reserve.await_space(stage::failed_with()).await;
         let identity = identity(config);
         rebuild::replace_if_marked(config, &identity)?;
-        let was_member = rebuild::was_member(data_dir);
+        let was_member = data_dir.join(SET_ASIDE).exists();
         if data_dir.join(SET_ASIDE).exists() {
             // A node with a log does not ask to join, which it could not with the files that it keeps.
             std::fs::create_dir_all(data_dir.join(LOG)).context("the new store cannot be made")?;

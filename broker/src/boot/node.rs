@@ -254,6 +254,7 @@ impl Node {
             node,
             store: data.store.clone(),
             view,
+            directory: directory.clone(),
             admin: admin.clone(),
         };
         actix::spawn(keeper.run(ready.clone()));

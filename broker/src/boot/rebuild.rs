@@ -1,12 +1,13 @@
 //! Replaces a store that is damaged or outdated, and looks for damage while the node runs.
 //!
 //! ```text
-//! damage is found ─▶ DATA_DIR/damage ─▶ the process restarts ─▶ log moves to DATA_DIR/set-aside/TIME
-//! an operator ─────▶ DATA_DIR/rebuild ───────────────────────▶  ─▶ the node catches up as one with an empty disk
+//! a file of the store is damaged ─▶ DATA_DIR/damage ───┐    what can be read is copied into a new store,
+//! the store has forgotten ────────▶ DATA_DIR/outdated ─┼─▶  the old one moves to DATA_DIR/set-aside/TIME,
+//! an operator ────────────────────▶ DATA_DIR/rebuild ──┘    and each replica repairs its gaps
 //! ```
 //!
-//! Replicas that no other node has are copied into the new store, if they can be read. A cluster of one node has nobody
-//! to catch up from and may lose messages by this, so only an operator can order it there.
+//! A single damaged entry needs none of this. [`salvage::copy`] decides which replicas keep their votes. A cluster of one
+//! cannot tell what its store has forgotten, so only an operator can make it go on with such a store.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,23 +19,26 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use warren_admin::Admin;
-use warren_cluster::group::{self, salvage};
+use warren_cluster::group::{Event, salvage};
 use warren_cluster::log::scrub::Scrub;
-use warren_cluster::log::{self, Identity, LogStore, Write};
+use warren_cluster::log::{self, Identity, LogStore, ReplicaState, Write};
 use warren_cluster::{GroupId, NodeId};
 use warren_config::Config;
 use warren_core::metadata::{GROUP, View};
 use warren_core::name::node_id;
-use warren_host::data_dir::{self, DAMAGE, DIRECTORY, INCARNATION, JOINED, LOG, REBUILD, RECOVERED, SET_ASIDE, remove};
+use warren_host::data_dir::{
+    self, DAMAGE, DIRECTORY, INCARNATION, JOINED, LOG, OUTDATED, REBUILD, RECOVERED, SET_ASIDE, remove,
+};
+use warren_runtime::directory::{Directory, Inbound};
 use warren_runtime::{clock, fatal};
-use warren_store::RocksStore;
+use warren_store::{DamagedStore, RocksStore};
 
 /// The directory in which the new store is prepared.
 const NEW_LOG: &str = "log.new";
 /// The file in a set-aside store that names the queues for which it is kept.
 const KEPT_FOR: &str = "KEPT-FOR";
-/// The file in a set-aside store that lists the groups in which this node was the only voter.
-const SOLE_GROUPS: &str = "SOLE-GROUPS";
+/// The file in a set-aside store that says that all of it was copied.
+const COPIED: &str = "COPIED";
 /// With this many stores set aside within [`RECENT_MS`], the disk damages data faster than the node catches up.
 const RECENT_MAX: usize = 3;
 const RECENT_MS: u64 = 3_600_000;
@@ -53,7 +57,7 @@ const TURN_SPREAD: Duration = Duration::from_secs(60);
 /// [`log::Error::Damaged`] if only an operator may replace this store.
 pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow::Result<()> {
     let dir = &config.node.data_dir;
-    let (damage, order) = (dir.join(DAMAGE), dir.join(REBUILD));
+    let (damage, outdated, order) = (dir.join(DAMAGE), dir.join(OUTDATED), dir.join(REBUILD));
     let is_garbled = |name| dir.join(name).exists() && data_dir::stored_number(&dir.join(name)).is_err();
     if is_garbled(INCARNATION) {
         tracing::warn!("the file {INCARNATION} is damaged; the clock takes its place");
@@ -62,50 +66,62 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
     if is_garbled(DIRECTORY) && !damage.exists() {
         data_dir::store_text(&damage, &format!("the file {DIRECTORY} does not hold a number"))?;
     }
-    if !damage.exists() && !order.exists() {
+    if !damage.exists() && !outdated.exists() && !order.exists() {
         return Ok(());
     }
     let (log, new_log) = (dir.join(LOG), dir.join(NEW_LOG));
     if log.exists() {
-        let reason = fs::read_to_string(&damage).unwrap_or_else(|_| "an operator has asked for it".to_owned());
-        let old = RocksStore::open_damaged(&log).or_else(|error| match name_newest_manifest(&log) {
-            Some(()) => RocksStore::open_damaged(&log),
-            None => Err(error),
-        });
-        let old = old.inspect_err(|error| tracing::error!(%error, "nothing can be read from the old store"));
-        let node = node_id(&config.node.name);
-        let is_alone = old.as_ref().ok().and_then(|old| salvage::is_sole_voter(old, GROUP, node).ok()?);
-        let has_seeds = config.cluster.seeds.iter().any(|seed| seed.name != config.node.name);
-        let is_alone = is_alone.unwrap_or_else(|| !has_seeds && !dir.join(JOINED).exists());
-        let refuse = |why: String| {
-            let (path, reason) = (log.clone(), format!("{reason}; {why}"));
-            Err(log::Error::Damaged { path, reason }.into())
-        };
-        let order_text = order.display();
-        if is_alone && !order.exists() {
-            // Without a vote to withhold, the next start may try the store again.
+        let reason = fs::read_to_string(&outdated).or_else(|_| fs::read_to_string(&damage));
+        let reason = reason.unwrap_or_else(|_| "an operator has asked for it".to_owned());
+        let refuse = |why: &str| {
+            remove(&new_log)?;
+            // The next start may try the store again: it finds the damage anew, unless the operator has mended it.
             remove(&damage)?;
-            return refuse(format!(
-                "no other node has its data. Restore a backup, or create the file {order_text} to go on with what can be read"
-            ));
-        }
+            let reason = format!("{reason}; {why} create the file {} to go on with what can be read", order.display());
+            Err(log::Error::Damaged { path: log.clone(), reason }.into())
+        };
         let recent = set_aside(dir).filter(|(at_ms, _)| at_ms + RECENT_MS > clock::wall_ms());
         if recent.count() >= RECENT_MAX && !order.exists() {
-            return refuse(format!(
-                "it was replaced {RECENT_MAX} times in the last hour. Check the disk, then create the file {order_text}"
-            ));
+            return refuse(&format!("it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"));
         }
+        let source = source(dir)?;
         remove(&new_log)?;
-        let mut sole = match old {
-            Ok(old) => copy_sole_replicas(&old, &RocksStore::open(&new_log, identity)?, node)?,
-            Err(_) => Vec::new(),
-        };
-        sole.extend(is_alone.then_some(GROUP));
-        data_dir::store_json(&log.join(SOLE_GROUPS), &sole)?;
+        let new = RocksStore::open(&new_log, identity)?;
+        let is_complete = copy(&source, &new, identity, outdated.exists(), order.exists()).inspect_err(|_| {
+            tracing::error!(
+                reason,
+                "the store cannot be rebuilt, and is unchanged. A rebuild needs room for a second copy"
+            );
+            drop(remove(&new_log));
+        })?;
+        let has_seeds = config.cluster.seeds.iter().any(|seed| seed.name != config.node.name);
+        let is_alone = salvage::is_sole_voter(&new, GROUP, node_id(&config.node.name))?;
+        let metadata = new.state(GROUP)?;
+        if is_alone.unwrap_or_else(|| !has_seeds && !dir.join(JOINED).exists())
+            && metadata.as_ref().is_none_or(|state| state.may_have_lost_log)
+        {
+            if !order.exists() {
+                return refuse("no other node has its data. Restore a backup, or");
+            }
+            // The metadata decide whether a queue's only replica may vote. The operator has decided it for the metadata.
+            let state = metadata.map(|state| ReplicaState { may_have_lost_log: false, is_salvaged: false, ..state });
+            new.write(state.map(|state| Write::State { group: GROUP, state }).as_slice(), true)?;
+        }
+        if is_complete {
+            data_dir::store_text(&source.join(COPIED), "")?;
+        }
+        if source != log {
+            data_dir::store_text(&log.join(KEPT_FOR), "all queues: an older store has taken its place")?;
+        }
         let place = dir.join(SET_ASIDE).join(clock::wall_ms().to_string());
         fs::create_dir_all(dir.join(SET_ASIDE)).with_context(|| format!("{} cannot be made", place.display()))?;
         data_dir::rename(&log, &place)?;
-        tracing::warn!(reason, place = %place.display(), "the store is set aside; the node catches up from the others");
+        tracing::warn!(
+            reason,
+            is_complete,
+            place = %place.display(),
+            "the store is copied and set aside; it takes disk space until the node has caught up"
+        );
     }
     if new_log.exists() {
         data_dir::rename(&new_log, &log)?;
@@ -113,7 +129,7 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
     // A new id tells the cluster, and this node's replicas, that earlier replicas were lost.
     let data_dir_id = data_dir::next_incarnation(&dir.join(INCARNATION))?;
     data_dir::store_number(&dir.join(DIRECTORY), data_dir_id)?;
-    [dir.join(RECOVERED), damage, order].iter().try_for_each(|path| remove(path))
+    [dir.join(RECOVERED), damage, outdated, order].iter().try_for_each(|path| remove(path))
 }
 
 /// Writes RocksDB's file `CURRENT` anew. It holds nothing but the name of the manifest.
@@ -124,44 +140,40 @@ fn name_newest_manifest(log: &Path) -> Option<()> {
     data_dir::store_text(&log.join("CURRENT"), &format!("{newest}\n")).ok()
 }
 
-/// Returns the groups of the replicas that it has copied, or tried to copy.
-fn copy_sole_replicas(old: &RocksStore, new: &RocksStore, node: NodeId) -> anyhow::Result<Vec<GroupId>> {
-    let mut sole = Vec::new();
-    let groups = old.groups();
-    let groups = groups.inspect_err(|error| tracing::error!(%error, "the old store's replicas cannot be listed"));
-    for group in groups.unwrap_or_default() {
-        let mut copy = || -> Result<(), group::Error> {
-            match salvage::is_sole_voter(old, group, node)? {
-                // The metadata decide whether a queue's copy may vote. Nobody can decide that for the metadata.
-                Some(true) => {
-                    sole.push(group);
-                    salvage::copy(old, new, group, group != GROUP)
-                }
-                Some(false) | None => Ok(()),
-            }
-        };
-        match copy() {
-            Ok(()) => {}
-            Err(error) if error.is_damage() => {
-                tracing::error!(group, %error, "a replica cannot be read from the old store");
-                new.write(&[Write::DropGroup { group }], false)?;
-            }
-            Err(error) => return Err(error.into()),
-        }
+/// The store to copy from: the set-aside one that the operator's order names, or the present one.
+fn source(dir: &Path) -> anyhow::Result<PathBuf> {
+    let order = dir.join(REBUILD);
+    let name = fs::read_to_string(&order).unwrap_or_default();
+    if name.trim().is_empty() {
+        return Ok(dir.join(LOG));
     }
-    new.write(&[], true)?;
-    Ok(sole)
+    let place = set_aside(dir).find(|(at_ms, _)| name.trim().parse() == Ok(*at_ms)).map(|(_, place)| place);
+    place.with_context(|| format!("{} must be empty or name a directory in {SET_ASIDE}, not {name:?}", order.display()))
 }
 
-fn sole_groups(place: &Path) -> Vec<GroupId> {
-    let text = fs::read_to_string(place.join(SOLE_GROUPS)).unwrap_or_default();
-    serde_json::from_str(&text).unwrap_or_default()
-}
-
-/// Whether the node has set a store aside when its cluster had other nodes. It must then not found another cluster.
-pub(super) fn was_member(data_dir: &Path) -> bool {
-    let latest = set_aside(data_dir).max();
-    latest.is_some_and(|(_, place)| !sole_groups(&place).contains(&GROUP))
+/// Copies what can be read from the store in `source`. Returns whether that is all that it ever had synced.
+fn copy(
+    source: &Path,
+    new: &RocksStore,
+    identity: &Identity,
+    is_outdated: bool,
+    is_ordered: bool,
+) -> Result<bool, log::Error> {
+    let open = || DamagedStore::open(source, identity, is_ordered);
+    let old = match open() {
+        Err(error) if error.is_damage() && name_newest_manifest(source).is_some() => open(),
+        opened => opened,
+    };
+    match old {
+        Ok(old) => {
+            Ok(salvage::copy(&old, new, is_outdated || is_ordered || old.has_forgotten())? && !old.has_forgotten())
+        }
+        Err(error) if error.is_damage() => {
+            tracing::error!(%error, "nothing can be read from the old store");
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// The stores that were set aside, each with the time of that in milliseconds since 1970.
@@ -176,6 +188,7 @@ pub(super) struct Keeper {
     pub(super) node: NodeId,
     pub(super) store: Arc<dyn LogStore>,
     pub(super) view: View,
+    pub(super) directory: Arc<Directory>,
     pub(super) admin: Admin,
 }
 
@@ -199,15 +212,14 @@ impl Keeper {
         }
     }
 
-    /// Waits until every replica has caught up, and deletes the store in `place`. Keeps it for good if a queue has no
-    /// replica on another node.
+    /// Waits until every replica has caught up, and deletes the store in `place`. Keeps it for good if not all of it
+    /// could be copied, and a queue has no replica on another node.
     async fn release(&self, place: PathBuf) -> anyhow::Result<()> {
         let (kept_for, catalog) = (place.join(KEPT_FOR), self.view.catalog());
-        let sole = sole_groups(&place);
-        let alone = catalog.all_queues().filter(|queue| queue.replicas() == [self.node] || sole.contains(&queue.group));
+        let alone = catalog.all_queues().filter(|queue| queue.replicas() == [self.node]);
         let mut alone: Vec<String> = alone.map(|queue| queue.resource().to_string()).collect();
-        alone.extend(sole.contains(&GROUP).then(|| "all definitions, and the queues in them".to_owned()));
-        if !alone.is_empty() && !kept_for.exists() {
+        alone.extend((catalog.nodes().count() == 1).then(|| "all definitions, and the queues in them".to_owned()));
+        if !alone.is_empty() && !place.join(COPIED).exists() && !kept_for.exists() {
             data_dir::store_text(&kept_for, &alone.join("\n"))?;
         }
         anyhow::ensure!(
@@ -225,18 +237,18 @@ impl Keeper {
         let (store, catalog) = (self.store.clone(), self.view.catalog());
         let here = catalog.all_queues().filter(|queue| queue.replicas().contains(&self.node));
         let groups: Vec<GroupId> = here.map(|queue| queue.group).chain([GROUP]).collect();
-        let votes =
-            move |group| store.state(group).is_ok_and(|state| state.is_some_and(|state| !state.may_have_lost_log));
+        let is_whole = |state: ReplicaState| !state.may_have_lost_log && state.unverified_end == 0;
+        let votes = move |group| store.state(group).is_ok_and(|state| state.is_some_and(is_whole));
         Ok(spawn_blocking(move || groups.into_iter().all(votes)).await?)
     }
 
-    /// Reads the whole store once. Damage restarts the node, but only when all other replicas can vote: the
-    /// damage has done no harm yet, and the queues need this node's votes.
+    /// Reads the whole store once. A damaged record goes to its replica. A damaged file restarts the node, but only
+    /// when all other replicas can vote: the damage has done no harm yet, and the queues need this node's votes.
     async fn scrub(&self) -> anyhow::Result<()> {
         let Err(error) = self.read_store().await? else {
             return Ok(());
         };
-        if !error.is_damage() || self.view.catalog().nodes().count() < 2 {
+        if !error.is_damage() {
             return Err(error.into());
         }
         tracing::error!(%error, "the scrub has found damage; the store is replaced when all other replicas can vote");
@@ -255,11 +267,15 @@ impl Keeper {
             let store = self.store.clone();
             let step = spawn_blocking(move || {
                 let mut scrub = pass.map_or_else(|| Scrub::new(&*store), Ok)?;
-                Ok(scrub.step(&*store, SCRUB_STEP_BYTES)?.then_some(scrub))
+                Ok((scrub.step(&*store, SCRUB_STEP_BYTES), scrub))
             });
             pass = match step.await? {
-                Ok(Some(scrub)) => Some(scrub),
-                ended => return Ok(ended.map(drop)),
+                Ok((Ok(true), scrub)) => Some(scrub),
+                Ok((Err(error), scrub)) if let Some(group) = error.repairable_by() => {
+                    self.directory.deliver_always(group, Inbound::Group(Event::Damaged(error.into())));
+                    Some(scrub)
+                }
+                ended => return Ok(ended.and_then(|(step, _)| step.map(drop))),
             };
         }
     }

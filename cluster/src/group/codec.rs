@@ -19,10 +19,13 @@
 //! ```
 //!
 //! The `is_pair` byte is 1, and is present only if the sender and the receiver are the group's only voters.
+//!
+//! A `head_len` of 0xffff_ffff is followed by a [`RepairMessage`].
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost_raft::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use warren_proto::transport::RepairMessage;
 
 use crate::NodeId;
 
@@ -99,6 +102,19 @@ pub(super) fn decode_report(mut bytes: &[u8]) -> Option<LogReport> {
         may_have_lost_log: bytes.get_u8() != 0,
         is_pair,
     })
+}
+
+const REPAIR_MARK: [u8; 4] = [u8::MAX; 4];
+
+pub(super) fn encode_repair(message: &RepairMessage) -> Bytes {
+    let mut out = REPAIR_MARK.to_vec();
+    prost::Message::encode(message, &mut out).expect("a Vec grows as needed");
+    out.into()
+}
+
+/// Returns `None` if the bytes are not a valid repair message.
+pub(super) fn decode_repair(bytes: &Bytes) -> Option<RepairMessage> {
+    prost::Message::decode(bytes.slice_ref(bytes.strip_prefix(&REPAIR_MARK)?)).ok()
 }
 
 /// The length in bytes of the fence: the sender's recovery epoch, which precedes the Raft message.

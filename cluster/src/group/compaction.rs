@@ -1,13 +1,17 @@
 //! Snapshots and log compaction. A group keeps its latest snapshot, the entries since the previous snapshot, and older
 //! entries that still hold a live message. [`GroupCore::reclaim`] leaves only the latter.
+//!
+//! The entries that a member lacks stay for as long as they are cheaper to send than a snapshot with all live entries.
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use raft::eraftpb::Snapshot;
 use raft::{Progress, StateRole};
+use warren_proto::transport::LogSummary;
 
-use super::{ACTIVE_TICKS, Effect, Error, GroupCore, check_version};
-use crate::log::{LogStore, ReplicaState, Write};
+use super::{ACTIVE_TICKS, Effect, Error, GroupCore, check_version, terms};
+use crate::log::{self, LogStore, ReplicaState, Write};
 use crate::machine::{Machine, RestoreError, Stamp};
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
@@ -20,17 +24,13 @@ const SNAPSHOT_SHARE: u64 = 8;
 /// snapshot due.
 const HOLD_SHARE: u64 = 4;
 
+/// However few entries are live, a reachable member may lag by this multiple of `Options::snapshot_log_bytes`. By default
+/// that is as much as can be in flight to it.
+const CATCH_UP_SHARE: u64 = 16;
+
 /// One request to the writer removes at most this many ranges of freed entries. A purge can free a million scattered
 /// entries, and the writer shares its time among groups only between requests.
 const REMOVED_RANGES_MAX: usize = 1_024;
-
-/// Which of the entries that a new snapshot covers stay in the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Keep {
-    /// Live entries, and all since the previous snapshot, so that a replica that was away briefly needs only the log.
-    Recent,
-    Live,
-}
 
 impl<M: Machine> GroupCore<M> {
     /// Whether a reachable peer still needs data that the next snapshot would remove: the stored snapshot, which it is
@@ -52,6 +52,26 @@ impl<M: Machine> GroupCore<M> {
             })
     }
 
+    /// The index up to which a new snapshot compacts the log: that of the previous one, so that a replica that was away
+    /// briefly needs only the log, or less for a member that is further behind.
+    fn compaction_point(&self) -> u64 {
+        let (raft, state) = (&self.raw.raft, &self.raw.store().state);
+        let needed_after = |(peer, progress): (&NodeId, &Progress)| {
+            let is_away = self.unreachable.contains(peer);
+            let sent = self.snapshots_in_flight.get(peer).copied().unwrap_or(0);
+            let held = match progress.matched.max(sent) {
+                // A follower, which may be the next leader, and a new leader do not know what the member has.
+                _ if raft.state != StateRole::Leader => is_away.then_some(state.compacted_index)?,
+                0 => state.compacted_index,
+                held => held,
+            };
+            let slack = if is_away { 0 } else { self.options.snapshot_log_bytes.saturating_mul(CATCH_UP_SHARE) };
+            let is_cheaper = retained_after(state, held) <= slack.saturating_add(2 * self.machine.live_bytes());
+            (held >= state.compacted_index && is_cheaper).then_some(held)
+        };
+        raft.prs().iter().filter_map(needed_after).fold(state.snapshot_index, u64::min)
+    }
+
     /// Removes compacted entries that are no longer live, and takes a snapshot once the log has grown enough.
     pub(super) fn compact(&mut self, out: &mut Vec<Effect<M::Effect>>) {
         let enough = self.options.snapshot_log_bytes.max(SNAPSHOT_SHARE * self.snapshot_bytes);
@@ -67,7 +87,7 @@ impl<M: Machine> GroupCore<M> {
         }
         self.machine.take_freed(&mut self.freed);
         if due {
-            self.store_snapshot(Keep::Recent, &mut writes);
+            self.store_snapshot(self.compaction_point(), &mut writes);
         }
         if !writes.is_empty() {
             out.push(Effect::Write { writes, sync: false, number: None });
@@ -110,7 +130,7 @@ impl<M: Machine> GroupCore<M> {
         let mut writes = Vec::new();
         self.remove_freed(&mut writes, out);
         if compacts {
-            self.store_snapshot(Keep::Live, &mut writes);
+            self.store_snapshot(self.applied, &mut writes);
         }
         if !writes.is_empty() {
             out.push(Effect::Write { writes, sync: false, number: None });
@@ -119,7 +139,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Removes the freed entries that lie in the compacted part of the log; a later snapshot removes the other freed
     /// entries. The last `Write::Remove` goes into `writes`, and any before it into `out` as separate requests.
-    fn remove_freed(&mut self, writes: &mut Vec<Write>, out: &mut Vec<Effect<M::Effect>>) {
+    pub(super) fn remove_freed(&mut self, writes: &mut Vec<Write>, out: &mut Vec<Effect<M::Effect>>) {
         let group = self.group;
         let state = &mut self.raw.mut_store().state;
         let (generation, compacted) = (state.generation, state.compacted_index);
@@ -142,55 +162,60 @@ impl<M: Machine> GroupCore<M> {
         let view = self.raw.mut_store();
         if view.snapshot_wanted.take() && self.applied > view.state.snapshot_index {
             let mut writes = Vec::new();
-            self.store_snapshot(Keep::Recent, &mut writes);
+            self.store_snapshot(self.compaction_point(), &mut writes);
             out.push(Effect::Write { writes, sync: false, number: None });
             // Stay active, so that the next heartbeat makes the leader try again to send the snapshot.
             self.active_ticks = ACTIVE_TICKS;
         }
     }
 
-    /// Takes a snapshot, and compacts the log.
-    fn store_snapshot(&mut self, keep: Keep, writes: &mut Vec<Write>) {
-        let group = self.group;
-        let generation = self.raw.store().state.generation;
-        let chunks = self.machine.snapshot();
-        let old = self.raw.store().state.clone();
-        let term = self.raw.raft.raft_log.term(self.applied).unwrap_or(old.snapshot_term);
+    /// Takes a snapshot, and compacts the log up to `compacted` if it is not compacted that far.
+    pub(super) fn store_snapshot(&mut self, compacted: u64, writes: &mut Vec<Write>) {
+        let ReplicaState { generation, snapshot_index: old_index, .. } = self.raw.store().state;
+        let (group, snapshot_index) = (self.group, self.applied);
+        self.compact_to(compacted, writes);
+        let chunks = if snapshot_index > 0 { self.machine.snapshot() } else { Vec::new() };
         self.snapshot_bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
-        let view = self.raw.mut_store();
-        let state = &mut view.state;
-        state.snapshot_index = self.applied;
-        state.snapshot_term = term;
+        let grown = std::mem::take(&mut self.log_bytes_since_snapshot);
+        let state = &mut self.raw.mut_store().state;
+        state.snapshot_index = snapshot_index;
+        state.snapshot_term = terms::at(&state.terms, snapshot_index);
         state.snapshot_chunks = chunks.len() as u32;
         state.voters.clone_from(&self.members);
         state.learners.clone_from(&self.learners);
-        state.commit = state.commit.max(self.applied);
-        (state.compacted_index, state.compacted_term, state.retained_bytes) = match keep {
-            Keep::Recent => (old.snapshot_index, old.snapshot_term, self.log_bytes_since_snapshot),
-            Keep::Live => (self.applied, term, 0),
-        };
-        assert!(state.compacted_index >= old.compacted_index, "compaction is never undone");
+        state.commit = state.commit.max(snapshot_index);
+        state.retained_bytes += if state.compacted_index < snapshot_index { grown } else { 0 };
         // Persist the list of freed entries, because the process may restart before a later poll removes them.
-        state.freed.clone_from(&self.freed);
-        state.freed.retain(|index| *index <= old.snapshot_index);
-        let state = state.clone();
+        state.freed = self.freed.iter().copied().filter(|index| *index <= state.compacted_index).collect();
+        state.lost.retain(|index| self.machine.is_live(*index));
         // The old snapshot goes first, because the new one may have the same index.
-        if old.snapshot_index > 0 {
-            writes.push(Write::RemoveSnapshot { group, generation, snapshot_index: old.snapshot_index });
+        if old_index > 0 {
+            writes.push(Write::RemoveSnapshot { group, generation, snapshot_index: old_index });
         }
-        for (number, data) in chunks.into_iter().enumerate() {
-            let number = number as u32;
-            writes.push(Write::SnapshotChunk { group, generation, snapshot_index: self.applied, number, data });
+        for (number, data) in (0..).zip(chunks) {
+            writes.push(Write::SnapshotChunk { group, generation, snapshot_index, number, data });
+        }
+        writes.push(Write::State { group, state: state.clone() });
+    }
+
+    /// Removes the entries up to `index` that are not live. `writes` must go on to store the replica's state, with a
+    /// snapshot of the present machine.
+    pub(super) fn compact_to(&mut self, index: u64, writes: &mut Vec<Write>) {
+        assert!(index <= self.applied, "only applied entries are compacted");
+        let state = &mut self.raw.mut_store().state;
+        if index <= state.compacted_index {
+            return;
         }
         let mut live = self.machine.live();
+        terms::prune(&mut state.terms, index, &live);
         live.extend(to_ranges(&self.freed));
         live.sort_unstable_by_key(|range| range.start);
-        let ranges = gaps(old.compacted_index + 1..state.compacted_index + 1, &live);
+        let ranges = gaps(state.compacted_index + 1..index + 1, &live);
         if !ranges.is_empty() {
-            writes.push(Write::Remove { group, generation, ranges });
+            writes.push(Write::Remove { group: self.group, generation: state.generation, ranges });
         }
-        writes.push(Write::State { group, state });
-        self.log_bytes_since_snapshot = 0;
+        state.retained_bytes = retained_after(state, index);
+        (state.compacted_index, state.compacted_term) = (index, terms::at(&state.terms, index));
     }
 
     /// Installs the staged snapshot that `snapshot` announces.
@@ -199,6 +224,8 @@ impl<M: Machine> GroupCore<M> {
         let (generation, chunks) = self.staged.take().expect("raft-rs accepts only a snapshot that was staged");
         let view = self.raw.mut_store();
         let old = view.state.clone();
+        let LogSummary { mut terms, .. } = prost::Message::decode(&snapshot.data[..]).unwrap_or_default();
+        terms::end_with(&mut terms, metadata.index, metadata.term);
         let state = ReplicaState {
             commit: metadata.index,
             snapshot_index: metadata.index,
@@ -211,6 +238,8 @@ impl<M: Machine> GroupCore<M> {
             snapshot_chunks: chunks,
             retained_bytes: 0,
             freed: Vec::new(),
+            lost: Vec::new(),
+            terms,
             ..old
         };
         let store = view.store().clone();
@@ -245,9 +274,21 @@ pub(super) fn restore<M: Machine>(
     let mut parts = Vec::with_capacity(state.snapshot_chunks as usize);
     for chunk in 0..state.snapshot_chunks {
         let part = store.snapshot_chunk(group, state.generation, index, chunk)?;
-        parts.push(part.ok_or(Error::SnapshotMissing { group, index, chunk })?);
+        let what = || format!("chunk {chunk} of the snapshot at {index}");
+        parts.push(part.ok_or_else(|| log::Error::CorruptRecord { group, what: what() })?);
     }
-    if let Err(source) = machine.restore(&parts) {
+    load(group, index, &parts, machine, versions)
+}
+
+/// Like [`restore`], from the chunks of the snapshot at `index`.
+pub(super) fn load<M: Machine>(
+    group: GroupId,
+    index: u64,
+    parts: &[Bytes],
+    machine: &mut M,
+    versions: &Versions,
+) -> Result<(u64, Stamp), Error> {
+    if let Err(source) = machine.restore(parts) {
         if let RestoreError::Version(version) = source {
             check_version(group, index, version, versions)?;
         }
@@ -256,6 +297,12 @@ pub(super) fn restore<M: Machine>(
     let stamp = machine.stamp();
     check_version(group, index, stamp.version, versions)?;
     Ok((parts.iter().map(|part| part.len() as u64).sum(), stamp))
+}
+
+/// An estimate of the size of the entries after `index` that the stored snapshot covers, in bytes.
+fn retained_after(state: &ReplicaState, index: u64) -> u64 {
+    let entries = (state.snapshot_index - state.compacted_index).max(1);
+    state.retained_bytes / entries * state.snapshot_index.saturating_sub(index).min(entries)
 }
 
 /// Merges ascending numbers into ranges of consecutive numbers.
@@ -271,7 +318,7 @@ fn to_ranges(numbers: &[u64]) -> Vec<Range<u64>> {
 }
 
 /// The parts of `whole` that `kept` does not cover. `kept` must be sorted by start, and may overlap.
-fn gaps(whole: Range<u64>, kept: &[Range<u64>]) -> Vec<Range<u64>> {
+pub(super) fn gaps(whole: Range<u64>, kept: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut ranges = Vec::new();
     let mut start = whole.start;
     for range in kept.iter().take_while(|range| range.start < whole.end) {

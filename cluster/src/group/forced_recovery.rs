@@ -12,20 +12,14 @@
 //!   they are fenced off: every message carries the recovery epoch, and a replica ignores older epochs. Unless it is
 //!   empty, it also ignores newer epochs, until its owner tells it of the recovery.
 
-use std::collections::VecDeque;
-use std::ops::Range;
-
 use raft::eraftpb::{ConfState, EntryType};
 
 use super::compaction::restore;
-use super::{Effect, Error, GroupCore, check_version, decode_entry, log_loss};
-use crate::log::{LogStore, ReplicaState, Write};
+use super::{Effect, Error, GroupCore, check_version, decode_entry, log_loss, repair};
+use crate::log::{LogEntry, LogStore, ReplicaState, Write};
 use crate::machine::{Machine, Meta};
 use crate::version::Versions;
 use crate::{GroupId, NodeId};
-
-/// In the search for missing entries, each entry counts as at least this many bytes, for the cost of its lookup.
-const SEARCHED_BYTES_MIN: usize = 4 << 10;
 
 impl<M: Machine> GroupCore<M> {
     /// The epoch of the latest forced recovery; 0 if there was none.
@@ -84,37 +78,8 @@ impl<M: Machine> GroupCore<M> {
             ..recovered_state(state, voters, placement_epoch)
         };
         self.forget_reports();
+        self.forget_answers();
         self.members_replaced = true;
-    }
-
-    /// Takes indexes from the front of `unsearched` and reads their entries, until `bytes_max` is reached. Returns
-    /// the indexes of those that are live but not in the log. A search starts with the ranges of [`Machine::live`].
-    ///
-    /// A snapshot is sent without the entries that were freed after it was taken, because the log that follows frees
-    /// them on the receiver too. If a forced recovery loses that log, the entries stay live, and the machine must be
-    /// told that they are missing.
-    pub fn missing_live_entries(
-        &mut self,
-        unsearched: &mut VecDeque<Range<u64>>,
-        bytes_max: usize,
-    ) -> Result<Vec<u64>, Error> {
-        let mut missing = Vec::new();
-        let mut bytes = 0;
-        while bytes < bytes_max
-            && let Some(range) = unsearched.front_mut()
-        {
-            let Some(index) = range.next() else {
-                unsearched.pop_front();
-                continue;
-            };
-            let payload = self.payload(index)?;
-            // The entry may have been freed and removed since the search began.
-            if payload.is_none() && self.machine.is_live(index) {
-                missing.push(index);
-            }
-            bytes += payload.map_or(0, |payload| payload.len()).max(SEARCHED_BYTES_MIN);
-        }
-        Ok(missing)
     }
 
     /// Emits the effects of [`GroupCore::force_recovery`].
@@ -162,23 +127,30 @@ pub fn replay<M: Machine>(
 ) -> Result<u64, Error> {
     restore(store, group, state, machine, versions)?;
     let last = store.last_index(group, state.generation)?.unwrap_or(0);
-    let mut effects = Vec::new();
     for index in state.snapshot_index + 1..=last {
         let Some(entry) = store.entry(group, state.generation, index)? else {
             return Err(crate::log::Error::Missing { group, index }.into());
         };
-        if i32::from(entry.kind) != EntryType::EntryNormal as i32 {
-            continue;
-        }
-        let Some((version, time_ms, payload)) =
-            decode_entry(&entry.data).filter(|stamped| stamped.0 != log_loss::INTERNAL_VERSION)
-        else {
-            continue;
-        };
-        check_version(group, index, version, versions)?;
-        let meta = Meta { index, term: entry.term, time_ms, version };
-        machine.apply(&meta, payload, &mut effects);
-        effects.clear();
+        replay_entry(group, &entry, machine, versions)?;
     }
     Ok(last.max(state.snapshot_index))
+}
+
+/// Applies a stored entry to `machine` and drops the effects. Returns the entry's index.
+pub(super) fn replay_entry<M: Machine>(
+    group: GroupId,
+    entry: &LogEntry,
+    machine: &mut M,
+    versions: &Versions,
+) -> Result<u64, Error> {
+    let LogEntry { index, term, .. } = *entry;
+    match decode_entry(&entry.data).filter(|_| i32::from(entry.kind) == EntryType::EntryNormal as i32) {
+        Some((log_loss::INTERNAL_VERSION, _, repair::LOST)) => machine.apply_lost(index),
+        Some((log_loss::INTERNAL_VERSION, ..)) | None => {}
+        Some((version, time_ms, payload)) => {
+            check_version(group, index, version, versions)?;
+            machine.apply(&Meta { index, term, time_ms, version }, payload, &mut Vec::new());
+        }
+    }
+    Ok(index)
 }

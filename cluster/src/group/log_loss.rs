@@ -112,6 +112,7 @@ impl<M: Machine> GroupCore<M> {
     pub(super) fn tick_log_loss(&mut self) {
         self.log_loss.ticks += 1;
         let ticks = self.log_loss.ticks;
+        self.tick_survey(ticks);
         if self.options.bootstrap_after_ticks > 0 {
             self.try_bootstrap();
         }
@@ -471,7 +472,8 @@ impl<M: Machine> GroupCore<M> {
     /// votes and acknowledgements even after a crash.
     pub(super) fn clear_log_loss(&mut self) {
         if self.log_loss.exit.is_none() {
-            self.raw.mut_store().state.may_have_lost_log = false;
+            let state = &mut self.raw.mut_store().state;
+            (state.may_have_lost_log, state.is_salvaged) = (false, false);
             self.log_loss.exit = Some(LogLossExit::Due);
         }
     }

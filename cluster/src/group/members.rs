@@ -26,7 +26,7 @@ use prost_raft::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType};
 use raft::{Progress, StateRole};
 
-use super::{ACTIVE_TICKS, Effect, Error, GroupCore, Role};
+use super::{ACTIVE_TICKS, Effect, Error, GroupCore, Role, storage, terms};
 use crate::log::{LogEntry, LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::{GroupId, NodeId};
@@ -343,20 +343,9 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Returns the writes that replace this removed replica with a tombstone. The replica must not be used afterwards.
-    pub fn retire(&self) -> Result<Vec<Write>, Error> {
+    pub fn retire(&self) -> Vec<Write> {
         let log = &self.raw.raft.raft_log;
-        let state = &self.raw.store().state;
-        let writes = tombstone(self.group, state, log.last_index(), log.last_term());
-        self.raw.store().check()?;
-        Ok(writes)
-    }
-
-    /// Also persists the commit index if `entries` include a membership change: see the module's invariants.
-    pub(super) fn persist_commit_index(&mut self, entries: &[LogEntry], writes: &mut Vec<Write>) {
-        if entries.iter().all(|entry| i32::from(entry.kind) == EntryType::EntryNormal as i32) {
-            return;
-        }
-        writes.push(Write::State { group: self.group, state: self.raw.store().state.clone() });
+        tombstone(self.group, &self.raw.store().state, log.last_index(), log.last_term())
     }
 }
 
@@ -412,10 +401,6 @@ pub(super) fn retire(store: &dyn LogStore, group: GroupId) -> Result<Vec<Write>,
     let Some(state) = store.state(group)?.filter(|state| !state.removed) else {
         return Ok(Vec::new());
     };
-    let last = match store.last_index(group, state.generation)? {
-        Some(index) if index > state.snapshot_index => store.entry(group, state.generation, index)?,
-        _ => None,
-    };
-    let (index, term) = last.map_or((state.snapshot_index, state.snapshot_term), |entry| (entry.index, entry.term));
-    Ok(tombstone(group, &state, index, term))
+    let index = storage::stored_last(store, group, &state)?;
+    Ok(tombstone(group, &state, index, terms::at(&state.terms, index)))
 }

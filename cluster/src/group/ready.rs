@@ -1,11 +1,13 @@
 //! Turns each `Ready` of raft-rs into effects: messages, writes, and the effects of applying committed entries.
 
+use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::codec::{self, EntryId};
 use super::storage::Retention;
-use super::{ENTRY_HEADER_LEN, ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, decode_entry, log_loss};
+use super::{ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, decode_entry, log_loss};
+use super::{repair, terms};
 use crate::log::Write;
 use crate::machine::{Machine, Meta};
 
@@ -16,9 +18,21 @@ impl<M: Machine> GroupCore<M> {
         if let Some(error) = self.failed.take() {
             return Err(error);
         }
-        self.raw.store().check()?;
         self.poll_forced_recovery(out);
         self.poll_log_loss(out);
+        self.poll_repair(out)?;
+        if !self.is_repairing() {
+            match self.poll_raft(out) {
+                Err(Error::Log(error)) if error.repairable_by().is_some() => self.begin_repair(&error, out)?,
+                polled => polled?,
+            }
+        }
+        self.report_role(out);
+        Ok(())
+    }
+
+    fn poll_raft(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
+        self.raw.store().check()?;
         self.poll_reclaim(out);
         self.may_remove_freed = true;
         while self.raw.has_ready() {
@@ -29,9 +43,7 @@ impl<M: Machine> GroupCore<M> {
         self.announce_removal(out)?;
         self.store_wanted_snapshot(out);
         self.raw.mut_store().release_payloads();
-        self.report_role(out);
-        self.raw.store().check()?;
-        Ok(())
+        Ok(self.raw.store().check()?)
     }
 
     fn ready(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
@@ -68,8 +80,16 @@ impl<M: Machine> GroupCore<M> {
         let entries = self.raw.mut_store().attach_payloads(ready.take_entries());
         if let Some(last) = entries.last() {
             last_entry = Some(last.index);
-            self.persist_commit_index(&entries, &mut writes);
             let view = self.raw.mut_store();
+            let mut needs_state = false;
+            for entry in &entries {
+                needs_state |= terms::end_with(&mut view.state.terms, entry.index, entry.term);
+                // A membership change is stored with the commit index: see `members.rs`.
+                needs_state |= i32::from(entry.kind) != EntryType::EntryNormal as i32;
+            }
+            if needs_state {
+                writes.push(Write::State { group: self.group, state: view.state.clone() });
+            }
             let stored_last = view.append(&entries);
             let generation = view.state.generation;
             writes.push(Write::Append { group: self.group, generation, entries, stored_last });
@@ -180,16 +200,17 @@ impl<M: Machine> GroupCore<M> {
         }
         for entry in committed {
             assert_eq!(entry.index, self.applied + 1, "entries are applied in order");
+            // Read first: if that fails, a repair stores the machine as the state after `applied`.
+            let data = match codec::placeholder_len(&entry) {
+                Some(_) => self.raw.mut_store().payload(EntryId::of(&entry))?,
+                None => Bytes::new(),
+            };
             self.applied = entry.index;
-            self.log_bytes_since_snapshot += codec::placeholder_len(&entry).unwrap_or(0) as u64 + ENTRY_OVERHEAD;
+            self.log_bytes_since_snapshot += data.len() as u64 + ENTRY_OVERHEAD;
             if entry.entry_type != EntryType::EntryNormal as i32 {
                 self.apply_change(&entry, out);
                 continue;
             }
-            if codec::placeholder_len(&entry).is_none_or(|len| len < ENTRY_HEADER_LEN) {
-                continue;
-            }
-            let data = self.raw.mut_store().payload(EntryId::of(&entry))?;
             let Some((version, time_ms, payload)) = decode_entry(&data) else {
                 continue;
             };
@@ -198,7 +219,10 @@ impl<M: Machine> GroupCore<M> {
             }
             self.last_time_ms = self.last_time_ms.max(time_ms);
             if version == log_loss::INTERNAL_VERSION {
-                self.apply_internal(payload, out);
+                match payload {
+                    repair::LOST => self.machine.apply_lost(entry.index),
+                    _ => self.apply_internal(payload, out),
+                }
                 continue;
             }
             check_version(self.group, entry.index, version, &self.options.versions)?;

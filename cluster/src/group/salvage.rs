@@ -1,16 +1,16 @@
-//! Copies the replicas that no other node has out of a store that is being replaced.
-//!
-//! All other replicas are restored by their leaders: see [`super::log_loss`].
+//! Copies what can be read out of a store that is being replaced. Each replica then [repairs](super::repair) its gaps.
 
-use super::{Error, members};
-use crate::log::{self, LogStore, ReplicaState, Write};
+use super::{members, terms};
+use crate::log::{Error, LogEntry, LogStore, ReplicaState, Write};
 use crate::{GroupId, NodeId};
 
 /// The size of the entries that are copied with one write.
 const PART_BYTES: usize = 4 << 20;
+/// If the end of a log cannot be read, the search for it ends after this many unreadable entries in a row.
+const UNREADABLE_MAX: u64 = 1_024;
 
 /// Whether `node` is the only voter of the group, according to the stored log. `None` if the store has no replica.
-pub fn is_sole_voter(store: &dyn LogStore, group: GroupId, node: NodeId) -> Result<Option<bool>, log::Error> {
+pub fn is_sole_voter(store: &dyn LogStore, group: GroupId, node: NodeId) -> Result<Option<bool>, Error> {
     let Some(state) = store.state(group)?.filter(|state| !state.removed) else {
         return Ok(None);
     };
@@ -27,36 +27,85 @@ pub fn is_sole_voter(store: &dyn LogStore, group: GroupId, node: NodeId) -> Resu
     }
 }
 
-/// Copies the group's replica. After an error, `to` has entries but no state of the group; the caller must drop them.
+/// Copies all replicas into the empty store `to`, and syncs it. Returns whether every record could be read.
 ///
-/// With `may_have_lost_log`, the copy has no vote: `from` may be older than a change that gave the group more voters.
-/// See [`super::GroupCore::resume_alone`].
-pub fn copy(from: &dyn LogStore, to: &dyn LogStore, group: GroupId, may_have_lost_log: bool) -> Result<(), Error> {
-    let Some(state) = from.state(group)? else { return Ok(()) };
-    let (generation, snapshot_index) = (state.generation, state.snapshot_index);
-    for number in 0..state.snapshot_chunks {
-        let missing = Error::SnapshotMissing { group, index: snapshot_index, chunk: number };
-        let data = from.snapshot_chunk(group, generation, snapshot_index, number)?;
-        let chunk = Write::SnapshotChunk { group, generation, snapshot_index, number, data: data.ok_or(missing)? };
-        to.write(&[chunk], false)?;
+/// `has_forgotten` says that `from` may lack writes that it had synced. Its replicas then have no vote until they have
+/// caught up: see [`super::log_loss`]. The same holds for a replica whose state, or the end of whose log, is unreadable.
+///
+/// # Errors
+/// Those that are no damage, such as an error of the device.
+pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool) -> Result<bool, Error> {
+    let mut copy = Copy { from, to, is_complete: true };
+    for group in copy.readable(from.groups())?.unwrap_or_default() {
+        match copy.readable(from.state(group))?.flatten() {
+            Some(state) => copy.replica(group, state, has_forgotten)?,
+            None => tracing::error!(group, "the state of a replica cannot be read from the old store"),
+        }
     }
-    let mut next = 1;
-    loop {
-        let mut appends = Vec::new();
-        for entry in from.entries(group, generation, next..u64::MAX, PART_BYTES)? {
-            // Only the compacted part of a log has gaps.
-            let expected = next.max(state.compacted_index + 1);
-            if entry.index > expected {
-                return Err(log::Error::Missing { group, index: expected }.into());
+    to.write(&[], true)?;
+    Ok(copy.is_complete)
+}
+
+struct Copy<'a> {
+    from: &'a dyn LogStore,
+    to: &'a dyn LogStore,
+    is_complete: bool,
+}
+
+impl Copy<'_> {
+    /// Turns damage into `None`.
+    fn readable<T>(&mut self, read: Result<T, Error>) -> Result<Option<T>, Error> {
+        self.is_complete &= read.is_ok();
+        match read {
+            Err(error) if error.is_damage() => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
+    fn replica(&mut self, group: GroupId, mut state: ReplicaState, has_forgotten: bool) -> Result<(), Error> {
+        let (generation, snapshot_index) = (state.generation, state.snapshot_index);
+        for number in 0..state.snapshot_chunks {
+            let chunk = self.readable(self.from.snapshot_chunk(group, generation, snapshot_index, number))?;
+            if let Some(data) = chunk.flatten() {
+                self.to.write(&[Write::SnapshotChunk { group, generation, snapshot_index, number, data }], false)?;
             }
-            next = entry.index + 1;
-            appends.push(Write::Append { group, generation, entries: vec![entry], stored_last: 0 });
         }
-        if appends.is_empty() {
-            break;
+        let stored_last = self.readable(self.from.last_index(group, generation))?;
+        let mut last = stored_last.flatten().unwrap_or(0).max(state.commit).max(state.unverified_end.saturating_sub(1));
+        let (mut next, mut knows_end) = (state.terms.first().map_or(1, |start| start.index), stored_last.is_some());
+        let mut part_bytes = PART_BYTES;
+        while next <= last + if knows_end { 0 } else { UNREADABLE_MAX } {
+            let part = self.readable(self.from.entries(group, generation, next..u64::MAX, part_bytes))?;
+            // Near damage, read one entry at a time, or each attempt would read up to the damage again.
+            part_bytes = if part.is_some() { PART_BYTES.min(2 * part_bytes + 1) } else { 0 };
+            let is_rest = part.is_some();
+            let entries: Option<Vec<LogEntry>> = match part {
+                Some(entries) => Some(entries),
+                None => self.readable(self.from.entry(group, generation, next))?.map(Vec::from_iter),
+            };
+            if entries.as_ref().is_some_and(|entries| entries.is_empty() && (is_rest || next > last)) {
+                knows_end |= next <= last + 1;
+                break;
+            }
+            next += 1;
+            let mut appends = Vec::new();
+            for entry in entries.unwrap_or_default() {
+                // The write that recorded the start of a term can be among the forgotten ones.
+                if state.terms.last().is_none_or(|start| start.term < entry.term) {
+                    terms::end_with(&mut state.terms, entry.index, entry.term);
+                    state.term = state.term.max(entry.term);
+                }
+                (next, last) = (entry.index + 1, last.max(entry.index));
+                appends.push(Write::Append { group, generation, entries: vec![entry], stored_last: 0 });
+            }
+            self.to.write(&appends, false)?;
         }
-        to.write(&appends, false)?;
+        if last > 0 {
+            (state.unverified_start, state.unverified_end) = (1, last + 1);
+        }
+        if has_forgotten || !knows_end {
+            (state.may_have_lost_log, state.is_salvaged) = (true, last > 0);
+        }
+        self.to.write(&[Write::State { group, state }], false)
     }
-    let state = ReplicaState { may_have_lost_log, ..state };
-    Ok(to.write(&[Write::State { group, state }], false)?)
 }

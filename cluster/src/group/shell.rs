@@ -3,7 +3,7 @@
 //! One actor owns it, feeds it events, and handles the remaining effects: those of the machine, and role changes.
 
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -43,8 +43,8 @@ pub struct Io {
 
 /// Forwards events from other threads to a group's mailbox.
 pub trait Events: Persisted {
-    /// Tells the group that its snapshot transfer to node `to` has ended, and whether it succeeded.
-    fn snapshot_sent(&self, group: GroupId, to: NodeId, ok: bool);
+    /// Tells the group how the transfer of a snapshot has ended.
+    fn report(&self, group: GroupId, event: Event);
 }
 
 /// Forwards the log writer's notifications of persisted writes to [`Events`].
@@ -105,8 +105,6 @@ pub struct GroupShell<M: Machine> {
     io: Io,
     listener: Arc<dyn Persisted>,
     effects: Vec<Effect<M::Effect>>,
-    /// A storage error from a thread that was sending a snapshot.
-    failed: Arc<OnceLock<log::Error>>,
     /// The index and the start time of the proposal whose commit latency is being measured.
     timed: Option<(u64, Instant)>,
     commit_latency: Duration,
@@ -119,16 +117,7 @@ impl<M: Machine> GroupShell<M> {
         let options = Options { incarnation: io.incarnation, versions: io.versions.clone(), ..options };
         let core = GroupCore::open(io.node, group, members, io.store.clone(), machine, options, &mut effects)?;
         let listener = Arc::new(Listener(io.events.clone()));
-        Ok(Self {
-            group,
-            core,
-            io,
-            listener,
-            effects,
-            failed: Arc::default(),
-            timed: None,
-            commit_latency: Duration::ZERO,
-        })
+        Ok(Self { group, core, io, listener, effects, timed: None, commit_latency: Duration::ZERO })
     }
 
     /// Read access to the replica's Raft state and machine.
@@ -198,20 +187,23 @@ impl<M: Machine> GroupShell<M> {
 
     /// Replaces this removed replica with a tombstone, and notifies `listener` when that is persisted. The shell must
     /// not be used afterwards.
-    pub fn retire(&mut self, listener: Arc<dyn Persisted>) -> Result<(), Error> {
-        let writes = self.core.retire()?;
+    pub fn retire(&mut self, listener: Arc<dyn Persisted>) {
+        let writes = self.core.retire();
         let done = Done { listener, group: self.group, number: 0 };
         // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
         let _ = self.io.writer.submit(Request { writes, sync: true, done: Some(done) });
-        Ok(())
     }
 
     /// Performs the pending writes and sends, and moves all other effects into `out`.
     pub fn poll(&mut self, out: &mut Vec<Output<M::Effect>>) -> Result<(), Error> {
-        if let Some(error) = self.failed.get() {
-            return Err(error.clone().into());
+        let was_repairing = self.core.is_repairing();
+        if was_repairing {
+            self.core.set_other_nodes(self.io.transport.peers().into_iter().map(|(node, _)| node).collect());
         }
         self.core.poll(&mut self.effects)?;
+        if !was_repairing && self.core.is_repairing() {
+            METRICS.repairs.inc();
+        }
         if let Some((index, proposed)) = self.timed
             && self.core.status().applied >= index
         {
@@ -264,18 +256,16 @@ impl<M: Machine> GroupShell<M> {
                     let events = self.io.events.clone();
                     let group = self.group;
                     let chunks = Box::new(parts(self.io.store.clone(), group, *state, live));
-                    let failed = self.failed.clone();
                     let done = Box::new(move |result: Result<(), transport::SnapshotError>| {
                         if let Err(error) = &result {
                             tracing::info!(group, to, %error, "snapshot not sent");
                         }
-                        // A storage error is fatal: this replica could never send the snapshot to any peer.
                         if let Err(transport::SnapshotError::Source(source)) = &result
                             && let Some(error) = source.downcast_ref::<log::Error>()
                         {
-                            let _ = failed.set(error.clone());
+                            events.report(group, Event::Damaged(error.clone().into()));
                         }
-                        events.snapshot_sent(group, to, result.is_ok());
+                        events.report(group, Event::SnapshotSent { to, ok: result.is_ok() });
                     });
                     self.io.transport.send_snapshot(to, OutgoingSnapshot { group, message, chunks, done });
                 }

@@ -13,9 +13,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
+use warren_proto::transport::LogSummary;
 
 use super::codec::{self, EntryId};
-use super::types::Cache;
+use super::terms;
+use super::types::{Cache, Error, Options};
 use crate::GroupId;
 use crate::log::{LogEntry, LogStore, ReplicaState};
 
@@ -102,28 +104,31 @@ impl Drop for LogView {
 }
 
 impl LogView {
-    pub(super) fn open(
+    /// The index at which the stored log ends.
+    pub(super) fn find_last_index(store: &dyn LogStore, group: GroupId, state: &ReplicaState) -> Result<u64, Error> {
+        let last_index = stored_last(store, group, state)?;
+        if last_index < state.commit {
+            // raft-rs would panic. A commit index is only stored with or after the entries that it covers.
+            return Err(Error::Lost { group, last_index, commit: state.commit });
+        }
+        Ok(last_index)
+    }
+
+    pub(super) fn new(
         store: Arc<dyn LogStore>,
         group: GroupId,
         state: ReplicaState,
-        cache_bytes_max: usize,
-        caches_size: Arc<CachesSize>,
-    ) -> Result<Self, crate::log::Error> {
-        let stored = store.last_index(group, state.generation)?.unwrap_or(0);
-        let last_index = stored.max(state.snapshot_index);
-        if last_index < state.commit {
-            // raft-rs would panic. A commit index is only stored with or after the entries that it covers.
-            let index = last_index + 1;
-            return Err(crate::log::Error::Missing { group, index });
-        }
-        Ok(Self {
+        last_index: u64,
+        options: &Options,
+    ) -> Self {
+        Self {
             store,
             group,
             state,
             cache: VecDeque::new(),
             cache_bytes: 0,
-            cache_bytes_max,
-            caches_size,
+            cache_bytes_max: options.cache_bytes_max,
+            caches_size: options.caches_size.clone(),
             counted_bytes: 0,
             last_index,
             persisted: last_index,
@@ -133,7 +138,12 @@ impl LogView {
             held_payloads: BTreeMap::new(),
             snapshot_wanted: Cell::new(false),
             failed: Cell::new(None),
-        })
+        }
+    }
+
+    /// The index of the last entry that was handed to the writer.
+    pub(super) fn stored_last(&self) -> u64 {
+        self.last_index
     }
 
     pub(super) fn store(&self) -> &Arc<dyn LogStore> {
@@ -353,6 +363,16 @@ impl LogView {
     }
 }
 
+/// The index at which a stored log ends, including entries that await their repair.
+pub(super) fn stored_last(
+    store: &dyn LogStore,
+    group: GroupId,
+    state: &ReplicaState,
+) -> Result<u64, crate::log::Error> {
+    let stored = store.last_index(group, state.generation)?.unwrap_or(0);
+    Ok(stored.max(state.snapshot_index).max(state.unverified_end.saturating_sub(1)))
+}
+
 /// Converts a log entry for raft-rs, replacing its payload with a placeholder.
 fn to_raft(entry: &LogEntry) -> Entry {
     Entry {
@@ -412,17 +432,7 @@ impl Storage for LogView {
         if index > self.last_index {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        if let Some(entry) = self.cached(index) {
-            return Ok(entry.term);
-        }
-        match self.store.entry(self.group, self.state.generation, index) {
-            Ok(Some(entry)) => Ok(entry.term),
-            read => {
-                let missing = crate::log::Error::Missing { group: self.group, index };
-                self.failed.set(Some(read.err().unwrap_or(missing)));
-                Ok(0)
-            }
-        }
+        Ok(terms::at(&self.state.terms, index))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
@@ -433,7 +443,7 @@ impl Storage for LogView {
         Ok(self.last_index)
     }
 
-    /// Returns only the snapshot's metadata. The state and the live entries are sent on a separate stream.
+    /// Returns only the snapshot's metadata, and the entries' terms. The state and the live entries are sent on a separate stream.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let state = &self.state;
         if !state.voters.contains(&to) && !state.learners.contains(&to) {
@@ -444,7 +454,8 @@ impl Storage for LogView {
         if state.snapshot_index == 0 || state.snapshot_index < request_index {
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        let mut snapshot = Snapshot::default();
+        let log = LogSummary { terms: state.terms.clone(), ..LogSummary::default() };
+        let mut snapshot = Snapshot { data: prost::Message::encode_to_vec(&log), ..Snapshot::default() };
         let metadata = snapshot.mut_metadata();
         metadata.index = state.snapshot_index;
         metadata.term = state.snapshot_term;

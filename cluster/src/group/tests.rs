@@ -1,12 +1,14 @@
 //! Tests of groups with three replicas.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use proptest::prelude::*;
 use raft::eraftpb::Entry;
 
 use self::world::{Packet, Replica, Tape, Waiting, World, options};
 use super::*;
+use crate::log::LogStore;
 use crate::log::memory::MemoryStore;
 
 mod clock;
@@ -14,6 +16,7 @@ mod compaction;
 mod forced_recovery;
 mod log_loss;
 mod members;
+mod repair;
 mod single;
 mod versions;
 mod world;

@@ -136,6 +136,8 @@ pub enum Event {
     },
     /// Hand leadership to a voter. See [`super::GroupCore::transfer_leadership`].
     TransferLeader(NodeId),
+    /// A read of this replica's records has failed. The next poll returns the error, unless the replica can repair it.
+    Damaged(Box<crate::log::Error>),
 }
 
 /// What a group asks of its shell, to be done in order.
@@ -218,19 +220,9 @@ pub enum Error {
         /// The error that raft-rs returned.
         source: raft::Error,
     },
-    /// The stored snapshot is incomplete.
-    #[error("group {group}: chunk {chunk} of the snapshot at {index} is missing")]
-    SnapshotMissing {
-        /// The group whose replica has failed.
-        group: GroupId,
-        /// The snapshot's index.
-        index: u64,
-        /// The first missing chunk.
-        chunk: u32,
-    },
     /// The log lacks entries that this replica has acknowledged.
     #[error(
-        "group {group}: the log ends at {last_index}, but its leader was told that it reaches {commit}: \
+        "group {group}: the log ends at {last_index}, but it once reached {commit}: \
          the store lost what it had acknowledged"
     )]
     Lost {
@@ -238,7 +230,7 @@ pub enum Error {
         group: GroupId,
         /// The index of the last entry in this replica's log.
         last_index: u64,
-        /// The commit index from the leader, up to which this replica had acknowledged entries.
+        /// The index up to which this replica had acknowledged entries.
         commit: u64,
     },
     /// An entry has a version that this node does not support.
@@ -267,11 +259,11 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the store is corrupt, or lacks something that it had acknowledged. It must not be used for votes again.
+    /// Whether the store is corrupt, or lacks something that it had acknowledged.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Log(error) => error.is_damage(),
-            Self::SnapshotMissing { .. } | Self::Lost { .. } => true,
+            Self::Lost { .. } => true,
             // A snapshot with the right checksum that the machine rejects would be rejected from any other node too.
             Self::Raft { .. } | Self::Version { .. } | Self::Restore { .. } => false,
         }
@@ -315,6 +307,8 @@ pub struct Status {
     pub applied: u64,
     /// The index of the last entry that the stored snapshot covers.
     pub snapshot_index: u64,
+    /// Whether the replica has left Raft to repair its log.
+    pub is_repairing: bool,
     /// How long a recent proposal of this replica took until it was applied; 0 if there was none.
     pub commit_latency: Duration,
 }

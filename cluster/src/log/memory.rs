@@ -89,8 +89,13 @@ impl MemoryStore {
 
     /// Whether any stored record is corrupt.
     pub fn is_corrupt(&self) -> bool {
-        let inner = self.lock();
-        inner.now.corrupt.iter().any(|record| inner.now.holds(*record))
+        !self.corrupt_records().is_empty()
+    }
+
+    /// The stored records that are corrupt.
+    pub fn corrupt_records(&self) -> Vec<Record> {
+        let now = &self.lock().now;
+        now.corrupt.iter().copied().filter(|record| now.holds(*record)).collect()
     }
 
     /// The number of batches that a crash would undo.

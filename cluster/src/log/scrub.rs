@@ -34,15 +34,29 @@ impl Scrub {
         Ok(Self { groups, unread: None })
     }
 
-    /// Reads about `bytes_max` bytes. Returns whether more is left. After an error, the next step reads the same record.
+    /// Reads about `bytes_max` bytes. Returns whether more is left. After an error, the next step goes on behind it.
     pub fn step(&mut self, store: &dyn LogStore, bytes_max: usize) -> Result<bool, Error> {
         let mut bytes = 0;
         while bytes < bytes_max
             && let Some(&group) = self.groups.front()
         {
-            bytes += self.read(store, group, bytes_max - bytes)?.max(READ_BYTES_MIN);
+            let read = self.read(store, group, bytes_max - bytes).inspect_err(|error| self.skip(error));
+            bytes += read?.max(READ_BYTES_MIN);
         }
         Ok(!self.groups.is_empty())
+    }
+
+    fn skip(&mut self, error: &Error) {
+        match (&mut self.unread, error) {
+            (Some(unread), Error::Corrupt { index, .. } | Error::Unreadable { index, .. }) => {
+                unread.entries.start = unread.entries.start.max(*index) + 1;
+            }
+            (Some(unread), _) if !unread.chunks.is_empty() => unread.chunks = 0..0,
+            _ => {
+                self.unread = None;
+                self.groups.pop_front();
+            }
+        }
     }
 
     /// Reads the group's next records, and returns their size.

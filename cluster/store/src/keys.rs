@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! family "entries"  group:u64 generation:u32 index:u64                        -> crc:u32 term:u64 kind:u8 data
+//!                   ff*40 02 group:u64                                        -> a second copy of the replica state
 //! family "default"  01                                                        -> crc:u32 version:u32 identity
 //!                   02 group:u64                                              -> crc:u32 transport.ReplicaState
 //!                   03 group:u64 generation:u32 snapshot_index:u64 number:u32 -> crc:u32 chunk
@@ -30,6 +31,7 @@ const CRC_LEN: usize = 4;
 /// The length of the header that precedes the data in an entry's value, in bytes.
 pub(crate) const ENTRY_HEADER_LEN: usize = CRC_LEN + 9;
 
+const COPIES: [u8; 2 * ENTRY_KEY_LEN] = [u8::MAX; 2 * ENTRY_KEY_LEN];
 const TAG_STATE: u8 = 2;
 const TAG_CHUNK: u8 = 3;
 
@@ -81,14 +83,19 @@ pub(crate) fn state(group: GroupId) -> [u8; 9] {
     key
 }
 
+/// The key under which the entries' family has a copy of the state with this key. It sorts after all entries.
+pub(crate) fn copy(key: &[u8]) -> Vec<u8> {
+    [&COPIES, key].concat()
+}
+
 /// The key range of all replica states.
 pub(crate) fn states() -> Range<Vec<u8>> {
     vec![TAG_STATE]..vec![TAG_STATE + 1]
 }
 
-/// Extracts the group id from the key of a stored replica state; `None` for any other key.
+/// Extracts the group id from the key of a stored replica state or its copy; `None` for any other key.
 pub(crate) fn state_group(key: &[u8]) -> Option<GroupId> {
-    let key: &[u8; 9] = key.try_into().ok()?;
+    let key: &[u8; 9] = key.strip_prefix(&COPIES).unwrap_or(key).try_into().ok()?;
     (key[0] == TAG_STATE).then(|| (&key[1..]).get_u64())
 }
 

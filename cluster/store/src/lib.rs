@@ -24,17 +24,19 @@ use rustix::fs::OFlags;
 use warren_cluster::GroupId;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, REMOVED_SINGLY_MAX, ReplicaState, Write};
 
+pub use self::damaged::DamagedStore;
 use self::synced::Synced;
 use self::upkeep::Upkeep;
 
+mod damaged;
 mod keys;
 mod synced;
 mod upkeep;
 
 /// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
-pub const FORMAT_VERSION: u32 = 4;
+pub const FORMAT_VERSION: u32 = 5;
 /// The oldest format that this build reads. Unreleased builds wrote the earlier ones, which have other encodings.
-const FORMAT_VERSION_MIN: u32 = 4;
+const FORMAT_VERSION_MIN: u32 = 5;
 
 const MIB: usize = 1 << 20;
 /// The size of a memtable for entries.
@@ -66,6 +68,8 @@ const WRITE_BYTES_MAX: u64 = 256 << 10;
 const OPEN_FILES_MAX: i32 = 512;
 /// An alignment that is sufficient for direct IO on every file system.
 const DIRECT_BLOCK: usize = 4 << 10;
+/// What RocksDB says if one value in a blob file is damaged, rather than the file.
+const BLOB_RECORD_ERRORS: [&str; 3] = ["Blob CRC mismatch", "decoding blob record", "mismatch when reading blob"];
 
 /// A store in a directory of its own.
 pub struct RocksStore {
@@ -116,7 +120,7 @@ impl RocksStore {
         let db = DB::open_cf_descriptors(&options, &path, families(memtable_bytes));
         let db = db.map_err(|error| open_error(&path, &error))?;
         let synced = Synced::open(&path).map_err(|error| unusable(&path, &error))?;
-        let (recovered, acknowledged) = (db.latest_sequence_number(), synced.sequence());
+        let (recovered, acknowledged) = (db.latest_sequence_number(), synced::sequence(&path));
         if recovered < acknowledged {
             let reason =
                 format!("its write-ahead log ends with write {recovered}, but write {acknowledged} was synced");
@@ -126,17 +130,6 @@ impl RocksStore {
         store.check_identity(identity)?;
         store.upkeep.start()?;
         Ok(store)
-    }
-
-    /// Opens a damaged store, to read what is left: the writes before the first damage in its write-ahead log. Reads
-    /// from damaged or missing files fail, as do all writes. No file is changed.
-    pub fn open_damaged(path: &Path) -> Result<Self, Error> {
-        let mut options = database_options(false);
-        options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-        options.set_paranoid_checks(false);
-        let db = DB::open_cf_descriptors_read_only(&options, path, families(ENTRIES_BUFFER), false);
-        let db = db.map_err(|error| open_error(path, &error))?;
-        Ok(Self::new(path.to_path_buf(), db, ENTRIES_BUFFER, None))
     }
 
     fn new(path: PathBuf, db: DB, memtable_bytes: usize, synced: Option<Synced>) -> Self {
@@ -155,7 +148,7 @@ impl RocksStore {
     /// Checks the stored identity, or records it if the store is empty.
     fn check_identity(&self, identity: &Identity) -> Result<(), Error> {
         let path = || self.path.clone();
-        let value = self.db.get_cf(self.replicas(), keys::IDENTITY).map_err(|error| self.damaged(&error))?;
+        let value = self.db.get_cf(self.replicas(), keys::IDENTITY).map_err(|error| self.read_error(&error))?;
         let Some(value) = value else {
             if !self.holds_nothing()? {
                 return Err(Error::Foreign { path: path(), reason: "a database without Warren's mark".into() });
@@ -186,7 +179,7 @@ impl RocksStore {
         for family in [self.replicas(), self.entries()] {
             let mut rows = self.db.raw_iterator_cf(family);
             rows.seek_to_first();
-            rows.status().map_err(|error| self.damaged(&error))?;
+            rows.status().map_err(|error| self.read_error(&error))?;
             if rows.valid() {
                 return Ok(false);
             }
@@ -213,20 +206,94 @@ impl RocksStore {
         }
     }
 
-    fn rows(&self, family: &ColumnFamily, bounds: Range<Vec<u8>>) -> DBRawIterator<'_> {
-        let mut options = ReadOptions::default();
+    /// Reads, and reads a second time if that finds damage. If a blob's checksum has failed, the second read leaves the
+    /// check to the entry's own checksum, which names the entry and does not stop at its neighbours.
+    fn twice<T>(&self, read: impl Fn(ReadOptions) -> Result<T, Error>) -> Result<T, Error> {
+        read(ReadOptions::default()).or_else(|error| match &error {
+            Error::Damaged { reason, .. } if BLOB_RECORD_ERRORS.iter().any(|text| reason.contains(text)) => {
+                read(unverified())
+            }
+            _ if error.is_damage() => read(ReadOptions::default()),
+            _ => Err(error),
+        })
+    }
+
+    fn rows(&self, family: &ColumnFamily, bounds: Range<Vec<u8>>, mut options: ReadOptions) -> DBRawIterator<'_> {
         options.set_iterate_range(bounds);
         // A scan through a backlog must not evict the blocks that point reads need.
         options.fill_cache(false);
         self.db.raw_iterator_cf_opt(family, options)
     }
 
-    fn record(&self, group: GroupId, key: &[u8], what: impl FnOnce() -> String) -> Result<Option<Bytes>, Error> {
-        let value = self.db.get_pinned_cf(self.replicas(), key).map_err(|error| self.read_error(&error))?;
-        let Some(value) = value else { return Ok(None) };
-        match keys::decode_record(key, &value) {
-            Some(record) => Ok(Some(Bytes::copy_from_slice(record))),
-            None => Err(Error::CorruptRecord { group, what: what() }),
+    /// The key that `seek` finds within `bounds`.
+    fn key(
+        &self,
+        family: &ColumnFamily,
+        bounds: &Range<Vec<u8>>,
+        seek: fn(&mut DBRawIterator<'_>),
+    ) -> Result<Option<Vec<u8>>, Error> {
+        self.twice(|options| {
+            let mut rows = self.rows(family, bounds.clone(), options);
+            seek(&mut rows);
+            rows.status().map_err(|error| self.read_error(&error))?;
+            Ok(rows.key().map(<[u8]>::to_vec))
+        })
+    }
+
+    fn read_groups(
+        &self,
+        family: &ColumnFamily,
+        bounds: Range<Vec<u8>>,
+        options: ReadOptions,
+        groups: &mut BTreeSet<GroupId>,
+    ) -> Result<(), Error> {
+        let mut rows = self.rows(family, bounds, options);
+        rows.seek_to_first();
+        while let Some(key) = rows.key() {
+            groups.extend(keys::state_group(key));
+            rows.next();
+        }
+        rows.status().map_err(|error| self.read_error(&error))
+    }
+
+    /// Reads any record but an entry. `corrupt` is the error for a wrong checksum.
+    fn read_record(
+        &self,
+        family: &ColumnFamily,
+        key: &[u8],
+        options: &ReadOptions,
+        corrupt: impl Fn() -> Error,
+    ) -> Result<Option<Bytes>, Error> {
+        let value = self.db.get_pinned_cf_opt(family, key, options).map_err(|error| self.read_error(&error))?;
+        value.map(|value| keys::decode_record(key, &value).map(Bytes::copy_from_slice).ok_or_else(corrupt)).transpose()
+    }
+
+    fn read_state(&self, group: GroupId, is_copy: bool, options: &ReadOptions) -> Result<Option<ReplicaState>, Error> {
+        let corrupt = || Error::CorruptRecord { group, what: "replica state".to_owned() };
+        let record = match is_copy {
+            true => self.read_record(self.entries(), &keys::copy(&keys::state(group)), options, corrupt)?,
+            false => self.read_record(self.replicas(), &keys::state(group), options, corrupt)?,
+        };
+        record.map(|record| ReplicaState::decode(record).map_err(|_| corrupt())).transpose()
+    }
+
+    fn read_entry(
+        &self,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+        options: &ReadOptions,
+    ) -> Result<Option<LogEntry>, Error> {
+        let key = keys::entry(group, generation, index);
+        let value = self.db.get_pinned_cf_opt(self.entries(), key, options);
+        let value = value.map_err(|error| self.entry_error(group, index, &error))?;
+        value.map(|value| decode(group, index, &key, &value)).transpose()
+    }
+
+    fn entry_error(&self, group: GroupId, index: u64, error: &rocksdb::Error) -> Error {
+        match self.read_error(error) {
+            Error::Io(reason) => Error::Unreadable { group, index, reason },
+            damage => damage,
         }
     }
 
@@ -249,8 +316,11 @@ impl RocksStore {
                     }
                 }
                 Write::State { group, state } => {
-                    let key = keys::state(*group);
-                    batch.put_cf(replicas_family, key, keys::encode_record(&key, &state.encode_to_vec()));
+                    // No other node can tell how this one has voted, so the state goes into two files.
+                    let (key, state) = (keys::state(*group), state.encode_to_vec());
+                    batch.put_cf(replicas_family, key, keys::encode_record(&key, &state));
+                    let key = keys::copy(&key);
+                    batch.put_cf(entries_family, &key, keys::encode_record(&key, &state));
                 }
                 Write::Remove { group, generation, ranges } => {
                     for range in ranges {
@@ -277,6 +347,7 @@ impl RocksStore {
                     self.remove_all(&mut batch, removals, entries);
                     batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
                     batch.delete_cf(replicas_family, keys::state(*group));
+                    batch.delete_cf(entries_family, keys::copy(&keys::state(*group)));
                 }
             }
         }
@@ -315,26 +386,13 @@ impl RocksStore {
 
 impl LogStore for RocksStore {
     fn groups(&self) -> Result<Vec<GroupId>, Error> {
-        let mut rows = self.rows(self.replicas(), keys::states());
-        let mut groups = Vec::new();
-        rows.seek_to_first();
-        while let Some(key) = rows.key() {
-            groups.extend(keys::state_group(key));
-            rows.next();
-        }
-        rows.status().map_err(|error| self.read_error(&error))?;
-        Ok(groups)
+        let mut groups = BTreeSet::new();
+        self.read_groups(self.replicas(), keys::states(), ReadOptions::default(), &mut groups)?;
+        Ok(groups.into_iter().collect())
     }
 
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-        let what = || "replica state".to_owned();
-        let Some(record) = self.record(group, &keys::state(group), what)? else {
-            return Ok(None);
-        };
-        match ReplicaState::decode(record) {
-            Ok(state) => Ok(Some(state)),
-            Err(_) => Err(Error::CorruptRecord { group, what: what() }),
-        }
+        self.twice(|options| self.read_state(group, false, &options))
     }
 
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
@@ -342,16 +400,12 @@ impl LogStore for RocksStore {
         let families = [(self.entries(), keys::group_entries(group)), (self.replicas(), keys::group_chunks(group))];
         for (family, mut range) in families {
             // Read the first key of each generation, then skip to the next generation.
-            loop {
-                let mut rows = self.rows(family, range.clone());
-                rows.seek_to_first();
-                rows.status().map_err(|error| self.read_error(&error))?;
-                let Some(generation) = rows.key().and_then(keys::generation) else {
-                    break;
-                };
+            while let Some(key) = self.key(family, &range, |rows| rows.seek_to_first())?
+                && let Some(generation) = keys::generation(&key)
+            {
                 found.insert(generation);
-                let of_it = match rows.key() {
-                    Some(key) if key.len() == keys::ENTRY_KEY_LEN => keys::generation_entries(group, generation),
+                let of_it = match key.len() {
+                    keys::ENTRY_KEY_LEN => keys::generation_entries(group, generation),
                     _ => keys::generation_chunks(group, generation),
                 };
                 range = of_it.end..range.end;
@@ -361,10 +415,8 @@ impl LogStore for RocksStore {
     }
 
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
-        let mut rows = self.rows(self.entries(), keys::generation_entries(group, generation));
-        rows.seek_to_last();
-        rows.status().map_err(|error| self.read_error(&error))?;
-        Ok(rows.key().and_then(keys::entry_index))
+        let key = self.key(self.entries(), &keys::generation_entries(group, generation), |rows| rows.seek_to_last())?;
+        Ok(key.as_deref().and_then(keys::entry_index))
     }
 
     fn entries(
@@ -374,31 +426,31 @@ impl LogStore for RocksStore {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, Error> {
-        let mut found = Vec::new();
         if range.is_empty() {
-            return Ok(found);
+            return Ok(Vec::new());
         }
         let bound = |index| keys::entry(group, generation, index).to_vec();
-        let mut rows = self.rows(self.entries(), bound(range.start)..bound(range.end));
-        let mut bytes = 0;
-        rows.seek_to_first();
-        while let Some((key, value)) = rows.item() {
-            bytes += value.len().saturating_sub(keys::ENTRY_HEADER_LEN);
-            if bytes > bytes_max && !found.is_empty() {
-                break;
+        self.twice(|options| {
+            let mut rows = self.rows(self.entries(), bound(range.start)..bound(range.end), options);
+            let (mut found, mut bytes) = (Vec::new(), 0);
+            rows.seek_to_first();
+            while let Some((key, value)) = rows.item() {
+                bytes += value.len().saturating_sub(keys::ENTRY_HEADER_LEN);
+                if bytes > bytes_max && !found.is_empty() {
+                    break;
+                }
+                let index = keys::entry_index(key).unwrap_or_default();
+                found.push(decode(group, index, key, value)?);
+                rows.next();
             }
-            let index = keys::entry_index(key).unwrap_or_default();
-            found.push(decode(group, index, key, value)?);
-            rows.next();
-        }
-        rows.status().map_err(|error| self.read_error(&error))?;
-        Ok(found)
+            let next = found.last().map_or(range.start, |last| last.index + 1);
+            rows.status().map_err(|error| self.entry_error(group, next, &error))?;
+            Ok(found)
+        })
     }
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
-        let key = keys::entry(group, generation, index);
-        let value = self.db.get_pinned_cf(self.entries(), key).map_err(|error| self.read_error(&error))?;
-        value.map(|value| decode(group, index, &key, &value)).transpose()
+        self.twice(|options| self.read_entry(group, generation, index, &options))
     }
 
     fn snapshot_chunk(
@@ -409,7 +461,9 @@ impl LogStore for RocksStore {
         number: u32,
     ) -> Result<Option<Bytes>, Error> {
         let key = keys::chunk(group, generation, snapshot_index, number);
-        self.record(group, &key, || format!("chunk {number} of the snapshot at {snapshot_index}"))
+        let corrupt =
+            || Error::CorruptRecord { group, what: format!("chunk {number} of the snapshot at {snapshot_index}") };
+        self.twice(|options| self.read_record(self.replicas(), &key, &options, corrupt))
     }
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
@@ -432,10 +486,10 @@ impl LogStore for RocksStore {
             written
         };
         result.map_err(|error| {
-            let error = match error.kind() {
+            let error = match shows_damage(&error) {
                 // After a compaction has met a wrong checksum, RocksDB refuses all writes with that error.
-                ErrorKind::Corruption => self.damaged(&error),
-                _ => no_space(&self.path, &error).unwrap_or_else(|| Error::Io(error.to_string())),
+                true => self.damaged(&error),
+                false => no_space(&self.path, &error).unwrap_or_else(|| Error::Io(error.to_string())),
             };
             self.failed.get_or_init(|| error).clone()
         })?;
@@ -551,10 +605,19 @@ fn unusable(path: &Path, error: &std::io::Error) -> Error {
     Error::Unusable { path: path.into(), reason: error.to_string() }
 }
 
-/// Whether a failed read shows that a file is corrupt, unreadable or gone, rather than that a resource is short.
+/// Whether a failed read shows that a file is corrupt or gone. An error of the device says nothing about the data, even
+/// where RocksDB reports it as corruption.
 fn shows_damage(error: &rocksdb::Error) -> bool {
     let says = |text| error.as_ref().contains(text);
-    error.kind() == ErrorKind::Corruption || says("No such file") || says("Input/output error")
+    says("No such file") || (error.kind() == ErrorKind::Corruption && !says("IO error"))
+}
+
+/// Options for a read in which RocksDB checks nothing, and so must cache nothing.
+fn unverified() -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_verify_checksums(false);
+    options.fill_cache(false);
+    options
 }
 
 fn no_space(path: &Path, error: &rocksdb::Error) -> Option<Error> {
@@ -573,7 +636,7 @@ fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
         Error::Locked { path }
     } else if says(&["Permission denied", "Read-only file system", "Operation not permitted"]) {
         Error::Unusable { path, reason }
-    } else if error.kind() == ErrorKind::IOError && !says(&["No such file", "While pread", "While reading"]) {
+    } else if says(&["IO error"]) && !shows_damage(error) {
         Error::Io(reason)
     } else {
         Error::Damaged { path, reason }

@@ -21,18 +21,8 @@ impl Synced {
     /// Opens or creates the file in `directory`.
     pub(super) fn open(directory: &Path) -> io::Result<Self> {
         let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true);
+        options.write(true).create(true);
         options.open(directory.join(FILE)).map(Self)
-    }
-
-    /// RocksDB's sequence number of the last synced write; 0 if it is not known.
-    pub(super) fn sequence(&self) -> u64 {
-        let read = |offset| {
-            let mut bytes = [0; 8];
-            self.0.read_exact_at(&mut bytes, offset).ok()?;
-            Some(u64::from_le_bytes(bytes))
-        };
-        read(0).filter(|sequence| read(8) == Some(!sequence)).unwrap_or(0)
     }
 
     /// Records that all writes up to `sequence` are on the disk.
@@ -40,4 +30,11 @@ impl Synced {
         let both = [sequence.to_le_bytes(), (!sequence).to_le_bytes()];
         self.0.write_all_at(both.as_flattened(), 0)
     }
+}
+
+/// RocksDB's sequence number of the last synced write of the store in `directory`; 0 if it is not known.
+pub(super) fn sequence(directory: &Path) -> u64 {
+    let bytes = std::fs::read(directory.join(FILE)).unwrap_or_default();
+    let read = |at| bytes.as_chunks().0.get(at).copied().map(u64::from_le_bytes);
+    read(0).filter(|sequence| read(1) == Some(!sequence)).unwrap_or(0)
 }

@@ -22,6 +22,10 @@ impl Directory {
         RocksStore::open(&self.0, &identity("rabbits", "a"))
     }
 
+    fn open_damaged(&self) -> DamagedStore {
+        DamagedStore::open(&self.0, &identity("rabbits", "a"), false).expect("its manifest is intact")
+    }
+
     pub(super) fn file(&self, name: &str, content: &[u8]) {
         std::fs::write(self.0.join(name), content).expect("a writable temporary directory");
     }
@@ -155,7 +159,7 @@ fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Err
     let path = log(&copy);
     let bytes = std::fs::read(&path).expect("a readable file");
     std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
-    assert_eq!(RocksStore::open_damaged(&copy.0)?.entry(1, 1, 19), Ok(Some(entry(19, 1, 20))));
+    assert_eq!(copy.open_damaged().entry(1, 1, 19), Ok(Some(entry(19, 1, 20))));
     copy.open()?.last_index(1, 1)
 }
 
@@ -183,6 +187,12 @@ fn a_missing_or_cut_write_ahead_log_is_damage() {
         }
         assert!(refusal(&copy).is_damage(), "{name:?}, cut: {is_cut}");
         assert!(refusal(&copy).is_damage(), "the first attempt has hidden the damage");
+        let left = copy.open_damaged();
+        assert!(left.has_forgotten());
+        assert!(
+            left.entries(1, 1, 1..4, usize::MAX).is_ok_and(|entries| entries.len() >= 2),
+            "{name:?}, cut: {is_cut}"
+        );
     }
 }
 
@@ -234,6 +244,10 @@ fn a_corrupt_file_is_named() {
     let name = table.file_name().expect("a file's name").to_string_lossy().into_owned();
     assert!(matches!(&error, Error::Damaged { .. }), "{error}");
     assert!(error.to_string().contains(&name) && error.to_string().contains("damaged"), "{error}");
+    drop(store);
+    let left = directory.open_damaged();
+    assert!(!left.has_forgotten());
+    assert_eq!((1..2001).filter(|index| left.entry(1, 1, *index).is_err()).count(), 1, "the block's others are read");
 }
 
 #[test]

@@ -44,6 +44,7 @@ mod events;
 mod handover;
 mod links;
 mod live_entries;
+mod loss;
 mod messages;
 mod modified;
 mod preview;
@@ -76,6 +77,7 @@ use self::delayed::DelayedMessages;
 pub use self::details::{Cached, Details};
 use self::handover::Handover;
 use self::live_entries::LiveEntries;
+pub use self::loss::Losses;
 pub use self::modified::Modified;
 pub use self::preview::Preview;
 use self::ready::{Message, Ready};
@@ -362,6 +364,9 @@ pub struct QueueMachine {
     expired_left: usize,
     /// The highest entry version that the machine has seen.
     version: u16,
+    /// See `machine/loss.rs`.
+    salvage_since: Option<u64>,
+    losses: Losses,
     totals: Totals,
     /// `totals` at the time when this replica started.
     initial_totals: Totals,
@@ -400,6 +405,8 @@ impl QueueMachine {
             now_ms: 0,
             expired_left: 0,
             version: version::FIRST,
+            salvage_since: None,
+            losses: Losses::default(),
             totals: Totals::default(),
             initial_totals: Totals::default(),
             local_totals: LocalTotals::default(),
@@ -437,7 +444,7 @@ impl QueueMachine {
         let has_new_leader = self.term > 0 && self.term != meta.term;
         (self.now_ms, self.term) = (meta.time_ms, meta.term);
         self.version = self.version.max(meta.version);
-        if was_frozen || has_new_leader {
+        if was_frozen || has_new_leader || self.salvage_since.is_some() {
             // Restart the `x-expires` idle time, because nobody could use the queue while it had no working leader.
             self.record_use();
         }
@@ -480,7 +487,7 @@ impl QueueMachine {
             return;
         }
         let last_seq = known.map_or(0, |slot| self.sessions[slot].last_seq);
-        if batch.first_seq - 1 > last_seq {
+        if batch.first_seq - 1 > last_seq && self.salvage_since.is_none() {
             if let Some(slot) = known {
                 self.report_refused(slot, out);
             }
@@ -496,7 +503,11 @@ impl QueueMachine {
         let mut is_valid = true;
         for seq in batch.first_seq..end {
             let done = match commands.next() {
-                Some(Ok(command)) if seq > last_seq => self.apply_command(index, slot, seq, command, out),
+                Some(Ok(command)) if self.is_ignored(&command) => true,
+                // A salvage accepts gaps, so it cannot tell a repeated publish from one that fills a gap.
+                Some(Ok(command)) if seq > last_seq || self.salvage_since.is_some() => {
+                    self.apply_command(index, slot, seq, command, out)
+                }
                 Some(Ok(command)) => self.repeat_reply(slot, seq, &command, out),
                 Some(Err(_)) | None => false,
             };
@@ -514,6 +525,10 @@ impl QueueMachine {
         }
         let upto = last_seq.max(end - 1);
         self.sessions[slot].last_seq = upto;
+        if self.salvage_since.is_some() {
+            // An answer would also confirm the publishes in a gap.
+            return;
+        }
         self.report_refused(slot, out);
         self.ask_to_fence(slot, out);
         out.push(Effect::Applied { session, upto });

@@ -2,7 +2,7 @@
 
 use warren_cluster::group::Status;
 use warren_cluster::{GroupId, NodeId};
-use warren_core::queue::machine::{Cached, ConsumerRow, Stats};
+use warren_core::queue::machine::{Cached, ConsumerRow, Losses, Stats};
 use warren_proto::queue;
 use warren_proto::record::SessionId;
 
@@ -13,7 +13,7 @@ pub struct Description {
     pub group: GroupId,
     /// The node that has this replica.
     pub node: NodeId,
-    /// `leader`, `follower` or `candidate`.
+    /// `leader`, `follower`, `candidate`, `repairing` or `crashed`.
     pub role: &'static str,
     /// The leader, if known.
     pub leader: Option<NodeId>,
@@ -33,6 +33,8 @@ pub struct Description {
     pub caught_up_voters: Vec<NodeId>,
     /// The statistics of the queue's state machine.
     pub stats: Stats,
+    /// What the queue has lost to damage.
+    pub losses: Losses,
     /// The queue's consumers.
     pub consumers: Vec<ConsumerDescription>,
     /// The leader's consumer utilisation, 0 to 1.

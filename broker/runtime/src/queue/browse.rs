@@ -1,10 +1,11 @@
 //! Reads messages for an operator who browses a queue. It reads one small part at a time, so that the queue can do its
 //! normal work in between.
 
+use bytes::Bytes;
 use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 use warren_proto::record::MessageTimes;
 
-use super::readers::StreamLog;
+use super::readers::{StreamLog, end_of_lost};
 
 /// Limits for one part, in messages and in bytes. The message that exceeds the byte limit is still included.
 const MESSAGES_MAX: usize = 128;
@@ -60,7 +61,11 @@ fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
         return part;
     };
     loop {
-        let Some((time_ms, payload)) = log.entry(index) else {
+        let entry = log.entry(index).or_else(|| {
+            offset = end_of_lost(log, index, offset)?;
+            Some((0, Bytes::new()))
+        });
+        let Some((time_ms, payload)) = entry else {
             return part;
         };
         let Some(stream) = log.machine().stream() else {

@@ -136,12 +136,12 @@ impl Outbox {
         let Some(session) = effect.session() else { return };
         let must_wait = self.must_wait(session.node);
         let log_ref = effect.log_ref().filter(|_| !(must_wait && is_kept));
-        let payload = log_ref.map(|at| (at, payload(at)));
-        if let Some((at, None)) = payload {
-            tracing::error!(group = self.group, index = at.index, "the log does not hold a live message");
+        let payload = log_ref.and_then(payload);
+        if log_ref.is_some() && payload.is_none() {
+            // A leader that applies its log again after a restart repeats deliveries of messages that are long gone.
+            // `payload` has reported any other reason.
             return;
         }
-        let payload = payload.and_then(|(_, payload)| payload);
         if must_wait {
             let deferred = Deferred { effect, term, payload };
             self.deferred.entry(session.node).or_default().push_back(deferred);
@@ -264,6 +264,11 @@ impl Outbox {
         self.deferred.clear();
         self.leader_epoch = None;
         self.uninformed.clear();
+    }
+
+    /// Drops what was collected since the last flush.
+    pub(super) fn discard(&mut self) {
+        self.buffers.clear();
     }
 
     fn buffer_of(&mut self, session: SessionId, term: u64) -> &mut Buffer {

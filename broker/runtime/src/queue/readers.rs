@@ -322,9 +322,15 @@ impl Readers {
                 return true;
             }
             let Some(cursor) = reader.find(stream) else { return true };
+            if stream.is_lost(cursor.index)
+                && let Some(end) = end_of_lost(log, cursor.index, cursor.first)
+            {
+                reader.cursor = Some(Cursor { end, ..cursor });
+                reader.position = reader.position.max(end);
+                continue;
+            }
             let Some(decoded) = self.decode(cursor.index, log) else {
                 // Skipping the missing entry would lose messages without notice, so the reader ends.
-                tracing::error!(index = cursor.index, consumer, "the log does not hold a stream's entry");
                 let kind = ReplyKind::ReaderLost(queue::ReaderLost { consumer });
                 deliver(unsolicited_reply(session, kind), Bytes::new());
                 return false;
@@ -407,6 +413,21 @@ impl Readers {
         }
         Some(decoded)
     }
+}
+
+/// The offset after the messages of the lost entry at `index`, which begin at `first`. If its chunk has further lost
+/// entries, the last of them is taken to have had all missing messages.
+pub(super) fn end_of_lost(log: &mut impl StreamLog, index: u64, first: u64) -> Option<u64> {
+    let stream = log.machine().stream()?;
+    let (rest, mut end) = stream.rest_of_chunk(index);
+    if rest.iter().any(|later| stream.is_lost(*later)) {
+        return Some(first);
+    }
+    for later in rest {
+        let (_, payload) = log.entry(later)?;
+        end -= log.machine().stream()?.message_spans(later, &payload).len() as u64;
+    }
+    Some(end)
 }
 
 /// A message to a session that is not a reply to a command.

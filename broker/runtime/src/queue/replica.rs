@@ -12,14 +12,13 @@ use warren_cluster::group::shell::{GroupShell, Io, Output};
 use warren_cluster::group::{Error, Event, GroupCore, Options, Role};
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{Catalog, Queue};
-use warren_core::queue::machine::{Effect, LogRef, QueueMachine};
+use warren_core::queue::machine::{Effect, LogRef, Losses, QueueMachine};
 use warren_proto::node::{ReplicaStatus, node_message::Kind};
 use warren_proto::queue;
 use warren_proto::record::{self, Command, batches, system};
 
 use self::backup::Backup;
 use self::early::EarlyDeliveries;
-use self::lost_entries::LostEntries;
 use self::propose::Proposals;
 pub use self::reclaim::IDLE_LOG_BYTES_MAX;
 use self::reclaim::Reclaim;
@@ -42,9 +41,9 @@ use crate::metrics::METRICS;
 use crate::statistics::Reporter;
 
 mod backup;
+mod damage;
 mod describe;
 mod early;
-mod lost_entries;
 mod members;
 mod propose;
 mod reclaim;
@@ -84,7 +83,8 @@ pub struct QueueReplica {
     /// When to check again whether the sessions still exist, ascending.
     session_checks_ms: Vec<u64>,
     unreachable_nodes: UnreachableNodes,
-    lost_entries: LostEntries,
+    /// While this leader's report of lost entries is not applied: the queue's losses before it.
+    losses_before: Option<Losses>,
     reclaim: Reclaim,
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
@@ -158,7 +158,7 @@ impl QueueReplica {
             placement: PlacementPlan::default(),
             session_checks_ms: Vec::new(),
             unreachable_nodes: UnreachableNodes::default(),
-            lost_entries: LostEntries::default(),
+            losses_before: None,
             reclaim,
             utilisation: Utilisation::default(),
             reporter,
@@ -223,10 +223,14 @@ impl QueueReplica {
             Inbound::Retire(listener) => {
                 self.dead_letters.stop();
                 self.reporter.step_down(self.queue.group);
-                return self.shell.retire(listener);
+                self.shell.retire(listener);
+                return Ok(());
             }
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
-            Inbound::Batch { from, bytes, .. } => self.batch(from, bytes, now_ms),
+            Inbound::Batch { from, bytes, .. } => {
+                self.read_before_get(&bytes)?;
+                self.batch(from, bytes, now_ms);
+            }
             Inbound::Resync(request) => self.resync(request)?,
             Inbound::IncarnationEnded { node, incarnation } => {
                 // Only the leader ends sessions. A replica that leads later finds the ended ones in `check_sessions`.
@@ -261,8 +265,9 @@ impl QueueReplica {
             Inbound::Browse { from, answer } => {
                 if self.role == Role::Leader {
                     let mut log = Log::of(&mut self.shell);
-                    drop(answer.send(browse(&mut log, from)));
+                    let part = browse(&mut log, from);
                     log.end()?;
+                    drop(answer.send(part));
                 }
                 return Ok(());
             }
@@ -295,6 +300,9 @@ impl QueueReplica {
         if self.shell.core().may_have_lost_log() && self.is_only_replica() {
             self.shell.core_mut().resume_alone();
         }
+        if self.shell.core().is_repairing() {
+            self.name_holders();
+        }
         self.shell.handle(Event::Tick);
         self.drive(now_ms)
     }
@@ -312,7 +320,7 @@ impl QueueReplica {
         }
         let publishes = self.proposals.next_ms.map(|at_ms| at_ms.max(now_ms));
         let dead_letters = self.dead_letters.next_tick_ms(now_ms);
-        let has_reads = self.readers.continues() || self.outbox.is_pausing() || self.lost_entries.is_searching();
+        let has_reads = self.readers.continues() || self.outbox.is_pausing();
         let reads = has_reads.then_some(now_ms);
         let session_checks_ms = self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms));
         let check_ms =
@@ -400,9 +408,6 @@ impl QueueReplica {
             self.pending.push(delivered);
             self.propose_and_perform(now_ms)?;
         }
-        if self.remove_lost_messages()? {
-            self.propose_and_perform(now_ms)?;
-        }
         self.reclaim.schedule(self.shell.core(), now_ms);
         let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
         self.utilisation.note(has_waiting_messages, now_ms);
@@ -416,7 +421,7 @@ impl QueueReplica {
     fn send_dead_letters(&mut self, now_ms: u64) -> Result<Option<Bytes>, Error> {
         // Dead letters are sent through a session of this node's process. Until the node has caught up with the
         // metadata, the cluster may not know this process, and then nobody would end the session if it failed.
-        if self.role != Role::Leader || !self.directory.is_up_to_date() {
+        if self.role != Role::Leader || !self.directory.is_up_to_date() || self.losses_before.is_some() {
             return Ok(None);
         }
         let mut log = Log::of(&mut self.shell);
@@ -468,13 +473,12 @@ impl QueueReplica {
         }
         let mut log = Log::of(&mut self.shell);
         self.outbox.send_deferred(|at| log.read(at));
-        self.lost_entries.suspect(log.missing);
         log.end()
     }
 
     /// Delivers messages of a stream to consumers that have credit.
     fn serve_readers(&mut self, now_ms: u64) -> Result<(), Error> {
-        if self.role != Role::Leader || self.shell.core().machine().stream().is_none() {
+        if self.role != Role::Leader || self.awaits_losses() || self.shell.core().machine().stream().is_none() {
             return Ok(());
         }
         let (outbox, term) = (&mut self.outbox, self.term);
@@ -484,13 +488,14 @@ impl QueueReplica {
         self.readers.work(&mut log, now_ms, is_stalled, |effect, payload| {
             outbox.add_stream_delivery(effect, term, payload);
         });
-        self.lost_entries.suspect(log.missing);
         log.end()
     }
 
     fn perform(&mut self, outputs: Vec<Output<Effect>>, now_ms: u64) -> Result<(), Error> {
         for output in outputs {
             match output {
+                // The same poll has begun a repair, and the log cannot be read.
+                Output::Machine(_) if self.shell.core().is_repairing() => {}
                 Output::Machine(effect) if self.early.was_sent(&effect) => {}
                 Output::Machine(effect) => self.effect(effect)?,
                 Output::Role { role, term, leader } => self.role_changed(role, term, leader, now_ms)?,
@@ -504,7 +509,6 @@ impl QueueReplica {
     fn effect(&mut self, effect: Effect) -> Result<(), Error> {
         let mut log = Log::of(&mut self.shell);
         self.outbox.add(effect, self.term, |at| log.read(at));
-        self.lost_entries.suspect(log.missing);
         log.end()
     }
 
@@ -526,7 +530,7 @@ impl QueueReplica {
             Role::Leader => {
                 if was != Role::Leader {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
-                    self.lost_entries = LostEntries::default();
+                    self.propose_losses();
                     self.outbox.start_leading(self.leader_epoch(term));
                     self.placement.became_leader();
                     self.check_placement(TransferReason::Automatic, now_ms);
@@ -657,7 +661,6 @@ impl QueueReplica {
         for effect in effects {
             self.outbox.add_redelivery(effect, self.term, |at| log.read(at));
         }
-        self.lost_entries.suspect(log.missing);
         log.end()
     }
 }
@@ -666,13 +669,11 @@ impl QueueReplica {
 struct Log<'a> {
     core: &'a mut GroupCore<QueueMachine>,
     failed: Option<Error>,
-    /// The index of an entry that was not found, although it holds a message that is still in the queue.
-    missing: Option<u64>,
 }
 
 impl<'a> Log<'a> {
     fn of(shell: &'a mut GroupShell<QueueMachine>) -> Self {
-        Self { core: shell.core_mut(), failed: None, missing: None }
+        Self { core: shell.core_mut(), failed: None }
     }
 
     fn end(self) -> Result<(), Error> {
@@ -699,11 +700,10 @@ impl StreamLog for Log<'_> {
     }
 
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
+        if self.core.is_repairing() || self.core.machine().stream().is_some_and(|stream| stream.is_lost(index)) {
+            return None;
+        }
         match self.core.payload_with_time(index) {
-            Ok(None) if self.core.machine().is_live(index) => {
-                self.missing = Some(index);
-                None
-            }
             Ok(entry) => entry,
             Err(error) => {
                 self.failed.get_or_insert(error);

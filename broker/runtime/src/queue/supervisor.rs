@@ -12,7 +12,7 @@
 //! the queue, and nothing else. Sessions are told, and the operator can inspect the queue, skip the entry or delete the
 //! queue.
 //!
-//! Storage errors are not contained: they stop or restart the node.
+//! A replica repairs records that it cannot read. Other storage errors stop or restart the node.
 
 use std::sync::Arc;
 
@@ -138,7 +138,7 @@ impl SupervisedReplica {
             }
             Err(panic) => self.crashed(&panic, now_ms),
         }
-        self.run(now_ms, |replica| replica.begin(now_ms)).unwrap_or(Ok(()))
+        self.try_run(now_ms, |replica| replica.begin(now_ms)).unwrap_or(Ok(()))
     }
 
     /// Handles one message. Must not be called again after [`Inbound::Stop`] and [`Inbound::Retire`].
@@ -159,7 +159,7 @@ impl SupervisedReplica {
             Inbound::Retire(listener) => Some(Inbound::Retire(listener.clone())),
             _ => None,
         };
-        match (self.run(now_ms, |replica| replica.handle(message, now_ms)), last) {
+        match (self.try_run(now_ms, |replica| replica.handle(message, now_ms)), last) {
             (Some(result), _) => result,
             (None, Some(last)) => self.handle_stopped(last, now_ms),
             (None, None) => Ok(()),
@@ -168,7 +168,7 @@ impl SupervisedReplica {
 
     /// Passes a Raft tick to the replica, if it is running.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.run(now_ms, |replica| replica.tick(now_ms)).unwrap_or(Ok(()))
+        self.try_run(now_ms, |replica| replica.tick(now_ms)).unwrap_or(Ok(()))
     }
 
     /// Whether the replica is running and needs Raft ticks.
@@ -184,12 +184,12 @@ impl SupervisedReplica {
 
     /// Tells the replica, if it is running, that its timer has fired: see [`QueueReplica::wake`].
     pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
-        self.run(now_ms, |replica| replica.wake(is_due, now_ms)).unwrap_or(Ok(()))
+        self.try_run(now_ms, |replica| replica.wake(is_due, now_ms)).unwrap_or(Ok(()))
     }
 
     /// Passes an event for the queue's dead-letter session to the replica, if it is running.
     pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) -> Result<(), Error> {
-        let result = self.run(now_ms, |replica| replica.handle_dead_letter_event(event, now_ms));
+        let result = self.try_run(now_ms, |replica| replica.handle_dead_letter_event(event, now_ms));
         result.unwrap_or(Ok(()))
     }
 
@@ -218,6 +218,18 @@ impl SupervisedReplica {
                 None
             }
         }
+    }
+
+    /// Like [`Self::run`], for what may fail to read the log.
+    fn try_run(
+        &mut self,
+        now_ms: u64,
+        act: impl FnOnce(&mut QueueReplica) -> Result<(), Error>,
+    ) -> Option<Result<(), Error>> {
+        self.run(now_ms, |replica| {
+            let result = act(replica);
+            replica.repair_after(result, now_ms)
+        })
     }
 
     /// The latest crashes, the last one at the end.

@@ -211,7 +211,7 @@ fn an_abandoned_replica_rejoins_without_its_old_promises() {
     // Node 3 was removed. Its tombstone forbids later replicas on that node to vote for a candidate whose log is behind
     // the removed replica's. The group is recovered with node 1.
     let before = world.replicas.get_mut(&3).expect("a known node");
-    let mut writes = before.core.take().expect("it is open").retire().expect("a healthy store");
+    let mut writes = before.core.take().expect("it is open").retire();
     for write in &mut writes {
         if let Write::State { state, .. } = write {
             (state.promised_term, state.promised_index) = (u64::MAX, u64::MAX);
@@ -348,12 +348,6 @@ fn a_survivor_with_only_a_snapshot_finds_the_live_entries_that_it_lacks() {
     let core = world.replicas.get_mut(&3).and_then(|replica| replica.core.as_mut());
     let core = core.expect("it is open");
     assert_eq!((core.role(), core.machine().live()), (Role::Leader, vec![2..3, 3..4]));
-    // With the smallest budget, each call reads one entry.
-    let mut unsearched = VecDeque::from(core.machine().live());
-    let mut search = |bytes_max| {
-        let missing = core.missing_live_entries(&mut unsearched, bytes_max);
-        (missing.expect("a healthy store"), unsearched.is_empty())
-    };
-    assert_eq!(search(1), (vec![2], false));
-    assert_eq!(search(usize::MAX), (Vec::new(), true));
+    assert!(matches!(core.payload(2), Err(Error::Log(log::Error::Missing { index: 2, .. }))));
+    assert!(matches!(core.payload(3), Ok(Some(_))));
 }

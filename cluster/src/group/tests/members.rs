@@ -30,7 +30,7 @@ impl World {
     fn remove(&mut self, node: NodeId) {
         let replica = self.replicas.get_mut(&node).expect("a known node");
         let writes = match replica.core.take() {
-            Some(core) => core.retire().expect("a healthy store"),
+            Some(core) => core.retire(),
             None => retire(&*replica.store, GROUP).expect("a healthy store"),
         };
         for Waiting { writes: before, sync, .. } in std::mem::take(&mut replica.writes) {

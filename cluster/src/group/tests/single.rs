@@ -1,8 +1,6 @@
 //! A group of one, without a network.
 
 use super::*;
-use crate::log;
-use crate::log::memory::Record;
 use crate::version::Versions;
 
 /// The only replica of a group, on a store that outlives it.
@@ -71,45 +69,6 @@ impl Single {
         let last = self.core.status().last_index;
         let stored = self.store.entry(GROUP, 0, last).expect("a healthy store").expect("it was written");
         (&stored.data[..]).get_u16_le()
-    }
-}
-
-#[test]
-fn a_corrupt_or_missing_entry_read_by_raft_is_reported() {
-    let long = || Options { cache_bytes_max: 0, snapshot_log_bytes: u64::MAX, ..options() };
-    let stored = || {
-        let store = Arc::new(MemoryStore::new());
-        let mut alone = Single::open_with(&store, long()).expect("a new store");
-        alone.lead();
-        for value in 0..20 {
-            alone.propose(value);
-        }
-        store
-    };
-    let error = |store: &Arc<MemoryStore>| {
-        let begin = || {
-            let mut alone = Single::open_with(store, long())?;
-            alone.core.handle(Event::Campaign);
-            alone.settle()
-        };
-        match begin() {
-            Err(Error::Log(error)) => error,
-            other => panic!("{other:?}"),
-        }
-    };
-    let last = stored().last_index(GROUP, 0).expect("a healthy store").expect("a log");
-    assert!(last > 20);
-    for index in 1..=last {
-        let store = stored();
-        store.corrupt(Record::Entry(GROUP, 0, index));
-        assert_eq!(error(&store), log::Error::Corrupt { group: GROUP, index });
-    }
-    for index in 1..last {
-        let store = stored();
-        let gone = index..index + 1;
-        let remove = Write::Remove { group: GROUP, generation: 0, ranges: vec![gone] };
-        store.write(&[remove], true).expect("a healthy store");
-        assert_eq!(error(&store), log::Error::Missing { group: GROUP, index });
     }
 }
 

@@ -155,7 +155,8 @@ impl Cut {
 
     /// How many messages are left.
     pub fn messages_left(&self) -> u64 {
-        let of_stream = self.stream.as_ref().map_or(0, |cut| cut.stream.next() - cut.offset);
+        let of_stream = self.stream.as_ref().filter(|cut| cut.index.is_some());
+        let of_stream = of_stream.map_or(0, |cut| cut.stream.next() - cut.offset);
         of_stream + (self.dead_letters.len() + self.messages.len()) as u64
     }
 
@@ -174,7 +175,8 @@ impl Cut {
             && let Some(cut) = &mut self.stream
             && let Some(index) = cut.index
         {
-            let (time_ms, payload) = entry(index)?;
+            // A restored stream has no gaps, so the offsets behind a lost entry move up.
+            let (time_ms, payload) = if cut.stream.is_lost(index) { Default::default() } else { entry(index)? };
             let times = MessageTimes::of(&payload, time_ms);
             for (start, len) in cut.stream.message_spans(index, &payload) {
                 let state = Restore { offset: cut.offset, time_ms: times.at(start), ..Restore::default() };

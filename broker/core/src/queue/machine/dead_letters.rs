@@ -91,6 +91,11 @@ impl DeadLetters {
         }
     }
 
+    /// Gives no dead letter a number below `next`.
+    pub(super) fn skip_to(&mut self, next: u64) {
+        self.next = self.next.max(next);
+    }
+
     pub(super) fn clear(&mut self) {
         *self = Self::with_next(self.next);
     }

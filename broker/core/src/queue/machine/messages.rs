@@ -77,7 +77,9 @@ impl QueueMachine {
             self.totals.published += 1;
             return true;
         }
-        let key = if self.config.settings.deduplicates { deduplication_key(payload) } else { 0 };
+        // During a salvage, settled messages are still here. They must not keep out one that was confirmed.
+        let is_salvaged = self.salvage_since.is_some();
+        let key = if self.config.settings.deduplicates && !is_salvaged { deduplication_key(payload) } else { 0 };
         if key > 0 && self.attribute_index.has_key(key) {
             // During a handover the key may belong to a message that is expired or purged, and only waits for the end.
             let has_due = self.attribute_index.has_due(self.now_ms);
@@ -91,7 +93,7 @@ impl QueueMachine {
             return true;
         }
         let size = self.size(payload);
-        if self.exceeds_limit(size, origin.is_some_and(|origin| origin.is_dead_letter())) {
+        if !is_salvaged && self.exceeds_limit(size, origin.is_some_and(|origin| origin.is_dead_letter())) {
             self.totals.refused += 1;
             if self.config.settings.overflow == Overflow::RejectPublishDlx && !message.is_moved {
                 self.live_entries.add();
@@ -262,35 +264,6 @@ impl QueueMachine {
                 totals.dead_letters_removed += 1;
                 live_entries.remove(dead_letter.log_ref.index);
             });
-        }
-    }
-
-    /// Removes the messages of lost log entries, and counts them as purged. Dead letters stay until the leader fails to
-    /// read them.
-    pub(super) fn remove_lost(&mut self, entries: &[NumberRange], out: &mut Vec<Effect>) {
-        let is_lost = |index: u64| {
-            let after = entries.partition_point(|range| range.first <= index);
-            entries[..after].last().is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
-        };
-        // Cancel the consumers of sessions that have a lost message unacked. A session accepts deliveries only without
-        // gaps, so its consumers would wait for the lost message forever.
-        let undelivered = self.unacked.iter().filter(|(_, unacked)| is_lost(unacked.log_ref.index));
-        let mut sessions: Vec<u32> = undelivered.map(|(_, unacked)| unacked.session).collect();
-        sessions.sort_unstable();
-        sessions.dedup();
-        self.disconnect(sessions, out);
-        let ready = self.ready.messages().map(|(seq, log_ref)| (seq, log_ref.index));
-        let delayed = self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref.index));
-        let lost: Vec<(u64, u64)> = ready.chain(delayed).filter(|(_, index)| is_lost(*index)).collect();
-        for (seq, index) in lost {
-            if self.ready.remove(seq).is_some() {
-                self.attribute_index.mark_not_ready(seq);
-            } else {
-                self.delayed.remove(seq);
-            }
-            self.attribute_index.remove(seq);
-            self.live_entries.remove(index);
-            self.totals.purged += 1;
         }
     }
 

@@ -30,6 +30,15 @@ pub struct Stats {
     pub totals: Totals,
 }
 
+impl Stats {
+    /// The approximate size of the messages in the log, and of their index in a snapshot, in bytes.
+    pub fn log_bytes(&self) -> u64 {
+        const INDEX_BYTES: u64 = 64;
+        let messages = self.ready + self.unacked + self.delayed + self.dead_letters;
+        self.ready_bytes + self.unacked_bytes + messages * INDEX_BYTES
+    }
+}
+
 /// Event counts since a queue was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {

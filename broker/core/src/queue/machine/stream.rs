@@ -29,6 +29,9 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// The default size at which a new segment starts.
 const SEGMENT_BYTES: u64 = 500_000_000;
 
+/// The skipped publishes of an entry that is lost: all of them.
+const LOST: [NumberRange; 1] = [NumberRange { first: 0, len: u32::MAX }];
+
 /// The index record for consecutive messages of a stream. Retention drops whole chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
@@ -336,6 +339,24 @@ impl Stream {
         let at = self.chunk_of_index(index).unwrap_or(0);
         let mut indexes = self.chunks.range(at..).flat_map(|chunk| chunk.indexes());
         indexes.find(|next| *next > index)
+    }
+
+    /// Records that no replica has the live entry at `index`. Returns false if that was known.
+    pub(super) fn mark_lost(&mut self, index: u64) -> bool {
+        self.skipped.insert(index, LOST.into()).is_none_or(|before| before != LOST)
+    }
+
+    /// Whether no replica has the entry at `index`.
+    pub fn is_lost(&self, index: u64) -> bool {
+        self.skipped.get(&index).is_some_and(|skipped| *skipped == LOST)
+    }
+
+    /// The entries after the one at `index` in its chunk, and the offset that follows their last message. A reader
+    /// counts back from there to find the offsets behind a lost entry.
+    pub fn rest_of_chunk(&self, index: u64) -> (Vec<u64>, u64) {
+        let mut chunks = self.chunks.range(self.chunk_of_index(index).unwrap_or(0)..);
+        let rest = chunks.next().into_iter().flat_map(|chunk| chunk.indexes()).filter(|later| *later > index);
+        (rest.collect(), chunks.next().map_or(self.next, |next| next.first_offset))
     }
 
     /// Finds the stream's messages in the payload of the log entry at `index`. Returns `(offset in the payload,

@@ -409,3 +409,31 @@ fn check_credit(consumer: &Consumer) {
         assert!(consumer.unsettled <= u64::from(consumer.attach.prefetch), "over its prefetch limit");
     }
 }
+
+#[test]
+fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
+    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let settings = Arguments { len_max: Some(1), overflow: Overflow::RejectPublish, ..Arguments::default() };
+    let mut machine = QueueMachine::new(Config { settings, ..Config::default() });
+    let mut effects = Vec::new();
+    for index in 1..=7 {
+        let mut batch = BatchWriter::new(session, index);
+        match index {
+            1 => drop(batch.push(&Command::Attach(queue::Attach { consumer: 1, prefetch: 1, ..Default::default() }))),
+            // These numbers meant the messages of entries 2 and 3. Now they would mean those of 3 and 5.
+            4 | 6 => drop(batch.settle(Outcome::Ack, &[NumberRange { first: index / 2 - 1, len: 1 }])),
+            _ => drop(batch.publish(&Publish { properties: &[0, 0], ..Publish::default() })),
+        }
+        match index {
+            2 => machine.apply_lost(index),
+            _ => machine.apply(&meta(index), &batch.finish(), &mut effects),
+        }
+        machine = QueueMachine::restore(machine.declared().clone(), &machine.snapshot()).expect("its own snapshot");
+    }
+    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Applied { upto: 2.., .. })));
+    let end = warren_proto::record::system(&Command::EntriesLost(vec![NumberRange { first: 2, len: 1 }]));
+    machine.apply(&meta(8), &end, &mut effects);
+    assert_eq!(machine.live(), [3..4, 5..6, 7..8]);
+    assert_eq!((machine.salvage_since(), machine.losses().entries, machine.sessions().count()), (None, 1, 0));
+    assert!(std::iter::from_fn(|| machine.ready.pop()).all(|(_, message)| message.acquired > 0));
+}

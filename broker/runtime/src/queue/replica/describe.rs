@@ -17,6 +17,7 @@ impl QueueReplica {
         let machine = self.shell.core().machine();
         let role = match (status.role, status.leader) {
             (Role::Leader | Role::Elected, _) => "leader",
+            (Role::Follower, _) if status.is_repairing => "repairing",
             (Role::Follower, Some(_)) => "follower",
             (Role::Follower, None) => "candidate",
         };
@@ -33,6 +34,7 @@ impl QueueReplica {
             recovery_epoch: self.shell.core().recovery_epoch(),
             caught_up_voters: self.caught_up_voters(),
             stats: machine.stats(),
+            losses: machine.losses(),
             consumers: machine.consumers().map(Into::into).collect(),
             utilisation: self.utilisation.share(now_ms),
             reads: self.shell.core().cache().reads,

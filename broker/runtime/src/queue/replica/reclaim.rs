@@ -8,8 +8,6 @@ use warren_core::queue::machine::QueueMachine;
 
 /// A log of at most this size, one block of a disk, is left alone.
 pub const IDLE_LOG_BYTES_MAX: u64 = 4 << 10;
-/// The most that a message adds to a snapshot.
-const INDEX_BYTES: u64 = 64;
 /// Much space is reclaimed this many times sooner than [`Options::reclaim_after_ms`], because a disk alarm may wait for
 /// it. Little space can wait: a replica that was away needs a snapshot once the log is gone.
 const URGENCY: u64 = 10;
@@ -55,8 +53,5 @@ impl Reclaim {
 /// Whether the uncompacted log is more than twice as large as the queue's messages and its snapshot. Then taking a
 /// snapshot costs less than it frees, and sending one to a replica that was away costs less than sending that log.
 fn is_mostly_garbage(core: &GroupCore<QueueMachine>) -> bool {
-    let stats = core.machine().stats();
-    let messages = stats.ready + stats.unacked + stats.delayed + stats.dead_letters;
-    let needed = stats.ready_bytes + stats.unacked_bytes + messages * INDEX_BYTES;
-    core.uncompacted_bytes() > IDLE_LOG_BYTES_MAX + 2 * needed
+    core.uncompacted_bytes() > IDLE_LOG_BYTES_MAX + 2 * core.machine().stats().log_bytes()
 }

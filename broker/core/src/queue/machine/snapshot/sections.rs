@@ -25,6 +25,7 @@
 //!                     leased:u32 (seq:u64 is_claimed:u8)*                                ascending
 //! nodes down     = 16 nodes:u32 session*                                                 ascending
 //! modified       = 17 messages:u64 (seq:u64 len:u32 annotations)*                        ascending
+//! losses         = 18 entries:u64 messages:u64 salvage_since:u64                         0: no salvage
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -60,6 +61,7 @@ const TERM: u8 = 14;
 const HANDOVER: u8 = 15;
 const NODES_DOWN: u8 = 16;
 const MODIFIED: u8 = 17;
+const LOSSES: u8 = 18;
 
 impl Totals {
     fn later(&self) -> [u64; 5] {
@@ -232,6 +234,12 @@ impl QueueMachine {
                 out.bytes(annotations);
             }
         }
+        if self.losses.entries > 0 {
+            out.u8(LOSSES);
+            out.u64(self.losses.entries);
+            out.u64(self.losses.messages);
+            out.u64(self.salvage_since.unwrap_or(0));
+        }
     }
 
     /// Reads all sections. Returns the slot of the single active consumer, if there is one.
@@ -247,6 +255,13 @@ impl QueueMachine {
             let [tag] = reader.array()?;
             tags.check(tag, "section")?;
             match tag {
+                LOSSES => {
+                    (self.losses.entries, self.losses.messages) = (reader.u64()?, reader.u64()?);
+                    self.salvage_since = Some(reader.u64()?).filter(|index| *index > 0);
+                    if !(1..NUMBER_MAX).contains(&self.losses.entries) || self.losses.messages > NUMBER_MAX {
+                        return Err(Error::Invalid("losses"));
+                    }
+                }
                 TOTALS => {
                     let mut later = [0; 5];
                     for total in &mut later {

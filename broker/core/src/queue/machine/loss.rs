@@ -1,0 +1,101 @@
+//! Goes on without log entries of which no replica has an intact copy.
+//!
+//! If the entry was applied, only its messages go: see [`Command::EntriesLost`].
+//!
+//! If it was not, nobody knows how many messages it had, and so which messages the numbers in later settlements mean.
+//! The machine then *salvages* the rest of the log: it takes the sessions' publishes, and ignores their other commands.
+//! No further message is lost, but settled ones come back. The next leader ends the salvage. That ends all sessions,
+//! and marks all messages as redelivered.
+
+use warren_proto::record::{Command, NumberRange, batches, system};
+
+use super::{Effect, QueueMachine};
+
+/// What a queue has lost since it was created.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Losses {
+    /// Log entries of which no copy was left.
+    pub entries: u64,
+    /// The messages that were removed with them. Those of a stream, and of entries that were not applied, are unknown.
+    pub messages: u64,
+}
+
+impl QueueMachine {
+    /// Begins to salvage, because the entry at `index` is lost.
+    pub fn apply_lost(&mut self, index: u64) {
+        self.losses.entries += u64::from(self.salvage_since != Some(index));
+        self.salvage_since.get_or_insert(index);
+        // Targets drop a dead letter whose number they know. Entries make far fewer dead letters than this on average.
+        self.dead_letters.skip_to(index << 20);
+    }
+
+    /// The lost entry with which the salvage began. [`Command::EntriesLost`] must name it to end the salvage.
+    pub fn salvage_since(&self) -> Option<u64> {
+        self.salvage_since
+    }
+
+    /// What the queue has lost.
+    pub fn losses(&self) -> Losses {
+        self.losses
+    }
+
+    /// Whether a session's command is ignored because of a salvage.
+    #[inline]
+    pub(super) fn is_ignored(&self, command: &Command<'_>) -> bool {
+        self.salvage_since.is_some() && !matches!(command, Command::Publish { .. } | Command::Restore { .. })
+    }
+
+    fn end_salvage(&mut self, out: &mut Vec<Effect>) {
+        self.end_handover(out);
+        // Delivered messages are not ready, and are marked when their sessions end.
+        for seq in self.ready.messages().map(|(seq, _)| seq).collect::<Vec<_>>() {
+            if let Some(mut message) = self.ready.remove(seq) {
+                message.acquired = message.acquired.max(1);
+                self.ready.requeue(seq, message);
+            }
+        }
+        for session in self.sessions().collect::<Vec<_>>() {
+            let down = system(&Command::NodeDown { node: session.node, incarnation: session.incarnation });
+            batches(&down).flatten().for_each(|batch| self.apply_system_batch(&batch, out));
+        }
+    }
+
+    /// Removes the messages of lost log entries, and counts them as purged. Readers of a stream skip them.
+    pub(super) fn remove_lost(&mut self, entries: &[NumberRange], out: &mut Vec<Effect>) {
+        let is_lost = |index: u64| {
+            let after = entries.partition_point(|range| range.first <= index);
+            entries[..after].last().is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
+        };
+        if self.salvage_since.take_if(|index| is_lost(*index)).is_some() {
+            self.end_salvage(out);
+        }
+        for index in self.live().into_iter().flatten().filter(|index| is_lost(*index)) {
+            self.losses.entries += u64::from(self.stream.as_mut().is_none_or(|stream| stream.mark_lost(index)));
+        }
+        // Cancel the consumers of sessions that have a lost message unacked. A session accepts deliveries only without
+        // gaps, so its consumers would wait for the lost message forever.
+        let undelivered = self.unacked.iter().filter(|(_, unacked)| is_lost(unacked.log_ref.index));
+        let mut sessions: Vec<u32> = undelivered.map(|(_, unacked)| unacked.session).collect();
+        sessions.sort_unstable();
+        sessions.dedup();
+        self.disconnect(sessions, out);
+        let ready = self.ready.messages().map(|(seq, log_ref)| (seq, log_ref.index));
+        let delayed = self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref.index));
+        let lost: Vec<(u64, u64)> = ready.chain(delayed).filter(|(_, index)| is_lost(*index)).collect();
+        let letters = self.dead_letters.from(0).filter(|(_, letter)| is_lost(letter.log_ref.index));
+        let letters: Vec<_> = letters.map(|(first, _)| NumberRange { first, len: 1 }).collect();
+        self.losses.messages += letters.len() as u64;
+        self.remove_dead_letters(&letters);
+        for (seq, index) in lost {
+            if self.ready.remove(seq).is_some() {
+                self.attribute_index.mark_not_ready(seq);
+            } else {
+                self.delayed.remove(seq);
+            }
+            self.attribute_index.remove(seq);
+            self.live_entries.remove(index);
+            self.totals.purged += 1;
+            self.losses.messages += 1;
+        }
+    }
+}

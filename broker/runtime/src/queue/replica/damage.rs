@@ -1,0 +1,84 @@
+//! The queue's part in the repair of its log: see `cluster/src/group/repair.rs`.
+
+use warren_cluster::group::{Error, Event, Role};
+use warren_proto::record::{Command, NumberRange, batches, reads_ready_messages, system};
+
+use super::QueueReplica;
+use crate::metrics::METRICS;
+
+impl QueueReplica {
+    /// Begins a repair if `result` is a failed read that the group can repair. The replica drops what it was about to
+    /// send, as in a crash: the sessions get it from the next leader.
+    pub(in crate::queue) fn repair_after(&mut self, mut result: Result<(), Error>, now_ms: u64) -> Result<(), Error> {
+        while let Err(Error::Log(error)) = &result
+            && error.repairable_by().is_some()
+        {
+            self.outbox.discard();
+            self.shell.handle(Event::Damaged(error.clone().into()));
+            result = self.drive(now_ms);
+        }
+        result
+    }
+
+    /// A basic.get without acknowledgement removes its message on all replicas. So the leader reads the next ready
+    /// message first, while a repair can still get it. The delivery then finds it in the cache.
+    pub(super) fn read_before_get(&mut self, batch: &[u8]) -> Result<(), Error> {
+        let mut commands = batches(batch).flatten().flat_map(|batch| batch.commands().flatten());
+        if self.role == Role::Follower
+            || !reads_ready_messages(batch)
+            || !commands.any(|command| matches!(command, Command::Get(get) if get.no_ack))
+        {
+            return Ok(());
+        }
+        let machine = self.early.preview.as_ref().map_or_else(|| self.core().machine(), |preview| preview.machine());
+        machine.next_ready().into_iter().try_for_each(|at| self.shell.core_mut().payload(at.index).map(drop))
+    }
+
+    /// Tells a repair which nodes it must have asked before it gives anything up.
+    pub(super) fn name_holders(&mut self) {
+        let catalog = self.metadata.view().catalog();
+        if let Some(queue) = catalog.queue_by_group(self.group()).filter(|_| self.directory.is_up_to_date()) {
+            let holders = queue.replicas().iter().copied().filter(|node| !catalog.is_gone(*node));
+            self.shell.core_mut().set_holders(holders.collect());
+        }
+    }
+
+    /// Makes the machine forget the entries that no replica has. A new leader calls this.
+    pub(super) fn propose_losses(&mut self) {
+        let machine = self.shell.core().machine();
+        let is_new = |index: &u64| machine.stream().is_none_or(|stream| !stream.is_lost(*index));
+        let mut lost: Vec<u64> = self.shell.core().lost_entries().filter(is_new).collect();
+        lost.extend(machine.salvage_since());
+        lost.sort_unstable();
+        self.losses_before = (!lost.is_empty()).then(|| machine.losses());
+        if !lost.is_empty() {
+            METRICS.lost_entries.inc_by(lost.len() as u64);
+            let mut ranges = Vec::new();
+            lost.into_iter().for_each(|index| NumberRange::push(&mut ranges, index));
+            tracing::error!(
+                queue = %self.queue.resource(),
+                entries = ?ranges,
+                redelivers_settled = machine.salvage_since().is_some(),
+                "the messages in these log entries are lost: no replica has an intact copy"
+            );
+            self.pending.push(system(&Command::EntriesLost(ranges)));
+        }
+    }
+
+    /// Counts the lost messages once the machine has removed them. Returns whether it has yet to.
+    pub(super) fn awaits_losses(&mut self) -> bool {
+        let Some(before) = self.losses_before else { return false };
+        let (core, machine) = (self.shell.core(), self.shell.core().machine());
+        let is_known = |index| machine.stream().is_some_and(|stream| stream.is_lost(index));
+        if machine.salvage_since().is_some() || !core.lost_entries().all(is_known) {
+            return true;
+        }
+        self.losses_before = None;
+        let messages = machine.losses().messages - before.messages;
+        if messages > 0 {
+            tracing::error!(queue = %self.queue.resource(), messages, "the queue goes on without its lost messages");
+            METRICS.lost_messages.inc_by(messages);
+        }
+        false
+    }
+}

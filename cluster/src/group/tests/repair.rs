@@ -1,0 +1,115 @@
+//! Replicas repair what they cannot read, and give up only what nobody has.
+
+use super::*;
+use crate::log::memory::Record;
+
+/// A group that node 1 leads, with the live entries `2..2 + count`.
+fn filled(count: u64) -> World {
+    let mut world = World::new(1);
+    world.event(1, Event::Campaign);
+    world.heal();
+    for number in 0..count {
+        assert!(world.propose(2 * number));
+        world.settle();
+    }
+    world.heal();
+    world
+}
+
+fn core(world: &mut World, node: NodeId) -> &mut GroupCore<Tape> {
+    world.replicas.get_mut(&node).and_then(|replica| replica.core.as_mut()).expect("it is open")
+}
+
+/// Corrupts a record while its node is down. A scrub then finds it.
+fn rot(world: &mut World, node: NodeId, record: Record) {
+    let store = world.replicas[&node].store.clone();
+    store.write(&[], true).expect("a healthy store");
+    world.crash(node);
+    store.corrupt(record);
+    assert!(store.is_corrupt());
+    world.open(node);
+    if let Record::Entry(group, _, index) = record {
+        world.event(node, Event::Damaged(log::Error::Corrupt { group, index }.into()));
+    }
+}
+
+fn run(world: &mut World) {
+    for _ in 0..100 {
+        for node in NODES {
+            if world.replicas[&node].core.is_some() {
+                core(world, node).set_holders(NODES.to_vec());
+            }
+            world.event(node, Event::Tick);
+        }
+        world.settle();
+    }
+}
+
+fn snapshot_of(world: &mut World, node: NodeId) -> Record {
+    Record::Chunk(GROUP, 0, core(world, node).status().snapshot_index, 0)
+}
+
+#[test]
+fn any_two_records_are_repaired_while_the_third_node_is_down() {
+    const COUNT: u64 = 30;
+    for (one, other) in (1..COUNT + 2).flat_map(|one| [2, 20, COUNT + 1].map(|other| (one, other))) {
+        let mut world = filled(COUNT);
+        world.crash(3);
+        let record = if one == 1 || one == other { snapshot_of(&mut world, 1) } else { Record::Entry(GROUP, 0, one) };
+        rot(&mut world, 1, record);
+        rot(&mut world, 2, Record::Entry(GROUP, 0, other));
+        run(&mut world);
+        assert!(world.propose(1_000), "{record:?} and entry {other}");
+        assert!(world.replicas.values().all(|replica| !replica.store.is_corrupt()));
+        world.heal();
+        world.check();
+        assert_eq!(world.snapshots, 0);
+    }
+}
+
+#[test]
+fn an_entry_is_not_given_up_while_a_node_that_may_have_it_is_down() {
+    for index in [2, 30] {
+        let mut world = filled(30);
+        world.crash(3);
+        rot(&mut world, 1, Record::Entry(GROUP, 0, index));
+        rot(&mut world, 2, Record::Entry(GROUP, 0, index));
+        run(&mut world);
+        assert!(world.cores().all(GroupCore::is_repairing));
+        world.heal();
+        world.check();
+    }
+}
+
+#[test]
+fn what_no_replica_has_costs_only_itself() {
+    for (index, values, lost) in [(2, 30, vec![2]), (30, 29, Vec::new())] {
+        let mut world = filled(30);
+        NODES.into_iter().for_each(|node| rot(&mut world, node, Record::Entry(GROUP, 0, index)));
+        run(&mut world);
+        assert!(world.agreed());
+        assert_eq!(core(&mut world, 1).machine().payloads.len(), values);
+        assert_eq!(core(&mut world, 1).lost_entries().collect::<Vec<_>>(), lost);
+    }
+    let mut world = filled(30);
+    for node in NODES {
+        let snapshot = snapshot_of(&mut world, node);
+        rot(&mut world, node, snapshot);
+    }
+    run(&mut world);
+    assert!(world.agreed());
+    world.check();
+}
+
+#[test]
+fn a_damaged_entry_that_was_not_committed_is_dropped() {
+    let mut world = filled(3);
+    assert!(world.propose(100));
+    world.packets.clear();
+    world.write(1);
+    rot(&mut world, 1, Record::Entry(GROUP, 0, 5));
+    world.settle();
+    assert_eq!(core(&mut world, 1).status().last_index, 4);
+    world.heal();
+    world.check();
+}

@@ -1,0 +1,136 @@
+//! Reads what is left in a store that RocksDB no longer accepts.
+//!
+//! RocksDB refuses a whole block of a table for one flipped bit. Each record has a checksum of its own, so the block's
+//! other records are read without RocksDB's check. Such a read proves only what it finds, never that a record is absent.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::Path;
+
+use bytes::Bytes;
+use rocksdb::{DB, DBRecoveryMode, ReadOptions};
+use warren_cluster::GroupId;
+use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
+
+use super::{ENTRIES_BUFFER, RocksStore, database_options, families, keys, open_error, synced, unverified};
+
+/// A damaged store. Reads from damaged or missing files fail, as do all writes.
+pub struct DamagedStore {
+    store: RocksStore,
+    has_forgotten: bool,
+    skips_unreadable: bool,
+}
+
+impl DamagedStore {
+    /// Opens the store in `path`. With `skips_unreadable`, what the device cannot read counts as damaged.
+    ///
+    /// # Errors
+    /// As for [`RocksStore::open`]. After [`Error::Damaged`], nothing can be read.
+    pub fn open(path: &Path, identity: &Identity, skips_unreadable: bool) -> Result<Self, Error> {
+        let open = |is_strict: bool| {
+            let mut options = database_options(false);
+            if !is_strict {
+                options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
+                options.set_track_and_verify_wals_in_manifest(false);
+                options.set_paranoid_checks(false);
+            }
+            let db = DB::open_cf_descriptors_read_only(&options, path, families(ENTRIES_BUFFER), false);
+            db.map_err(|error| open_error(path, &error))
+        };
+        let (has_forgotten, db) = match open(true) {
+            Ok(db) if db.latest_sequence_number() >= synced::sequence(path) => (false, db),
+            Err(error) if !error.is_damage() && !skips_unreadable => return Err(error),
+            _ => (true, open(false)?),
+        };
+        let store = RocksStore::new(path.to_path_buf(), db, ENTRIES_BUFFER, None);
+        match store.check_identity(identity) {
+            Err(error @ (Error::WrongIdentity { .. } | Error::OlderFormat { .. } | Error::NewerFormat { .. })) => {
+                Err(error)
+            }
+            _ => Ok(Self { store, has_forgotten, skips_unreadable }),
+        }
+    }
+
+    /// Whether writes that were synced may be missing without a trace, as after damage to the write-ahead log.
+    pub fn has_forgotten(&self) -> bool {
+        self.has_forgotten
+    }
+
+    /// If `read` has found damage, returns what `otherwise` finds.
+    fn rescue<T>(&self, read: Result<T, Error>, otherwise: impl FnOnce(&Error) -> Option<T>) -> Result<T, Error> {
+        read.or_else(|error| match error.is_damage() || self.skips_unreadable {
+            true => otherwise(&error)
+                .ok_or_else(|| Error::Damaged { path: self.store.path.clone(), reason: error.to_string() }),
+            false => Err(error),
+        })
+    }
+}
+
+impl LogStore for DamagedStore {
+    fn groups(&self) -> Result<Vec<GroupId>, Error> {
+        let (store, states) = (&self.store, keys::states());
+        self.rescue(store.groups(), |_| {
+            let (mut groups, copies) = (BTreeSet::new(), keys::copy(&states.start)..keys::copy(&states.end));
+            // The groups before an error count too. The state of a garbled id fails its checksum.
+            let _ = store.read_groups(store.entries(), copies, unverified(), &mut groups);
+            let _ = store.read_groups(store.replicas(), states, unverified(), &mut groups);
+            (!groups.is_empty()).then(|| groups.into_iter().collect())
+        })
+    }
+
+    fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
+        let read = |is_copy, options| self.store.read_state(group, is_copy, &options);
+        self.rescue(self.store.state(group), |_| {
+            read(true, ReadOptions::default()).ok().or_else(|| {
+                let state = [false, true].into_iter().find_map(|is_copy| read(is_copy, unverified()).ok()?)?;
+                // The damage may hide a later state.
+                Some(Some(ReplicaState { may_have_lost_log: true, is_salvaged: true, ..state }))
+            })
+        })
+    }
+
+    fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
+        self.rescue(self.store.generations(group), |_| None)
+    }
+
+    fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
+        self.rescue(self.store.last_index(group, generation), |_| None)
+    }
+
+    fn entries(
+        &self,
+        group: GroupId,
+        generation: u32,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<LogEntry>, Error> {
+        self.rescue(LogStore::entries(&self.store, group, generation, range, bytes_max), |_| None)
+    }
+
+    fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
+        self.rescue(self.store.entry(group, generation, index), |_| {
+            self.store.read_entry(group, generation, index, &unverified()).ok()?.map(Some)
+        })
+    }
+
+    fn snapshot_chunk(
+        &self,
+        group: GroupId,
+        generation: u32,
+        snapshot_index: u64,
+        number: u32,
+    ) -> Result<Option<Bytes>, Error> {
+        self.rescue(self.store.snapshot_chunk(group, generation, snapshot_index, number), |error| {
+            let key = keys::chunk(group, generation, snapshot_index, number);
+            self.store.read_record(self.store.replicas(), &key, &unverified(), || error.clone()).ok()?.map(Some)
+        })
+    }
+
+    fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
+        self.store.write(writes, sync)
+    }
+
+    fn disk_usage(&self) -> Result<u64, Error> {
+        self.store.disk_usage()
+    }
+}

@@ -1,0 +1,166 @@
+//! Damage on any number of nodes, read errors that pass, and what a node does about them outside of its replicas.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+use warren_cluster::group::{self, Event as GroupEvent};
+use warren_cluster::log::memory::Record;
+use warren_cluster::log::scrub::Scrub;
+use warren_cluster::log::{LogStore as _, Write};
+use warren_cluster::{GroupId, NodeId};
+use warren_runtime::directory::Inbound;
+
+use super::mutation::Mutation;
+use super::operator::Task;
+use super::world::{Event, World};
+
+/// How often the nodes scrub their stores once the faults have ended.
+const SCRUB_US: u64 = 2_000_000;
+
+impl World {
+    /// Corrupts records in a node's store, but never the last copy of one. Usually also crashes the node, so that it
+    /// reads them on restart.
+    pub(crate) fn rot(&mut self, id: NodeId) {
+        let may_lose_disk = !self.has_recovered
+            && self.task == Task::Idle
+            && !self.is_only_founder(id)
+            && self.is_whole()
+            && self.is_spread(2);
+        let store = self.nodes[&id].store.clone();
+        let groups = store.memory().groups().expect("the list of groups is never corrupt");
+        if groups.is_empty() || !(may_lose_disk || self.options.rots_everywhere) {
+            return;
+        }
+        let group = *self.faults.pick(&groups);
+        let Ok(Some(state)) = store.memory().state(group) else { return };
+        let mut entries = store.intact_entries(group);
+        let records = match self.faults.below(4) {
+            0 if !self.options.rots_everywhere => vec![Record::State(group)],
+            1 if state.snapshot_chunks > 0 && !self.has_damage(group, |_| true) => {
+                vec![Record::Chunk(group, state.generation, state.snapshot_index, 0)]
+            }
+            _ if entries.is_empty() || self.has_damage(group, |index| index.is_none()) => return,
+            _ => {
+                // One entry, or a block of them.
+                entries.drain(..self.faults.below(entries.len() as u64) as usize);
+                entries.truncate(*self.faults.pick(&[1, 1, 5, 100]));
+                entries.retain(|entry| !self.has_damage(group, |index| index == Some(entry.index)));
+                entries.iter().map(|entry| Record::Entry(group, state.generation, entry.index)).collect()
+            }
+        };
+        self.say(|| format!("node {id}: {records:?} rot"));
+        records.into_iter().for_each(|record| store.memory().corrupt(record));
+        self.summary.rots += 1;
+        match self.faults.below(6) {
+            0 | 1 => {}
+            2 => self.scrub(id),
+            // The damage is in a file that the store cannot do without.
+            3 => self.replace_store(id, false),
+            drawn => self.crash(id, drawn == 4),
+        }
+    }
+
+    /// Whether a replica of the group has lost a record that passes `test`, which gets the index of an entry.
+    fn has_damage(&self, group: GroupId, test: impl Fn(Option<u64>) -> bool) -> bool {
+        self.nodes.values().map(|node| node.store.memory()).any(|store| {
+            let Ok(state) = store.state(group) else { return true };
+            let state = state.unwrap_or_default();
+            let chunk = || store.snapshot_chunk(group, state.generation, state.snapshot_index, 0);
+            let is_damaged =
+                |record: &Record| matches!(*record, Record::Entry(of, _, index) if of == group && test(Some(index)));
+            (state.snapshot_chunks > 0 && !matches!(chunk(), Ok(Some(_))) && test(None))
+                || (state.unverified_start..state.unverified_end).any(|index| test(Some(index)))
+                || store.corrupt_records().iter().any(is_damaged)
+        })
+    }
+
+    /// Makes the device of one node, or the storage that all nodes share, fail to read for a while.
+    pub(crate) fn fail_reads(&mut self, id: NodeId) {
+        let nodes = if self.faults.below(2) == 0 { vec![id] } else { self.members.clone() };
+        let for_us = 1_000 * self.faults.from(10, 5_000);
+        self.say(|| format!("nodes {nodes:?} cannot read for {for_us} us"));
+        for id in nodes {
+            let store = self.nodes[&id].store.clone();
+            store.is_unreadable.store(true, Ordering::Relaxed);
+            self.after(for_us, Event::Readable(store));
+        }
+    }
+
+    /// Scrubs all stores, now and from time to time.
+    pub(crate) fn scrub_all(&mut self) {
+        for id in self.nodes.keys().copied().collect::<Vec<_>>() {
+            self.scrub(id);
+        }
+        self.after(SCRUB_US, Event::Scrub);
+    }
+
+    fn scrub(&mut self, id: NodeId) {
+        let node = &self.nodes[&id];
+        let Some(process) = node.process.as_ref().filter(|_| node.store.memory().is_corrupt()) else { return };
+        if node.store.memory().corrupt_records().iter().any(|record| matches!(record, Record::State(_))) {
+            return self.replace_store(id, false);
+        }
+        let mut scrub = Scrub::new(&*node.store).expect("the list of groups is never corrupt");
+        while let Err(error) = scrub.step(node.store.memory(), usize::MAX) {
+            let group = error.repairable_by().expect("only records are corrupt");
+            process.inbox.directory.deliver_always(group, Inbound::Group(GroupEvent::Damaged(error.into())));
+        }
+        self.after_step(id, Ok(()));
+    }
+
+    /// Replaces the store of a node that has stopped with `error`, if a fault explains it. Returns whether one does.
+    pub(crate) fn handle_damage(&mut self, id: NodeId, error: &group::Error) -> bool {
+        let store = &self.nodes[&id].store;
+        let has_forgotten = matches!(error, group::Error::Lost { .. });
+        let is_explained = match has_forgotten {
+            true => store.has_forgotten.load(Ordering::Relaxed),
+            false => error.is_damage() && store.memory().is_corrupt(),
+        };
+        if is_explained {
+            self.summary.found_forgotten += u64::from(has_forgotten);
+            self.replace_store(id, has_forgotten && self.mutation != Some(Mutation::KeepsOldCopy));
+        }
+        is_explained
+    }
+
+    /// Stops all nodes, and starts them as if from snapshots of their volumes: none knows whether it has forgotten.
+    /// All but the one with the longest log of a group have lost the end of that log.
+    pub(crate) fn doubt_all_stores(&mut self) {
+        self.members.clone().into_iter().for_each(|id| self.crash(id, true));
+        let stores: Vec<_> = self.nodes.values().map(|node| node.store.clone()).collect();
+        for group in stores.iter().flat_map(|store| store.groups().unwrap_or_default()).collect::<BTreeSet<_>>() {
+            let states = stores.iter().filter_map(|store| Some((store, store.state(group).ok()??)));
+            let mut states: Vec<_> = states.collect();
+            states.sort_by_key(|(store, state)| {
+                let last = store.intact_entries(group).pop().map(|entry| (entry.term, entry.index));
+                last.max(Some((state.snapshot_term, state.snapshot_index)))
+            });
+            states.pop();
+            for (store, state) in states {
+                let end = state.commit + 1 + self.faults.from(1, 20)..u64::MAX;
+                let cut = Write::Remove { group, generation: state.generation, ranges: vec![end] };
+                store.memory().write(&[cut], true).expect("the node is down");
+            }
+        }
+        for id in self.members.clone() {
+            self.replace_store(id, true);
+        }
+        self.summary.resumes += 1;
+    }
+
+    /// Restarts a node with a copy of what can be read from its store.
+    fn replace_store(&mut self, id: NodeId, has_forgotten: bool) {
+        self.say(|| format!("node {id} replaces its store; it may have forgotten: {has_forgotten}"));
+        self.crash(id, true);
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let is_old = node.store.has_forgotten.load(Ordering::Relaxed) && !has_forgotten;
+        node.store = node.store.salvaged(has_forgotten);
+        node.store.has_forgotten.store(is_old, Ordering::Relaxed);
+        node.incarnation += 1;
+        (node.data_dir_id, node.was_member, node.recovery) = (node.incarnation, true, None);
+        // If the damage was found during the start, there was no process to crash.
+        if !std::mem::replace(&mut node.starting, true) {
+            self.after(50_000, Event::Start(id));
+        }
+    }
+}

@@ -353,7 +353,8 @@ impl<M: Machine> GroupCore<M> {
         }
         let state = &mut self.raw.mut_store().state;
         if !self.members.is_empty() || state.recovery_epoch < recovery_epoch {
-            tracing::warn!(
+            // This is no warning, because a node that joins or starts late gets here too.
+            tracing::info!(
                 group = self.group,
                 recovery_epoch,
                 "the group already exists: the replica is empty, and waits to be restored"
@@ -418,10 +419,16 @@ impl<M: Machine> GroupCore<M> {
         if known.is_none() {
             let readmission = Readmission { incarnation: report.incarnation, term, index: 0 };
             self.log_loss.readmissions.insert(report.from, readmission);
+            let matched = self.raw.raft.prs().get(report.from).map_or(0, |progress| progress.matched);
             if !self.reset_progress(report) {
                 return;
             }
-            tracing::warn!(group = self.group, peer = report.from, "a replica lost its log, and is being restored");
+            // A new replica sends the same report, but has never acknowledged more than it has.
+            if matched > report.last_index {
+                tracing::warn!(group = self.group, peer = report.from, "a replica lost its log, and is being restored");
+            } else {
+                tracing::info!(group = self.group, peer = report.from, "a replica catches up before it votes");
+            }
         }
         // If an earlier readmission entry exists, the peer has skipped it by installing a snapshot. Append another.
         let members =

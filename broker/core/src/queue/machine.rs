@@ -474,9 +474,7 @@ impl QueueMachine {
         }
         let known = self.session_slots.get(&session).copied();
         if known.is_none() && self.has_ended_with_node(session) {
-            let kind = Some(ReplyKind::Forgotten(queue::Forgotten {}));
-            let (seq, reply) = (0, queue::Reply { kind });
-            out.push(Effect::Reply { session, seq, reply });
+            out.push(forgotten(session));
             return;
         }
         let last_seq = known.map_or(0, |slot| self.sessions[slot].last_seq);
@@ -650,7 +648,7 @@ impl QueueMachine {
                         let before = self.ended_with_node.entry(node).or_insert(newest);
                         *before = newest.max(*before);
                     }
-                    self.report_ended_consumers(&ended, out);
+                    out.extend(ended.iter().map(|slot| forgotten(self.sessions[*slot].id)));
                     self.end_sessions(&ended, out);
                 }
                 Some(Ok(Command::NodeUnreachable { node, incarnation })) => {
@@ -779,6 +777,11 @@ impl QueueMachine {
         let consumer = self.consumers.get(*session.consumers.get(&consumer)?);
         (!consumer.cancelled).then_some(&consumer.attach)
     }
+}
+
+/// Tells a session that the queue has ended it with its node. If the node is alive after all, the connection closes.
+fn forgotten(session: SessionId) -> Effect {
+    Effect::Reply { session, seq: 0, reply: queue::Reply { kind: Some(ReplyKind::Forgotten(queue::Forgotten {})) } }
 }
 
 /// Merges adjacent ranges. `parts` must be ascending.

@@ -280,7 +280,7 @@ impl Session {
             }
             QueueNotice::ReaderLost(id) => self.end_consumer(id),
             QueueNotice::Forgotten => {
-                self.fail(Refusal::new(Reason::InternalError, "the cluster marked this node down"))
+                self.fail(Refusal::new(Reason::Forced, "the node was cut off from a queue's leader"))
             }
             QueueNotice::Answer(channel, asked, _)
             | QueueNotice::Ended(channel, asked)

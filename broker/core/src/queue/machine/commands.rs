@@ -64,9 +64,8 @@ impl QueueMachine {
         }
     }
 
-    /// Tells sessions that their consumers were cancelled. Without this, a session whose node was wrongly counted as
-    /// dead might never find out: it would only notice from the reply to a command, and it may have no command to send.
-    pub(super) fn report_ended_consumers(&self, slots: &[u32], out: &mut Vec<Effect>) {
+    /// Tells sessions that their consumers were cancelled.
+    fn report_ended_consumers(&self, slots: &[u32], out: &mut Vec<Effect>) {
         for slot in slots {
             let session = &self.sessions[*slot];
             let ends = session.consumers.iter();
@@ -341,7 +340,8 @@ impl QueueMachine {
     ///
     /// Each named consumer that does not exist here is reported as timed out. The session ignores this for consumers
     /// that it has cancelled itself or that are still starting. If the session itself is unknown here, this applies to
-    /// all its consumers: the queue was told that the session had ended, or a forced recovery has lost it.
+    /// all its consumers: the queue was told that the session had ended, or a forced recovery has lost it. A session
+    /// that was ended with its node is told to close instead.
     pub fn resync(&self, request: &queue::Resync, out: &mut Vec<Effect>) {
         let session = request.session();
         let is_partial = self.redeliver(session, request, out);
@@ -356,7 +356,9 @@ impl QueueMachine {
     /// size limit.
     fn redeliver(&self, id: SessionId, request: &queue::Resync, out: &mut Vec<Effect>) -> bool {
         let Some(&slot) = self.session_slots.get(&id) else {
-            if !self.ended {
+            if self.has_ended_with_node(id) {
+                out.push(super::forgotten(id));
+            } else if !self.ended {
                 let asked = request.consumers.iter().map(|asked| asked.consumer);
                 out.extend(asked.map(|consumer| Effect::ConsumerTimedOut { session: id, consumer }));
             }

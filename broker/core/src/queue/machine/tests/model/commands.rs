@@ -13,11 +13,8 @@ impl Model {
         if self.ended_sessions.contains(&session) {
             return;
         }
-        let newest = self.ended_with_node.iter().rfind(|ended| ended.node == session.node);
-        if newest.is_some_and(|newest| newest.incarnation == session.incarnation && newest.id >= session.id) {
-            let kind = Some(ReplyKind::Forgotten(queue::Forgotten {}));
-            let (seq, reply) = (0, queue::Reply { kind });
-            self.effects.push(Effect::Reply { session, seq, reply });
+        if self.is_forgotten(session) {
+            self.effects.push(crate::queue::machine::forgotten(session));
             return;
         }
         let last_seq = self.last_seq(session);

@@ -1,6 +1,7 @@
 //! The model's consumers and sessions: how they start and end, and what a resync returns.
 
 use super::*;
+use crate::queue::machine::forgotten;
 
 impl Model {
     pub(super) fn attach(&mut self, session: SessionId, attach: &queue::Attach) -> ReplyKind {
@@ -34,9 +35,14 @@ impl Model {
     pub(in crate::queue::machine::tests) fn node_down(&mut self, node: u64, incarnation: u64) {
         let ends = |session: SessionId| session.node == node && session.incarnation <= incarnation;
         let ended = self.last_seqs.keys().filter(|session| ends(**session));
+        self.effects.extend(ended.clone().copied().map(forgotten));
         self.ended_with_node.extend(ended);
-        self.report_ended_consumers(ends);
         self.end_sessions(ends);
+    }
+
+    pub(super) fn is_forgotten(&self, session: SessionId) -> bool {
+        let newest = self.ended_with_node.iter().rfind(|ended| ended.node == session.node);
+        newest.is_some_and(|newest| newest.incarnation == session.incarnation && newest.id >= session.id)
     }
 
     /// Tells sessions that their consumers were cancelled.
@@ -101,6 +107,9 @@ impl Model {
 
     /// The effects of a resync request.
     pub(in crate::queue::machine::tests) fn resync(&self, session: SessionId, consumers: &[(u32, u64)]) -> Vec<Effect> {
+        if self.is_forgotten(session) {
+            return vec![forgotten(session)];
+        }
         let mut out = Vec::new();
         if self.ended {
             return out;

@@ -33,6 +33,7 @@ use crate::metadata::client::{MetadataClient, Submit};
 
 mod membership;
 mod nodes;
+mod suspects;
 
 pub use membership::Conflict;
 
@@ -42,9 +43,6 @@ const REPEAT_TICKS: u32 = 5;
 const WAIT_TICKS: u32 = 100;
 /// Ticks after which an answer no longer waits for reachable nodes that have not applied the change.
 const BARRIER_TICKS: u32 = 50;
-/// The interval in ticks at which the end of a node's incarnation is proposed again, until the node is marked as down
-/// in the metadata.
-const REPEAT_END_TICKS: u32 = 50;
 /// The interval in ticks at which the node resends "session ended" notices that queues have not acknowledged.
 const ENDS_TICKS: u32 = 10;
 /// Ticks after which [`Inbound::NodeLeaving`] expires.
@@ -238,6 +236,7 @@ pub struct MetadataReplica {
     peers: BTreeMap<NodeId, PeerState>,
     /// Unreachable nodes that are alive according to the metadata, and for how many ticks they have been unreachable.
     unreachable_ticks: BTreeMap<NodeId, u32>,
+    suspects: BTreeMap<NodeId, suspects::Suspect>,
     /// Whether this incarnation is recorded as alive in the metadata.
     joined: bool,
     /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
@@ -298,6 +297,7 @@ impl MetadataReplica {
             nodes_changed: true,
             peers: BTreeMap::new(),
             unreachable_ticks: BTreeMap::new(),
+            suspects: BTreeMap::new(),
             joined: false,
             sessions_from: 0,
             introductions: BTreeMap::new(),
@@ -647,7 +647,7 @@ impl MetadataReplica {
         let request = self.next_barrier;
         self.next_barrier += 1;
         for node in &nodes {
-            self.setup.directory.tell(*node, Kind::Barrier(Barrier { index, request }));
+            self.setup.directory.tell(*node, Kind::Barrier(Barrier { index, request, suspect: 0 }));
         }
         self.barriers.insert(request, Waiting { nodes, answers, age: 0 });
     }
@@ -668,7 +668,8 @@ impl MetadataReplica {
         let published = self.published;
         let directory = &self.setup.directory;
         self.foreign_barriers.retain(|(node, barrier)| {
-            let reached = barrier.index <= published;
+            let hears_suspect = self.peers.get(&barrier.suspect).is_some_and(|state| state.is_up());
+            let reached = barrier.index <= published && !hears_suspect;
             if reached {
                 directory.tell(*node, Kind::BarrierPassed(BarrierPassed { request: barrier.request }));
             }
@@ -746,39 +747,6 @@ impl MetadataReplica {
         self.reconfigure();
     }
 
-    /// Proposes to mark a live node as down if its incarnation has certainly ended, or if it has been unreachable for
-    /// [`Setup::down_after_ticks`]. That includes nodes that this node has never reached.
-    fn watch_nodes(&mut self) {
-        let catalog = self.setup.client.view().catalog();
-        let own = self.setup.directory.node();
-        let mut absent = std::mem::take(&mut self.unreachable_ticks);
-        absent.retain(|id, _| catalog.nodes().any(|(node, known)| node == *id && known.live));
-        for (id, known) in catalog.nodes().filter(|(id, known)| known.live && *id != own) {
-            let node_incarnation = known.process;
-            let ended = match self.peers.get(&id) {
-                Some(PeerState::Up { .. }) => {
-                    absent.remove(&id);
-                    continue;
-                }
-                Some(PeerState::Dead { incarnation }) => *incarnation >= node_incarnation.incarnation,
-                Some(PeerState::Unreachable { .. }) | None => false,
-            };
-            let ticks = absent.entry(id).or_default();
-            *ticks = ticks.saturating_add(1);
-            let since = if ended {
-                ticks.saturating_sub(1)
-            } else if *ticks >= self.setup.down_after_ticks {
-                *ticks - self.setup.down_after_ticks
-            } else {
-                continue;
-            };
-            if since % REPEAT_END_TICKS == 0 {
-                self.end_incarnation(node_incarnation);
-            }
-        }
-        self.unreachable_ticks = absent;
-    }
-
     /// Handles one message. [`MetadataReplica::drive`] must follow.
     pub fn handle(&mut self, message: Inbound) {
         match message {
@@ -848,10 +816,17 @@ impl MetadataReplica {
             PeerEvent::Peer { node, state } => self.peer_changed(node, state),
             PeerEvent::Introduced(other) => self.introduced(other),
             PeerEvent::BarrierAsked(node, barrier) => {
+                // Only a node's latest question about a suspect needs an answer.
+                if barrier.suspect != 0 {
+                    self.foreign_barriers.retain(|(from, held)| (*from, held.suspect) != (node, barrier.suspect));
+                }
                 self.foreign_barriers.push((node, barrier));
                 self.answer_barriers();
             }
-            PeerEvent::BarrierPassed(node, passed) => self.passed(node, passed.request),
+            PeerEvent::BarrierPassed(node, passed) => {
+                self.passed(node, passed.request);
+                self.add_witness(node, passed.request);
+            }
         }
     }
 
@@ -863,15 +838,8 @@ impl MetadataReplica {
                 self.passed(node, request);
             }
         }
-        if let PeerState::Dead { incarnation } = state {
-            self.end_incarnation(NodeIncarnation { node, incarnation });
-        }
-    }
-
-    fn end_incarnation(&self, node_incarnation: NodeIncarnation) {
-        if self.role == Role::Leader {
-            self.setup.client.submit_later(Change::NodeDown { process: node_incarnation });
-        }
+        self.answer_barriers();
+        self.update_suspect(node, state);
     }
 }
 

@@ -2,9 +2,10 @@
 //! come out.
 //!
 //! An *incarnation* is one lifetime of a node's process. Invariants:
-//! - An incarnation is declared `Dead` only when it cannot come back: a newer one has authenticated, or its host closed
-//!   its last stream and then refused a connection, or its own process reported that it has ended.
-//! - `Unreachable` is only a suspicion, and ends as soon as bytes arrive again.
+//! - An incarnation is declared `Dead` when a newer one has authenticated, when its own process reports that it has
+//!   ended, or when it has no stream and its address refuses a connection.
+//! - No state is final, because a firewall or a proxy refuses connections too. A peer is up as soon as it is heard
+//!   again, and whoever has acted on an earlier state must then serve it again.
 //! - A pause of this process (a suspended machine, a long stall) does not make peers unreachable.
 
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ pub enum PeerState {
         /// The incarnation that is unreachable.
         incarnation: u64,
     },
-    /// The incarnation has definitely ended.
+    /// The incarnation has probably ended, so nobody should wait for it.
     Dead {
         /// The incarnation that ended.
         incarnation: u64,
@@ -73,8 +74,6 @@ pub enum Event {
         node: NodeId,
         /// The peer's incarnation on that stream.
         incarnation: u64,
-        /// Whether the peer's host closed the stream, rather than this end after a timeout.
-        by_peer: bool,
     },
     /// The peer's host refused a connection.
     Refused {
@@ -137,8 +136,6 @@ struct Peer {
     streams: u32,
     /// When the number of open `streams` last dropped to 0. Meaningless while a stream is open.
     broken_ms: u64,
-    /// The peer's host closed a stream of this incarnation, and none was opened since.
-    ended_by_peer: bool,
 }
 
 impl Liveness {
@@ -176,17 +173,15 @@ impl Liveness {
     pub fn step(&mut self, now_ms: u64, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::Opened { node, incarnation } => self.opened(now_ms, node, incarnation, out),
-            Event::Closed { node, incarnation, by_peer } => {
+            Event::Closed { node, incarnation } => {
                 if let Some(peer) = self.current(node, incarnation) {
                     peer.streams = peer.streams.saturating_sub(1);
-                    peer.ended_by_peer |= by_peer;
                     peer.broken_ms = now_ms;
                 }
             }
             Event::Refused { node } => {
                 if let Some(peer) = self.peers.get_mut(&node)
                     && peer.streams == 0
-                    && peer.ended_by_peer
                 {
                     peer.change(node, PeerState::Dead { incarnation: peer.state.incarnation() }, out);
                 }
@@ -211,8 +206,17 @@ impl Liveness {
     }
 
     fn opened(&mut self, now_ms: u64, node: NodeId, incarnation: u64, out: &mut Vec<Effect>) {
+        if self.state(node) == Some(PeerState::Dead { incarnation }) {
+            // The refusals came from the network, so the other dead peers are probably about to reconnect as well. One
+            // that has really ended is dead again after its next refusal.
+            for (other, peer) in self.peers.iter_mut().filter(|(other, _)| **other != node) {
+                if let PeerState::Dead { incarnation } = peer.state {
+                    peer.change(*other, PeerState::Unreachable { incarnation }, out);
+                }
+            }
+        }
         let up = PeerState::Up { incarnation };
-        let opened = Peer { state: up, heard_ms: now_ms, streams: 1, broken_ms: now_ms, ended_by_peer: false };
+        let opened = Peer { state: up, heard_ms: now_ms, streams: 1, broken_ms: now_ms };
         let Some(peer) = self.peers.get_mut(&node) else {
             self.peers.insert(node, opened);
             out.push(Effect::Changed(node, up));
@@ -230,7 +234,6 @@ impl Liveness {
             return;
         }
         peer.streams = peer.streams.saturating_add(1);
-        peer.ended_by_peer = false;
         peer.heard_ms = now_ms;
         peer.change(node, up, out);
     }
@@ -250,7 +253,7 @@ impl Liveness {
                 PeerState::Up { .. } if is_unheard || is_disconnected => {
                     peer.change(*node, PeerState::Unreachable { incarnation }, out);
                 }
-                PeerState::Unreachable { .. } if !is_unheard && !is_disconnected => {
+                PeerState::Unreachable { .. } if !is_unheard && peer.streams > 0 => {
                     peer.change(*node, PeerState::Up { incarnation }, out);
                 }
                 PeerState::Up { .. } | PeerState::Unreachable { .. } | PeerState::Dead { .. } => {}

@@ -62,6 +62,8 @@ pub(crate) struct Checker {
     holders: BTreeMap<MessageId, u64>,
     /// The clients whose node was unreachable for a leader during their present connection.
     doubted: BTreeSet<u64>,
+    /// The (publisher, queue) pairs that have had no confirm since the faults ended.
+    pub(crate) owed: BTreeSet<(u64, usize)>,
     /// Messages dropped at a delivery limit, by queue index.
     pub(crate) dropped: BTreeMap<usize, u64>,
     pub(crate) confirmed: u64,
@@ -156,6 +158,7 @@ impl Checker {
         self.say(|| format!("confirmed {id:?}"));
         if let Some(message) = self.messages.get_mut(&id) {
             message.confirmed = true;
+            self.owed.remove(&(id.publisher, id.queue));
             self.confirmed += 1;
         }
     }

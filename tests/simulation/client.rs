@@ -82,7 +82,7 @@ pub(crate) struct Client {
     getting: bool,
     prefetch: u16,
     no_ack: bool,
-    /// In the drain phase the client acks every delivery and stops publishing.
+    /// In the drain phase the client acks every delivery, and publishes only until each queue has confirmed once more.
     pub(crate) draining: bool,
     /// The catalog of the client's node, for the routing checker. It does not affect what the client does.
     pub(crate) catalog: Option<Arc<Catalog>>,
@@ -581,17 +581,19 @@ impl Client {
     }
 
     fn publish(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
-        if self.draining {
-            return;
-        }
+        let owed = (0..options.queues.len()).find(|queue| checker.owed.contains(&(self.id, *queue)));
         for _ in 0..random.from(1, options.burst) {
             let is_held = self.is_amqp10 && !self.may_transfer();
-            if is_held || self.published >= options.messages || self.unconfirmed.len() as u64 >= options.window {
+            let is_done = match self.draining {
+                true => owed.is_none() || !self.unconfirmed.is_empty(),
+                false => self.published >= options.messages,
+            };
+            if is_held || is_done || self.unconfirmed.len() as u64 >= options.window {
                 return;
             }
             self.published += 1;
             let id = MessageId {
-                queue: random.below(options.queues.len() as u64) as usize,
+                queue: owed.unwrap_or_else(|| random.below(options.queues.len() as u64) as usize),
                 publisher: self.id,
                 number: self.published,
             };

@@ -84,7 +84,7 @@ impl World {
                 let peer = self.any_node();
                 if peer != id {
                     self.say(|| format!("the stream from node {id} to node {peer} breaks"));
-                    self.break_peer_link(id, peer, false, 30_000);
+                    self.break_peer_link(id, peer, 30_000);
                 }
             }
             4 => {
@@ -296,7 +296,30 @@ impl World {
 
     fn block(&mut self, pairs: Vec<(NodeId, NodeId)>) {
         let for_us = 1_000 * self.faults.from(50, 6_000);
+        if self.options.rejects && self.faults.below(3) > 0 {
+            return self.reject_for(pairs, for_us);
+        }
         self.block_for(pairs, for_us);
+    }
+
+    /// A firewall refuses connections between nodes that keep running. It resets their streams, or lets them time out.
+    fn reject_for(&mut self, mut pairs: Vec<(NodeId, NodeId)>, for_us: u64) {
+        if let [(from, to)] = pairs[..]
+            && self.faults.below(2) == 0
+        {
+            pairs.push((to, from));
+        }
+        self.say(|| format!("a firewall rejects {pairs:?} for {for_us} us"));
+        let resets = self.faults.below(4) > 0;
+        for (from, to) in pairs.iter().copied() {
+            let link = self.links.get_mut(&(from, to)).expect("all pairs have peer links");
+            link.refuses = true;
+            link.blocked |= !resets;
+            if resets {
+                self.break_peer_link(from, to, 100_000);
+            }
+        }
+        self.after(for_us, Event::Unblock(pairs));
     }
 
     pub(crate) fn block_for(&mut self, pairs: Vec<(NodeId, NodeId)>, for_us: u64) {
@@ -354,7 +377,7 @@ impl World {
                 } else {
                     self.faults.from(1_000_000, 3_000_000)
                 };
-                let ended = Ended { node: peer, process, from, to, stream, by_peer: killed };
+                let ended = Ended { node: peer, process, from, to, stream };
                 self.after(delay, Event::Ended(ended));
             }
         }
@@ -450,7 +473,7 @@ impl World {
         }
         let id = {
             let members = self.members.clone();
-            *self.work.pick(&members)
+            self.seats[at].only_node.unwrap_or_else(|| *self.work.pick(&members))
         };
         let now_us = self.now_us;
         let now_ms = self.now_ms();

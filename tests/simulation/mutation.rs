@@ -60,6 +60,8 @@ pub(crate) enum Mutation {
     PurgesTransient,
     /// A transient queue keeps the sessions of a node that has crashed, and their unsettled messages.
     KeepsDeadSessions,
+    /// A node's queues go on ignoring a peer that was declared dead and is heard again.
+    StaysDead,
     /// A node that finds out that it has forgotten starts again with the same disk.
     KeepsOldCopy,
     /// A hole in a log is read as an empty entry.
@@ -74,7 +76,7 @@ pub(crate) enum Mutation {
     ForgetsLeased,
 }
 
-pub(crate) const ALL: [Mutation; 28] = [
+pub(crate) const ALL: [Mutation; 29] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -97,6 +99,7 @@ pub(crate) const ALL: [Mutation; 28] = [
     Mutation::IgnoresUnbind,
     Mutation::PurgesTransient,
     Mutation::KeepsDeadSessions,
+    Mutation::StaysDead,
     Mutation::KeepsOldCopy,
     Mutation::FillsHoles,
     Mutation::KeepsLog,

@@ -125,6 +125,8 @@ pub(crate) struct Options {
     pub(crate) skew_ms: u64,
     /// Ticks after which an unreachable node is considered down.
     pub(crate) down_after_ticks: u32,
+    /// Most partitions are made by a firewall that resets and refuses connections.
+    pub(crate) rejects: bool,
     /// An additional node joins during the fault phase.
     pub(crate) joins: bool,
     /// One node bootstraps the cluster, and all others join it.
@@ -213,6 +215,7 @@ impl Options {
             skew_ms: *random.pick(&[0, 5, 500, 60_000]),
             down_after_ticks: *random.pick(&[600, 600, 15]),
             loses_node: random.below(6) == 0,
+            rejects: false,
             workers: false,
             amqp10: false,
             batch_bytes_max: usize::MAX,
@@ -248,6 +251,10 @@ impl Options {
         let is_kept = crate::KEPT.contains(&seed) || crate::KEPT_AS_DRAWN.contains(&seed);
         let is_drawn = |stream| Random::new(seed, stream).below(4) == 0 && !is_kept;
         options.amqp10 = mutation.is_none() && is_drawn(36) && !crate::KEPT_UNCHANGED.contains(&seed);
+        options.rejects = mutation.map_or_else(|| is_drawn(48), |mutation| mutation == Mutation::StaysDead);
+        if options.rejects {
+            options.faults.partitions += 10;
+        }
         if mutation.is_none() && is_drawn(22) {
             options.batch_bytes_max = 8 << 10;
         }

@@ -4,7 +4,7 @@ use warren_cluster::NodeId;
 use warren_cluster::liveness;
 use warren_cluster::transport::{
     Envelope, Flow, Inbox as _, OutgoingSnapshot, PeerState, Port, Relation, SnapshotEnd, SnapshotError, SnapshotOffer,
-    SnapshotPart,
+    SnapshotPart, Transport as _,
 };
 
 use super::mutation::Mutation;
@@ -122,8 +122,14 @@ impl World {
         for effect in effects {
             match effect {
                 liveness::Effect::Changed(peer, state) => {
+                    let dead = PeerState::Dead { incarnation: state.incarnation() };
+                    let stays_dead =
+                        self.mutation == Some(Mutation::StaysDead) && process.net.peers().contains(&(peer, dead));
                     process.net.set_peer(peer, state);
                     process.inbox.peer_changed(peer, state);
+                    if stays_dead {
+                        process.inbox.directory.peer_is(peer, dead);
+                    }
                 }
                 liveness::Effect::Replaced(peer) => {
                     process.net.reset(peer);
@@ -178,10 +184,11 @@ impl World {
         let there = self.nodes[&peer].process.as_ref().map(|process| (process.number, process.incarnation));
         let frozen = self.nodes[&peer].frozen_until_us > self.now_us;
         let retry = self.network.from(20_000, 400_000);
-        if blocked || frozen || !self.nodes[&peer].host_up {
+        let refuses = self.links[&(id, peer)].refuses;
+        if !refuses && (blocked || frozen || !self.nodes[&peer].host_up) {
             return self.after(retry, Event::Open(id, number, peer));
         }
-        let Some((_, incarnation)) = there else {
+        let Some((_, incarnation)) = there.filter(|_| !refuses) else {
             self.live(id, liveness::Event::Refused { node: peer });
             self.after_step(id, Ok(()));
             return self.after(retry, Event::Open(id, number, peer));
@@ -215,7 +222,7 @@ impl World {
         }
         if before != 0 {
             // The new stream supersedes one that this end still considered open.
-            self.live(peer, liveness::Event::Closed { node: id, incarnation: own, by_peer: false });
+            self.live(peer, liveness::Event::Closed { node: id, incarnation: own });
         }
         self.after_step(peer, Ok(()));
         self.live(id, liveness::Event::Opened { node: peer, incarnation });
@@ -275,7 +282,7 @@ impl World {
                 };
                 let other = self.nodes[&peer].process.as_ref().map(|process| process.number);
                 if let Some(process) = other.filter(|_| stream != 0) {
-                    let ended = Ended { node: peer, process, from, to, stream, by_peer: false };
+                    let ended = Ended { node: peer, process, from, to, stream };
                     let delay = self.network.from(200, 10_000);
                     self.after(delay, Event::Ended(ended));
                 }
@@ -298,7 +305,7 @@ impl World {
 
     /// Breaks the stream between two nodes. Some in-flight envelopes are lost, and each end notices after its own
     /// delay.
-    pub(crate) fn break_peer_link(&mut self, from: NodeId, to: NodeId, by_peer: bool, notice_us: u64) {
+    pub(crate) fn break_peer_link(&mut self, from: NodeId, to: NodeId, notice_us: u64) {
         let kept = {
             let len = self.links[&(from, to)].flying.len() as u64;
             self.faults.from(0, len) as usize
@@ -317,14 +324,14 @@ impl World {
                 continue;
             };
             let delay = self.faults.from(100, notice_us);
-            let ended = Ended { node, process, from, to, stream, by_peer };
+            let ended = Ended { node, process, from, to, stream };
             self.after(delay, Event::Ended(ended));
         }
     }
 
     /// Handles one end noticing that a stream has closed.
     pub(crate) fn ended(&mut self, ended: &Ended) {
-        let Ended { node, process, from, to, stream, by_peer } = *ended;
+        let Ended { node, process, from, to, stream } = *ended;
         let peer = if node == from { to } else { from };
         let Some(link) = self.links.get_mut(&(from, to)) else {
             return;
@@ -339,7 +346,7 @@ impl World {
             .as_ref()
             .and_then(|process| process.liveness.state(peer))
             .map_or(0, PeerState::incarnation);
-        self.live(node, liveness::Event::Closed { node: peer, incarnation, by_peer });
+        self.live(node, liveness::Event::Closed { node: peer, incarnation });
         if let Some(present) = self.nodes[&node].process.as_ref() {
             if node == from {
                 present.net.reset(peer);
@@ -390,7 +397,7 @@ impl World {
                 self.live(id, liveness::Event::Heard { node: peer, incarnation, at_ms: heard_us / 1_000 });
             }
             for (from, to, stream) in given_up {
-                self.ended(&Ended { node: id, process: number, from, to, stream, by_peer: false });
+                self.ended(&Ended { node: id, process: number, from, to, stream });
             }
         }
         self.live(id, liveness::Event::Tick);
@@ -403,7 +410,7 @@ impl World {
         let Some(link) = self.links.get_mut(&(from, to)) else {
             return;
         };
-        link.blocked = false;
+        (link.blocked, link.refuses) = (false, false);
         for _ in 0..link.flying.len() {
             self.after(10, Event::Arrive(from, to));
         }

@@ -69,12 +69,18 @@ impl World {
         if self.task != Task::Idle {
             unrest += &format!("an operator is at {:?}; ", self.task);
         }
+        if !self.checker.owed.is_empty() {
+            unrest += &format!("no confirm for these publishers and queues: {:?}; ", self.checker.owed);
+        }
         let machines = self.nodes.values().filter_map(|node| node.process.as_ref());
         let machines = machines.flat_map(|process| process.replicas().map(|(_, replica)| replica.core().machine()));
         let read_to = machines.filter_map(|machine| machine.stream()).map(|stream| stream.next()).max();
         for seat in &self.seats {
             let reads = seat.client.purpose == Purpose::Read && Some(seat.client.position) < read_to;
-            if !seat.client.is_at_rest() || reads {
+            if !seat.client.is_at_rest()
+                || reads
+                || matches!(seat.client.purpose, Purpose::Consume(_)) && !self.is_attached(seat.server)
+            {
                 unrest += &format!("{}; ", seat.client.describe());
                 let session = seat.server.and_then(|(id, _, key)| self.nodes[&id].process.as_ref()?.sessions.get(&key));
                 if let Some(session) = session {
@@ -168,6 +174,14 @@ impl World {
             }
         }
         if unrest.is_empty() { self.kept_logs() } else { unrest }
+    }
+
+    /// Whether a queue has a consumer of the session with this node, process and key.
+    fn is_attached(&self, server: Option<(NodeId, u64, u64)>) -> bool {
+        let session = server.and_then(|(id, _, key)| self.nodes[&id].process.as_ref()?.sessions.get(&key));
+        let id = session.map(|session| session.core.session().id());
+        let mut replicas = self.nodes.values().flat_map(|node| &node.process).flat_map(NodeProcess::replicas);
+        replicas.any(|(_, replica)| replica.core().machine().consumers().any(|row| Some(row.session) == id))
     }
 
     /// Describes the replicas of empty queues that still hold a log.

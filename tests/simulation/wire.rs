@@ -167,6 +167,8 @@ pub(crate) struct PeerLink {
     pub(crate) flying: VecDeque<(u64, u64, Envelope)>,
     /// The peer link is partitioned: nothing gets through, and neither end is notified.
     pub(crate) blocked: bool,
+    /// A firewall refuses the sender's connections, as the host of a dead process would.
+    pub(crate) refuses: bool,
     /// When the receiver last heard from the sender.
     pub(crate) heard_us: u64,
     /// When the sender last got a response from the receiver.

@@ -91,7 +91,6 @@ pub(crate) struct Ended {
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) stream: u64,
-    pub(crate) by_peer: bool,
 }
 
 /// Statistics of a run without violations.
@@ -480,7 +479,7 @@ impl World {
                 if stream == 0 {
                     continue;
                 }
-                let ended = Ended { node: peer, process, from, to, stream, by_peer: true };
+                let ended = Ended { node: peer, process, from, to, stream };
                 let delay = self.network.from(1_000, 150_000);
                 self.after(delay, Event::Ended(ended));
             }
@@ -821,6 +820,7 @@ impl World {
                 self.seat(Purpose::Consume(queue), false);
             }
         }
+        self.demand_progress();
         for seat in &mut self.seats {
             seat.client.draining = true;
         }

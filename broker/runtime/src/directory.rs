@@ -144,8 +144,8 @@ pub struct Directory {
 /// Watermarks for a node's ended incarnations.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ended {
-    /// Incarnations up to this one have certainly ended.
-    certain: u64,
+    /// Incarnations up to this one are dead or replaced, according to the failure detector's latest report.
+    detected: u64,
     /// Incarnations up to this one are marked down in the metadata. One that was only partitioned may return.
     concluded: u64,
     /// The latest incarnation that was marked alive, and a session number: that incarnation's sessions with lower
@@ -240,11 +240,14 @@ impl Directory {
             && self.sessions().contains_key(&session.id)
     }
 
-    /// Records that the node's incarnations up to this one have certainly ended.
-    pub fn incarnation_ended(&self, node: NodeId, incarnation: u64) {
+    /// Records the failure detector's latest report on a node, which replaces the earlier ones.
+    pub fn peer_is(&self, node: NodeId, state: PeerState) {
         let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
         let ended = ended.entry(node).or_default();
-        ended.certain = ended.certain.max(incarnation);
+        ended.detected = match state {
+            PeerState::Dead { incarnation } => incarnation,
+            PeerState::Up { incarnation } | PeerState::Unreachable { incarnation } => incarnation.saturating_sub(1),
+        };
     }
 
     /// Records that the metadata mark the node's incarnations up to this one as down.
@@ -262,20 +265,20 @@ impl Directory {
         ended.returned = ended.returned.max((incarnation, from));
     }
 
-    /// Each node's latest incarnation that is known to have ended.
+    /// Each node's latest incarnation that counts as ended.
     pub fn ended_incarnations(&self) -> Vec<(NodeId, u64)> {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
-        let latest = |(node, ended): (&NodeId, &Ended)| (*node, ended.certain.max(ended.concluded));
+        let latest = |(node, ended): (&NodeId, &Ended)| (*node, ended.detected.max(ended.concluded));
         ended.iter().map(latest).collect()
     }
 
-    /// Whether the session is known to have ended because its node went down. Nothing would clean up state that is
+    /// Whether the session counts as ended because its node went down. Nothing would clean up state that is
     /// created for it now.
     pub fn has_ended(&self, session: SessionId) -> bool {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         ended.get(&session.node).is_some_and(|ended| {
             let (returned, from) = ended.returned;
-            session.incarnation <= ended.certain.max(ended.concluded)
+            session.incarnation <= ended.detected.max(ended.concluded)
                 || session.incarnation == returned && session.id < from
         })
     }

@@ -182,9 +182,7 @@ impl Inbox for NodeInbox {
         if !up {
             self.directory.node_down(node);
         }
-        if let PeerState::Dead { incarnation } = state {
-            self.directory.incarnation_ended(node, incarnation);
-        }
+        self.directory.peer_is(node, state);
         for mailbox in self.directory.mailboxes() {
             let event = if up { Event::PeerUp(node) } else { Event::PeerDown(node) };
             // The mailbox bound can be ignored: one message per group each time a peer's state changes.

@@ -29,7 +29,7 @@ fn check(table: &str) {
                 liveness.step(now_ms, Event::Opened { node: number(2), incarnation: number(3) }, &mut out);
             }
             "closed" => {
-                let event = Event::Closed { node: number(2), incarnation: number(3), by_peer: words[4] == "by-peer" };
+                let event = Event::Closed { node: number(2), incarnation: number(3) };
                 liveness.step(now_ms, event, &mut out);
             }
             "ended" => {
@@ -75,8 +75,8 @@ fn a_killed_process_is_dead_at_once() {
     check(
         "0    opened 2 7           -- 2 up 7
          0    opened 2 7           --
-         100  closed 2 7 by-peer   --
-         101  closed 2 7 by-peer   --
+         100  closed 2 7           --
+         101  closed 2 7           --
          102  refused 2            -- 2 dead 7
          110  refused 2            --
          2000 tick                 --
@@ -89,23 +89,20 @@ fn a_refused_connection_is_ignored_while_a_stream_is_open() {
     check(
         "0    opened 2 7           -- 2 up 7
          0    opened 2 7           --
-         100  closed 2 7 by-peer   --
+         100  closed 2 7           --
          102  refused 2            --
-         103  closed 2 7 by-peer   --
+         103  closed 2 7           --
          123  refused 2            -- 2 dead 7",
     );
 }
 
 #[test]
-fn a_refusal_after_our_own_timeout_proves_nothing() {
+fn a_frozen_process_that_is_killed_after_its_streams_timed_out_is_dead() {
     check(
         "0    opened 2 7           -- 2 up 7
-         100  closed 2 7 by-us     --
-         102  refused 2            --
-         550  tick                 --
-         700  tick                 -- 2 unreachable 7
-         800  refused 2            --
-         900  opened 2 7           -- 2 up 7",
+         1100 tick                 -- 2 unreachable 7
+         3000 closed 2 7           --
+         5000 refused 2            -- 2 dead 7",
     );
 }
 
@@ -114,7 +111,7 @@ fn a_disconnected_peer_is_unreachable_sooner_and_up_on_reconnect() {
     check(
         "0    opened 2 7           -- 2 up 7
          1000 heard 2 7            --
-         1000 closed 2 7 by-peer   --
+         1000 closed 2 7           --
          1500 tick                 --
          1600 tick                 -- 2 unreachable 7
          1700 opened 2 7           -- 2 up 7
@@ -126,7 +123,7 @@ fn a_disconnected_peer_is_unreachable_sooner_and_up_on_reconnect() {
 fn a_break_that_heals_in_time_is_not_seen() {
     check(
         "0    opened 2 7           -- 2 up 7
-         400  closed 2 7 by-peer   --
+         400  closed 2 7           --
          800  tick                 --
          850  opened 2 7           --
          1800 tick                 --
@@ -140,12 +137,12 @@ fn a_newer_incarnation_marks_the_old_one_dead() {
         "0    opened 2 7           -- 2 up 7
          0    opened 2 7           --
          100  opened 2 8           -- 2 dead 7, 2 replaced, 2 up 8
-         101  closed 2 7 by-peer   --
-         102  closed 2 7 by-peer   --
+         101  closed 2 7           --
+         102  closed 2 7           --
          103  refused 2            --
          104  heard 2 7            --
          105  opened 2 7           --
-         200  closed 2 8 by-peer   --
+         200  closed 2 8           --
          201  refused 2            -- 2 dead 8",
     );
 }
@@ -154,9 +151,24 @@ fn a_newer_incarnation_marks_the_old_one_dead() {
 fn an_incarnation_wrongly_declared_dead_is_up_again() {
     check(
         "0    opened 2 7           -- 2 up 7
-         100  closed 2 7 by-peer   --
+         100  closed 2 7           --
          101  refused 2            -- 2 dead 7
          200  opened 2 7           -- 2 up 7",
+    );
+}
+
+#[test]
+fn the_return_of_a_dead_peer_casts_doubt_on_earlier_refusals() {
+    check(
+        "0    opened 2 7           -- 2 up 7
+         0    opened 3 9           -- 3 up 9
+         100  closed 2 7           --
+         100  closed 3 9           --
+         101  refused 2            -- 2 dead 7
+         101  refused 3            -- 3 dead 9
+         200  opened 2 7           -- 3 unreachable 9, 2 up 7
+         300  tick                 --
+         400  refused 3            -- 3 dead 9",
     );
 }
 
@@ -182,7 +194,7 @@ fn peers_are_told_apart() {
          0    heard 4 1            --
          900  heard 3 9            --
          1100 tick                 -- 2 unreachable 7
-         1200 closed 3 9 by-peer   --
+         1200 closed 3 9           --
          1201 refused 3            -- 3 dead 9",
     );
 }
@@ -203,7 +215,7 @@ fn a_stale_incarnation_is_not_admitted() {
 fn a_stopped_node_reports_which_incarnations_have_ended() {
     check(
         "0    opened 2 7           -- 2 up 7
-         100  closed 2 7 by-us     --
+         100  closed 2 7           --
          110  ended 2 6            --
          120  ended 2 7            -- 2 dead 7
          130  ended 2 7            --

@@ -509,12 +509,6 @@ impl Failure {
     pub(super) fn is_tls_error(&self) -> bool {
         self.io == Some(std::io::ErrorKind::InvalidData)
     }
-
-    /// Whether the peer's host closed the connection. A broken pipe does not prove that, because a stream also gets it
-    /// when this end has dropped the connection.
-    pub(super) fn closed_by_peer(&self) -> bool {
-        self.io == Some(std::io::ErrorKind::ConnectionReset)
-    }
 }
 
 impl From<tonic::transport::Error> for Failure {

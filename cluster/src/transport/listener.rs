@@ -48,7 +48,6 @@ pub(super) struct Meter {
     /// When bytes were last received.
     heard_ms: AtomicU64,
     proven: AtomicBool,
-    closed_by_peer: AtomicBool,
 }
 
 impl Meter {
@@ -59,11 +58,6 @@ impl Meter {
     /// Lifts the limits for unauthenticated connections.
     pub(super) fn prove(&self) {
         self.proven.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether the connection was closed by the peer's host rather than by this end.
-    pub(super) fn closed_by_peer(&self) -> bool {
-        self.closed_by_peer.load(Ordering::Relaxed)
     }
 }
 
@@ -118,12 +112,8 @@ pub(super) fn accept(
                 // The connection is closed already.
                 continue;
             }
-            let meter = Arc::new(Meter {
-                clock,
-                heard_ms: AtomicU64::new(clock.now_ms()),
-                proven: AtomicBool::new(false),
-                closed_by_peer: AtomicBool::new(false),
-            });
+            let meter =
+                Arc::new(Meter { clock, heard_ms: AtomicU64::new(clock.now_ms()), proven: AtomicBool::new(false) });
             let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(handshake_ms)));
             let unproven_yet = Some(Unauthenticated { deadline, read: 0, eviction, _ticket: ticket });
             let metered = Metered { stream, meter: Arc::clone(&meter), unproven: unproven_yet };
@@ -167,23 +157,11 @@ impl AsyncRead for Metered {
         }
         let before = buffer.filled().len();
         let polled = Pin::new(&mut this.stream).poll_read(context, buffer);
-        match &polled {
-            Poll::Pending => {}
-            Poll::Ready(Err(error)) => {
-                if error.kind() == io::ErrorKind::ConnectionReset {
-                    this.meter.closed_by_peer.store(true, Ordering::Relaxed);
-                }
-            }
-            Poll::Ready(Ok(())) => {
-                let read = (buffer.filled().len() - before) as u64;
-                if read > 0 {
-                    this.meter.heard_ms.store(this.meter.clock.now_ms(), Ordering::Relaxed);
-                    if let Some(unproven) = &mut this.unproven {
-                        unproven.read += read;
-                    }
-                } else if buffer.remaining() > 0 {
-                    this.meter.closed_by_peer.store(true, Ordering::Relaxed);
-                }
+        let read = (buffer.filled().len() - before) as u64;
+        if read > 0 {
+            this.meter.heard_ms.store(this.meter.clock.now_ms(), Ordering::Relaxed);
+            if let Some(unproven) = &mut this.unproven {
+                unproven.read += read;
             }
         }
         polled

@@ -118,19 +118,14 @@ async fn hold(shared: &Arc<Shared>, link: &PeerLink, opened: Opened) {
     let token = link.queue.open();
     let _gone = token_tx.send(token.clone());
     shared.inbox().peer_link_writable(node);
-    let closed_by_peer = tokio::select! {
-        () = token.ended() => false,
-        response = responses.message() => match response {
-            // The callee sends nothing after the handshake, so a message also counts as the end of the stream.
-            Ok(_) => true,
-            Err(status) => {
-                let failure = Failure::from(status);
-                tracing::info!(peer = %link.peer.name, reason = %failure.text, "the peer link broke");
-                failure.closed_by_peer()
-            }
+    tokio::select! {
+        () = token.ended() => {}
+        // The callee sends nothing after the handshake, so a message also counts as the end of the stream.
+        response = responses.message() => if let Err(status) = response {
+            tracing::info!(peer = %link.peer.name, reason = status.message(), "the peer link broke");
         },
-    };
-    shared.step(Event::Closed { node, incarnation, by_peer: closed_by_peer });
+    }
+    shared.step(Event::Closed { node, incarnation });
     if link.queue.end(&token) {
         shared.inbox().peer_link_reset(node);
     }
@@ -203,7 +198,7 @@ pub(super) async fn serve(
         return;
     }
     shared.step(Event::Opened { node, incarnation });
-    let incoming_stream = IncomingStream::new(incarnation, Arc::clone(&meter));
+    let incoming_stream = IncomingStream::new(incarnation, meter);
     if link.register_incoming(incoming_stream.clone()) {
         shared.inbox().peer_link_reset(node);
     }
@@ -226,8 +221,7 @@ pub(super) async fn serve(
         }
     };
     tracing::info!(peer = %link.peer.name, reason, "a peer's stream ended");
-    let by_peer = meter.closed_by_peer();
-    shared.step(Event::Closed { node, incarnation, by_peer });
+    shared.step(Event::Closed { node, incarnation });
     if link.remove_incoming(&incoming_stream) {
         shared.inbox().peer_link_reset(node);
     }

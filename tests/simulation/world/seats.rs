@@ -12,6 +12,8 @@ pub(crate) struct Seat {
     pub(crate) connection: u64,
     /// Node, incarnation and key of the server-side session.
     pub(crate) server: Option<(NodeId, u64, u64)>,
+    /// Set if the client connects to no other node than this one.
+    pub(crate) only_node: Option<NodeId>,
 }
 
 impl World {
@@ -42,9 +44,27 @@ impl World {
         }
     }
 
+    /// Adds a publisher on each node, and demands that every publisher gets one more confirm from every queue.
+    pub(super) fn demand_progress(&mut self) {
+        for node in self.members.clone() {
+            if self.gone != Some(node) {
+                self.seat(Purpose::Publish, false);
+                self.seats.last_mut().expect("it was just added").only_node = Some(node);
+            }
+        }
+        for seat in self.seats.iter().filter(|seat| seat.client.purpose == Purpose::Publish) {
+            self.checker.owed.extend((0..self.options.queues.len()).map(|queue| (seat.client.id, queue)));
+        }
+    }
+
     pub(super) fn seat(&mut self, purpose: Purpose, is_amqp10: bool) {
         let at = self.seats.len();
-        self.seats.push(Seat { client: Client::new(at as u64, purpose, is_amqp10), connection: 0, server: None });
+        self.seats.push(Seat {
+            client: Client::new(at as u64, purpose, is_amqp10),
+            connection: 0,
+            server: None,
+            only_node: None,
+        });
         self.after(1_000, Event::Act(at));
     }
 }

@@ -44,7 +44,7 @@ pub enum Inbound {
     },
     /// A session asks the leader to resend its unsettled deliveries.
     Resync(queue::Resync),
-    /// A node's incarnation has certainly ended.
+    /// A node's incarnation counts as ended. If it returns, its sessions are told to close.
     IncarnationEnded {
         /// The node whose incarnation has ended.
         node: NodeId,

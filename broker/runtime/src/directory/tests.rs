@@ -72,7 +72,7 @@ fn bytes_that_wait_for_an_actor_are_bounded() {
 }
 
 #[test]
-fn runs_end_for_good_or_until_they_are_back() {
+fn an_incarnation_counts_as_ended_until_it_is_back() {
     let directory = alone();
     assert!(!directory.has_ended(session(2, 5)));
     directory.marked_down(2, 5);
@@ -80,9 +80,11 @@ fn runs_end_for_good_or_until_they_are_back() {
     assert!(!directory.has_ended(session(2, 6)) && !directory.has_ended(session(3, 5)));
     directory.marked_alive(2, 5, 0);
     assert!(!directory.has_ended(session(2, 5)) && directory.has_ended(session(2, 4)));
-    directory.incarnation_ended(2, 5);
+    directory.peer_is(2, PeerState::Dead { incarnation: 5 });
     directory.marked_alive(2, 5, 0);
     assert!(directory.has_ended(session(2, 5)), "the word of its return was late");
+    directory.peer_is(2, PeerState::Up { incarnation: 5 });
+    assert!(!directory.has_ended(session(2, 5)) && directory.has_ended(session(2, 4)));
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use warren_cluster::NodeId;
 use warren_cluster::group::Role;
-use warren_cluster::transport::PeerState;
 use warren_proto::node::{SessionCheck, node_message::Kind};
 use warren_proto::record::{Command, SessionId, system};
 
@@ -16,13 +15,6 @@ impl QueueReplica {
     /// Ends all sessions of processes that have ended, and asks the other nodes whether their sessions still exist.
     /// `only` limits the questions to one node.
     pub(super) fn check_sessions(&mut self, only: Option<NodeId>) {
-        for (node, state) in self.io.transport.peers() {
-            let incarnation = match state {
-                PeerState::Dead { incarnation } => incarnation,
-                PeerState::Up { incarnation } | PeerState::Unreachable { incarnation } => incarnation.saturating_sub(1),
-            };
-            self.end_sessions_of(node, incarnation);
-        }
         for (node, incarnation) in self.directory.ended_incarnations() {
             self.end_sessions_of(node, incarnation);
         }
@@ -101,11 +93,7 @@ impl QueueReplica {
         }
         let peers = self.io.transport.peers();
         let known = peers.into_iter().find(|(peer, _)| *peer == node);
-        known.map(|(_, state)| match state {
-            PeerState::Up { incarnation }
-            | PeerState::Unreachable { incarnation }
-            | PeerState::Dead { incarnation } => incarnation,
-        })
+        known.map(|(_, state)| state.incarnation())
     }
 
     /// Schedules further session checks after a forced recovery. Abandoned nodes may answer the first check with

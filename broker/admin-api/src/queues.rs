@@ -69,7 +69,8 @@ pub struct QueueRow {
     pub consumer_capacity: f64,
     /// Memory that the leader's node uses for the queue, including cached bodies, in bytes.
     pub memory: u64,
-    /// `running`, `minority` (no leader can be elected), `crashed` (most replicas have crashed), or `down`.
+    /// `running`, `partitioned` (the leader cannot serve the clients of some node), `minority` (no leader can be
+    /// elected), `crashed` (most replicas have crashed), or `down`.
     pub state: String,
     /// Why a replica has crashed: the log entry and the reason. Empty if none has.
     pub crash_reason: String,

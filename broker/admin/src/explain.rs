@@ -50,6 +50,8 @@ struct QueueDiagnostics {
     settings: Arguments,
     /// The nodes that are short of memory or disk.
     alarms: Vec<String>,
+    /// The nodes whose clients the leader cannot serve.
+    cut_off: Vec<String>,
 }
 
 /// Formats a number with thousands separators: 1,234,567.
@@ -114,6 +116,13 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         };
         add(Severity::Problem, finding, &advice);
         return findings;
+    }
+    if !diagnostics.cut_off.is_empty() {
+        add(
+            Severity::Problem,
+            format!("Clients of {} cannot reach the queue's leader", diagnostics.cut_off.join(" and ")),
+            "Let all nodes connect to each other's cluster port. The queue then serves these clients again by itself",
+        );
     }
     if !diagnostics.alarms.is_empty() {
         add(
@@ -334,9 +343,10 @@ impl Inner {
     async fn diagnostics_of(&self, queue: &Queue) -> QueueDiagnostics {
         let what = RowKind::Queues(vec![queue.group]);
         let spans = Spans::default();
-        let (replicas, counted) = futures_util::future::join(
+        let (replicas, counted, partitions) = futures_util::future::join3(
             self.replicas_of(vec![queue.group]),
             self.statistics::<QueueRow>(StatsQuery { what, spans }),
+            self.partitions(),
         )
         .await;
         let replicas = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
@@ -371,6 +381,7 @@ impl Inner {
         diagnostics.unacked = leader.unacked;
         diagnostics.delayed = leader.resting;
         diagnostics.dead = leader.dead;
+        diagnostics.cut_off = partitions.cut_off_from(leader.node).iter().map(|node| self.name_of(*node)).collect();
         diagnostics.rate_in = rate("publish");
         diagnostics.rate_out = rate("deliver_get");
         diagnostics.consumers = self.consumers_of(leader).await;

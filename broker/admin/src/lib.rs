@@ -60,6 +60,7 @@ mod members;
 mod node;
 mod nodes;
 mod one_shot;
+mod partitions;
 mod peek;
 mod queues;
 mod replays;
@@ -72,6 +73,7 @@ mod statistics;
 mod time;
 
 pub use api::NodeFacts;
+pub use partitions::Partitions;
 pub use time::utc;
 
 /// How long to wait for the answers of other nodes.

@@ -36,6 +36,8 @@ pub(super) enum Question {
     Resume { group: u64 },
     /// Asks for the node's status and resource usage: one row of [`NodeFacts`](super::NodeFacts).
     Node,
+    /// Asks which peers the node hears: one row, its part of [`Partitions`](super::Partitions).
+    Peers,
     /// Asks for the node's client connections: a [`ConnectionRow`] for each.
     Connections,
     /// Asks for the node's channels: a [`ChannelRow`] for each.
@@ -277,6 +279,7 @@ impl Inner {
                 self.directory.deliver_always(*group, Inbound::Resume);
                 Vec::new()
             }
+            Question::Peers => vec![self.heard_peers()],
             Question::Node => vec![json(&self.node_facts())],
             Question::Connections => {
                 self.connections().await.iter().map(|connection| json(&self.connection_row(connection))).collect()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join;
 use serde_json::Value;
 use warren_admin_api::{Arguments, QueueRow, UnresponsiveRow, Which};
 use warren_core::metadata::Queue;
@@ -10,7 +11,7 @@ use warren_core::metadata::Queue;
 use super::listings::name_of;
 use super::local::{Replica, session_pid};
 use super::members::leader_of;
-use super::{Inner, NODES_TIMEOUT, Rows, json};
+use super::{Inner, NODES_TIMEOUT, Partitions, Rows, json};
 
 /// The row of a queue whose contents are unknown. Its figures are blank, because 0 would read as an empty queue.
 fn without_counts(row: &QueueRow) -> Value {
@@ -25,10 +26,10 @@ impl Inner {
         let catalog = self.view.catalog();
         let queues: Vec<_> = catalog.queues(vhost).cloned().collect();
         let asks_leaders = only.is_some() || QueueRow::asks_leaders(columns);
-        let replicas = if asks_leaders {
-            self.ask_replicas(Vec::new(), QueueRow::asks_in_detail(columns)).await
+        let (replicas, partitions) = if asks_leaders {
+            join(self.ask_replicas(Vec::new(), QueueRow::asks_in_detail(columns)), self.partitions()).await
         } else {
-            BTreeMap::new()
+            (BTreeMap::new(), Partitions::default())
         };
         let own = self.directory.node();
         let with_mirrors = columns.iter().any(|column| column.ends_with("_pids"));
@@ -42,7 +43,7 @@ impl Inner {
                 Some(Which::Local) => leader.is_some_and(|leader| leader.node == own),
             };
             let row = || {
-                let row = self.queue_row(queue, found);
+                let row = self.queue_row(queue, found, &partitions);
                 let row = if with_mirrors { row.with_mirrors() } else { row };
                 match asks_leaders && leader.is_none() && Replica::best_informed(found).is_none() {
                     true => json(&without_counts(&row)),
@@ -54,7 +55,7 @@ impl Inner {
         Ok(rows.collect())
     }
 
-    pub(super) fn queue_row(&self, queue: &Queue, replicas: &[Replica]) -> QueueRow {
+    pub(super) fn queue_row(&self, queue: &Queue, replicas: &[Replica], partitions: &Partitions) -> QueueRow {
         let leader = leader_of(replicas);
         let nodes: Vec<u64> = match queue.home() {
             Some(process) => vec![process.node],
@@ -67,6 +68,9 @@ impl Inner {
         };
         let crashed = || replicas.iter().filter_map(|replica| replica.crash.as_ref());
         let state = match leader {
+            // An idle queue's leader does not step down on quorum loss.
+            Some(leader) if leader.voters.len() >= 2 * replicas.len() => "minority",
+            Some(leader) if !partitions.cut_off_from(leader.node).is_empty() => "partitioned",
             Some(_) => "running",
             None if 2 * crashed().count() > nodes.len() => "crashed",
             None if 2 * replicas.len() <= nodes.len() && !replicas.is_empty() => "minority",

@@ -84,7 +84,7 @@ async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[St
     // Only a replica knows which consumer is active.
     let has_active = |queue: &Queue, _: &LeaderStats| queue.settings.single_active_consumer;
     let replicas = api.replicas_of(&queues, &leaders, has_active).await;
-    let format = Format::for_list(api, call);
+    let format = Format::for_list(api, call).await;
     // Autoscalers add up the queues that they select by name. A list of all queues must not fail for one of them.
     if format.has_counts() && call.query("page").is_some() && call.query("name").is_some_and(|name| !name.is_empty()) {
         let leaderless = queues.iter().filter(|queue| led(queue, &replicas, &leaders).is_none());
@@ -156,7 +156,7 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
     let leader = connections::leader_of(replicas);
     // The replicas were just queried: if none is the leader, ignore the statistics of the former leader.
     let led = leader.map(|leader| LeaderStats::of_replica(leader, figures.get(&queue.group)));
-    let format = Format::for_one(&api, &call);
+    let format = Format::for_one(&api, &call).await;
     if format.has_counts() && led.is_none() {
         check_counts_known(&queue, replicas)?;
     }

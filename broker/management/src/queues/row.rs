@@ -21,6 +21,7 @@ use crate::{Api, connections};
 pub(super) struct Format {
     names: BTreeMap<NodeId, String>,
     running: Vec<String>,
+    partitions: warren_admin::Partitions,
     extent: Extent,
     /// Whether absent string fields are written as null instead of omitted. RabbitMQ omits them in lists, and
     /// rabbitmqadmin 1 relies on that.
@@ -53,10 +54,11 @@ pub(super) struct Row<'a> {
 struct MessageStats<'a>(&'a Reading<Messages>);
 
 impl Format {
-    pub(super) fn for_list(api: &Api, call: &Call) -> Self {
+    pub(super) async fn for_list(api: &Api, call: &Call) -> Self {
         Self {
             names: api.admin.nodes(),
             running: api.admin.running(),
+            partitions: api.admin.partitions().await,
             extent: match (call.is_set("disable_stats"), call.is_set("enable_queue_totals")) {
                 (false, _) => Extent::Everything,
                 (true, false) => Extent::Identity,
@@ -66,8 +68,8 @@ impl Format {
         }
     }
 
-    pub(super) fn for_one(api: &Api, call: &Call) -> Self {
-        Self { has_nulls: true, ..Self::for_list(api, call) }
+    pub(super) async fn for_one(api: &Api, call: &Call) -> Self {
+        Self { has_nulls: true, ..Self::for_list(api, call).await }
     }
 
     /// Whether rows have counts of messages.
@@ -145,10 +147,11 @@ impl Row<'_> {
         online.retain(|name| format.running.iter().any(|running| running == name));
         let crashed = self.replicas.iter().filter(|replica| replica.crash.is_some()).count();
         let leader = self.led.as_ref().map(|led| format.name(led.node));
-        let state = match leader {
+        let state = match &self.led {
             None if 2 * crashed > members.len() => "crashed",
             // Report `minority` even with a leader: an idle queue's leader does not step down on quorum loss.
             _ if !online.is_empty() && 2 * online.len() <= members.len() => "minority",
+            Some(led) if !format.partitions.cut_off_from(led.node).is_empty() => "partitioned",
             Some(_) => "running",
             None => "down",
         };

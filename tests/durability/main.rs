@@ -18,6 +18,7 @@ mod delays;
 mod drill;
 mod features;
 mod kills;
+mod liveness;
 mod members;
 mod minority;
 mod nodes;

@@ -1,0 +1,118 @@
+//! Nodes that are well are not treated or reported as faulty.
+
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::{self, TryRecvError};
+use std::{fs, io, thread};
+
+use warren_tests::amqp::fallible::{End, Event};
+use warren_tests::amqp::method::QueueDeclare;
+use warren_tests::amqp::shorthand::durable;
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name, pause};
+use warren_tests::load::{open, publish, publisher};
+
+/// Forwards connections until the returned sender is dropped. Then it closes them, and its port refuses new ones.
+fn proxy(address: &str, target: &str) -> mpsc::Sender<()> {
+    let listener = TcpListener::bind(address).expect("the port belongs to this cluster");
+    listener.set_nonblocking(true).expect("the socket is open");
+    let target: SocketAddr = target.parse().expect("an address");
+    let (alive_tx, alive_rx) = mpsc::channel();
+    thread::spawn(move || {
+        let mut sockets = Vec::new();
+        while alive_rx.try_recv() == Err(TryRecvError::Empty) {
+            let Ok((near, far)) = listener.accept().and_then(|(near, _)| Ok((near, TcpStream::connect(target)?)))
+            else {
+                pause();
+                continue;
+            };
+            for ends in [[&near, &far], [&far, &near]] {
+                let [mut from, mut to] = ends.map(|end| end.try_clone().expect("the socket is open"));
+                thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+            }
+            sockets.push(near);
+        }
+        for socket in sockets {
+            let _closed_already = socket.shutdown(Shutdown::Both);
+        }
+    });
+    alive_tx
+}
+
+/// Gets a confirm from the queue through each node.
+fn all_nodes_serve(cluster: &Cluster, queue: &str) {
+    for node in 0..NODES {
+        let mut connection = publisher(cluster, node);
+        publish(&mut connection, queue, [b"a message".to_vec()]);
+        connection.close(PATIENCE).expect("the node runs");
+    }
+}
+
+#[test]
+fn two_nodes_serve_each_other_again_after_a_proxy_between_them_has_restarted() {
+    let mut cluster = Cluster::prepare(&[]);
+    let routes = [(0, 2), (2, 0)].map(|(from, to)| {
+        let (spare, target) = (cluster.tls_address(to), cluster.cluster_address(to));
+        let text = fs::read_to_string(cluster.file(from)).expect("the file was written");
+        fs::write(cluster.file(from), text.replace(&target, &spare)).expect("the file can be written");
+        (spare, target)
+    });
+    let start_proxies = || routes.each_ref().map(|(address, target)| proxy(address, target));
+    let proxies = start_proxies();
+    cluster.start_all();
+    // Transient queues cannot move, and would be deleted if their node were marked down.
+    let mut bystanders = [0, 2].map(|node| {
+        let mut connection = publisher(&cluster, node);
+        connection.call(&QueueDeclare { durable: false, ..durable(&name(node)) }, PATIENCE).expect("it declares");
+        connection
+    });
+    bystanders[1].declare("durable", "quorum", PATIENCE).expect("a whole cluster declares");
+    let queue = name(2);
+    publish(&mut bystanders[1], &queue, [b"held".to_vec()]);
+    let mut consumer = open(&cluster, 0);
+    consumer.consume(&queue, 1, PATIENCE).expect("a whole cluster serves consumers");
+    assert!(matches!(consumer.next(PATIENCE), Ok(Some(Event::Delivered(_)))));
+
+    drop(proxies);
+    for asked in [1, 2] {
+        await_some("the queue has given up on the consumer's node", PATIENCE, || {
+            let row = cluster.queue(asked, &queue)?;
+            if row["state"] == "partitioned" && row["messages_ready"] == 1 { Ok(()) } else { Err(row.to_string()) }
+        });
+    }
+
+    let _proxies = start_proxies();
+    let end = consumer.next(PATIENCE);
+    assert!(matches!(end, Err(End::Closed { code: 320, .. })), "{end:?}");
+    cluster.await_healthy();
+    for queue in [&name(0), &name(2), "durable"] {
+        all_nodes_serve(&cluster, queue);
+    }
+    assert_eq!(cluster.queue(0, &queue).expect("the queue has survived")["messages"], 1 + NODES);
+    for mut bystander in bystanders {
+        publish(&mut bystander, "durable", [b"still connected".to_vec()]);
+    }
+    drop(consumer);
+    cluster.finish();
+}
+
+#[test]
+fn a_first_start_traffic_and_a_rolling_restart_log_no_warning() {
+    const QUEUE: &str = "calm";
+    // These are about the machine that runs the test, and may be true.
+    const TRUE_WARNINGS: [&str; 2] = ["the disk is slow", "open files"];
+    let mut cluster = Cluster::start();
+    let mut connection = open(&cluster, 0);
+    connection.declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
+    connection.close(PATIENCE).expect("the node runs");
+    for node in 0..NODES {
+        all_nodes_serve(&cluster, QUEUE);
+        assert!(cluster.stop(node).success());
+        cluster.start_node(node);
+        cluster.await_healthy();
+    }
+    cluster.stop_all();
+    let logs: String = (0..NODES).map(|node| cluster.log(node)).collect();
+    let warnings = logs.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
+    let false_alarms: Vec<_> = warnings.filter(|line| !TRUE_WARNINGS.iter().any(|text| line.contains(text))).collect();
+    assert!(false_alarms.is_empty(), "{false_alarms:#?}");
+    cluster.finish();
+}

@@ -68,6 +68,8 @@ pub(crate) enum Mutation {
     PurgesTransient,
     /// A transient queue keeps the sessions of a node that has crashed, and their unsettled messages.
     KeepsDeadSessions,
+    /// A node's queues go on ignoring a peer that was declared dead and is heard again.
+    StaysDead,
     /// A node that finds out that it has forgotten keeps its votes.
     KeepsOldCopy,
     /// A hole in a log is read as an empty entry.
@@ -82,7 +84,7 @@ pub(crate) enum Mutation {
     ForgetsLeased,
 }
 
-pub(crate) const ALL: [Mutation; 31] = [
+pub(crate) const ALL: [Mutation; 32] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -108,6 +110,7 @@ pub(crate) const ALL: [Mutation; 31] = [
     Mutation::IgnoresUnbind,
     Mutation::PurgesTransient,
     Mutation::KeepsDeadSessions,
+    Mutation::StaysDead,
     Mutation::KeepsOldCopy,
     Mutation::FillsHoles,
     Mutation::KeepsLog,

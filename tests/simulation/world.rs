@@ -95,7 +95,6 @@ pub(crate) struct Ended {
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) stream: u64,
-    pub(crate) by_peer: bool,
 }
 
 /// Statistics of a run without violations.
@@ -488,7 +487,7 @@ impl World {
                 if stream == 0 {
                     continue;
                 }
-                let ended = Ended { node: peer, process, from, to, stream, by_peer: true };
+                let ended = Ended { node: peer, process, from, to, stream };
                 let delay = self.network.from(1_000, 150_000);
                 self.after(delay, Event::Ended(ended));
             }
@@ -802,6 +801,7 @@ impl World {
                 self.seat(Purpose::Consume(queue), false);
             }
         }
+        self.demand_progress();
         for seat in &mut self.seats {
             seat.client.draining = true;
         }

@@ -217,3 +217,36 @@ fn definitions_are_imported_before_clients_are_accepted() {
     cluster.finish();
     fs::remove_file(&file).expect("it is there");
 }
+
+#[test]
+fn a_volume_of_another_cluster_is_refused_and_still_works_in_its_own() {
+    let mut theirs = warren_tests::load::cluster_with(&[("theirs", "quorum")]);
+    theirs.kill_all(&[0, 1, BAD]);
+    let mut ours = theirs.prepare_another(&[]);
+    ours.start_all();
+    others_serve(&ours);
+    ours.kill_all(&[0, 1, BAD]);
+    // No node has a leader when it meets the foreign one, and the first could only get one with its vote.
+    ours.spawn_with(BAD, &[("WARREN_NODE_DATA_DIR", &theirs.data(BAD).display().to_string())]);
+    ours.spawn(0);
+    await_some("the node names the foreign one", PATIENCE, || {
+        let status = ours.ctl(0, &["cluster_status"])?;
+        status.contains("warren3 has the data of another cluster").then_some(()).ok_or(status)
+    });
+    ours.start_node(1);
+    ours.await_ready(0);
+    others_serve(&ours);
+    await_some("the foreign node says why it waits", PATIENCE, || {
+        let log = ours.log(BAD);
+        log.contains("data directory belongs to another cluster").then_some(()).ok_or(log)
+    });
+    assert!(ours.is_ready(BAD).is_err() && ours.queue(0, "theirs").is_err());
+    assert!(!(ours.log(0) + &ours.log(1)).contains(" ERROR "), "{}{}", ours.tail(0), ours.tail(1));
+    ours.finish();
+    // The majority depends on the volume that was away.
+    theirs.spawn(0);
+    theirs.start_node(BAD);
+    theirs.leader(BAD, "theirs");
+    assert!(theirs.queue(BAD, QUEUE).is_err());
+    theirs.finish();
+}

@@ -139,7 +139,7 @@ impl Store {
     pub(crate) fn reopen(&self, kept: usize) {
         self.memory.crash_keeping(kept);
         self.broken.store(false, Ordering::Relaxed);
-        if !matches!(self.mutation, Some(Mutation::ForgetsVote | Mutation::ForgetsTail)) {
+        if !matches!(self.mutation, Some(Mutation::ForgetsVote | Mutation::ForgetsTail | Mutation::ForgetsCluster)) {
             return;
         }
         let groups = self.memory.groups().expect("a healthy store");
@@ -152,6 +152,10 @@ impl Store {
                 Some(Mutation::ForgetsVote) => {
                     state.vote = 0;
                     state.term = state.term.saturating_sub(1).max(1);
+                    writes.push(Write::State { group, state });
+                }
+                Some(Mutation::ForgetsCluster) if !state.cluster_id.is_empty() => {
+                    (state.cluster_id, state.commit) = (String::new(), state.snapshot_index);
                     writes.push(Write::State { group, state });
                 }
                 Some(Mutation::ForgetsTail) => {

@@ -32,7 +32,7 @@ impl World {
         if self.healed {
             return;
         }
-        if !self.is_assembled() || self.now_us < self.calm_until_us {
+        if !self.is_assembled() || self.now_us < self.calm_until_us || self.swap_stores() {
             return self.after(200_000, Event::Fault);
         }
         let faults = self.options.faults.clone();
@@ -259,7 +259,7 @@ impl World {
     }
 
     /// Suspends faults for a while and unblocks the peer links.
-    fn calm(&mut self) {
+    pub(crate) fn calm(&mut self) {
         let now_us = self.now_us;
         self.calm_until_us = now_us + CALM_US;
         let pairs: Vec<_> = self.links.keys().copied().collect();

@@ -113,6 +113,7 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.snapshots += summary.snapshots;
                             found.1.forgotten += summary.forgotten;
                             found.1.recoveries += summary.recoveries;
+                            found.1.foreign_stores += summary.foreign_stores;
                             found.1.shrunk += summary.shrunk;
                             found.1.expelled += summary.expelled;
                             found.1.routing.include(&summary.routing);
@@ -167,6 +168,7 @@ fn random_seeds_violate_no_invariant() {
         sum.forgotten,
         sum.recoveries,
         sum.shrunk,
+        sum.foreign_stores,
     ];
     assert!(done < 100 || !each.contains(&0), "half of it did not happen: {sum:?}");
     assert!(done < 100 || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");

@@ -50,6 +50,8 @@ pub(crate) enum Mutation {
     DoesNotFence,
     /// A node that lost its disk bootstraps again with the original founders, ignoring its peers.
     FoundsAnew,
+    /// A restarted node does not know its cluster until a leader has told it what is committed.
+    ForgetsCluster,
     /// A corrupt record is read as if it had never been written.
     SkipsCorrupt,
     /// Exchanges ignore new bindings.
@@ -74,7 +76,7 @@ pub(crate) enum Mutation {
     ForgetsLeased,
 }
 
-pub(crate) const ALL: [Mutation; 28] = [
+pub(crate) const ALL: [Mutation; 29] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -92,6 +94,7 @@ pub(crate) const ALL: [Mutation; 28] = [
     Mutation::FlipsBits,
     Mutation::DoesNotFence,
     Mutation::FoundsAnew,
+    Mutation::ForgetsCluster,
     Mutation::SkipsCorrupt,
     Mutation::IgnoresBind,
     Mutation::IgnoresUnbind,

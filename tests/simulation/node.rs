@@ -263,6 +263,7 @@ impl NodeProcess {
             options: GroupOptions { skipped_entries: node.skipped_entries.clone(), ..group.clone() },
         };
         let metadata = MetadataReplica::open(setup)?;
+        assert_eq!(net.membership.view().cluster_id, metadata.core().cluster_id(), "peer links may open from here on");
         // Resource shortages are not simulated.
         let bounds = Bounds { memory: Watermark::Part(1_000), disk_free: 0, data_dir: std::path::PathBuf::new() };
         let inbox = Arc::new(NodeInbox {

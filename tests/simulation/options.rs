@@ -135,6 +135,8 @@ pub(crate) struct Options {
     pub(crate) recovers: bool,
     /// Queues occasionally lose their quorum and are force-shrunk to one replica.
     pub(crate) shrinks: bool,
+    /// A node once starts with the store of its namesake in another cluster, which is simulated from this seed.
+    pub(crate) foreign_seed: Option<u64>,
     /// Approximate number of replica panics per simulated minute.
     pub(crate) panics: u64,
     /// When the faults end, one node goes down permanently and some of the others restart.
@@ -221,6 +223,7 @@ impl Options {
             forgets: false,
             recovers: false,
             shrinks: false,
+            foreign_seed: None,
             panics: 0,
             subscribers: Vec::new(),
         };
@@ -247,6 +250,8 @@ impl Options {
         }
         let is_kept = crate::KEPT.contains(&seed) || crate::KEPT_AS_DRAWN.contains(&seed);
         let is_drawn = |stream| Random::new(seed, stream).below(4) == 0 && !is_kept;
+        let is_foreign = mutation.map_or_else(|| is_drawn(48), |mutation| mutation == Mutation::ForgetsCluster);
+        options.foreign_seed = (is_static && is_foreign).then_some(seed);
         options.amqp10 = mutation.is_none() && is_drawn(36) && !crate::KEPT_UNCHANGED.contains(&seed);
         if mutation.is_none() && is_drawn(22) {
             options.batch_bytes_max = 8 << 10;

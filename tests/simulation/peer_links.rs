@@ -198,6 +198,9 @@ impl World {
             self.after_step(id, Ok(()));
             return self.after(retry, Event::Open(id, number, peer));
         }
+        if self.is_foreign(id) || self.is_foreign(peer) {
+            return self.checker.fail(format!("nodes {id} and {peer} have a peer link, and stores of two clusters"));
+        }
         // Notify the callee first and then the caller, as in the real handshake.
         let opened = liveness::Event::Opened { node: id, incarnation: own };
         self.live(peer, opened);
@@ -247,6 +250,9 @@ impl World {
         let said = caller.net.says_to(peer);
         if says {
             callee.inbox.introduced(said.clone());
+        }
+        if says && callee.net.membership.is_foreign(&said) {
+            return false;
         }
         let side = callee.net.membership.view().relation_to(&said);
         let is_fenced = side == Relation::OlderEpoch && self.mutation != Some(Mutation::DoesNotFence);
@@ -429,7 +435,9 @@ impl World {
             drop_entry(&mut parts);
         }
         self.spoil_snapshot(from, group, &mut parts);
+        let said = self.nodes[&from].process.as_ref().map(|process| process.net.says_to(to)).unwrap_or_default();
         let result = match self.nodes[&to].process.as_ref() {
+            Some(process) if process.net.membership.is_foreign(&said) => broken("another cluster"),
             Some(process) if !blocked && !frozen && process.net.is_peer(from) => {
                 process.disk.set_inline(true);
                 let offer = SnapshotOffer { group, message };

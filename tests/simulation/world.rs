@@ -24,6 +24,7 @@ use super::random::Random;
 use super::routing::Coverage;
 use super::wire::PeerLink;
 
+mod foreign;
 mod poison;
 mod seats;
 
@@ -135,6 +136,8 @@ pub(crate) struct Summary {
     pub(crate) shrunk: u64,
     /// Nodes that were expelled and rejoined.
     pub(crate) expelled: u64,
+    /// Nodes that were started with a store of another cluster.
+    pub(crate) foreign_stores: u64,
     pub(crate) routing: Coverage,
     /// A digest of the order of events.
     pub(crate) trace: u64,
@@ -179,6 +182,8 @@ pub(crate) struct World {
     pub(crate) struck_us: u64,
     /// A copy of a disk, with its node and its data directory's id.
     pub(crate) copy: Option<(NodeId, u64, std::sync::Arc<Store>)>,
+    /// The node that has a foreign store, and its own store.
+    foreign: Option<(NodeId, std::sync::Arc<Store>)>,
     /// The node that is permanently down.
     pub(crate) gone: Option<NodeId>,
     pub(crate) verbose: bool,
@@ -216,6 +221,7 @@ impl World {
             struck_us: 0,
             healed: false,
             copy: None,
+            foreign: None,
             gone: None,
             verbose,
             summary: Summary::default(),
@@ -595,7 +601,7 @@ impl World {
 
     /// Runs the checker on a replica whose state may have changed.
     fn look(&mut self, id: NodeId, target: Target) {
-        if !self.members.contains(&id) {
+        if !self.members.contains(&id) || self.is_foreign(id) {
             // Skip the checks: an abandoned or forgotten replica may diverge until it learns of its removal.
             return;
         }
@@ -771,6 +777,7 @@ impl World {
     /// Ends the fault phase and starts the drain phase, in which all messages must be consumed.
     fn heal(&mut self) {
         self.healed = true;
+        self.return_own_store();
         self.say(|| "everything works from here on".into());
         let now_us = self.now_us;
         let pairs: Vec<_> = self.links.keys().copied().collect();

@@ -382,6 +382,20 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
+    /// The cluster id in the replica's state; empty if there is none. Unlike the machine's state, it is known as soon as
+    /// the replica is open, without a leader.
+    pub fn cluster_id(&self) -> &str {
+        &self.raw.store().state.cluster_id
+    }
+
+    /// Persists the id of the cluster that the replica belongs to, unless it is empty. [`GroupCore::poll`] must follow.
+    pub fn learn_cluster_id(&mut self, cluster_id: &str) {
+        if !cluster_id.is_empty() && cluster_id != self.cluster_id() {
+            cluster_id.clone_into(&mut self.raw.mut_store().state.cluster_id);
+            self.log_loss.state_changed = true;
+        }
+    }
+
     /// Discards all log reports, because a forced recovery has replaced the members.
     pub(super) fn forget_reports(&mut self) {
         self.log_loss.intact_partner = None;

@@ -413,8 +413,11 @@ impl Shared {
         }
     }
 
-    /// Refuses a node that was permanently removed and still has its old data directory.
-    pub(super) fn check_forgotten(&self, proven: &Authenticated) -> Result<(), Refusal> {
+    /// Refuses a node of another cluster, and one that was permanently removed and still has its old data directory.
+    pub(super) fn check_callee(&self, proven: &Authenticated) -> Result<(), Refusal> {
+        if self.identity.membership.is_foreign(&proven.introduction) {
+            return Err(Refusal::Foreign(proven.name.clone()));
+        }
         if self.is_forgotten(proven.node, proven.data_dir_id) {
             return Err(Refusal::Forgotten(proven.name.clone()));
         }

@@ -100,7 +100,9 @@ pub(super) enum Refusal {
     Behind(String),
     #[error("{0:?} has taken part in a later forced recovery")]
     Ahead(String),
-    #[error("{0:?} is part of another cluster of that name")]
+    #[error(
+        "{0:?} has the data of another cluster of the same name: one of the two nodes has a foreign data directory"
+    )]
     Foreign(String),
     #[error("{0:?} (id {1}) is not part of the cluster: a new node has to join it")]
     Unknown(String, NodeId),
@@ -310,9 +312,6 @@ impl Callee {
 /// Builds this node's hello for the node `to`, which is 0 for a tool.
 fn hello(identity: &Identity, to: NodeId, challenge: Bytes) -> Hello {
     let view = identity.membership.view();
-    // Send a known recovery epoch even without a cluster id: a node can know the epoch before it has applied the entry
-    // with the id.
-    let knows = !view.cluster_id.is_empty() || view.recovery_epoch > 0;
     Hello {
         protocol: PROTOCOL,
         cluster: identity.cluster.clone(),
@@ -323,7 +322,7 @@ fn hello(identity: &Identity, to: NodeId, challenge: Bytes) -> Hello {
         data_dir_id: identity.data_dir_id,
         version: identity.versions.supported().into(),
         cluster_id: view.cluster_id.clone(),
-        recovery_epoch: knows.then_some(view.recovery_epoch),
+        recovery_epoch: (!view.cluster_id.is_empty()).then_some(view.recovery_epoch),
         lists_you: view.lists(to),
         address: identity.address.clone(),
         time_ms: (identity.now_ms)(),

@@ -14,7 +14,7 @@ use crate::NodeId;
 /// A node's view of its cluster. It may be stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipView {
-    /// The cluster's id. The part before the first dot never changes. Empty if the node knows of no cluster.
+    /// The id with which the cluster was bootstrapped. Empty if the node knows of no cluster.
     pub cluster_id: String,
     /// The epoch of the cluster's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
@@ -48,11 +48,10 @@ impl MembershipView {
 
     /// Compares another node's cluster id and recovery epoch with this view.
     pub fn relation_to(&self, met: &Introduction) -> Relation {
-        let first = |id: &str| id.split('.').next().unwrap_or_default().to_owned();
         if self.cluster_id.is_empty() || met.cluster_id.is_empty() {
             return Relation::Same;
         }
-        if first(&self.cluster_id) != first(&met.cluster_id) {
+        if self.cluster_id != met.cluster_id {
             return Relation::OtherCluster;
         }
         match met.recovery_epoch {
@@ -71,6 +70,13 @@ impl Membership {
     /// Returns the current view.
     pub fn view(&self) -> Arc<MembershipView> {
         self.0.load_full()
+    }
+
+    /// Whether the other node's store belongs to another cluster. Nothing else that such a node says counts, and nothing
+    /// may pass between the two. A node without data learns its cluster while its peer links are open, so this can
+    /// become true after the handshake.
+    pub fn is_foreign(&self, met: &Introduction) -> bool {
+        self.0.load().relation_to(met) == Relation::OtherCluster
     }
 
     /// Replaces the view. Returns whether it changed.
@@ -124,15 +130,13 @@ mod tests {
 
     #[test]
     fn views_are_compared_by_cluster_id_and_reported_epoch() {
-        let own = view("id.1.x", 1 << 56);
+        let own = view("id", 1 << 56);
         for (theirs, side) in [
             (met("", None), Relation::Same),
             (met("id", None), Relation::Same),
-            (met("id.1.x", Some(1 << 56)), Relation::Same),
-            // The node has not yet applied the entry with the new cluster id.
             (met("id", Some(1 << 56)), Relation::Same),
             (met("id", Some(0)), Relation::OlderEpoch),
-            (met("id.2.y", Some(2 << 56)), Relation::NewerEpoch),
+            (met("id", Some(2 << 56)), Relation::NewerEpoch),
             (met("other", Some(1 << 56)), Relation::OtherCluster),
             (met("other", None), Relation::OtherCluster),
         ] {

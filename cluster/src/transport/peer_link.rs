@@ -10,6 +10,7 @@ use tonic::{Status, Streaming};
 use warren_proto::transport as wire;
 use wire::peer_link_request;
 
+use super::Introduction;
 use super::grpc::{Failure, IncomingStream, PeerLink, Shared};
 use super::handshake::{self, Authenticated, Caller, HandshakeError, PeerRegistry as _, Purpose, Refusal};
 use super::listener::Meter;
@@ -77,7 +78,7 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
 struct Opened {
     proven: Authenticated,
     responses: Streaming<wire::PeerLinkResponse>,
-    token_tx: oneshot::Sender<StreamToken>,
+    token_tx: oneshot::Sender<(StreamToken, Introduction)>,
 }
 
 async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, HandshakeError> {
@@ -91,10 +92,9 @@ async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, Hand
         let requests = outgoing(Arc::clone(shared), Arc::clone(link), opening_rx, token_rx);
         let mut responses = client.peer_link(requests).await?.into_inner();
         let admit = |proven: &Authenticated| {
-            // The cluster id and recovery epoch are not checked here. The callee checks them, and so learns this node's
-            // view of the cluster.
+            // The callee checks the recovery epoch.
             shared.inbox().introduced(proven.introduction.clone());
-            shared.check_forgotten(proven)?;
+            shared.check_callee(proven)?;
             let stale = shared.admit(proven.node, proven.incarnation);
             stale.map_err(|stale| Refusal::Stale(proven.name.clone(), stale))
         };
@@ -116,7 +116,7 @@ async fn hold(shared: &Arc<Shared>, link: &PeerLink, opened: Opened) {
     let (node, incarnation) = (proven.node, proven.incarnation);
     shared.step(Event::Opened { node, incarnation });
     let token = link.queue.open();
-    let _gone = token_tx.send(token.clone());
+    let _gone = token_tx.send((token.clone(), proven.introduction));
     shared.inbox().peer_link_writable(node);
     let closed_by_peer = tokio::select! {
         () = token.ended() => false,
@@ -140,8 +140,9 @@ struct OutgoingStream {
     shared: Arc<Shared>,
     link: Arc<PeerLink>,
     opening_rx: mpsc::Receiver<wire::PeerLinkRequest>,
-    token_rx: Option<oneshot::Receiver<StreamToken>>,
+    token_rx: Option<oneshot::Receiver<(StreamToken, Introduction)>>,
     token: StreamToken,
+    callee: Introduction,
 }
 
 /// The caller's requests: first its handshake messages, then batches from the send queue. Ends when the queue is reset.
@@ -149,9 +150,16 @@ fn outgoing(
     shared: Arc<Shared>,
     link: Arc<PeerLink>,
     opening_rx: mpsc::Receiver<wire::PeerLinkRequest>,
-    token_rx: oneshot::Receiver<StreamToken>,
+    token_rx: oneshot::Receiver<(StreamToken, Introduction)>,
 ) -> impl Stream<Item = wire::PeerLinkRequest> {
-    let outgoing = OutgoingStream { shared, link, opening_rx, token_rx: Some(token_rx), token: StreamToken::default() };
+    let outgoing = OutgoingStream {
+        shared,
+        link,
+        opening_rx,
+        token_rx: Some(token_rx),
+        token: StreamToken::default(),
+        callee: Introduction::default(),
+    };
     futures_util::stream::unfold(outgoing, |mut outgoing| async move {
         if outgoing.token_rx.is_some()
             && let Some(opening) = outgoing.opening_rx.recv().await
@@ -159,9 +167,12 @@ fn outgoing(
             return Some((opening, outgoing));
         }
         if let Some(token_rx) = outgoing.token_rx.take() {
-            outgoing.token = token_rx.await.ok()?;
+            (outgoing.token, outgoing.callee) = token_rx.await.ok()?;
         }
         let envelopes = outgoing.take().await?;
+        if outgoing.shared.identity.membership.is_foreign(&outgoing.callee) {
+            return None;
+        }
         let batch = peer_link_request::Kind::Envelopes(wire::Envelopes { envelopes });
         Some((wire::PeerLinkRequest { kind: Some(batch) }, outgoing))
     })
@@ -216,6 +227,7 @@ pub(super) async fn serve(
             request = requests.message() => request,
         };
         match request {
+            _ if shared.identity.membership.is_foreign(&proven.introduction) => break "it is from another cluster",
             Ok(Some(wire::PeerLinkRequest { kind: Some(peer_link_request::Kind::Envelopes(batch)) })) => {
                 if let Err(reason) = deliver(&shared, &link, &incoming_stream, &mut reassembler, batch) {
                     break reason;

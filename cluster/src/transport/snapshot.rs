@@ -89,7 +89,7 @@ async fn transfer(
         let caller = Caller::node(&shared.identity, Purpose::Snapshot, &link.peer.name, link.peer.node);
         let _room = requests_tx.send(handshake::first_message::<wire::SnapshotRequest>(&caller)).await;
         let mut responses = client.snapshot(ReceiverStream::new(requests_rx)).await?.into_inner();
-        let admit = |proven: &Authenticated| shared.check_forgotten(proven);
+        let admit = |proven: &Authenticated| shared.check_callee(proven);
         handshake::call(caller, &requests_tx, &mut responses, admit).await?;
         Ok::<_, HandshakeError>(responses)
     };

@@ -256,7 +256,8 @@ pub struct MetadataReplica {
 }
 
 impl MetadataReplica {
-    /// Opens the replica. [`MetadataReplica::begin`] must follow.
+    /// Opens the replica, and tells the peer links its cluster: they must not open earlier.
+    /// [`MetadataReplica::begin`] must follow.
     pub fn open(setup: Setup) -> Result<Self, Error> {
         let machine = MetadataMachine::new();
         let options = Options {
@@ -279,7 +280,7 @@ impl MetadataReplica {
             shell.core_mut().await_existing_group(setup.recovery_epoch);
         }
         check_agreed(&setup, shell.core())?;
-        Ok(Self {
+        let mut replica = Self {
             setup,
             shell,
             outputs: Vec::new(),
@@ -306,7 +307,9 @@ impl MetadataReplica {
             leaving: BTreeMap::new(),
             ticks: 0,
             periods: 0,
-        })
+        };
+        replica.publish_membership();
+        Ok(replica)
     }
 
     /// Announces this incarnation to the cluster. Returns the work that the shell must do for the stored metadata, such

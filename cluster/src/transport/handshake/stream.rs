@@ -168,6 +168,9 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
             let is_node = proven.node != 0;
             let decision = match refused {
                 _ if is_node && shared.options.is_stopped => Err(Refusal::Stopped(proven.name.clone())),
+                _ if shared.identity.membership.is_foreign(&proven.introduction) => {
+                    Err(Refusal::Foreign(proven.name.clone()))
+                }
                 Some(refusal) => Err(refusal),
                 None if is_node => check_relation(&shared.identity, &proven),
                 None => Ok(()),

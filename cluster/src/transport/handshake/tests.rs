@@ -266,7 +266,7 @@ fn an_authenticated_non_member_exchanges_membership_views() {
 
 #[test]
 fn another_cluster_id_or_recovery_epoch_is_refused() {
-    let n2 = of("id.1.x", 5, &[1, 2], identity("n2", 2, "s"));
+    let n2 = of("id", 5, &[1, 2], identity("n2", 2, "s"));
     for (n1, side) in [
         (of("id", 0, &[], identity("n1", 1, "s")), Err(Refusal::Behind("n1".to_owned()))),
         (of("id", 6, &[], identity("n1", 1, "s")), Err(Refusal::Ahead("n1".to_owned()))),

@@ -201,3 +201,24 @@ fn an_operators_call_is_answered() {
     h1.shutdown();
     assert_eq!(call("s", "count").expect_err("nobody listens").status, 69);
 }
+
+#[test]
+fn a_node_that_learns_its_cluster_ends_its_peer_link_to_another_cluster() {
+    let view = |id: &str| crate::transport::MembershipView { cluster_id: id.to_owned(), ..Default::default() };
+    let (at1, at2, empty, foreign) = (free(), free(), identity(1, 1, "s"), identity(2, 1, "s"));
+    let membership = empty.membership.clone();
+    foreign.membership.set(view("theirs"));
+    let (h1, r1) = start(empty, at1, vec![peer(2, at2)], patient());
+    let (h2, r2) = start(foreign, at2, vec![peer(1, at1)], patient());
+    r1.wait_for(&Seen::Writable(2));
+    r2.wait_for(&Seen::Writable(1));
+    membership.set(view("ours"));
+    h1.transport().send(2, envelope(1, 10)).expect("room");
+    h2.transport().send(1, envelope(2, 10)).expect("room");
+    for recorder in [r1, r2] {
+        recorder.wait("the end of both streams", |seen| {
+            seen.iter().filter(|seen| matches!(seen, Seen::Reset(_))).count() >= 2
+        });
+        assert_eq!(recorder.envelopes(), 0);
+    }
+}

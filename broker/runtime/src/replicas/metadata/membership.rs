@@ -14,6 +14,9 @@
 //!                             never used
 //! the same cluster's id       stops if it missed a forced recovery
 //! ```
+//!
+//! The replica stores the cluster's id when it first applies it, so that later incarnations know it from the start.
+//! A node among those of another cluster does not stop, because the others may be the ones with the wrong volumes.
 
 use std::fmt;
 
@@ -108,6 +111,9 @@ impl MetadataReplica {
         // the voters without a quorum). The epoch follows from the cluster id, which counts these recoveries.
         let recovery_epoch = recovery_epoch_of(catalog.cluster_id());
         self.shell.core_mut().learn_recovery_epoch(recovery_epoch);
+        // Forced recoveries only change what follows the first dot. A restored snapshot may not be published yet.
+        let applied_id = self.shell.core().machine().catalog().cluster_id().to_owned();
+        self.shell.core_mut().learn_cluster_id(applied_id.split('.').next().unwrap_or_default());
         let core = self.shell.core();
         // Include the Raft group's members, because a founding node may not have announced itself yet.
         let members = core.members().iter().chain(core.learners()).copied();
@@ -115,7 +121,7 @@ impl MetadataReplica {
         let recovery = self.pending_recovery(&catalog);
         let survives = |node: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(node));
         let view = MembershipView {
-            cluster_id: catalog.cluster_id().to_owned(),
+            cluster_id: core.cluster_id().to_owned(),
             recovery_epoch: core.recovery_epoch(),
             nodes: nodes.filter(|node| survives(node) && !catalog.is_gone(*node)).collect(),
             is_up_to_date: self.joined,
@@ -133,8 +139,17 @@ impl MetadataReplica {
         if other.node == 0 || other.node == self.setup.directory.node() {
             return;
         }
+        let was_outnumbered = self.is_outnumbered();
         if self.introductions.len() < INTRODUCTIONS_MAX || self.introductions.contains_key(&other.node) {
             self.introductions.insert(other.node, other.clone());
+        }
+        if !was_outnumbered && !self.joined && self.is_outnumbered() {
+            tracing::error!(
+                ours = self.shell.core().cluster_id(),
+                theirs = other.cluster_id,
+                "this node's data directory belongs to another cluster than those of most nodes. Nothing passes \
+                 between them, and this node waits: start each node with its own volume"
+            );
         }
         self.compare(&other);
         if self.setup.client.view().catalog().node(other.node).is_some() {
@@ -143,14 +158,20 @@ impl MetadataReplica {
         }
     }
 
+    /// The members that had the data of another cluster when they last connected.
+    pub(super) fn foreign_nodes(&self) -> Vec<NodeId> {
+        let membership = &self.setup.membership;
+        let is_foreign = |node: &NodeId| self.introductions.get(node).is_some_and(|other| membership.is_foreign(other));
+        membership.view().nodes.iter().copied().filter(is_foreign).collect()
+    }
+
+    fn is_outnumbered(&self) -> bool {
+        2 * self.foreign_nodes().len() > self.setup.membership.view().nodes.len()
+    }
+
     /// Compares this node's cluster with a peer's introduction, to find conflicts and unknown members.
     fn compare(&mut self, other: &Introduction) {
         if other.cluster_id.is_empty() {
-            // The other node may know of a forced recovery already, and not have applied the new cluster id yet.
-            let core = self.shell.core();
-            if missed_recovery(other, core.may_have_lost_log(), core.recovery_epoch()) {
-                self.conflict = Some(Conflict::MissedRecovery(other.name.clone()));
-            }
             return;
         }
         let own = self.setup.membership.view();
@@ -161,7 +182,8 @@ impl MetadataReplica {
         let catalog = self.setup.client.view().catalog();
         let is_known = catalog.node(other.node).is_some();
         match own.relation_to(other) {
-            Relation::OtherCluster if lists_us && !is_known && is_unused(&catalog) => {
+            // Only an up-to-date catalog can show that the cluster is unused.
+            Relation::OtherCluster if lists_us && own.lists(other.node) == Some(false) && is_unused(&catalog) => {
                 self.conflict = Some(Conflict::SecondCluster(other.name.clone()));
             }
             Relation::NewerEpoch => self.conflict = Some(Conflict::MissedRecovery(other.name.clone())),

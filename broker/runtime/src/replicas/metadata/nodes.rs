@@ -68,9 +68,8 @@ impl MetadataReplica {
         // founders the configuration wins, because it may name another way to the node.
         let membership = self.setup.membership.view();
         for peer in peers.iter_mut().filter(|peer| has_joined(peer.node) || has_joined(own)) {
-            // A node may connect before it has read its cluster's id from its log.
             if let Some(other) = self.introductions.get(&peer.node)
-                && (other.cluster_id.is_empty() || membership.relation_to(other) == Relation::Same)
+                && membership.relation_to(other) == Relation::Same
                 && !other.address.is_empty()
                 && !catalog.is_forgotten(other.node, other.data_dir_id)
             {

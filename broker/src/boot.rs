@@ -37,6 +37,9 @@ pub use self::data::open_replicas;
 /// other must get to the next one.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+/// How often a node that waits for its cluster looks why. Nodes that are started together find each other sooner.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Runs the node until a signal or an operator stops it. Returns the [`Stage`] in which the process restarts (serving,
 /// stopped or leaving), or `None` if the process should end.
 pub fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
@@ -65,14 +68,29 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     let (actions_tx, actions_rx) = actions::channel();
     let node = Node::start(&config, &certificates, data, actions_tx)?;
     let mut shutdown = ShutdownSignal { signal, admin: node.admin().clone() };
+    let reporter = actix::spawn(report_quorum_loss(node.admin().clone()));
     let joining = node.join(&config, &certificates, &stage, &mut shutdown).await?;
     impatience.abort();
+    reporter.abort();
     let next = match joining {
         Joining::Member(member) => member.serve(&config, &certificates, actions_rx, &mut shutdown).await?,
         Joining::Stops(next) => next,
     };
     node.stop().await?;
     Ok(next)
+}
+
+/// Logs why the metadata have no majority of votes, and again when the reason has changed.
+async fn report_quorum_loss(admin: Admin) {
+    let mut said = None;
+    loop {
+        tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
+        let loss = admin.metadata_quorum_loss().await;
+        if let Some(reason) = loss.as_deref().filter(|_| loss != said) {
+            tracing::error!(reason, "the node cannot join its cluster, and waits");
+        }
+        said = loss;
+    }
 }
 
 /// The node's certificates and keys.

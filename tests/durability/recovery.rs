@@ -1,10 +1,12 @@
 //! Forced recovery after permanent quorum loss: the survivors continue with the data that they hold.
 
 use std::fs;
+use std::path::Path;
 
 use warren_tests::amqp::fallible::Connection;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 use warren_tests::load::{cluster_with, publish, publisher, take_each_once};
+use warren_tests::program::{own, warren};
 
 use crate::members::{await_voters, ctl};
 use crate::nodes::{await_members, refused};
@@ -147,12 +149,7 @@ fn forced_recovery_works_with_two_survivors_of_five() {
     });
     refused(&cluster, 2, &["forget_cluster_node", "warren1"], "'one' in vhost '/'");
     refused(&cluster, 2, &["force_shrink_member_to_current_member", "one"], "the node has no replica of it");
-    refused(
-        &cluster,
-        3,
-        &["force_shrink_member_to_current_member", "most"],
-        "the nodes of a majority of its replicas run",
-    );
+    refused(&cluster, 3, &["force_shrink_member_to_current_member", "most"], "a majority of its replicas can vote");
     ctl(&cluster, 3, &["force_shrink_member_to_current_member", "one"]);
     await_voters(&cluster, 3, "one", &[3]);
     publish_numbers(&cluster, 4, "one", MESSAGES..2 * MESSAGES);
@@ -178,5 +175,65 @@ fn forced_recovery_works_with_two_survivors_of_five() {
     cluster.spawn(2);
     assert_eq!(cluster.await_exit(2).code(), Some(78), "{}", cluster.tail(2));
     cluster.await_healthy();
+    cluster.finish();
+}
+
+/// Restarts the nodes with empty disks, all at once.
+fn lose_disks(cluster: &mut Cluster, nodes: &[usize]) {
+    cluster.kill_all(nodes);
+    for node in nodes {
+        fs::remove_dir_all(cluster.data(*node)).expect("it is there");
+        cluster.spawn(*node);
+    }
+}
+
+/// Waits until the command's output on node 0 has all of `parts`.
+#[track_caller]
+fn await_advice(cluster: &Cluster, command: &[&str], parts: &[&str]) {
+    await_some("the way out is named", PATIENCE, || {
+        let text = cluster.ctl(0, command)?;
+        parts.iter().all(|part| text.contains(part)).then_some(()).ok_or(text)
+    });
+}
+
+#[test]
+fn a_queue_whose_running_replicas_have_no_majority_of_votes_goes_on_as_explained() {
+    let mut cluster = cluster_with(&[("orders", "quorum")]);
+    publish_numbers(&cluster, 0, "orders", 0..MESSAGES);
+    cluster.join(3);
+    cluster.join(4);
+    await_some("all five vote on the metadata", PATIENCE, || {
+        let rows = cluster.rows(0, &["metadata_store_status"])?;
+        let voters = rows.iter().filter(|row| row["Membership"] == "voter");
+        (voters.count() == 5).then_some(()).ok_or_else(|| format!("{rows:?}"))
+    });
+    cluster.await_healthy();
+    lose_disks(&mut cluster, &[1, 2]);
+    let parts = ["warren2 has no vote", "warren3 has no vote", "force_shrink_member_to_current_member on warren1"];
+    await_advice(&cluster, &["explain_queue", "orders"], &parts);
+    ctl(&cluster, 0, &["force_shrink_member_to_current_member", "orders"]);
+    await_voters(&cluster, 0, "orders", &[0]);
+    take_all(&cluster, 0, "orders", MESSAGES);
+    cluster.finish();
+}
+
+#[test]
+fn a_cluster_without_a_majority_of_votes_says_so_and_the_guides_recipes_recover_it() {
+    let mut cluster = cluster_with(&[("orders", "quorum")]);
+    publish_numbers(&cluster, 0, "orders", 0..MESSAGES);
+    cluster.await_healthy();
+    lose_disks(&mut cluster, &[1, 2]);
+    let parts = ["warren2 has no vote", "warren3 has no vote", "recover_lost_majority --survivors warren1"];
+    await_advice(&cluster, &["cluster_status"], &parts);
+    cluster.kill_all(&[1, 2]);
+    let blocks = include_str!("../../deploy/guide/recovery.md").split("```sh\n").skip(1);
+    let recipes: String = blocks.filter_map(|block| block.split("```").next()).collect();
+    let script = format!("warrenctl() {{ \"$PROGRAM\" ctl --config \"$CONFIG\" \"$@\"; }}\n{recipes}");
+    let mut shell = own(Path::new("sh"));
+    shell.env("PROGRAM", warren()).env("CONFIG", cluster.file(0));
+    let output = shell.args(["-exc", &script.replace("rabbit@a", &name(0))]).output().expect("sh runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    take_all(&cluster, 0, "orders", MESSAGES);
+    assert!(!cluster.ctl(0, &["cluster_status"]).expect("it answers").contains("Quorum Loss"));
     cluster.finish();
 }

@@ -767,6 +767,8 @@ pub struct ClusterStatusRow {
     pub disk_nodes: Vec<String>,
     /// The members that the answering node can reach, including itself.
     pub running_nodes: Vec<String>,
+    /// Why the metadata have no majority of votes, and how to go on.
+    pub quorum_loss: Option<String>,
     pub alarms: Vec<String>,
     /// The cluster's tags, as an object of strings. As in rabbitmqctl, an empty list if there are no tags.
     pub cluster_tags: Value,

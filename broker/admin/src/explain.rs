@@ -11,6 +11,7 @@ use super::browse::Projection;
 use super::definitions::arguments::to_json;
 use super::local::{Question, Replica};
 use super::members::leader_of;
+use super::votes::QuorumLoss;
 use super::{Inner, Rows, json};
 
 /// The state of a consumer that may explain a backlog.
@@ -35,7 +36,9 @@ struct QueueDiagnostics {
     has_leader: bool,
     /// Nodes with a replica that do not answer.
     missing: Vec<String>,
-    replicas: usize,
+    quorum_loss: Option<QuorumLoss>,
+    /// Why a replica has crashed, if one has.
+    crash: Option<String>,
     ready: u64,
     ready_bytes: u64,
     unacked: u64,
@@ -94,25 +97,23 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     let mut add = |severity, finding: String, advice: &str| {
         findings.push(FindingRow { severity, finding, advice: advice.to_owned() });
     };
+    // An idle leader does not notice that it has lost its majority.
+    if let Some(QuorumLoss { finding, advice }) = &diagnostics.quorum_loss {
+        add(Severity::Problem, format!("The queue has lost its majority: {finding}"), advice);
+        return findings;
+    }
     if !diagnostics.has_leader {
-        let missing = diagnostics.missing.join(", ");
-        let (finding, advice) = match diagnostics.missing.len() {
-            0 => {
-                ("The queue has no leader at the moment".to_owned(), "Its replicas elect one within seconds".to_owned())
-            }
-            down if down * 2 >= diagnostics.replicas => (
-                format!(
-                    "The queue has lost its majority: {missing} of {} replicas do not answer",
-                    diagnostics.replicas
-                ),
-                format!("Start {missing}. Nothing is lost, and the queue goes on as soon as a majority is back"),
+        let (finding, advice) = match &diagnostics.crash {
+            Some(crash) => (
+                format!("The queue has no leader, and a replica has crashed: {crash}"),
+                "Try again with resume_queue, leave the entry out with its option --skip-entry, or delete the queue",
             ),
-            _ => (
-                format!("The queue has no leader at the moment, and {missing} does not answer"),
-                "The other replicas elect a leader within seconds".to_owned(),
+            None => (
+                "The queue has no leader at the moment".to_owned(),
+                "A majority of its replicas can vote, and elects one within seconds",
             ),
         };
-        add(Severity::Problem, finding, &advice);
+        add(Severity::Problem, finding, advice);
         return findings;
     }
     if !diagnostics.alarms.is_empty() {
@@ -348,10 +349,26 @@ impl Inner {
         let missing = nodes.iter().filter(|node| !answers(node));
         let alarms = self.alarms.nodes().into_iter();
         let alarms = alarms.map(|(node, active)| format!("node {} is {}", self.name_of(node), active.reason()));
+        let delete = "delete the queue (delete_queue), and declare it again or restore it from a backup";
+        let last_resort = |survivor| match survivor {
+            Some(name) => format!(
+                "run force_shrink_member_to_current_member on {name}, which loses what only the other replicas had. \
+                 The cluster needs its own majority for that: see cluster_status"
+            ),
+            None => delete.to_owned(),
+        };
+        let quorum_loss = match queue.is_lost() {
+            true => Some(QuorumLoss {
+                finding: "a forced recovery has left it no replica".to_owned(),
+                advice: format!("You can only {delete}"),
+            }),
+            false => self.quorum_loss(&nodes, replicas, last_resort),
+        };
         let mut diagnostics = QueueDiagnostics {
             is_stream: queue.kind == Kind::Stream,
             missing: missing.map(|node| self.name_of(*node)).collect(),
-            replicas: nodes.len(),
+            quorum_loss,
+            crash: replicas.iter().find_map(|replica| replica.crash.as_ref().map(ToString::to_string)),
             settings: queue.settings.clone(),
             alarms: alarms.collect(),
             ..QueueDiagnostics::default()
@@ -414,17 +431,17 @@ mod tests {
     fn the_reason_comes_first() {
         let moving = QueueDiagnostics {
             has_leader: true,
-            replicas: 3,
             ready: 1_200,
             consumers: vec![consumer(10, 10)],
             ..QueueDiagnostics::default()
         };
         let full = Arguments { len_max: Some(1_000), overflow: Overflow::RejectPublish, ..Arguments::default() };
+        let loss = QuorumLoss { finding: "1 of 3 replicas can vote".to_owned(), advice: String::new() };
         let cases = [
             (
-                QueueDiagnostics { has_leader: false, missing: vec!["b".to_owned(), "c".to_owned()], ..moving.clone() },
+                QueueDiagnostics { quorum_loss: Some(loss), ..moving.clone() },
                 Severity::Problem,
-                "The queue has lost its majority: b, c of 3 replicas do not answer",
+                "The queue has lost its majority: 1 of 3 replicas can vote",
             ),
             (
                 QueueDiagnostics { consumers: Vec::new(), ..moving.clone() },

@@ -70,6 +70,7 @@ mod settings;
 mod shrink;
 mod statistics;
 mod time;
+mod votes;
 
 pub use api::NodeFacts;
 pub use time::utc;
@@ -456,7 +457,7 @@ impl Inner {
             Request::Bridge(call) => self.answer_bridge(call).await,
             Request::AwaitStartup if self.started.load(Ordering::Acquire) => Ok(Vec::new()),
             Request::AwaitStartup => Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster")),
-            Request::ClusterStatus => self.cluster_status(),
+            Request::ClusterStatus => self.cluster_status().await,
             Request::ListCertificates => Ok(self.list_certificates()),
             Request::QuorumStatus { vhost, queue } => self.quorum_status(&vhost, &queue).await,
             Request::AddMember { vhost, queue, node } => self.add_member(&vhost, &queue, &node).await,

@@ -319,7 +319,8 @@ impl Inner {
         catalog.nodes().map(row).collect()
     }
 
-    pub(super) fn cluster_status(&self) -> Rows {
+    pub(super) async fn cluster_status(&self) -> Rows {
+        let quorum_loss = self.metadata_quorum_loss().await;
         let running: Vec<String> = self.running().into_iter().map(|node| self.name_of(node)).collect();
         let mut members: Vec<String> = self.names().into_values().collect();
         members.sort();
@@ -339,6 +340,7 @@ impl Inner {
             disk_nodes: members,
             running_nodes: running,
             maintenance_status: self.maintenance(),
+            quorum_loss,
             alarms: self.alarm_lines(),
             partitions: if unheard.is_empty() { BTreeMap::new() } else { BTreeMap::from([(name.clone(), unheard)]) },
             listeners: BTreeMap::from([(name.clone(), self.listeners())]),

@@ -88,6 +88,10 @@ pub struct Replica {
     pub learners: Vec<u64>,
     /// Whether this replica may have lost its log, and has no vote until it has caught up.
     pub may_have_lost_log: bool,
+    /// Whether this replica is intact, and certain that the group has two voters.
+    pub is_pair: bool,
+    /// For the metadata: the members that had the data of another cluster when they last connected.
+    pub foreign_nodes: Vec<u64>,
     /// The epoch of the latest forced recovery that this replica knows of.
     pub recovery_epoch: u64,
     /// Voters that could take over leadership immediately. Only the leader reports them.
@@ -187,7 +191,8 @@ impl From<Description> for Replica {
             voters,
             learners,
             may_have_lost_log,
-            is_pair: _,
+            is_pair,
+            foreign_nodes,
             recovery_epoch,
             caught_up_voters,
             stats,
@@ -219,6 +224,8 @@ impl From<Description> for Replica {
             voters,
             learners,
             may_have_lost_log,
+            is_pair,
+            foreign_nodes,
             recovery_epoch,
             caught_up_voters,
             term: raft.map(|raft| raft.term),

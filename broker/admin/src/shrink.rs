@@ -8,13 +8,14 @@ use warren_admin_api::status;
 use warren_cluster::NodeId;
 
 use super::local::Replica;
+use super::votes::Votes;
 
 /// Why a forced recovery is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("the node has no replica of it")]
     NotHere,
-    #[error("the nodes of a majority of its replicas run: see shrink and delete_member")]
+    #[error("a majority of its replicas can vote: see shrink and delete_member")]
     MajorityRuns,
     #[error("what the node held of it is lost, and nothing would be left")]
     LostHere,
@@ -43,7 +44,8 @@ pub(super) fn check(own: NodeId, replicas: &[NodeId], running: &[NodeId], known:
     if !replicas.contains(&own) {
         return Err(Refusal::NotHere);
     }
-    if reaches_majority(replicas, running) {
+    // A replica that runs but has not answered in time counts as a vote.
+    if Votes::count(replicas, running, known).is_majority() {
         return Err(Refusal::MajorityRuns);
     }
     let is_intact = |replica: &&Replica| !replica.may_have_lost_log && replica.last_index.is_some();
@@ -51,7 +53,7 @@ pub(super) fn check(own: NodeId, replicas: &[NodeId], running: &[NodeId], known:
     let here = here.filter(is_intact).ok_or(Refusal::LostHere)?;
     // If another survivor has committed entries that this replica lacks, the recovery must start from that one.
     let is_ahead = |other: &&Replica| other.commit > here.last_index;
-    match known.iter().find(is_ahead) {
+    match known.iter().filter(is_intact).find(is_ahead) {
         Some(other) => Err(Refusal::HeldElsewhere(other.node)),
         None => Ok(()),
     }
@@ -81,6 +83,19 @@ mod tests {
         }
         // Half of the replicas are not a majority.
         assert_eq!(check(1, &[1, 2], &[1], &here), Ok(()));
+    }
+
+    #[test]
+    fn only_votes_make_a_majority() {
+        let lost = |node| Replica { may_have_lost_log: true, ..replica(node, 12, 12) };
+        let all = [1, 2, 3];
+        assert_eq!(check(1, &all, &all, &[replica(1, 9, 7), lost(2), lost(3)]), Ok(()));
+        assert_eq!(check(1, &all, &[1, 2], &[replica(1, 9, 7), lost(2)]), Ok(()));
+        assert_eq!(check(1, &all, &all, &[replica(1, 9, 7), lost(2)]), Err(Refusal::MajorityRuns));
+        // One of two voters restores the other. A learner does not replace it.
+        let partner = Replica { is_pair: true, voters: vec![1, 2], ..replica(1, 9, 7) };
+        assert_eq!(check(1, &[1, 2], &all, &[partner.clone(), lost(2)]), Err(Refusal::MajorityRuns));
+        assert_eq!(check(1, &all, &[1, 3], &[partner]), Ok(()));
     }
 
     #[test]

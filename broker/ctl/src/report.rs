@@ -27,6 +27,9 @@ pub(super) fn cluster_status(row: &Value, banner: bool) -> String {
     text.section("Cluster Tags", tags.map(tag));
     text.section("Disk Nodes", &row.disk_nodes);
     text.section("Running Nodes", &row.running_nodes);
+    if let Some(loss) = &row.quorum_loss {
+        text.section("Quorum Loss", [loss]);
+    }
     let version = |(node, version): (&String, &warren_admin_api::Version)| {
         let (rabbitmq, ours) = (&version.rabbitmq_name, &version.product_name);
         format!("{node}: {rabbitmq} {} ({ours} {})", version.rabbitmq_version, version.product_version)

@@ -27,6 +27,8 @@ pub struct Description {
     pub may_have_lost_log: bool,
     /// Whether the group has two voters, and no third one can have been added without this replica's knowledge.
     pub is_pair: bool,
+    /// For the metadata: the members that had the data of another cluster when they last connected.
+    pub foreign_nodes: Vec<NodeId>,
     /// The epoch of the group's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
     /// The voters that have caught up and could take over leadership at once, in the leader's view.

@@ -805,6 +805,7 @@ impl MetadataReplica {
                     learners: self.shell.core().learners().to_vec(),
                     may_have_lost_log: self.shell.core().may_have_lost_log(),
                     is_pair: self.shell.core().is_pair(),
+                    foreign_nodes: self.foreign_nodes(),
                     recovery_epoch: self.shell.core().recovery_epoch(),
                     ..crate::directory::Description::default()
                 };

@@ -30,6 +30,7 @@ impl QueueReplica {
             learners: self.shell.core().learners().to_vec(),
             may_have_lost_log: self.shell.core().may_have_lost_log(),
             is_pair: self.shell.core().is_pair(),
+            foreign_nodes: Vec::new(),
             recovery_epoch: self.shell.core().recovery_epoch(),
             caught_up_voters: self.caught_up_voters(),
             stats: machine.stats(),

@@ -30,6 +30,7 @@ mod node;
 mod rebuild;
 mod serving;
 mod stopped;
+mod vanished;
 
 pub use self::data::open_replicas;
 
@@ -73,7 +74,10 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     impatience.abort();
     reporter.abort();
     let next = match joining {
-        Joining::Member(member) => member.serve(&config, &certificates, actions_rx, &mut shutdown).await?,
+        Joining::Member(member) => {
+            vanished::record_cluster_size(&config.node.data_dir, node.admin().clone());
+            member.serve(&config, &certificates, actions_rx, &mut shutdown).await?
+        }
         Joining::Stops(next) => next,
     };
     node.stop().await?;

@@ -250,3 +250,31 @@ fn a_volume_of_another_cluster_is_refused_and_still_works_in_its_own() {
     assert!(theirs.queue(BAD, QUEUE).is_err());
     theirs.finish();
 }
+
+#[test]
+fn a_vanished_store_stops_a_single_node_and_is_restored_in_a_larger_cluster() {
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.start_single();
+    cluster.kill(0);
+    let data = cluster.data(0);
+    fs::remove_dir_all(data.join("log")).expect("there is a store");
+    names("store is gone", &cluster.refused(0, &[]), &["has vanished", "rebuild"]);
+    fs::create_dir(data.join("log")).expect("the refused start has made no store");
+    assert_eq!(cluster.refused(0, &[]).status.code(), Some(74));
+    fs::write(data.join("rebuild"), "").expect("the directory can be written");
+    cluster.start_node(0);
+    // The first node's configuration still names no other node.
+    cluster.join(1);
+    others_serve(&cluster);
+    cluster.await_healthy();
+    await_some("the node notes that it is not alone", PATIENCE, || {
+        let size = fs::read_to_string(data.join("cluster-size")).unwrap_or_default();
+        (size == "2").then_some(()).ok_or(size)
+    });
+    cluster.kill(0);
+    fs::remove_dir_all(data.join("log")).expect("there is a store");
+    cluster.start_node(0);
+    cluster.await_healthy();
+    assert_eq!(cluster.queue(0, QUEUE).expect("it is restored")["messages_ready"], 2);
+    cluster.finish();
+}

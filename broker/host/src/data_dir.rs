@@ -16,6 +16,8 @@ pub const DIRECTORY: &str = "directory";
 
 /// The file with the cluster's reply to this node's join request.
 pub const JOINED: &str = "joined";
+/// The file with the number of nodes in the cluster. It shows that the directory has had a store with data.
+pub const CLUSTER_SIZE: &str = "cluster-size";
 /// The file that reserves space, to be freed when the disk is full.
 pub const RESERVE: &str = "reserve";
 /// The file with the latest forced recovery that was ordered on this node.

@@ -13,7 +13,9 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context as _;
-use warren_host::data_dir::{DAMAGE, DIRECTORY, JOINED, LOG, REBUILD, RECOVERED, SET_ASIDE, remove, store_number};
+use warren_host::data_dir::{
+    CLUSTER_SIZE, DAMAGE, DIRECTORY, JOINED, LOG, REBUILD, RECOVERED, SET_ASIDE, remove, store_number,
+};
 
 use crate::stage::Stage;
 
@@ -47,7 +49,7 @@ pub fn finish(data_dir: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     mark_blank(data_dir)?;
-    for name in [LOG, JOINED, RECOVERED, DIRECTORY, DAMAGE, REBUILD, SET_ASIDE, MARK] {
+    for name in [LOG, CLUSTER_SIZE, JOINED, RECOVERED, DIRECTORY, DAMAGE, REBUILD, SET_ASIDE, MARK] {
         remove(&data_dir.join(name))?;
     }
     Ok(())

@@ -13,7 +13,7 @@ use warren_runtime::replicas::metadata::Recovery;
 use warren_runtime::{fatal, files, stage};
 use warren_store::RocksStore;
 
-use super::{Certificates, rebuild};
+use super::{Certificates, rebuild, vanished};
 use crate::joining::{self, Joined};
 use crate::recovery;
 
@@ -27,7 +27,7 @@ pub(super) struct Data {
     pub(super) data_dir_id: u64,
     /// The cluster's reply to this node's join request; `None` if the node is one of the cluster's founders.
     pub(super) joined: Option<Joined>,
-    /// See [`rebuild::was_member`].
+    /// See [`rebuild::was_member`] and [`vanished::check`].
     pub(super) was_member: bool,
     /// The forced recovery that an operator ordered here, if there was one.
     pub(super) recovery: Option<Recovery>,
@@ -49,8 +49,9 @@ impl Data {
         let reserve = Reserve::of(data_dir);
         reserve.await_space(stage::failed_with()).await;
         let identity = identity(config);
+        let had_peers = vanished::check(data_dir)?;
         rebuild::replace_if_marked(config, &identity)?;
-        let was_member = rebuild::was_member(data_dir);
+        let was_member = had_peers || rebuild::was_member(data_dir);
         if data_dir.join(SET_ASIDE).exists() {
             // A node with a log does not ask to join, which it could not with the files that it keeps.
             std::fs::create_dir_all(data_dir.join(LOG)).context("the new store cannot be made")?;
@@ -95,7 +96,7 @@ impl Data {
 /// Opens the replicas of a stopped node; `None` if it has no store. The store is locked until they are dropped.
 pub fn open_replicas(config: &Config) -> anyhow::Result<Option<OfflineStore>> {
     let path = config.node.data_dir.join(LOG);
-    if !path.exists() {
+    if vanished::is_empty(&path) {
         return Ok(None);
     }
     Ok(Some(OfflineStore::new(Box::new(RocksStore::open(path, &identity(config))?))))

@@ -30,7 +30,7 @@ use warren_runtime::{clock, fatal};
 use warren_store::RocksStore;
 
 /// The directory in which the new store is prepared.
-const NEW_LOG: &str = "log.new";
+pub(super) const NEW_LOG: &str = "log.new";
 /// The file in a set-aside store that names the queues for which it is kept.
 const KEPT_FOR: &str = "KEPT-FOR";
 /// The file in a set-aside store that lists the groups in which this node was the only voter.

@@ -217,3 +217,64 @@ fn definitions_are_imported_before_clients_are_accepted() {
     cluster.finish();
     fs::remove_file(&file).expect("it is there");
 }
+
+#[test]
+fn a_volume_of_another_cluster_is_refused_and_still_works_in_its_own() {
+    let mut theirs = warren_tests::load::cluster_with(&[("theirs", "quorum")]);
+    theirs.kill_all(&[0, 1, BAD]);
+    let mut ours = theirs.prepare_another(&[]);
+    ours.start_all();
+    others_serve(&ours);
+    ours.kill_all(&[0, 1, BAD]);
+    // No node has a leader when it meets the foreign one, and the first could only get one with its vote.
+    ours.spawn_with(BAD, &[("WARREN_NODE_DATA_DIR", &theirs.data(BAD).display().to_string())]);
+    ours.spawn(0);
+    await_some("the node names the foreign one", PATIENCE, || {
+        let status = ours.ctl(0, &["cluster_status"])?;
+        status.contains("warren3 has the data of another cluster").then_some(()).ok_or(status)
+    });
+    ours.start_node(1);
+    ours.await_ready(0);
+    others_serve(&ours);
+    await_some("the foreign node says why it waits", PATIENCE, || {
+        let log = ours.log(BAD);
+        log.contains("data directory belongs to another cluster").then_some(()).ok_or(log)
+    });
+    assert!(ours.is_ready(BAD).is_err() && ours.queue(0, "theirs").is_err());
+    assert!(!(ours.log(0) + &ours.log(1)).contains(" ERROR "), "{}{}", ours.tail(0), ours.tail(1));
+    ours.finish();
+    // The majority depends on the volume that was away.
+    theirs.spawn(0);
+    theirs.start_node(BAD);
+    theirs.leader(BAD, "theirs");
+    assert!(theirs.queue(BAD, QUEUE).is_err());
+    theirs.finish();
+}
+
+#[test]
+fn a_vanished_store_stops_a_single_node_and_is_restored_in_a_larger_cluster() {
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.start_single();
+    cluster.kill(0);
+    let data = cluster.data(0);
+    fs::remove_dir_all(data.join("log")).expect("there is a store");
+    names("store is gone", &cluster.refused(0, &[]), &["has vanished", "rebuild"]);
+    fs::create_dir(data.join("log")).expect("the refused start has made no store");
+    assert_eq!(cluster.refused(0, &[]).status.code(), Some(74));
+    fs::write(data.join("rebuild"), "").expect("the directory can be written");
+    cluster.start_node(0);
+    // The first node's configuration still names no other node.
+    cluster.join(1);
+    others_serve(&cluster);
+    cluster.await_healthy();
+    await_some("the node notes that it is not alone", PATIENCE, || {
+        let size = fs::read_to_string(data.join("cluster-size")).unwrap_or_default();
+        (size == "2").then_some(()).ok_or(size)
+    });
+    cluster.kill(0);
+    fs::remove_dir_all(data.join("log")).expect("there is a store");
+    cluster.start_node(0);
+    cluster.await_healthy();
+    assert_eq!(cluster.queue(0, QUEUE).expect("it is restored")["messages_ready"], 2);
+    cluster.finish();
+}

@@ -52,6 +52,8 @@ pub(crate) enum Mutation {
     DoesNotFence,
     /// A node that lost its disk bootstraps again with the original founders, ignoring its peers.
     FoundsAnew,
+    /// A restarted node does not know its cluster until a leader has told it what is committed.
+    ForgetsCluster,
     /// A corrupt replica state is read as if it had never been written.
     SkipsCorrupt,
     /// An error of the device is taken for damage.
@@ -84,7 +86,7 @@ pub(crate) enum Mutation {
     ForgetsLeased,
 }
 
-pub(crate) const ALL: [Mutation; 32] = [
+pub(crate) const ALL: [Mutation; 33] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -102,6 +104,7 @@ pub(crate) const ALL: [Mutation; 32] = [
     Mutation::FlipsBits,
     Mutation::DoesNotFence,
     Mutation::FoundsAnew,
+    Mutation::ForgetsCluster,
     Mutation::SkipsCorrupt,
     Mutation::BlamesData,
     Mutation::DeniesCopies,

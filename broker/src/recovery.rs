@@ -94,7 +94,7 @@ impl Plan {
         let replicas = open_replicas(config)?.ok_or_else(|| Error::NoData(shown.clone()))?;
         let state = replicas.state(GROUP)?;
         let state = state.ok_or_else(|| Error::NoCluster(shown.clone()))?;
-        if state.may_have_lost_log {
+        if state.may_have_lost_log && !state.is_salvaged {
             return Err(Error::LogLoss.into());
         }
         let mut machine = MetadataMachine::new();
@@ -181,7 +181,7 @@ fn lost_here(replicas: &OfflineStore, catalog: &Catalog, own: NodeId) -> anyhow:
     let mut lost = BTreeSet::new();
     let here = catalog.all_queues().filter(|queue| queue.replicas().contains(&own));
     for queue in here.filter(|queue| !queue.is_transient() && !queue.is_lost()) {
-        if replicas.state(queue.group)?.is_none_or(|state| state.may_have_lost_log) {
+        if replicas.state(queue.group)?.is_none_or(|state| state.may_have_lost_log && !state.is_salvaged) {
             lost.insert(queue.group);
         }
     }

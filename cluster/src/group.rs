@@ -219,6 +219,7 @@ impl<M: Machine> GroupCore<M> {
             applied: self.applied,
             snapshot_index: self.raw.store().state.snapshot_index,
             is_repairing: self.is_repairing(),
+            is_salvaged: self.raw.store().state.is_salvaged,
             commit_latency: Duration::ZERO,
         }
     }

@@ -55,6 +55,8 @@ struct QueueDiagnostics {
     alarms: Vec<String>,
     /// The nodes whose clients the leader cannot serve.
     cut_off: Vec<String>,
+    /// See [`Replica::losses`].
+    losses: (u64, u64),
 }
 
 /// Formats a number with thousands separators: 1,234,567.
@@ -117,6 +119,19 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         };
         add(Severity::Problem, finding, advice);
         return findings;
+    }
+    if let (entries @ 1.., count) = diagnostics.losses {
+        let noun = if entries == 1 { "entry" } else { "entries" };
+        let known = if count > 0 {
+            format!("at least {} gone", messages(count, "are"))
+        } else {
+            "their messages are gone".into()
+        };
+        add(
+            Severity::Warning,
+            format!("The queue has lost {entries} log {noun} of which no replica had an intact copy: {known}"),
+            "The leader's log says when. Check the disks, and give the queue more replicas",
+        );
     }
     if !diagnostics.cut_off.is_empty() {
         add(
@@ -398,6 +413,7 @@ impl Inner {
         diagnostics.unacked = leader.unacked;
         diagnostics.delayed = leader.resting;
         diagnostics.dead = leader.dead;
+        diagnostics.losses = leader.losses;
         diagnostics.cut_off = partitions.cut_off_from(leader.node).iter().map(|node| self.name_of(*node)).collect();
         diagnostics.rate_in = rate("publish");
         diagnostics.rate_out = rate("deliver_get");

@@ -90,6 +90,12 @@ pub struct Replica {
     pub learners: Vec<u64>,
     /// Whether this replica may have lost its log, and has no vote until it has caught up.
     pub may_have_lost_log: bool,
+    /// Whether it has what could be read from an old or damaged store, although it may have lost its log.
+    pub is_salvaged: bool,
+    /// Whether it has no vote because it repairs its log.
+    pub is_repairing: bool,
+    /// The log entries of which no copy was left, and the messages in them as far as they are known.
+    pub losses: (u64, u64),
     /// Whether this replica is intact, and certain that the group has two voters.
     pub is_pair: bool,
     /// For the metadata: the members that had the data of another cluster when they last connected.
@@ -133,6 +139,11 @@ impl Replica {
     pub fn best_informed(replicas: &[Self]) -> Option<&Self> {
         let informed = replicas.iter().filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
         informed.max_by_key(|replica| replica.applied)
+    }
+
+    /// Whether a forced recovery could go on with this replica.
+    pub fn may_survive(&self) -> bool {
+        (!self.may_have_lost_log || self.is_salvaged) && self.last_index.is_some()
     }
 }
 
@@ -198,7 +209,7 @@ impl From<Description> for Replica {
             recovery_epoch,
             caught_up_voters,
             stats,
-            losses: _,
+            losses,
             consumers,
             utilisation,
             reads,
@@ -231,6 +242,9 @@ impl From<Description> for Replica {
             foreign_nodes,
             recovery_epoch,
             caught_up_voters,
+            is_salvaged: raft.is_some_and(|raft| raft.is_salvaged),
+            is_repairing: raft.is_some_and(|raft| raft.is_repairing),
+            losses: (losses.entries, losses.messages),
             term: raft.map(|raft| raft.term),
             last_index: raft.map(|raft| raft.last_index),
             commit: raft.map(|raft| raft.commit),

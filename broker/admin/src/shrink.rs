@@ -48,7 +48,7 @@ pub(super) fn check(own: NodeId, replicas: &[NodeId], running: &[NodeId], known:
     if Votes::count(replicas, running, known).is_majority() {
         return Err(Refusal::MajorityRuns);
     }
-    let is_intact = |replica: &&Replica| !replica.may_have_lost_log && replica.last_index.is_some();
+    let is_intact = |replica: &&Replica| replica.may_survive();
     let here = known.iter().find(|replica| replica.node == own);
     let here = here.filter(is_intact).ok_or(Refusal::LostHere)?;
     // If another survivor has committed entries that this replica lacks, the recovery must start from that one.

@@ -13,7 +13,7 @@ pub(super) struct Votes {
     voters: usize,
     /// The voters that do not run.
     absent: Vec<NodeId>,
-    /// The voters that run, and wait to be restored.
+    /// The voters that run, and wait to be restored or repaired.
     voteless: Vec<NodeId>,
 }
 
@@ -32,8 +32,8 @@ impl Votes {
         let (mut voteless, absent): (Vec<NodeId>, _) = voters.iter().partition(|node| running.contains(node));
         // In a group of two, a replica that has lost its log votes for its intact partner.
         let is_pair = informed.is_some_and(|replica| replica.is_pair);
-        voteless
-            .retain(|node| !is_pair && known.iter().any(|replica| replica.node == *node && replica.may_have_lost_log));
+        let lacks_vote = |replica: &Replica| replica.is_repairing || (replica.may_have_lost_log && !is_pair);
+        voteless.retain(|node| known.iter().any(|replica| replica.node == *node && lacks_vote(replica)));
         Self { voters: voters.len(), absent, voteless }
     }
 
@@ -55,19 +55,25 @@ impl Inner {
         let Votes { voters, absent, voteless } =
             Some(Votes::count(placed, &answering, known)).filter(|votes| !votes.is_majority())?;
         let is_foreign = |node: &NodeId| known.iter().any(|replica| replica.foreign_nodes.contains(node));
+        let repairs = |node: &NodeId| known.iter().any(|replica| replica.node == *node && replica.is_repairing);
         let why = |node: &NodeId| match self.name_of(*node) {
+            name if repairs(node) => format!("{name} cannot read a part of its log, and looks for a copy"),
             name if voteless.contains(node) => format!("{name} has no vote until a majority has restored its replica"),
             name if is_foreign(node) => format!("{name} has the data of another cluster than this node"),
             name => format!("{name} does not answer"),
         };
         let mut reasons: Vec<String> = absent.iter().chain(&voteless).map(why).collect();
         reasons.sort();
-        let intact = known.iter().filter(|replica| !replica.may_have_lost_log && replica.last_index.is_some());
+        let intact = known.iter().filter(|replica| replica.may_survive());
         let survivor = intact.max_by_key(|replica| (replica.commit, replica.last_index));
         let last_resort = last_resort(survivor.map(|replica| self.name_of(replica.node)));
         let names = absent.iter().map(|node| self.name_of(*node)).collect::<Vec<_>>().join(", ");
         let advice = if absent.iter().any(is_foreign) {
             "Start each node with its own volume".to_owned()
+        } else if absent.is_empty() && voteless.iter().any(repairs) {
+            "If this lasts, see the node's log and check its disk. To give up what the disk cannot read, stop the node, \
+             create the file `rebuild` in its data directory, and start it"
+                .to_owned()
         } else if absent.is_empty() {
             format!("If this lasts, {last_resort}")
         } else if 2 * voteless.len() < voters {

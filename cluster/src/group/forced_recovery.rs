@@ -113,7 +113,10 @@ fn recovered_state(state: &ReplicaState, voters: &[NodeId], placement_epoch: u64
 
 /// Returns the writes for an offline forced recovery of the replica of `group`, with these voters.
 pub fn recovery_writes(state: &ReplicaState, group: GroupId, voters: &[NodeId], placement_epoch: u64) -> Vec<Write> {
-    let state = recovered_state(state, voters, placement_epoch);
+    let mut state = recovered_state(state, voters, placement_epoch);
+    if state.is_salvaged && voters.len() == 1 {
+        (state.may_have_lost_log, state.is_salvaged) = (false, false);
+    }
     vec![Write::State { group, state }]
 }
 

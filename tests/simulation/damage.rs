@@ -154,10 +154,13 @@ impl World {
         self.crash(id, true);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let is_old = node.store.has_forgotten.load(Ordering::Relaxed) && !has_forgotten;
-        node.store = node.store.salvaged(has_forgotten);
-        node.store.has_forgotten.store(is_old, Ordering::Relaxed);
-        node.incarnation += 1;
-        (node.data_dir_id, node.was_member, node.recovery) = (node.incarnation, true, None);
+        let (store, copied) = node.store.salvaged(has_forgotten);
+        store.has_forgotten.store(is_old, Ordering::Relaxed);
+        (node.store, node.was_member) = (store, true);
+        if !copied.has_all_replicas {
+            node.incarnation += 1;
+            (node.data_dir_id, node.recovery) = (node.incarnation, None);
+        }
         // If the damage was found during the start, there was no process to crash.
         if !std::mem::replace(&mut node.starting, true) {
             self.after(50_000, Event::Start(id));

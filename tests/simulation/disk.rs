@@ -56,10 +56,10 @@ impl Store {
     }
 
     /// The store that a node makes from this one when it cannot go on with it.
-    pub(crate) fn salvaged(&self, has_forgotten: bool) -> Arc<Self> {
+    pub(crate) fn salvaged(&self, has_forgotten: bool) -> (Arc<Self>, salvage::Copied) {
         let new = Self::new(self.mutation);
-        salvage::copy(&self.memory, &new.memory, has_forgotten).expect("the device works");
-        new
+        let copied = salvage::copy(&self.memory, &new.memory, has_forgotten).expect("the device works");
+        (new, copied)
     }
 
     /// Removes a random entry that is neither in a snapshot nor the last of its log. Returns its group and index.

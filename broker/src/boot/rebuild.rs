@@ -19,7 +19,8 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use warren_admin::Admin;
-use warren_cluster::group::{Event, salvage};
+use warren_cluster::group::Event;
+use warren_cluster::group::salvage::{self, Copied};
 use warren_cluster::log::scrub::Scrub;
 use warren_cluster::log::{self, Identity, LogStore, ReplicaState, Write};
 use warren_cluster::{GroupId, NodeId};
@@ -87,13 +88,14 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
         let source = source(dir)?;
         remove(&new_log)?;
         let new = RocksStore::open(&new_log, identity)?;
-        let is_complete = copy(&source, &new, identity, outdated.exists(), order.exists()).inspect_err(|_| {
-            tracing::error!(
-                reason,
-                "the store cannot be rebuilt, and is unchanged. A rebuild needs room for a second copy"
-            );
-            drop(remove(&new_log));
-        })?;
+        let Copied { is_complete, has_all_replicas } = copy(&source, &new, identity, outdated.exists(), order.exists())
+            .inspect_err(|_| {
+                tracing::error!(
+                    reason,
+                    "the store cannot be rebuilt, and is unchanged. A rebuild needs room for a second copy"
+                );
+                drop(remove(&new_log));
+            })?;
         let has_seeds = config.cluster.seeds.iter().any(|seed| seed.name != config.node.name);
         let is_alone = salvage::is_sole_voter(&new, GROUP, node_id(&config.node.name))?;
         let metadata = new.state(GROUP)?;
@@ -106,6 +108,11 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
             // The metadata decide whether a queue's only replica may vote. The operator has decided it for the metadata.
             let state = metadata.map(|state| ReplicaState { may_have_lost_log: false, is_salvaged: false, ..state });
             new.write(state.map(|state| Write::State { group: GROUP, state }).as_slice(), true)?;
+        }
+        if !has_all_replicas || is_garbled(DIRECTORY) {
+            // A new id tells the cluster, and this node's replicas, that earlier replicas were lost.
+            data_dir::store_number(&dir.join(DIRECTORY), data_dir::next_incarnation(&dir.join(INCARNATION))?)?;
+            remove(&dir.join(RECOVERED))?;
         }
         if is_complete {
             data_dir::store_text(&source.join(COPIED), "")?;
@@ -126,10 +133,7 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
     if new_log.exists() {
         data_dir::rename(&new_log, &log)?;
     }
-    // A new id tells the cluster, and this node's replicas, that earlier replicas were lost.
-    let data_dir_id = data_dir::next_incarnation(&dir.join(INCARNATION))?;
-    data_dir::store_number(&dir.join(DIRECTORY), data_dir_id)?;
-    [dir.join(RECOVERED), damage, outdated, order].iter().try_for_each(|path| remove(path))
+    [damage, outdated, order].iter().try_for_each(|path| remove(path))
 }
 
 /// Writes RocksDB's file `CURRENT` anew. It holds nothing but the name of the manifest.
@@ -151,14 +155,14 @@ fn source(dir: &Path) -> anyhow::Result<PathBuf> {
     place.with_context(|| format!("{} must be empty or name a directory in {SET_ASIDE}, not {name:?}", order.display()))
 }
 
-/// Copies what can be read from the store in `source`. Returns whether that is all that it ever had synced.
+/// Copies what can be read from the store in `source`.
 fn copy(
     source: &Path,
     new: &RocksStore,
     identity: &Identity,
     is_outdated: bool,
     is_ordered: bool,
-) -> Result<bool, log::Error> {
+) -> Result<Copied, log::Error> {
     let open = || DamagedStore::open(source, identity, is_ordered);
     let old = match open() {
         Err(error) if error.is_damage() && name_newest_manifest(source).is_some() => open(),
@@ -166,11 +170,12 @@ fn copy(
     };
     match old {
         Ok(old) => {
-            Ok(salvage::copy(&old, new, is_outdated || is_ordered || old.has_forgotten())? && !old.has_forgotten())
+            let copied = salvage::copy(&old, new, is_outdated || is_ordered || old.has_forgotten())?;
+            Ok(Copied { is_complete: copied.is_complete && !old.has_forgotten(), ..copied })
         }
         Err(error) if error.is_damage() => {
             tracing::error!(%error, "nothing can be read from the old store");
-            Ok(false)
+            Ok(Copied::default())
         }
         Err(error) => Err(error),
     }

@@ -239,6 +239,7 @@ impl<M: Machine> GroupCore<M> {
             retained_bytes: 0,
             freed: Vec::new(),
             lost: Vec::new(),
+            verifies_again_at: 0,
             terms,
             ..old
         };

@@ -43,6 +43,7 @@ impl<M: Machine> GroupCore<M> {
         self.announce_removal(out)?;
         self.store_wanted_snapshot(out);
         self.raw.mut_store().release_payloads();
+        self.check_passed_over(self.applied)?;
         Ok(self.raw.store().check()?)
     }
 
@@ -180,6 +181,8 @@ impl<M: Machine> GroupCore<M> {
         let recovery_epoch = view.state.recovery_epoch;
         let message = codec::encode(&message, recovery_epoch, |entry_id| view.payload(entry_id))?;
         if snapshot {
+            // The snapshot replaces the receiver's entries, which may be the last copies.
+            self.check_passed_over(u64::MAX)?;
             let state = self.raw.store().state.clone();
             let end = state.snapshot_index + 1;
             let live = self.machine.live().into_iter();

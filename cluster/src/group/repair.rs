@@ -30,7 +30,7 @@ use warren_proto::transport::{LogPosition, LogSummary, RepairAnswer, RepairReque
 pub(super) use self::peers::Peers;
 use super::compaction::{gaps, load};
 use super::forced_recovery::replay_entry;
-use super::{ENTRY_HEADER_LEN, Effect, Error, GroupCore, Role, terms};
+use super::{ENTRY_HEADER_LEN, Effect, Error, GroupCore, terms};
 use crate::NodeId;
 use crate::log::{self, LogEntry, ReplicaState, Write};
 use crate::machine::Machine;
@@ -56,8 +56,8 @@ const COMPLAINT_TICKS: u64 = 300;
 pub(super) struct Repair {
     /// The stored snapshot is damaged, so the machine is empty.
     lacks_machine: bool,
-    /// The replica had applied all that is committed, so a live entry that is missing was not removed on purpose.
-    was_leader: bool,
+    /// Every live entry is needed now, even if the entries that are not applied yet may free it.
+    needs_all: bool,
     is_writing: bool,
     /// The entries that the last step could not read.
     wanted: BTreeMap<u64, Fault>,
@@ -144,10 +144,24 @@ impl<M: Machine> GroupCore<M> {
         }
         self.restart_raft(last_index)?;
         self.forget_answers();
-        let was_leader = self.role == Role::Leader;
-        self.repair = Some(Box::new(Repair { was_leader, is_writing: true, ..Repair::default() }));
+        let needs_all = matches!(error, log::Error::Missing { .. });
+        if needs_all {
+            self.raw.mut_store().state.verifies_again_at = 0;
+        }
+        self.repair = Some(Box::new(Repair { needs_all, is_writing: true, ..Repair::default() }));
         self.write_repaired(writes, out);
         Ok(())
+    }
+
+    /// Fails if a repair has passed over missing entries, and the log that could free them is applied up to `applied`.
+    pub(super) fn check_passed_over(&self, applied: u64) -> Result<(), log::Error> {
+        let view = self.raw.store();
+        match view.state.verifies_again_at.min(view.stored_last()) {
+            index @ 1.. if index <= applied => {
+                Err(log::Error::Missing { group: self.group, index: view.state.compacted_index })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Adds entries to the unverified range, as far as the log reaches.
@@ -281,12 +295,13 @@ impl<M: Machine> GroupCore<M> {
             } else if index <= self.applied {
                 let is_freed = self.peers.answers.values().any(|answer| answer.freed.contains(&index));
                 // Before a restart, the replica may have applied more of its log, and removed the entry itself.
-                let may_be_freed = fault == Fault::Missing && !repair.was_leader && self.in_flight() > 0;
+                let may_be_freed = fault == Fault::Missing && !repair.needs_all && self.in_flight() > 0;
                 let reachable = self.members.iter().filter(|member| !self.unreachable.contains(member));
                 if is_lost || is_freed || !self.machine.is_live(index) {
                     self.give_up(index, writes);
                 } else if may_be_freed && is_at_start && self.do_all(reachable, lacks) {
                     self.compact_to(index, writes);
+                    self.raw.mut_store().state.verifies_again_at = self.raw.store().stored_last();
                 } else {
                     break;
                 }

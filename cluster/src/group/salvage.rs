@@ -27,23 +27,36 @@ pub fn is_sole_voter(store: &dyn LogStore, group: GroupId, node: NodeId) -> Resu
     }
 }
 
-/// Copies all replicas into the empty store `to`, and syncs it. Returns whether every record could be read.
+/// How much of a store was copied.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Copied {
+    /// Every record could be read.
+    pub is_complete: bool,
+    /// No replica is missing. Otherwise the node cannot tell a new group from one in which it has voted.
+    pub has_all_replicas: bool,
+}
+
+/// Copies all replicas into the empty store `to`, and syncs it.
 ///
 /// `has_forgotten` says that `from` may lack writes that it had synced. Its replicas then have no vote until they have
 /// caught up: see [`super::log_loss`]. The same holds for a replica whose state, or the end of whose log, is unreadable.
 ///
 /// # Errors
 /// Those that are no damage, such as an error of the device.
-pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool) -> Result<bool, Error> {
+pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool) -> Result<Copied, Error> {
     let mut copy = Copy { from, to, is_complete: true };
-    for group in copy.readable(from.groups())?.unwrap_or_default() {
-        match copy.readable(from.state(group))?.flatten() {
-            Some(state) => copy.replica(group, state, has_forgotten)?,
-            None => tracing::error!(group, "the state of a replica cannot be read from the old store"),
-        }
+    let groups = copy.readable(from.groups())?;
+    let mut has_all_replicas = groups.is_some() && !has_forgotten;
+    for group in groups.unwrap_or_default() {
+        let Some(state) = copy.readable(from.state(group))?.flatten() else {
+            tracing::error!(group, "the state of a replica cannot be read from the old store");
+            has_all_replicas = false;
+            continue;
+        };
+        copy.replica(group, state, has_forgotten)?;
     }
     to.write(&[], true)?;
-    Ok(copy.is_complete)
+    Ok(Copied { is_complete: copy.is_complete, has_all_replicas })
 }
 
 struct Copy<'a> {
@@ -104,7 +117,7 @@ impl Copy<'_> {
             (state.unverified_start, state.unverified_end) = (1, last + 1);
         }
         if has_forgotten || !knows_end {
-            (state.may_have_lost_log, state.is_salvaged) = (true, last > 0);
+            (state.may_have_lost_log, state.is_salvaged) = (true, !state.removed);
         }
         self.to.write(&[Write::State { group, state }], false)
     }

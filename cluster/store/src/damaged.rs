@@ -43,6 +43,10 @@ impl DamagedStore {
             _ => (true, open(false)?),
         };
         let store = RocksStore::new(path.to_path_buf(), db, ENTRIES_BUFFER, None);
+        // If neither list of the replicas is intact, some may be missing from both.
+        let list_copies =
+            || store.read_groups(store.entries(), keys::copies(), ReadOptions::default(), &mut BTreeSet::new());
+        let has_forgotten = has_forgotten || (store.groups().is_err() && list_copies().is_err());
         match store.check_identity(identity) {
             Err(error @ (Error::WrongIdentity { .. } | Error::OlderFormat { .. } | Error::NewerFormat { .. })) => {
                 Err(error)
@@ -68,12 +72,12 @@ impl DamagedStore {
 
 impl LogStore for DamagedStore {
     fn groups(&self) -> Result<Vec<GroupId>, Error> {
-        let (store, states) = (&self.store, keys::states());
+        let store = &self.store;
         self.rescue(store.groups(), |_| {
-            let (mut groups, copies) = (BTreeSet::new(), keys::copy(&states.start)..keys::copy(&states.end));
+            let mut groups = BTreeSet::new();
             // The groups before an error count too. The state of a garbled id fails its checksum.
-            let _ = store.read_groups(store.entries(), copies, unverified(), &mut groups);
-            let _ = store.read_groups(store.replicas(), states, unverified(), &mut groups);
+            let _ = store.read_groups(store.entries(), keys::copies(), unverified(), &mut groups);
+            let _ = store.read_groups(store.replicas(), keys::states(), unverified(), &mut groups);
             (!groups.is_empty()).then(|| groups.into_iter().collect())
         })
     }
@@ -82,9 +86,12 @@ impl LogStore for DamagedStore {
         let read = |is_copy, options| self.store.read_state(group, is_copy, &options);
         self.rescue(self.store.state(group), |_| {
             read(true, ReadOptions::default()).ok().or_else(|| {
-                let state = [false, true].into_iter().find_map(|is_copy| read(is_copy, unverified()).ok()?)?;
                 // The damage may hide a later state.
-                Some(Some(ReplicaState { may_have_lost_log: true, is_salvaged: true, ..state }))
+                [false, true]
+                    .into_iter()
+                    .find_map(|is_copy| read(is_copy, unverified()).ok()?)
+                    .filter(|_| self.has_forgotten)
+                    .map(Some)
             })
         })
     }

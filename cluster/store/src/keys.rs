@@ -88,6 +88,11 @@ pub(crate) fn copy(key: &[u8]) -> Vec<u8> {
     [&COPIES, key].concat()
 }
 
+/// The key range of the copies of all replica states.
+pub(crate) fn copies() -> Range<Vec<u8>> {
+    copy(&[TAG_STATE])..copy(&[TAG_STATE + 1])
+}
+
 /// The key range of all replica states.
 pub(crate) fn states() -> Range<Vec<u8>> {
     vec![TAG_STATE]..vec![TAG_STATE + 1]

@@ -54,10 +54,10 @@ impl QueueReplica {
         if !lost.is_empty() {
             METRICS.lost_entries.inc_by(lost.len() as u64);
             let mut ranges = Vec::new();
-            lost.into_iter().for_each(|index| NumberRange::push(&mut ranges, index));
+            lost.iter().for_each(|index| NumberRange::push(&mut ranges, *index));
             tracing::error!(
                 queue = %self.queue.resource(),
-                entries = ?ranges,
+                entries = ?lost,
                 redelivers_settled = machine.salvage_since().is_some(),
                 "the messages in these log entries are lost: no replica has an intact copy"
             );

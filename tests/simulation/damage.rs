@@ -36,7 +36,7 @@ impl World {
         let mut entries = store.intact_entries(group);
         let records = match self.faults.below(4) {
             0 if !self.options.rots_everywhere => vec![Record::State(group)],
-            1 if state.snapshot_chunks > 0 && !self.has_damage(group, |_| true) => {
+            1 if state.snapshot_chunks > 0 && state.voters.len() > 1 && !self.has_damage(group, |_| true) => {
                 vec![Record::Chunk(group, state.generation, state.snapshot_index, 0)]
             }
             _ if entries.is_empty() || self.has_damage(group, |index| index.is_none()) => return,
@@ -45,6 +45,9 @@ impl World {
                 entries.drain(..self.faults.below(entries.len() as u64) as usize);
                 entries.truncate(*self.faults.pick(&[1, 1, 5, 100]));
                 entries.retain(|entry| !self.has_damage(group, |index| index == Some(entry.index)));
+                let others = self.nodes.values().filter(|node| node.id != id);
+                let copies: Vec<_> = others.flat_map(|node| node.store.intact_entries(group)).collect();
+                entries.retain(|entry| copies.contains(entry));
                 entries.iter().map(|entry| Record::Entry(group, state.generation, entry.index)).collect()
             }
         };

@@ -4,6 +4,7 @@ use serde_json::Value;
 use warren_admin_api::{ConnectionRow, FindingRow, InspectCall, OverruledRow, SettingRow, Severity, status};
 use warren_core::metadata::arguments::{Arguments, Overflow};
 use warren_core::metadata::{Kind, Queue};
+use warren_core::queue::machine::Losses;
 use warren_proto::record::SessionId;
 use warren_runtime::statistics::{Figures as _, Messages, QueueRow, RowKind, Spans, StatsQuery};
 
@@ -55,8 +56,7 @@ struct QueueDiagnostics {
     alarms: Vec<String>,
     /// The nodes whose clients the leader cannot serve.
     cut_off: Vec<String>,
-    /// See [`Replica::losses`].
-    losses: (u64, u64),
+    losses: Losses,
 }
 
 /// Formats a number with thousands separators: 1,234,567.
@@ -120,7 +120,14 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         add(Severity::Problem, finding, advice);
         return findings;
     }
-    if let (entries @ 1.., count) = diagnostics.losses {
+    if diagnostics.losses.may_be_truncated {
+        add(
+            Severity::Warning,
+            "The queue may have lost messages: its only replica has gone on with an old or damaged store".to_owned(),
+            "That node's log says when. Give the queue more replicas",
+        );
+    }
+    if let Losses { entries: entries @ 1.., messages: count, .. } = diagnostics.losses {
         let noun = if entries == 1 { "entry" } else { "entries" };
         let known = if count > 0 {
             format!("at least {} gone", messages(count, "are"))

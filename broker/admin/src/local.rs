@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use warren_admin_api::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
 use warren_core::metadata::GROUP;
+use warren_core::queue::machine::Losses;
 use warren_proto::record::SessionId;
 use warren_runtime::directory::{BackupStep, Description, Inbound};
 use warren_runtime::mailbox::MailboxRef;
@@ -94,8 +95,7 @@ pub struct Replica {
     pub is_salvaged: bool,
     /// Whether it has no vote because it repairs its log.
     pub is_repairing: bool,
-    /// The log entries of which no copy was left, and the messages in them as far as they are known.
-    pub losses: (u64, u64),
+    pub losses: Losses,
     /// Whether this replica is intact, and certain that the group has two voters.
     pub is_pair: bool,
     /// For the metadata: the members that had the data of another cluster when they last connected.
@@ -244,7 +244,7 @@ impl From<Description> for Replica {
             caught_up_voters,
             is_salvaged: raft.is_some_and(|raft| raft.is_salvaged),
             is_repairing: raft.is_some_and(|raft| raft.is_repairing),
-            losses: (losses.entries, losses.messages),
+            losses,
             term: raft.map(|raft| raft.term),
             last_index: raft.map(|raft| raft.last_index),
             commit: raft.map(|raft| raft.commit),

@@ -23,7 +23,7 @@ impl Inner {
         if queue.kind == Kind::Stream {
             return Err(refused("Cannot peek into a stream"));
         }
-        let get = Command::Get(queue::Get { no_ack: true, peek_position: position });
+        let get = Command::Get(queue::Get { no_ack: true, peek_position: position, is_acked_by_session: false });
         match ask_for_message(self.directory.clone(), queue.group, &get).await {
             Some((Reply::GetOk(_), Some(delivery))) => {
                 let message = Message::read(&delivery.payload).map_err(|_| refused("the message cannot be read"))?;

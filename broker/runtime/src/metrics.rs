@@ -24,6 +24,7 @@ pub(crate) struct Metrics {
     pub(crate) ended_turns: IntCounter,
     pub(crate) lost_entries: IntCounter,
     pub(crate) lost_messages: IntCounter,
+    pub(crate) truncated_queues: IntCounter,
     pub(crate) crashed_replicas: IntGauge,
 }
 
@@ -70,6 +71,10 @@ impl Metrics {
             lost_messages: counter(
                 "warren_lost_messages_total",
                 "Messages in the lost log entries, where their number is known",
+            ),
+            truncated_queues: counter(
+                "warren_truncated_queues_total",
+                "Queues whose only replica has gone on with a store that may have forgotten messages",
             ),
             crashed_replicas: register(IntGauge::new(
                 "warren_crashed_replicas",

@@ -71,6 +71,10 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
         return Ok(());
     }
     let (log, new_log) = (dir.join(LOG), dir.join(NEW_LOG));
+    let source = source(dir)?;
+    if source != log {
+        fs::create_dir_all(&log).with_context(|| format!("{} cannot be made", log.display()))?;
+    }
     if log.exists() {
         let reason = fs::read_to_string(&outdated).or_else(|_| fs::read_to_string(&damage));
         let reason = reason.unwrap_or_else(|_| "an operator has asked for it".to_owned());
@@ -85,7 +89,6 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
         if recent.count() >= RECENT_MAX && !order.exists() {
             return refuse(&format!("it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"));
         }
-        let source = source(dir)?;
         remove(&new_log)?;
         let new = RocksStore::open(&new_log, identity)?;
         let Copied { is_complete, has_all_replicas } = copy(&source, &new, identity, outdated.exists(), order.exists())
@@ -218,10 +221,15 @@ impl Keeper {
     }
 
     /// Waits until every replica has caught up, and deletes the store in `place`. Keeps it for good if not all of it
-    /// could be copied, and a queue has no replica on another node.
+    /// could be copied, and a queue has lost entries or has no replica on another node.
     async fn release(&self, place: PathBuf) -> anyhow::Result<()> {
+        while !self.has_caught_up().await? {
+            sleep(POLL).await;
+        }
         let (kept_for, catalog) = (place.join(KEPT_FOR), self.view.catalog());
-        let alone = catalog.all_queues().filter(|queue| queue.replicas() == [self.node]);
+        let has_given_up =
+            |group| self.store.state(group).is_ok_and(|state| state.is_some_and(|state| state.has_given_up));
+        let alone = catalog.all_queues().filter(|queue| queue.replicas() == [self.node] || has_given_up(queue.group));
         let mut alone: Vec<String> = alone.map(|queue| queue.resource().to_string()).collect();
         alone.extend((catalog.nodes().count() == 1).then(|| "all definitions, and the queues in them".to_owned()));
         if !alone.is_empty() && !place.join(COPIED).exists() && !kept_for.exists() {
@@ -231,9 +239,6 @@ impl Keeper {
             !kept_for.exists(),
             "it may have the only copy of messages of the queues in its file {KEPT_FOR}; delete it when you have checked them"
         );
-        while !self.has_caught_up().await? {
-            sleep(POLL).await;
-        }
         tracing::info!(place = %place.display(), "the node has caught up, and deletes the store that it had set aside");
         Ok(spawn_blocking(move || fs::remove_dir_all(place)).await??)
     }

@@ -27,7 +27,8 @@ pub(super) fn check(dir: &Path) -> anyhow::Result<bool> {
     let size = stored_number(&dir.join(CLUSTER_SIZE)).unwrap_or(1);
     // The store is also missing while a rebuild replaces it.
     let is_replaced = dir.join(DAMAGE).exists() || dir.join(NEW_LOG).exists();
-    if size == 0 || is_replaced || !is_empty(&log) {
+    let is_put_back = fs::read_to_string(&order).is_ok_and(|name| !name.trim().is_empty());
+    if size == 0 || is_replaced || is_put_back || !is_empty(&log) {
         return Ok(size > 1);
     }
     if size > 1 {

@@ -20,7 +20,7 @@
 //! Until then the replica waits. An entry that fails with an error of the device is never given up.
 //! The approach is that of "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al., FAST 2018).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -185,7 +185,7 @@ impl<M: Machine> GroupCore<M> {
         if repair.ticks.is_multiple_of(COMPLAINT_TICKS) {
             tracing::error!(
                 group = self.group,
-                entry = ?repair.wanted.first_key_value(),
+                entries = ?repair.wanted.keys(),
                 lacks_snapshot = repair.lacks_machine,
                 "no running node has what this replica cannot read: start the other nodes, or see the guide on recovery"
             );
@@ -283,6 +283,7 @@ impl<M: Machine> GroupCore<M> {
         }
         let (group, generation) = (self.group, self.raw.store().state.generation);
         let mut has_advanced = repair.wanted.is_empty();
+        let mut is_blocked = false;
         // Damage that was reported since the last step can lie before the wanted entries.
         let is_at_start = repair.wanted.keys().next() == Some(&self.raw.store().state.unverified_start);
         for (index, fault) in repair.wanted.clone() {
@@ -291,19 +292,24 @@ impl<M: Machine> GroupCore<M> {
             let lacks = |answer: &RepairAnswer| answer.absent.contains(&index);
             let is_lost = fault != Fault::Device && self.do_all_holders(repair, lacks);
             if let Some(entry) = self.peers.copy_of(index, term) {
+                self.raw.mut_store().state.has_given_up |= entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST);
                 writes.push(put(entry));
+            } else if is_blocked {
+                continue;
             } else if index <= self.applied {
                 let is_freed = self.peers.answers.values().any(|answer| answer.freed.contains(&index));
                 // Before a restart, the replica may have applied more of its log, and removed the entry itself.
                 let may_be_freed = fault == Fault::Missing && !repair.needs_all && self.in_flight() > 0;
                 let reachable = self.members.iter().filter(|member| !self.unreachable.contains(member));
                 if is_lost || is_freed || !self.machine.is_live(index) {
+                    self.raw.mut_store().state.has_given_up |= is_lost && !is_freed;
                     self.give_up(index, writes);
                 } else if may_be_freed && is_at_start && self.do_all(reachable, lacks) {
                     self.compact_to(index, writes);
                     self.raw.mut_store().state.verifies_again_at = self.raw.store().stored_last();
                 } else {
-                    break;
+                    is_blocked = true;
+                    continue;
                 }
             } else if let Some(peer) = self.peers.find(|answer, log| log.applied >= index && lacks(answer)) {
                 repair.download_from(peer);
@@ -314,13 +320,15 @@ impl<M: Machine> GroupCore<M> {
                 return Ok(true);
             } else if is_lost || self.options.skipped_entries.contains(&index) {
                 tracing::error!(group, index, "no replica has this entry: the group goes on without it");
+                self.raw.mut_store().state.has_given_up = true;
                 let data = [&[0; ENTRY_HEADER_LEN], LOST].concat().into();
                 writes.push(put(LogEntry { index, term, kind: EntryType::EntryNormal as u8, data }));
             } else {
-                break;
+                is_blocked = true;
+                continue;
             }
             has_advanced = true;
-            if is_at_start {
+            if is_at_start && !is_blocked {
                 self.raw.mut_store().state.unverified_start = index + 1;
             }
         }
@@ -357,7 +365,8 @@ impl<M: Machine> GroupCore<M> {
             |log: &LogSummary| log.applied < index && (log.last_index < index || terms::at(&log.terms, index) != term);
         let last_term = self.term_at(view.stored_last());
         let is_later = |log: &LogSummary| end_of(log).0 > last_term && !log.lacks_machine;
-        let never_had = |log: &LogSummary| is_without(log) && log.is_whole && log.voters == self.members;
+        let is_same = |voters: &[NodeId]| BTreeSet::from_iter(voters) == BTreeSet::from_iter(&self.members);
+        let never_had = |log: &LogSummary| is_without(log) && log.is_whole && is_same(&log.voters);
         let logs = self.members.iter().filter_map(|member| self.peers.answers.get(member)?.log.as_ref());
         let is_minority = 2 * logs.filter(|log| never_had(log)).count() >= self.members.len().max(1)
             && self.do_all(self.members.iter(), |answer| answer.absent.contains(&index));

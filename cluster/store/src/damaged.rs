@@ -2,24 +2,34 @@
 //!
 //! RocksDB refuses a whole block of a table for one flipped bit. Each record has a checksum of its own, so the block's
 //! other records are read without RocksDB's check. Such a read proves only what it finds, never that a record is absent.
+//! For the same reason, entries can be searched for in blob files that RocksDB cannot open or find its way into.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
 use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use rocksdb::{DB, DBRecoveryMode, ReadOptions};
 use warren_cluster::GroupId;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
-use super::{ENTRIES_BUFFER, RocksStore, database_options, families, keys, open_error, synced, unverified};
+use super::{
+    ENTRIES_BUFFER, RocksStore, database_options, decode, families, keys, manifest, open_error, synced, unverified,
+};
 
 /// A damaged store. Reads from damaged or missing files fail, as do all writes.
 pub struct DamagedStore {
     store: RocksStore,
     has_forgotten: bool,
     skips_unreadable: bool,
+    blobs: OnceLock<Blobs>,
 }
+
+/// The file and the place of each intact entry in the blob files.
+type Blobs = BTreeMap<keys::EntryKey, (Arc<Path>, Range<usize>)>;
 
 impl DamagedStore {
     /// Opens the store in `path`. With `skips_unreadable`, what the device cannot read counts as damaged.
@@ -38,7 +48,7 @@ impl DamagedStore {
             db.map_err(|error| open_error(path, &error))
         };
         let (has_forgotten, db) = match open(true) {
-            Ok(db) if db.latest_sequence_number() >= synced::sequence(path) => (false, db),
+            Ok(db) if db.latest_sequence_number() >= synced::sequence(path) && !manifest::is_cut(path) => (false, db),
             Err(error) if !error.is_damage() && !skips_unreadable => return Err(error),
             _ => (true, open(false)?),
         };
@@ -51,13 +61,21 @@ impl DamagedStore {
             Err(error @ (Error::WrongIdentity { .. } | Error::OlderFormat { .. } | Error::NewerFormat { .. })) => {
                 Err(error)
             }
-            _ => Ok(Self { store, has_forgotten, skips_unreadable }),
+            _ => Ok(Self { store, has_forgotten, skips_unreadable, blobs: OnceLock::new() }),
         }
     }
 
     /// Whether writes that were synced may be missing without a trace, as after damage to the write-ahead log.
     pub fn has_forgotten(&self) -> bool {
         self.has_forgotten
+    }
+
+    fn search_blobs(&self, group: GroupId, generation: u32, index: u64) -> Option<LogEntry> {
+        let key = keys::entry(group, generation, index);
+        let (path, place) = self.blobs.get_or_init(|| index_blobs(&self.store.path)).get(&key)?;
+        let mut value = vec![0; place.len()];
+        File::open(path).and_then(|file| file.read_exact_at(&mut value, place.start as u64)).ok()?;
+        decode(group, index, &key, &value).ok()
     }
 
     /// If `read` has found damage, returns what `otherwise` finds.
@@ -116,7 +134,8 @@ impl LogStore for DamagedStore {
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
         self.rescue(self.store.entry(group, generation, index), |_| {
-            self.store.read_entry(group, generation, index, &unverified()).ok()?.map(Some)
+            let read = self.store.read_entry(group, generation, index, &unverified());
+            read.ok().flatten().or_else(|| self.search_blobs(group, generation, index)).map(Some)
         })
     }
 
@@ -140,4 +159,33 @@ impl LogStore for DamagedStore {
     fn disk_usage(&self) -> Result<u64, Error> {
         self.store.disk_usage()
     }
+}
+
+/// Reads all blob files, the newest last. A record in them is `key_len:u64 value_len:u64`, 16 more bytes, key and value.
+fn index_blobs(directory: &Path) -> Blobs {
+    let files = fs::read_dir(directory).into_iter().flatten().flatten().map(|file| file.path());
+    let files: BTreeSet<_> = files.filter(|path| path.extension().is_some_and(|ending| ending == "blob")).collect();
+    let mut blobs = Blobs::new();
+    for path in files.into_iter().map(Arc::<Path>::from) {
+        let bytes = fs::read(&path).unwrap_or_default();
+        let record = |at: usize| {
+            let (len, rest) =
+                bytes[at..].strip_prefix(&(keys::ENTRY_KEY_LEN as u64).to_le_bytes())?.split_first_chunk()?;
+            let (key, rest) = rest.get(16..)?.split_first_chunk::<{ keys::ENTRY_KEY_LEN }>()?;
+            let value = rest.get(..usize::try_from(u64::from_le_bytes(*len)).ok()?)?;
+            let start = bytes.len() - rest.len();
+            Some((*key, start..start + value.len(), keys::decode_record(key, value).is_some()))
+        };
+        let mut at = 0;
+        while at < bytes.len() {
+            let Some((key, place, is_intact)) = record(at) else {
+                at += 1;
+                continue;
+            };
+            // A damaged value is passed over too: the body of a message could look like a record.
+            at = place.end;
+            blobs.extend(is_intact.then(|| (key, (path.clone(), place))));
+        }
+    }
+    blobs
 }

@@ -30,6 +30,7 @@ use self::upkeep::Upkeep;
 
 mod damaged;
 mod keys;
+mod manifest;
 mod synced;
 mod upkeep;
 
@@ -113,6 +114,9 @@ impl RocksStore {
         let memtable_bytes = (node_memory / 96).clamp(2 * MIB as u64, ENTRIES_BUFFER as u64) as usize;
         let path = path.as_ref().to_path_buf();
         let exists = prepare_directory(&path)?;
+        if manifest::is_cut(&path) {
+            return Err(Error::Damaged { path, reason: "its manifest has lost its last records".to_owned() });
+        }
         if exists {
             refuse_other_families(&path)?;
         }
@@ -128,6 +132,7 @@ impl RocksStore {
         }
         let mut store = Self::new(path, db, memtable_bytes, Some(synced));
         store.check_identity(identity)?;
+        manifest::record(&store.path);
         store.upkeep.start()?;
         Ok(store)
     }

@@ -251,6 +251,27 @@ fn a_corrupt_file_is_named() {
 }
 
 #[test]
+fn a_cut_manifest_costs_no_file_and_a_cut_blob_file_no_intact_entry() {
+    let directory = Directory::new();
+    let entries: Vec<_> = (1..=3).map(|index| entry(index, 1, 2_000)).collect();
+    let append = Write::Append { group: 1, generation: 1, entries: entries.clone(), stored_last: 0 };
+    directory.open().and_then(|store| store.write(&[append], true)).expect("a write");
+    drop(directory.open().expect("it flushes its write-ahead log"));
+    let find = |part: &str| {
+        let mut files = std::fs::read_dir(&directory.0).expect("a readable directory").flatten();
+        files.find(|file| file.file_name().to_string_lossy().contains(part)).expect("the file is there").path()
+    };
+    let cut = |path: PathBuf| {
+        let bytes = std::fs::read(&path).expect("a readable file");
+        std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
+    };
+    cut(find(".blob"));
+    assert_eq!(directory.open_damaged().entry(1, 1, 3), Ok(entries.last().cloned()));
+    cut(find("MANIFEST-"));
+    assert!(refusal(&directory).is_damage() && find(".blob").exists());
+}
+
+#[test]
 fn another_owner_is_refused() {
     let directory = Directory::new();
     drop(directory.open().expect("a new store"));

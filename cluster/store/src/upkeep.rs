@@ -163,6 +163,7 @@ impl Shared {
         self.compact_ranges()?;
         self.collect_blob_garbage(bytes_min)?;
         self.compact_replicas();
+        super::manifest::record(self.db.path());
         Ok(())
     }
 

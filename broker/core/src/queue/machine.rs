@@ -56,7 +56,7 @@ mod stats;
 mod stream;
 mod timeouts;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use warren_proto::machine::{Meta, Stamp};
@@ -371,6 +371,8 @@ pub struct QueueMachine {
     /// `totals` at the time when this replica started.
     initial_totals: Totals,
     local_totals: LocalTotals,
+    /// For `local_totals`: the unacked messages that their sessions acknowledge in place of the clients.
+    acked_by_sessions: BTreeSet<u64>,
     /// The open cut of a backup. It is no part of the replicated state.
     cut: Option<Box<Cut>>,
 }
@@ -410,6 +412,7 @@ impl QueueMachine {
             totals: Totals::default(),
             initial_totals: Totals::default(),
             local_totals: LocalTotals::default(),
+            acked_by_sessions: BTreeSet::new(),
             cut: None,
         }
     }
@@ -590,7 +593,7 @@ impl QueueMachine {
                 self.expire_all();
                 self.peek(slot, seq, get.peek_position, out);
             }
-            Command::Get(get) => self.get(slot, seq, get.no_ack, out),
+            Command::Get(get) => self.get(slot, seq, get, out),
             Command::Purge => {
                 let count = self.purge();
                 self.reply(slot, seq, ReplyKind::Purged(queue::Purged { count }), out);

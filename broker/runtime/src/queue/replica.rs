@@ -85,6 +85,8 @@ pub struct QueueReplica {
     unreachable_nodes: UnreachableNodes,
     /// While this leader's report of lost entries is not applied: the queue's losses before it.
     losses_before: Option<Losses>,
+    /// This is the only replica, its store may have forgotten entries, and the machine has not been told.
+    may_be_truncated: bool,
     reclaim: Reclaim,
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
@@ -130,6 +132,7 @@ impl QueueReplica {
         if new && had_other_data && shell.core().may_have_lost_log() {
             tracing::warn!(group, queue = %queue.resource(), "the replica on this node may have lost its log; its leader restores it");
         }
+        let may_be_truncated = new && may_have_lost_log && queue.replicas() == [io.node];
         let first_leader = first_leader(&queue).filter(|_| new);
         let outbox = Outbox::new(group, directory.clone());
         let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
@@ -161,6 +164,7 @@ impl QueueReplica {
             session_checks_ms: Vec::new(),
             unreachable_nodes: UnreachableNodes::default(),
             losses_before: None,
+            may_be_truncated,
             reclaim,
             utilisation: Utilisation::default(),
             reporter,
@@ -229,10 +233,7 @@ impl QueueReplica {
                 return Ok(());
             }
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
-            Inbound::Batch { from, bytes, .. } => {
-                self.read_before_get(&bytes)?;
-                self.batch(from, bytes, now_ms);
-            }
+            Inbound::Batch { from, bytes, .. } => self.batch(from, bytes, now_ms),
             Inbound::Resync(request) => self.resync(request)?,
             Inbound::IncarnationEnded { node, incarnation } => {
                 // Only the leader ends sessions. A replica that leads later finds the ended ones in `check_sessions`.
@@ -300,6 +301,7 @@ impl QueueReplica {
     /// Advances Raft's timers. Must be called every 100 ms while [`QueueReplica::needs_ticks`] returns true.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
         if self.shell.core().may_have_lost_log() && self.is_only_replica() {
+            self.may_be_truncated = true;
             self.shell.core_mut().resume_alone();
         }
         if self.shell.core().is_repairing() {
@@ -311,7 +313,7 @@ impl QueueReplica {
 
     /// Whether Raft ticks are needed.
     pub fn needs_ticks(&self) -> bool {
-        self.shell.core().is_active() || self.has_unproposed() || self.must_step_down()
+        self.shell.core().is_active() || self.has_unproposed() || self.must_step_down() || self.may_be_truncated
     }
 
     /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the next time that other
@@ -404,6 +406,7 @@ impl QueueReplica {
     fn drive(&mut self, now_ms: u64) -> Result<(), Error> {
         self.transfer_leadership(now_ms);
         self.report_unreachable_nodes(now_ms);
+        self.report_truncation();
         self.propose_and_perform(now_ms)?;
         // Each call sends only a limited number of dead letters, so that they do not hold up other work.
         if let Some(delivered) = self.send_dead_letters(now_ms)? {

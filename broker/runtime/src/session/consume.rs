@@ -208,7 +208,9 @@ impl Session {
         no_ack: bool,
         publish_count: Option<u64>,
     ) -> Operation {
-        let get = Command::Get(queue::Get { no_ack, peek_position: 0 });
+        let is_acked_by_session = no_ack && !queue.is_transient();
+        let get =
+            Command::Get(queue::Get { no_ack: no_ack && !is_acked_by_session, peek_position: 0, is_acked_by_session });
         self.ask(queue.group, channel, RequestKind::Get, &get);
         Operation::Get { queue, no_ack, publish_count }
     }

@@ -202,6 +202,9 @@ impl Session {
             Accepted::Deliver => return Some(Event::Deliver(self.consumer(delivery.consumer)?.channel, delivery)),
             Accepted::Got(channel, ready) => match self.operations.remove(&channel) {
                 Some(Operation::Get { queue, no_ack, .. }) => {
+                    if no_ack && !queue.is_transient() {
+                        self.settle(Settlement::Ack, group, delivery.seq, 0);
+                    }
                     let got = Got { delivery, ready, group, kind: queue.kind, no_ack };
                     return Some(Event::Got(channel, got));
                 }

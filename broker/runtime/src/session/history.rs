@@ -166,6 +166,7 @@ impl Session {
                     let get = Command::Get(queue::Get {
                         no_ack: true,
                         peek_position: u32::try_from(position).unwrap_or(u32::MAX),
+                        is_acked_by_session: false,
                     });
                     self.history_rounds.reading = Some(group);
                     self.ask(group, channel, RequestKind::Get, &get);

@@ -293,7 +293,12 @@ fn late_deliveries_to_an_ended_consumer_are_returned() {
 #[test]
 fn a_get_is_answered_once() {
     let mut client = client();
-    client.ask(CHANNEL, RequestKind::Get, &Command::Get(queue::Get { no_ack: false, peek_position: 0 }), 1);
+    client.ask(
+        CHANNEL,
+        RequestKind::Get,
+        &Command::Get(queue::Get { no_ack: false, peek_position: 0, is_acked_by_session: false }),
+        1,
+    );
     client.seal(1);
     let answer = Delivery { get_seq: 1, delivery_id: 0, ..delivery(0, 4) };
     let replies = vec![(1, reply(Reply::GetOk(queue::GetOk { ready: 6 })))];

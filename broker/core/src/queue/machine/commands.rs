@@ -153,7 +153,7 @@ impl QueueMachine {
         self.reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
     }
 
-    pub(super) fn get(&mut self, slot: u32, seq: u64, no_ack: bool, out: &mut Vec<Effect>) {
+    pub(super) fn get(&mut self, slot: u32, seq: u64, get: queue::Get, out: &mut Vec<Effect>) {
         self.record_use();
         self.sessions[slot].is_receiver = true;
         // The previous leader may have answered this command already, or have given the next message to somebody else.
@@ -167,7 +167,11 @@ impl QueueMachine {
         };
         let unacked = Unacked::new(message, slot, Unacked::GET, seq);
         out.push(self.deliver(number, &unacked));
-        self.delivered_to_get(number, unacked, no_ack);
+        self.delivered_to_get(number, unacked, get.no_ack);
+        if get.is_acked_by_session {
+            self.local_totals.got_no_ack += 1;
+            self.acked_by_sessions.insert(number);
+        }
         let ready = self.ready.len() as u64;
         self.reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
     }

@@ -55,11 +55,6 @@ impl QueueMachine {
         self.ready.heads().chain(unacked).min_by_key(|log_ref| (log_ref.index, log_ref.offset))
     }
 
-    /// The first ready message of each priority.
-    pub fn next_ready(&self) -> Vec<LogRef> {
-        self.ready.heads().collect()
-    }
-
     fn head(&self) -> Option<LogRef> {
         let unacked = self.unacked.iter().map(|(_, unacked)| unacked.log_ref);
         let ready = self.ready.heads();

@@ -12,12 +12,14 @@ use warren_proto::record::{Command, NumberRange, batches, system};
 use super::{Effect, QueueMachine};
 
 /// What a queue has lost since it was created.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Losses {
     /// Log entries of which no copy was left.
     pub entries: u64,
     /// The messages that were removed with them. Those of a stream, and of entries that were not applied, are unknown.
     pub messages: u64,
+    /// Whether an unknown number of entries may have been cut from the end of the log.
+    pub may_be_truncated: bool,
 }
 
 impl QueueMachine {
@@ -60,12 +62,14 @@ impl QueueMachine {
         }
     }
 
-    /// Removes the messages of lost log entries, and counts them as purged. Readers of a stream skip them.
+    /// Removes the messages of lost log entries, and counts them as purged. Readers of a stream skip them. No
+    /// `entries` means that nobody knows which are lost.
     pub(super) fn remove_lost(&mut self, entries: &[NumberRange], out: &mut Vec<Effect>) {
         let is_lost = |index: u64| {
             let after = entries.partition_point(|range| range.first <= index);
             entries[..after].last().is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
         };
+        self.losses.may_be_truncated |= entries.is_empty();
         if self.salvage_since.take_if(|index| is_lost(*index)).is_some() {
             self.end_salvage(out);
         }

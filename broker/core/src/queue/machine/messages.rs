@@ -392,6 +392,7 @@ impl QueueMachine {
             config,
             now_ms,
             local_totals,
+            acked_by_sessions,
             ..
         } = self;
         let now_ms = *now_ms;
@@ -400,7 +401,10 @@ impl QueueMachine {
             *unacked_bytes -= u64::from(unacked.log_ref.len);
             let session = &mut sessions[unacked.session];
             session.unacked -= 1;
-            let no_ack = unacked.consumer != Unacked::GET && consumers.get(unacked.consumer).attach.no_ack;
+            let no_ack = match unacked.consumer {
+                Unacked::GET => acked_by_sessions.remove(&seq),
+                consumer => consumers.get(consumer).attach.no_ack,
+            };
             if unacked.consumer != Unacked::GET
                 && let Some(number) = consumers.settled(unacked.consumer)
             {

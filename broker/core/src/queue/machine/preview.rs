@@ -52,11 +52,6 @@ pub struct Preview {
 }
 
 impl Preview {
-    /// The machine as it will be when all proposals are committed.
-    pub fn machine(&self) -> &QueueMachine {
-        &self.machine
-    }
-
     /// Copies the committed machine, whose last entry must be of the leader's term. The caller then adds the entries that
     /// are proposed already.
     pub fn new(committed: &QueueMachine) -> Self {

@@ -1,7 +1,7 @@
 //! The queue's part in the repair of its log: see `cluster/src/group/repair.rs`.
 
 use warren_cluster::group::{Error, Event, Role};
-use warren_proto::record::{Command, NumberRange, batches, reads_ready_messages, system};
+use warren_proto::record::{Command, NumberRange, system};
 
 use super::QueueReplica;
 use crate::metrics::METRICS;
@@ -18,20 +18,6 @@ impl QueueReplica {
             result = self.drive(now_ms);
         }
         result
-    }
-
-    /// A basic.get without acknowledgement removes its message on all replicas. So the leader reads the next ready
-    /// message first, while a repair can still get it. The delivery then finds it in the cache.
-    pub(super) fn read_before_get(&mut self, batch: &[u8]) -> Result<(), Error> {
-        let mut commands = batches(batch).flatten().flat_map(|batch| batch.commands().flatten());
-        if self.role == Role::Follower
-            || !reads_ready_messages(batch)
-            || !commands.any(|command| matches!(command, Command::Get(get) if get.no_ack))
-        {
-            return Ok(());
-        }
-        let machine = self.early.preview.as_ref().map_or_else(|| self.core().machine(), |preview| preview.machine());
-        machine.next_ready().into_iter().try_for_each(|at| self.shell.core_mut().payload(at.index).map(drop))
     }
 
     /// Tells a repair which nodes it must have asked before it gives anything up.
@@ -62,6 +48,20 @@ impl QueueReplica {
                 "the messages in these log entries are lost: no replica has an intact copy"
             );
             self.pending.push(system(&Command::EntriesLost(ranges)));
+        }
+    }
+
+    /// Tells the operator and the machine if the queue's only replica has gone on with a store that may have forgotten.
+    pub(super) fn report_truncation(&mut self) {
+        if !self.may_be_truncated || !self.directory.is_up_to_date() {
+            return;
+        }
+        self.may_be_truncated = self.is_only_replica();
+        if self.may_be_truncated && self.role == Role::Leader {
+            self.may_be_truncated = false;
+            tracing::error!(queue = %self.queue.resource(), "the queue may have lost messages: its only store was old or damaged");
+            METRICS.truncated_queues.inc();
+            self.pending.push(system(&Command::EntriesLost(Vec::new())));
         }
     }
 

@@ -25,7 +25,7 @@
 //!                     leased:u32 (seq:u64 is_claimed:u8)*                                ascending
 //! nodes down     = 16 nodes:u32 session*                                                 ascending
 //! modified       = 17 messages:u64 (seq:u64 len:u32 annotations)*                        ascending
-//! losses         = 18 entries:u64 messages:u64 salvage_since:u64                         0: no salvage
+//! losses         = 18 entries:u64 messages:u64 may_be_truncated:u8 salvage_since:u64     0: no salvage
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -42,7 +42,7 @@ use crate::queue::machine::handover::Handover;
 use crate::queue::machine::ready::Message;
 use crate::queue::machine::received_origins::{RANGES_MAX, ReceivedFrom, SOURCES_MAX};
 use crate::queue::machine::stream::{Chunk, Stream};
-use crate::queue::machine::{DeadLetter, Modified, Reason, Totals};
+use crate::queue::machine::{DeadLetter, Losses, Modified, Reason, Totals};
 
 const TOTALS: u8 = 1;
 const LEVELS: u8 = 2;
@@ -234,10 +234,11 @@ impl QueueMachine {
                 out.bytes(annotations);
             }
         }
-        if self.losses.entries > 0 {
+        if self.losses != Losses::default() {
             out.u8(LOSSES);
             out.u64(self.losses.entries);
             out.u64(self.losses.messages);
+            out.u8(self.losses.may_be_truncated.into());
             out.u64(self.salvage_since.unwrap_or(0));
         }
     }
@@ -256,9 +257,10 @@ impl QueueMachine {
             tags.check(tag, "section")?;
             match tag {
                 LOSSES => {
-                    (self.losses.entries, self.losses.messages) = (reader.u64()?, reader.u64()?);
+                    self.losses =
+                        Losses { entries: reader.u64()?, messages: reader.u64()?, may_be_truncated: reader.flag()? };
                     self.salvage_since = Some(reader.u64()?).filter(|index| *index > 0);
-                    if !(1..NUMBER_MAX).contains(&self.losses.entries) || self.losses.messages > NUMBER_MAX {
+                    if self.losses == Losses::default() || self.losses.entries.max(self.losses.messages) > NUMBER_MAX {
                         return Err(Error::Invalid("losses"));
                     }
                 }

@@ -166,7 +166,7 @@ impl World {
             }
             Step::Get(no_ack) if !client.core.has_requests() => {
                 client.no_ack = no_ack;
-                let get = Command::Get(queue::Get { no_ack, peek_position: 0 });
+                let get = Command::Get(queue::Get { no_ack, peek_position: 0, is_acked_by_session: false });
                 client.core.ask(CHANNEL, RequestKind::Get, &get, now_ms);
             }
             Step::Get(_) => {}

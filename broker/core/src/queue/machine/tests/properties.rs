@@ -108,9 +108,10 @@ impl World {
                 let cancel = queue::Cancel { consumer: number, requeue };
                 self.queue(session, Sent::Other(Command::Cancel(cancel)));
             }
-            &Step::Get { no_ack } => {
-                self.queue(session, Sent::Other(Command::Get(queue::Get { no_ack, peek_position: 0 })))
-            }
+            &Step::Get { no_ack } => self.queue(
+                session,
+                Sent::Other(Command::Get(queue::Get { no_ack, peek_position: 0, is_acked_by_session: false })),
+            ),
             Step::Purge => self.queue(session, Sent::Other(Command::Purge)),
             Step::Stat => self.queue(session, Sent::Other(Command::Stat)),
             &Step::Delete { if_unused, if_empty } => {
@@ -434,7 +435,7 @@ proptest! {
         let options = Options { ttl_ms: Some(900), priority: Some(6), origin: None, key: Some(1) };
         world.queue(session, Sent::Publish(3, options));
         world.queue(session, Sent::Other(Command::Settle { outcome: Outcome::Reject, ranges: vec![NumberRange { first: 1, len: 9 }] }));
-        world.queue(session, Sent::Other(Command::Get(queue::Get { no_ack: false, peek_position: 0 })));
+        world.queue(session, Sent::Other(Command::Get(queue::Get { no_ack: false, peek_position: 0, is_acked_by_session: false })));
         world.queue(session, Sent::Publish(1, options));
         let (commands, sent) = &world.sessions[&session];
         let unsent = *sent..commands.len();
@@ -554,7 +555,7 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
     assert_eq!(machine.ready_len(), expected.len() as u64);
     let mut batch = BatchWriter::new(session, MESSAGES + 1);
     for _ in &expected {
-        batch.push(&Command::Get(queue::Get { no_ack: true, peek_position: 0 }));
+        batch.push(&Command::Get(queue::Get { no_ack: true, peek_position: 0, is_acked_by_session: false }));
     }
     let mut effects = Vec::new();
     machine.apply(&meta(6), &batch.finish(), &mut effects);

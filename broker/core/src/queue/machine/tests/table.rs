@@ -360,8 +360,16 @@ fn push(batch: &mut BatchWriter, command: &str) {
         "discard" => settle(batch, Outcome::Discard),
         "reject" => settle(batch, Outcome::Reject),
         "release" => settle(batch, Outcome::Release),
-        "get" => batch.push(&Command::Get(queue::Get { no_ack: flag("no-ack"), peek_position: 0 })),
-        "peek" => batch.push(&Command::Get(queue::Get { no_ack: true, peek_position: number(words[1]) })),
+        "get" => batch.push(&Command::Get(queue::Get {
+            no_ack: flag("no-ack"),
+            peek_position: 0,
+            is_acked_by_session: false,
+        })),
+        "peek" => batch.push(&Command::Get(queue::Get {
+            no_ack: true,
+            peek_position: number(words[1]),
+            is_acked_by_session: false,
+        })),
         "purge" => batch.push(&Command::Purge),
         "stat" => batch.push(&Command::Stat),
         "delete" => {

@@ -1,0 +1,60 @@
+//! Finds a manifest that has lost its end.
+//!
+//! RocksDB takes that for a write that a power cut has torn, and deletes the files that the lost records had added. So a
+//! file of ours says how long the manifest was when it was last known to be synced. If that file is old or invalid, the
+//! check is only weaker.
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+/// The file's name in the store's directory. It holds the manifest's name and length, twice.
+const FILE: &str = "SYNCED-MANIFEST";
+/// A manifest consists of blocks of this size, which hold records: `crc:u32 len:u16 type:u8 data`.
+const BLOCK: usize = 32 << 10;
+const HEADER_LEN: usize = 7;
+
+fn current(directory: &Path) -> Option<String> {
+    Some(fs::read_to_string(directory.join("CURRENT")).ok()?.trim().to_owned())
+}
+
+/// Records the manifest's present length, if that has changed.
+pub(super) fn record(directory: &Path) -> Option<()> {
+    let name = current(directory)?;
+    let manifest = fs::File::open(directory.join(&name)).ok()?;
+    let len = manifest.metadata().ok()?.len();
+    let text = format!("{name} {len}\n").repeat(2);
+    if fs::read_to_string(directory.join(FILE)).is_ok_and(|known| known == text) {
+        return Some(());
+    }
+    manifest.sync_data().ok()?;
+    // A record that is being written, or that has not fitted on the disk, may never be completed.
+    let mut last_block = vec![0; len as usize % BLOCK];
+    manifest.read_exact_at(&mut last_block, len - len % BLOCK as u64).ok()?;
+    (!last_block.is_empty() && whole_len(&last_block) == last_block.len())
+        .then(|| fs::write(directory.join(FILE), text).ok())?
+}
+
+/// Whether the manifest's whole records end before the recorded length.
+pub(super) fn is_cut(directory: &Path) -> bool {
+    let is_cut = || {
+        let text = fs::read_to_string(directory.join(FILE)).ok()?;
+        let (line, _) = text.trim().split_once('\n').filter(|(one, other)| one == other)?;
+        let (name, len) = line.split_once(' ')?;
+        Some(current(directory)? == name && whole_len(&fs::read(directory.join(name)).ok()?) < len.parse().ok()?)
+    };
+    is_cut().unwrap_or(false)
+}
+
+/// Where the last whole record ends. RocksDB checks the records' contents.
+fn whole_len(manifest: &[u8]) -> usize {
+    let mut end = 0;
+    loop {
+        let start = if BLOCK - end % BLOCK < HEADER_LEN { end.next_multiple_of(BLOCK) } else { end };
+        let Some(&[.., low, high, 1..=u8::MAX]) = manifest.get(start..start + HEADER_LEN) else { return end };
+        match start + HEADER_LEN + usize::from(u16::from_le_bytes([low, high])) {
+            next if next <= manifest.len() => end = next,
+            _ => return end,
+        }
+    }
+}

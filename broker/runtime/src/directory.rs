@@ -162,6 +162,8 @@ struct Group {
     mailbox: Option<MailboxRef<Inbound>>,
     leader: Option<NodeId>,
     leader_epoch: LeaderEpoch,
+    /// The epoch for which the watchers were told of `leader`.
+    announced_epoch: LeaderEpoch,
     watchers: FxHashSet<SessionId>,
     /// The nodes that have reported a crashed replica since this node last asked who leads the group.
     crashed: BTreeSet<NodeId>,
@@ -460,14 +462,13 @@ impl Directory {
     pub fn leader_is(&self, group: GroupId, leader_epoch: LeaderEpoch, leader: Option<NodeId>) {
         let mut groups = self.groups();
         let Some(entry) = groups.get_mut(&group) else { return };
-        if leader_epoch < entry.leader_epoch
-            || (leader_epoch == entry.leader_epoch && (leader.is_none() || leader == entry.leader))
-        {
+        // A leader that is elected again is announced again: it may have dropped deliveries in between.
+        if leader_epoch < entry.leader_epoch || (leader_epoch, leader) == (entry.announced_epoch, entry.leader) {
             return;
         }
         entry.leader_epoch = leader_epoch;
         if leader.is_some() {
-            entry.leader = leader;
+            (entry.announced_epoch, entry.leader) = (leader_epoch, leader);
             entry.crashed.clear();
             self.notify(group, entry);
         }

@@ -34,6 +34,7 @@ pub struct LogEntry {
 
 /// One change to the store. A list of them is carried out in order.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "a request has few writes, and each is moved once")]
 pub enum Write {
     /// Stores entries, which ascend without gaps.
     ///

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 /// The file's name in the store's directory. It holds the manifest's name and length, twice.
-const FILE: &str = "SYNCED-MANIFEST";
+const FILE: &str = "LENGTH-SYNCED";
 /// A manifest consists of blocks of this size, which hold records: `crc:u32 len:u16 type:u8 data`.
 const BLOCK: usize = 32 << 10;
 const HEADER_LEN: usize = 7;

@@ -88,6 +88,27 @@ fn an_incarnation_counts_as_ended_until_it_is_back() {
 }
 
 #[test]
+fn a_leader_that_is_elected_again_is_announced_again() {
+    #[derive(Debug)]
+    struct Counted(Arc<Mutex<u32>>);
+    impl Mailbox<SessionEvent> for Counted {
+        fn offer(&self, _: SessionEvent) -> Result<(), Refused> {
+            Err(Refused::Full)
+        }
+
+        fn force_send(&self, _: SessionEvent) {
+            *self.0.lock().expect("one thread") += 1;
+        }
+    }
+    let (directory, count) = (alone(), Arc::new(Mutex::new(0)));
+    directory.watch(7, directory.open_session(Counted(count.clone())));
+    for (term, leader) in [(1, Some(2)), (1, Some(2)), (2, None), (2, Some(2))] {
+        directory.leader_is(7, (0, term), leader);
+    }
+    assert_eq!(*count.lock().expect("one thread"), 2);
+}
+
+#[test]
 fn an_abandoned_leader_is_ignored_whatever_its_term() {
     let directory = alone();
     directory.watch(7, session(1, 1));

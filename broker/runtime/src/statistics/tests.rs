@@ -137,6 +137,8 @@ fn a_queue_is_counted_only_by_its_leader() {
         lengths: Lengths { messages: ready, messages_ready: ready, messages_unacknowledged: 0 },
         gauges: QueueGauges { queues: 1, consumers: 1, ..QueueGauges::default() },
         raft: Some(Status {
+            is_repairing: false,
+            is_salvaged: false,
             role: Role::Leader,
             leader: Some(1),
             term: 2,

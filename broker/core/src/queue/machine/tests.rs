@@ -419,10 +419,10 @@ fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
     for index in 1..=7 {
         let mut batch = BatchWriter::new(session, index);
         match index {
-            1 => drop(batch.push(&Command::Attach(queue::Attach { consumer: 1, prefetch: 1, ..Default::default() }))),
+            1 => batch.push(&Command::Attach(queue::Attach { consumer: 1, prefetch: 1, ..Default::default() })),
             // These numbers meant the messages of entries 2 and 3. Now they would mean those of 3 and 5.
-            4 | 6 => drop(batch.settle(Outcome::Ack, &[NumberRange { first: index / 2 - 1, len: 1 }])),
-            _ => drop(batch.publish(&Publish { properties: &[0, 0], ..Publish::default() })),
+            4 | 6 => batch.settle(Outcome::Ack, &[NumberRange { first: index / 2 - 1, len: 1 }]),
+            _ => batch.publish(&Publish { properties: &[0, 0], ..Publish::default() }),
         }
         match index {
             2 => machine.apply_lost(index),

@@ -128,12 +128,14 @@ impl Mutation {
     pub(crate) fn first_seed(self) -> u64 {
         match self {
             Self::ForgetsVote => 36,
-            Self::DropsLiveEntry | Self::KeepsOldCopy => 14,
-            Self::LosesEvents => 231,
-            Self::HidesLoss => 223,
-            Self::DoesNotFence => 406,
+            Self::DropsLiveEntry => 71,
+            Self::LosesEvents => 252,
+            Self::HidesLoss => 317,
+            Self::DoesNotFence => 615,
             Self::FoundsAnew => 214,
-            Self::IgnoresFence => 144,
+            Self::SkipsCorrupt => 152,
+            Self::KeepsOldCopy => 27,
+            Self::IgnoresFence => 167,
             _ => 1,
         }
     }

@@ -41,7 +41,7 @@ impl DamagedStore {
             let mut options = database_options(false);
             if !is_strict {
                 options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
-                options.set_track_and_verify_wals_in_manifest(false);
+                // The tracking of write-ahead logs stays on: without it, RocksDB crashes in a read-only open.
                 options.set_paranoid_checks(false);
             }
             let db = DB::open_cf_descriptors_read_only(&options, path, families(ENTRIES_BUFFER), false);

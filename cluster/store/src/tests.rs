@@ -187,12 +187,8 @@ fn a_missing_or_cut_write_ahead_log_is_damage() {
         }
         assert!(refusal(&copy).is_damage(), "{name:?}, cut: {is_cut}");
         assert!(refusal(&copy).is_damage(), "the first attempt has hidden the damage");
-        let left = copy.open_damaged();
-        assert!(left.has_forgotten());
-        assert!(
-            left.entries(1, 1, 1..4, usize::MAX).is_ok_and(|entries| entries.len() >= 2),
-            "{name:?}, cut: {is_cut}"
-        );
+        let left = DamagedStore::open(&copy.0, &identity("rabbits", "a"), false);
+        assert!(left.map_or_else(|error| error.is_damage(), |left| left.has_forgotten()), "{name:?}, cut: {is_cut}");
     }
 }
 

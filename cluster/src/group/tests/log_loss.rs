@@ -426,7 +426,7 @@ fn a_snapshot_that_goes_past_the_readmission_is_followed_by_another() {
     world.open(lost);
     // The replica's messages are delivered, but all messages to it are dropped until its readmission entry is
     // compacted.
-    for round in 0..1_000 {
+    for round in 0..2_000 {
         world.event(lost, Event::Tick);
         world.packets.retain(|(_, to, _)| *to != lost);
         assert!(world.propose(2 * round) && world.propose(2 * round + 1));

@@ -261,6 +261,9 @@ impl World {
         // Like a real leader, this one serves only when it has applied the entries of earlier terms.
         (0..kept).for_each(|_| self.commit());
         self.lost += self.early.drain(..).count();
+        let mut effects = Vec::new();
+        self.machine.entered_leader(&mut effects);
+        self.send(effects);
         self.propose(&system(&Command::Tick));
         for ended in self.ended.clone() {
             self.propose(&system(&Command::SessionDown(ended)));

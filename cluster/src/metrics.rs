@@ -23,6 +23,8 @@ pub struct Metrics {
     pub sync: Times,
     /// How long proposals take until they are applied.
     pub commit: Times,
+    /// Damaged records that the store has corrected.
+    pub corrections: IntCounter,
     pub(crate) batch_bytes: Histogram,
     pub(crate) waiting_bytes: IntGauge,
     pub(crate) stall_seconds: Counter,
@@ -40,6 +42,10 @@ impl Metrics {
                 "warren_commit_seconds",
                 "Time from a leader's proposal until a majority has it, sampled one at a time in each group",
             ),
+            corrections: register(IntCounter::new(
+                "warren_store_corrections_total",
+                "Reads of a damaged record that its parity has corrected",
+            )),
             batch_bytes: register(Histogram::with_opts(
                 batch_bytes.buckets((4..=12).map(|power| 4_f64.powi(power)).collect()),
             )),

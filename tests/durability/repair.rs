@@ -41,17 +41,18 @@ fn stop(cluster: &mut Cluster, flushes: bool) {
     }
 }
 
-/// Flips a bit in a node's copy of a message.
+/// Damages a node's copy of a message beyond what its parity corrects.
 fn rot(cluster: &Cluster, node: usize, number: u64) {
-    let (label, mut flipped) = (label(number), 0);
+    let (label, mut damaged) = (label(number), 0);
     for file in fs::read_dir(cluster.data(node).join("log")).expect("the store is a directory").flatten() {
         let bytes = fs::read(file.path()).expect("the store can be read");
         if let Some(at) = (0..bytes.len()).find(|at| bytes[*at] == b'<' && bytes[*at..].starts_with(label.as_bytes())) {
             let file = fs::OpenOptions::new().write(true).open(file.path()).expect("the store can be written");
-            flipped += file.write_at(&[bytes[at + 20] ^ 1], at as u64 + 20).expect("the store can be written");
+            let len = bytes[at + label.len()..].iter().take_while(|byte| **byte == b'.').count();
+            damaged += file.write_at(&vec![0; label.len() + len], at as u64).expect("the store can be written");
         }
     }
-    assert!(flipped > 0, "message {number} is in no file");
+    assert!(damaged > 0, "message {number} is in no file");
 }
 
 /// Consumes until the last message has come, and returns those before it that have not.
@@ -117,6 +118,21 @@ fn a_single_node_loses_only_the_damaged_messages_and_says_so() {
     assert!(cluster.log(0).contains("no replica has an intact copy"));
     let explained = cluster.ctl(0, &["explain_queue", QUEUE]).expect("the node runs");
     assert!(explained.contains("has lost 2 log entries"), "{explained}");
+    cluster.finish();
+}
+
+#[test]
+fn no_message_is_lost_with_the_manifests_of_all_nodes() {
+    let mut cluster = cluster_with(&[(QUEUE, "quorum")]);
+    fill(&cluster, 0..COUNT, LARGE);
+    stop(&mut cluster, true);
+    for file in (0..3).flat_map(|node| fs::read_dir(cluster.data(node).join("log"))).flatten().flatten() {
+        if file.file_name().to_string_lossy().starts_with("MANIFEST") {
+            fs::write(file.path(), "damaged").expect("the store can be written");
+        }
+    }
+    cluster.start_all();
+    assert_eq!(missing(&cluster, COUNT), [0; 0]);
     cluster.finish();
 }
 

@@ -139,14 +139,6 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
     [damage, outdated, order].iter().try_for_each(|path| remove(path))
 }
 
-/// Writes RocksDB's file `CURRENT` anew. It holds nothing but the name of the manifest.
-fn name_newest_manifest(log: &Path) -> Option<()> {
-    let names = fs::read_dir(log).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
-    let manifests = names.filter_map(|name| Some((name.strip_prefix("MANIFEST-")?.parse::<u64>().ok()?, name)));
-    let (_, newest) = manifests.max()?;
-    data_dir::store_text(&log.join("CURRENT"), &format!("{newest}\n")).ok()
-}
-
 /// The store to copy from: the set-aside one that the operator's order names, or the present one.
 fn source(dir: &Path) -> anyhow::Result<PathBuf> {
     let order = dir.join(REBUILD);
@@ -166,12 +158,7 @@ fn copy(
     is_outdated: bool,
     is_ordered: bool,
 ) -> Result<Copied, log::Error> {
-    let open = || DamagedStore::open(source, identity, is_ordered);
-    let old = match open() {
-        Err(error) if error.is_damage() && name_newest_manifest(source).is_some() => open(),
-        opened => opened,
-    };
-    match old {
+    match DamagedStore::open(source, identity, is_ordered) {
         Ok(old) => {
             let copied = salvage::copy(&old, new, is_outdated || is_ordered || old.has_forgotten())?;
             Ok(Copied { is_complete: copied.is_complete && !old.has_forgotten(), ..copied })

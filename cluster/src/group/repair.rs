@@ -76,6 +76,19 @@ enum Fault {
     Device,
 }
 
+/// What becomes of an entry that cannot be read: see the table above.
+enum Cure {
+    Copy(LogEntry),
+    Remove {
+        is_lost: bool,
+    },
+    /// Leave it until the entries that are not applied yet have had the chance to free it.
+    PassOver,
+    Snapshot(NodeId),
+    Truncate,
+    MarkLost,
+}
+
 /// A peer's snapshot that is being fetched.
 #[derive(Debug)]
 struct Download {
@@ -289,43 +302,38 @@ impl<M: Machine> GroupCore<M> {
         for (index, fault) in repair.wanted.clone() {
             let term = self.term_at(index);
             let put = |entry| Write::Append { group, generation, entries: vec![entry], stored_last: index };
-            let lacks = |answer: &RepairAnswer| answer.absent.contains(&index);
-            let is_lost = fault != Fault::Device && self.do_all_holders(repair, lacks);
-            if let Some(entry) = self.peers.copy_of(index, term) {
-                self.raw.mut_store().state.has_given_up |= entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST);
-                writes.push(put(entry));
-            } else if is_blocked {
-                continue;
-            } else if index <= self.applied {
-                let is_freed = self.peers.answers.values().any(|answer| answer.freed.contains(&index));
-                // Before a restart, the replica may have applied more of its log, and removed the entry itself.
-                let may_be_freed = fault == Fault::Missing && !repair.needs_all && self.in_flight() > 0;
-                let reachable = self.members.iter().filter(|member| !self.unreachable.contains(member));
-                if is_lost || is_freed || !self.machine.is_live(index) {
-                    self.raw.mut_store().state.has_given_up |= is_lost && !is_freed;
+            let copy = self.peers.copy_of(index, term).map(Cure::Copy);
+            match copy.or_else(|| self.cure_without_copy(repair, index, fault).filter(|_| !is_blocked)) {
+                Some(Cure::Copy(entry)) => {
+                    self.raw.mut_store().state.has_given_up |= entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST);
+                    writes.push(put(entry));
+                }
+                Some(Cure::Remove { is_lost }) => {
+                    self.raw.mut_store().state.has_given_up |= is_lost;
                     self.give_up(index, writes);
-                } else if may_be_freed && is_at_start && self.do_all(reachable, lacks) {
+                }
+                Some(Cure::PassOver) if is_at_start => {
                     self.compact_to(index, writes);
                     self.raw.mut_store().state.verifies_again_at = self.raw.store().stored_last();
-                } else {
+                }
+                Some(Cure::Snapshot(peer)) => {
+                    repair.download_from(peer);
+                    break;
+                }
+                Some(Cure::Truncate) => {
+                    tracing::warn!(group, index, "the log is truncated at a damaged entry that was not committed");
+                    return self.truncate_after(index - 1, writes).map(|()| true);
+                }
+                Some(Cure::MarkLost) => {
+                    tracing::error!(group, index, "no replica has this entry: the group goes on without it");
+                    self.raw.mut_store().state.has_given_up = true;
+                    let data = [&[0; ENTRY_HEADER_LEN], LOST].concat().into();
+                    writes.push(put(LogEntry { index, term, kind: EntryType::EntryNormal as u8, data }));
+                }
+                Some(Cure::PassOver) | None => {
                     is_blocked = true;
                     continue;
                 }
-            } else if let Some(peer) = self.peers.find(|answer, log| log.applied >= index && lacks(answer)) {
-                repair.download_from(peer);
-                break;
-            } else if fault != Fault::Device && self.is_uncommitted(index) {
-                tracing::warn!(group, index, "the log is truncated at a damaged entry that was not committed");
-                self.truncate_after(index - 1, writes)?;
-                return Ok(true);
-            } else if is_lost || self.options.skipped_entries.contains(&index) {
-                tracing::error!(group, index, "no replica has this entry: the group goes on without it");
-                self.raw.mut_store().state.has_given_up = true;
-                let data = [&[0; ENTRY_HEADER_LEN], LOST].concat().into();
-                writes.push(put(LogEntry { index, term, kind: EntryType::EntryNormal as u8, data }));
-            } else {
-                is_blocked = true;
-                continue;
             }
             has_advanced = true;
             if is_at_start && !is_blocked {
@@ -333,6 +341,28 @@ impl<M: Machine> GroupCore<M> {
             }
         }
         Ok(has_advanced)
+    }
+
+    /// What the peers' answers allow for an entry that none of them has sent. `None` if the replica must wait.
+    fn cure_without_copy(&self, repair: &Repair, index: u64, fault: Fault) -> Option<Cure> {
+        let lacks = |answer: &RepairAnswer| answer.absent.contains(&index);
+        let is_lost = fault != Fault::Device && self.do_all_holders(repair, lacks);
+        if index <= self.applied {
+            let is_freed = self.peers.answers.values().any(|answer| answer.freed.contains(&index));
+            if is_lost || is_freed || !self.machine.is_live(index) {
+                return Some(Cure::Remove { is_lost: is_lost && !is_freed });
+            }
+            // Before a restart, the replica may have applied more of its log, and removed the entry itself.
+            let may_be_freed = fault == Fault::Missing && !repair.needs_all && self.in_flight() > 0;
+            let reachable = self.members.iter().filter(|member| !self.unreachable.contains(member));
+            (may_be_freed && self.do_all(reachable, lacks)).then_some(Cure::PassOver)
+        } else if let Some(peer) = self.peers.find(|answer, log| log.applied >= index && lacks(answer)) {
+            Some(Cure::Snapshot(peer))
+        } else if fault != Fault::Device && self.is_uncommitted(index) {
+            Some(Cure::Truncate)
+        } else {
+            (is_lost || self.options.skipped_entries.contains(&index)).then_some(Cure::MarkLost)
+        }
     }
 
     /// Whether each of the other `nodes` has given an answer that passes `test`.

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -16,8 +17,9 @@ use rocksdb::{DB, DBRecoveryMode, ReadOptions};
 use warren_cluster::GroupId;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
+use super::view::View;
 use super::{
-    ENTRIES_BUFFER, RocksStore, database_options, decode, families, keys, manifest, open_error, synced, unverified,
+    ENTRIES_BUFFER, RocksStore, database_options, families, keys, manifest, open_error, synced, unusable, unverified,
 };
 
 /// A damaged store. Reads from damaged or missing files fail, as do all writes.
@@ -26,6 +28,7 @@ pub struct DamagedStore {
     has_forgotten: bool,
     skips_unreadable: bool,
     blobs: OnceLock<Blobs>,
+    _view: Option<View>,
 }
 
 /// The file and the place of each intact entry in the blob files.
@@ -37,31 +40,43 @@ impl DamagedStore {
     /// # Errors
     /// As for [`RocksStore::open`]. After [`Error::Damaged`], nothing can be read.
     pub fn open(path: &Path, identity: &Identity, skips_unreadable: bool) -> Result<Self, Error> {
-        let open = |is_strict: bool| {
+        let open = |view: Option<View>| {
             let mut options = database_options(false);
-            if !is_strict {
+            if view.is_some() {
                 options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
                 // The tracking of write-ahead logs stays on: without it, RocksDB crashes in a read-only open.
                 options.set_paranoid_checks(false);
             }
-            let db = DB::open_cf_descriptors_read_only(&options, path, families(ENTRIES_BUFFER), false);
-            db.map_err(|error| open_error(path, &error))
+            let files = view.as_ref().map_or(path, |view| &view.0);
+            let db = DB::open_cf_descriptors_read_only(&options, files, families(ENTRIES_BUFFER), false);
+            Ok((db.map_err(|error| open_error(path, &error))?, view))
         };
-        let (has_forgotten, db) = match open(true) {
-            Ok(db) if db.latest_sequence_number() >= synced::sequence(path) && !manifest::is_cut(path) => (false, db),
-            Err(error) if !error.is_damage() && !skips_unreadable => return Err(error),
-            _ => (true, open(false)?),
+        let is_damage = |error: &Error| error.is_damage() || skips_unreadable;
+        let failed = |error: io::Error| match error.downcast::<rocksdb::Error>() {
+            Ok(error) => open_error(path, &error),
+            Err(error) => unusable(path, &error),
+        };
+        let open_with_new_manifest = || open(Some(View::with_new_manifest(path).map_err(failed)?));
+        manifest::restore_current(path);
+        let (db, view) = match open(None) {
+            _ if manifest::is_cut(path) => open_with_new_manifest()?,
+            Ok(opened) if opened.0.latest_sequence_number() >= synced::sequence(path) => opened,
+            Err(error) if !is_damage(&error) => return Err(error),
+            _ => match open(Some(View::whole(path).map_err(failed)?)) {
+                Err(error) if is_damage(&error) => open_with_new_manifest()?,
+                opened => opened?,
+            },
         };
         let store = RocksStore::new(path.to_path_buf(), db, ENTRIES_BUFFER, None);
         // If neither list of the replicas is intact, some may be missing from both.
         let list_copies =
             || store.read_groups(store.entries(), keys::copies(), ReadOptions::default(), &mut BTreeSet::new());
-        let has_forgotten = has_forgotten || (store.groups().is_err() && list_copies().is_err());
+        let has_forgotten = view.is_some() || (store.groups().is_err() && list_copies().is_err());
         match store.check_identity(identity) {
             Err(error @ (Error::WrongIdentity { .. } | Error::OlderFormat { .. } | Error::NewerFormat { .. })) => {
                 Err(error)
             }
-            _ => Ok(Self { store, has_forgotten, skips_unreadable, blobs: OnceLock::new() }),
+            _ => Ok(Self { store, has_forgotten, skips_unreadable, blobs: OnceLock::new(), _view: view }),
         }
     }
 
@@ -75,7 +90,7 @@ impl DamagedStore {
         let (path, place) = self.blobs.get_or_init(|| index_blobs(&self.store.path)).get(&key)?;
         let mut value = vec![0; place.len()];
         File::open(path).and_then(|file| file.read_exact_at(&mut value, place.start as u64)).ok()?;
-        decode(group, index, &key, &value).ok()
+        self.store.decode(group, index, &key, &value).ok()
     }
 
     /// If `read` has found damage, returns what `otherwise` finds.
@@ -174,7 +189,11 @@ fn index_blobs(directory: &Path) -> Blobs {
             let (key, rest) = rest.get(16..)?.split_first_chunk::<{ keys::ENTRY_KEY_LEN }>()?;
             let value = rest.get(..usize::try_from(u64::from_le_bytes(*len)).ok()?)?;
             let start = bytes.len() - rest.len();
-            Some((*key, start..start + value.len(), keys::decode_record(key, value).is_some()))
+            Some((
+                *key,
+                start..start + value.len(),
+                keys::decode_record(key, value).is_some() || keys::corrected(key, value).is_some(),
+            ))
         };
         let mut at = 0;
         while at < bytes.len() {

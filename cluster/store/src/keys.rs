@@ -11,12 +11,14 @@
 //! ```
 //!
 //! Integers in values are little-endian. The CRC-32 covers the key and the rest of the value, so it detects a value
-//! under the wrong key as well as a flipped bit.
+//! under the wrong key as well as a flipped bit. Every value ends with [parity](crate::parity).
 
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use warren_cluster::GroupId;
+
+use crate::parity;
 
 /// Column family of the log entries.
 pub(crate) const ENTRIES: &str = "entries";
@@ -29,7 +31,7 @@ pub(crate) const ENTRY_KEY_LEN: usize = 20;
 const CHUNK_KEY_LEN: usize = 25;
 const CRC_LEN: usize = 4;
 /// The length of the header that precedes the data in an entry's value, in bytes.
-pub(crate) const ENTRY_HEADER_LEN: usize = CRC_LEN + 9;
+const ENTRY_HEADER_LEN: usize = CRC_LEN + 9;
 
 const COPIES: [u8; 2 * ENTRY_KEY_LEN] = [u8::MAX; 2 * ENTRY_KEY_LEN];
 const TAG_STATE: u8 = 2;
@@ -155,7 +157,7 @@ fn successor(mut prefix: Vec<u8>) -> Vec<u8> {
 /// Encodes an entry's value into `out`, replacing its contents.
 pub(crate) fn encode_entry(key: &EntryKey, term: u64, kind: u8, data: &[u8], out: &mut Vec<u8>) {
     out.clear();
-    out.reserve(ENTRY_HEADER_LEN + data.len());
+    out.reserve(ENTRY_HEADER_LEN + data.len() + parity::stripe_len(ENTRY_HEADER_LEN + data.len()));
     out.put_u32_le(0);
     out.put_u64_le(term);
     out.put_u8(kind);
@@ -163,39 +165,48 @@ pub(crate) fn encode_entry(key: &EntryKey, term: u64, kind: u8, data: &[u8], out
     seal(key, out);
 }
 
-/// The term, the kind and the data of an entry's value; none if it is corrupt.
-pub(crate) fn decode_entry(key: &[u8], value: &[u8]) -> Option<(u64, u8, Bytes)> {
-    let mut rest = open(key, value)?;
-    if rest.len() < ENTRY_HEADER_LEN - CRC_LEN {
-        return None;
-    }
-    let term = rest.get_u64_le();
-    let kind = rest.get_u8();
-    Some((term, kind, Bytes::copy_from_slice(rest)))
+/// The term, the kind and the data in the payload of an entry's value.
+pub(crate) fn split_entry(mut payload: Bytes) -> Option<(u64, u8, Bytes)> {
+    Some((payload.try_get_u64_le().ok()?, payload.try_get_u8().ok()?, payload))
+}
+
+/// The length of the data in an entry's value.
+pub(crate) fn entry_data_len(value: &[u8]) -> usize {
+    (CRC_LEN + parity::data_len(value.len().saturating_sub(CRC_LEN)).unwrap_or(0)).saturating_sub(ENTRY_HEADER_LEN)
 }
 
 /// Encodes the value of any record other than an entry.
 pub(crate) fn encode_record(key: &[u8], payload: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(CRC_LEN + payload.len());
+    let mut out = Vec::with_capacity(CRC_LEN + payload.len() + parity::stripe_len(payload.len()));
     out.put_u32_le(0);
     out.put_slice(payload);
     seal(key, &mut out);
     out
 }
 
-/// Returns the payload that [`encode_record`] encoded, or `None` if the value is corrupt.
+/// Returns what lies between a value's checksum and its parity, or `None` if the value is corrupt.
 pub(crate) fn decode_record<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
-    open(key, value)
+    let (mut crc, rest) = value.split_at_checked(CRC_LEN)?;
+    rest.get(..parity::data_len(rest.len())?).filter(|_| crc.get_u32_le() == checksum(key, rest))
 }
 
-fn seal(key: &[u8], value: &mut [u8]) {
-    let (crc, payload) = value.split_at_mut(CRC_LEN);
-    crc.copy_from_slice(&checksum(key, payload).to_le_bytes());
+/// A corrupt value as it was written, if its parity can tell that.
+pub(crate) fn corrected(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+    let mut value = value.to_vec();
+    let (crc, rest) = value.split_first_chunk_mut()?;
+    let actual = checksum(key, rest);
+    match u32::from_le_bytes(*crc) ^ actual {
+        // The checksum itself has a flipped bit.
+        mismatch if mismatch.is_power_of_two() => *crc = actual.to_le_bytes(),
+        mismatch => parity::correct(rest, mismatch)?,
+    }
+    Some(value)
 }
 
-fn open<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
-    let (mut crc, payload) = value.split_at_checked(CRC_LEN)?;
-    (crc.get_u32_le() == checksum(key, payload)).then_some(payload)
+fn seal(key: &[u8], value: &mut Vec<u8>) {
+    parity::append(value, CRC_LEN);
+    let (crc, rest) = value.split_at_mut(CRC_LEN);
+    crc.copy_from_slice(&checksum(key, rest).to_le_bytes());
 }
 
 fn checksum(key: &[u8], payload: &[u8]) -> u32 {

@@ -23,6 +23,7 @@ use rocksdb::{
 use rustix::fs::OFlags;
 use warren_cluster::GroupId;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, REMOVED_SINGLY_MAX, ReplicaState, Write};
+use warren_cluster::metrics::METRICS;
 
 pub use self::damaged::DamagedStore;
 use self::synced::Synced;
@@ -31,13 +32,15 @@ use self::upkeep::Upkeep;
 mod damaged;
 mod keys;
 mod manifest;
+mod parity;
 mod synced;
 mod upkeep;
+mod view;
 
 /// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
-pub const FORMAT_VERSION: u32 = 5;
+pub const FORMAT_VERSION: u32 = 6;
 /// The oldest format that this build reads. Unreleased builds wrote the earlier ones, which have other encodings.
-const FORMAT_VERSION_MIN: u32 = 5;
+const FORMAT_VERSION_MIN: u32 = 6;
 
 const MIB: usize = 1 << 20;
 /// The size of a memtable for entries.
@@ -270,7 +273,33 @@ impl RocksStore {
         corrupt: impl Fn() -> Error,
     ) -> Result<Option<Bytes>, Error> {
         let value = self.db.get_pinned_cf_opt(family, key, options).map_err(|error| self.read_error(&error))?;
-        value.map(|value| keys::decode_record(key, &value).map(Bytes::copy_from_slice).ok_or_else(corrupt)).transpose()
+        value.map(|value| self.payload(family, key, &value).ok_or_else(corrupt)).transpose()
+    }
+
+    /// Checks a value and returns its payload. An entry that its parity corrects is also written anew.
+    fn payload(&self, family: &ColumnFamily, key: &[u8], value: &[u8]) -> Option<Bytes> {
+        if let Some(payload) = keys::decode_record(key, value) {
+            return Some(Bytes::copy_from_slice(payload));
+        }
+        let corrected = keys::corrected(key, value)?;
+        let payload = Bytes::copy_from_slice(keys::decode_record(key, &corrected)?);
+        tracing::warn!(path = %self.path.display(), "a damaged record is corrected from its parity: check the disk");
+        METRICS.corrections.inc();
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let stored = self.db.get_pinned_cf_opt(family, key, &unverified()).ok().flatten();
+        if keys::entry_index(key).is_some() && stored.as_deref() == Some(value) {
+            let mut batch = WriteBatch::default();
+            batch.single_delete_cf(family, key);
+            batch.put_cf(family, key, corrected);
+            // If this fails, the next read corrects the value again.
+            let _ = self.db.write(batch);
+        }
+        Some(payload)
+    }
+
+    fn decode(&self, group: GroupId, index: u64, key: &[u8], value: &[u8]) -> Result<LogEntry, Error> {
+        let entry = self.payload(self.entries(), key, value).and_then(keys::split_entry);
+        entry.map(|(term, kind, data)| LogEntry { index, term, kind, data }).ok_or(Error::Corrupt { group, index })
     }
 
     fn read_state(&self, group: GroupId, is_copy: bool, options: &ReadOptions) -> Result<Option<ReplicaState>, Error> {
@@ -292,7 +321,7 @@ impl RocksStore {
         let key = keys::entry(group, generation, index);
         let value = self.db.get_pinned_cf_opt(self.entries(), key, options);
         let value = value.map_err(|error| self.entry_error(group, index, &error))?;
-        value.map(|value| decode(group, index, &key, &value)).transpose()
+        value.map(|value| self.decode(group, index, &key, &value)).transpose()
     }
 
     fn entry_error(&self, group: GroupId, index: u64, error: &rocksdb::Error) -> Error {
@@ -440,12 +469,12 @@ impl LogStore for RocksStore {
             let (mut found, mut bytes) = (Vec::new(), 0);
             rows.seek_to_first();
             while let Some((key, value)) = rows.item() {
-                bytes += value.len().saturating_sub(keys::ENTRY_HEADER_LEN);
+                bytes += keys::entry_data_len(value);
                 if bytes > bytes_max && !found.is_empty() {
                     break;
                 }
                 let index = keys::entry_index(key).unwrap_or_default();
-                found.push(decode(group, index, key, value)?);
+                found.push(self.decode(group, index, key, value)?);
                 rows.next();
             }
             let next = found.last().map_or(range.start, |last| last.index + 1);
@@ -544,11 +573,6 @@ fn replicas(db: &DB) -> &ColumnFamily {
 /// Reads an integer property; 0 if it is not available.
 fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
     db.property_int_value_cf(family, property).ok().flatten().unwrap_or(0)
-}
-
-fn decode(group: GroupId, index: u64, key: &[u8], value: &[u8]) -> Result<LogEntry, Error> {
-    let (term, kind, data) = keys::decode_entry(key, value).ok_or(Error::Corrupt { group, index })?;
-    Ok(LogEntry { index, term, kind, data })
 }
 
 fn encode_identity(identity: &Identity) -> Vec<u8> {

@@ -5,14 +5,15 @@
 //! check is only weaker.
 
 use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 /// The file's name in the store's directory. It holds the manifest's name and length, twice.
 const FILE: &str = "LENGTH-SYNCED";
-/// A manifest consists of blocks of this size, which hold records: `crc:u32 len:u16 type:u8 data`.
-const BLOCK: usize = 32 << 10;
-const HEADER_LEN: usize = 7;
+/// A manifest or a write-ahead log consists of blocks of this size, which hold records: `crc:u32 len:u16 type:u8 data`.
+pub(super) const BLOCK: usize = 32 << 10;
+pub(super) const HEADER_LEN: usize = 7;
 
 fn current(directory: &Path) -> Option<String> {
     Some(fs::read_to_string(directory.join("CURRENT")).ok()?.trim().to_owned())
@@ -48,13 +49,25 @@ pub(super) fn is_cut(directory: &Path) -> bool {
 
 /// Where the last whole record ends. RocksDB checks the records' contents.
 fn whole_len(manifest: &[u8]) -> usize {
-    let mut end = 0;
-    loop {
-        let start = if BLOCK - end % BLOCK < HEADER_LEN { end.next_multiple_of(BLOCK) } else { end };
-        let Some(&[.., low, high, 1..=u8::MAX]) = manifest.get(start..start + HEADER_LEN) else { return end };
-        match start + HEADER_LEN + usize::from(u16::from_le_bytes([low, high])) {
-            next if next <= manifest.len() => end = next,
-            _ => return end,
-        }
+    std::iter::successors(Some(0), |end| Some(record_after(manifest, *end)?.end)).last().unwrap_or(0)
+}
+
+/// The place of the record that follows the one that ends at `end`, if it is whole.
+pub(super) fn record_after(file: &[u8], end: usize) -> Option<Range<usize>> {
+    let start = if BLOCK - end % BLOCK < HEADER_LEN { end.next_multiple_of(BLOCK) } else { end };
+    let &[.., low, high, 1..=u8::MAX] = file.get(start..start + HEADER_LEN)? else { return None };
+    let end = start + HEADER_LEN + usize::from(u16::from_le_bytes([low, high]));
+    (end <= file.len().min((start + 1).next_multiple_of(BLOCK))).then_some(start..end)
+}
+
+/// Writes RocksDB's file `CURRENT` anew if it names no manifest. It holds nothing but that name.
+pub(super) fn restore_current(directory: &Path) -> Option<()> {
+    let names = fs::read_dir(directory).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
+    let lines = names.filter_map(|name| Some((name.strip_prefix("MANIFEST-")?.parse::<u64>().ok()?, name + "\n")));
+    let lines: Vec<_> = lines.collect();
+    match fs::read(directory.join("CURRENT")) {
+        Ok(current) if lines.iter().any(|(_, line)| line.as_bytes() == current) => None,
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => None,
+        _ => fs::write(directory.join("CURRENT"), &lines.iter().max()?.1).ok(),
     }
 }

@@ -23,7 +23,7 @@ impl Directory {
     }
 
     fn open_damaged(&self) -> DamagedStore {
-        DamagedStore::open(&self.0, &identity("rabbits", "a"), false).expect("its manifest is intact")
+        DamagedStore::open(&self.0, &identity("rabbits", "a"), false).expect("something is left")
     }
 
     pub(super) fn file(&self, name: &str, content: &[u8]) {
@@ -187,8 +187,9 @@ fn a_missing_or_cut_write_ahead_log_is_damage() {
         }
         assert!(refusal(&copy).is_damage(), "{name:?}, cut: {is_cut}");
         assert!(refusal(&copy).is_damage(), "the first attempt has hidden the damage");
-        let left = DamagedStore::open(&copy.0, &identity("rabbits", "a"), false);
-        assert!(left.map_or_else(|error| error.is_damage(), |left| left.has_forgotten()), "{name:?}, cut: {is_cut}");
+        let left = copy.open_damaged();
+        let kept = (1..=3).filter(|index| left.entry(1, 1, *index) == Ok(Some(entry(*index, 1, 20))));
+        assert!(left.has_forgotten() && kept.count() >= 2, "{name:?}, cut: {is_cut}");
     }
 }
 
@@ -197,12 +198,12 @@ fn a_corrupt_entry_is_named() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     store.write(&[append(4, 1..11, 1, 0), Write::State { group: 4, state: state(1) }], true).expect("a write");
-    let flip = |family: &ColumnFamily, key: &[u8]| {
+    let garble = |family: &ColumnFamily, key: &[u8]| {
         let mut value = store.db.get_cf(family, key).expect("a readable store").expect("a stored value");
-        *value.last_mut().expect("a value with bytes") ^= 1;
+        value.reverse();
         store.db.put_cf(family, key, value).expect("a writable store");
     };
-    flip(store.entries(), &keys::entry(4, 1, 7));
+    garble(store.entries(), &keys::entry(4, 1, 7));
     let corrupt = Error::Corrupt { group: 4, index: 7 };
     assert_eq!(corrupt.to_string(), "entry 7 of group 4 is corrupt");
     assert_eq!(store.entry(4, 1, 7), Err(corrupt.clone()));
@@ -210,12 +211,12 @@ fn a_corrupt_entry_is_named() {
     assert_eq!(LogStore::entries(&store, 4, 1, 1..7, usize::MAX), Ok(entries(1..7, 1)));
     assert_eq!(store.entry(4, 1, 8), Ok(Some(entry(8, 1, 20))));
 
-    flip(store.replicas(), &keys::state(4));
+    garble(store.replicas(), &keys::state(4));
     assert_eq!(store.state(4).expect_err("a corrupt state").to_string(), "the replica state of group 4 is corrupt");
     let chunk =
         Write::SnapshotChunk { group: 4, generation: 1, snapshot_index: 9, number: 2, data: Bytes::from_static(b"x") };
     store.write(&[chunk], true).expect("a write");
-    flip(store.replicas(), &keys::chunk(4, 1, 9, 2));
+    garble(store.replicas(), &keys::chunk(4, 1, 9, 2));
     let error = store.snapshot_chunk(4, 1, 9, 2).expect_err("a corrupt chunk");
     assert_eq!(error.to_string(), "the chunk 2 of the snapshot at 9 of group 4 is corrupt");
 }
@@ -233,7 +234,9 @@ fn a_corrupt_file_is_named() {
         .find(|path| path.extension().is_some_and(|extension| extension == "sst"))
         .expect("the flushed table");
     let mut bytes = std::fs::read(&table).expect("a readable file");
-    bytes[5000] ^= 1;
+    let data = entry(100, 1, 20).data;
+    let at = bytes.windows(data.len()).position(|stored| stored == data).expect("the entry is in the table");
+    bytes[at] ^= 1;
     std::fs::write(&table, bytes).expect("a writable file");
     let store = directory.open().expect("a store that opens");
     let error = LogStore::entries(&store, 1, 1, 1..2001, usize::MAX).expect_err("a corrupt block");
@@ -243,7 +246,7 @@ fn a_corrupt_file_is_named() {
     drop(store);
     let left = directory.open_damaged();
     assert!(!left.has_forgotten());
-    assert_eq!((1..2001).filter(|index| left.entry(1, 1, *index).is_err()).count(), 1, "the block's others are read");
+    assert!((1..2001).all(|index| left.entry(1, 1, index) == Ok(Some(entry(index, 1, 20)))));
 }
 
 #[test]
@@ -265,6 +268,52 @@ fn a_cut_manifest_costs_no_file_and_a_cut_blob_file_no_intact_entry() {
     assert_eq!(directory.open_damaged().entry(1, 1, 3), Ok(entries.last().cloned()));
     cut(find("MANIFEST-"));
     assert!(refusal(&directory).is_damage() && find(".blob").exists());
+}
+
+/// Applies `change` to each file whose name has `part`.
+fn damage(directory: &Directory, part: &str, change: fn(&mut Vec<u8>)) {
+    for file in std::fs::read_dir(&directory.0).expect("a readable directory").flatten() {
+        let mut bytes = std::fs::read(file.path()).expect("a readable file");
+        if file.file_name().to_string_lossy().contains(part) && !bytes.is_empty() {
+            change(&mut bytes);
+            std::fs::write(file.path(), bytes).expect("a writable file");
+        }
+    }
+}
+
+#[test]
+fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
+    let directory = Directory::new();
+    let store = directory.open().expect("a new store");
+    let entries: Vec<_> = (1..=8).map(|index| entry(index, 1, if index % 2 == 0 { 20 } else { 5_000 })).collect();
+    let flip: fn(&mut Vec<u8>) = |bytes| bytes[3_000] ^= 1;
+    let check = |count: usize| {
+        let cut: fn(&mut Vec<u8>) = |bytes| bytes.truncate(10);
+        for (part, change) in [(".log", flip), (".blob", flip), ("MANIFEST", cut), ("MANIFEST", |bytes| bytes[9] ^= 1)]
+        {
+            let (copy, new) = (killed(&directory), Directory::new());
+            damage(&copy, part, change);
+            let (left, new) = (copy.open_damaged(), new.open().expect("a new store"));
+            warren_cluster::group::salvage::copy(&left, &new, left.has_forgotten()).expect("a working disk");
+            assert!(LogStore::entries(&new, 1, 1, 0..9, usize::MAX).as_deref() == Ok(&entries[..count]), "{part}");
+        }
+    };
+    for entry in &entries {
+        let append = Write::Append { group: 1, generation: 1, entries: vec![entry.clone()], stored_last: 0 };
+        let state = ReplicaState { generation: 1, commit: entry.index - 1, ..ReplicaState::default() };
+        store.write(&[append, Write::State { group: 1, state }], true).expect("a write");
+        if entry.index == 4 {
+            check(4);
+            [store.entries(), store.replicas()].into_iter().try_for_each(|f| store.db.flush_cf(f)).expect("a flush");
+        }
+    }
+    check(8);
+
+    drop(store);
+    damage(&directory, ".blob", flip);
+    let store = directory.open().expect("only a value is damaged");
+    assert_eq!(store.entry(1, 1, 1), Ok(entries.first().cloned()));
+    assert!(store.read_entry(1, 1, 1, &ReadOptions::default()).is_ok(), "the entry is written anew");
 }
 
 #[test]

@@ -54,18 +54,48 @@ fn key_ranges_contain_exactly_their_group_or_generation() {
 }
 
 #[test]
-fn every_flipped_bit_is_noticed() {
+fn every_flipped_bit_is_noticed_and_corrected() {
     let key = entry(1, 2, 3);
-    let mut value = Vec::new();
-    encode_entry(&key, 4, 5, b"payload", &mut value);
-    assert_eq!(decode_entry(&key, &value), Some((4, 5, Bytes::from_static(b"payload"))));
-    for bit in 0..value.len() * 8 {
+    let mut written = Vec::new();
+    encode_entry(&key, 4, 5, b"payload", &mut written);
+    let payload = decode_record(&key, &written).map(Bytes::copy_from_slice);
+    assert_eq!(payload.and_then(split_entry), Some((4, 5, Bytes::from_static(b"payload"))));
+    for bit in 0..written.len() * 8 {
+        let mut value = written.clone();
         value[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!(decode_entry(&key, &value), None, "bit {bit}");
-        value[bit / 8] ^= 1 << (bit % 8);
+        assert_eq!((decode_record(&key, &value), corrected(&key, &value).as_ref()), (None, Some(&written)), "{bit}");
     }
-    assert_eq!(decode_entry(&entry(1, 2, 4), &value), None, "a value under another key");
-    for len in 0..value.len() {
-        assert_eq!(decode_entry(&key, &value[..len]), None, "cut to {len}");
+    let other = entry(1, 2, 4);
+    assert_eq!((decode_record(&other, &written), corrected(&other, &written)), (None, None));
+    for len in 0..written.len() {
+        assert_eq!((decode_record(&key, &written[..len]), corrected(&key, &written[..len])), (None, None), "{len}");
+    }
+}
+
+#[test]
+fn a_records_length_tells_that_of_its_parity() {
+    assert!((0..600_000).all(|len| parity::data_len(len + parity::stripe_len(len)) == Some(len)));
+}
+
+proptest::proptest! {
+    #[test]
+    fn small_damage_is_corrected_and_no_damage_is_corrected_wrongly(
+        len in 0..40_000_usize,
+        places in proptest::collection::vec(0..1_000_000_usize, 1..4),
+        run_len in proptest::prop_oneof![1..2_usize, 1..600_usize],
+        bits in 1..=u8::MAX,
+    ) {
+        let written = encode_record(b"key", &(0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>());
+        let (mut value, stripe_len) = (written.clone(), parity::stripe_len(len));
+        let places: Vec<_> = places.iter().map(|place| CRC_LEN + place % (value.len() - CRC_LEN)).collect();
+        for place in &places {
+            value[*place..].iter_mut().take(run_len).for_each(|byte| *byte ^= bits);
+        }
+        let is_small = match places[..] {
+            [_] => 2 * run_len <= stripe_len,
+            [one, other] => run_len == 1 && one % stripe_len != other % stripe_len,
+            _ => false,
+        };
+        assert!(corrected(b"key", &value).map_or(!is_small, |corrected| corrected == written));
     }
 }

@@ -2,21 +2,20 @@
 //!
 //! RocksDB refuses a whole block of a table for one flipped bit. Each record has a checksum of its own, so the block's
 //! other records are read without RocksDB's check. Such a read proves only what it finds, never that a record is absent.
-//! For the same reason, entries can be searched for in blob files that RocksDB cannot open or find its way into.
+//! For the same reason, a [scan](super::scan) can supply the records of files that RocksDB cannot open.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use rocksdb::{DB, DBRecoveryMode, ReadOptions};
 use warren_cluster::GroupId;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
+use super::scan::Scan;
 use super::view::View;
 use super::{
     ENTRIES_BUFFER, RocksStore, database_options, families, keys, manifest, open_error, synced, unusable, unverified,
@@ -27,12 +26,9 @@ pub struct DamagedStore {
     store: RocksStore,
     has_forgotten: bool,
     skips_unreadable: bool,
-    blobs: OnceLock<Blobs>,
+    scan: OnceLock<Scan>,
     _view: Option<View>,
 }
-
-/// The file and the place of each intact entry in the blob files.
-type Blobs = BTreeMap<keys::EntryKey, (Arc<Path>, Range<usize>)>;
 
 impl DamagedStore {
     /// Opens the store in `path`. With `skips_unreadable`, what the device cannot read counts as damaged.
@@ -76,7 +72,7 @@ impl DamagedStore {
             Err(error @ (Error::WrongIdentity { .. } | Error::OlderFormat { .. } | Error::NewerFormat { .. })) => {
                 Err(error)
             }
-            _ => Ok(Self { store, has_forgotten, skips_unreadable, blobs: OnceLock::new(), _view: view }),
+            _ => Ok(Self { store, has_forgotten, skips_unreadable, scan: OnceLock::new(), _view: view }),
         }
     }
 
@@ -85,12 +81,8 @@ impl DamagedStore {
         self.has_forgotten
     }
 
-    fn search_blobs(&self, group: GroupId, generation: u32, index: u64) -> Option<LogEntry> {
-        let key = keys::entry(group, generation, index);
-        let (path, place) = self.blobs.get_or_init(|| index_blobs(&self.store.path)).get(&key)?;
-        let mut value = vec![0; place.len()];
-        File::open(path).and_then(|file| file.read_exact_at(&mut value, place.start as u64)).ok()?;
-        self.store.decode(group, index, &key, &value).ok()
+    fn scanned(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.scan.get_or_init(|| Scan::of(&self.store.path)).value(key)
     }
 
     /// If `read` has found damage, returns what `otherwise` finds.
@@ -150,7 +142,8 @@ impl LogStore for DamagedStore {
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
         self.rescue(self.store.entry(group, generation, index), |_| {
             let read = self.store.read_entry(group, generation, index, &unverified());
-            read.ok().flatten().or_else(|| self.search_blobs(group, generation, index)).map(Some)
+            let key = keys::entry(group, generation, index);
+            read.ok().flatten().or_else(|| self.store.decode(group, index, &key, &self.scanned(&key)?).ok()).map(Some)
         })
     }
 
@@ -163,7 +156,11 @@ impl LogStore for DamagedStore {
     ) -> Result<Option<Bytes>, Error> {
         self.rescue(self.store.snapshot_chunk(group, generation, snapshot_index, number), |error| {
             let key = keys::chunk(group, generation, snapshot_index, number);
-            self.store.read_record(self.store.replicas(), &key, &unverified(), || error.clone()).ok()?.map(Some)
+            let read = self.store.read_record(self.store.replicas(), &key, &unverified(), || error.clone());
+            read.ok()
+                .flatten()
+                .or_else(|| self.store.payload(self.store.replicas(), &key, &self.scanned(&key)?))
+                .map(Some)
         })
     }
 
@@ -174,37 +171,4 @@ impl LogStore for DamagedStore {
     fn disk_usage(&self) -> Result<u64, Error> {
         self.store.disk_usage()
     }
-}
-
-/// Reads all blob files, the newest last. A record in them is `key_len:u64 value_len:u64`, 16 more bytes, key and value.
-fn index_blobs(directory: &Path) -> Blobs {
-    let files = fs::read_dir(directory).into_iter().flatten().flatten().map(|file| file.path());
-    let files: BTreeSet<_> = files.filter(|path| path.extension().is_some_and(|ending| ending == "blob")).collect();
-    let mut blobs = Blobs::new();
-    for path in files.into_iter().map(Arc::<Path>::from) {
-        let bytes = fs::read(&path).unwrap_or_default();
-        let record = |at: usize| {
-            let (len, rest) =
-                bytes[at..].strip_prefix(&(keys::ENTRY_KEY_LEN as u64).to_le_bytes())?.split_first_chunk()?;
-            let (key, rest) = rest.get(16..)?.split_first_chunk::<{ keys::ENTRY_KEY_LEN }>()?;
-            let value = rest.get(..usize::try_from(u64::from_le_bytes(*len)).ok()?)?;
-            let start = bytes.len() - rest.len();
-            Some((
-                *key,
-                start..start + value.len(),
-                keys::decode_record(key, value).is_some() || keys::corrected(key, value).is_some(),
-            ))
-        };
-        let mut at = 0;
-        while at < bytes.len() {
-            let Some((key, place, is_intact)) = record(at) else {
-                at += 1;
-                continue;
-            };
-            // A damaged value is passed over too: the body of a message could look like a record.
-            at = place.end;
-            blobs.extend(is_intact.then(|| (key, (path.clone(), place))));
-        }
-    }
-    blobs
 }

@@ -33,6 +33,7 @@ mod damaged;
 mod keys;
 mod manifest;
 mod parity;
+mod scan;
 mod synced;
 mod upkeep;
 mod view;

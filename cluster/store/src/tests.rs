@@ -247,6 +247,9 @@ fn a_corrupt_file_is_named() {
     let left = directory.open_damaged();
     assert!(!left.has_forgotten());
     assert!((1..2001).all(|index| left.entry(1, 1, index) == Ok(Some(entry(index, 1, 20)))));
+    damage(&directory, ".sst", |bytes| bytes.truncate(bytes.len() - 1));
+    let left = directory.open_damaged();
+    assert!((1..2001).all(|index| left.entry(1, 1, index) == Ok(Some(entry(index, 1, 20)))), "without its footer");
 }
 
 #[test]

@@ -9,6 +9,7 @@ use warren_tests::amqp::method::*;
 pub(crate) use warren_tests::amqp::shorthand::*;
 use warren_tests::amqp::{Client, End, Login, plain};
 use warren_tests::brokers;
+use warren_tests::warnings::assert_no_false_alarm;
 
 use crate::differences;
 
@@ -140,8 +141,11 @@ impl Drop for Case {
                 }
             }
         });
-        if cleaner.join().is_err() && !std::thread::panicking() {
-            panic!("the case's queues and exchanges could not be deleted");
+        let cleaned = cleaner.join();
+        if !std::thread::panicking() {
+            assert!(cleaned.is_ok(), "the case's queues and exchanges could not be deleted");
+            // The nodes are shared, so the cause may be another case.
+            assert_no_false_alarm(&brokers::new_log_lines());
         }
     }
 }

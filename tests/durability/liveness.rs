@@ -9,6 +9,7 @@ use warren_tests::amqp::method::QueueDeclare;
 use warren_tests::amqp::shorthand::durable;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name, pause};
 use warren_tests::load::{open, publish, publisher};
+use warren_tests::warnings::assert_no_false_alarm;
 
 /// Forwards connections until the returned sender is dropped. Then it closes them, and its port refuses new ones.
 fn proxy(address: &str, target: &str) -> mpsc::Sender<()> {
@@ -97,8 +98,6 @@ fn two_nodes_serve_each_other_again_after_a_proxy_between_them_has_restarted() {
 #[test]
 fn a_first_start_traffic_and_a_rolling_restart_log_no_warning() {
     const QUEUE: &str = "calm";
-    // These are about the machine that runs the test, and may be true.
-    const TRUE_WARNINGS: [&str; 2] = ["the disk is slow", "open files"];
     let mut cluster = Cluster::start();
     let mut connection = open(&cluster, 0);
     connection.declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
@@ -110,9 +109,6 @@ fn a_first_start_traffic_and_a_rolling_restart_log_no_warning() {
         cluster.await_healthy();
     }
     cluster.stop_all();
-    let logs: String = (0..NODES).map(|node| cluster.log(node)).collect();
-    let warnings = logs.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
-    let false_alarms: Vec<_> = warnings.filter(|line| !TRUE_WARNINGS.iter().any(|text| line.contains(text))).collect();
-    assert!(false_alarms.is_empty(), "{false_alarms:#?}");
+    (0..NODES).for_each(|node| assert_no_false_alarm(&cluster.log(node)));
     cluster.finish();
 }

@@ -5,9 +5,10 @@
 //! - `WARREN_TEST_HTTP` and `WARREN_TEST_METRICS`: their HTTP APIs and their metrics, in the same form;
 //! - `WARREN_TEST_CTL`: the operator's command line, such as `warrenctl --node ...`.
 
-use std::env;
+use std::collections::BTreeMap;
 use std::panic::{self, catch_unwind};
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::{env, fs};
 
 use crate::program::warren;
 use crate::script::Scripted;
@@ -36,6 +37,19 @@ pub fn is_apart() -> bool {
         Some(cluster) => cluster.addresses("AMQP").len() > 1,
         None => env::var_os("WARREN_TEST_APART").is_some_and(|value| value == "1"),
     }
+}
+
+/// What the nodes of the suite's own cluster have logged since the last call, in whole lines.
+pub fn new_log_lines() -> String {
+    static SEEN_BYTES: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
+    let Some(cluster) = own_cluster() else { return String::new() };
+    let mut seen_bytes = SEEN_BYTES.lock().unwrap_or_else(PoisonError::into_inner);
+    let read = |node| {
+        let log = fs::read(cluster.directory.join(format!("node{node}/log"))).expect("the node has started");
+        let end = log.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        String::from_utf8_lossy(&log[seen_bytes.insert(node, end).unwrap_or(0)..end]).into_owned()
+    };
+    (1..=cluster.addresses("AMQP").len()).map(read).collect()
 }
 
 fn given(name: &str) -> String {

@@ -13,7 +13,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ use serde_json::Value;
 
 use crate::amqp::Login;
 use crate::program::{own, warren};
+use crate::warnings::assert_no_false_alarm;
 
 /// Initial number of nodes.
 pub const NODES: usize = 3;
@@ -51,6 +52,8 @@ pub struct Cluster {
     /// The nodes that the test expects to be cluster members.
     members: Vec<usize>,
     variables: Vec<(String, String)>,
+    /// The nodes have the default options, and have met no fault yet.
+    is_faultless: AtomicBool,
     /// The test finished cleanly, so the directory need not be kept.
     finished: bool,
     /// The read or write guard of [`RUNNING`].
@@ -66,12 +69,23 @@ pub struct Failed {
 }
 
 impl Cluster {
-    /// Starts three nodes and waits until they serve clients.
+    /// Starts three nodes and waits until they serve clients. They must log no warning until [`Cluster::begin_faults`].
     pub fn start() -> Self {
-        Self::start_with(&[])
+        let cluster = Self::start_with(&[]);
+        cluster.is_faultless.store(true, Ordering::Relaxed);
+        cluster
     }
 
-    /// Like [`Cluster::start`], with options given as environment variables.
+    /// Asserts that the nodes have raised no false alarm so far, and permits warnings from now on. The first kill, stop,
+    /// signal or access to a data directory calls this, and so does the end of the test.
+    #[track_caller]
+    pub fn begin_faults(&self) {
+        if self.is_faultless.swap(false, Ordering::Relaxed) {
+            (0..NODES).for_each(|node| assert_no_false_alarm(&self.log(node)));
+        }
+    }
+
+    /// Like [`Cluster::start`], with options given as environment variables, and without the check for warnings.
     pub fn start_with(options: &[(&str, &str)]) -> Self {
         let mut cluster = Self::prepare(options);
         cluster.start_all();
@@ -119,6 +133,7 @@ impl Cluster {
             nodes: [const { None }; SLOTS],
             members: (0..NODES).collect(),
             variables: options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
+            is_faultless: AtomicBool::new(false),
             finished: false,
             _running: running,
         };
@@ -214,6 +229,7 @@ impl Cluster {
 
     /// A node's data directory.
     pub fn data(&self, node: usize) -> PathBuf {
+        self.begin_faults();
         self.path(node).join("data")
     }
 
@@ -340,6 +356,7 @@ impl Cluster {
 
     #[track_caller]
     fn running(&mut self, node: usize) -> Child {
+        self.begin_faults();
         if let Some(status) = self.exited(node) {
             panic!("{} had ended by itself ({status}); its log:\n{}", name(node), self.tail(node));
         }
@@ -375,6 +392,7 @@ impl Cluster {
     /// Sends a signal to a node that runs.
     #[track_caller]
     pub fn signal(&mut self, node: usize, signal: &str) {
+        self.begin_faults();
         let pid = self.pid(node);
         assert!(send(pid, signal), "no signal to process {pid}");
     }
@@ -386,6 +404,9 @@ impl Cluster {
 
     /// Like [`Cluster::ctl`], with another timeout, in seconds.
     pub fn ctl_within(&self, node: usize, within_s: u64, arguments: &[&str]) -> Result<String, String> {
+        if matches!(arguments, ["stop" | "stop_app" | "shutdown", ..]) {
+            self.begin_faults();
+        }
         let timeout = within_s.to_string();
         let output = own(warren())
             .arg("ctl")

@@ -7,3 +7,4 @@ pub mod cluster;
 pub mod load;
 pub mod program;
 pub mod script;
+pub mod warnings;

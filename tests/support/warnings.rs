@@ -1,0 +1,36 @@
+//! A node that has met no fault must log no warning and no error about itself.
+
+/// A line that contains one of these, in its target or its text, can be true without any fault.
+const LEGITIMATE: &[&str] = &[
+    // The machine that runs the test is slow or small, or its clock is set.
+    "the disk is slow",
+    "nodes are slow",
+    "targets do not answer",
+    "has no known outcome",
+    "before its queues had applied everything",
+    "open files",
+    "the wall clock was set",
+    // Clients misbehave.
+    "connection closed",
+    "connection lost",
+    "an accepted connection was lost",
+    "handshake timed out",
+    "missed heartbeats",
+    "warren_runtime::session::opening",
+    // Clients and operators get what they have asked for.
+    "an operator ",
+    "WARN warren_admin",
+    "WARN warren_bridge",
+    "WARN warren_management",
+    "WARN warren_runtime::alarms:",
+    "dead letters go at most once",
+    "dead letters that would form a cycle",
+];
+
+/// Asserts that the logs of nodes that have met no fault hold no other warnings or errors than the legitimate ones.
+#[track_caller]
+pub fn assert_no_false_alarm(logs: &str) {
+    let warnings = logs.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
+    let alarms: Vec<_> = warnings.filter(|line| !LEGITIMATE.iter().any(|text| line.contains(text))).collect();
+    assert!(alarms.is_empty(), "nodes that met no fault have logged {alarms:#?}");
+}

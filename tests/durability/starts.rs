@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use warren_tests::amqp::fallible::{Connection, Event};
 use warren_tests::cluster::{Cluster, Failed, PATIENCE, await_some, name};
@@ -248,6 +248,27 @@ fn a_volume_of_another_cluster_is_refused_and_still_works_in_its_own() {
     theirs.start_node(BAD);
     theirs.leader(BAD, "theirs");
     assert!(theirs.queue(BAD, QUEUE).is_err());
+    theirs.finish();
+}
+
+#[test]
+fn a_volume_that_has_crashed_before_it_knew_its_cluster_is_refused_by_another() {
+    let mut ours = Cluster::start();
+    let mut theirs = ours.prepare_another(&[]);
+    (0..3).for_each(|node| theirs.spawn(node));
+    // The first leader learns the id one commit later, so this polls without a pause. A late kill passes too.
+    let deadline = Instant::now() + PATIENCE;
+    let mut polled = (0..3).cycle().take_while(|_| Instant::now() < deadline);
+    let leader = polled.find(|node| theirs.log(*node).contains("became metadata leader")).expect("one is elected");
+    theirs.kill_all(&[leader, (leader + 1) % 3, (leader + 2) % 3]);
+    ours.kill(leader);
+    ours.spawn_with(leader, &[("WARREN_NODE_DATA_DIR", &theirs.data(leader).display().to_string())]);
+    await_some("the foreign node says why it waits", PATIENCE, || {
+        let log = ours.log(leader);
+        log.contains("data directory belongs to another cluster").then_some(()).ok_or(log)
+    });
+    ours.finish();
+    theirs.start_all();
     theirs.finish();
 }
 

@@ -394,7 +394,21 @@ impl<M: Machine> GroupCore<M> {
     pub fn learn_cluster_id(&mut self, cluster_id: &str) {
         if !cluster_id.is_empty() && cluster_id != self.cluster_id() {
             cluster_id.clone_into(&mut self.raw.mut_store().state.cluster_id);
+            self.raw.mut_store().state.first_peers.clear();
             self.log_loss.state_changed = true;
+        }
+    }
+
+    /// While the replica has no cluster id: the ids of the data directories of the peers that its node has met.
+    pub fn first_peers(&self) -> &[u64] {
+        &self.raw.store().state.first_peers
+    }
+
+    /// Adds to [`GroupCore::first_peers`]. That needs no write of its own: the replica writes its state before it first
+    /// votes, and with its first entries.
+    pub fn add_first_peer(&mut self, data_dir_id: u64) {
+        if self.cluster_id().is_empty() && !self.first_peers().contains(&data_dir_id) {
+            self.raw.mut_store().state.first_peers.push(data_dir_id);
         }
     }
 

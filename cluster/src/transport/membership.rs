@@ -16,6 +16,9 @@ use crate::NodeId;
 pub struct MembershipView {
     /// The id with which the cluster was bootstrapped. Empty if the node knows of no cluster.
     pub cluster_id: String,
+    /// If the node has restarted with data but without a cluster id: the ids of the data directories of the peers that
+    /// it had met before. Only these can tell it which cluster its data belong to.
+    pub first_peers: Vec<u64>,
     /// The epoch of the cluster's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
     /// The cluster's nodes, as far as this node knows.
@@ -48,7 +51,8 @@ impl MembershipView {
 
     /// Compares another node's cluster id and recovery epoch with this view.
     pub fn relation_to(&self, met: &Introduction) -> Relation {
-        if self.cluster_id.is_empty() || met.cluster_id.is_empty() {
+        let may_be_ours = self.first_peers.is_empty() || self.first_peers.contains(&met.data_dir_id);
+        if met.cluster_id.is_empty() || (self.cluster_id.is_empty() && may_be_ours) {
             return Relation::Same;
         }
         if self.cluster_id != met.cluster_id {
@@ -118,6 +122,7 @@ mod tests {
     fn view(cluster_id: &str, recovery_epoch: u64) -> MembershipView {
         MembershipView {
             cluster_id: cluster_id.to_owned(),
+            first_peers: Vec::new(),
             recovery_epoch,
             nodes: BTreeSet::from([1, 2]),
             is_up_to_date: false,
@@ -143,6 +148,9 @@ mod tests {
             assert_eq!(own.relation_to(&theirs), side, "{theirs:?}");
         }
         assert_eq!(view("", 0).relation_to(&met("id", Some(7))), Relation::Same);
+        let restarted = MembershipView { first_peers: vec![5], ..view("", 0) };
+        assert_eq!(restarted.relation_to(&met("id", None)), Relation::OtherCluster);
+        assert_eq!(restarted.relation_to(&Introduction { data_dir_id: 5, ..met("id", None) }), Relation::Same);
     }
 
     #[test]

@@ -243,6 +243,8 @@ pub struct MetadataReplica {
     sessions_from: u64,
     /// The cluster membership that each peer last announced when its peer link connected.
     introductions: BTreeMap<NodeId, Introduction>,
+    /// The node has started with data but without a cluster id, and no peer that it had met before has named one yet.
+    awaits_first_peer: bool,
     /// Consecutive ticks in which this node had no data, and no other node listed it as a member.
     unlisted_ticks: u32,
     /// The membership conflict with the existing cluster that forces this node to stop, if any.
@@ -302,12 +304,14 @@ impl MetadataReplica {
             joined: false,
             sessions_from: 0,
             introductions: BTreeMap::new(),
+            awaits_first_peer: false,
             unlisted_ticks: 0,
             conflict: None,
             leaving: BTreeMap::new(),
             ticks: 0,
             periods: 0,
         };
+        replica.awaits_first_peer = !replica.has_no_data() && !replica.core().first_peers().is_empty();
         replica.publish_membership();
         Ok(replica)
     }

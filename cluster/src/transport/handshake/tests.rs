@@ -222,6 +222,7 @@ fn of(cluster_id: &str, recovery_epoch: u64, nodes: &[NodeId], node: Identity) -
     let membership = Membership::default();
     membership.set(MembershipView {
         cluster_id: cluster_id.to_owned(),
+        first_peers: Vec::new(),
         recovery_epoch,
         nodes: nodes.iter().copied().collect(),
         is_up_to_date: true,

@@ -16,6 +16,7 @@
 //! ```
 //!
 //! The replica stores the cluster's id when it first applies it, so that later incarnations know it from the start.
+//! Until then it stores which peers it has met: after a crash, it accepts a cluster only from one of those.
 //! A node among those of another cluster does not stop, because the others may be the ones with the wrong volumes.
 
 use std::fmt;
@@ -122,6 +123,7 @@ impl MetadataReplica {
         let survives = |node: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(node));
         let view = MembershipView {
             cluster_id: core.cluster_id().to_owned(),
+            first_peers: if self.awaits_first_peer { core.first_peers().to_vec() } else { Vec::new() },
             recovery_epoch: core.recovery_epoch(),
             nodes: nodes.filter(|node| survives(node) && !catalog.is_gone(*node)).collect(),
             is_up_to_date: self.joined,
@@ -138,6 +140,13 @@ impl MetadataReplica {
     pub(super) fn introduced(&mut self, other: Introduction) {
         if other.node == 0 || other.node == self.setup.directory.node() {
             return;
+        }
+        if !self.awaits_first_peer {
+            self.shell.core_mut().add_first_peer(other.data_dir_id);
+        } else if !other.cluster_id.is_empty() && !self.setup.membership.is_foreign(&other) {
+            // The leader may be a node that has joined since.
+            self.awaits_first_peer = false;
+            self.publish_membership();
         }
         let was_outnumbered = self.is_outnumbered();
         if self.introductions.len() < INTRODUCTIONS_MAX || self.introductions.contains_key(&other.node) {
@@ -229,7 +238,7 @@ impl MetadataReplica {
     }
 
     /// Whether the replica holds no entry, and has not been sent the group's data yet.
-    fn has_no_data(&self) -> bool {
+    pub(super) fn has_no_data(&self) -> bool {
         let core = self.shell.core();
         core.may_have_lost_log() && core.status().last_index == 0
     }

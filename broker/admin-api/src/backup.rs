@@ -1,6 +1,9 @@
-//! The request that restores a backup.
+//! What the tool and a node agree on for a backup and a restore.
 
 use serde::{Deserialize, Serialize};
+
+/// Ends the text of a backup's failure if another attempt can succeed at once.
+pub const BACKUP_AGAIN: &str = "start the backup again";
 
 /// What to restore. The records of the backup follow the call as binary items, except those of queues that are not
 /// selected. The node answers each with an empty row when it is ready for the next, and the end mark with a

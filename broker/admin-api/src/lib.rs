@@ -77,7 +77,7 @@ mod settings;
 mod tests;
 
 pub use self::actions::{Action, ActionCall};
-pub use self::backup::{RestoreCall, RestoredRow};
+pub use self::backup::{BACKUP_AGAIN, RestoreCall, RestoredRow};
 pub use self::bridges::{BridgeCall, LINK_COLUMNS, SHOVEL_COLUMNS, bridge_columns};
 pub use self::checks::{CheckCall, ThreadRow};
 pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow, LinkRow, SessionRow};

@@ -16,7 +16,7 @@ use prost::Message as _;
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use warren_admin_api::status;
+use warren_admin_api::{BACKUP_AGAIN, status};
 use warren_cluster::NodeId;
 use warren_cluster::transport::AdminAnswer;
 use warren_core::metadata::{Catalog, Kind, Purpose, Queue};
@@ -255,7 +255,7 @@ impl Backup<'_> {
             BackupAnswer::Unreadable => Failure::new(status::SOFTWARE, format!("the log of {queue} lacks a message")),
             _ => Failure::new(
                 status::TEMPORARY,
-                format!("the leader of {queue} changed before it was copied: start the backup again"),
+                format!("the leader of {queue} changed before it was copied: {BACKUP_AGAIN}"),
             ),
         })
     }

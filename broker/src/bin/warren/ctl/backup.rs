@@ -9,7 +9,7 @@ use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::time::timeout;
-use warren_admin_api::{Request, RestoreCall, RestoredRow, status};
+use warren_admin_api::{BACKUP_AGAIN, Request, RestoreCall, RestoredRow, status};
 use warren_broker::process::terminated;
 use warren_cluster::transport::{AdminItem, AdminRows};
 use warren_ctl::{BackupFile, Failure, Invocation};
@@ -19,6 +19,9 @@ use self::file::{Reader, Writer};
 use super::{connect, find_node, refused};
 
 mod file;
+
+/// How often a backup to a file is tried while leaders change. Each attempt may copy almost everything.
+const ATTEMPTS_MAX: u32 = 5;
 
 /// Carries out the command, and returns its output.
 pub(super) async fn run(invocation: &Invocation, file: &BackupFile) -> Result<String, Failure> {
@@ -70,7 +73,7 @@ impl Job<'_> {
                 let partial = tempfile::Builder::new().prefix("partial-backup-").tempfile_in(directory);
                 let partial = partial.map_err(|error| failed(error.kind().into()))?;
                 let copied = tokio::select! {
-                    copied = self.download(partial.as_file()) => copied?,
+                    copied = self.download_with_retries(partial.as_file()) => copied?,
                     Ok(()) = terminated() => return Err(failed(io::ErrorKind::Interrupted.into())),
                 };
                 partial.as_file().sync_all().map_err(failed)?;
@@ -80,6 +83,20 @@ impl Job<'_> {
             }
         };
         Ok(self.invocation.done(&[], &format!("Wrote {}: {copied}", self.name)))
+    }
+
+    /// Starts again if a leader changes, as it does when it meets damage and repairs its log. All queues are copied again,
+    /// because a message may have moved from that queue to one that was copied already.
+    async fn download_with_retries(&self, mut file: &File) -> Result<String, Failure> {
+        for _ in 1..ATTEMPTS_MAX {
+            match self.download(file).await {
+                Err(Failure::Refused { text, .. }) if text.ends_with(BACKUP_AGAIN) => {
+                    file.set_len(0).and_then(|()| file.rewind()).map_err(|error| self.unwritable(&error))?;
+                }
+                ended => return ended,
+            }
+        }
+        self.download(file).await
     }
 
     /// Writes the node's records to `out`. Returns what they hold.

@@ -76,6 +76,7 @@ mod votes;
 pub use api::NodeFacts;
 pub use partitions::Partitions;
 pub use time::utc;
+pub use votes::Votes;
 
 /// How long to wait for the answers of other nodes.
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);

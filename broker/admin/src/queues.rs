@@ -11,7 +11,7 @@ use warren_core::metadata::Queue;
 use super::listings::name_of;
 use super::local::{Replica, session_pid};
 use super::members::leader_of;
-use super::{Inner, NODES_TIMEOUT, Partitions, Rows, json};
+use super::{Inner, NODES_TIMEOUT, Partitions, Rows, Votes, json};
 
 /// The row of a queue whose contents are unknown. Its figures are blank, because 0 would read as an empty queue.
 fn without_counts(row: &QueueRow) -> Value {
@@ -67,13 +67,13 @@ impl Inner {
             names
         };
         let crashed = || replicas.iter().filter_map(|replica| replica.crash.as_ref());
+        let online: Vec<u64> = replicas.iter().map(|replica| replica.node).collect();
         let state = match leader {
+            None if 2 * crashed().count() > nodes.len() => "crashed",
             // An idle queue's leader does not step down on quorum loss.
-            Some(leader) if leader.voters.len() >= 2 * replicas.len() => "minority",
+            _ if !online.is_empty() && !Votes::count(&nodes, &online, replicas).is_majority() => "minority",
             Some(leader) if !partitions.cut_off_from(leader.node).is_empty() => "partitioned",
             Some(_) => "running",
-            None if 2 * crashed().count() > nodes.len() => "crashed",
-            None if 2 * replicas.len() <= nodes.len() && !replicas.is_empty() => "minority",
             None => "down",
         };
         let leader_name = leader.map(|leader| self.name_of(leader.node)).unwrap_or_default();
@@ -96,7 +96,7 @@ impl Inner {
             crash_reason: crashed().next().map(ToString::to_string).unwrap_or_default(),
             leader: leader_name,
             members: names(&mut nodes.iter().copied()),
-            online: names(&mut replicas.iter().map(|replica| replica.node)),
+            online: names(&mut online.into_iter()),
             ..QueueRow::default()
         };
         match leader.or_else(|| Replica::best_informed(replicas)) {

@@ -10,6 +10,7 @@ import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page, usePainted } fr
 /** Queue problems by their API name: `[tone, label, singular text, plural text]`. */
 export const ATTENTION = {
   unavailable: ["bad", "No leader", "queue has no leader", "queues have no leader"],
+  partitioned: ["bad", "Partitioned", "queue is cut off from a node", "queues are cut off from a node"],
   degraded: ["warn", "Replica down", "queue has a replica down", "queues have a replica down"],
   no_consumers: ["warn", "No consumers", "queue has messages and no consumer", "queues have messages and no consumer"],
   stuck: ["warn", "Not moving", "queue has stalled consumers", "queues have stalled consumers"],

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Duration, Instant};
@@ -53,20 +54,23 @@ const CURVE: Option<Span> = Some(Span { age_s: 300, incr_s: 10 });
 enum Attention {
     /// The queue has no leader.
     Unavailable = 1,
+    /// The queue's leader cannot serve the clients of some running node.
+    Partitioned = 2,
     /// The queue has ready messages but no consumers.
-    NoConsumers = 2,
+    NoConsumers = 4,
     /// The queue has ready messages and consumers, but delivered nothing in the last sample interval.
-    Stuck = 4,
-    Growing = 8,
+    Stuck = 8,
+    Growing = 16,
     /// The queue is filled to more than 80 % of its limit.
-    NearlyFull = 16,
+    NearlyFull = 32,
     /// One of the queue's replicas is on a node that is down.
-    Degraded = 32,
+    Degraded = 64,
 }
 
 impl Attention {
-    const ALL: [(Self, &'static str); 6] = [
+    const ALL: [(Self, &'static str); 7] = [
         (Self::Unavailable, "unavailable"),
+        (Self::Partitioned, "partitioned"),
         (Self::Degraded, "degraded"),
         (Self::NoConsumers, "no_consumers"),
         (Self::Stuck, "stuck"),
@@ -99,7 +103,7 @@ fn rate(row: &QueueRow, name: &str) -> f64 {
 }
 
 impl Line {
-    fn new(queue: &Arc<Queue>, leader: Rc<str>, row: &QueueRow, down: &[u64]) -> Self {
+    fn new(queue: &Arc<Queue>, leader: Rc<str>, row: &QueueRow, down: &[u64], partitioned: &[Rc<str>]) -> Self {
         let ready = |sample: &warren_runtime::statistics::Sample| sample.values.get(1).copied().unwrap_or_default();
         let samples = &row.lengths.samples;
         let before = samples.last().map_or(row.lengths.now.messages_ready, ready);
@@ -119,6 +123,7 @@ impl Line {
         let is_nearly = |now: u64, max: Option<u64>| max.is_some_and(|max| max > 0 && now > max - max.div_ceil(5));
         for (holds, attention) in [
             (line.leader.is_empty(), Attention::Unavailable),
+            (partitioned.contains(&line.leader), Attention::Partitioned),
             (queue.replicas().iter().any(|node| down.contains(node)), Attention::Degraded),
             (ready > 0 && line.consumers == 0 && !is_stream, Attention::NoConsumers),
             (ready > 0 && line.consumers > 0 && line.rate_out == 0.0 && !is_stream, Attention::Stuck),
@@ -240,11 +245,15 @@ async fn renew(api: &Api) -> Rc<Snapshot> {
     let (made, collected_at) = (Instant::now(), clock::wall_ms());
     let generation = api.queue_table.generation.get();
     let spans = Spans { lengths: GROWTH, ..Spans::default() };
-    let rows = api.queue_figures_by_node(Vec::new(), spans).await;
+    let (rows, partitions) = join(api.queue_figures_by_node(Vec::new(), spans), api.admin.partitions()).await;
+    let mut partitioned = Vec::new();
     let mut leaders: BTreeMap<u64, (Rc<str>, &QueueRow)> = BTreeMap::new();
     for (node, rows) in &rows {
         let name: Rc<str> = api.admin.name_of(*node).into();
         leaders.extend(rows.iter().map(|row| (row.group, (name.clone(), row))));
+        if !partitions.cut_off_from(*node).is_empty() {
+            partitioned.push(name);
+        }
     }
     let (catalog, unknown, nobody) = (api.admin.catalog(), QueueRow::default(), Rc::from(""));
     let running = api.admin.running();
@@ -257,7 +266,7 @@ async fn renew(api: &Api) -> Rc<Snapshot> {
             let (leader, row) = leaders
                 .get(&queue.group)
                 .map_or_else(|| (Rc::clone(&nobody), &unknown), |(leader, row)| (leader.clone(), *row));
-            lines.push(Line::new(queue, leader, row, &down));
+            lines.push(Line::new(queue, leader, row, &down, &partitioned));
         }
     }
     let lines = Rc::new(Snapshot {

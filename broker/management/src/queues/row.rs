@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::ser::{Serialize, SerializeMap, Serializer};
+use warren_admin::Votes;
 use warren_admin::definitions::arguments::to_json;
 use warren_admin::local::{Consumer, Replica};
 use warren_cluster::NodeId;
@@ -20,7 +21,7 @@ use crate::{Api, connections};
 /// The context shared by all rows of a response.
 pub(super) struct Format {
     names: BTreeMap<NodeId, String>,
-    running: Vec<String>,
+    running: Vec<NodeId>,
     partitions: warren_admin::Partitions,
     extent: Extent,
     /// Whether absent string fields are written as null instead of omitted. RabbitMQ omits them in lists, and
@@ -55,9 +56,10 @@ struct MessageStats<'a>(&'a Reading<Messages>);
 
 impl Format {
     pub(super) async fn for_list(api: &Api, call: &Call) -> Self {
+        let (names, running) = (api.admin.nodes(), api.admin.running());
         Self {
-            names: api.admin.nodes(),
-            running: api.admin.running(),
+            running: names.iter().filter(|(_, name)| running.contains(name)).map(|(node, _)| *node).collect(),
+            names,
             partitions: api.admin.partitions().await,
             extent: match (call.is_set("disable_stats"), call.is_set("enable_queue_totals")) {
                 (false, _) => Extent::Everything,
@@ -140,17 +142,19 @@ impl Row<'_> {
     fn placement<M: SerializeMap>(&self, map: &mut M) -> Result<(), M::Error> {
         let (queue, format) = (self.queue, self.format);
         let home = queue.home().map(|home| home.node);
-        let nodes = queue.replicas().iter().copied().chain(home);
-        let mut members: Vec<_> = nodes.map(|node| format.name(node)).collect();
+        let nodes: Vec<NodeId> = queue.replicas().iter().copied().chain(home).collect();
+        let mut members: Vec<_> = nodes.iter().map(|node| format.name(*node)).collect();
         members.sort_unstable();
         let mut online = members.clone();
-        online.retain(|name| format.running.iter().any(|running| running == name));
+        online.retain(|name| format.running.iter().any(|node| format.name(*node) == *name));
         let crashed = self.replicas.iter().filter(|replica| replica.crash.is_some()).count();
         let leader = self.led.as_ref().map(|led| format.name(led.node));
         let state = match &self.led {
             None if 2 * crashed > members.len() => "crashed",
             // Report `minority` even with a leader: an idle queue's leader does not step down on quorum loss.
-            _ if !online.is_empty() && 2 * online.len() <= members.len() => "minority",
+            _ if !online.is_empty() && !Votes::count(&nodes, &format.running, self.replicas).is_majority() => {
+                "minority"
+            }
             Some(led) if !format.partitions.cut_off_from(led.node).is_empty() => "partitioned",
             Some(_) => "running",
             None => "down",

@@ -1,12 +1,13 @@
 //! Single messages are damaged, on any number of nodes. Only one without any intact copy is lost.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
+use std::{fs, thread};
 
 use warren_tests::amqp::fallible::{Event, Tags};
+use warren_tests::amqp::shorthand::drain;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
 use warren_tests::load::{cluster_with, declare, open, publish, publisher};
 
@@ -117,6 +118,97 @@ fn a_single_node_loses_only_the_damaged_messages_and_says_so() {
     assert!(cluster.log(0).contains("no replica has an intact copy"));
     let explained = cluster.ctl(0, &["explain_queue", QUEUE]).expect("the node runs");
     assert!(explained.contains("has lost 2 log entries"), "{explained}");
+    cluster.finish();
+}
+
+/// A running cluster in which each node has other damaged messages, and has not read them yet.
+fn cluster_with_unnoticed_damage() -> Cluster {
+    let mut cluster = cluster_with(&[(QUEUE, "quorum")]);
+    fill(&cluster, 0..COUNT, LARGE);
+    stop(&mut cluster, true);
+    // The snapshot covers these, so a start does not read them.
+    (0..3).for_each(|node| rot(&cluster, node, 5 + 5 * node as u64));
+    cluster.start_all();
+    cluster
+}
+
+#[track_caller]
+fn finish_after_repair(cluster: Cluster) {
+    assert!((0..3).any(|node| cluster.log(node).contains("cannot read its log")), "no node has met the damage");
+    cluster.finish();
+}
+
+/// Takes messages with `basic.get` and without acknowledgements until the queue is empty, and returns their labels.
+fn get_all(cluster: &Cluster, node: usize, queue: &str) -> Vec<String> {
+    let mut client = cluster.login(node).attempt().expect("the node serves");
+    let channel = client.channel();
+    drain(&mut client, channel, queue).iter().map(|body| body.trim_end_matches('.').to_owned()).collect()
+}
+
+#[test]
+fn gets_without_acknowledgements_lose_nothing_to_damage() {
+    let cluster = cluster_with_unnoticed_damage();
+    // With many clients, a leader has other answers to send when its read fails.
+    let got: BTreeSet<String> = thread::scope(|scope| {
+        let cluster = &cluster;
+        let clients: Vec<_> = (0..9).map(|client| scope.spawn(move || get_all(cluster, client % 3, QUEUE))).collect();
+        clients.into_iter().flat_map(|client| client.join().expect("each get is answered")).collect()
+    });
+    assert_eq!(got, (0..COUNT).map(label).collect());
+    finish_after_repair(cluster);
+}
+
+#[test]
+fn a_backup_that_meets_damage_has_all_messages() {
+    let cluster = cluster_with_unnoticed_damage();
+    let file = cluster.path(0).join("backup").display().to_string();
+    cluster.ctl(0, &["backup", &file]).expect("the damage is repaired");
+    cluster.ctl(0, &["restore", &file, "--queue", QUEUE, "--as", "copy"]).expect("the backup is whole");
+    assert_eq!(get_all(&cluster, 0, "copy"), Vec::from_iter((0..COUNT).map(label)));
+    finish_after_repair(cluster);
+}
+
+#[test]
+fn a_queue_whose_replicas_run_but_cannot_vote_is_in_the_minority() {
+    let mut cluster = cluster_with(&[(QUEUE, "quorum")]);
+    fill(&cluster, 0..COUNT, LARGE);
+    stop(&mut cluster, true);
+    for node in [0, 1] {
+        rot(&cluster, node, COUNT - 5);
+        cluster.spawn(node);
+    }
+    await_some("the replicas wait for the only intact copy", PATIENCE, || {
+        let row = cluster.queue(0, QUEUE)?;
+        (row["state"] == "minority" && row["online"][1].is_string()).then_some(()).ok_or_else(|| row.to_string())
+    });
+    cluster.start_node(2);
+    assert_eq!(missing(&cluster, COUNT), [0; 0]);
+    cluster.finish();
+}
+
+#[test]
+fn a_queue_whose_only_store_is_truncated_warns_and_goes_on() {
+    let mut cluster = cluster_with(&[(QUEUE, "quorum"), ("replicated", "quorum")]);
+    for node in ["warren2", "warren3"] {
+        cluster.ctl(0, &["delete_member", QUEUE, node]).expect("the cluster is whole");
+    }
+    fill(&cluster, 0..COUNT, MEDIUM);
+    cluster.kill(0);
+    for file in fs::read_dir(cluster.data(0).join("log")).expect("the store is a directory").flatten() {
+        let (bytes, cut) = (fs::read(file.path()).expect("the store can be read"), label(COUNT / 2));
+        if let Some(at) = bytes.windows(cut.len()).position(|bytes| bytes == cut.as_bytes()) {
+            fs::write(file.path(), &bytes[..at]).expect("the store can be written");
+        }
+    }
+    cluster.start_node(0);
+    const WARNING: &str = "may have lost messages";
+    await_some("the queue tells of its loss", PATIENCE, || {
+        let explained = cluster.ctl(1, &["explain_queue", QUEUE])?;
+        explained.contains(WARNING).then_some(()).ok_or(explained)
+    });
+    assert!(cluster.log(0).contains(WARNING));
+    assert!(!cluster.ctl(1, &["explain_queue", "replicated"]).expect("the node runs").contains(WARNING));
+    assert_eq!(get_all(&cluster, 1, QUEUE), Vec::from_iter((0..COUNT / 2).map(label)));
     cluster.finish();
 }
 

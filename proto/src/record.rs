@@ -107,6 +107,7 @@ const KIND_NODE_UNREACHABLE: u8 = 25;
 const KIND_ENTRIES_LOST: u8 = 26;
 const KIND_LEASE: u8 = 27;
 const KIND_END_HANDOVER: u8 = 28;
+const KIND_MESSAGES_LOST: u8 = 29;
 
 /// How a consumer's session settles messages that were delivered to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -461,8 +462,10 @@ pub enum Command<'a> {
     Tick,
     /// These dead letters have reached their target queues, so the queue can remove them (system command).
     DeadLettersDelivered(Vec<NumberRange>),
-    /// A forced recovery has lost these log entries, ascending: the queue removes their messages (system command).
+    /// No replica has these log entries, ascending: the queue removes their messages (system command).
     EntriesLost(Vec<NumberRange>),
+    /// Tells a stream, which does not track single messages, how many it has lost (system command).
+    MessagesLost(queue::MessagesLost),
     /// Changes the queue's settings (system command).
     Configure(queue::Configure),
     /// Changes how many messages the leader may deliver early (system command).
@@ -576,6 +579,7 @@ impl BatchWriter {
             Command::Allow(allow) => self.message(KIND_ALLOW, allow),
             Command::Claims(claims) => self.message(KIND_CLAIMS, claims),
             Command::Fenced(fenced) => self.message(KIND_FENCED, fenced),
+            Command::MessagesLost(lost) => self.message(KIND_MESSAGES_LOST, lost),
             Command::Lease(lease) => self.message(KIND_LEASE, lease),
             Command::EndHandover => self.header(KIND_END_HANDOVER, 0),
             Command::Tick => self.header(KIND_TICK, 0),
@@ -791,6 +795,7 @@ impl<'a> Commands<'a> {
             KIND_ALLOW => Command::Allow(queue::Allow::decode(payload).map_err(invalid("allow"))?),
             KIND_CLAIMS => Command::Claims(queue::Claims::decode(payload).map_err(invalid("claims"))?),
             KIND_FENCED => Command::Fenced(queue::Fenced::decode(payload).map_err(invalid("fenced"))?),
+            KIND_MESSAGES_LOST => Command::MessagesLost(queue::MessagesLost::decode(payload).map_err(invalid("loss"))?),
             KIND_LEASE => Command::Lease(queue::Lease::decode(payload).map_err(invalid("lease"))?),
             KIND_END_HANDOVER => Command::EndHandover,
             KIND_TICK => Command::Tick,

@@ -61,7 +61,7 @@ fn missing(cluster: &Cluster, count: u64) -> Vec<u64> {
         let mut connection = open(cluster, 0);
         connection.consume(QUEUE, 10, PATIENCE).map_err(|end| end.to_string())?;
         while missing.contains(&(count - 1)) {
-            // A consumer that was to get a lost message is cancelled.
+            // A queue that has lost an entry after its snapshot closes its connections.
             let event = connection.next(PATIENCE);
             let Ok(Some(Event::Delivered(delivery))) = event else { return Err(format!("{event:?}")) };
             assert!(delivery.body[6..].iter().all(|byte| *byte == b'.'), "a damaged body is delivered");

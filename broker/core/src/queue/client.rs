@@ -123,8 +123,6 @@ pub enum QueueNotice {
     Granted(u32, u64),
     /// Whether this consumer with link credit is the single active one.
     Active(u32, bool),
-    /// This stream consumer cannot continue, because its next entry is missing from the leader's log.
-    ReaderLost(u32),
     /// The queue has lost this session, because this node was wrongly counted as dead. The connection must be closed.
     Forgotten,
 }
@@ -173,6 +171,8 @@ struct PendingRequest {
 #[derive(Debug)]
 struct Consumer {
     next: u64,
+    /// How many deliveries were lost with their messages. The queue has counted them, and the protocol has not.
+    lost: u64,
     /// Set once the queue has confirmed the consumer's start.
     attached: Option<Attached>,
     /// The prefetch limit; 0: none.
@@ -393,6 +393,7 @@ impl QueueClient {
         if let Command::Attach(attach) = command {
             let consumer_state = Consumer {
                 next: 1,
+                lost: 0,
                 attached: None,
                 prefetch: attach.prefetch,
                 reader: None,
@@ -414,8 +415,8 @@ impl QueueClient {
     /// Tells the queue how many deliveries to a consumer were written to the client's socket.
     #[inline]
     pub fn credit(&mut self, consumer: u32, written: u64, now_ms: u64) {
-        if self.consumers.contains_key(&consumer) {
-            let credit = queue::Credit { consumer, written };
+        if let Some(state) = self.consumers.get(&consumer) {
+            let credit = queue::Credit { consumer, written: written + state.lost };
             self.push_command(now_ms, 0, |batch| batch.push(&Command::Credit(credit)));
         }
     }

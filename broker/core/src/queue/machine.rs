@@ -241,7 +241,7 @@ pub enum Effect {
         session: SessionId,
     },
     /// The queue has cancelled a consumer, because it did not settle a message in time or because its node was
-    /// unreachable or down, and has requeued the messages concerned. Also sent after [`Command::EntriesLost`].
+    /// unreachable or down, and has requeued the messages concerned.
     ConsumerTimedOut {
         /// The consumer's session.
         session: SessionId,
@@ -609,6 +609,7 @@ impl QueueMachine {
             | Command::Tick
             | Command::DeadLettersDelivered(_)
             | Command::EntriesLost(_)
+            | Command::MessagesLost(_)
             | Command::Lease(_)
             | Command::EndHandover
             | Command::Configure(_) => return false,
@@ -677,6 +678,7 @@ impl QueueMachine {
                 Some(Ok(Command::Tick)) => {}
                 Some(Ok(Command::DeadLettersDelivered(ranges))) => self.remove_dead_letters(&ranges),
                 Some(Ok(Command::EntriesLost(entries))) => self.remove_lost(&entries, out),
+                Some(Ok(Command::MessagesLost(lost))) => self.count_lost(&lost),
                 Some(Ok(Command::Configure(configure))) => self.configure(&configure),
                 Some(Ok(Command::Lease(lease))) => self.set_lease(lease.messages),
                 Some(Ok(Command::EndHandover)) => self.end_handover(out),

@@ -541,7 +541,6 @@ impl PublisherSession {
                 | QueueNotice::Overdue(..)
                 | QueueNotice::TimedOut(..)
                 | QueueNotice::ConsumerTimedOut(_)
-                | QueueNotice::ReaderLost(_)
                 | QueueNotice::Granted(..)
                 | QueueNotice::Active(..)
                 | QueueNotice::MoreWaits(_) => {}

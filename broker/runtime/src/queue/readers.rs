@@ -330,9 +330,7 @@ impl Readers {
                 continue;
             }
             let Some(decoded) = self.decode(cursor.index, log) else {
-                // Skipping the missing entry would lose messages without notice, so the reader ends.
-                let kind = ReplyKind::ReaderLost(queue::ReaderLost { consumer });
-                deliver(unsolicited_reply(session, kind), Bytes::new());
+                // The replica repairs its log, and the reader resumes with the next leader.
                 return false;
             };
             let end = cursor.first + decoded.spans.len() as u64;

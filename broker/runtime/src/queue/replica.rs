@@ -535,7 +535,7 @@ impl QueueReplica {
             Role::Leader => {
                 if was != Role::Leader {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
-                    self.propose_losses();
+                    self.propose_losses()?;
                     self.outbox.start_leading(self.leader_epoch(term));
                     self.placement.became_leader();
                     self.check_placement(TransferReason::Automatic, now_ms);

@@ -281,7 +281,6 @@ impl Session {
                 let refusal = Refusal::new(Reason::PreconditionFailed, text);
                 return Some(Event::ConsumerEnded(id, consumer, Some(refusal)));
             }
-            QueueNotice::ReaderLost(id) => self.end_consumer(id),
             QueueNotice::Forgotten => {
                 self.fail(Refusal::new(Reason::Forced, "the node was cut off from a queue's leader"))
             }

@@ -76,9 +76,7 @@ impl QueueClient {
                 }
                 Some(Reply::Overdue(late)) => overdue.entry(late.consumer).or_default().push(late.message),
                 Some(Reply::ReaderPassed(passed)) => self.reader_passed(passed),
-                Some(Reply::ReaderLost(lost)) if self.consumers.contains_key(&lost.consumer) => {
-                    out.push(QueueNotice::ReaderLost(lost.consumer));
-                }
+                Some(Reply::DeliveriesLost(lost)) => self.skip_lost(lost, now_ms),
                 Some(Reply::ConsumerTimedOut(timed_out)) => self.consumer_timed_out(events, timed_out.consumer, out),
                 _ => {}
             }
@@ -105,6 +103,19 @@ impl QueueClient {
         }
         self.end_consumer(consumer);
         out.push(QueueNotice::ConsumerTimedOut(consumer));
+    }
+
+    /// Goes on behind lost deliveries if the consumer waits for one, and asks again for those that came after them.
+    fn skip_lost(&mut self, lost: &queue::DeliveriesLost, now_ms: u64) {
+        let state = self.consumers.get_mut(&lost.consumer);
+        let Some(state) = state.filter(|state| (lost.first..lost.end).contains(&state.next)) else { return };
+        let lost_before = state.lost;
+        state.lost += lost.end - std::mem::replace(&mut state.next, lost.end);
+        self.needs_resync = true;
+        // The lost deliveries have used up link credit in the queue, but not in the client.
+        if let Some(grant) = state.link.as_ref().map(|link| link.grant) {
+            self.grant(lost.consumer, grant.upto.saturating_sub(lost_before), grant.drain, grant.echo > 0, now_ms);
+        }
     }
 
     fn end_consumer(&mut self, consumer: u32) {

@@ -14,7 +14,7 @@ use super::{QueueClient, QueueNotice};
 #[derive(Debug, Default)]
 pub(super) struct Link {
     /// The latest grant. Its `echo` is 0 once the answer was reported.
-    grant: queue::Grant,
+    pub(super) grant: queue::Grant,
     /// The number of grants so far.
     grants: u64,
     /// The highest `upto` that a leader may still obey.
@@ -46,6 +46,7 @@ impl QueueClient {
     pub fn grant(&mut self, consumer: u32, upto: u64, drain: bool, echo: bool, now_ms: u64) {
         let open_commands = self.current_batch.as_ref().map_or(0, |batch| batch.count());
         let first_open = self.next_seq - u64::from(open_commands);
+        let upto = upto.saturating_add(self.consumers.get(&consumer).map_or(0, |state| state.lost));
         let Some(link) = self.link(consumer) else { return };
         link.grants += 1;
         link.grant = queue::Grant { consumer, upto, echo: if drain || echo { link.grants } else { 0 }, drain };

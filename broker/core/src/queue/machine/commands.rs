@@ -237,7 +237,8 @@ impl QueueMachine {
     /// Must be called after consumers have ended. Deletes an auto-delete queue that has lost its last consumer.
     pub(super) fn consumers_ended(&mut self, out: &mut Vec<Effect>) {
         self.record_use();
-        if self.config.auto_delete && !self.ended && self.consumers.len() == 0 {
+        // A salvage does not know all consumers, and ends the others against their will.
+        if self.config.auto_delete && !self.ended && self.consumers.len() == 0 && self.salvage_since.is_none() {
             self.end(out);
         }
     }
@@ -330,6 +331,7 @@ impl QueueMachine {
             | Command::Tick
             | Command::DeadLettersDelivered(_)
             | Command::EntriesLost(_)
+            | Command::MessagesLost(_)
             | Command::Lease(_)
             | Command::EndHandover
             | Command::Configure(_) => return false,
@@ -349,6 +351,7 @@ impl QueueMachine {
     pub fn resync(&self, request: &queue::Resync, out: &mut Vec<Effect>) {
         let session = request.session();
         let is_partial = self.redeliver(session, request, out);
+        self.repeat_lost(request, out);
         self.repeat_overdue(session, out);
         if request.number > 0 {
             let kind = Some(ReplyKind::Resynced(queue::Resynced { is_partial }));
@@ -410,7 +413,7 @@ impl QueueMachine {
         is_partial
     }
 
-    fn consumer_number(&self, unacked: &Unacked) -> u32 {
+    pub(super) fn consumer_number(&self, unacked: &Unacked) -> u32 {
         if unacked.consumer == Unacked::GET { 0 } else { self.consumers.get(unacked.consumer).attach.consumer }
     }
 }

@@ -1,13 +1,16 @@
 //! Goes on without log entries of which no replica has an intact copy.
 //!
-//! If the entry was applied, only its messages go: see [`Command::EntriesLost`].
+//! If the entry was applied, only its messages go: see [`Command::EntriesLost`]. Consumers go on without them.
 //!
 //! If it was not, nobody knows how many messages it had, and so which messages the numbers in later settlements mean.
 //! The machine then *salvages* the rest of the log: it takes the sessions' publishes, and ignores their other commands.
 //! No further message is lost, but settled ones come back. The next leader ends the salvage. That ends all sessions,
 //! and marks all messages as redelivered.
 
-use warren_proto::record::{Command, NumberRange, batches, system};
+use std::ops::Range;
+
+use warren_proto::queue::{self, reply::Kind as ReplyKind};
+use warren_proto::record::{Command, NumberRange, Outcome, batches, system};
 
 use super::{Effect, QueueMachine};
 
@@ -16,7 +19,7 @@ use super::{Effect, QueueMachine};
 pub struct Losses {
     /// Log entries of which no copy was left.
     pub entries: u64,
-    /// The messages that were removed with them. Those of a stream, and of entries that were not applied, are unknown.
+    /// The messages that were removed with them. Those of entries that were not applied are unknown.
     pub messages: u64,
     /// Whether an unknown number of entries may have been cut from the end of the log.
     pub may_be_truncated: bool,
@@ -62,6 +65,38 @@ impl QueueMachine {
         }
     }
 
+    /// Counts a stream's lost messages as purged.
+    pub(super) fn count_lost(&mut self, lost: &queue::MessagesLost) {
+        let added = self.stream.as_mut().map_or(0, |stream| stream.set_missing(lost.index, lost.messages));
+        self.totals.purged += added;
+        self.losses.messages += added;
+    }
+
+    /// Reports the deliveries that a resync asks for, and whose messages are gone.
+    pub(super) fn repeat_lost(&self, request: &queue::Resync, out: &mut Vec<Effect>) {
+        let Some(&slot) = self.session_slots.get(&request.session()).filter(|_| self.losses.entries > 0) else {
+            return;
+        };
+        for asked in &request.consumers {
+            let Some(&consumer) = self.sessions[slot].consumers.get(&asked.consumer) else { continue };
+            let held = self.unacked.iter().filter(|(_, unacked)| unacked.consumer == consumer);
+            let mut held: Vec<u64> = held.map(|(_, unacked)| unacked.delivery).collect();
+            held.sort_unstable();
+            let mut next = asked.next;
+            for delivery in held.into_iter().chain([self.consumers.get(consumer).last_id + 1]) {
+                if next < delivery {
+                    self.report_lost(slot, asked.consumer, next..delivery, out);
+                }
+                next = next.max(delivery + 1);
+            }
+        }
+    }
+
+    fn report_lost(&self, slot: u32, consumer: u32, deliveries: Range<u64>, out: &mut Vec<Effect>) {
+        let lost = queue::DeliveriesLost { consumer, first: deliveries.start, end: deliveries.end };
+        self.reply(slot, 0, ReplyKind::DeliveriesLost(lost), out);
+    }
+
     /// Removes the messages of lost log entries, and counts them as purged. Readers of a stream skip them. No
     /// `entries` means that nobody knows which are lost.
     pub(super) fn remove_lost(&mut self, entries: &[NumberRange], out: &mut Vec<Effect>) {
@@ -70,19 +105,21 @@ impl QueueMachine {
             entries[..after].last().is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
         };
         self.losses.may_be_truncated |= entries.is_empty();
-        if self.salvage_since.take_if(|index| is_lost(*index)).is_some() {
+        if self.salvage_since.is_some_and(is_lost) {
             self.end_salvage(out);
+            self.salvage_since = None;
         }
         for index in self.live().into_iter().flatten().filter(|index| is_lost(*index)) {
             self.losses.entries += u64::from(self.stream.as_mut().is_none_or(|stream| stream.mark_lost(index)));
         }
-        // Cancel the consumers of sessions that have a lost message unacked. A session accepts deliveries only without
-        // gaps, so its consumers would wait for the lost message forever.
-        let undelivered = self.unacked.iter().filter(|(_, unacked)| is_lost(unacked.log_ref.index));
-        let mut sessions: Vec<u32> = undelivered.map(|(_, unacked)| unacked.session).collect();
-        sessions.sort_unstable();
-        sessions.dedup();
-        self.disconnect(sessions, out);
+        // A session accepts deliveries only without gaps, so it must learn which ones it need not wait for.
+        for (_, unacked) in self.unacked.iter().filter(|(_, unacked)| is_lost(unacked.log_ref.index)) {
+            match self.consumer_number(unacked) {
+                0 => self.reply(unacked.session, unacked.delivery, ReplyKind::GetAgain(queue::GetAgain {}), out),
+                consumer => self.report_lost(unacked.session, consumer, unacked.delivery..unacked.delivery + 1, out),
+            }
+        }
+        self.settle_matching(0, u64::MAX, |unacked| is_lost(unacked.log_ref.index), Outcome::Release);
         let ready = self.ready.messages().map(|(seq, log_ref)| (seq, log_ref.index));
         let delayed = self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref.index));
         let lost: Vec<(u64, u64)> = ready.chain(delayed).filter(|(_, index)| is_lost(*index)).collect();

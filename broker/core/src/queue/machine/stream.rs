@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem::size_of;
 use std::ops::Range;
 
-use warren_proto::queue::{StreamFrom, stream_from::At};
+use bytes::Bytes;
+use warren_proto::queue::{MessagesLost, StreamFrom, stream_from::At};
 use warren_proto::record::{NumberRange, publishes};
 
 use super::{Config, LogRef};
@@ -117,6 +118,8 @@ pub struct Stream {
     /// For entries with publishes that are not part of the stream, for example duplicates: the positions of these
     /// publishes in the order of [`publishes`], counted from 0.
     skipped: BTreeMap<u64, Vec<NumberRange>>,
+    /// The number of lost messages in each chunk that has any, by its first index.
+    pub(super) missing: BTreeMap<u64, u64>,
     current: CurrentEntry,
     freed: Vec<u64>,
 }
@@ -137,7 +140,7 @@ impl Stream {
     /// The number of messages.
     #[inline]
     pub fn len(&self) -> u64 {
-        self.next - self.first()
+        self.next - self.first() - self.missing.values().sum::<u64>()
     }
 
     /// Whether the stream has no messages.
@@ -236,14 +239,14 @@ impl Stream {
             let is_expired =
                 config.settings.age_max_ms.is_some_and(|age_ms| chunk.last_ms.saturating_add(age_ms) <= now_ms);
             let is_over_limit = config.settings.bytes_max.is_some_and(|max| self.bytes - chunk.bytes >= max);
-            let first = chunk.first_offset;
+            let len = self.len();
             let count = match (is_expired, is_over_limit) {
                 (true, _) => &mut dropped.expired,
                 (false, true) => &mut dropped.over_limit,
                 (false, false) => break,
             };
             self.drop_first_chunk();
-            *count += self.first() - first;
+            *count += len - self.len();
         }
         dropped
     }
@@ -251,6 +254,7 @@ impl Stream {
     fn drop_first_chunk(&mut self) {
         let Some(chunk) = self.chunks.pop_front() else { return };
         self.bytes -= chunk.bytes;
+        self.missing.remove(&chunk.first_index);
         self.freed.extend(chunk.indexes());
         while let Some(first) = self.skipped.first_entry()
             && *first.key() < chunk.end_index()
@@ -344,6 +348,37 @@ impl Stream {
     /// Records that no replica has the live entry at `index`. Returns false if that was known.
     pub(super) fn mark_lost(&mut self, index: u64) -> bool {
         self.skipped.insert(index, LOST.into()).is_none_or(|before| before != LOST)
+    }
+
+    /// The number of offsets in the chunk at this position.
+    fn chunk_len(&self, at: usize) -> u64 {
+        let end = self.next - self.current.accepted.len() as u64;
+        self.chunks.get(at + 1).map_or(end, |next| next.first_offset) - self.chunks[at].first_offset
+    }
+
+    /// Finds out how many messages the chunks of the `lost` entries lack, by counting those in their other entries.
+    /// `lost` is ascending, and `read` returns an entry's payload.
+    pub fn count_missing(&self, lost: &[u64], mut read: impl FnMut(u64) -> Option<Bytes>) -> Vec<MessagesLost> {
+        let mut chunks: Vec<usize> = lost.iter().filter_map(|index| self.chunk_of_index(*index)).collect();
+        chunks.dedup();
+        let count = |at: usize| {
+            let (chunk, mut messages) = (self.chunks[at], self.chunk_len(at));
+            for index in chunk.indexes().filter(|index| lost.binary_search(index).is_err() && !self.is_lost(*index)) {
+                messages -= self.message_spans(index, &read(index)?).len() as u64;
+            }
+            Some(MessagesLost { index: chunk.first_index, messages })
+        };
+        chunks.into_iter().filter_map(count).collect()
+    }
+
+    /// Records that the chunk with the entry at `index` lacks this many messages. Returns how many of them are new.
+    pub(super) fn set_missing(&mut self, index: u64, messages: u64) -> u64 {
+        let at = self.chunk_of_index(index).filter(|at| (1..=self.chunk_len(*at)).contains(&messages));
+        let Some(at) = at else { return 0 };
+        let known = self.missing.entry(self.chunks[at].first_index).or_default();
+        let added = messages.saturating_sub(*known);
+        *known += added;
+        added
     }
 
     /// Whether no replica has the entry at `index`.

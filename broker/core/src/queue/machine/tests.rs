@@ -362,7 +362,7 @@ fn time_without_a_working_leader_does_not_count_towards_the_expiry() {
 }
 
 #[test]
-fn messages_of_lost_entries_are_removed_and_their_consumers_cancelled() {
+fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
     let session = SessionId { node: 1, incarnation: 1, id: 1 };
     let apply = |machine: &mut QueueMachine, index: u64, payload: Bytes| {
         let mut effects = Vec::new();
@@ -377,13 +377,13 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_cancelled() {
     };
     let entries = [1, 3].map(|first| NumberRange { first, len: 1 });
     let lost = warren_proto::record::system(&Command::EntriesLost(entries.to_vec()));
-    // With a retry delay, the cancelled consumer's message becomes delayed instead of ready.
+    // With a retry delay, the consumer's lost message becomes delayed instead of ready.
     let delay = DelayedRetry { failed: true, returned: true, min_ms: 60_000, max_ms: 60_000 };
     for delayed_retry in [None, Some(delay)] {
         let mut machine = QueueMachine::new(Config {
             kind: Kind::Quorum,
             settings: Arguments { delayed_retry, ..Arguments::default() },
-            ..Config::default()
+            auto_delete: true,
         });
         for index in 1..=4 {
             let mut batch = BatchWriter::new(session, index);
@@ -392,11 +392,17 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_cancelled() {
         }
         apply(&mut machine, 5, attach(5, 1));
         let effects = apply(&mut machine, 6, lost.clone());
-        assert_eq!(effects, [Effect::ConsumerTimedOut { session, consumer: 1 }]);
+        let reply = |seq, kind| Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } };
+        let gap = reply(0, ReplyKind::DeliveriesLost(queue::DeliveriesLost { consumer: 1, first: 1, end: 2 }));
+        assert!(matches!(&effects[..], [first, Effect::Deliver { seq: 2, delivery_id: 2, .. }] if *first == gap));
         assert_eq!((machine.live(), machine.totals.purged), (vec![2..3, 4..5], 2));
 
-        let effects = apply(&mut machine, 7, attach(6, 2));
-        assert!(effects.iter().any(|effect| matches!(effect, Effect::Deliver { seq: 2, .. })));
+        // A session that has missed all that gets the same answers again.
+        let consumers = vec![queue::ResyncConsumer { consumer: 1, next: 1, ..Default::default() }];
+        let mut again = Vec::new();
+        machine.resync(&queue::Resync { node: 1, incarnation: 1, id: 1, consumers, ..Default::default() }, &mut again);
+        assert_eq!(again, [effects[1].clone(), gap]);
+        assert_eq!(apply(&mut machine, 7, attach(5, 1))[0], reply(5, ReplyKind::Attached(Default::default())));
         assert!(apply(&mut machine, 8, lost.clone()).is_empty(), "a repeated command has no effect");
     }
 }
@@ -414,7 +420,7 @@ fn check_credit(consumer: &Consumer) {
 fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
     let session = SessionId { node: 1, incarnation: 1, id: 1 };
     let settings = Arguments { len_max: Some(1), overflow: Overflow::RejectPublish, ..Arguments::default() };
-    let mut machine = QueueMachine::new(Config { settings, ..Config::default() });
+    let mut machine = QueueMachine::new(Config { settings, auto_delete: true, ..Config::default() });
     let mut effects = Vec::new();
     for index in 1..=7 {
         let mut batch = BatchWriter::new(session, index);

@@ -11,7 +11,7 @@ use warren_core::queue::client::{Accepted, ChannelId, QueueClient, QueueNotice, 
 use warren_core::queue::machine::{Arguments, Config, Kind};
 use warren_proto::queue;
 use warren_proto::queue::{StreamFrom, stream_from::At};
-use warren_proto::record::{BatchWriter, Command, Events, Outcome, Publish};
+use warren_proto::record::{BatchWriter, Command, Events, NumberRange, Outcome, Publish, system};
 
 use super::*;
 
@@ -656,21 +656,24 @@ fn a_session_learns_which_messages_its_filter_has_skipped() {
 }
 
 #[test]
-fn the_session_is_told_that_its_reader_has_ended() {
-    let mut world = World::new(Config::default(), At::First(true), &[], 100, 14);
-    let last = *world.log.entries.keys().next_back().expect("an attach comes last");
-    world.log.entries.retain(|index, _| *index >= last);
-    world.flush(false);
-    world.work(false);
-    let events = world.events.pop_front().expect("of this turn");
-    assert_eq!(events.deliveries, []);
-    let mut notices = Vec::new();
-    world.client.apply(&events, 1, &mut notices);
-    world.client.finish(&events, 1, &mut notices);
-    assert_eq!(notices, [warren_core::queue::client::QueueNotice::ReaderLost(3)]);
-    // The reader does not try again.
-    world.work(false);
-    assert_eq!(world.events[0].replies, []);
+fn a_reader_skips_a_lost_entry_and_the_other_messages_keep_their_offsets() {
+    for (index, from) in [(1, 0), (2, 0), (2, 9), (3, 0)] {
+        let mut world = World::new(Config::default(), At::Offset(from), &[], 100, 21);
+        world.log.entries.remove(&index);
+        let stream = world.log.machine.stream().expect("a stream");
+        let counts = stream.count_missing(&[index], |index| Some(world.log.entries[&index].1.clone()));
+        // A new leader may repeat the command.
+        for count in counts.repeat(2) {
+            world.log.apply(system(&Command::MessagesLost(count)));
+        }
+        assert_eq!((world.log.machine.stats().ready, world.log.machine.losses().messages), (14, 7));
+        world.log.apply(system(&Command::EntriesLost(vec![NumberRange { first: index, len: 1 }])));
+        world.log.publish(1, 5);
+        world.flush(false);
+        world.work(false);
+        world.arrive();
+        assert_eq!(world.got, Vec::from_iter((from..22).filter(|offset| offset / 7 + 1 != index)));
+    }
 }
 
 #[test]

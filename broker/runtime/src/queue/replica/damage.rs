@@ -3,8 +3,9 @@
 use warren_cluster::group::{Error, Event, Role};
 use warren_proto::record::{Command, NumberRange, system};
 
-use super::QueueReplica;
+use super::{Log, QueueReplica};
 use crate::metrics::METRICS;
+use crate::queue::readers::StreamLog as _;
 
 impl QueueReplica {
     /// Begins a repair if `result` is a failed read that the group can repair. The replica drops what it was about to
@@ -30,7 +31,7 @@ impl QueueReplica {
     }
 
     /// Makes the machine forget the entries that no replica has. A new leader calls this.
-    pub(super) fn propose_losses(&mut self) {
+    pub(super) fn propose_losses(&mut self) -> Result<(), Error> {
         let machine = self.shell.core().machine();
         let is_new = |index: &u64| machine.stream().is_none_or(|stream| !stream.is_lost(*index));
         let mut lost: Vec<u64> = self.shell.core().lost_entries().filter(is_new).collect();
@@ -38,17 +39,27 @@ impl QueueReplica {
         lost.sort_unstable();
         self.losses_before = (!lost.is_empty()).then(|| machine.losses());
         if !lost.is_empty() {
+            let redelivers_settled = machine.salvage_since().is_some();
+            if let Some(stream) = machine.stream().cloned() {
+                let mut log = Log::of(&mut self.shell);
+                let counts = stream.count_missing(&lost, |index| Some(log.entry(index)?.1));
+                log.end()?;
+                for count in counts {
+                    self.pending.push(system(&Command::MessagesLost(count)));
+                }
+            }
             METRICS.lost_entries.inc_by(lost.len() as u64);
             let mut ranges = Vec::new();
             lost.iter().for_each(|index| NumberRange::push(&mut ranges, *index));
             tracing::error!(
                 queue = %self.queue.resource(),
                 entries = ?lost,
-                redelivers_settled = machine.salvage_since().is_some(),
+                redelivers_settled,
                 "the messages in these log entries are lost: no replica has an intact copy"
             );
             self.pending.push(system(&Command::EntriesLost(ranges)));
         }
+        Ok(())
     }
 
     /// Tells the operator and the machine if the queue's only replica has gone on with a store that may have forgotten.

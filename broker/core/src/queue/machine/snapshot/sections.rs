@@ -26,6 +26,7 @@
 //! nodes down     = 16 nodes:u32 session*                                                 ascending
 //! modified       = 17 messages:u64 (seq:u64 len:u32 annotations)*                        ascending
 //! losses         = 18 entries:u64 messages:u64 may_be_truncated:u8 salvage_since:u64     0: no salvage
+//! missing        = 19 chunks:u32 (first_index:u64 messages:u64)*                         ascending
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -62,6 +63,7 @@ const HANDOVER: u8 = 15;
 const NODES_DOWN: u8 = 16;
 const MODIFIED: u8 = 17;
 const LOSSES: u8 = 18;
+const MISSING: u8 = 19;
 
 impl Totals {
     fn later(&self) -> [u64; 5] {
@@ -241,6 +243,14 @@ impl QueueMachine {
             out.u8(self.losses.may_be_truncated.into());
             out.u64(self.salvage_since.unwrap_or(0));
         }
+        if let Some(stream) = self.stream.as_ref().filter(|stream| !stream.missing.is_empty()) {
+            out.u8(MISSING);
+            out.count(stream.missing.len());
+            for (index, messages) in &stream.missing {
+                out.u64(*index);
+                out.u64(*messages);
+            }
+        }
     }
 
     /// Reads all sections. Returns the slot of the single active consumer, if there is one.
@@ -262,6 +272,14 @@ impl QueueMachine {
                     self.salvage_since = Some(reader.u64()?).filter(|index| *index > 0);
                     if self.losses == Losses::default() || self.losses.entries.max(self.losses.messages) > NUMBER_MAX {
                         return Err(Error::Invalid("losses"));
+                    }
+                }
+                MISSING => {
+                    for _ in 0..reader.u32()? {
+                        let (index, messages) = (reader.u64()?, reader.u64()?);
+                        if self.stream.as_mut().is_none_or(|stream| stream.set_missing(index, messages) == 0) {
+                            return Err(Error::Invalid("missing messages"));
+                        }
                     }
                 }
                 TOTALS => {

@@ -162,6 +162,7 @@ impl Model {
             | Command::Tick
             | Command::DeadLettersDelivered(_)
             | Command::EntriesLost(_)
+            | Command::MessagesLost(_)
             | Command::Grant(_)
             | Command::Claims(_)
             | Command::Fenced(_)

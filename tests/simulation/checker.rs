@@ -39,6 +39,13 @@ struct Message {
     pardoned: bool,
 }
 
+/// An entry of which every copy was damaged.
+pub(crate) struct Destroyed {
+    pub(crate) group: GroupId,
+    pub(crate) is_stream: bool,
+    pub(crate) messages: BTreeSet<MessageId>,
+}
+
 /// The description of a violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation(pub(crate) String);
@@ -64,6 +71,8 @@ pub(crate) struct Checker {
     doubted: BTreeSet<u64>,
     /// The (publisher, queue) pairs that have had no confirm since the faults ended.
     pub(crate) owed: BTreeSet<(u64, usize)>,
+    /// The only entry that may be lost.
+    pub(crate) destroyed: Option<Destroyed>,
     /// Messages dropped at a delivery limit, by queue index.
     pub(crate) dropped: BTreeMap<usize, u64>,
     pub(crate) confirmed: u64,
@@ -152,6 +161,20 @@ impl Checker {
     /// Whether the checks are relaxed for this message.
     pub(crate) fn is_pardoned(&self, id: MessageId) -> bool {
         self.pardoned.contains(&id.queue) || self.messages.get(&id).is_some_and(|message| message.pardoned)
+    }
+
+    /// Whether every copy of the message was damaged, in the stream or else in its queue.
+    pub(crate) fn is_destroyed(&self, id: &MessageId, in_stream: bool) -> bool {
+        self.destroyed.as_ref().is_some_and(|entry| entry.is_stream == in_stream && entry.messages.contains(id))
+    }
+
+    /// The number of destroyed messages that were confirmed and that no client has received.
+    pub(crate) fn missing(&self) -> u64 {
+        let is_missing = |(id, message): &(&MessageId, &Message)| {
+            self.is_destroyed(id, true) && !self.offsets.contains_key(id)
+                || self.is_destroyed(id, false) && !message.was_delivered[0]
+        };
+        self.messages.iter().filter(|(_, message)| message.confirmed).filter(is_missing).count() as u64
     }
 
     pub(crate) fn confirmed(&mut self, id: MessageId) {
@@ -261,8 +284,9 @@ impl Checker {
     /// Checks a queue replica after a step.
     pub(crate) fn queue(&mut self, node: u64, replica: &QueueReplica) {
         let (group, core) = (replica.queue().group, replica.core());
-        // Only a forced recovery takes the last copy of an entry away.
-        if core.machine().losses().entries > 0 && core.recovery_epoch() == 0 {
+        let destroyed = self.destroyed.as_ref().is_some_and(|destroyed| destroyed.group == group);
+        // A forced recovery also takes the last copy of an entry away.
+        if core.machine().losses().entries > u64::from(destroyed) && core.recovery_epoch() == 0 {
             self.fail(format!("node {node}, group {group}: an entry with an intact copy was given up"));
         }
         self.machine(node, group, core.machine());
@@ -340,7 +364,7 @@ impl Checker {
     /// Checks for lost messages once all queues have been drained.
     pub(crate) fn end(&mut self, options: &Options) {
         if options.stream {
-            let messages = self.messages.iter();
+            let messages = self.messages.iter().filter(|(id, _)| !self.is_destroyed(id, true));
             let mut lost = messages
                 .filter(|(id, message)| message.confirmed && !message.pardoned && !self.offsets.contains_key(id));
             if let Some(id) = lost.next().map(|(id, _)| *id) {
@@ -352,7 +376,7 @@ impl Checker {
             let queue = &options.queues[id.queue];
             // Expired messages may be lost unless dead-lettering is at-least-once.
             let may_vanish = queue.letters.is_some_and(|letters| letters.ttl_ms > 0 && !letters.at_least_once);
-            let is_missed = !message.pardoned && !self.pardoned.contains(&id.queue);
+            let is_missed = !message.pardoned && !self.pardoned.contains(&id.queue) && !self.is_destroyed(id, false);
             if is_missed && message.confirmed && !message.settled && !queue.deleted && !may_vanish {
                 lost.entry(id.queue).or_default().push(*id);
             }

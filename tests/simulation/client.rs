@@ -292,6 +292,12 @@ impl Client {
     ) {
         if self.purpose == Purpose::Read {
             let offset = offset();
+            if checker.destroyed.as_ref().is_some_and(|entry| {
+                entry.is_stream && offset.is_some_and(|offset| offset <= self.position + entry.messages.len() as u64)
+            }) {
+                // The final check finds any message that the readers skip and that was not destroyed.
+                self.position = self.position.max(offset.unwrap_or(0));
+            }
             if redelivered || offset != Some(self.position) {
                 let (id, wanted) = (self.id, self.position);
                 return checker.fail(format!("reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"));
@@ -327,7 +333,11 @@ impl Client {
             checker.settled(id);
         } else {
             self.held.insert(delivery_tag, id);
-            checker.holds(self.id, id, self.held.len(), self.prefetch);
+            let lost = checker
+                .destroyed
+                .as_ref()
+                .map_or(0, |_| self.held.values().filter(|id| checker.is_destroyed(id, false)).count());
+            checker.holds(self.id, id, self.held.len() - lost, self.prefetch);
         }
     }
 

@@ -97,7 +97,7 @@ impl World {
         self.after(SCRUB_US, Event::Scrub);
     }
 
-    fn scrub(&mut self, id: NodeId) {
+    pub(crate) fn scrub(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
         let Some(process) = node.process.as_ref().filter(|_| node.store.memory().is_corrupt()) else { return };
         if node.store.memory().corrupt_records().iter().any(|record| matches!(record, Record::State(_))) {

@@ -530,7 +530,7 @@ impl World {
                     }
                 }
             }
-            (Mutation::DeniesCopies | Mutation::HidesLongerLog, Port::RAFT) => {
+            (Mutation::DeniesCopies | Mutation::NeverGivesUp | Mutation::HidesLongerLog, Port::RAFT) => {
                 if let Some(payload) = mutation.spoil_answer(&envelope.payload) {
                     return Envelope { payload, ..envelope };
                 }

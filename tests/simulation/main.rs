@@ -4,6 +4,7 @@
 //! ```sh
 //! SIMULATION_SEEDS=5000 cargo test --release --workspace --test simulation -- seeds --nocapture   # 5,000 seeds
 //! SIMULATION_SEED=17 cargo test --release --workspace --test simulation -- one_seed --nocapture   # one, verbose
+//! SIMULATION_SCENARIOS=1 SIMULATION_SEEDS=500 ...     # every seed runs a scenario
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEEDS=9000 cargo test ... -- every_injected_bug --nocapture   # one bug
@@ -37,7 +38,7 @@ use std::time::{Duration, Instant};
 use checker::Violation;
 use mutation::Mutation;
 use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
-use world::{Summary, World};
+use world::{Scenario, Summary, World};
 
 /// Regression seeds: each once found a bug.
 const KEPT: &[u64] = &[
@@ -63,7 +64,10 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 fn simulate(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
-    let run = || World::new(seed, mutation, verbose).run();
+    let run = || match Scenario::draw(seed, mutation) {
+        Some(scenario) => scenario.run(seed, mutation, verbose),
+        None => World::new(seed, mutation, verbose).run(),
+    };
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
         Err(Violation(format!("a panic: {}", text.unwrap_or("of an unknown kind"))))
@@ -111,6 +115,8 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.holes += summary.holes;
                             found.1.found_forgotten += summary.found_forgotten;
                             found.1.repairs += summary.repairs;
+                            found.1.lost_entries += summary.lost_entries;
+                            found.1.catch_ups += summary.catch_ups;
                             found.1.resumes += summary.resumes;
                             found.1.snapshots += summary.snapshots;
                             found.1.forgotten += summary.forgotten;
@@ -164,6 +170,8 @@ fn random_seeds_violate_no_invariant() {
         sum.panics,
         sum.lost_disks,
         sum.repairs,
+        sum.lost_entries,
+        sum.catch_ups,
         sum.resumes,
         sum.old_copies,
         sum.holes,
@@ -173,8 +181,9 @@ fn random_seeds_violate_no_invariant() {
         sum.shrunk,
         sum.foreign_stores,
     ];
-    assert!(done < 100 || !each.contains(&0), "half of it did not happen: {sum:?}");
-    assert!(done < 100 || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");
+    let is_partial = done < 100 || number("SIMULATION_SCENARIOS").is_some();
+    assert!(is_partial || !each.contains(&0), "half of it did not happen: {sum:?}");
+    assert!(is_partial || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");
     let least = number("SIMULATION_MIN").unwrap_or(1);
     assert!(done >= least, "only {done} seeds in time, not {least}");
 }
@@ -193,7 +202,7 @@ impl FormatTime for SimulatedTime {
 fn one_seed() {
     let wanted = number("SIMULATION_SEED");
     let seed = wanted.unwrap_or(1);
-    if wanted.is_some() {
+    if wanted.is_some() && Scenario::draw(seed, mistake()).is_none() {
         println!("{:#?}", options::Options::draw(seed, mistake()));
     }
     if std::env::var_os("SIMULATION_TRACE").is_some() {

@@ -60,6 +60,10 @@ pub(crate) enum Mutation {
     BlamesData,
     /// A replica that is asked for an entry says that it has no copy.
     DeniesCopies,
+    /// A replica never admits that it has no copy of an entry, so the others wait for it.
+    NeverGivesUp,
+    /// A restarted replica does not know of the entries that it has kept for an absent member.
+    ForgetsRetained,
     /// A replica without a vote understates its log, so that the others go on without it.
     HidesLongerLog,
     /// Exchanges ignore new bindings.
@@ -86,7 +90,7 @@ pub(crate) enum Mutation {
     ForgetsLeased,
 }
 
-pub(crate) const ALL: [Mutation; 33] = [
+pub(crate) const ALL: [Mutation; 35] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -108,6 +112,8 @@ pub(crate) const ALL: [Mutation; 33] = [
     Mutation::SkipsCorrupt,
     Mutation::BlamesData,
     Mutation::DeniesCopies,
+    Mutation::NeverGivesUp,
+    Mutation::ForgetsRetained,
     Mutation::HidesLongerLog,
     Mutation::IgnoresBind,
     Mutation::IgnoresUnbind,
@@ -170,6 +176,7 @@ impl Mutation {
         let Some(repair_message::Kind::Answer(answer)) = &mut message.kind else { return None };
         match self {
             Self::DeniesCopies => answer.absent.extend(answer.entries.drain(..).map(|entry| entry.index)),
+            Self::NeverGivesUp => answer.absent.clear(),
             _ => answer.log.as_mut().filter(|log| log.may_have_lost_log)?.last_index = 0,
         }
         Some([&mark[..], &message.encode_to_vec()].concat().into())
@@ -210,6 +217,9 @@ impl Mutation {
                     for range in ranges {
                         range.end += 1;
                     }
+                }
+                (Self::ForgetsRetained, Write::State { state, .. }) => {
+                    (state.compacted_index, state.compacted_term) = (state.snapshot_index, state.snapshot_term);
                 }
                 (Self::KeepsLog, Write::Remove { ranges, .. }) => ranges.clear(),
                 (Self::FlipsBits, Write::Append { group, entries, .. }) if *group != GROUP => {

@@ -51,7 +51,7 @@ pub(crate) struct Mix {
 }
 
 /// Fault rates by kind: approximate count per simulated minute, or probability per envelope (in 10,000).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Faults {
     pub(crate) kills: u64,
     pub(crate) power_cuts: u64,

@@ -10,6 +10,7 @@ use warren_cluster::transport::{Envelope, OutgoingSnapshot};
 use warren_cluster::{GroupId, NodeId, version};
 use warren_core::metadata::GROUP;
 
+pub(crate) use self::scenario::Scenario;
 use self::seats::Seat;
 use super::boxes::{Letter, Target};
 use super::checker::{Checker, Violation};
@@ -26,6 +27,7 @@ use super::wire::PeerLink;
 
 mod foreign;
 mod poison;
+mod scenario;
 mod seats;
 
 /// The current simulated time, for the timestamps of log lines in a verbose run.
@@ -129,6 +131,10 @@ pub(crate) struct Summary {
     pub(crate) found_forgotten: u64,
     /// Steps that replicas took during repairs.
     pub(crate) repairs: u64,
+    /// Entries that were given up because every copy was damaged.
+    pub(crate) lost_entries: u64,
+    /// Nodes that returned under load and caught up from the log.
+    pub(crate) catch_ups: u64,
     /// Times that all nodes started without their votes.
     pub(crate) resumes: u64,
     /// The number of snapshot installs.
@@ -197,7 +203,10 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Self {
-        let options = Options::draw(seed, mutation);
+        Self::with_options(Options::draw(seed, mutation), seed, mutation, verbose)
+    }
+
+    fn with_options(options: Options, seed: u64, mutation: Option<Mutation>, verbose: bool) -> Self {
         let members: Vec<NodeId> = (1..=options.nodes).collect();
         let founders = if options.founds_alone { vec![1] } else { members.clone() };
         let mut world = Self {
@@ -308,19 +317,8 @@ impl World {
 
     /// Runs the whole simulation, and returns its statistics or the violation found.
     pub(crate) fn run(&mut self) -> Result<Summary, Violation> {
-        while let Some(((at_us, _), event)) = self.agenda.pop_first() {
-            self.now_us = at_us;
-            if self.verbose {
-                NOW_US.store(at_us, Ordering::Relaxed);
-            }
-            self.summary.events += 1;
-            if self.summary.events > EVENTS_MAX {
-                self.checker.fail(format!("no rest after {EVENTS_MAX} events"));
-            }
-            self.step(event);
-            if let Some(violation) = self.checker.violation.take() {
-                return Err(violation);
-            }
+        loop {
+            self.advance()?;
             if self.healed && self.summary.events.is_multiple_of(64) && self.is_at_rest() {
                 break;
             }
@@ -338,6 +336,21 @@ impl World {
         (self.summary.transfers, self.summary.drains) = (self.checker.transfers, self.checker.drains);
         self.summary.letters = self.checker.letters;
         Ok(self.summary)
+    }
+
+    /// Handles the next event.
+    fn advance(&mut self) -> Result<(), Violation> {
+        let ((at_us, _), event) = self.agenda.pop_first().expect("clients always have a next action");
+        self.now_us = at_us;
+        if self.verbose {
+            NOW_US.store(at_us, Ordering::Relaxed);
+        }
+        self.summary.events += 1;
+        if self.summary.events > EVENTS_MAX {
+            self.checker.fail(format!("no rest after {EVENTS_MAX} events"));
+        }
+        self.step(event);
+        self.checker.violation.take().map_or(Ok(()), Err)
     }
 
     /// Returns the event if it can be handled now. Defers it if the node is frozen; drops it if its incarnation ended.

@@ -1,0 +1,187 @@
+//! Runs with one scripted fault under load. They check how small the cure is, which random faults would hide.
+
+use warren_cluster::log::memory::Record;
+use warren_cluster::log::{LogStore as _, ReplicaState};
+use warren_cluster::{GroupId, NodeId};
+use warren_core::metadata::Change;
+use warren_proto::record::{Stored, publishes};
+
+use super::{Event, Summary, World};
+use crate::checker::{Destroyed, Violation, name};
+use crate::client::Purpose;
+use crate::mutation::Mutation;
+use crate::options::{Faults, Options, QueueOptions};
+use crate::random::Random;
+
+/// The time limit for each step of a scenario.
+const STEP_US: u64 = 20_000_000;
+/// The version and the time that precede an entry's payload.
+const ENTRY_HEADER_LEN: usize = 10;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Scenario {
+    /// A node is away for several snapshots of a backlog. It must catch up from the log while the load goes on.
+    Absence,
+    /// Every copy of an entry is damaged. Only its messages may be lost, and the queue must count them.
+    Loss,
+}
+
+impl Scenario {
+    /// The scenario that a seed runs instead of random faults, if any.
+    pub(crate) fn draw(seed: u64, mutation: Option<Mutation>) -> Option<Self> {
+        let kept = [crate::KEPT, crate::KEPT_AS_DRAWN, crate::KEPT_UNCHANGED, crate::KEPT_AMQP10].concat();
+        let odds = if crate::number("SIMULATION_SCENARIOS").is_some() { 4 } else { 40 };
+        match (mutation, Random::new(seed, 70).below(odds)) {
+            (None, _) if kept.contains(&seed) => None,
+            (Some(Mutation::ForgetsRetained), _) | (None, 0) => Some(Self::Absence),
+            (Some(Mutation::NeverGivesUp), _) | (None, 1..4) => Some(Self::Loss),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn run(self, seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
+        let drawn = Options::draw(seed, None);
+        let mut options = drawn.clone();
+        // Three nodes without faults, and one publisher that builds a backlog until the scenario ends.
+        options.queues = vec![QueueOptions { deleted: false, letters: None, ..drawn.queues[0] }];
+        (options.nodes, options.faults, options.panics, options.faulty_ms) = (3, Faults::default(), 0, u32::MAX.into());
+        (options.joins, options.founds_alone, options.forgets, options.recovers) = Default::default();
+        (options.shrinks, options.loses_node, options.foreign_seed, options.workers) = Default::default();
+        (options.consumers, options.getters, options.stream, options.amqp10, options.subscribers) = Default::default();
+        (options.publishers, options.messages, options.window, options.burst) = (1, u64::MAX, 20, 4);
+        (options.body_max, options.snapshot_log_bytes) = (2_000, drawn.snapshot_log_bytes.min(10_000));
+        // An AMQP 1.0 consumer needs a limit other than 0.
+        options.prefetch.push(10);
+        let mut world = World::with_options(options, seed, mutation, verbose);
+        world.options.stream = drawn.stream;
+        world.say(|| format!("{self:?}: {:#?}", world.options));
+        world.wait_until("a backlog exists", |world| world.checker.confirmed >= 50 && world.is_whole())?;
+        let groups = Vec::from_iter(world.catalog_of(1).all_queues().map(|queue| queue.group));
+        let (group, id) = (*world.faults.pick(&groups), world.faults.from(1, 3));
+        match self {
+            Self::Absence => world.return_under_load(group, id, &drawn),
+            Self::Loss => world.lose_entry(group, id, &drawn),
+        }?;
+        Ok(world.summary)
+    }
+}
+
+impl World {
+    fn return_under_load(&mut self, group: GroupId, id: NodeId, drawn: &Options) -> Result<(), Violation> {
+        let (generation, other) = (self.stored(id, group).generation, id % 3 + 1);
+        self.nodes.get_mut(&id).expect("a node").held = true;
+        let killed = self.faults.below(2) == 0;
+        self.crash(id, killed);
+        let restarts = self.faults.below(2) == 0;
+        if restarts {
+            // A follower, which may lead after the restart, keeps entries only once it has noticed the absence.
+            let (until_us, messages) = (self.now_us + 1_500_000, std::mem::take(&mut self.options.messages));
+            self.wait_until("the absence is noticed", |world| world.now_us > until_us)?;
+            self.options.messages = messages;
+        }
+        // Without an absent member, the second snapshot would remove what the node lacks.
+        for _ in 0..3 {
+            let before = self.stored(other, group).snapshot_index;
+            self.wait_until("a snapshot is taken", |world| world.stored(other, group).snapshot_index > before)?;
+            if restarts && self.faults.below(2) == 0 {
+                self.restart_all();
+            }
+        }
+        self.nodes.get_mut(&id).expect("a node").held = false;
+        self.after(0, Event::Start(id));
+        let confirmed = self.checker.confirmed;
+        self.wait_until("the node has caught up under load", |world| {
+            let applied = |id| Some(world.nodes[&id].process.as_ref()?.replica(group)?.core().status().applied);
+            world.checker.confirmed > confirmed + 50 && applied(id) >= applied(other)
+        })?;
+        if self.stored(id, group).generation != generation {
+            return Err(Violation(format!("node {id} has missed a part of group {group}, and got all of it again")));
+        }
+        self.summary.catch_ups += 1;
+        self.options.prefetch = vec![50];
+        self.drain(drawn)
+    }
+
+    fn lose_entry(&mut self, group: GroupId, id: NodeId, drawn: &Options) -> Result<(), Violation> {
+        let mut holders = self.members.clone();
+        if self.faults.below(2) == 0 {
+            holders = vec![id];
+            let process = self.nodes[&id].process.as_ref().expect("no node has failed");
+            process.ask(Change::PlaceQueue { group, replicas: vec![id], leader: id });
+            self.after_step(id, Ok(()));
+            self.wait_until("the queue has one replica", |world| world.replicas(group).count() == 1)?;
+        }
+        if self.faults.below(2) == 0 {
+            self.seat(Purpose::Consume(0), drawn.amqp10);
+            self.wait_until("a consumer holds messages", |world| world.checker.delivered > 0)?;
+        }
+        let machine = self.replicas(group).next().expect("no node has failed").core().machine();
+        let (is_stream, mut entries) = (machine.stream().is_some(), self.nodes[&id].store.intact_entries(group));
+        for copies in holders.iter().map(|id| self.nodes[id].store.intact_entries(group)) {
+            entries.retain(|entry| machine.is_live(entry.index) && copies.contains(entry));
+        }
+        let entry = self.faults.pick(&entries);
+        let payload = &entry.data[ENTRY_HEADER_LEN..];
+        let read = |(at, len): (u32, u32)| name(Stored::decode(&payload[at as usize..][..len as usize]).ok()?.body);
+        let messages = publishes(payload).filter_map(read).collect();
+        self.say(|| format!("entry {} of group {group} rots on {holders:?}: {messages:?}", entry.index));
+        self.checker.destroyed = Some(Destroyed { group, is_stream, messages });
+        let mut is_in_snapshot = false;
+        for id in holders {
+            let state = self.stored(id, group);
+            is_in_snapshot |= entry.index <= state.snapshot_index;
+            self.nodes[&id].store.memory().corrupt(Record::Entry(group, state.generation, entry.index));
+        }
+        // A restart finds the damage, or a scrub, or a delivery.
+        let restarts = self.faults.below(3) == 0;
+        if restarts {
+            self.restart_all();
+        } else if self.faults.below(3) == 0 {
+            self.scrub(id);
+        }
+        self.drain(drawn)?;
+
+        let losses = self.replicas(group).next().expect("the queue is at rest").core().machine().losses();
+        let missing = self.checker.missing();
+        // Nobody knows how many messages an entry had that no machine has applied.
+        let least = if restarts && !is_in_snapshot { 0 } else { missing };
+        if losses.entries < missing.min(1) || !(least..=publishes(payload).count() as u64).contains(&losses.messages) {
+            return Err(Violation(format!("{missing} messages are missing, and the queue reports {losses:?}")));
+        }
+        if let Some(seat) = self.seats.iter().find(|seat| seat.connection > 1 && !restarts) {
+            return Err(Violation(format!("a lost entry has interrupted {}", seat.client.describe())));
+        }
+        self.summary.lost_entries += losses.entries;
+        Ok(())
+    }
+
+    /// Adds the seed's consumers, lets them meet the fault, and ends like any other run.
+    fn drain(&mut self, drawn: &Options) -> Result<(), Violation> {
+        let options = &mut self.options;
+        (options.consumers, options.getters, options.amqp10) = (drawn.consumers, drawn.getters, drawn.amqp10);
+        (options.publishers, options.messages, options.faulty_ms) = (0, 100, self.now_us / 1_000 + 2_000);
+        self.seat_clients();
+        self.at(1_000 * self.options.faulty_ms, Event::Heal);
+        self.run().map(drop)
+    }
+
+    fn restart_all(&mut self) {
+        self.members.clone().into_iter().for_each(|id| self.crash(id, true));
+    }
+
+    fn stored(&self, id: NodeId, group: GroupId) -> ReplicaState {
+        self.nodes[&id].store.memory().state(group).expect("no state is damaged").unwrap_or_default()
+    }
+
+    fn wait_until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), Violation> {
+        let until_us = self.now_us + STEP_US;
+        while !is_done(self) {
+            self.advance()?;
+            if self.now_us > until_us {
+                return Err(Violation(format!("waited in vain until {what}")));
+            }
+        }
+        self.say(|| what.into());
+        Ok(())
+    }
+}

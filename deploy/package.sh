@@ -75,7 +75,8 @@ image_files() {
 prefix_files() {
   local manuals=$STAGE/manuals link
   put 755 --strip "$program" "$1/bin/warren"
-  mkdir -p "$1/sbin" "$1/share/man/man1"
+  put 755 "$TOP/deploy/image/rabbitmq-server" "$1/sbin/rabbitmq-server"
+  mkdir -p "$1/share/man/man1"
   for link in "${TOOLS[@]}"; do ln -s ../bin/warren "$1/sbin/$link"; done
   "$program" --write-manuals "$manuals"
   for link in warren warrenctl warren-perf; do

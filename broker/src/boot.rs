@@ -153,3 +153,11 @@ impl ShutdownSignal {
         }
     }
 }
+
+/// Reads the files that the configuration names, as a start would.
+pub fn check(config: &Config) -> anyhow::Result<()> {
+    if let Some(path) = &config.definitions.path {
+        std::fs::File::open(path).with_context(|| format!("the definitions in {}", path.display()))?;
+    }
+    Certificates::read(config).map(drop)
+}

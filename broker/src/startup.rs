@@ -16,7 +16,7 @@ pub fn begin(config: &Config) {
     for note in &config.rabbitmq.found.notes {
         match note {
             Note::Warning(text) => tracing::warn!(target: STARTUP_TARGET, "{text}"),
-            Note::Error(text) => tracing::error!(target: STARTUP_TARGET, "{text}"),
+            Note::Error(text) | Note::Refusal(text) => tracing::error!(target: STARTUP_TARGET, "{text}"),
         }
     }
 }

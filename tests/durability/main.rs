@@ -17,6 +17,7 @@ mod dead_letters;
 mod delays;
 mod drill;
 mod features;
+mod http_rules;
 mod kills;
 mod liveness;
 mod members;

@@ -20,6 +20,7 @@ use warren_core::metadata::arguments::LeaderLocator;
 use warren_host::resources::Watermark;
 
 pub mod erlang;
+mod http;
 mod options;
 pub mod plugins;
 mod print;
@@ -29,8 +30,9 @@ mod sources;
 mod tests;
 mod values;
 
-use rabbitmq::Reader;
+pub use http::HttpRules;
 pub use rabbitmq::{Findings, Note, size as rabbitmq_size};
+use rabbitmq::{Reader, Translation};
 pub use sources::{CONFIG_VARIABLE, command};
 pub use values::{Address, LogFormat, Member, Secret, log_directives};
 
@@ -66,13 +68,23 @@ pub struct RabbitMq {
     pub config_dir: Option<PathBuf>,
     /// The directory with the cookie and with `mnesia`, below which the data are.
     pub home: PathBuf,
+    /// Keys that are not supported, and that the node may start without. Each also stands for those below it.
+    pub ignored_keys: Vec<String>,
+    /// Whether the node may start beside RabbitMQ's data, without the users and messages in them.
+    pub leave_data_behind: bool,
     /// Not an option: what the node has learned from that configuration.
     pub found: Findings,
 }
 
 impl Default for RabbitMq {
     fn default() -> Self {
-        Self { config_dir: None, home: "/var/lib/rabbitmq".into(), found: Findings::default() }
+        Self {
+            config_dir: None,
+            home: "/var/lib/rabbitmq".into(),
+            ignored_keys: Vec::new(),
+            leave_data_behind: false,
+            found: Findings::default(),
+        }
     }
 }
 
@@ -175,6 +187,7 @@ pub struct Management {
     pub path_prefix: String,
     /// Whether connections must begin with a header of the PROXY protocol.
     pub proxy_protocol: bool,
+    pub rules: HttpRules,
 }
 
 /// Metrics for Prometheus, with RabbitMQ's metric names.
@@ -185,6 +198,10 @@ pub struct Prometheus {
     pub tls_listen: Vec<Address>,
     /// Whether `/metrics` has a series for each queue, connection and so on, instead of aggregates.
     pub return_per_object_metrics: bool,
+    /// The path of the metrics, without a trailing slash.
+    pub path: String,
+    /// Whether only users with the tag `monitoring` or `administrator` get the metrics.
+    pub authentication: bool,
 }
 
 /// The first start of a cluster creates this user and vhost; later starts leave users alone.
@@ -312,13 +329,20 @@ impl Default for Management {
             tls_listen: Vec::new(),
             path_prefix: String::new(),
             proxy_protocol: false,
+            rules: HttpRules::default(),
         }
     }
 }
 
 impl Default for Prometheus {
     fn default() -> Self {
-        Self { listen: vec![Address::loopback(15692)], tls_listen: Vec::new(), return_per_object_metrics: false }
+        Self {
+            listen: vec![Address::loopback(15692)],
+            tls_listen: Vec::new(),
+            return_per_object_metrics: false,
+            path: "/metrics".into(),
+            authentication: false,
+        }
     }
 }
 
@@ -419,8 +443,11 @@ impl Config {
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, Error> {
+        let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        let flags =
+            sources::Flags { is_rabbitmq_server: program.ends_with("rabbitmq-server"), ..sources::flags(args)? };
         let read = |path: &Path| std::fs::read_to_string(path);
-        Self::gather(sources::flags(args)?, env, Reader::Node, read, |config, secret_origin| {
+        Self::gather(flags, env, Reader::Node, read, |config, secret_origin| {
             if let Some(path) = &config.cluster.secret_file {
                 check_secret(path).map_err(|reason| ("cluster.secret_file", reason))?;
             } else if let Origin::File { path, .. } = secret_origin
@@ -483,20 +510,29 @@ impl Config {
         settings.extend(overrides);
 
         let (own, _) = Self::of(&settings)?;
-        let mut found = Findings::default();
-        if let Some(config_dir) = &own.rabbitmq.config_dir {
-            let reader = flags.print.map_or(reader, |_| Reader::Printer);
-            let translation = rabbitmq::translate(config_dir, &own, &env, reader)?;
-            settings.splice(..0, translation.settings);
-            found = translation.found;
-        } else {
+        let seeks_such_node = reader == Reader::Tool && settings.is_empty() && rabbitmq::has_run(&own.rabbitmq.home);
+        let default_dir = rabbitmq::default_dir(&env, flags.is_rabbitmq_server || seeks_such_node);
+        let config_dir = own.rabbitmq.config_dir.clone().or(default_dir);
+        let reader = if flags.is_check { Reader::Checker } else { flags.print.map_or(reader, |_| Reader::Printer) };
+        let translation = config_dir.as_ref().map(|dir| rabbitmq::translate(dir, &own, &env, reader)).transpose()?;
+        if translation.is_none() {
             settings.splice(in_file..in_file, sources::rabbitmq_variables(&env));
         }
+        let Translation { settings: theirs, mut found, obeyed } = translation.unwrap_or_default();
+        settings.splice(..0, theirs);
         let (mut config, given) = Self::of(&settings)?;
         if let Some(shows_secrets) = flags.print {
             return Err(Error::Help(print::toml(&settings, &found.notes, shows_secrets)));
         }
-        config.rabbitmq.found = found;
+        let (refusals, others): (Vec<_>, Vec<_>) =
+            found.notes.iter().partition(|note| matches!(note, Note::Refusal(_)));
+        let lines = obeyed.into_iter().chain(others.iter().map(ToString::to_string)).filter(|_| flags.is_check);
+        let report = lines.chain(refusals.iter().map(ToString::to_string)).map(|line| line + "\n").collect();
+        if !refusals.is_empty() && reader != Reader::Tool {
+            return Err(Error::Refused(report));
+        }
+        found.report = flags.is_check.then_some(report);
+        (config.rabbitmq.config_dir, config.rabbitmq.found) = (config_dir, found);
 
         let blame = |(key, reason): (&'static str, String)| {
             let (origin, value) = given.get(key).cloned().unwrap_or((Origin::Default, String::new()));
@@ -648,6 +684,9 @@ pub enum Error {
     Unreadable { path: String, error: io::Error },
     #[error("{0}")]
     Usage(String),
+    /// RabbitMQ's configuration or data ask for what Warren cannot do. The text has a line for each reason.
+    #[error("{0}The node does not start with this configuration.")]
+    Refused(String),
     /// Not an error: the output of `--help`, `--version` or `--print-config`.
     #[error("{0}")]
     Help(String),
@@ -666,6 +705,7 @@ impl Error {
             | Self::Value { .. }
             | Self::Syntax { .. }
             | Self::Unreadable { .. }
+            | Self::Refused(_)
             | Self::Usage(_) => EXIT_CONFIG,
         }
     }

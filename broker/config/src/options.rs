@@ -271,6 +271,38 @@ pub(super) static OPTIONS: &[Opt] = &[
         "Requests come through a proxy that announces their addresses with the PROXY protocol",
         |c, v| put(&mut c.management.proxy_protocol, v.boolean()),
     ),
+    option("management", "cors_allow_origins", "ORIGIN,...", "Sites whose pages may call the API", |c, v| {
+        put(&mut c.management.rules.cors_allow_origins, v.list())
+    }),
+    option("management", "cors_max_age_s", "S", "How long browsers may remember that", |c, v| {
+        put(&mut c.management.rules.cors_max_age_s, number(v, 0..=COUNT_MAX))
+    }),
+    option("management", "headers", "NAME:VALUE,...", "Headers that every response gets", |c, v| {
+        put(&mut c.management.rules.headers, v.list()?.iter().map(|line| crate::http::header(line)).collect())
+    }),
+    option("management", "session_timeout_min", "MINUTES", "How long a sign-in to the console lasts", |c, v| {
+        put(&mut c.management.rules.session_timeout_min, number(v, 1..=525_600))
+    }),
+    option("management", "body_size_max", "SIZE", "The largest body of a request", |c, v| {
+        put(&mut c.management.rules.body_size_max, bytes(v, 1..=1 << 30))
+    }),
+    option(
+        "management",
+        "disable_operator_policy_changes",
+        "true|false",
+        "The API changes no operator policy",
+        |c, v| put(&mut c.management.rules.disable_operator_policy_changes, v.boolean()),
+    ),
+    option("management", "disable_replica_operations", "true|false", "The API adds and removes no replica", |c, v| {
+        put(&mut c.management.rules.disable_replica_operations, v.boolean())
+    }),
+    option(
+        "management",
+        "require_auth_for_api_reference",
+        "true|false",
+        "The API's description needs a user",
+        |c, v| put(&mut c.management.rules.require_auth_for_api_reference, v.boolean()),
+    ),
     option("prometheus", "listen", "HOST:PORT,...", "Where metrics are served; empty: disabled", |c, v| {
         put(&mut c.prometheus.listen, addresses(v))
     }),
@@ -284,6 +316,10 @@ pub(super) static OPTIONS: &[Opt] = &[
         "Whether /metrics has each queue and connection, and not their sums",
         |c, v| put(&mut c.prometheus.return_per_object_metrics, v.boolean()),
     ),
+    option("prometheus", "path", "PATH", "The path of the metrics", |c, v| put(&mut c.prometheus.path, prefix(v))),
+    option("prometheus", "authentication", "true|false", "Metrics need a user with the tag monitoring", |c, v| {
+        put(&mut c.prometheus.authentication, v.boolean())
+    }),
     option("users", "default_user", "NAME", "The administrator that the first start creates", |c, v| {
         put(&mut c.users.default_user, non_empty(v))
     }),
@@ -393,6 +429,16 @@ pub(super) static OPTIONS: &[Opt] = &[
     option("rabbitmq", "home", "DIR", "With config_dir: where the cookie and the data are", |c, v| {
         put(&mut c.rabbitmq.home, non_empty(v).map(PathBuf::from))
     }),
+    option("rabbitmq", "ignored_keys", "KEY,...", "Unsupported keys that the node may start without", |c, v| {
+        put(&mut c.rabbitmq.ignored_keys, v.list())
+    }),
+    option(
+        "rabbitmq",
+        "leave_data_behind",
+        "true|false",
+        "Start without the users and messages in RabbitMQ's data",
+        |c, v| put(&mut c.rabbitmq.leave_data_behind, v.boolean()),
+    ),
 ];
 
 /// The option with this key. The error lists the valid alternatives.

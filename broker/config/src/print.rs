@@ -10,7 +10,7 @@ use super::{Config, Note, Origin};
 /// this file reads nothing of RabbitMQ's.
 pub(super) fn toml(settings: &[Setting], notes: &[Note], shows_secrets: bool) -> String {
     let mut text = String::new();
-    for Note::Warning(note) | Note::Error(note) in notes {
+    for note in notes {
         let _ = writeln!(text, "# {note}");
     }
     let mut section = "";

@@ -1,4 +1,4 @@
-//! RabbitMQ's configuration as one more source of our options. It is read only if `rabbitmq.config_dir` is set.
+//! RabbitMQ's configuration as one more source of our options. It is read from `rabbitmq.config_dir` or [`default_dir`].
 //!
 //! ```text
 //! rabbitmq.conf, conf.d, Erlang terms, variables ─▶ entries, by their keys in rabbitmq.conf ─▶ settings and notes
@@ -6,23 +6,27 @@
 //! the host's name, the home directory ─▶ the node's name, its data directory, the cluster's secret (`node`)
 //! ```
 //!
-//! A wrong value is an error, as in RabbitMQ. A key without a meaning here is not: it gets a [`Note`] for the log.
+//! A wrong value is an error, as in RabbitMQ. A key that is not translated gets a [`Note`] by its class (`classes`).
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::{Path, PathBuf};
 
 use super::sources::{Setting, Value};
 use super::{Config, Error, Member, Origin, options};
 use crate::plugins;
 
+mod classes;
 mod entries;
+mod http;
 mod keys;
 mod node;
 #[cfg(test)]
 mod tests;
 
-use entries::Variables;
+use entries::{Entry, Variables};
 pub use keys::size;
+pub(super) use node::has_run;
 
 /// What a starting node logs about RabbitMQ's configuration. It never contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +35,15 @@ pub enum Note {
     Warning(String),
     /// Something that was asked for will not work.
     Error(String),
+    /// The node must not start.
+    Refusal(String),
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Warning(text) | Self::Error(text) | Self::Refusal(text)) = self;
+        f.write_str(text)
+    }
 }
 
 /// What the translation yields apart from settings.
@@ -41,6 +54,8 @@ pub struct Findings {
     pub contacts: Vec<Member>,
     /// Whether this process has made the cookie, so that no cluster can know this node.
     pub has_new_cookie: bool,
+    /// With `--check-config`: what to print instead of starting.
+    pub report: Option<String>,
 }
 
 /// Who reads the configuration.
@@ -50,6 +65,8 @@ pub(super) enum Reader {
     Node,
     /// `--print-config`, which changes nothing.
     Printer,
+    /// `--check-config`, which changes nothing either.
+    Checker,
     /// The command-line tool. It only has to find the node, so a file that a node would refuse does not stop it.
     Tool,
 }
@@ -58,6 +75,8 @@ pub(super) enum Reader {
 pub(super) struct Translation {
     pub(super) settings: Vec<Setting>,
     pub(super) found: Findings,
+    /// A line for each key that is obeyed.
+    pub(super) obeyed: Vec<String>,
 }
 
 impl Translation {
@@ -81,6 +100,14 @@ impl Translation {
     }
 }
 
+/// RabbitMQ's usual directory, if its configuration is meant although `rabbitmq.config_dir` is not set: the program was
+/// started as `rabbitmq-server`, or a variable names one of RabbitMQ's files.
+pub(super) fn default_dir(env: &BTreeMap<String, String>, is_rabbitmq_server: bool) -> Option<PathBuf> {
+    let is_set = |name| env.get(&format!("RABBITMQ_{name}")).is_some_and(|value| !value.is_empty());
+    let names = ["CONFIG_FILE", "CONFIG_FILES", "ADVANCED_CONFIG_FILE", "CONF_ENV_FILE"];
+    (is_rabbitmq_server || names.into_iter().any(is_set)).then(|| "/etc/rabbitmq".into())
+}
+
 /// Translates RabbitMQ's configuration. `own` has Warren's own settings, which will override the result.
 pub(super) fn translate(
     config_dir: &Path,
@@ -90,14 +117,28 @@ pub(super) fn translate(
 ) -> Result<Translation, Error> {
     let mut out = Translation::default();
     let mut variables = Variables::read(config_dir, env)?;
+    let entries = entries::read(config_dir, &mut variables, &mut out);
     if reader == Reader::Tool {
-        node::translate(own, &mut variables, &mut Vec::new(), reader, &mut out)?;
+        let mut entries = entries::take_below(&mut entries.unwrap_or_default(), node::INTERFACE);
+        node::translate(own, &mut variables, &mut entries, reader, &mut out)?;
         return Ok(out);
     }
-    let mut entries = entries::read(config_dir, &mut variables, &mut out)?;
+    let mut obeyed = entries?;
+    // A later entry replaces one with the same key.
+    let mut keys = BTreeSet::new();
+    obeyed.reverse();
+    obeyed.retain(|entry| keys.insert(entry.key.clone()));
+    obeyed.reverse();
+    let mut entries = obeyed.clone();
     node::translate(own, &mut variables, &mut entries, reader, &mut out)?;
-    keys::translate(entries, &mut out)?;
-    note_missing_plugins(config_dir, &mut variables, &mut out);
+    keys::translate(&mut entries, &mut out)?;
+    note_missing_plugins(config_dir, &mut variables, &mut entries, &mut out);
+    for entry in entries {
+        let note = classes::note(&entry, &own.rabbitmq.ignored_keys);
+        obeyed.retain(|other| note.is_none() || other.key != entry.key);
+        out.found.notes.extend(note);
+    }
+    out.obeyed = obeyed.iter().map(|entry| format!("{}: {} is obeyed", entry.origin, entry.key)).collect();
     let unused = variables.unused();
     if !unused.is_empty() {
         out.warn(format!("these variables have no effect: {}", unused.join(", ")));
@@ -105,11 +146,15 @@ pub(super) fn translate(
     Ok(out)
 }
 
-fn note_missing_plugins(config_dir: &Path, variables: &mut Variables<'_>, out: &mut Translation) {
+fn note_missing_plugins(dir: &Path, variables: &mut Variables<'_>, entries: &mut Vec<Entry>, out: &mut Translation) {
     let named = variables.take("ENABLED_PLUGINS_FILE");
-    let path = named.map_or_else(|| config_dir.join(plugins::FILE), |entry| entry.value.into());
+    let path = named.map_or_else(|| dir.join(plugins::FILE), |entry| entry.value.into());
     let text = std::fs::read_to_string(&path).unwrap_or_default();
-    for name in plugins::listed(&text).iter().filter(|name| !plugins::is_built_in(name)) {
+    for name in plugins::listed(&text).into_iter().filter(|name| !plugins::is_built_in(name)) {
         out.error(format!("{}: Warren has no plugin {name}, so what needs it will not work", path.display()));
+        // This plugin restricts access without any key.
+        if name == "rabbitmq_trust_store" {
+            entries.push(Entry { key: name, value: String::new(), origin: entries::at(&path, 1) });
+        }
     }
 }

@@ -223,6 +223,10 @@ fn section_of(variable: &str) -> Option<&'static str> {
 pub(super) struct Flags {
     /// `Some` with `--print-config`: whether secrets are shown.
     pub(super) print: Option<bool>,
+    /// Whether `--check-config` is given.
+    pub(super) is_check: bool,
+    /// Whether the program has the name of RabbitMQ's.
+    pub(super) is_rabbitmq_server: bool,
     /// The configuration file named with `--config`.
     pub(super) config: Option<String>,
     pub(super) settings: Vec<Setting>,
@@ -242,6 +246,8 @@ pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, E
     }
     Ok(Flags {
         print: matches.remove_one::<String>("print-config").map(|how| how == "with-secrets"),
+        is_check: matches.get_flag("check-config"),
+        is_rabbitmq_server: false,
         config: matches.remove_one("config"),
         settings,
     })
@@ -272,6 +278,13 @@ pub fn command() -> Command {
             .require_equals(true)
             .default_missing_value("without-secrets")
             .help("Prints what files, variables and flags have set, RabbitMQ's included, as one warren.toml"),
+    );
+    command = command.arg(
+        Arg::new("check-config")
+            .long("check-config")
+            .action(ArgAction::SetTrue)
+            .conflicts_with("print-config")
+            .help("Says what becomes of each of RabbitMQ's keys, and ends with 78 if the node would refuse to start"),
     );
     for (option, flag) in OPTIONS.iter().zip(FLAGS.iter()) {
         let arg = Arg::new(flag.as_str()).long(flag.as_str()).value_name(option.shape).help(option.help);

@@ -103,7 +103,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
         "sample_retention_policies": {"global": RETENTION, "basic": RETENTION, "detailed": RETENTION},
         "disable_stats": call.is_set("disable_stats"),
         "enable_queue_totals": call.is_set("enable_queue_totals"),
-        "is_op_policy_updating_enabled": true,
+        "is_op_policy_updating_enabled": !api.rules.disable_operator_policy_changes,
         "require_definition_json_extension": false,
         "statistics_db_event_queue": 0,
         "message_stats": totals.messages.to_json(),

@@ -22,7 +22,7 @@ use tokio::time::{Duration, Instant};
 use warren_admin::definitions::arguments::from_json;
 use warren_admin::local::Replica;
 use warren_admin::{Admin, NodeFacts};
-use warren_config::Config;
+use warren_config::{Config, HttpRules};
 use warren_core::model::Table;
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
@@ -57,6 +57,7 @@ mod list;
 mod messages;
 mod metrics;
 mod objects;
+mod origins;
 mod outage;
 mod permits;
 mod policies;
@@ -121,6 +122,7 @@ pub(crate) struct Api {
     internal_sessions: InternalSessions,
     logins: access::Logins,
     path_prefix: String,
+    rules: HttpRules,
     /// The nodes' status, for the listeners in the overview. Cached, because collecting it reads files in `/proc`.
     node_facts: CachedQuery<Vec<NodeFacts>>,
     queue_lists: Cache<queues::ListKey>,
@@ -151,6 +153,7 @@ impl Api {
             internal_sessions,
             logins,
             path_prefix: config.management.path_prefix.clone(),
+            rules: config.management.rules.clone(),
             node_facts: CachedQuery::new(STATISTICS_CACHE_AGE),
             queue_lists: Cache::new(),
             scrapes: Cache::new(),

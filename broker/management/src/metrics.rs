@@ -73,11 +73,11 @@ pub(super) struct Selection {
 impl Selection {
     pub(super) fn read(path: &str, parameters: &[(String, String)], per_object: bool) -> Result<Self, Answer> {
         let (endpoint, per_object) = match path.trim_end_matches('/') {
-            "/metrics" if per_object => ("per-object", true),
-            "/metrics" => ("aggregated", false),
-            "/metrics/per-object" => ("per-object", true),
-            "/metrics/detailed" => ("detailed", true),
-            "/metrics/memory-breakdown" => ("memory-breakdown", false),
+            "" if per_object => ("per-object", true),
+            "" => ("aggregated", false),
+            "/per-object" => ("per-object", true),
+            "/detailed" => ("detailed", true),
+            "/memory-breakdown" => ("memory-breakdown", false),
             _ => return Err(Answer::not_found()),
         };
         if parameters.len() > PARAMETERS_MAX {
@@ -731,7 +731,7 @@ mod tests {
     fn the_parameters_of_a_scrape_are_bounded() {
         let is_accepted = |name: &str, value: &str, count: usize| {
             let parameters = vec![(name.to_owned(), value.to_owned()); count];
-            Selection::read("/metrics/detailed", &parameters, false).is_ok()
+            Selection::read("/detailed", &parameters, false).is_ok()
         };
         assert!(queue_filter(r"^(orders|mail)\.\w{1,100}$").is_ok());
         assert!(queue_filter(&"a".repeat(FILTER_LEN_MAX + 1)).is_err());

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
 use hyper::Method;
+use warren_config::HttpRules;
 
 use super::access::Access;
 use super::answer::Answered;
@@ -29,6 +30,19 @@ pub(super) struct Route {
     /// Whether a request needs a permit, because its cost grows with the number of objects or messages.
     pub(super) is_heavy: bool,
     pub(super) handler: Handler,
+}
+
+impl Route {
+    /// Whether the route needs credentials only because the operator has said so.
+    pub(super) fn is_hidden_by(&self, rules: &HttpRules) -> bool {
+        rules.require_auth_for_api_reference && matches!(self.path, "/" | "/warren/openapi.json")
+    }
+
+    pub(super) fn is_disabled_by(&self, rules: &HttpRules) -> bool {
+        let is_disabled = (rules.disable_operator_policy_changes && self.path.starts_with("/operator-policies"))
+            || (rules.disable_replica_operations && self.path.contains("/replicas/"));
+        is_disabled && self.method != Method::GET
+    }
 }
 
 /// Builds the route table from lines `size METHOD path Access handler "summary";`. The size is `large` for

@@ -17,9 +17,9 @@ use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{self, HeaderValue};
+use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::service::service_fn;
-use hyper::{HeaderMap, Method, Request, Response};
+use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -29,21 +29,21 @@ use tokio_rustls::TlsAcceptor;
 use warren_admin::Admin;
 use warren_cluster::admission::{Admission, Ticket, source_of};
 use warren_cluster::tls::Credentials;
-use warren_config::Config;
+use warren_config::{Config, Prometheus};
 use warren_core::name::UserName;
 use warren_runtime::contain::contain_future;
 use warren_runtime::files::Sockets;
 use warren_runtime::listener::InternalSessions;
 use warren_runtime::proxy;
 
-use super::access::Access;
+use super::access::{Access, is_monitor};
 use super::answer::{Answer, Answered};
 use super::body::{self, Body, ChunkSink};
 use super::permits::{self, Permit, Permits};
 use super::request::{Call, parameters, segments};
 use super::routes::{self, Found, Route};
 use super::stream::{Repair, Stream};
-use super::{Api, actions, console, metrics};
+use super::{Api, actions, console, metrics, origins};
 
 /// The size limit for the request line and all headers together. A larger request gets 431.
 const HEADER_BYTES_MAX: usize = 64 << 10;
@@ -54,14 +54,12 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a whole request body, including the wait for memory.
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Bodies up to this size are read without waiting. Larger ones share the budget [`LARGE_BODIES_BYTES`], of which
-/// one user may hold [`BODY_MAX`].
+/// Bodies up to this size are read without waiting. Larger ones share a budget for [`LARGE_BODIES`] of the largest size,
+/// of which one user may hold one.
 const UNCOUNTED_BODY: usize = 64 << 10;
-const LARGE_BODIES_BYTES: usize = 64 << 20;
+const LARGE_BODIES: usize = 3;
 /// The request body size limit for endpoints that take neither messages nor definitions.
 const SMALL_BODY: usize = 1 << 20;
-/// The maximum size of a request body. Matches RabbitMQ's `management.http.max_body_size`.
-const BODY_MAX: usize = 20_000_000;
 /// How many responses of heavy routes may be in progress, in total and for one user.
 const HEAVY_MAX: usize = 8;
 const HEAVY_PER_USER_MAX: usize = 3;
@@ -74,7 +72,7 @@ const BACK_OFF: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Site {
     Api,
-    /// Metrics for Prometheus, which need no credentials.
+    /// Metrics for Prometheus.
     Metrics,
 }
 
@@ -129,45 +127,21 @@ pub fn start(
     let (config, admin) = (config.clone(), admin.clone());
     arbiter.spawn_fn(move || {
         actix_rt::spawn(admin.clone().watch_events());
-        let sockets = Sockets::of_process();
+        let (sockets, body_size_max) = (Sockets::of_process(), config.management.rules.body_size_max);
         let server = Rc::new(Server {
             api: Rc::new(Api::new(&config, admin, internal_sessions)),
             anonymous: Admission::new(sockets.http_anonymous),
             authenticated: Arc::new(Semaphore::new(sockets.http)),
-            large_bodies: Permits::new(LARGE_BODIES_BYTES, BODY_MAX),
+            large_bodies: Permits::new(LARGE_BODIES * body_size_max, body_size_max),
             heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
             scrapes: Permits::new(SCRAPES_MAX, SCRAPES_PER_ADDRESS_MAX),
-            metrics_per_object: config.prometheus.return_per_object_metrics,
+            prometheus: config.prometheus,
         });
         actix_rt::spawn(actions::serve(server.api.clone(), actions_rx));
         for listener in listeners {
             actix_rt::spawn(server.clone().accept(listener));
         }
     });
-    Ok(())
-}
-
-/// CSRF protection. Browsers attach cached credentials to requests from any site, so only this node's own pages may
-/// make changes. Other clients send neither `Origin` nor `Sec-Fetch-Site`, and are not affected.
-fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Answer> {
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    // Browsers send `Sec-Fetch-Site` only over TLS and to localhost.
-    let is_foreign = match (text("sec-fetch-site"), text("origin")) {
-        (Some(site), _) => !matches!(site, "same-origin" | "none"),
-        // The console sends this header, because a proxy may change `Host`. Another site's page would need a preflight
-        // request for it, which is never granted.
-        (None, Some(_)) if headers.contains_key("x-warren-console") => false,
-        (None, Some(origin)) => {
-            let host = origin.split_once("://").map_or(origin, |(_, host)| host);
-            let mut own = text("host").into_iter().chain(text("x-forwarded-host"));
-            !own.any(|own| own.eq_ignore_ascii_case(host))
-        }
-        (None, None) => false,
-    };
-    if is_foreign && !matches!(*method, Method::GET | Method::OPTIONS) {
-        let text = "A page of another site may not change anything here";
-        return Err(Answer::error(403, "forbidden", text));
-    }
     Ok(())
 }
 
@@ -214,8 +188,7 @@ struct Server {
     /// Permits for per-object scrapes. Separate from `heavy`, so that unauthenticated clients cannot use up the permits
     /// of users.
     scrapes: Permits<IpAddr>,
-    /// Whether `/metrics` has a series for each queue, exchange, connection and channel instead of totals.
-    metrics_per_object: bool,
+    prometheus: Prometheus,
 }
 
 impl Server {
@@ -304,11 +277,14 @@ impl Server {
 
     async fn respond(&self, site: Site, caller: &Caller, request: Request<Incoming>) -> Response<Body> {
         let client = request.headers().clone();
-        let answer = match site {
-            Site::Api => self.answer(caller, request).await,
-            Site::Metrics => self.metrics(caller, &request).await,
+        let rules = &self.api.rules;
+        let (answer, added) = match site {
+            Site::Api => {
+                let answer = self.answer(caller, request).await.unwrap_or_else(|error| error);
+                (origins::share(rules, &client, answer), &rules.headers[..])
+            }
+            Site::Metrics => (self.metrics(caller, &request).await.unwrap_or_else(|error| error), &[][..]),
         };
-        let answer = answer.unwrap_or_else(|error| error);
         let is_empty = answer.body.is_empty();
         let mut response = Response::new(Body::new(answer.body, answer.rest, &client).holding(answer.permit));
         *response.status_mut() = hyper::StatusCode::from_u16(answer.status).expect("handlers use known statuses");
@@ -331,6 +307,11 @@ impl Server {
                 headers.insert(name, value);
             }
         }
+        headers.extend(
+            added
+                .iter()
+                .filter_map(|(name, value)| Some((Some(name.parse::<HeaderName>().ok()?), value.parse().ok()?))),
+        );
         response
     }
 
@@ -338,8 +319,15 @@ impl Server {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             return Err(Answer::error(405, "method_not_allowed", "Method Not Allowed").with("allow", "GET, HEAD"));
         }
+        if self.prometheus.authentication {
+            let authorization = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+            if !is_monitor(&Box::pin(self.api.logins.login(caller.peer, authorization)).await?.user) {
+                return Err(Answer::not_authorised("Not monitor user"));
+            }
+        }
         let parameters = request.uri().query().map(parameters).unwrap_or_default();
-        let wanted = metrics::Selection::read(request.uri().path(), &parameters, self.metrics_per_object)?;
+        let path = request.uri().path().strip_prefix(&self.prometheus.path).ok_or_else(Answer::not_found)?;
+        let wanted = metrics::Selection::read(path, &parameters, self.prometheus.return_per_object_metrics)?;
         let permit =
             if wanted.per_object { Some(Rc::new(self.scrapes.acquire(source_of(caller.peer), 1).await)) } else { None };
         let outlet = ChunkSink::default();
@@ -374,7 +362,7 @@ impl Server {
             Method::HEAD => &Method::GET,
             ref method => method,
         };
-        check_origin(method, request.headers())?;
+        origins::check(&self.api.rules, method, request.headers())?;
         let (route, names) = match routes::find(method, &segments) {
             Found::Route(route, names) => (route, names),
             Found::Methods(methods) if method == Method::OPTIONS => {
@@ -407,10 +395,13 @@ impl Server {
         // A large body's share of the memory budget, held while the request is handled.
         let _large_body;
         let mut permit = None;
-        if route.access != Access::Anybody {
+        if route.access != Access::Anybody || route.is_hidden_by(&self.api.rules) {
             let authorization = call.header("authorization");
             let login = Box::pin(self.api.logins.login(peer, authorization)).await?;
             route.access.check(&login.user, &call, &self.api.admin.catalog())?;
+            if route.is_disabled_by(&self.api.rules) {
+                return Err(Answer::error(405, "method_not_allowed", "The node's configuration forbids this change"));
+            }
             let user = login.user.name.clone();
             call.login = Some(login);
             caller.has_authenticated(&self.authenticated);
@@ -479,7 +470,7 @@ impl Server {
         route: &Route,
         user: &UserName,
     ) -> Result<(Bytes, Option<Permit>), Answer> {
-        let max = if route.takes_large_bodies { BODY_MAX } else { SMALL_BODY };
+        let max = self.api.rules.body_size_max.min(if route.takes_large_bodies { usize::MAX } else { SMALL_BODY });
         let too_large = || Answer::error(413, "payload_too_large", format!("a body may have {max} bytes"));
         let mut read = BytesMut::new();
         let expected = body.size_hint().upper().unwrap_or(u64::MAX).min(max as u64) as u32;
@@ -499,35 +490,6 @@ impl Server {
                 place = Some(self.large_bodies.acquire(user.clone(), expected).await);
             }
             read.extend_from_slice(&piece);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cross_site_writes_are_refused() {
-        for (more, method, is_allowed) in [
-            ("", Method::POST, true),
-            ("sec-fetch-site=same-origin origin=https://proxy", Method::DELETE, true),
-            ("sec-fetch-site=none", Method::PUT, true),
-            ("sec-fetch-site=cross-site", Method::GET, true),
-            ("sec-fetch-site=cross-site", Method::POST, false),
-            ("sec-fetch-site=same-site", Method::DELETE, false),
-            ("origin=http://node:15672", Method::POST, true),
-            ("origin=http://node:8080", Method::POST, false),
-            ("origin=null", Method::POST, false),
-            ("origin=http://proxy x-forwarded-host=proxy", Method::POST, true),
-            ("origin=http://proxy x-warren-console=1", Method::POST, true),
-        ] {
-            let fields = more.split(' ').filter_map(|field| field.split_once('='));
-            let mut headers = HeaderMap::new();
-            for (name, value) in fields.chain([("host", "node:15672")]) {
-                headers.insert(name, HeaderValue::from_static(value));
-            }
-            assert_eq!(check_origin(&method, &headers).is_ok(), is_allowed, "{method} with {more}");
         }
     }
 }

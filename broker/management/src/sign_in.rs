@@ -19,8 +19,6 @@ use super::access::user_of;
 use super::answer::{Answer, Answered};
 use super::request::Call;
 
-/// The default and maximum lifetime of a token.
-const LIFETIME_S: i64 = 8 * 3_600;
 /// A token's id is the time of its issue, followed by this many random bits.
 const RANDOM_BITS: u32 = 20;
 
@@ -64,8 +62,9 @@ pub(super) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     if call.header("authorization").and_then(bearer).is_some() {
         return Err(Answer::not_authorised("Signing in needs a password"));
     }
-    let lifetime_s = call.fields()?.integer("expires_in")?.unwrap_or(LIFETIME_S);
-    let lifetime_s = lifetime_s.clamp(1, LIFETIME_S).unsigned_abs();
+    let longest_s = 60 * api.rules.session_timeout_min;
+    let lifetime_s = call.fields()?.integer("expires_in")?.unwrap_or(longest_s);
+    let lifetime_s = lifetime_s.clamp(1, longest_s).unsigned_abs();
     let user = user_of(&call)?;
     let token = issue(&api.admin.catalog(), user, wall_ms(), lifetime_s);
     let token = token.ok_or_else(|| Answer::unavailable("the cluster has no key to sign tokens with"))?;

@@ -15,7 +15,7 @@ use crate::{Error, Origin, log_directives};
 pub(super) const NODES: &str = "cluster_formation.classic_config.nodes";
 
 /// Variables that stand for one key, without their prefix. The official image refuses most of them by now.
-const VARIABLE_KEYS: [(&str, &str); 11] = [
+const VARIABLE_KEYS: &[(&str, &str)] = &[
     ("DEFAULT_USER", "default_user"),
     ("DEFAULT_PASS", "default_pass"),
     ("DEFAULT_VHOST", "default_vhost"),
@@ -27,6 +27,12 @@ const VARIABLE_KEYS: [(&str, &str); 11] = [
     ("MANAGEMENT_SSL_CACERTFILE", "management.ssl.cacertfile"),
     ("MANAGEMENT_SSL_CERTFILE", "management.ssl.certfile"),
     ("MANAGEMENT_SSL_KEYFILE", "management.ssl.keyfile"),
+    ("MANAGEMENT_SSL_VERIFY", "management.ssl.verify"),
+    ("MANAGEMENT_SSL_FAIL_IF_NO_PEER_CERT", "management.ssl.fail_if_no_peer_cert"),
+    ("MANAGEMENT_SSL_DEPTH", "management.ssl.depth"),
+    ("SSL_DEPTH", "ssl_options.depth"),
+    ("QUORUM_DIR", "raft.data_dir"),
+    ("STREAM_DIR", "stream.data_dir"),
 ];
 
 /// What those variables imply, unless a file says otherwise: the variable, a key and its value.
@@ -38,7 +44,7 @@ const IMPLIED: [(&str, &str, &str); 4] = [
 ];
 
 /// Variables that need no mention in the log: the image sets them, or they ask for what Warren does anyway.
-const SILENT: [&str; 4] = ["DATA_DIR", "HOME", "PID_FILE", "VERSION"];
+const SILENT: [&str; 5] = ["CONF_ENV_FILE", "DATA_DIR", "HOME", "PID_FILE", "VERSION"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
@@ -75,7 +81,8 @@ pub(super) struct Variables<'a> {
 impl<'a> Variables<'a> {
     pub(super) fn read(config_dir: &Path, env: &'a BTreeMap<String, String>) -> Result<Self, Error> {
         let mut all = Vec::new();
-        let path = config_dir.join("rabbitmq-env.conf");
+        let named = env.get("RABBITMQ_CONF_ENV_FILE").filter(|path| !path.is_empty());
+        let path = named.map_or_else(|| config_dir.join("rabbitmq-env.conf"), PathBuf::from);
         for (line, text) in (1..).zip(read_if_present(&path)?.unwrap_or_default().lines()) {
             let text = text.trim().trim_start_matches("export ").trim_start_matches("readonly ");
             if let Some((key, value)) = text.split_once('=').filter(|_| !text.starts_with('#')) {
@@ -291,11 +298,13 @@ fn conf_key(application: &str, key: &str) -> String {
         "ssl_listeners" => "listeners.ssl",
         "tcp_config" => "tcp",
         "ssl_config" => "ssl",
+        "cors_allow_origins" => "cors.allow_origins",
         "cluster_nodes" => NODES,
         "quorum_cluster_size" => "quorum_queue.initial_cluster_size",
         other => other,
     };
     match application {
+        "kernel" if key == "inet_dist_use_interface" => "distribution.listener.interface".to_owned(),
         "rabbit" => key.to_owned(),
         other => format!("{}.{key}", other.trim_start_matches("rabbitmq_")),
     }
@@ -312,7 +321,10 @@ fn flatten(key: &str, term: &Expr, origin: Origin, locate: &mut dyn FnMut(&str) 
             push(key.to_owned(), "none".to_owned());
             users.iter().for_each(|user| push(format!("{key}.{}", text(user)), "true".to_owned()));
         }
-        ("listeners.tcp" | "listeners.ssl" | "auth_mechanisms" | NODES, Expr::List(items)) => {
+        (
+            "listeners.tcp" | "listeners.ssl" | "auth_mechanisms" | "management.cors.allow_origins" | NODES,
+            Expr::List(items),
+        ) => {
             push(key.to_owned(), String::new());
             (1..).zip(items).for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
         }
@@ -339,12 +351,15 @@ fn flatten(key: &str, term: &Expr, origin: Origin, locate: &mut dyn FnMut(&str) 
     }
 }
 
-/// A value as `rabbitmq.conf` writes it. A tuple is a host and a port.
+/// A value as `rabbitmq.conf` writes it. A tuple is an address, or a host and a port.
 fn text(term: &Expr) -> String {
     match term {
         Expr::Atom(text) | Expr::Text(text) => text.clone(),
         Expr::Integer(number) => number.to_string(),
         Expr::Float(number) => format!("{number:?}"),
+        Expr::Tuple(parts) if matches!(parts[..], [Expr::Integer(_), _, _, _]) => {
+            parts.iter().map(text).collect::<Vec<_>>().join(".")
+        }
         Expr::Tuple(parts) | Expr::List(parts) => parts.iter().map(text).collect::<Vec<_>>().join(":"),
         Expr::Call { function, .. } => function.clone(),
     }
@@ -363,8 +378,7 @@ fn read_flags(variables: &mut Variables<'_>, entries: &mut Vec<Entry>, out: &mut
                 flatten(&key, &term, origin, &mut |_| flag.origin.clone(), entries);
             }
         } else if flag.key == "-proto_dist" && arguments.concat().contains("tls") {
-            let text = "-proto_dist has no effect: links between nodes are only encrypted with Warren's cluster.tls_*";
-            out.error(format!("{}: {text}", flag.origin));
+            entries.push(flag.with("proto_dist", &arguments.concat()));
         } else if !["-setcookie", "-proto_dist"].contains(&flag.key.as_str()) {
             out.warn(format!("{}: {} has no effect", flag.origin, flag.key));
         }
@@ -425,7 +439,7 @@ fn read_variables(variables: &mut Variables<'_>, entries: &mut Vec<Entry>) -> Re
     Ok(())
 }
 
-fn at(path: &Path, line: usize) -> Origin {
+pub(super) fn at(path: &Path, line: usize) -> Origin {
     let path = path.display().to_string();
     Origin::File { path, line }
 }

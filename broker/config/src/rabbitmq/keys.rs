@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 
+use warren_core::auth::Mechanism;
 use warren_host::resources::memory_bytes;
 
 use super::Translation;
@@ -16,34 +17,40 @@ enum Kind {
     Same,
     /// Pairs of RabbitMQ's word and ours. Any other value stays as it is.
     Words(&'static [(&'static str, &'static str)]),
+    /// A limit for which our 0 means that there is none.
+    Count,
+    /// How a queue's leader is chosen. RabbitMQ takes a word that it does not know for `client-local`.
+    Locator,
     /// The name of a log level.
     Level,
     /// A number or a size, with our least and our greatest value. RabbitMQ's ways to say "no limit" are the greatest.
     Limit(u64, u64),
 }
 
-const NO_LIMIT: Kind = Kind::Words(&[("infinity", "0"), ("undefined", "0"), ("false", "0")]);
+const UNLIMITED: [&str; 4] = ["0", "infinity", "undefined", "false"];
 const SWITCH: Kind = Kind::Words(&[("on", "true"), ("off", "false")]);
 
-/// RabbitMQ's keys that are one option of ours. Keys that mean the same are separated by spaces.
+/// RabbitMQ's keys that are one option of ours. Keys that mean the same are separated by spaces. Of two rows for one
+/// option, the later one wins.
 #[rustfmt::skip]
 const PLAIN: &[(&str, &str, Kind)] = &[
     ("anonymous_login_pass", "users.anonymous_login_pass", Kind::Same),
     ("anonymous_login_user", "users.anonymous_login_user", Kind::Words(&[("none", "")])),
-    ("channel_max", "amqp.channel_max", Kind::Limit(1, 65_535)),
-    ("channel_max_per_node", "amqp.channels_max", NO_LIMIT),
-    ("cluster_exchange_limit", "cluster.exchanges_max", NO_LIMIT),
+    ("max_channels_per_connection channel_max", "amqp.channel_max", Kind::Limit(1, 65_535)),
+    ("channel_max_per_node", "amqp.channels_max", Kind::Count),
+    ("cluster_exchange_limit", "cluster.exchanges_max", Kind::Count),
     ("cluster_formation.target_cluster_size_hint", "cluster.target_size", Kind::Same),
     ("cluster_name", "cluster.display_name", Kind::Same),
-    ("cluster_queue_limit", "cluster.queues_max", NO_LIMIT),
-    ("connection_max", "amqp.connections_max", Kind::Limit(1, 1_000_000)),
-    ("consumer_max_per_channel", "amqp.consumers_max", NO_LIMIT),
+    ("cluster_queue_limit", "cluster.queues_max", Kind::Count),
+    ("ranch_connection_max", "amqp.connections_max", Kind::Limit(1, 1_000_000)),
+    ("max_connections connection_max", "amqp.connections_max", Kind::Limit(1, 1_000_000)),
+    ("consumer_max_per_channel", "amqp.consumers_max", Kind::Count),
     ("consumer_timeout", "amqp.consumer_timeout_ms", Kind::Limit(1, 315_360_000_000)),
     ("default_pass", "users.default_pass", Kind::Same),
     ("default_permissions.configure default_permissions.1", "users.default_configure", Kind::Same),
     ("default_permissions.write default_permissions.2", "users.default_write", Kind::Same),
     ("default_permissions.read default_permissions.3", "users.default_read", Kind::Same),
-    ("default_queue_type", "amqp.default_queue_type", Kind::Same),
+    ("default_queue_type", "amqp.default_queue_type", Kind::Words(&[("rabbit_classic_queue", "classic"), ("rabbit_quorum_queue", "quorum"), ("rabbit_stream_queue", "stream")])),
     ("default_user", "users.default_user", Kind::Same),
     ("default_vhost", "users.default_vhost", Kind::Same),
     ("frame_max", "amqp.frame_max", Kind::Limit(4_096, 16 << 20)),
@@ -51,58 +58,49 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("heartbeat", "amqp.heartbeat_s", Kind::Same),
     ("load_definitions management.load_definitions definitions.local.path definitions.local_path", "definitions.path", Kind::Words(&[("none", "")])),
     ("log.console.formatter", "log.format", Kind::Words(&[("plaintext", "text")])),
-    ("log.console.level log.default.level", "log.filter", Kind::Level),
-    ("management.path_prefix", "management.path_prefix", Kind::Same),
+    ("log.default.level", "log.filter", Kind::Level),
+    ("log.console.level", "log.filter", Kind::Level),
+    ("management.cors.max_age management.cors_max_age", "management.cors_max_age_s", Kind::Words(&[("undefined", "0")])),
+    ("management.http.max_body_size management.max_http_body_size", "management.body_size_max", Kind::Limit(1, 1 << 30)),
+    ("management.login_session_timeout", "management.session_timeout_min", Kind::Limit(1, 525_600)),
+    ("management.require_auth_for_api_reference", "management.require_auth_for_api_reference", SWITCH),
+    ("management.restrictions.operator_policy_changes.disabled", "management.disable_operator_policy_changes", SWITCH),
+    ("management.restrictions.quorum_queue_replica_operations.disabled", "management.disable_replica_operations", SWITCH),
     ("max_message_size", "amqp.message_size_max", Kind::Limit(1_024, 512 << 20)),
+    ("prometheus.authentication.enabled", "prometheus.authentication", SWITCH),
     ("prometheus.return_per_object_metrics", "prometheus.return_per_object_metrics", SWITCH),
     ("proxy_protocol", "amqp.proxy_protocol", SWITCH),
-    ("queue_leader_locator", "cluster.queue_leader_locator", Kind::Words(&[("least-leaders", "balanced"), ("random", "balanced")])),
+    ("queue_master_locator", "cluster.queue_leader_locator", Kind::Locator),
+    ("queue_leader_locator", "cluster.queue_leader_locator", Kind::Locator),
     ("quorum_queue.initial_cluster_size", "cluster.group_size", Kind::Limit(1, 7)),
     ("shovel.topology.predeclared", "shovel.predeclared", SWITCH),
     ("ssl_cert_login_from", "tls.cert_login_from", Kind::Same),
     ("ssl_cert_login_san_index", "tls.cert_login_san_index", Kind::Same),
     ("ssl_cert_login_san_type", "tls.cert_login_san_type", Kind::Same),
     ("ssl_options.cacertfile", "tls.ca_file", Kind::Same),
-    ("vhost_max", "cluster.vhosts_max", NO_LIMIT),
+    ("vhost_max", "cluster.vhosts_max", Kind::Count),
 ];
 
-/// Keys with the value that describes what Warren always does. One that ends with a dot stands for all below it.
-const ALWAYS: [(&str, &str); 10] = [
-    ("default_user_tags.", "administrator"),
-    ("default_user_tags.administrator", "true"),
-    ("definitions.import_backend", "local_filesystem"),
-    ("log.console", "true"),
-    ("log.file", "false"),
-    ("management.ssl.verify", "verify_none"),
-    ("prometheus.authentication.enabled", "false"),
-    ("prometheus.ssl.verify", "verify_none"),
-    ("ssl_options.crl_check", "false"),
-    ("ssl_options.fail_if_no_peer_cert", "false"),
-];
-
-/// Keys that ask for something that Warren lacks, by their first parts, and what follows from that.
-const MISSING: [(&str, &str); 9] = [
-    ("mqtt web_mqtt stomp web_stomp stream", "Warren does not speak this protocol"),
-    ("auth_ldap auth_http auth_oauth2 auth_cache", "only Warren's own users can log in"),
-    ("default_user_tags", "the default user is an administrator"),
-    ("ssl_options.versions ssl_options.ciphers", "Warren offers TLS 1.2 and 1.3, with the ciphers of rustls"),
-    ("ssl_options.crl_check", "revoked certificates are accepted"),
-    ("management.ssl.verify prometheus.ssl.verify", "this port asks for no client certificate"),
-    ("prometheus.authentication", "metrics are served without credentials"),
-    ("distribution.listener", "other nodes connect to cluster.listen"),
-    ("ssl_options.password", "the key must not be encrypted"),
-];
-
-/// Translates the entries, and notes those that are left over.
-pub(super) fn translate(mut entries: Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
-    let entries = &mut entries;
+/// Removes the entries that Warren obeys, and translates them.
+pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
     for (keys, option, kind) in PLAIN {
         let Some(entry) = take(entries, keys) else { continue };
         let value = match kind {
-            Kind::Same => entry.value.clone(),
+            // RabbitMQ would allow less than Warren can.
+            Kind::Count if entry.value == "0" => {
+                entries.push(entry);
+                continue;
+            }
+            Kind::Count if UNLIMITED.contains(&entry.value.as_str()) => "0".to_owned(),
+            Kind::Same | Kind::Count => entry.value.clone(),
             Kind::Words(words) => {
                 let ours = words.iter().find(|(theirs, _)| *theirs == entry.value);
                 ours.map_or(entry.value.as_str(), |(_, ours)| ours).to_owned()
+            }
+            Kind::Locator => {
+                let is_balanced =
+                    ["balanced", "least-leaders", "min-masters", "random"].contains(&entry.value.as_str());
+                if is_balanced { "balanced" } else { "client-local" }.to_owned()
             }
             Kind::Level => {
                 let directives = log_directives(&entry.value);
@@ -110,29 +108,19 @@ pub(super) fn translate(mut entries: Vec<Entry>, out: &mut Translation) -> Resul
                     .ok_or_else(|| entry.wrong("must be debug, info, warning, error, critical or none"))?
                     .to_owned()
             }
-            Kind::Limit(least, most) => limit(&entry, *least, *most, out)?.to_string(),
+            Kind::Limit(least, most) => {
+                let wanted = limit(&entry, *most, out)?;
+                entries.extend((wanted < *least).then(|| entry.clone()));
+                wanted.max(*least).to_string()
+            }
         };
         out.set_text(option, value, &entry.origin);
     }
     amqp_listeners(entries, out)?;
-    http_listeners("management", [15672, 15671], entries, out);
-    http_listeners("prometheus", [15692, 15691], entries, out);
+    super::http::translate(entries, out);
     tls(entries, out)?;
     logins(entries, out)?;
     resources(entries, out)?;
-
-    for (key, value) in ALWAYS {
-        let has_key = |entry: &Entry| entry.key == key || (key.ends_with('.') && entry.key.starts_with(key));
-        entries.retain(|entry| !(has_key(entry) && entry.value == value));
-    }
-    for (prefixes, consequence) in MISSING {
-        for Entry { key, origin, .. } in prefixes.split(' ').flat_map(|prefix| take_below(entries, prefix)) {
-            out.error(format!("{origin}: {key} has no effect: {consequence}"));
-        }
-    }
-    for Entry { key, origin, .. } in entries {
-        out.warn(format!("{origin}: {key} has no effect"));
-    }
     Ok(())
 }
 
@@ -156,7 +144,8 @@ pub fn size(text: &str) -> Option<u64> {
 }
 
 fn bytes(entry: &Entry) -> Result<u64, Error> {
-    size(&entry.value).ok_or_else(|| entry.wrong("must be a whole number, or a size such as 2GB or 256MiB"))
+    size(entry.value.trim_matches('"'))
+        .ok_or_else(|| entry.wrong("must be a whole number, or a size such as 2GB or 256MiB"))
 }
 
 fn fraction(entry: &Entry) -> Result<f64, Error> {
@@ -168,16 +157,12 @@ fn switch(entry: &Entry) -> Result<bool, Error> {
     entry.value.parse().map_err(|_| entry.wrong("must be true or false"))
 }
 
-fn limit(entry: &Entry, least: u64, most: u64, out: &mut Translation) -> Result<u64, Error> {
-    if ["0", "infinity", "undefined", "false"].contains(&entry.value.as_str()) {
-        return Ok(most);
+fn limit(entry: &Entry, most: u64, out: &mut Translation) -> Result<u64, Error> {
+    let wanted = if UNLIMITED.contains(&entry.value.as_str()) { most } else { bytes(entry)? };
+    if wanted > most {
+        out.warn(format!("{}: {} is {most}, because Warren allows no more", entry.origin, entry.key));
     }
-    let wanted = bytes(entry)?;
-    let allowed = wanted.clamp(least, most);
-    if allowed != wanted {
-        out.warn(format!("{}: {} is {allowed}, because Warren allows {least} to {most}", entry.origin, entry.key));
-    }
-    Ok(allowed)
+    Ok(wanted.min(most))
 }
 
 fn amqp_listeners(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
@@ -210,34 +195,10 @@ fn amqp_listeners(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(),
     Ok(())
 }
 
-fn address(host: &str, port: &str) -> String {
+pub(super) fn address(host: &str, port: &str) -> String {
     match host.contains(':') && !host.starts_with('[') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
-    }
-}
-
-/// The listeners of the HTTP API or the metrics. As in RabbitMQ, one with TLS replaces the default one without.
-fn http_listeners(section: &str, default_ports: [u16; 2], entries: &mut Vec<Entry>, out: &mut Translation) {
-    // `listener` is the old form, for one listener of either kind.
-    let is_old_secured = take(entries, &format!("{section}.listener.ssl")).is_some_and(|entry| entry.value == "true");
-    let mut listener = |kind: &str, default_port: u16| {
-        let mut part = |name: &str| {
-            let old = format!(" {section}.listener.{name}");
-            let old = if is_old_secured == (kind == "ssl") { &old } else { "" };
-            take(entries, &format!("{section}.{kind}.{name}{old}"))
-        };
-        let (host, port) = (part("ip"), part("port"));
-        let origin = port.as_ref().or(host.as_ref())?.origin.clone();
-        let port = port.map_or_else(|| default_port.to_string(), |port| port.value);
-        Some((address(host.as_ref().map_or("0.0.0.0", |host| &host.value), &port), origin))
-    };
-    let (plain, secured) = (listener("tcp", default_ports[0]), listener("ssl", default_ports[1]));
-    let default = secured.is_none().then(|| format!("0.0.0.0:{}", default_ports[0]));
-    let (text, origin) = plain.unwrap_or_else(|| (default.unwrap_or_default(), Origin::Default));
-    out.set_text(&format!("{section}.listen"), text, &origin);
-    if let Some((text, origin)) = secured {
-        out.set_text(&format!("{section}.tls_listen"), text, &origin);
     }
 }
 
@@ -274,26 +235,29 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
     let mut origin = None;
     for entry in take_below(entries, "loopback_users") {
         match entry.key.split_once('.') {
-            Some((_, user)) => drop(loopback.insert(user.to_owned(), switch(&entry)?)),
+            Some((_, user)) => drop(loopback.insert(user.replace("\\.", "."), entry.value == "true")),
             None if entry.value == "none" => loopback.clear(),
             None => return Err(entry.wrong("must be none, or the key must name a user: loopback_users.NAME")),
         }
         origin = Some(entry.origin);
     }
-    // With remote definitions, or without the internal backend, RabbitMQ would not let the default user in. Here that
-    // user exists, so it must stay on this machine.
-    let backends = take_below(entries, "auth_backends");
-    let (internal, others): (Vec<_>, Vec<_>) = backends.iter().partition(|entry| entry.value.ends_with("internal"));
+    // In Erlang's terms, a pair of backends has the one for logins in its key.
+    let is_internal = |entry: &mut Entry| {
+        let is_named = entry.value.trim_start_matches("rabbit_auth_backend_") == "internal";
+        is_named && entry.key.strip_prefix("auth_backends.").is_some_and(|rest| !rest.contains('_'))
+    };
+    let internal: Vec<_> = entries.extract_if(.., is_internal).collect();
     let has_internal_logins = internal.iter().any(|entry| !entry.key.ends_with(".authz"));
-    let remote = take(entries, "definitions.https.url definitions.url");
-    for entry in others.iter().copied().chain(&remote) {
-        let text = format!("{}: {} has no effect: only Warren's own users can log in", entry.origin, entry.key);
-        out.error(text);
-        if remote.is_some() || !has_internal_logins {
-            let named = out.settings.iter().rfind(|setting| setting.option.name == "default_user");
-            loopback.insert(named.map_or_else(|| "guest".to_owned(), |setting| setting.value.to_string()), true);
-            origin = Some(entry.origin.clone());
-        }
+    // With remote definitions, or without the internal backend, RabbitMQ would not let the default user in. If those
+    // keys are ignored, that user exists, so it must stay on this machine.
+    let shuts_out = |entry: &&Entry| match entry.key.as_str() {
+        "definitions.https.url" | "definitions.url" => true,
+        key => key.starts_with("auth_backends.") && !has_internal_logins,
+    };
+    if let Some(entry) = entries.iter().find(shuts_out) {
+        let named = out.settings.iter().rfind(|setting| setting.option.name == "default_user");
+        loopback.insert(named.map_or_else(|| "guest".to_owned(), |setting| setting.value.to_string()), true);
+        origin = Some(entry.origin.clone());
     }
     if let Some(origin) = origin {
         loopback.retain(|_, is_local| *is_local);
@@ -302,7 +266,9 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
 
     out.set_text("amqp.auth_mechanisms", "PLAIN,AMQPLAIN,ANONYMOUS", &Origin::Default);
     if let Some((mut items, origin)) = take_list(entries, "auth_mechanisms") {
-        entries.extend(items.extract_if(.., |item| item.value == "RABBIT-CR-DEMO"));
+        for item in items.extract_if(.., |item| Mechanism::ALL.iter().all(|known| known.name() != item.value)) {
+            out.error(format!("{}: Warren does not offer the mechanism {}", item.origin, item.value));
+        }
         let names = items.into_iter().map(|item| item.value);
         out.set("amqp.auth_mechanisms", Value::List(names.collect()), &origin);
     }
@@ -329,16 +295,18 @@ fn resources(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Erro
             out.set_text(option, default.bytes(|| Some(memory)).unwrap_or(memory), &entry.origin);
         }
     }
+    let relative = take(entries, "vm_memory_high_watermark.relative");
     if let Some(entry) = take(entries, "vm_memory_high_watermark.absolute") {
         out.set_text("limits.memory_high_watermark", bytes(&entry)?, &entry.origin);
-    } else if let Some(entry) = take(entries, "vm_memory_high_watermark.relative") {
+    } else if let Some(entry) = relative {
         let part = fraction(&entry)?;
         let value = memory.map_or_else(|| format!("{part:?}"), |memory| part_of(memory, part).to_string());
         out.set_text("limits.memory_high_watermark", value, &entry.origin);
     }
+    let relative = take(entries, "disk_free_limit.relative");
     if let Some(entry) = take(entries, "disk_free_limit.absolute") {
         out.set_text("limits.disk_free_limit", bytes(&entry)?, &entry.origin);
-    } else if let Some(entry) = take(entries, "disk_free_limit.relative") {
+    } else if let Some(entry) = relative {
         let memory = memory.or_else(memory_bytes).ok_or_else(|| entry.wrong("the size of the memory is unknown"))?;
         out.set_text("limits.disk_free_limit", part_of(memory, fraction(&entry)?), &entry.origin);
     }

@@ -1,5 +1,6 @@
 //! Who a node is in RabbitMQ's layout: its name, its data directory, its cluster's secret and its seeds.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
@@ -10,12 +11,15 @@ use sha2::{Digest as _, Sha256};
 use warren_host::data_dir::{INCARNATION, LOG};
 
 use super::entries::{Entry, NODES, Variables, read_if_present, take, take_list};
-use super::{Reader, Translation};
+use super::keys::address;
+use super::{Note, Reader, Translation};
 use crate::sources::Value;
-use crate::{Config, Error, Node, Origin, SECRET_LEN_MIN};
+use crate::{Config, Error, Node, Origin, RabbitMq, SECRET_LEN_MIN};
 
 /// The port between RabbitMQ's nodes, which firewalls and network policies already allow.
 const CLUSTER_PORT: &str = "25672";
+/// The key for the address at which other nodes and the tools connect.
+pub(super) const INTERFACE: &str = "distribution.listener.interface";
 /// Our directory within the one that RabbitMQ would use. So RabbitMQ's own data can stay where they are.
 const DATA: &str = "warren";
 
@@ -54,26 +58,47 @@ pub(super) fn translate(
     let dir = named_dir.map_or_else(|| base.join(&name), |entry| entry.value.into());
     out.set_text("node.name", &name, &origin);
     out.set_text("node.data_dir", dir.join(DATA).display(), &Origin::Default);
-    for other in directories(&base).filter(|other| other.join("msg_stores").exists()) {
-        out.error(format!(
-            "{} has data of RabbitMQ, which Warren leaves alone: its queues, users and messages were not taken over",
-            other.display()
-        ));
+    let is_elsewhere = own.node.data_dir != Node::default().data_dir;
+    let data_dir = if is_elsewhere { own.node.data_dir.clone() } else { dir.join(DATA) };
+    let mut theirs: BTreeSet<_> =
+        directories(&base).chain([dir]).filter(|dir| dir.join("msg_stores").exists()).collect();
+    // The package has a home of its own, and its user may not look into RabbitMQ's.
+    let usual_base = RabbitMq::default().home.join("mnesia");
+    if base != usual_base && *home == Node::default().data_dir {
+        theirs.extend(fs::metadata(&usual_base).map(|_| usual_base));
     }
+    theirs.iter().for_each(|theirs| note_foreign_data(theirs, &data_dir, own.rabbitmq.leave_data_behind, out));
 
     let has_own_secret = !own.cluster.secret.is_empty() || own.cluster.secret_file.is_some();
     let has_secret = has_own_secret || secret(home, variables, reader, out)?;
-    let is_loopback = |entry: &mut Entry| entry.key == "distribution.listener.interface" && entry.value == "127.0.0.1";
-    let is_local = entries.extract_if(.., is_loopback).count() > 0;
+    let interface = take(entries, INTERFACE);
     let mut flags = variables.erlang_flags().into_iter();
-    let host = match flags.any(|(flag, arguments)| flag.key == "-proto_dist" && arguments.concat().contains('6')) {
-        _ if !has_secret || is_local => "127.0.0.1",
-        true => "[::]",
-        false => "0.0.0.0",
+    let host = match &interface {
+        _ if !has_secret => "127.0.0.1",
+        Some(interface) => &interface.value,
+        None if flags.any(|(flag, arguments)| flag.key == "-proto_dist" && arguments.concat().contains('6')) => "::",
+        None => "0.0.0.0",
     };
-    let origin = port.as_ref().map_or(&Origin::Default, |port| &port.origin);
-    out.set_text("cluster.listen", format!("{host}:{port_text}"), origin);
+    let origin = interface.as_ref().or(port.as_ref()).map_or(&Origin::Default, |entry| &entry.origin);
+    out.set_text("cluster.listen", address(host, port_text), origin);
+    entries.retain(|entry| entry.key != "proto_dist" || own.cluster.tls_cert_file.is_none());
     Ok(())
+}
+
+/// Refuses to start if RabbitMQ has used the directory `theirs` since this node last started. The node would not have
+/// RabbitMQ's users, but might have the default user whom the operator had deleted there.
+fn note_foreign_data(theirs: &Path, data_dir: &Path, is_left_behind: bool, out: &mut Translation) {
+    let changed = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
+    let used = directories(theirs).filter(|path| !path.ends_with(DATA)).filter_map(|path| changed(&path)).max();
+    let text = format!("{} has data of RabbitMQ, which Warren does not read or change", theirs.display());
+    if is_left_behind || used.or_else(|| changed(theirs)) < changed(&data_dir.join(INCARNATION)) {
+        return out.warn(text);
+    }
+    out.found.notes.push(Note::Refusal(format!(
+        "{text}. To bring users and queues along, run `rabbitmqctl export_definitions FILE` on RabbitMQ, and name that \
+         file in load_definitions; the guide \"Coming from RabbitMQ\" shows how to move messages. Then set \
+         WARREN_RABBITMQ_LEAVE_DATA_BEHIND=true. Without definitions, the node starts empty and with the default user"
+    )));
 }
 
 /// The node's name, `rabbit@HOST` by default.
@@ -124,9 +149,12 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
     let member = |name: &String| format!("{name}={}:{port}", name.rsplit('@').next().unwrap_or_default());
     let mut seeds: Vec<String> = Vec::new();
     let mut origin = backend.as_ref().map_or(Origin::Default, |entry| entry.origin.clone());
+    let listed = take_list(entries, NODES).map(|(items, _)| items);
+    let [start, first] =
+        ["ordinal_start", "seed_node"].map(|key| take(entries, &format!("cluster_formation.k8s.{key}")));
     match kind.trim_start_matches("rabbit_peer_discovery_") {
-        "classic_config" => {
-            for entry in take_list(entries, NODES).unwrap_or((Vec::new(), Origin::Default)).0 {
+        "classic_config" | "classic" | "config" => {
+            for entry in listed.unwrap_or_default() {
                 if !entry.value.contains('@') {
                     return Err(entry.wrong("must be a node's name, such as rabbit@host"));
                 }
@@ -135,23 +163,19 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
             }
         }
         "k8s" | "kubernetes" => {
-            let start = take(entries, "cluster_formation.k8s.ordinal_start");
             let start = start
                 .map_or(Ok(0_u16), |start| start.value.parse().map_err(|_| start.wrong("must be a whole number")))?;
             let others = (1..=2).filter_map(|after| with_ordinal(name, u32::from(start) + after));
             let others = others.filter(|other| other != name);
             out.found.contacts = others.filter_map(|other| member(&other).parse().ok()).collect();
-            let first = take(entries, "cluster_formation.k8s.seed_node").map(|entry| entry.value);
+            let first = first.map(|entry| entry.value);
             seeds.extend(first.or_else(|| with_ordinal(name, start.into())));
             if seeds.is_empty() {
                 let text = format!("{origin}: {name} is not the name of a StatefulSet's pod, so this node runs alone");
                 out.error(text);
             }
         }
-        other => out.error(format!(
-            "{origin}: Warren has no peer discovery by {other}, so this node runs alone: \
-             list the nodes in cluster_formation.classic_config.nodes"
-        )),
+        _ => entries.extend(backend.clone()),
     }
     if seeds.iter().all(|seed| seed == name) {
         return Ok(false);
@@ -209,7 +233,7 @@ fn cookie_file(path: &Path, reader: Reader, out: &mut Translation) -> Result<Opt
         return Ok(Some(text.trim().to_owned()));
     }
     if reader != Reader::Node {
-        return Ok(None);
+        return Ok((reader == Reader::Checker).then(|| "the cookie that the node will make".to_owned()));
     }
     match create_cookie(path) {
         Ok(()) => {
@@ -234,4 +258,9 @@ fn create_cookie(path: &Path) -> io::Result<()> {
         Err(_) if !fs::metadata(path).is_ok_and(|file| file.len() > 0) => fs::rename(&new, path),
         _ => fs::remove_file(&new),
     }
+}
+
+/// Whether a node has stored data in RabbitMQ's layout below `home`.
+pub(crate) fn has_run(home: &Path) -> bool {
+    !stopped_nodes(&home.join("mnesia"), Reader::Tool).is_empty()
 }

@@ -9,14 +9,14 @@ use tempfile::TempDir;
 use crate::{Config, Error};
 
 /// A directory that is both `/etc/rabbitmq` and the home.
-struct Machine {
+pub(super) struct Machine {
     dir: TempDir,
     env: Vec<(String, String)>,
 }
 
 impl Machine {
     /// Each name is that of a variable if it is in capitals, and else that of a file.
-    fn with(given: &[(&str, &str)]) -> Self {
+    pub(super) fn with(given: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let top = dir.path().display().to_string();
         let mut env = vec![
@@ -42,7 +42,7 @@ impl Machine {
     }
 
     /// What `--print-config` prints, or its error, without the directory's name.
-    fn printed(&self, flag: &str) -> String {
+    pub(super) fn printed(&self, flag: &str) -> String {
         let text = self.load(&[flag]).expect_err("it prints instead").to_string();
         text.replace(&format!("{}/", self.dir.path().display()), "")
     }
@@ -236,11 +236,84 @@ fn unsupported_settings_are_reported_and_grant_no_access() {
         ],
         r#"# mnesia/rabbit@old has data of RabbitMQ
            # rabbitmq.conf:4: frame_max is 16777216
-           # rabbitmq.conf:1: auth_backends.1 has no effect: only Warren's own users
-           # rabbitmq.conf:2: mqtt.vhost has no effect: Warren does not speak this protocol
            # enabled_plugins: Warren has no plugin rabbitmq_mqtt
+           # rabbitmq.conf:1: auth_backends.1 is not supported. Only Warren's own users
+           # rabbitmq.conf:2: mqtt.vhost has no effect. Warren does not have this protocol
            loopback_users = ["guest"]"#,
     );
+}
+
+#[test]
+fn a_restriction_that_is_not_obeyed_stops_the_node_until_it_is_listed() {
+    let conf = |text| ("rabbitmq.conf", text);
+    for (given, key) in [
+        (conf("auth_backends.1 = internal\nauth_backends.1 = ldap"), "auth_backends.1"),
+        (conf("[{rabbit, [{auth_backends, [{rabbit_auth_backend_ldap, internal}]}]}]."), "auth_backends"),
+        (conf("[{rabbit, [{ssl_options, [{verify_fun, {own, check}}]}]}]."), "ssl_options.verify_fun"),
+        (conf("[{rabbitmq_shovel, [{shovels, [{one, [{ack_mode, no_ack}]}]}]}]."), "shovel.shovels"),
+        (conf("auth_new.secret = hush"), "auth_new"),
+        (conf("management.cors.deny = hush"), "management.cors.deny"),
+        (conf("prometheus.token = hush"), "prometheus.token"),
+        (conf("management.disable_basic_auth = true"), "management.disable_basic_auth"),
+        (conf("cluster_formation.peer_discovery_backend = consul"), "cluster_formation.peer_discovery_backend"),
+        (conf("max_message_size = 100"), "max_message_size"),
+        (conf("vhost_max = 0"), "vhost_max"),
+        (("enabled_plugins", "[rabbitmq_trust_store]."), "rabbitmq_trust_store"),
+        (("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-proto_dist inet_tls"), "proto_dist"),
+    ] {
+        let machine = Machine::with(&[given]);
+        let error = machine.load(&["--rabbitmq-ignored-keys=auth,other"]).expect_err(key);
+        assert!(matches!(&error, Error::Refused(text) if text.contains(key) && !text.contains("hush")), "{error}");
+        let notes = machine.load(&["--rabbitmq-ignored-keys", key]).expect(key).rabbitmq.found.notes;
+        assert!(notes.iter().any(|note| note.to_string().contains(key)), "{notes:?}");
+    }
+}
+
+#[test]
+fn a_check_names_each_key_and_changes_nothing() {
+    let conf = "heartbeat = 5\nhipe_compile = true\ncluster_formation.classic_config.nodes.1 = rabbit@peer";
+    let machine = Machine::with(&[("rabbitmq.conf", conf)]);
+    let report = machine.load(&["--check-config"]).expect("valid").rabbitmq.found.report.expect("a report");
+    assert!(
+        report.contains(":1: heartbeat is obeyed") && report.contains(":2: hipe_compile has no effect"),
+        "{report}"
+    );
+    assert_eq!((report.lines().count(), fs::read_dir(&machine.dir).expect("a directory").count()), (3, 1));
+}
+
+#[test]
+fn a_variable_that_names_a_file_is_enough() {
+    let mut machine = Machine::with(&[("own.conf", "heartbeat = 5"), ("RABBITMQ_CONFIG_FILE", "TOP/own")]);
+    machine.env.retain(|(name, _)| name != "WARREN_RABBITMQ_CONFIG_DIR");
+    let printed = machine.printed("--print-config");
+    assert!(printed.contains("heartbeat_s = 5"), "{printed}");
+}
+
+#[test]
+fn a_node_does_not_start_beside_data_that_rabbitmq_has_used_last() {
+    let theirs = "mnesia/rabbit@old/msg_stores";
+    let machine = Machine::with(&[(theirs, "")]);
+    let is_refused = || matches!(machine.load(&[]), Err(Error::Refused(text)) if text.contains("export_definitions"));
+    assert!(is_refused());
+    let ours = machine.load(&["--rabbitmq-leave-data-behind=true"]).expect("valid").node.data_dir;
+    fs::create_dir_all(&ours).expect("a directory");
+    for (path, s, expected) in
+        [(theirs.into(), 1, true), (ours.join("incarnation"), 2, false), (theirs.into(), 3, true)]
+    {
+        let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(s);
+        fs::File::create(machine.dir.path().join(path)).and_then(|file| file.set_modified(time)).expect("a file");
+        assert_eq!(is_refused(), expected, "{s}");
+    }
+}
+
+#[test]
+fn values_are_read_as_leniently_as_by_rabbitmq() {
+    let conf = "queue_master_locator = min-masters\nauth_mechanisms.1 = PLAIN\nauth_mechanisms.2 = OWN
+        management.path_prefix = mq/\nloopback_users.shop = shop\nloopback_users.a\\.b = true
+        disk_free_limit.relative = 1.0\ndisk_free_limit.absolute = \"1kB\"";
+    let config = Machine::with(&[("rabbitmq.conf", conf)]).load(&[]).expect("valid");
+    assert_eq!((config.management.path_prefix.as_str(), config.limits.disk_free_limit), ("/mq", 1_000));
+    assert_eq!((config.users.loopback_users, config.amqp.auth_mechanisms.len()), (vec!["a.b".to_owned()], 1));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The server: flags and exit codes.
 
+use std::io::{Write as _, stderr, stdout};
 use std::process::ExitCode;
 
 use warren_admin::log_level;
@@ -13,25 +14,21 @@ use warren_runtime::stage::Stage;
 pub(super) fn main() -> ExitCode {
     let config = match Config::of_process() {
         Ok(config) => config,
-        Err(error) => {
-            use std::io::Write as _;
-            let status = error.exit_code();
-            // A write error is ignored, because there is nowhere left to report it.
-            let _ = if status == 0 {
-                writeln!(std::io::stdout(), "{error}")
-            } else {
-                writeln!(std::io::stderr(), "{error}")
-            };
-            return ExitCode::from(status);
-        }
+        Err(error) => return say(&error.to_string(), error.exit_code()),
     };
+    if let Some(report) = &config.rabbitmq.found.report {
+        return match boot::check(&config) {
+            Ok(()) => say(&format!("{report}The node accepts this configuration."), 0),
+            Err(error) => say(&format!("{report}{error:#}"), EXIT_CONFIG),
+        };
+    }
     let filter = log_level::filter(&config.log.filter);
     match config.log.format {
         LogFormat::Text => {
             let log = tracing_subscriber::fmt()
                 .with_env_filter(filter)
                 .with_ansi(false)
-                .with_writer(Lines(std::io::stderr))
+                .with_writer(Lines(stderr))
                 .with_filter_reloading();
             let handle = log.reload_handle();
             log_level::connect(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
@@ -41,7 +38,7 @@ pub(super) fn main() -> ExitCode {
             let log = tracing_subscriber::fmt()
                 .json()
                 .with_env_filter(filter)
-                .with_writer(Documents(std::io::stderr))
+                .with_writer(Documents(stderr))
                 .with_filter_reloading();
             let handle = log.reload_handle();
             log_level::connect(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
@@ -73,4 +70,11 @@ pub(super) fn main() -> ExitCode {
     } else {
         EXIT_BROKEN
     })
+}
+
+/// Prints the last words of a process that starts no node.
+fn say(text: &str, status: u8) -> ExitCode {
+    // A write error is ignored, because there is nowhere left to report it.
+    let _ = if status == 0 { writeln!(stdout(), "{text}") } else { writeln!(stderr(), "{text}") };
+    ExitCode::from(status)
 }

@@ -1,0 +1,65 @@
+//! The keys of the HTTP API and the metrics that are no plain options: listeners, origins and headers.
+
+use super::Translation;
+use super::entries::{Entry, take, take_list};
+use super::keys::address;
+use crate::Origin;
+use crate::sources::Value;
+
+/// The headers that can be added to all responses, each with its keys.
+const HEADERS: [(&str, &str); 6] = [
+    ("content-security-policy", "management.csp.policy management.content_security_policy"),
+    ("strict-transport-security", "management.hsts.policy management.strict_transport_security"),
+    ("x-content-type-options", "management.headers.content_type_options"),
+    ("x-xss-protection", "management.headers.xss_protection"),
+    ("x-frame-options", "management.headers.frame_options"),
+    ("referrer-policy", "management.headers.referrer_policy"),
+];
+
+pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) {
+    listeners("management", [15672, 15671], entries, out);
+    listeners("prometheus", [15692, 15691], entries, out);
+    for entry in entries.extract_if(.., |entry| entry.key == "prometheus.tcp.listener" && entry.value == "none") {
+        out.set_text("prometheus.listen", "", &entry.origin);
+    }
+    for key in ["management.path_prefix", "prometheus.path"] {
+        if let Some(entry) = take(entries, key) {
+            out.set_text(key, format!("/{}", entry.value.trim_start_matches('/')), &entry.origin);
+        }
+    }
+    if let Some((items, origin)) = take_list(entries, "management.cors.allow_origins") {
+        let origins = items.into_iter().map(|item| item.value).collect();
+        out.set("management.cors_allow_origins", Value::List(origins), &origin);
+    }
+    let mut headers = Vec::new();
+    for (name, keys) in HEADERS {
+        if let Some(entry) = take(entries, keys) {
+            headers.push(format!("{name}: {}", entry.value));
+            out.set("management.headers", Value::List(headers.clone()), &entry.origin);
+        }
+    }
+}
+
+/// The listeners of the HTTP API or the metrics. As in RabbitMQ, one with TLS replaces the default one without.
+fn listeners(section: &str, default_ports: [u16; 2], entries: &mut Vec<Entry>, out: &mut Translation) {
+    // `listener` is the old form, for one listener of either kind.
+    let is_old_secured = take(entries, &format!("{section}.listener.ssl")).is_some_and(|entry| entry.value == "true");
+    let mut listener = |kind: &str, default_port: u16| {
+        let mut part = |name: &str| {
+            let old = format!(" {section}.listener.{name}");
+            let old = if is_old_secured == (kind == "ssl") { &old } else { "" };
+            take(entries, &format!("{section}.{kind}.{name}{old}"))
+        };
+        let (host, port) = (part("ip"), part("port"));
+        let origin = port.as_ref().or(host.as_ref())?.origin.clone();
+        let port = port.map_or_else(|| default_port.to_string(), |port| port.value);
+        Some((address(host.as_ref().map_or("0.0.0.0", |host| &host.value), &port), origin))
+    };
+    let (plain, secured) = (listener("tcp", default_ports[0]), listener("ssl", default_ports[1]));
+    let default = secured.is_none().then(|| format!("0.0.0.0:{}", default_ports[0]));
+    let (text, origin) = plain.unwrap_or_else(|| (default.unwrap_or_default(), Origin::Default));
+    out.set_text(&format!("{section}.listen"), text, &origin);
+    if let Some((text, origin)) = secured {
+        out.set_text(&format!("{section}.tls_listen"), text, &origin);
+    }
+}

@@ -1,0 +1,67 @@
+//! What `rabbitmq.conf` says about the HTTP API and the metrics is obeyed.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+
+const CONF: &str = "management.cors.allow_origins.1 = https://board
+    management.hsts.policy = max-age=9
+    management.csp.policy = default-src 'self'
+    management.http.max_body_size = 10
+    management.login_session_timeout = 2
+    management.require_auth_for_api_reference = true
+    management.restrictions.operator_policy_changes.disabled = true
+    management.restrictions.quorum_queue_replica_operations.disabled = true
+    prometheus.path = /figures
+    prometheus.authentication.enabled = true
+    management.oauth_enabled = true";
+const GUEST: &str = "authorization: Basic Z3Vlc3Q6Z3Vlc3Q=";
+/// The user `a` with the password `b`, who has no tags.
+const UNTAGGED: &str = "authorization: Basic YTpi";
+
+fn ask(address: &str, request: &str, header: &str, body: &str) -> String {
+    let connect = || TcpStream::connect(address).map_err(|error| error.to_string());
+    let (mut stream, mut answer) = (await_some("HTTP is served", PATIENCE, connect), String::new());
+    let len = body.len();
+    let text = format!("{request} HTTP/1.1\r\nconnection: close\r\ncontent-length: {len}\r\n{header}\r\n\r\n{body}");
+    stream.write_all(text.as_bytes()).and_then(|()| stream.read_to_string(&mut answer)).expect("an answer");
+    answer
+}
+
+#[test]
+fn restrictions_hold_or_stop_the_node() {
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.prepare_single();
+    let (dir, api, metrics) = (cluster.path(0), cluster.tls_address(0), cluster.tls_address(1));
+    fs::write(dir.join("rabbitmq.conf"), CONF).expect("the directory can be written");
+    cluster.configure(0, "rabbitmq", &format!("config_dir = {dir:?}\nhome = {dir:?}"));
+    let refused = cluster.refused(0, &[]);
+    assert!(format!("{refused:?}").contains(":11: management.oauth_enabled is not supported"), "{refused:?}");
+
+    cluster.configure(0, "rabbitmq", r#"ignored_keys = ["management.oauth_enabled"]"#);
+    cluster.spawn_with(0, &[("WARREN_MANAGEMENT_LISTEN", &api), ("WARREN_PROMETHEUS_LISTEN", &metrics)]);
+    cluster.await_ready(0);
+    cluster.ctl(0, &["add_user", "a", "b"]).expect("the node runs");
+    for (address, request, header, body, expected) in [
+        (&api, "OPTIONS /api/overview", "origin: https://board", "", "allow-origin: https://board"),
+        (&api, "PUT /api/vhosts/v", &*format!("{GUEST}\r\norigin: https://board"), "", "1.1 201"),
+        (&api, "PUT /api/vhosts/v", &format!("{GUEST}\r\norigin: https://other"), "", "1.1 403"),
+        (&api, "GET /", GUEST, "", "strict-transport-security: max-age=9"),
+        (&api, "GET /", GUEST, "", "content-security-policy: default-src 'self'\r"),
+        (&api, "POST /api/definitions", GUEST, r#"{"users": []}"#, "1.1 413"),
+        (&api, "POST /api/warren/session", GUEST, "{}", r#""expires_in":120,"#),
+        (&api, "GET /api/", "host: a", "", "1.1 401"),
+        (&api, "PUT /api/operator-policies/v/p", GUEST, "{}", "configuration forbids"),
+        (&api, "DELETE /api/queues/quorum/replicas/on/n/shrink", GUEST, "", "configuration forbids"),
+        (&metrics, "GET /figures", "host: a", "", "1.1 401"),
+        (&metrics, "GET /figures/per-object", UNTAGGED, "", "1.1 401"),
+        (&metrics, "GET /figures", GUEST, "", "1.1 200"),
+    ] {
+        let answer = ask(address, request, header, body);
+        assert!(answer.contains(expected), "{request} with {header}: {answer}");
+    }
+    assert!(!ask(&api, "OPTIONS /api/overview", "origin: https://other", "").contains("access-control"));
+    cluster.finish();
+}

@@ -73,6 +73,7 @@ pub(crate) struct Checker {
     pub(crate) owed: BTreeSet<(u64, usize)>,
     /// The only entry that may be lost.
     pub(crate) destroyed: Option<Destroyed>,
+    has_salvaged: bool,
     /// Messages dropped at a delivery limit, by queue index.
     pub(crate) dropped: BTreeMap<usize, u64>,
     pub(crate) confirmed: u64,
@@ -288,6 +289,10 @@ impl Checker {
         // A forced recovery also takes the last copy of an entry away.
         if core.machine().losses().entries > u64::from(destroyed) && core.recovery_epoch() == 0 {
             self.fail(format!("node {node}, group {group}: an entry with an intact copy was given up"));
+        }
+        if destroyed && core.machine().salvage_since().is_some() && !std::mem::replace(&mut self.has_salvaged, true) {
+            // The log is applied again without the lost entry, which gives other states than before.
+            self.states.retain(|(of, ..), _| *of != group);
         }
         self.machine(node, group, core.machine());
         self.group(node, group, core);

@@ -111,7 +111,9 @@ impl World {
             let process = self.nodes[&id].process.as_ref().expect("no node has failed");
             process.ask(Change::PlaceQueue { group, replicas: vec![id], leader: id });
             self.after_step(id, Ok(()));
-            self.wait_until("the queue has one replica", |world| world.replicas(group).count() == 1)?;
+            self.wait_until("the queue has one replica", |world| {
+                world.members.iter().all(|other| *other == id || world.stored(*other, group).removed)
+            })?;
         }
         if self.faults.below(2) == 0 {
             self.seat(Purpose::Consume(0), drawn.amqp10);

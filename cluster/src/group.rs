@@ -145,6 +145,9 @@ pub struct GroupCore<M: Machine> {
     unreachable: Vec<NodeId>,
     /// For each peer with an unacknowledged snapshot, the snapshot's index.
     snapshots_in_flight: BTreeMap<NodeId, u64>,
+    /// The index after which some member needs the log, as the leader last said. An append carries it in `reject_hint`,
+    /// which Raft uses only in responses.
+    held_by_all: u64,
     /// Ticks left in which a leader keeps ticking.
     active_ticks: u32,
     heartbeats: Heartbeats,
@@ -481,6 +484,9 @@ impl<M: Machine> GroupCore<M> {
         }
         for (entry_id, payload) in payloads {
             self.raw.mut_store().hold_payload(entry_id, payload);
+        }
+        if message.get_msg_type() == MessageType::MsgAppend && message.term >= self.raw.raft.term {
+            self.held_by_all = message.reject_hint;
         }
         let from = message.from;
         if matches!(message.get_msg_type(), MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse) {

@@ -37,8 +37,8 @@ fn restrictions_hold_or_stop_the_node() {
     let (dir, api, metrics) = (cluster.path(0), cluster.tls_address(0), cluster.tls_address(1));
     fs::write(dir.join("rabbitmq.conf"), CONF).expect("the directory can be written");
     cluster.configure(0, "rabbitmq", &format!("config_dir = {dir:?}\nhome = {dir:?}"));
-    let refused = cluster.refused(0, &[]);
-    assert!(format!("{refused:?}").contains(":11: management.oauth_enabled is not supported"), "{refused:?}");
+    let refused = cluster.refused(0, &[]).log;
+    assert!(refused.contains(":11: management.oauth_enabled is not supported"), "{refused}");
 
     cluster.configure(0, "rabbitmq", r#"ignored_keys = ["management.oauth_enabled"]"#);
     cluster.spawn_with(0, &[("WARREN_MANAGEMENT_LISTEN", &api), ("WARREN_PROMETHEUS_LISTEN", &metrics)]);

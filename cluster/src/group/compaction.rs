@@ -58,18 +58,26 @@ impl<M: Machine> GroupCore<M> {
         let (raft, state) = (&self.raw.raft, &self.raw.store().state);
         let needed_after = |(peer, progress): (&NodeId, &Progress)| {
             let is_away = self.unreachable.contains(peer);
-            let sent = self.snapshots_in_flight.get(peer).copied().unwrap_or(0);
-            let held = match progress.matched.max(sent) {
-                // A follower, which may be the next leader, and a new leader do not know what the member has.
-                _ if raft.state != StateRole::Leader => is_away.then_some(state.compacted_index)?,
-                0 => state.compacted_index,
-                held => held,
+            let held = match raft.state {
+                StateRole::Leader => self.held_by(*peer, progress)?,
+                // A follower may be the next leader.
+                _ => self.held_by_all.max(state.compacted_index),
             };
             let slack = if is_away { 0 } else { self.options.snapshot_log_bytes.saturating_mul(CATCH_UP_SHARE) };
             let is_cheaper = retained_after(state, held) <= slack.saturating_add(2 * self.machine.live_bytes());
-            (held >= state.compacted_index && is_cheaper).then_some(held)
+            is_cheaper.then_some(held)
         };
         raft.prs().iter().filter_map(needed_after).fold(state.snapshot_index, u64::min)
+    }
+
+    /// On a leader: the index after which a member needs the log. `None` if it needs a snapshot.
+    pub(super) fn held_by(&self, peer: NodeId, progress: &Progress) -> Option<u64> {
+        let compacted = self.raw.store().state.compacted_index;
+        match progress.matched.max(self.snapshots_in_flight.get(&peer).copied().unwrap_or(0)) {
+            // A new leader does not know yet what the member has.
+            0 => Some(compacted),
+            held => (held >= compacted).then_some(held),
+        }
     }
 
     /// Removes compacted entries that are no longer live, and takes a snapshot once the log has grown enough.

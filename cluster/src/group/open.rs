@@ -119,6 +119,7 @@ impl<M: Machine> GroupCore<M> {
             snapshot_bytes,
             unreachable: Vec::new(),
             snapshots_in_flight: BTreeMap::new(),
+            held_by_all: 0,
             active_ticks: ACTIVE_TICKS,
             heartbeats: Heartbeats::default(),
             leader_expiry_ticks: None,

@@ -173,8 +173,12 @@ impl<M: Machine> GroupCore<M> {
         if self.may_have_lost_log() {
             self.limit_response(&mut message);
         }
-        if self.unreachable.contains(&to) && message.get_msg_type() == MessageType::MsgAppend {
-            return Ok(());
+        if message.get_msg_type() == MessageType::MsgAppend {
+            if self.unreachable.contains(&to) {
+                return Ok(());
+            }
+            let held = self.raw.raft.prs().iter().filter_map(|(peer, progress)| self.held_by(*peer, progress));
+            message.reject_hint = held.min().unwrap_or(0);
         }
         let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
         let view = self.raw.mut_store();

@@ -69,15 +69,10 @@ impl Scenario {
 impl World {
     fn return_under_load(&mut self, group: GroupId, id: NodeId, drawn: &Options) -> Result<(), Violation> {
         let (generation, other) = (self.stored(id, group).generation, id % 3 + 1);
-        // A follower keeps entries only while it finds the node unreachable. If one may become the leader, the load
-        // therefore pauses while the node leaves, and until the elections are over.
-        let leads = self.replicas(group).any(|replica| replica.core().status().leader == Some(id));
         let restarts = self.faults.below(2) == 0;
-        self.pause_load(restarts || leads)?;
         self.nodes.get_mut(&id).expect("a node").held = true;
         let killed = self.faults.below(2) == 0;
         self.crash(id, killed);
-        self.pause_load(restarts)?;
         // Without an absent member, the second snapshot would remove what the node lacks.
         for _ in 0..3 {
             if restarts && self.faults.below(2) == 0 {
@@ -88,7 +83,6 @@ impl World {
             let before = self.stored(other, group).snapshot_index;
             self.wait_until("a snapshot is taken", |world| world.stored(other, group).snapshot_index > before)?;
         }
-        self.pause_load(restarts)?;
         self.nodes.get_mut(&id).expect("a node").held = false;
         self.after(0, Event::Start(id));
         let confirmed = self.checker.confirmed;
@@ -167,13 +161,6 @@ impl World {
         self.seat_clients();
         self.at(1_000 * self.options.faulty_ms, Event::Heal);
         self.run().map(drop)
-    }
-
-    fn pause_load(&mut self, is_needed: bool) -> Result<(), Violation> {
-        let (until_us, messages) = (self.now_us + 1_500_000, std::mem::take(&mut self.options.messages));
-        self.wait_until("the load goes on", |world| !is_needed || world.now_us > until_us)?;
-        self.options.messages = messages;
-        Ok(())
     }
 
     fn restart_all(&mut self) {

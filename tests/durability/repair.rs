@@ -32,12 +32,18 @@ fn fill(cluster: &Cluster, numbers: Range<u64>, size: usize) {
     }
 }
 
+/// Starts only the members: beside a cluster of one, other nodes would end with an error.
+fn start(cluster: &mut Cluster) {
+    (0..cluster.members().len()).for_each(|node| cluster.spawn(node));
+    cluster.await_healthy();
+}
+
 /// Stops the cluster. With `flushes`, its messages are then in tables and blob files, not in the write-ahead log.
 fn stop(cluster: &mut Cluster, flushes: bool) {
     cluster.await_healthy();
     cluster.stop_all();
     if flushes {
-        cluster.start_all();
+        start(cluster);
         cluster.stop_all();
     }
 }
@@ -99,7 +105,7 @@ fn all_write_ahead_logs_are_damaged_in_different_places() {
     fill(&cluster, 0..COUNT, MEDIUM);
     stop(&mut cluster, false);
     (0..3).for_each(|node| rot(&cluster, node, 10 + 15 * node as u64));
-    cluster.start_all();
+    start(&mut cluster);
     assert_eq!(missing(&cluster, COUNT), [0; 0]);
     cluster.finish();
 }
@@ -114,7 +120,7 @@ fn a_single_node_loses_only_the_damaged_messages_and_says_so() {
     // The snapshot covers the first of them, and not the second.
     let lost = [5, COUNT - 5];
     lost.into_iter().for_each(|number| rot(&cluster, 0, number));
-    cluster.start_all();
+    start(&mut cluster);
     assert_eq!(missing(&cluster, COUNT), lost);
     assert!(cluster.log(0).contains("no replica has an intact copy"));
     let explained = cluster.ctl(0, &["explain_queue", QUEUE]).expect("the node runs");
@@ -132,7 +138,7 @@ fn no_message_is_lost_with_the_manifests_of_all_nodes() {
             fs::write(file.path(), "damaged").expect("the store can be written");
         }
     }
-    cluster.start_all();
+    start(&mut cluster);
     assert_eq!(missing(&cluster, COUNT), [0; 0]);
     cluster.finish();
 }
@@ -144,7 +150,7 @@ fn cluster_with_unnoticed_damage() -> Cluster {
     stop(&mut cluster, true);
     // The snapshot covers these, so a start does not read them.
     (0..3).for_each(|node| rot(&cluster, node, 5 + 5 * node as u64));
-    cluster.start_all();
+    start(&mut cluster);
     cluster
 }
 
@@ -243,7 +249,7 @@ fn all_nodes_start_from_snapshots_of_different_ages() {
     fill(&cluster, COUNT / 2..COUNT, SMALL);
     cluster.kill_all(&[0, 1]);
     (0..3).for_each(|node| follow_guide(&cluster, node, "# the store may be old"));
-    cluster.start_all();
+    start(&mut cluster);
     assert_eq!(missing(&cluster, COUNT), [0; 0]);
     cluster.finish();
 }
@@ -260,12 +266,12 @@ fn a_store_that_was_set_aside_is_put_back() {
     let (blob, mislaid) = (blob.expect("the messages are flushed"), cluster.path(0).join("mislaid"));
     fs::rename(blob.path(), &mislaid).expect("the store can be written");
     follow_guide(&cluster, 0, "# the store may be old");
-    cluster.start_all();
+    start(&mut cluster);
     cluster.stop_all();
     let place = fs::read_dir(cluster.data(0).join("set-aside")).ok().and_then(|mut places| places.next()?.ok());
     fs::rename(mislaid, place.expect("it is kept").path().join(blob.file_name())).expect("it can be written");
     follow_guide(&cluster, 0, "# put back the store that was set aside last");
-    cluster.start_all();
+    start(&mut cluster);
     assert_eq!(missing(&cluster, COUNT), [0; 0]);
     cluster.finish();
 }

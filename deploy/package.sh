@@ -59,8 +59,15 @@ put() { command install -D -m "$@"; }
 
 # image_files DIR: the programs as they lie in the image.
 image_files() {
-  local admin=${program%/*}/rabbitmqadmin licence
+  local admin=${program%/*}/rabbitmqadmin licence library
   put 755 --strip "$program" "$1/usr/local/bin/warren"
+  # The base may lack OpenSSL. If Debian's package is installed too, the loader prefers it to these copies.
+  for library in $(ldd "$program" | awk '$1 ~ /^lib(ssl|crypto)\./ { print $3 }'); do
+    put 644 "$library" "$1/usr/lib/${library##*/}"
+  done
+  for licence in /usr/share/doc/libssl3*/copyright; do
+    [ ! -e "$licence" ] || put 644 "$licence" "$1/usr/share/doc/warren/openssl-copyright"
+  done
   [ -x "$admin" ] || { say "The image has no rabbitmqadmin, because there is no $admin"; return; }
   put 755 --strip "$admin" "$1/usr/local/libexec/rabbitmqadmin"
   put 755 "$TOP/deploy/image/rabbitmqadmin" "$1/usr/local/bin/rabbitmqadmin"

@@ -105,7 +105,8 @@ prepare_build() {
     die "Warren needs Rust $needed or later (https://rustup.rs), and $(command -v cargo) is $found"
 
   packages=$(missing clang clang; missing protoc protobuf-compiler; missing make make; missing g++ g++
-             missing pkg-config pkg-config; missing ccache ccache)
+             missing pkg-config pkg-config; missing ccache ccache; missing openssl openssl)
+  pkg-config --exists openssl 2>/dev/null || [ -n "${OPENSSL_DIR:-}" ] || packages+='libssl-dev '
   # bindgen needs libclang and its headers at build time.
   compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ] || packages+='libclang-dev '
   # .cargo/config.toml names this library.

@@ -9,14 +9,13 @@
 //!
 //! Only `boot` and its files know the store and the transport; the rest of the broker gets handles for what it needs.
 
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
 use actix_rt::System;
 use anyhow::Context as _;
 use warren_admin::{Admin, Order, actions};
-use warren_cluster::tls::{ClientAuth, Credentials, Files};
+use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_runtime::stage::Stage;
 
@@ -103,33 +102,26 @@ struct Certificates {
     cluster: Option<Credentials>,
     /// The TLS credentials for clients; `None` if there is no TLS listener.
     clients: Option<Credentials>,
-    /// The TLS credentials for the HTTP API and metrics; `None` if they have no TLS listener.
+    /// The TLS credentials for the HTTP API; `None` if it has no TLS listener.
     management: Option<Credentials>,
+    /// The same for metrics.
+    prometheus: Option<Credentials>,
 }
 
 impl Certificates {
     fn read(config: &Config) -> anyhow::Result<Self> {
-        let tls = &config.tls;
-        let read = |is_used: bool, ca: Option<&PathBuf>, client_auth| {
-            let pair = tls.cert_file.clone().zip(tls.key_file.clone()).filter(|_| is_used);
-            let read = pair.map(|(cert, key)| Credentials::read(Files { cert, key, ca: ca.cloned() }, client_auth));
-            read.transpose().context("tls.*")
-        };
-        let client_auth = match (tls.verify_peer, tls.fail_if_no_peer_cert) {
-            (false, _) => ClientAuth::Anyone,
-            (true, false) => ClientAuth::VerifiedIfPresented,
-            (true, true) => ClientAuth::Verified,
-        };
-        let has_https = !config.management.tls_listen.is_empty() || !config.prometheus.tls_listen.is_empty();
+        let Config { tls, management, prometheus, .. } = config;
+        let read = |listen: &[_], settings| (!listen.is_empty()).then(|| Credentials::read(settings)).transpose();
         Ok(Self {
             cluster: cluster_port::credentials(&config.cluster).context("cluster.tls_*")?,
-            clients: read(!tls.listen.is_empty(), tls.ca_file.as_ref(), client_auth)?,
-            management: read(has_https, None, ClientAuth::Anyone)?,
+            clients: read(&tls.listen, tls.settings.clone()).context("tls.*")?,
+            management: read(&management.tls_listen, tls.for_https(&management.tls)).context("management.tls_*")?,
+            prometheus: read(&prometheus.tls_listen, tls.for_https(&prometheus.tls)).context("prometheus.tls_*")?,
         })
     }
 
     fn all(&self) -> Vec<Credentials> {
-        let all = [&self.cluster, &self.clients, &self.management];
+        let all = [&self.cluster, &self.clients, &self.management, &self.prometheus];
         all.into_iter().flatten().cloned().collect()
     }
 }

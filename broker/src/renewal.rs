@@ -1,4 +1,4 @@
-//! Reloads renewed certificates while the node runs. Their files are checked every few seconds, and on SIGHUP.
+//! Reloads certificates and revocation lists while the node runs. Their files are checked every few seconds, and on SIGHUP.
 
 use std::future::Future;
 use std::io;
@@ -25,7 +25,7 @@ pub fn watch(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = (
                 // Reload on a separate thread: reading blocks, and a file may be on a slow disk.
                 let looked = tokio::task::spawn_blocking(move || (one.reload(), one)).await;
                 let Ok((outcome, one)) = looked else { continue };
-                let file = one.files().cert.display();
+                let file = one.cert_file().display();
                 match outcome {
                     Ok(true) => tracing::info!(%file, "a certificate was reloaded"),
                     Ok(false) if asked => tracing::info!(%file, "a certificate is unchanged"),

@@ -1,4 +1,5 @@
 //! The binary formats that nodes exchange or store, and the interface between a log and its state machine.
+//! The settings of TLS are here too, because the configuration and the cluster share no other crate.
 //!
 //! This crate only encodes and decodes: it does no IO and has no async code. Stored formats may gain fields, but
 //! existing fields never change.
@@ -6,6 +7,7 @@
 pub mod buffer;
 pub mod machine;
 pub mod record;
+pub mod tls;
 pub mod version;
 
 /// The id of a node in the cluster. Never 0.

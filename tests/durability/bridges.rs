@@ -4,16 +4,15 @@
 //! not a redelivery to the test's own consumer.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::time::Instant;
 
-use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::{Value as Json, json};
 use warren_perf::check::history::{History, Receipt};
 use warren_tests::amqp::method::BasicConsume;
 use warren_tests::amqp::shorthand::{bind, consume, counts, drain, durable, exchange, fill, quorum, until_ready};
 use warren_tests::amqp::wire::{Properties, Value};
 use warren_tests::amqp::{Client, fallible};
+use warren_tests::certificates::{Authority, LEAF, P256};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, assert_kept, receipt};
 
@@ -279,15 +278,10 @@ fn a_shovel_over_tls_checks_its_peer_and_logs_in_with_a_certificate() {
     let mut to = from.prepare_another(&[]);
     from.start_single();
     // Each certificate signs itself, and so is its own authority.
+    let authority = Authority::new(to.path(0).join("tls"));
     let [server, guest] = ["server", "guest"].map(|name| {
-        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("an address");
-        params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().expect("a key");
-        let certificate = params.self_signed(&key).expect("a certificate");
-        let path = to.path(0).join(name).display().to_string();
-        fs::write(format!("{path}.pem"), certificate.pem()).expect("the directory can be written");
-        fs::write(format!("{path}.key"), key.serialize_pem()).expect("the directory can be written");
-        path
+        authority.make(name, name, P256, name, LEAF);
+        authority.file(name).display().to_string()
     });
     to.prepare_single();
     let tls = format!(

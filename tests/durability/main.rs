@@ -30,5 +30,6 @@ mod repair;
 mod starts;
 mod streams;
 mod tls;
+mod tls_settings;
 mod transactions;
 mod upgrades;

@@ -2,76 +2,14 @@
 //! connections.
 
 use std::fs;
-use std::path::PathBuf;
-use std::sync::Arc;
 
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore};
+use openssl::ssl::Ssl;
 use warren_tests::amqp::fallible::{Connection, End};
 use warren_tests::amqp::wire::Table;
 use warren_tests::amqp::{self, Client, Input, Login, PROTOCOL_HEADER, Socket};
 use warren_tests::amqp10;
+use warren_tests::certificates::Authority;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
-
-/// A certificate authority that writes its certificates to a directory.
-struct Authority {
-    issuer: Issuer<'static, KeyPair>,
-    directory: PathBuf,
-}
-
-impl Authority {
-    fn new(directory: PathBuf) -> Self {
-        fs::create_dir_all(&directory).expect("the directory can be written");
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, "an authority");
-        let key = KeyPair::generate().expect("a key");
-        let certificate = params.self_signed(&key).expect("a certificate");
-        let authority = Self { issuer: Issuer::new(params, key), directory };
-        fs::write(authority.file("ca.pem"), certificate.pem()).expect("the directory can be written");
-        authority
-    }
-
-    fn file(&self, name: &str) -> PathBuf {
-        self.directory.join(name)
-    }
-
-    /// Issues `label.pem` and `label.key` for `common_name` and 127.0.0.1.
-    fn issue(&self, label: &str, common_name: &str) {
-        let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("an address");
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::OrganizationName, "warren");
-        params.distinguished_name.push(DnType::CommonName, common_name);
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate().expect("a key");
-        let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        // Write the key first; a node does not load a mismatched key and certificate.
-        fs::write(self.file(&format!("{label}.key")), key.serialize_pem()).expect("the directory can be written");
-        fs::write(self.file(&format!("{label}.pem")), certificate.pem()).expect("the directory can be written");
-    }
-
-    /// A client configuration that trusts this CA and presents the certificate `label`.
-    fn client(&self, label: Option<&str>) -> Arc<ClientConfig> {
-        let mut roots = RootCertStore::empty();
-        let read = |name: &str| fs::read(self.file(name)).expect("it was written");
-        let ca = CertificateDer::from_pem_slice(&read("ca.pem")).expect("a certificate");
-        roots.add(ca).expect("an authority");
-        let config = ClientConfig::builder().with_root_certificates(roots);
-        Arc::new(match label {
-            None => config.with_no_client_auth(),
-            Some(label) => {
-                let certificate =
-                    CertificateDer::from_pem_slice(&read(&format!("{label}.pem"))).expect("a certificate");
-                let key = PrivateKeyDer::from_pem_slice(&read(&format!("{label}.key"))).expect("a key");
-                config.with_client_auth_cert(vec![certificate], key).expect("a pair")
-            }
-        })
-    }
-}
 
 /// The configuration lines for the certificate, key and CA files.
 fn files(authority: &Authority, prefix: &str, label: &str) -> String {
@@ -84,9 +22,7 @@ fn files(authority: &Authority, prefix: &str, label: &str) -> String {
 }
 
 /// Connects to a node's TLS port.
-fn dial(cluster: &Cluster, node: usize, config: Arc<ClientConfig>) -> Socket {
-    let name = ServerName::try_from("127.0.0.1").expect("an address");
-    let tls = ClientConnection::new(config, name).expect("a valid configuration");
+fn dial(cluster: &Cluster, node: usize, tls: Ssl) -> Socket {
     Socket::dial_to(&cluster.tls_address(node)).with_tls(tls)
 }
 

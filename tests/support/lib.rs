@@ -3,6 +3,7 @@
 pub mod amqp;
 pub mod amqp10;
 pub mod brokers;
+pub mod certificates;
 pub mod cluster;
 pub mod load;
 pub mod program;

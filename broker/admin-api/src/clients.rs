@@ -48,7 +48,7 @@ pub struct ConnectionRow {
     pub auth_mechanism: String,
     /// Whether the connection uses TLS. If not, the next four fields are empty.
     pub ssl: bool,
-    /// `tlsv1.2` or `tlsv1.3`.
+    /// For example `tlsv1.3`.
     pub ssl_protocol: String,
     /// `ecdhe_rsa`, `ecdhe_ecdsa`, or `any` if the cipher suite does not specify it.
     pub ssl_key_exchange: String,

@@ -184,7 +184,7 @@ impl Inner {
             let read = Certificate::parse(&credentials.certificate())?;
             let until = i64::try_from(read.valid_until).unwrap_or(i64::MAX);
             Some(CertificateRow {
-                file: credentials.files().cert.display().to_string(),
+                file: credentials.cert_file().display().to_string(),
                 subject: read.subject,
                 validity: read.validity,
                 expires_in: until.saturating_sub(now_s),

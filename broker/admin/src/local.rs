@@ -394,7 +394,7 @@ impl Inner {
             Some(tls) => (Some(tls), tls.peer.as_ref()),
             None => (None, None),
         };
-        let of_tls = |read: fn(&TlsInfo) -> &'static str| tls.map(read).unwrap_or_default().to_owned();
+        let of_tls = |read: fn(&TlsInfo) -> &str| tls.map(read).unwrap_or_default().to_owned();
         let of_peer = |read: fn(&Certificate) -> &String| peer.map(read).cloned().unwrap_or_default();
         ConnectionRow {
             pid: self.pid(connection.session),
@@ -418,11 +418,10 @@ impl Inner {
             container_id: connection.container_id.clone(),
             auth_mechanism: connection.auth_mechanism.to_owned(),
             ssl: tls.is_some(),
-            ssl_protocol: of_tls(|tls| tls.protocol),
-            ssl_key_exchange: of_tls(|tls| tls.key_exchange),
-            ssl_cipher: of_tls(|tls| tls.cipher),
-            // All supported cipher suites are AEAD, so none has a separate MAC hash to report.
-            ssl_hash: of_tls(|_| "aead"),
+            ssl_protocol: of_tls(|tls| &tls.protocol),
+            ssl_key_exchange: of_tls(|tls| &tls.key_exchange),
+            ssl_cipher: of_tls(|tls| &tls.cipher),
+            ssl_hash: of_tls(|tls| &tls.hash),
             peer_cert_subject: of_peer(|peer| &peer.subject),
             peer_cert_issuer: of_peer(|peer| &peer.issuer),
             peer_cert_validity: of_peer(|peer| &peer.validity),

@@ -184,7 +184,8 @@ impl Dial<'_> {
         if !uri.host.is_empty() {
             let permit = self.context.socket_permit(self.vhost)?;
             return Ok(Side::Remote {
-                connection: Connection::open(uri, self.name, shared.limits.message_size_max, permit).await?,
+                connection: Connection::open(uri, &self.context.tls, self.name, shared.limits.message_size_max, permit)
+                    .await?,
                 has_consumed: false,
                 is_no_ack: false,
             });

@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::{Header, Method, ShortStr, Table, put_content, put_method};
 use warren_codec::uri::Uri;
+use warren_proto::tls::Settings;
 
 use self::dial::Dialed;
 pub(crate) use self::dial::Options;
@@ -77,8 +78,14 @@ struct Arriving {
 impl Connection {
     /// Connects and logs in. The peer lists the connection under `name`. A larger body than `body_bytes_max` becomes an
     /// [`Event::Oversized`].
-    pub(crate) async fn open(uri: &Uri, name: &str, body_bytes_max: u64, permit: SocketPermit) -> Result<Self> {
-        let Dialed { stream, input, server_properties, frame_max, heartbeat } = dial::dial(uri, name).await?;
+    pub(crate) async fn open(
+        uri: &Uri,
+        tls: &Settings,
+        name: &str,
+        body_bytes_max: u64,
+        permit: SocketPermit,
+    ) -> Result<Self> {
+        let Dialed { stream, input, server_properties, frame_max, heartbeat } = dial::dial(uri, tls, name).await?;
         let (shared, (linger_tx, linger_rx)) = (Rc::<Shared>::default(), oneshot::channel());
         let own = Rc::clone(&shared);
         actix_rt::spawn(async move {

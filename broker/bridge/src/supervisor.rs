@@ -51,7 +51,7 @@ impl Bridges {
     }
 
     /// Starts the supervisor. `is_predeclared` is the default for the shovels' queues.
-    pub fn start(&self, shared: Arc<Shared>, is_predeclared: bool) {
+    pub fn start(&self, shared: Arc<Shared>, is_predeclared: bool, tls: warren_proto::tls::Settings) {
         let bridges = self.clone();
         Arbiter::new().spawn_fn(move || {
             let context = Rc::new(Context {
@@ -59,6 +59,7 @@ impl Bridges {
                 sockets: RefCell::default(),
                 sockets_max: Sockets::of_process().bridges,
                 is_predeclared,
+                tls,
             });
             actix_rt::spawn(bridges.supervise(context));
         });
@@ -152,6 +153,8 @@ pub(crate) struct Context {
     sockets: RefCell<BTreeMap<String, Weak<()>>>,
     sockets_max: usize,
     pub(crate) is_predeclared: bool,
+    /// For connections to other brokers, unless their URIs say otherwise.
+    pub(crate) tls: warren_proto::tls::Settings,
 }
 
 impl Context {

@@ -14,10 +14,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use warren_core::auth::{Algorithm, CertName, Credentials, Mechanism};
+use warren_core::auth::{Algorithm, Credentials, Mechanism};
 use warren_core::metadata::Kind as QueueType;
 use warren_core::metadata::arguments::LeaderLocator;
 use warren_host::resources::Watermark;
+use warren_proto::tls::Settings as TlsSettings;
 
 pub mod erlang;
 mod options;
@@ -27,11 +28,13 @@ mod rabbitmq;
 mod sources;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod values;
 
 use rabbitmq::Reader;
 pub use rabbitmq::{Findings, Note, size as rabbitmq_size};
 pub use sources::{CONFIG_VARIABLE, command};
+pub use tls::{Bridge, Tls};
 pub use values::{Address, LogFormat, Member, Secret, log_directives};
 
 /// The exit status of a node whose configuration is wrong (`EX_CONFIG`).
@@ -53,6 +56,7 @@ pub struct Config {
     pub users: Users,
     pub definitions: Definitions,
     pub shovel: Shovel,
+    pub bridge: Bridge,
     pub limits: Limits,
     pub log: Log,
     pub runtime: Runtime,
@@ -101,10 +105,8 @@ pub struct Cluster {
     /// of one that only listens on loopback. Read from `secret_file` when that is given.
     pub secret: Secret,
     pub secret_file: Option<PathBuf>,
-    /// Set all three TLS files or none. With them, nodes and `warrenctl` use only mutual TLS.
-    pub tls_cert_file: Option<PathBuf>,
-    pub tls_key_file: Option<PathBuf>,
-    pub tls_ca_file: Option<PathBuf>,
+    /// With a certificate, nodes and `warrenctl` use only mutual TLS.
+    pub tls: TlsSettings,
     /// A node not heard from for this long counts as down.
     pub silence_ms: u64,
     /// Replicas of a new durable queue; never more than there are nodes.
@@ -149,28 +151,14 @@ pub struct Amqp {
     pub proxy_protocol: bool,
 }
 
-/// Clients' connections over TLS.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Tls {
-    /// The TLS listeners. They require `cert_file` and `key_file`.
-    pub listen: Vec<Address>,
-    pub cert_file: Option<PathBuf>,
-    pub key_file: Option<PathBuf>,
-    /// The CA certificates against which clients' certificates are verified.
-    pub ca_file: Option<PathBuf>,
-    /// Ask clients for a certificate, and refuse invalid ones.
-    pub verify_peer: bool,
-    /// Refuse clients without a certificate. Requires `verify_peer`.
-    pub fail_if_no_peer_cert: bool,
-    pub cert_name: CertName,
-}
-
 /// The HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Management {
     pub listen: Vec<Address>,
-    /// HTTPS listeners. They use the same certificate as AMQP over TLS.
+    /// HTTPS listeners.
     pub tls_listen: Vec<Address>,
+    /// See [`Tls::for_https`].
+    pub tls: TlsSettings,
     /// The prefix of all paths: empty, or `/prefix` without a trailing slash.
     pub path_prefix: String,
     /// Whether connections must begin with a header of the PROXY protocol.
@@ -181,8 +169,10 @@ pub struct Management {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prometheus {
     pub listen: Vec<Address>,
-    /// HTTPS listeners. They use the same certificate as AMQP over TLS.
+    /// HTTPS listeners.
     pub tls_listen: Vec<Address>,
+    /// See [`Tls::for_https`].
+    pub tls: TlsSettings,
     /// Whether `/metrics` has a series for each queue, connection and so on, instead of aggregates.
     pub return_per_object_metrics: bool,
 }
@@ -261,9 +251,7 @@ impl Default for Cluster {
             join: false,
             secret: Secret::default(),
             secret_file: None,
-            tls_cert_file: None,
-            tls_key_file: None,
-            tls_ca_file: None,
+            tls: TlsSettings::verifying(),
             silence_ms: 1_000,
             group_size: 3,
             queue_leader_locator: LeaderLocator::ClientLocal,
@@ -310,6 +298,7 @@ impl Default for Management {
         Self {
             listen: vec![Address::loopback(15672)],
             tls_listen: Vec::new(),
+            tls: TlsSettings::default(),
             path_prefix: String::new(),
             proxy_protocol: false,
         }
@@ -318,7 +307,12 @@ impl Default for Management {
 
 impl Default for Prometheus {
     fn default() -> Self {
-        Self { listen: vec![Address::loopback(15692)], tls_listen: Vec::new(), return_per_object_metrics: false }
+        Self {
+            listen: vec![Address::loopback(15692)],
+            tls_listen: Vec::new(),
+            tls: TlsSettings::default(),
+            return_per_object_metrics: false,
+        }
     }
 }
 
@@ -389,25 +383,6 @@ impl Cluster {
     /// Where other nodes reach the node called `name`.
     pub fn address_of(&self, name: &str) -> Option<&Address> {
         self.seeds.iter().find(|member| member.name == name).map(|member| &member.address)
-    }
-}
-
-impl Tls {
-    fn check(&self) -> Result<(), (&'static str, String)> {
-        let needed = |by: &str| format!("must be given with {by}");
-        if !self.listen.is_empty() && self.cert_file.is_none() {
-            return Err(("tls.cert_file", needed("tls.listen")));
-        }
-        if !self.listen.is_empty() && self.key_file.is_none() {
-            return Err(("tls.key_file", needed("tls.listen")));
-        }
-        if self.verify_peer && self.ca_file.is_none() {
-            return Err(("tls.ca_file", needed("tls.verify_peer")));
-        }
-        if self.fail_if_no_peer_cert && !self.verify_peer {
-            return Err(("tls.fail_if_no_peer_cert", "has no meaning without tls.verify_peer".into()));
-        }
-        Ok(())
     }
 }
 
@@ -563,26 +538,7 @@ impl Config {
             );
             return Err((key, reason));
         }
-        let of_tls = [
-            ("cluster.tls_cert_file", &self.cluster.tls_cert_file),
-            ("cluster.tls_key_file", &self.cluster.tls_key_file),
-            ("cluster.tls_ca_file", &self.cluster.tls_ca_file),
-        ];
-        if of_tls.iter().any(|(_, file)| file.is_some())
-            && let Some((missing, _)) = of_tls.iter().find(|(_, file)| file.is_none())
-        {
-            let reason = "cluster.tls_cert_file, tls_key_file and tls_ca_file go together";
-            return Err((missing, reason.into()));
-        }
-        self.tls.check()?;
-        for (name, addresses) in [
-            ("management.tls_listen", &self.management.tls_listen),
-            ("prometheus.tls_listen", &self.prometheus.tls_listen),
-        ] {
-            if !addresses.is_empty() && (self.tls.cert_file.is_none() || self.tls.key_file.is_none()) {
-                return Err((name, "needs tls.cert_file and tls.key_file".into()));
-            }
-        }
+        tls::check(self)?;
         if u64::from(self.amqp.frame_max) > self.limits.unapplied_bytes_max {
             return Err(("limits.unapplied_bytes_max", "must not be less than amqp.frame_max".into()));
         }

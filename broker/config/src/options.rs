@@ -14,9 +14,12 @@ use super::{
     values::{Address, Secret, check_name, size, watermark},
 };
 
+mod tls;
+
 /// The upper bound for options that are counts.
 const COUNT_MAX: i64 = 1_000_000_000;
 
+#[derive(Clone, Copy)]
 pub(super) struct Opt {
     pub(super) section: &'static str,
     pub(super) name: &'static str,
@@ -59,7 +62,14 @@ const fn hidden(option: Opt) -> Opt {
     Opt { secret: true, ..option }
 }
 
-pub(super) static OPTIONS: &[Opt] = &[
+/// All options, grouped by section.
+pub(super) static OPTIONS: LazyLock<Vec<Opt>> = LazyLock::new(|| {
+    let mut all = [LISTED, &tls::options()].concat();
+    all.sort_by_cached_key(|option| LISTED.iter().position(|first| first.section == option.section));
+    all
+});
+
+static LISTED: &[Opt] = &[
     option("node", "name", "NAME", "This node's name: unique in the cluster, never changed", |c, v| {
         put(&mut c.node.name, name(v))
     }),
@@ -97,13 +107,6 @@ pub(super) static OPTIONS: &[Opt] = &[
     })),
     option("cluster", "secret_file", "FILE", "The file that holds the secret", |c, v| {
         put(&mut c.cluster.secret_file, path(v))
-    }),
-    option("cluster", "tls_cert_file", "FILE", "The certificate that nodes and warrenctl show each other", |c, v| {
-        put(&mut c.cluster.tls_cert_file, path(v))
-    }),
-    option("cluster", "tls_key_file", "FILE", "Its private key", |c, v| put(&mut c.cluster.tls_key_file, path(v))),
-    option("cluster", "tls_ca_file", "FILE", "The CA certificates that nodes and warrenctl trust", |c, v| {
-        put(&mut c.cluster.tls_ca_file, path(v))
     }),
     option("cluster", "silence_ms", "MS", "A node not heard from for this long is down", |c, v| {
         put(&mut c.cluster.silence_ms, number(v, 200..=60_000))
@@ -219,20 +222,8 @@ pub(super) static OPTIONS: &[Opt] = &[
     option("tls", "listen", "HOST:PORT,...", "Where clients connect with TLS; empty: disabled", |c, v| {
         put(&mut c.tls.listen, v.list().and_then(|items| items.iter().map(|item| item.parse()).collect()))
     }),
-    option("tls", "cert_file", "FILE", "The certificate that clients see", |c, v| put(&mut c.tls.cert_file, path(v))),
-    option("tls", "key_file", "FILE", "Its private key", |c, v| put(&mut c.tls.key_file, path(v))),
-    option("tls", "ca_file", "FILE", "The CA certificates that client certificates are verified against", |c, v| {
-        put(&mut c.tls.ca_file, path(v))
-    }),
-    option(
-        "tls",
-        "verify_peer",
-        "true|false",
-        "Whether clients are asked for a certificate, which a trusted CA must have signed",
-        |c, v| put(&mut c.tls.verify_peer, v.boolean()),
-    ),
-    option("tls", "fail_if_no_peer_cert", "true|false", "Whether clients without a certificate are refused", |c, v| {
-        put(&mut c.tls.fail_if_no_peer_cert, v.boolean())
+    option("tls", "handshake_timeout_ms", "MS", "Time a client has for the TLS handshake", |c, v| {
+        put(&mut c.tls.handshake_timeout_ms, number(v, 100..=600_000))
     }),
     option(
         "tls",
@@ -331,6 +322,9 @@ pub(super) static OPTIONS: &[Opt] = &[
         "Whether shovels wait for missing queues instead of declaring them",
         |c, v| put(&mut c.shovel.predeclared, v.boolean()),
     ),
+    option("bridge", "tls_server_name", "NAME", "The name that other brokers' certificates must have", |c, v| {
+        put(&mut c.bridge.tls.server_name, v.text().map(|name| (!name.is_empty()).then(|| name.to_owned())))
+    }),
     option(
         "limits",
         "unapplied_bytes_max",

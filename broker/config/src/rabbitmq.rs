@@ -20,6 +20,7 @@ mod keys;
 mod node;
 #[cfg(test)]
 mod tests;
+mod tls;
 
 use entries::Variables;
 pub use keys::size;

@@ -69,12 +69,14 @@ fn the_example_file_documents_every_option_at_its_default() {
     let lines: Vec<&str> = text.lines().collect();
     for (i, line) in lines.iter().enumerate().filter(|(_, line)| line.contains(" = ") && !line.starts_with('#')) {
         let documented = i > 0 && (lines[i - 1].starts_with('#') || lines[i - 1].starts_with("default_"));
+        // These are explained once, in `[tls]`.
+        let documented = documented || line.starts_with("tls_");
         assert!(documented, "no comment above: {line}");
     }
 }
 
 /// A valid, non-default value for each option, written as in an environment variable or a flag.
-const OTHERS: [(&str, &str); 73] = [
+const OTHERS: &[(&str, &str)] = &[
     ("node.name", "rabbit@a.b"),
     ("node.data_dir", "d"),
     ("cluster.name", "other"),
@@ -85,9 +87,6 @@ const OTHERS: [(&str, &str); 73] = [
     ("cluster.join", "true"),
     ("cluster.secret", LONG),
     ("cluster.secret_file", "secret"),
-    ("cluster.tls_cert_file", "node.pem"),
-    ("cluster.tls_key_file", "node.key"),
-    ("cluster.tls_ca_file", "ca.pem"),
     ("cluster.silence_ms", "200"),
     ("cluster.group_size", "5"),
     ("cluster.queue_leader_locator", "balanced"),
@@ -111,11 +110,9 @@ const OTHERS: [(&str, &str); 73] = [
     ("amqp.publish_timeout_ms", "1000"),
     ("amqp.proxy_protocol", "true"),
     ("tls.listen", "[::]:5671"),
-    ("tls.cert_file", "server.pem"),
-    ("tls.key_file", "server.key"),
-    ("tls.ca_file", "clients.pem"),
-    ("tls.verify_peer", "true"),
-    ("tls.fail_if_no_peer_cert", "true"),
+    ("tls.handshake_timeout_ms", "100"),
+    ("bridge.tls_server_name", "far"),
+    ("bridge.tls_verify_peer", "false"),
     ("tls.cert_login_from", "common_name"),
     ("tls.cert_login_san_type", "uri"),
     ("tls.cert_login_san_index", "2"),
@@ -150,9 +147,26 @@ const OTHERS: [(&str, &str); 73] = [
     ("rabbitmq.home", "absent"),
 ];
 
+/// Every option's key with such a value. The TLS options have the same values in all sections.
+fn others() -> impl Iterator<Item = (String, &'static str)> {
+    OPTIONS.iter().map(|option| {
+        let listed = OTHERS.iter().find(|(key, _)| *key == option.key()).map(|(_, text)| *text);
+        let text = listed.unwrap_or_else(|| match option.name.trim_start_matches("tls_") {
+            "cert_file" | "key_file" | "key_password" | "ca_file" | "crl_paths" | "ciphers" | "dh_file" | "depth" => {
+                "1"
+            }
+            "verify_peer" | "fail_if_no_peer_cert" | "honor_cipher_order" => "true",
+            "crl_check" => "peer",
+            "versions" => "tlsv1.3",
+            _ => panic!("the table lacks {}", option.key()),
+        });
+        (option.key(), text)
+    })
+}
+
 fn everything_changed() -> Config {
     let mut config = Config::default();
-    for (key, text) in OTHERS {
+    for (key, text) in others() {
         let option = OPTIONS.iter().find(|option| option.key() == key).expect("the table names options");
         let before = config.clone();
         (option.set)(&mut config, &sources::Value::Untyped(text.to_owned())).expect("the value fits");
@@ -163,16 +177,12 @@ fn everything_changed() -> Config {
 
 #[test]
 fn every_option_can_be_given_by_variable_and_by_flag() {
-    let keys: BTreeSet<&str> = OTHERS.iter().map(|(key, _)| *key).collect();
-    assert_eq!(keys.len(), OPTIONS.len());
-
     // Leave out `secret_file`, which cannot be set together with `secret`.
     let mut expected = everything_changed();
     expected.cluster.secret_file = None;
-    let given: Vec<(String, &str)> = OTHERS
-        .iter()
+    let given: Vec<(String, &str)> = others()
         .filter(|(key, _)| *key != "cluster.secret_file")
-        .map(|(key, text)| (key.replace('.', "_"), *text))
+        .map(|(key, text)| (key.replace('.', "_"), text))
         .collect();
 
     let env = given.iter().map(|(key, text)| (format!("WARREN_{}", key.to_uppercase()), (*text).to_owned()));
@@ -257,8 +267,10 @@ fn faults_name_the_place_the_key_and_the_value() {
             "file.toml:2: tls.cert_login_from = \"uid\": must be distinguished_name, common_name or subject_alternative_name",
         ),
         ("[tls]\nlisten = [\"h:5671\"]\nkey_file = \"k\"", "default: tls.cert_file: must be given with tls.listen"),
-        ("[tls]\nlisten = [\"h:5671\"]\ncert_file = \"c\"", "default: tls.key_file: must be given with tls.listen"),
-        ("[tls]\nverify_peer = true", "default: tls.ca_file: must be given with tls.verify_peer"),
+        (
+            "[tls]\nlisten = [\"h:1\"]\ncert_file = \"c\"\nverify_peer = true",
+            "default: tls.ca_file: must be given with tls.verify_peer",
+        ),
         (
             "[tls]\nfail_if_no_peer_cert = true",
             "file.toml:2: tls.fail_if_no_peer_cert = true: has no meaning without tls.verify_peer",

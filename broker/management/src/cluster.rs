@@ -27,7 +27,7 @@ use super::{Api, figures, list};
 /// A placeholder, because clients parse Erlang's major version.
 pub(super) const ERLANG_VERSION: &str = "27";
 const ERLANG_FULL_VERSION: &str = concat!("Warren ", env!("CARGO_PKG_VERSION"), ", which needs no Erlang");
-const CRYPTO: &str = "rustls";
+const CRYPTO: &str = "OpenSSL";
 /// The reported retention periods for samples, in seconds.
 const RETENTION: [u64; 4] = [600, 3_600, 28_800, 86_400];
 

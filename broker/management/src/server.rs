@@ -25,7 +25,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 use warren_admin::Admin;
 use warren_cluster::admission::{Admission, Ticket, source_of};
 use warren_cluster::tls::Credentials;
@@ -90,7 +89,7 @@ struct Listener {
 /// Serves the API and the metrics at the configured addresses. Runs on the given arbiter until the arbiter stops.
 pub fn start(
     config: &Config,
-    tls: Option<&Credentials>,
+    [api_tls, metrics_tls]: [Option<&Credentials>; 2],
     admin: &Admin,
     actions_rx: warren_admin::actions::Receiver,
     internal_sessions: InternalSessions,
@@ -99,9 +98,9 @@ pub fn start(
     let (api, metrics) = (&config.management, &config.prometheus);
     let sites = [
         (Site::Api, &api.listen, None),
-        (Site::Api, &api.tls_listen, tls),
+        (Site::Api, &api.tls_listen, api_tls),
         (Site::Metrics, &metrics.listen, None),
-        (Site::Metrics, &metrics.tls_listen, tls),
+        (Site::Metrics, &metrics.tls_listen, metrics_tls),
     ];
     let addresses =
         sites.into_iter().flat_map(|(site, addresses, tls)| addresses.iter().map(move |address| (site, address, tls)));
@@ -277,8 +276,7 @@ impl Server {
         match tls {
             None => self.serve(site, stream, caller).await,
             Some(tls) => {
-                let accepting = TlsAcceptor::from(tls.server()).accept(stream);
-                let stream = timeout(HANDSHAKE_TIMEOUT, accepting).await;
+                let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await;
                 let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
                 self.serve(site, stream, caller).await
             }

@@ -114,14 +114,16 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
     if let Err(error) = socket.set_nodelay(true) {
         tracing::debug!(peer = %origin.peer, %error, "TCP_NODELAY cannot be set");
     }
-    let tls = port.tls.as_ref().map(|tls| Tls::new(tls.server()));
-    let tls = tls.transpose().map_err(io::Error::other)?.map(Box::new);
+    let tls = port.tls.as_ref().map(Tls::new).transpose()?.map(Box::new);
     ConnectionActor::create(|context| {
         let host = Host::open(Arc::clone(&port.shared), context.address().recipient(), origin);
         port.registry.insert(host.id(), context.address());
         let mut session = host.session();
         // The connection is in the registry already, so it hears of all later changes of the alarms.
         session.set_alarms(port.shared.alarms.active());
+        if tls.is_some() {
+            session.expect_tls();
+        }
         if let Some(refusal) = refusal {
             session.refuse_open(refusal);
         }

@@ -70,7 +70,7 @@ impl Member {
             }
             admin.set_amqp_listeners(&listeners);
             if let Some(actions_rx) = actions_rx.take() {
-                let tls = certificates.management.as_ref();
+                let tls = [certificates.management.as_ref(), certificates.prometheus.as_ref()];
                 warren_management::start(
                     config,
                     tls,
@@ -79,7 +79,11 @@ impl Member {
                     InternalSessions::new(&service),
                     &management.handle(),
                 )?;
-                admin.bridges().start(Arc::clone(&service.shared), config.shovel.predeclared);
+                admin.bridges().start(
+                    Arc::clone(&service.shared),
+                    config.shovel.predeclared,
+                    config.bridge.tls.clone(),
+                );
                 startup::complete(config);
             }
             let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), service.connections.clone()));
@@ -152,6 +156,7 @@ impl Member {
             mechanisms: config.amqp.auth_mechanisms.clone(),
             anonymous: config.users.anonymous(),
             passwords: shared.admin.passwords(),
+            tls_handshake_timeout_ms: config.tls.handshake_timeout_ms,
             cert_name: config.tls.cert_name,
             cluster_name: config.cluster.shown_name(),
             node_name: config.node.name.clone(),

@@ -5,25 +5,22 @@
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tonic::codegen::http::Uri;
 use tower_service::Service;
 
-use crate::tls::Credentials;
+use crate::tls::{self, Credentials};
 
 /// Opens TLS connections to nodes and verifies their certificates.
 #[derive(Clone)]
 pub(super) struct Connector(pub(super) Credentials);
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<client::TlsStream<TcpStream>>;
+    type Response = TokioIo<tls::Stream<TcpStream>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -36,45 +33,42 @@ impl Service<Uri> for Connector {
     }
 }
 
-async fn connect(credentials: Credentials, uri: Uri) -> io::Result<TokioIo<client::TlsStream<TcpStream>>> {
+async fn connect(credentials: Credentials, uri: Uri) -> io::Result<TokioIo<tls::Stream<TcpStream>>> {
     let invalid = |text: &'static str| io::Error::new(io::ErrorKind::InvalidInput, text);
     // The brackets around an IPv6 address are URI syntax, not part of the host.
     let host = uri.host().ok_or_else(|| invalid("an address without a host"))?;
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let port = uri.port_u16().ok_or_else(|| invalid("an address without a port"))?;
-    let config = credentials.client().ok_or_else(|| invalid("no authorities to verify the node with"))?;
     let stream = TcpStream::connect((host.as_str(), port)).await?;
     stream.set_nodelay(true)?;
-    let name = ServerName::try_from(host).map_err(|_| invalid("a host that no certificate can name"))?;
-    let stream = TlsConnector::from(config).connect(name, stream).await?;
-    Ok(TokioIo::new(stream))
+    Ok(TokioIo::new(credentials.connect(&host, stream).await?))
 }
 
 /// An accepted connection, with TLS or without. The handshake is part of the first read or write.
 pub(super) enum Secured<S> {
     Plain(S),
-    Handshake(Box<tokio_rustls::Accept<S>>),
-    Open(Box<server::TlsStream<S>>),
+    Handshake(Pin<Box<dyn Future<Output = io::Result<tls::Stream<S>>> + Send>>),
+    Open(tls::Stream<S>),
     /// The handshake failed.
     Failed,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Secured<S> {
-    pub(super) fn new(stream: S, credentials: Option<&Credentials>) -> Self {
+    pub(super) fn new(stream: S, credentials: Option<&Credentials>) -> Self
+    where
+        S: Send + 'static,
+    {
         match credentials {
             None => Self::Plain(stream),
-            Some(credentials) => {
-                let acceptor = TlsAcceptor::from(Arc::clone(&credentials.server()));
-                Self::Handshake(Box::new(acceptor.accept(stream)))
-            }
+            Some(credentials) => Self::Handshake(Box::pin(credentials.clone().accept(stream))),
         }
     }
 
     /// Completes the TLS handshake if necessary, and returns the stream.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Stream>>> {
         if let Self::Handshake(accept) = self {
-            match ready!(Pin::new(&mut **accept).poll(context)) {
-                Ok(stream) => *self = Self::Open(Box::new(stream)),
+            match ready!(accept.as_mut().poll(context)) {
+                Ok(stream) => *self = Self::Open(stream),
                 Err(error) => {
                     tracing::debug!(%error, "a TLS handshake on the port for other nodes failed");
                     *self = Self::Failed;
@@ -84,7 +78,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Secured<S> {
         }
         Poll::Ready(match self {
             Self::Plain(stream) => Ok(Pin::new(stream as &mut dyn Stream)),
-            Self::Open(stream) => Ok(Pin::new(&mut **stream as &mut dyn Stream)),
+            Self::Open(stream) => Ok(Pin::new(stream as &mut dyn Stream)),
             Self::Handshake(_) | Self::Failed => Err(io::ErrorKind::NotConnected.into()),
         })
     }
@@ -118,7 +112,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Secured<S> {
         // Without a completed handshake, there is no TLS session to shut down.
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Open(stream) => Pin::new(&mut **stream).poll_shutdown(context),
+            Self::Open(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Handshake(_) | Self::Failed => Poll::Ready(Ok(())),
         }
     }
@@ -132,6 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Secured<S> {
     }
 
     fn is_write_vectored(&self) -> bool {
-        true
+        // OpenSSL would make a record of each slice.
+        matches!(self, Self::Plain(_))
     }
 }

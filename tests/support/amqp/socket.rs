@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
-use rustls::{ClientConnection, Stream};
+use openssl::ssl::{Ssl, SslStream};
 
 use super::PATIENCE;
 use super::method::Method;
@@ -88,7 +88,7 @@ pub enum Input {
 /// A TCP or TLS connection to a broker, without any AMQP state.
 pub struct Socket {
     stream: TcpStream,
-    tls: Option<Box<ClientConnection>>,
+    tls: Option<SslStream<TcpStream>>,
     buffer: BytesMut,
     gone: bool,
 }
@@ -112,15 +112,16 @@ impl Socket {
     }
 
     /// Encrypts everything from now on. The first write performs the TLS handshake.
-    pub fn with_tls(mut self, tls: ClientConnection) -> Self {
+    pub fn with_tls(mut self, mut tls: Ssl) -> Self {
         self.stream.set_read_timeout(Some(PATIENCE)).expect("a positive time-out is accepted");
-        self.tls = Some(Box::new(tls));
+        tls.set_connect_state();
+        self.tls = Some(SslStream::new(tls, self.stream.try_clone().expect("a socket")).expect("a stream"));
         self
     }
 
     /// The broker's certificate in DER, after a TLS handshake.
     pub fn certificate(&self) -> Option<Vec<u8>> {
-        Some(self.tls.as_ref()?.peer_certificates()?.first()?.to_vec())
+        self.tls.as_ref()?.ssl().peer_certificate()?.to_der().ok()
     }
 
     /// Writes bytes; a failure shows up on a later read.
@@ -135,8 +136,8 @@ impl Socket {
 
     /// Writes bytes, and returns any failure.
     pub fn try_send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        match self.tls.as_deref_mut() {
-            Some(tls) => Stream::new(tls, &mut self.stream).write_all(bytes),
+        match &mut self.tls {
+            Some(tls) => tls.write_all(bytes),
             None => self.stream.write_all(bytes),
         }
     }
@@ -150,8 +151,8 @@ impl Socket {
         let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
         self.stream.set_read_timeout(Some(left)).expect("a positive time-out is accepted");
         let mut chunk = [0; 64 * 1024];
-        let read = match self.tls.as_deref_mut() {
-            Some(tls) => Stream::new(tls, &mut self.stream).read(&mut chunk),
+        let read = match &mut self.tls {
+            Some(tls) => tls.read(&mut chunk),
             None => self.stream.read(&mut chunk),
         };
         match read {

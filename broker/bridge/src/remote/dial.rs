@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use warren_codec::amqp091::frame::{self, FRAME_MIN_SIZE, Kind, PROTOCOL_HEADER};
 use warren_codec::amqp091::{Method, ShortStr, Table, put_method};
 use warren_codec::uri::Uri;
+use warren_proto::tls::Settings;
 
 use super::tls;
 use crate::end::{Error, Result};
@@ -24,7 +25,6 @@ pub(crate) struct Options {
     frame_max: u32,
     /// SASL mechanisms, the preferred one first.
     mechanisms: Vec<&'static str>,
-    pub(super) verifies_peer: bool,
 }
 
 impl Options {
@@ -40,17 +40,13 @@ impl Options {
         };
         let named = uri.query.iter().filter(|(key, _)| key == "auth_mechanism");
         let named: Vec<_> = named.map(|(_, name)| mechanism(name)).collect::<Result<_, _>>()?;
+        tls::settings(uri, Settings::default())?;
         Ok(Self {
             heartbeat_s: number(uri, "heartbeat", 10)?,
             timeout_ms: number(uri, "connection_timeout", 60_000)?,
             channel_max: number(uri, "channel_max", 0)?,
             frame_max: number(uri, "frame_max", 0)?,
             mechanisms: if named.is_empty() { vec!["PLAIN", "AMQPLAIN"] } else { named },
-            verifies_peer: match uri.option("verify") {
-                None | Some("verify_peer") => true,
-                Some("verify_none") => false,
-                Some(_) => return Err("verify is not verify_peer or verify_none".to_owned()),
-            },
         })
     }
 }
@@ -69,14 +65,14 @@ pub(super) struct Dialed {
     pub(super) heartbeat: Duration,
 }
 
-pub(super) async fn dial(uri: &Uri, name: &str) -> Result<Dialed> {
+pub(super) async fn dial(uri: &Uri, tls: &Settings, name: &str) -> Result<Dialed> {
     let options = Options::of(uri).map_err(Error::new)?;
     let connect = async {
         let socket = TcpStream::connect((uri.host.as_str(), uri.port)).await?;
         socket.set_nodelay(true)?;
         let mut dialed = Dialed {
             stream: match uri.is_tls {
-                true => Box::new(tls::connect(uri, options.verifies_peer, socket).await?),
+                true => Box::new(tls::connect(uri, tls, socket).await?),
                 false => Box::new(socket),
             },
             input: BytesMut::new(),

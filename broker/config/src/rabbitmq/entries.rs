@@ -15,7 +15,7 @@ use crate::{Error, Origin, log_directives};
 pub(super) const NODES: &str = "cluster_formation.classic_config.nodes";
 
 /// Variables that stand for one key, without their prefix. The official image refuses most of them by now.
-const VARIABLE_KEYS: [(&str, &str); 11] = [
+const VARIABLE_KEYS: [(&str, &str); 15] = [
     ("DEFAULT_USER", "default_user"),
     ("DEFAULT_PASS", "default_pass"),
     ("DEFAULT_VHOST", "default_vhost"),
@@ -24,17 +24,20 @@ const VARIABLE_KEYS: [(&str, &str); 11] = [
     ("SSL_KEYFILE", "ssl_options.keyfile"),
     ("SSL_VERIFY", "ssl_options.verify"),
     ("SSL_FAIL_IF_NO_PEER_CERT", "ssl_options.fail_if_no_peer_cert"),
+    ("SSL_DEPTH", "ssl_options.depth"),
+    ("MANAGEMENT_SSL_DEPTH", "management.ssl.depth"),
+    ("MANAGEMENT_SSL_VERIFY", "management.ssl.verify"),
+    ("MANAGEMENT_SSL_FAIL_IF_NO_PEER_CERT", "management.ssl.fail_if_no_peer_cert"),
     ("MANAGEMENT_SSL_CACERTFILE", "management.ssl.cacertfile"),
     ("MANAGEMENT_SSL_CERTFILE", "management.ssl.certfile"),
     ("MANAGEMENT_SSL_KEYFILE", "management.ssl.keyfile"),
 ];
 
 /// What those variables imply, unless a file says otherwise: the variable, a key and its value.
-const IMPLIED: [(&str, &str, &str); 4] = [
+const IMPLIED: [(&str, &str, &str); 3] = [
     ("SSL_CERTFILE", "listeners.ssl.default", "5671"),
     ("SSL_CACERTFILE", "ssl_options.verify", "verify_peer"),
     ("SSL_CACERTFILE", "ssl_options.fail_if_no_peer_cert", "true"),
-    ("MANAGEMENT_SSL_CERTFILE", "management.ssl.port", "15671"),
 ];
 
 /// Variables that need no mention in the log: the image sets them, or they ask for what Warren does anyway.

@@ -62,7 +62,7 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("ssl_cert_login_from", "tls.cert_login_from", Kind::Same),
     ("ssl_cert_login_san_index", "tls.cert_login_san_index", Kind::Same),
     ("ssl_cert_login_san_type", "tls.cert_login_san_type", Kind::Same),
-    ("ssl_options.cacertfile", "tls.ca_file", Kind::Same),
+    ("ssl_handshake_timeout", "tls.handshake_timeout_ms", Kind::Limit(100, 600_000)),
     ("vhost_max", "cluster.vhosts_max", NO_LIMIT),
 ];
 
@@ -114,10 +114,10 @@ pub(super) fn translate(mut entries: Vec<Entry>, out: &mut Translation) -> Resul
         };
         out.set_text(option, value, &entry.origin);
     }
+    super::tls::translate(entries, out)?;
     amqp_listeners(entries, out)?;
     http_listeners("management", [15672, 15671], entries, out);
     http_listeners("prometheus", [15692, 15691], entries, out);
-    tls(entries, out)?;
     logins(entries, out)?;
     resources(entries, out)?;
 
@@ -239,34 +239,6 @@ fn http_listeners(section: &str, default_ports: [u16; 2], entries: &mut Vec<Entr
     if let Some((text, origin)) = secured {
         out.set_text(&format!("{section}.tls_listen"), text, &origin);
     }
-}
-
-fn tls(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
-    // All listeners have one certificate: that of AMQP, if it has one.
-    for (name, option) in [("certfile", "tls.cert_file"), ("keyfile", "tls.key_file")] {
-        let owners = ["ssl_options", "management.ssl", "management.listener.ssl_opts", "prometheus.ssl"];
-        let keys = owners.map(|owner| format!("{owner}.{name}"));
-        if let Some(entry) = keys.iter().find_map(|key| take(entries, key)) {
-            entries.retain(|other| !keys.contains(&other.key) || other.value != entry.value);
-            out.set_text(option, entry.value, &entry.origin);
-        }
-    }
-    let Some(verify) = take(entries, "ssl_options.verify") else {
-        return Ok(());
-    };
-    match verify.value.as_str() {
-        "verify_none" => {}
-        "verify_peer" => {
-            out.set_text("tls.verify_peer", true, &verify.origin);
-            // Since Erlang 26 a certificate is then required, unless the next key says otherwise.
-            out.set_text("tls.fail_if_no_peer_cert", true, &verify.origin);
-            if let Some(entry) = take(entries, "ssl_options.fail_if_no_peer_cert") {
-                out.set_text("tls.fail_if_no_peer_cert", switch(&entry)?, &entry.origin);
-            }
-        }
-        _ => return Err(verify.wrong("must be verify_peer or verify_none")),
-    }
-    Ok(())
 }
 
 fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {

@@ -143,14 +143,36 @@ fn tls_replaces_the_plain_port_of_the_http_api() {
         auth_mechanisms.1 = EXTERNAL";
     check(
         &[("named.conf", conf), ("RABBITMQ_CONFIG_FILE", "TOP/named")],
-        r#"# named.conf:7: management.ssl.certfile has no effect
-           listen = []
+        r#"listen = []
            auth_mechanisms = ["EXTERNAL"]
            listen = ["10.0.0.1:5671"]
            cert_file = "c"
            verify_peer = true
            listen = []
-           tls_listen = ["0.0.0.0:443"]"#,
+           tls_listen = ["0.0.0.0:443"]
+           tls_cert_file = "other""#,
+    );
+}
+
+#[test]
+fn tls_settings_are_read_in_all_their_forms() {
+    let conf = "ssl_options.versions.1 = tlsv1.2\nssl_options.versions.2 = tlsv1.1\nssl_options.password = 1234
+        management.listener.ssl_opts.depth = 2\namqp_client.ssl_options.sni = none\namqp_client.ssl_options = none";
+    let advanced = r#"[{rabbit, [{ssl_options, [{versions, ['tlsv1.3', sslv3]}, {crl_check, true},
+        {crl_cache, {ssl_crl_hash_dir, {internal, [{dir, "lists"}]}}},
+        {ciphers, [{any,aes_256_gcm,aead,sha384}, {rsa,aes_128_cbc,sha}, "A:B"]}]}]},
+        {rabbitmq_prometheus, [{ssl_config, [{ssl_opts, [{certfile, "p"}]}]}]}]."#;
+    check(
+        &[("rabbitmq.conf", conf), ("advanced.config", advanced)],
+        r#"key_password = "1234"
+           crl_check = "chain"
+           crl_paths = ["lists"]
+           versions = ["tlsv1.3"]
+           ciphers = ["TLS_AES_256_GCM_SHA384", "TLS_RSA_WITH_AES_128_CBC_SHA", "A", "B"]
+           tls_depth = 2
+           tls_listen = ["0.0.0.0:15691"]
+           tls_cert_file = "p"
+           tls_server_name = "disable""#,
     );
 }
 

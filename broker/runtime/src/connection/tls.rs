@@ -4,43 +4,51 @@
 //! input. The output is encrypted in parts: the next part only when the operating system has accepted the previous one.
 
 use std::cell::RefCell;
-use std::io::{self, BufRead as _, IoSlice, Write};
-use std::sync::Arc;
+use std::io::{self, IoSlice, Read, Write};
+use std::ops::Range;
 
-use bytes::BytesMut;
-use rustls::{CipherSuite, ProtocolVersion, ServerConfig, ServerConnection};
+use bytes::{Buf as _, BytesMut};
+use openssl::ssl::{ErrorCode, SslStream};
 use tokio::net::TcpStream;
+use warren_cluster::tls::{Credentials, clear_errors, failure};
 use warren_core::output::Output;
 
 use crate::session::Certificate;
 use crate::session::describe::TlsInfo;
 
-/// Size of one read from the socket, enough for several TLS records.
-const READ_LEN: usize = 64 << 10;
+/// Size of one read from the socket and of one part of the output, enough for several TLS records.
+const PART_LEN: usize = 64 << 10;
 /// Maximum number of output slices that are encrypted together.
 const SLICES: usize = 64;
 /// Maximum number of consecutive reads that yield no data for the connection. A handshake needs two or three.
 const EMPTY_READS_MAX: usize = 8;
+/// Limit for ciphertext that waits for the socket. Only a client that provokes alerts and does not read reaches it.
+const UNSENT_LEN_MAX: usize = 4 * PART_LEN;
 
 thread_local! {
     /// Buffer for encrypted input. Shared by all connections of a thread, since it is only used during one read.
-    static ENCRYPTED: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_LEN]);
+    static ENCRYPTED: RefCell<Vec<u8>> = RefCell::new(vec![0; PART_LEN]);
+    /// The same for plaintext, during one read or write.
+    static PLAIN: RefCell<Vec<u8>> = RefCell::new(vec![0; PART_LEN]);
 }
 
 /// The TLS state of one client socket.
 pub(super) struct Tls {
-    session: ServerConnection,
+    session: SslStream<Ciphertext>,
+    /// The handshake is complete.
+    is_established: bool,
     /// Number of plaintext bytes at the start of the output whose ciphertext is not yet fully written to the socket.
     encrypted_len: usize,
-    /// The client has closed its side.
+    /// The client has closed its side, or TLS has failed.
     is_closed: bool,
     /// [`Tls::take_info`] has returned the result of the handshake.
     has_reported: bool,
 }
 
 impl Tls {
-    pub(super) fn new(config: Arc<ServerConfig>) -> Result<Self, rustls::Error> {
-        Ok(Self { session: ServerConnection::new(config)?, encrypted_len: 0, is_closed: false, has_reported: false })
+    pub(super) fn new(credentials: &Credentials) -> io::Result<Self> {
+        let session = SslStream::new(credentials.session()?, Ciphertext::default())?;
+        Ok(Self { session, is_established: false, encrypted_len: 0, is_closed: false, has_reported: false })
     }
 
     /// Reads and decrypts input. Like a read from the socket, it returns 0 at the end and fails with `WouldBlock` if
@@ -50,11 +58,10 @@ impl Tls {
             if self.is_closed {
                 return Ok(0);
             }
-            let decrypted = ENCRYPTED.with_borrow_mut(|encrypted| {
-                let read = socket.try_read(encrypted)?;
-                self.is_closed = read == 0;
-                self.decrypt(&encrypted[..read], input)
-            })?;
+            let read = ENCRYPTED.with_borrow_mut(|encrypted| socket.try_read(encrypted))?;
+            self.is_closed = read == 0;
+            self.session.get_mut().unread = 0..read;
+            let decrypted = PLAIN.with_borrow_mut(|plain| self.decrypt(plain, input))?;
             if decrypted > 0 {
                 return Ok(decrypted);
             }
@@ -63,33 +70,40 @@ impl Tls {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
-    fn decrypt(&mut self, mut encrypted: &[u8], input: &mut BytesMut) -> io::Result<usize> {
+    /// Consumes all ciphertext that was read. OpenSSL keeps an incomplete record.
+    fn decrypt(&mut self, plain: &mut [u8], input: &mut BytesMut) -> io::Result<usize> {
         let before = input.len();
-        while !encrypted.is_empty() && self.session.read_tls(&mut encrypted)? > 0 {
-            let state = self.session.process_new_packets();
-            let state = state.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-            self.is_closed |= state.peer_has_closed();
-            let mut left = state.plaintext_bytes_to_read();
-            let mut reader = self.session.reader();
-            while left > 0 {
-                let piece = reader.fill_buf()?;
-                let len = piece.len();
-                input.extend_from_slice(piece);
-                reader.consume(len);
-                left = left.saturating_sub(len);
+        let error = loop {
+            let step = match self.is_established {
+                true => self.session.ssl_read(plain).map(|len| input.extend_from_slice(&plain[..len])),
+                false => self.session.accept().map(|()| clear_errors()),
+            };
+            match step {
+                Ok(()) => self.is_established = true,
+                Err(error) => break error,
             }
+        };
+        self.session.get_mut().unread = 0..0;
+        self.is_closed |= error.code() != ErrorCode::WANT_READ;
+        match error.code() {
+            ErrorCode::WANT_READ | ErrorCode::ZERO_RETURN => Ok(input.len() - before),
+            _ => Err(failure(self.session.ssl(), error)),
         }
-        Ok(input.len() - before)
     }
 
     /// Encrypts the next part of the output and writes it. Returns the number of output bytes that the operating system
     /// has accepted; 0 if there is nothing to write.
     pub(super) fn write(&mut self, socket: &TcpStream, output: &Output) -> io::Result<usize> {
-        if self.encrypted_len == 0 && !self.session.is_handshaking() {
+        if self.encrypted_len == 0 && self.is_established {
             let mut slices = [IoSlice::new(&[]); SLICES];
             let count = output.chunks(&mut slices);
             if count > 0 {
-                self.encrypted_len = self.session.writer().write_vectored(&slices[..count])?;
+                self.encrypted_len = PLAIN.with_borrow_mut(|plain| {
+                    // OpenSSL makes at least one record for each write, so the slices are joined first.
+                    let len = plain.as_mut_slice().write_vectored(&slices[..count])?;
+                    // No error here must pass for `WouldBlock`, because waiting for the socket would not help.
+                    self.session.write_all(&plain[..len]).map(|()| len).map_err(io::Error::other)
+                })?;
             }
         }
         self.flush(socket)?;
@@ -97,68 +111,74 @@ impl Tls {
     }
 
     fn flush(&mut self, socket: &TcpStream) -> io::Result<()> {
-        while self.session.wants_write() {
-            if self.session.write_tls(&mut Writer(socket))? == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
+        let unsent = &mut self.session.get_mut().unsent;
+        while !unsent.is_empty() {
+            match socket.try_write(unsent)? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => unsent.advance(written),
             }
         }
+        // An idle connection holds no buffer.
+        *unsent = BytesMut::new();
         Ok(())
     }
 
     /// Closes this side of the TLS session, if the socket accepts the message without blocking.
     pub(super) fn close(&mut self, socket: &TcpStream) {
-        self.session.send_close_notify();
+        // This fails if the handshake has failed, whose alert is sent instead.
+        let _failed = self.session.shutdown();
         // A failed write is ignored: a client that no longer reads does not get the TLS close notification.
         let _unsent = self.flush(socket);
     }
 
     /// The result of the handshake. Returned once, after the handshake is complete.
     pub(super) fn take_info(&mut self) -> Option<TlsInfo> {
-        if self.has_reported || self.session.is_handshaking() {
+        if self.has_reported || !self.is_established {
             return None;
         }
         self.has_reported = true;
-        let suite = self.session.negotiated_cipher_suite().map(|suite| suite.suite());
-        let (key_exchange, cipher) = suite.map_or(("", ""), names);
-        Some(TlsInfo {
-            protocol: match self.session.protocol_version() {
-                Some(ProtocolVersion::TLSv1_2) => "tlsv1.2",
-                Some(ProtocolVersion::TLSv1_3) => "tlsv1.3",
-                _ => "",
-            },
-            key_exchange,
-            cipher,
-            peer: self.session.peer_certificates().and_then(|chain| Certificate::parse(chain.first()?)),
-        })
+        let session = self.session.ssl();
+        let suite = session.current_cipher().and_then(|suite| suite.standard_name());
+        let [key_exchange, cipher, hash] = names(&suite.unwrap_or_default().to_lowercase()).map(str::to_owned);
+        let peer = session.peer_certificate().and_then(|peer| Certificate::parse(&peer.to_der().ok()?));
+        Some(TlsInfo { protocol: session.version_str().to_lowercase(), key_exchange, cipher, hash, peer })
     }
 }
 
-/// Key exchange and cipher in the notation of RabbitMQ's listings.
-fn names(suite: CipherSuite) -> (&'static str, &'static str) {
-    match suite {
-        CipherSuite::TLS13_AES_128_GCM_SHA256 => ("any", "aes_128_gcm"),
-        CipherSuite::TLS13_AES_256_GCM_SHA384 => ("any", "aes_256_gcm"),
-        CipherSuite::TLS13_CHACHA20_POLY1305_SHA256 => ("any", "chacha20_poly1305"),
-        CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 => ("ecdhe_ecdsa", "aes_128_gcm"),
-        CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384 => ("ecdhe_ecdsa", "aes_256_gcm"),
-        CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256 => ("ecdhe_ecdsa", "chacha20_poly1305"),
-        CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256 => ("ecdhe_rsa", "aes_128_gcm"),
-        CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384 => ("ecdhe_rsa", "aes_256_gcm"),
-        CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256 => ("ecdhe_rsa", "chacha20_poly1305"),
-        _ => ("", ""),
+/// Key exchange, cipher and MAC in the notation of RabbitMQ's listings, from IANA's name of a suite in lower case.
+fn names(suite: &str) -> [&str; 3] {
+    let suite = suite.trim_start_matches("tls_");
+    let (key_exchange, rest) = suite.split_once("_with_").unwrap_or(("any", suite));
+    let (cipher, hash) = rest.rsplit_once('_').filter(|(_, hash)| hash.starts_with("sha")).unwrap_or((rest, ""));
+    [key_exchange, cipher, if cipher.ends_with("cbc") { hash } else { "aead" }]
+}
+
+/// What OpenSSL reads and writes instead of the socket, so that one system call carries several records.
+#[derive(Default)]
+struct Ciphertext {
+    /// A range of [`ENCRYPTED`]. Empty except during [`Tls::read`].
+    unread: Range<usize>,
+    unsent: BytesMut,
+}
+
+impl Read for Ciphertext {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unread.is_empty() {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let len = ENCRYPTED.with_borrow(|encrypted| (&encrypted[self.unread.clone()]).read(buffer))?;
+        self.unread.start += len;
+        Ok(len)
     }
 }
 
-/// Writes to the socket without blocking.
-struct Writer<'a>(&'a TcpStream);
-
-impl Write for Writer<'_> {
+impl Write for Ciphertext {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.try_write(bytes)
-    }
-
-    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.0.try_write_vectored(slices)
+        if self.unsent.len() > UNSENT_LEN_MAX {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        self.unsent.extend_from_slice(bytes);
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -100,9 +100,32 @@ fn moment(time: Time) -> String {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
+    use openssl::asn1::Asn1Time;
+    use openssl::error::ErrorStack;
+    use openssl::hash::MessageDigest;
+    use openssl::pkey::PKey;
+    use openssl::x509::extension::SubjectAlternativeName;
+    use openssl::x509::{X509, X509Name};
 
     use super::{CertLogin, CertName, Certificate};
+
+    /// Makes and parses a certificate. It has version 1 if there are no alternative names.
+    fn make(subject: &[(&str, &str)], names: Option<&SubjectAlternativeName>) -> Result<Certificate, ErrorStack> {
+        let (mut made, mut name, key) = (X509::builder()?, X509Name::builder()?, PKey::generate_ed25519()?);
+        subject.iter().try_for_each(|(field, value)| name.append_entry_by_text(field, value))?;
+        let name = name.build();
+        made.set_subject_name(&name)?;
+        made.set_issuer_name(&name)?;
+        made.set_not_before(&*Asn1Time::from_str("260102000000Z")?)?;
+        made.set_not_after(&*Asn1Time::from_str("270304000000Z")?)?;
+        if let Some(names) = names {
+            made.set_version(2)?;
+            made.append_extension(names.build(&made.x509v3_context(None, None))?)?;
+        }
+        made.set_pubkey(&key)?;
+        made.sign(&key, MessageDigest::null())?;
+        Ok(Certificate::parse(&made.build().to_der()?).expect("it is well-formed"))
+    }
 
     fn from(from: CertLogin) -> CertName {
         CertName { from, ..CertName::default() }
@@ -110,20 +133,9 @@ mod tests {
 
     #[test]
     fn alternative_names_are_found_by_type_and_index() {
-        let mut params = CertificateParams::default();
-        let uri = "urn:orders".try_into().expect("it is ASCII");
-        let mail = "orders@example.com".try_into().expect("it is ASCII");
-        params.subject_alt_names = vec![
-            SanType::URI(uri),
-            SanType::DnsName("one.example".try_into().expect("it is ASCII")),
-            SanType::IpAddress([10, 0, 0, 7].into()),
-            SanType::IpAddress("fd00::1".parse().expect("an address")),
-            SanType::Rfc822Name(mail),
-            SanType::DnsName("two.example".try_into().expect("it is ASCII")),
-        ];
-        let key = KeyPair::generate().expect("a key");
-        let made = params.self_signed(&key).expect("a certificate");
-        let read = Certificate::parse(made.der()).expect("a certificate");
+        let mut names = SubjectAlternativeName::new();
+        names.uri("urn:orders").dns("one.example").ip("10.0.0.7").ip("fd00::1");
+        let read = make(&[], Some(names.email("orders@example.com").dns("two.example"))).expect("a certificate");
         let check = |san_type, san_index, expected| {
             let wanted = CertName { from: CertLogin::SubjectAlternativeName, san_type, san_index };
             assert_eq!(read.login(wanted), expected, "{wanted:?}");
@@ -140,16 +152,7 @@ mod tests {
 
     #[test]
     fn distinguished_names_are_formatted_as_in_rfc_4514() {
-        let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::OrganizationName, "Burrow, Inc.");
-        params.distinguished_name.push(DnType::OrganizationalUnitName, "a+b");
-        params.distinguished_name.push(DnType::CommonName, "orders");
-        params.not_before = rcgen::date_time_ymd(2026, 1, 2);
-        params.not_after = rcgen::date_time_ymd(2027, 3, 4);
-        let key = KeyPair::generate().expect("a key");
-        let made = params.self_signed(&key).expect("a certificate");
-        let read = Certificate::parse(made.der()).expect("a certificate");
+        let read = make(&[("O", "Burrow, Inc."), ("OU", "a+b"), ("CN", "orders")], None).expect("a certificate");
         assert_eq!(read.subject, "CN=orders,OU=a\\+b,O=Burrow\\, Inc.");
         assert_eq!(read.issuer, read.subject);
         assert_eq!(read.validity, "2026-01-02T00:00:00Z - 2027-03-04T00:00:00Z");
@@ -160,11 +163,7 @@ mod tests {
 
     #[test]
     fn a_certificate_without_a_name_has_no_login() {
-        let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
-        let key = KeyPair::generate().expect("a key");
-        let made = params.self_signed(&key).expect("a certificate");
-        let read = Certificate::parse(made.der()).expect("a certificate");
+        let read = make(&[], None).expect("a certificate");
         assert_eq!(read.login(from(CertLogin::CommonName)), None);
         assert_eq!(read.login(from(CertLogin::DistinguishedName)), None);
         assert_eq!(Certificate::parse(b"no certificate"), None);

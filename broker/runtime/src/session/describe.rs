@@ -150,12 +150,14 @@ pub struct LinkInfo {
 /// The result of the TLS handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsInfo {
-    /// The negotiated TLS version: `tlsv1.2` or `tlsv1.3`.
-    pub protocol: &'static str,
+    /// The negotiated TLS version, for example `tlsv1.3`.
+    pub protocol: String,
     /// The key exchange algorithm; `any` if the cipher suite does not determine it.
-    pub key_exchange: &'static str,
+    pub key_exchange: String,
     /// The negotiated cipher, for example `aes_256_gcm`.
-    pub cipher: &'static str,
+    pub cipher: String,
+    /// The hash of the MAC, or `aead`.
+    pub hash: String,
     /// The client's verified certificate, if it has presented one.
     pub peer: Option<Certificate>,
 }

@@ -88,6 +88,8 @@ pub struct Limits {
     pub message_size_max: u64,
     /// Maximum time from accepting the socket to connection.open-ok.
     pub handshake_timeout_ms: u64,
+    /// Time for the TLS handshake, before `handshake_timeout_ms` begins.
+    pub tls_handshake_timeout_ms: u64,
     /// After this time a publish that no majority has stored is nacked, and a request that no leader has answered
     /// fails.
     pub publish_timeout_ms: u64,
@@ -162,6 +164,7 @@ impl Default for Limits {
             heartbeat_s: 60,
             message_size_max: 16 << 20,
             handshake_timeout_ms: 10_000,
+            tls_handshake_timeout_ms: 10_000,
             publish_timeout_ms: 30_000,
             consumer_timeout_ms: Arc::new(AtomicU64::new(1_800_000)),
             unapplied_bytes_max: 8 << 20,

@@ -42,7 +42,13 @@ fn not_allowed<T>(text: String) -> Result<T, Refusal> {
 }
 
 impl Session {
+    /// Gives the TLS handshake a timeout of its own.
+    pub(crate) fn expect_tls(&mut self) {
+        self.deadline_ms = Some(self.now_ms + self.limits.tls_handshake_timeout_ms);
+    }
+
     pub(crate) fn on_tls_established(&mut self, info: TlsInfo) {
+        self.deadline_ms = self.deadline_ms.map(|_| self.now_ms + self.limits.handshake_timeout_ms);
         self.login.tls = Some(info);
     }
 

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::tls::tests::Authority;
-use crate::tls::{ClientAuth, Credentials, Files};
+use crate::tls::{Credentials, Settings};
 
-fn secured(files: Files) -> Options {
-    let credentials = Credentials::read(files, ClientAuth::Verified).expect("they fit");
+fn secured(files: Settings) -> Options {
+    let credentials = Credentials::read(files).expect("they fit");
     Options { tls: Some(credentials), ..patient() }
 }
 
@@ -39,10 +39,10 @@ fn envelopes_pass_between_nodes_of_one_authority() {
         let secret = Secret::new(&b"s"[..]);
         runtime().block_on(async { admin_call(&address, "burrow", secret, tls, "count".into()).await?.collect().await })
     };
-    let tls = Credentials::read(authority.issue("tool"), ClientAuth::Verified).expect("they fit");
+    let tls = Credentials::read(authority.issue("tool")).expect("they fit");
     assert_eq!(call(Some(tls)).expect("an answer").len(), 1_000);
     let stranger = Authority::new("links-stranger");
-    let tls = Credentials::read(stranger.issue("tool"), ClientAuth::Verified).expect("they fit");
+    let tls = Credentials::read(stranger.issue("tool")).expect("they fit");
     assert_eq!(call(Some(tls)).expect_err("no authority that it knows").status, 69);
     assert_eq!(call(None).expect_err("no TLS at all").status, 69);
 }
@@ -66,7 +66,7 @@ fn certificates_of_another_authority_are_not_trusted() {
     check_apart(
         secured(ours.issue("n1")),
         secured(theirs.issue("n2")),
-        "has no TLS connection to \"n2\": invalid peer certificate: ",
+        "has no TLS connection to \"n2\": the certificate 'CN=n2' from 'CN=ca' is refused: ",
     );
 }
 

@@ -1,48 +1,39 @@
 //! TLS over real sockets, with the client in a thread of its own.
 
-use std::io::{Read as _, Write as _};
+use std::process::Command;
 use std::thread::JoinHandle;
 
-use rcgen::{CertifiedKey, generate_simple_self_signed};
-use rustls::pki_types::{PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion, version};
+use openssl::ssl::{Ssl, SslContext, SslMethod};
 use tokio::net::TcpListener;
+use warren_cluster::tls::Settings;
 
 use super::*;
 
-type Stream = StreamOwned<ClientConnection, std::net::TcpStream>;
+type Stream = SslStream<std::net::TcpStream>;
 
 /// A TLS connection. `client` runs in the returned thread.
 async fn ends<T: Send + 'static>(
-    version: &'static SupportedProtocolVersion,
+    version: &str,
     client: impl FnOnce(Stream) -> T + Send + 'static,
 ) -> (TcpStream, Tls, JoinHandle<T>) {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let CertifiedKey { cert, signing_key } = generate_simple_self_signed(vec!["localhost".to_owned()]).expect("made");
-    let key = PrivateKeyDer::try_from(signing_key.serialize_der()).expect("a key");
-    let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&[version])
-        .expect("known")
-        .with_no_client_auth()
-        .with_single_cert(vec![cert.der().clone()], key)
-        .expect("a pair");
-    let mut roots = RootCertStore::empty();
-    roots.add(cert.der().clone()).expect("a certificate");
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[version])
-        .expect("known")
-        .with_root_certificates(roots)
-        .with_no_client_auth();
+    let request = "req -x509 -newkey ed25519 -nodes -subj /CN=localhost -keyout -";
+    let made = Command::new("openssl").args(request.split(' ')).output().expect("openssl is installed");
+    let mut file = tempfile::NamedTempFile::new().expect("a file");
+    file.write_all(&made.stdout).expect("written");
+    let settings =
+        Settings { cert_file: Some(file.path().into()), versions: vec![version.into()], ..Settings::default() };
+    let server = Credentials::read(settings).expect("a pair");
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("bound");
     let thread = std::thread::spawn(move || {
         let stream = std::net::TcpStream::connect(address).expect("it listens");
-        let name = ServerName::try_from("localhost").expect("a name");
-        let session = ClientConnection::new(Arc::new(config), name).expect("a session");
-        client(StreamOwned::new(session, stream))
+        let context = SslContext::builder(SslMethod::tls()).expect("a context").build();
+        let mut session = Ssl::new(&context).expect("a session");
+        session.set_connect_state();
+        client(SslStream::new(session, stream).expect("a stream"))
     });
     let (socket, _) = listener.accept().await.expect("it calls");
-    (socket, Tls::new(Arc::new(server)).expect("a session"), thread)
+    (socket, Tls::new(&server).expect("a session"), thread)
 }
 
 /// Reads until `input` has `len` bytes or the connection ends. Also writes handshake messages.
@@ -78,7 +69,7 @@ fn bytes(len: usize) -> Vec<u8> {
 
 #[actix::test]
 async fn data_is_unchanged_when_writes_are_partial() {
-    for version in [&version::TLS12, &version::TLS13] {
+    for version in ["tlsv1.2", "tlsv1.3"] {
         const LEN: usize = 5 << 20;
         let (socket, mut tls, client) = ends(version, |mut stream: Stream| {
             stream.write_all(&bytes(300_000)).expect("it listens");
@@ -95,7 +86,7 @@ async fn data_is_unchanged_when_writes_are_partial() {
         assert_eq!(input, bytes(300_000));
         let take_info = tls.take_info().expect("agreed");
         assert_eq!(tls.take_info(), None, "returned only once");
-        assert!(take_info.protocol == "tlsv1.2" || take_info.protocol == "tlsv1.3");
+        assert_eq!(take_info.protocol, version);
         assert!(!take_info.cipher.is_empty() && !take_info.key_exchange.is_empty());
         assert_eq!(take_info.peer, None);
 
@@ -123,10 +114,9 @@ async fn data_is_unchanged_when_writes_are_partial() {
 
 #[actix::test]
 async fn a_close_by_the_client_ends_the_input() {
-    let (socket, mut tls, client) = ends(&version::TLS13, |mut stream: Stream| {
+    let (socket, mut tls, client) = ends("tlsv1.3", |mut stream: Stream| {
         stream.write_all(b"bye").expect("it listens");
-        stream.conn.send_close_notify();
-        stream.flush().expect("it listens");
+        stream.shutdown().expect("it listens");
         stream
     })
     .await;
@@ -140,8 +130,8 @@ async fn a_close_by_the_client_ends_the_input() {
 #[actix::test]
 async fn input_that_is_not_tls_is_an_error() {
     for text in ["AMQP\0\0\u{9}\u{1}", "GET / HTTP/1.1\r\n\r\n"] {
-        let (socket, mut tls, client) = ends(&version::TLS13, move |stream: Stream| {
-            let mut socket = stream.sock;
+        let (socket, mut tls, client) = ends("tlsv1.3", move |stream: Stream| {
+            let mut socket = stream.get_ref().try_clone().expect("a socket");
             socket.write_all(text.as_bytes()).expect("it listens");
             socket
         })

@@ -1,0 +1,119 @@
+//! Erlang's TLS options, which RabbitMQ has below a key of its own for each kind of listener and for its AMQP client.
+
+use super::Translation;
+use super::entries::{Entry, take, take_list};
+use crate::sources::Value;
+use crate::{Error, Origin};
+
+/// The prefix of our options, and RabbitMQ's keys that have the same options below them.
+const OWNERS: [(&str, &[&str]); 4] = [
+    ("tls.", &["ssl_options"]),
+    ("management.tls_", &["management.ssl", "management.ssl.ssl_opts", "management.listener.ssl_opts"]),
+    ("prometheus.tls_", &["prometheus.ssl", "prometheus.ssl.ssl_opts"]),
+    (CLIENT, &["amqp_client.ssl_options"]),
+];
+const CLIENT: &str = "bridge.tls_";
+
+/// Pairs of RabbitMQ's word and ours. Any other value stays as it is.
+type Words = &'static [(&'static str, &'static str)];
+const SWITCH: Words = &[("on", "true"), ("off", "false")];
+
+/// Erlang's name of an option, and ours.
+const COMMON: [(&str, &str, Words); 6] = [
+    ("certfile", "cert_file", &[]),
+    ("keyfile", "key_file", &[]),
+    ("password", "key_password", &[]),
+    ("cacertfile", "ca_file", &[]),
+    ("depth", "depth", &[]),
+    ("crl_check", "crl_check", &[("true", "chain"), ("false", "off")]),
+];
+const OF_LISTENERS: [(&str, &str, Words); 2] =
+    [("honor_cipher_order", "honor_cipher_order", SWITCH), ("dhfile", "dh_file", &[])];
+const OF_CLIENTS: [(&str, &str, Words); 2] =
+    [("sni", "server_name", &[("none", "disable")]), ("server_name_indication", "server_name", &[])];
+
+/// Must precede the translation of the HTTP listeners, because a certificate implies their TLS port.
+pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
+    for (prefix, port) in [("management.ssl.", "15671"), ("prometheus.ssl.", "15691")] {
+        if let Some(entry) = entries.iter().find(|one| one.key.starts_with(prefix) && one.key.ends_with(".certfile")) {
+            let implied = Entry { key: format!("{prefix}port"), value: port.into(), origin: entry.origin.clone() };
+            entries.insert(0, implied);
+        }
+    }
+    for (ours, owners) in OWNERS {
+        let keys = |name: &str| owners.iter().map(|owner| format!("{owner}.{name}")).collect::<Vec<_>>();
+        let option = |name: &str| format!("{ours}{name}");
+        entries.retain(|entry| !(owners.contains(&entry.key.as_str()) && entry.value == "none"));
+        for (key, name, words) in COMMON.into_iter().chain(if ours == CLIENT { OF_CLIENTS } else { OF_LISTENERS }) {
+            if let Some(entry) = take(entries, &keys(key).join(" ")) {
+                out.set_text(&option(name), word(&entry, words), &entry.origin);
+            }
+        }
+
+        let demands = keys("fail_if_no_peer_cert");
+        if let Some(verify) = take(entries, &keys("verify").join(" ")) {
+            let verifies = verify.value == "verify_peer";
+            if !verifies && verify.value != "verify_none" {
+                return Err(verify.wrong("must be verify_peer or verify_none"));
+            }
+            out.set_text(&option("verify_peer"), verifies, &verify.origin);
+            if verifies && ours != CLIENT {
+                // Since Erlang 26 a certificate is then required by default.
+                let entry =
+                    take(entries, &demands.join(" ")).unwrap_or_else(|| Entry { value: "true".into(), ..verify });
+                out.set_text(&option("fail_if_no_peer_cert"), word(&entry, SWITCH), &entry.origin);
+            }
+        }
+        // A server always has a certificate.
+        entries.retain(|entry| !(demands.contains(&entry.key) && (ours == CLIENT || word(entry, SWITCH) == "false")));
+
+        if let Some((mut names, origin)) = keys("versions").iter().find_map(|key| list(entries, key)) {
+            // RabbitMQ also drops this version.
+            names.retain(|name| name != "sslv3");
+            out.set(&option("versions"), Value::List(names), &origin);
+        }
+        if let Some((items, origin)) = keys("ciphers").iter().find_map(|key| list(entries, key)) {
+            out.set(&option("ciphers"), Value::List(items.iter().flat_map(|item| suites(item)).collect()), &origin);
+        }
+        let directories: Vec<_> = owners.iter().flat_map(|owner| crl_directories(entries, owner)).collect();
+        if let Some(last) = directories.last() {
+            let paths = directories.iter().map(|entry| entry.value.clone());
+            out.set(&option("crl_paths"), Value::List(paths.collect()), &last.origin);
+        }
+    }
+    Ok(())
+}
+
+fn word(entry: &Entry, words: Words) -> &str {
+    words.iter().find(|(theirs, _)| *theirs == entry.value).map_or(&entry.value, |(_, ours)| ours)
+}
+
+/// Takes a list. One in Erlang terms, whose items all have the same origin, replaces all earlier items.
+fn list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<String>, Origin)> {
+    let (items, origin) = take_list(entries, key)?;
+    let is_conf = matches!(&origin, Origin::File { path, .. } if !path.ends_with(".config"));
+    let items = items.into_iter().filter(|item| is_conf || item.origin == origin);
+    Some((items.map(|item| item.value).collect(), origin))
+}
+
+/// The names in one item of `ciphers`: a tuple such as `{ecdhe_rsa,aes_256_gcm,aead,sha384}`, or names with colons.
+fn suites(item: &str) -> Vec<String> {
+    let parts: Vec<_> = item.split([':', ',']).map(|part| part.trim_matches([' ', '"'])).collect();
+    let is_tuple = item.starts_with(char::is_lowercase);
+    match parts[..] {
+        ["any", cipher, _, hash] => vec![format!("tls_{cipher}_{hash}").to_uppercase()],
+        [exchange, cipher, "aead" | "null", hash] | [exchange, cipher, hash, ..] if is_tuple => {
+            vec![format!("tls_{exchange}_with_{cipher}_{hash}").to_uppercase()]
+        }
+        _ => parts.into_iter().map(str::to_owned).collect(),
+    }
+}
+
+/// Takes the sources of revocation lists that are directories. Those that fetch by HTTP stay.
+fn crl_directories(entries: &mut Vec<Entry>, owner: &str) -> Vec<Entry> {
+    let sources = format!("{owner}.crl_sources.");
+    entries.retain(|entry| !(entry.key.starts_with(&sources) && entry.value == "dir" && !entry.key.ends_with(".path")));
+    let caches = ["ssl_crl_hash_dir", "ssl_crl_cache"].map(|module| format!("{owner}.crl_cache.{module}.internal.dir"));
+    let is_directory = |key: &String| caches.contains(key) || (key.starts_with(&sources) && key.ends_with(".path"));
+    entries.extract_if(.., |entry| is_directory(&entry.key)).collect()
+}

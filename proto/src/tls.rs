@@ -1,0 +1,91 @@
+//! The TLS settings of one kind of listener or client, as the configuration states them.
+
+use std::fmt;
+use std::path::PathBuf;
+
+/// What one end of a TLS connection presents, and what it demands of the other end. Files are in PEM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The certificate, followed by any intermediates. Missing intermediates are taken from `ca_file`.
+    pub cert_file: Option<PathBuf>,
+    /// The certificate's private key; `None`: it is in `cert_file`.
+    pub key_file: Option<PathBuf>,
+    /// Decrypts the key.
+    pub key_password: Password,
+    /// The trusted CA certificates. Without them, a client trusts those of the system.
+    pub ca_file: Option<PathBuf>,
+    /// Whether the other end's certificate is requested and verified.
+    pub verify_peer: bool,
+    /// Whether a listener with `verify_peer` refuses clients without a certificate.
+    pub fail_if_no_peer_cert: bool,
+    /// Maximum number of intermediates between the other end's certificate and the root.
+    pub depth: u8,
+    /// Which of the other end's certificates are looked up in revocation lists.
+    pub crl_check: CrlCheck,
+    /// Files with revocation lists, in PEM or DER, and directories of such files.
+    pub crl_paths: Vec<PathBuf>,
+    /// Some of [`VERSIONS`]; empty: 1.2 and 1.3.
+    pub versions: Vec<String>,
+    /// Cipher suites by OpenSSL's or IANA's names; empty: the defaults. A version without a suite is not offered.
+    pub ciphers: Vec<String>,
+    /// Whether a listener prefers its own order of the suites to the client's.
+    pub honor_cipher_order: bool,
+    /// A listener's parameters for DHE suites; `None`: the 2048-bit group of RFC 3526.
+    pub dh_file: Option<PathBuf>,
+    /// The name that a client indicates and verifies; `None`: the host. With `disable` it only verifies the host.
+    pub server_name: Option<String>,
+}
+
+/// The names of the protocol's versions, oldest first.
+pub const VERSIONS: [&str; 4] = ["tlsv1", "tlsv1.1", "tlsv1.2", "tlsv1.3"];
+
+/// Which certificates are looked up in revocation lists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CrlCheck {
+    /// Lists are not read.
+    Off,
+    /// The other end's own certificate. It is refused if its issuer has no current list.
+    Peer,
+    /// The same for every certificate of its chain.
+    Chain,
+    /// Every certificate of the chain whose issuer has a list, even an outdated one.
+    BestEffort,
+}
+
+/// A password, which `Debug` does not show.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Password(pub String);
+
+impl fmt::Debug for Password {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("***")
+    }
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            cert_file: None,
+            key_file: None,
+            key_password: Password::default(),
+            ca_file: None,
+            verify_peer: false,
+            fail_if_no_peer_cert: false,
+            depth: 10,
+            crl_check: CrlCheck::Off,
+            crl_paths: Vec::new(),
+            versions: Vec::new(),
+            ciphers: Vec::new(),
+            honor_cipher_order: false,
+            dh_file: None,
+            server_name: None,
+        }
+    }
+}
+
+impl Settings {
+    /// The defaults for an end that demands a valid certificate.
+    pub fn verifying() -> Self {
+        Self { verify_peer: true, fail_if_no_peer_cert: true, ..Self::default() }
+    }
+}

@@ -1,0 +1,83 @@
+//! Certificates and revocation lists, made with the program `openssl` as operators make them.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use openssl::ssl::{Ssl, SslContext, SslFiletype, SslMethod, SslVerifyMode};
+
+const CONFIGURATION: &str = "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=9\n\
+    unique_subject=no\n[leaf]\nsubjectAltName=IP:127.0.0.1\n[authority]\nbasicConstraints=CA:TRUE\n";
+/// A kind of key that is quick to make.
+pub const P256: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
+/// The arguments for a certificate that names 127.0.0.1.
+pub const LEAF: &str = "-extfile ca.cnf -extensions leaf";
+/// The arguments for a certificate that may sign others.
+pub const AUTHORITY: &str = "-extfile ca.cnf -extensions authority";
+
+/// A directory with the root `ca`. Each certificate has a label, and the files `LABEL.pem` and `LABEL.key`.
+pub struct Authority {
+    directory: PathBuf,
+}
+
+impl Authority {
+    /// Makes the directory and the root.
+    pub fn new(directory: PathBuf) -> Self {
+        fs::create_dir_all(&directory).expect("the directory can be written");
+        let authority = Self { directory };
+        authority.write("ca.cnf", CONFIGURATION);
+        authority.make("ca", "ca", P256, "ca", AUTHORITY);
+        authority
+    }
+
+    /// The path of a file in the directory.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
+    /// Writes a file in the directory.
+    pub fn write(&self, name: &str, text: &str) {
+        fs::write(self.file(name), text).expect("the directory can be written");
+    }
+
+    /// Runs `openssl` in the directory.
+    pub fn openssl(&self, line: &str) {
+        let output = Command::new("openssl").args(line.split_whitespace()).current_dir(&self.directory).output();
+        assert!(output.as_ref().is_ok_and(|output| output.status.success()), "openssl {line}: {output:?}");
+    }
+
+    /// Lets the root issue an ordinary certificate.
+    pub fn issue(&self, label: &str, common_name: &str) {
+        self.make(label, common_name, P256, "ca", LEAF);
+    }
+
+    /// Lets `issuer`, which may be `label` itself, sign a new key of the kind `key`. `more` is for `openssl x509`.
+    pub fn make(&self, label: &str, common_name: &str, key: &str, issuer: &str, more: &str) {
+        self.openssl(&format!(
+            "req -newkey {key} -nodes -subj /O=warren/CN={common_name} -keyout {label}.key -out csr"
+        ));
+        let signer = if issuer == label { "-key".to_owned() } else { format!("-CA {issuer}.pem -CAkey") };
+        self.openssl(&format!("x509 -req -in csr {signer} {issuer}.key -out {label}.pem {more}"));
+    }
+
+    /// Writes the revocation list of `issuer` to `file`.
+    pub fn revoke(&self, issuer: &str, labels: &[&str], file: &str) {
+        let ca = format!("ca -config ca.cnf -cert {issuer}.pem -keyfile {issuer}.key");
+        self.write("index", "");
+        labels.iter().for_each(|label| self.openssl(&format!("{ca} -revoke {label}.pem")));
+        self.openssl(&format!("{ca} -gencrl -out {file}"));
+    }
+
+    /// A client's TLS session that trusts only the root, and presents the certificate `label`, however weak.
+    pub fn client(&self, label: Option<&str>) -> Ssl {
+        let mut context = SslContext::builder(SslMethod::tls()).expect("a context");
+        context.set_security_level(0);
+        context.set_verify(SslVerifyMode::PEER);
+        context.set_ca_file(self.file("ca.pem")).expect("an authority");
+        if let Some(label) = label {
+            context.set_certificate_chain_file(self.file(&format!("{label}.pem"))).expect("a certificate");
+            context.set_private_key_file(self.file(&format!("{label}.key")), SslFiletype::PEM).expect("its key");
+        }
+        Ssl::new(&context.build()).expect("a session")
+    }
+}

@@ -36,7 +36,7 @@ management.ssl.cacertfile = DIR/all.pem
 management.ssl.verify = verify_peer
 management.ssl.honor_cipher_order = true
 management.ssl.ciphers.1 = ECDH-RSA-AES256-SHA
-management.ssl.ciphers.2 = TLS_DHE_RSA_WITH_AES_128_GCM_SHA256
+management.ssl.ciphers.2 = TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256
 management.ssl.ciphers.3 = ECDHE-RSA-AES256-GCM-SHA384
 prometheus.ssl.ip = 127.0.0.1
 prometheus.ssl.port = PORT2
@@ -139,8 +139,8 @@ fn each_listener_and_the_bridges_obey_their_own_settings() {
     for (listener, version, ciphers, expected) in [
         (AMQP, SslVersion::TLS1_2, "ALL", None),
         (API, SslVersion::TLS1_3, "ALL", None),
-        (API, SslVersion::TLS1_2, "ALL", Some("DHE-RSA-AES128-GCM-SHA256")),
-        (API, SslVersion::TLS1_2, "ECDHE-RSA-AES128-GCM-SHA256", None),
+        (API, SslVersion::TLS1_2, "ALL", Some("ECDHE-RSA-AES128-GCM-SHA256")),
+        (API, SslVersion::TLS1_2, "CHACHA20", None),
         (METRICS, SslVersion::TLS1_3, "ALL", None),
         (METRICS, SslVersion::TLS1_1, "AES128", Some("ECDHE-ECDSA-AES128-SHA")),
         (METRICS, SslVersion::TLS1, "ALL", None),

@@ -72,6 +72,8 @@ impl Authority {
     pub fn client(&self, label: Option<&str>) -> Ssl {
         let mut context = SslContext::builder(SslMethod::tls()).expect("a context");
         context.set_security_level(0);
+        let signatures = "ECDSA+SHA256:ECDSA+SHA512:ECDSA+SHA1:ed448:rsa_pss_pss_sha256:rsa_pss_rsae_sha256:RSA+SHA256";
+        context.set_sigalgs_list(signatures).expect("known schemes");
         context.set_verify(SslVerifyMode::PEER);
         context.set_ca_file(self.file("ca.pem")).expect("an authority");
         if let Some(label) = label {

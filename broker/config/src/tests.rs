@@ -353,7 +353,7 @@ fn unrelated_variables_are_ignored() {
 fn help_names_every_flag_and_is_no_fault() {
     let Err(error @ Error::Help(_)) = load("", &[], &["--help"]) else { panic!("--help ends the start") };
     assert_eq!(error.exit_code(), 0);
-    for option in OPTIONS {
+    for option in OPTIONS.iter() {
         assert!(error.to_string().contains(&format!("--{}", option.key().replace(['.', '_'], "-"))));
     }
     assert!(matches!(load("", &[], &["--version"]), Err(Error::Help(_))));

@@ -27,6 +27,10 @@ use super::{Error, reasons, unfit, verify};
 pub(super) const FILE_LEN_MAX: u64 = 32 << 20;
 /// OpenSSL's security level that demands RSA keys of 1,024 bits, and refuses MD5, SHA-1 and TLS before 1.2.
 const LEVEL: u8 = 1;
+/// The signature schemes of a handshake. OpenSSL's default depends on its build, and may lack Ed448.
+const SIGNATURES: &str = "ECDSA+SHA256:ECDSA+SHA384:ECDSA+SHA512:ed25519:ed448:\
+    rsa_pss_pss_sha256:rsa_pss_pss_sha384:rsa_pss_pss_sha512:rsa_pss_rsae_sha256:rsa_pss_rsae_sha384:rsa_pss_rsae_sha512:\
+    RSA+SHA256:RSA+SHA384:RSA+SHA512";
 
 /// The system's CA certificates. Parsing them takes long, so all clients share them.
 static SYSTEM_AUTHORITIES: LazyLock<Vec<X509>> = LazyLock::new(|| {
@@ -68,11 +72,14 @@ fn set_algorithms(context: &mut SslContextBuilder, settings: &Settings) -> Resul
         false => VERSIONS.map(|version| settings.versions.iter().any(|listed| listed == version)),
     };
     let mut defaults = "ECDHE+AESGCM:ECDHE+CHACHA20".to_owned();
+    let mut signatures = SIGNATURES.to_owned();
     if offered[..2].contains(&true) {
         // These versions need SHA-1 and CBC.
         context.set_security_level(0);
         defaults += ":ECDHE+AES+SHA1";
+        signatures += ":ECDSA+SHA1:RSA+SHA1";
     }
+    context.set_sigalgs_list(&signatures)?;
     if settings.ciphers.is_empty() {
         context.set_cipher_list(&defaults)?;
     } else {

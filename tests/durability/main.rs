@@ -31,5 +31,6 @@ mod repair;
 mod starts;
 mod streams;
 mod tls;
+mod tls_settings;
 mod transactions;
 mod upgrades;

@@ -23,6 +23,7 @@ mod keys;
 mod node;
 #[cfg(test)]
 mod tests;
+mod tls;
 
 use entries::{Entry, Variables};
 pub use keys::size;

@@ -24,6 +24,10 @@ const VARIABLE_KEYS: &[(&str, &str)] = &[
     ("SSL_KEYFILE", "ssl_options.keyfile"),
     ("SSL_VERIFY", "ssl_options.verify"),
     ("SSL_FAIL_IF_NO_PEER_CERT", "ssl_options.fail_if_no_peer_cert"),
+    ("SSL_DEPTH", "ssl_options.depth"),
+    ("MANAGEMENT_SSL_DEPTH", "management.ssl.depth"),
+    ("MANAGEMENT_SSL_VERIFY", "management.ssl.verify"),
+    ("MANAGEMENT_SSL_FAIL_IF_NO_PEER_CERT", "management.ssl.fail_if_no_peer_cert"),
     ("MANAGEMENT_SSL_CACERTFILE", "management.ssl.cacertfile"),
     ("MANAGEMENT_SSL_CERTFILE", "management.ssl.certfile"),
     ("MANAGEMENT_SSL_KEYFILE", "management.ssl.keyfile"),
@@ -36,11 +40,10 @@ const VARIABLE_KEYS: &[(&str, &str)] = &[
 ];
 
 /// What those variables imply, unless a file says otherwise: the variable, a key and its value.
-const IMPLIED: [(&str, &str, &str); 4] = [
+const IMPLIED: [(&str, &str, &str); 3] = [
     ("SSL_CERTFILE", "listeners.ssl.default", "5671"),
     ("SSL_CACERTFILE", "ssl_options.verify", "verify_peer"),
     ("SSL_CACERTFILE", "ssl_options.fail_if_no_peer_cert", "true"),
-    ("MANAGEMENT_SSL_CERTFILE", "management.ssl.port", "15671"),
 ];
 
 /// Variables that need no mention in the log: the image sets them, or they ask for what Warren does anyway.

@@ -1,7 +1,7 @@
 //! Resources of this machine, and how much of them this process uses.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A memory limit, relative or absolute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +70,9 @@ pub fn load() -> Load {
 /// Memory available to this process: the machine's, or the limit of its control group if that is lower.
 pub fn memory_bytes() -> Option<u64> {
     let machine = kilobytes(&fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")?;
-    Some(machine.min(cgroup_bytes().unwrap_or(u64::MAX)))
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limits = limit_files(&groups).filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
+    Some(limits.fold(machine, u64::min))
 }
 
 /// Size of the file system of `path`.
@@ -92,20 +94,47 @@ pub fn written_bytes() -> Option<u64> {
     line.trim().parse().ok()
 }
 
-/// The lowest memory limit among the control groups that contain this process; version 2, then version 1.
-fn cgroup_bytes() -> Option<u64> {
-    let own = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let path = own.lines().find_map(|line| line.strip_prefix("0::"))?;
-    let root = Path::new("/sys/fs/cgroup");
-    let groups = Path::new(path.trim_start_matches('/')).ancestors();
-    let limits = groups.map(|group| root.join(group).join("memory.max"));
-    limits
-        .chain([root.join("memory/memory.limit_in_bytes")])
-        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
-        .min()
+/// The files with the memory limits of these control groups and of their ancestors, in versions 1 and 2. A container may
+/// see its own group as the root, so some of them need not exist.
+fn limit_files(groups: &str) -> impl Iterator<Item = PathBuf> {
+    let of_line = groups.lines().filter_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        let (root, file) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+            }
+            _ => return None,
+        };
+        Some(
+            Path::new(path.trim_start_matches('/'))
+                .ancestors()
+                .map(move |group| Path::new(root).join(group).join(file)),
+        )
+    });
+    of_line.flatten()
 }
 
 fn kilobytes(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_limits_are_looked_for_in_both_versions_of_control_groups() {
+        let (one, two) =
+            (["memory/a/memory.limit_in_bytes", "memory/memory.limit_in_bytes"], ["b/memory.max", "memory.max"]);
+        for (groups, files) in [
+            ("9:memory:/a\n3:cpu,cpuacct:/c\n1:name=systemd:/c\n", one.to_vec()),
+            ("0::/b\n", two.to_vec()),
+            ("9:cpu,memory:/a\n0::/b\n", [one, two].concat()),
+        ] {
+            let expected = files.iter().map(|file| Path::new("/sys/fs/cgroup").join(file));
+            assert_eq!(Vec::from_iter(limit_files(groups)), Vec::from_iter(expected));
+        }
+    }
 }

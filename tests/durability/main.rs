@@ -14,6 +14,7 @@ mod consumers;
 mod crashes;
 mod damage;
 mod dead_letters;
+mod defaults;
 mod delays;
 mod drill;
 mod features;

@@ -181,6 +181,7 @@ fn bootstrap(process: u64) -> Bootstrap {
     Bootstrap {
         cluster_id: format!("simulation-{process}"),
         token_key: "key".into(),
+        defaults: Default::default(),
         vhost: "/".into(),
         permissions: None,
         user: AddUser {

@@ -50,11 +50,14 @@ impl Inner {
                 Err(Failure::new(status::DATA, format!("virtual host '{vhost}' does not exist")))
             }
             Request::AddVhost { ref vhost, .. } if self.view.vhost_exists(vhost) => Ok(Vec::new()),
-            Request::AddVhost { ref vhost, ref default_queue_type, .. } => {
-                check_queue_type(default_queue_type)?;
-                let room = self.view.catalog().check_vhosts_max(vhost, self.info.vhosts_max);
+            Request::AddVhost { vhost, description, tags, default_queue_type } => {
+                check_queue_type(&default_queue_type)?;
+                let room = self.view.catalog().check_vhosts_max(&vhost, self.info.vhosts_max);
                 room.map_err(|refusal| Failure::new(status::USAGE, refusal.to_string()))?;
-                self.carry_out(request).await
+                let (defaults, name) = (self.info.rules.defaults(&vhost), vhost.into());
+                let describe =
+                    DescribeVhost { name, description, tags, default_queue_type, is_protected: false, defaults };
+                self.submit(Change::AddVhost(describe)).await
             }
             Request::DeleteUser { ref user } if self.view.user(user).is_none() => Ok(Vec::new()),
             // A missing user or vhost has no permissions to clear: as in RabbitMQ, this succeeds.
@@ -94,16 +97,17 @@ impl Inner {
     /// The hash to store: hashes the password, or parses it if it is `hashed` already.
     async fn password_hash(&self, password: &str, hashed: bool) -> Result<PasswordHash, Failure> {
         if !hashed {
-            return Ok(self.hash_password(password).await);
+            return self.hash_password(password).await;
         }
         PasswordHash::of_any_algorithm(password).ok_or_else(|| {
             Failure::new(status::DATA, "the password is no salted hash of sha256, sha512, md5 or argon2id in base64")
         })
     }
 
-    /// The hash of a new password.
-    pub(super) async fn hash_password(&self, password: &str) -> PasswordHash {
-        Passwords::hash(self.info.password_hashing, password.as_bytes().to_vec()).await
+    /// The hash of a new password, unless it breaks the rules for passwords.
+    pub(super) async fn hash_password(&self, password: &str) -> Result<PasswordHash, Failure> {
+        self.info.rules.passwords.check(password).map_err(|text| Failure::new(status::DATA, text))?;
+        Ok(Passwords::hash(self.info.password_hashing, password.as_bytes().to_vec()).await)
     }
 
     /// Converts the request to a metadata change and submits it.
@@ -191,13 +195,6 @@ fn change(request: Request) -> Option<Change> {
         Request::ClearPermissions { vhost, user } => {
             Change::ClearPermissions { user: user.into(), vhost: vhost.into() }
         }
-        Request::AddVhost { vhost, description, tags, default_queue_type } => Change::AddVhost(DescribeVhost {
-            name: vhost.into(),
-            description,
-            tags,
-            default_queue_type,
-            is_protected: false,
-        }),
         Request::DeleteVhost { vhost } => Change::DeleteVhost { name: vhost.into() },
         _ => return None,
     })

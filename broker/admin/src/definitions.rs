@@ -13,13 +13,15 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::join_all;
+use sha2::{Digest as _, Sha256};
 use warren_admin_api::{ImportedRow, status};
-use warren_core::metadata::{Change, NodeIncarnation, Outcome, Refusal};
+use warren_core::metadata::{Change, NodeIncarnation, Outcome, Parameter, Refusal};
 use warren_runtime::contain::contain;
 use warren_runtime::metadata::client::MetadataClient;
 
-use super::{Admin, Failure, Inner, Rows, json};
+use super::{Admin, Failure, Inner, Rows, Rules, json};
 
 pub mod arguments;
 mod document;
@@ -35,6 +37,9 @@ use import::Target;
 
 /// An exported document is sent in chunks of this many characters, one per row.
 const CHUNK_LEN: usize = 1 << 18;
+/// The global parameter with the hash of the definitions that were last imported at a start. It describes this cluster's
+/// history, so it is neither exported nor imported.
+const HASH: &str = "imported_definition_hash_value";
 /// The delay before an import at boot is retried.
 const RETRY: Duration = Duration::from_secs(1);
 /// Maximum number of changes submitted concurrently.
@@ -45,8 +50,11 @@ const CONCURRENT_CHANGES_MAX: usize = 256;
 pub(super) enum Phase {
     /// Removes a new cluster's default user and vhost, unless the document wants them.
     First,
-    Vhosts,
+    /// Before the vhosts, so that the document's users win over default users of the same names.
     Users,
+    Vhosts,
+    /// The permissions of default users in a new cluster's vhost.
+    DefaultPermissions,
     UserLimits,
     /// Vhost limits that must be raised before the document's queues fit.
     Limits,
@@ -118,6 +126,8 @@ impl Inner {
         let members: Vec<_> = self.names().into_keys().collect();
         let (group_size, default_queue_type) = (self.info.group_size, self.info.default_queue_type);
         let password_hashing = self.info.password_hashing;
+        // A backup is restored as it was: a default length limit, for example, would drop its messages.
+        let rules = if is_restore { Rules::default() } else { self.info.rules.clone() };
         let plan = move || {
             let document =
                 document::read(&text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
@@ -128,6 +138,7 @@ impl Inner {
                 group_size,
                 default_queue_type,
                 password_hashing,
+                rules: &rules,
                 first: first.as_ref(),
                 is_restore,
             };
@@ -199,26 +210,41 @@ impl PlannedChange {
 impl Admin {
     /// Imports a file, or a directory's JSON files in name order, at boot before clients are accepted. Retries while
     /// there is no majority. `first` holds a new cluster's default user and vhost.
-    pub async fn import_file(&self, path: &Path, first: &DefaultAccount) -> anyhow::Result<()> {
-        let failed = |path: &Path, error: &dyn std::fmt::Display| {
-            anyhow::anyhow!("definitions.path {}: {error}", path.display())
-        };
+    pub async fn import_file(
+        &self,
+        path: &Path,
+        first: &DefaultAccount,
+        skip_if_unchanged: bool,
+    ) -> anyhow::Result<()> {
+        let (mut documents, mut hash) = (Vec::new(), Sha256::new());
         for path in files(path).map_err(|error| failed(path, &error))? {
             let text = std::fs::read_to_string(&path).map_err(|error| failed(&path, &error))?;
-            let row = loop {
-                match self.inner.import(None, &text, Some(first), false).await {
-                    Ok(row) => break row,
-                    Err(failure) if matches!(failure.status, status::UNAVAILABLE | status::TEMPORARY) => {
-                        tracing::warn!(path = %path.display(), reason = failure.text, "definitions not imported yet");
-                        tokio::time::sleep(RETRY).await;
-                    }
-                    Err(failure) => return Err(failed(&path, &failure.text)),
+            hash.update(&text);
+            documents.push((path, text));
+        }
+        let value = format!("\"{}\"", BASE64_STANDARD.encode(hash.finalize()));
+        let is_unchanged =
+            || self.inner.view.catalog().parameter("", "", HASH).is_some_and(|known| known.value == value);
+        for (path, text) in &documents {
+            // Each attempt compares anew, because another node may have finished the import and serve operators by now.
+            let attempt = || async {
+                match skip_if_unchanged && is_unchanged() {
+                    true => Ok(None),
+                    false => self.inner.import(None, text, Some(first), false).await.map(Some),
                 }
+            };
+            let Some(row) = retry(path, attempt).await? else {
+                tracing::info!("the definitions are unchanged, and are not imported again");
+                return Ok(());
             };
             for note in row.notes {
                 tracing::warn!(path = %path.display(), "{note}");
             }
             tracing::info!(path = %path.display(), changed = row.changed, "definitions imported");
+        }
+        if skip_if_unchanged {
+            let parameter = Parameter { name: HASH.to_owned(), value, ..Parameter::default() };
+            retry(path, || self.inner.submit(Change::SetParameter(parameter.clone()))).await?;
         }
         let catalog = self.inner.view.catalog();
         if catalog.users().all(|user| user.password.is_none()) {
@@ -229,6 +255,24 @@ impl Admin {
         }
         Ok(())
     }
+}
+
+/// Repeats a step of an import at boot while there is no majority.
+async fn retry<T, F: Future<Output = Result<T, Failure>>>(path: &Path, step: impl Fn() -> F) -> anyhow::Result<T> {
+    loop {
+        match step().await {
+            Ok(done) => return Ok(done),
+            Err(failure) if matches!(failure.status, status::UNAVAILABLE | status::TEMPORARY) => {
+                tracing::warn!(path = %path.display(), reason = failure.text, "definitions not imported yet");
+                tokio::time::sleep(RETRY).await;
+            }
+            Err(failure) => return Err(failed(path, &failure.text)),
+        }
+    }
+}
+
+fn failed(path: &Path, error: &dyn std::fmt::Display) -> anyhow::Error {
+    anyhow::anyhow!("definitions.path {}: {error}", path.display())
 }
 
 fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {

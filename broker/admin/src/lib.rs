@@ -65,6 +65,7 @@ mod peek;
 mod queues;
 mod replays;
 mod report;
+mod rules;
 pub mod sections;
 mod sessions;
 mod settings;
@@ -75,6 +76,7 @@ mod votes;
 
 pub use api::NodeFacts;
 pub use partitions::Partitions;
+pub use rules::Rules;
 pub use time::utc;
 pub use votes::Votes;
 
@@ -154,6 +156,7 @@ struct NodeInfo {
     topology_bytes_max: usize,
     /// The hash algorithm for new passwords.
     password_hashing: Algorithm,
+    rules: Rules,
     /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
     traces: Traces,
@@ -247,6 +250,7 @@ impl Admin {
             vhosts_max: config.cluster.vhosts_max,
             topology_bytes_max: config.limits.client_bytes_max(),
             password_hashing: config.users.password_hashing,
+            rules: Rules::of(config),
             environment: environment::of(config),
             traces: Traces::default(),
             consumer_timeout_ms: Arc::new(AtomicU64::new(config.amqp.consumer_timeout_ms)),
@@ -301,8 +305,8 @@ impl Admin {
         self.inner.registry.clone()
     }
 
-    /// The hash of a new password.
-    pub async fn hash_password(&self, password: &str) -> PasswordHash {
+    /// The hash of a new password, unless it breaks the rules for passwords.
+    pub async fn hash_password(&self, password: &str) -> Result<PasswordHash, Failure> {
         self.inner.hash_password(password).await
     }
 

@@ -5,7 +5,7 @@ use warren_admin_api::{ParameterRow, PolicyRow, Request, TopicPermissionRow, Use
 use warren_bridge::definition::{SHOVEL, faults};
 use warren_core::metadata::{
     Access, ApplyTo, Change, DescribeVhost, Limits, Parameter, SetPolicy, SetTopicPermission, TopicPermission,
-    USER_LIMITS, VHOST_LIMITS,
+    USER_LIMITS, VHOST_LIMITS, VhostDefaults,
 };
 use warren_core::name::VhostName;
 
@@ -76,6 +76,7 @@ impl Inner {
                 let default_queue_type = default_queue_type.unwrap_or_else(|| known.default_queue_type.clone());
                 check_queue_type(&default_queue_type)?;
                 Change::SetVhost(DescribeVhost {
+                    defaults: VhostDefaults::default(),
                     name: known.name.clone(),
                     description: description.unwrap_or_else(|| known.description.clone()),
                     tags: tags.unwrap_or_else(|| known.tags.clone()),

@@ -141,7 +141,7 @@ impl Channel {
             transaction: None,
             has_confirms: false,
             confirm_frames: Vec::new(),
-            prefetch: 0,
+            prefetch: client.session.limits().default_prefetch,
             window: ChannelPrefetch::default(),
             is_rebalancing: false,
             consumers: BTreeMap::new(),

@@ -15,10 +15,12 @@ use std::{
 
 use bytes::Bytes;
 use warren_core::auth::{Algorithm, CertName, Credentials, Mechanism};
-use warren_core::metadata::Kind as QueueType;
+use warren_core::message::interceptors::Interceptors;
 use warren_core::metadata::arguments::LeaderLocator;
+use warren_core::metadata::{Kind as QueueType, QueueRules};
 use warren_host::resources::Watermark;
 
+pub mod defaults;
 pub mod erlang;
 mod options;
 pub mod plugins;
@@ -52,6 +54,9 @@ pub struct Config {
     pub prometheus: Prometheus,
     pub users: Users,
     pub definitions: Definitions,
+    pub defaults: defaults::Defaults,
+    pub queues: QueueRules,
+    pub interceptors: Interceptors,
     pub shovel: Shovel,
     pub limits: Limits,
     pub log: Log,
@@ -139,6 +144,14 @@ pub struct Amqp {
     pub consumers_max: usize,
     /// The type of a durable queue if neither its declaration nor its virtual host specifies one.
     pub default_queue_type: QueueType,
+    /// The prefetch limit of a consumer whose channel has set none; 0: no limit.
+    pub default_prefetch: u16,
+    /// Whether basic.qos with `global` limits the whole channel.
+    pub global_prefetch: bool,
+    /// 0: no limit.
+    pub transaction_messages_max: usize,
+    /// Whether clients' sockets have TCP keepalive.
+    pub keepalive: bool,
     pub message_size_max: u64,
     pub handshake_timeout_ms: u64,
     /// How long a consumer of a quorum queue may hold a message, unless it or the queue sets a timeout; 0: no limit.
@@ -192,11 +205,13 @@ pub struct Prometheus {
 pub struct Users {
     pub default_user: String,
     pub default_pass: Secret,
+    pub default_tags: Vec<String>,
     pub default_vhost: String,
     /// What the user may configure, write and read in the vhost, as regular expressions.
     pub default_permissions: [String; 3],
     /// How new passwords are hashed.
     pub password_hashing: Algorithm,
+    pub password_rules: defaults::PasswordRules,
     /// Users who may only connect from this machine.
     pub loopback_users: Vec<String>,
     /// The user for the ANONYMOUS mechanism; empty disables it.
@@ -208,6 +223,8 @@ pub struct Users {
 pub struct Definitions {
     /// A file of definitions that is imported at every start, before clients are accepted.
     pub path: Option<PathBuf>,
+    /// Skip the import if the cluster has last imported the same text at a start.
+    pub skip_if_unchanged: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -288,6 +305,10 @@ impl Default for Amqp {
             channels_max: 0,
             consumers_max: 0,
             default_queue_type: QueueType::Classic,
+            default_prefetch: 0,
+            global_prefetch: true,
+            transaction_messages_max: 0,
+            keepalive: true,
             message_size_max: 16 << 20,
             handshake_timeout_ms: 10_000,
             consumer_timeout_ms: 1_800_000,
@@ -336,9 +357,11 @@ impl Default for Users {
         Self {
             default_user: "guest".into(),
             default_pass: Secret::new("guest"),
+            default_tags: vec!["administrator".into()],
             default_vhost: "/".into(),
             default_permissions: [".*"; 3].map(str::to_owned),
             password_hashing: Algorithm::Argon2id,
+            password_rules: defaults::PasswordRules::default(),
             loopback_users: vec!["guest".into()],
             anonymous_login_user: "guest".into(),
             anonymous_login_pass: Secret::new("guest"),
@@ -555,6 +578,7 @@ impl Config {
         if self.cluster.join && seeds.len() < 2 {
             return Err(("cluster.join", "cluster.seeds must name a node of the cluster to join, and this one".into()));
         }
+        self.defaults.check(&self.users)?;
         let alone = seeds.len() <= 1 && listen.is_loopback();
         if secret.len() < SECRET_LEN_MIN && !(alone && secret.is_empty()) {
             let key = if secret_file.is_some() { "cluster.secret_file" } else { "cluster.secret" };

@@ -9,7 +9,7 @@ use warren_core::metadata::{Kind, Permission};
 use warren_proto::version;
 
 use super::{
-    Config,
+    Config, defaults,
     sources::Value,
     values::{Address, Secret, check_name, size, watermark},
 };
@@ -193,6 +193,18 @@ pub(super) static OPTIONS: &[Opt] = &[
             put(&mut c.amqp.default_queue_type, kind)
         },
     ),
+    option("amqp", "default_prefetch", "N", "The prefetch limit of consumers that set none; 0: no limit", |c, v| {
+        put(&mut c.amqp.default_prefetch, number(v, 0..=65_535))
+    }),
+    option("amqp", "global_prefetch", "true|false", "Whether a whole channel can have a prefetch limit", |c, v| {
+        put(&mut c.amqp.global_prefetch, v.boolean())
+    }),
+    option("amqp", "transaction_messages_max", "N", "Maximum messages per transaction; 0: no limit", |c, v| {
+        put(&mut c.amqp.transaction_messages_max, number(v, 0..=COUNT_MAX))
+    }),
+    option("amqp", "keepalive", "true|false", "Whether clients' sockets have TCP keepalive", |c, v| {
+        put(&mut c.amqp.keepalive, v.boolean())
+    }),
     option("amqp", "message_size_max", "SIZE", "The largest message body", |c, v| {
         put(&mut c.amqp.message_size_max, bytes(v, 1_024..=512 << 20))
     }),
@@ -302,6 +314,15 @@ pub(super) static OPTIONS: &[Opt] = &[
     option("users", "default_read", "REGEX", "What the default user may read in that vhost", |c, v| {
         put(&mut c.users.default_permissions[2], permission(v))
     }),
+    option("users", "default_tags", "TAG,...", "The default user's tags", |c, v| {
+        put(&mut c.users.default_tags, v.list())
+    }),
+    option("users", "password_len_min", "N", "The least length of a new password", |c, v| {
+        put(&mut c.users.password_rules.len_min, number(v, 0..=COUNT_MAX))
+    }),
+    option("users", "password_pattern", "REGEX", "What a new password must match", |c, v| {
+        put(&mut c.users.password_rules.pattern, permission(v))
+    }),
     option("users", "password_hashing", "argon2id|sha256|sha512", "How new passwords are hashed", |c, v| {
         put(&mut c.users.password_hashing, v.text().and_then(str::parse))
     }),
@@ -324,6 +345,52 @@ pub(super) static OPTIONS: &[Opt] = &[
             put(&mut c.definitions.path, path)
         },
     ),
+    option("definitions", "skip_if_unchanged", "true|false", "Whether a start skips unchanged definitions", |c, v| {
+        put(&mut c.definitions.skip_if_unchanged, v.boolean())
+    }),
+    option("defaults", "vhost_limits", "NAME.KEY=VALUE,...", "The limits of new vhosts", |c, v| {
+        put(&mut c.defaults.vhost_limits, defaults::limits(v))
+    }),
+    option("defaults", "operator_policies", "NAME.KEY=VALUE,...", "The operator policies of new vhosts", |c, v| {
+        put(&mut c.defaults.operator_policies, defaults::policies(v))
+    }),
+    hidden(option("defaults", "users", "NAME.KEY=VALUE,...", "The users of new vhosts", |c, v| {
+        put(&mut c.defaults.users, defaults::users(v))
+    })),
+    option("queues", "types", "TYPE,...", "The types that new queues may have", |c, v| {
+        put(&mut c.queues.types, queue_types(v))
+    }),
+    option(
+        "queues",
+        "transient_nonexclusive",
+        "true|false",
+        "Whether queues may be neither durable nor exclusive",
+        |c, v| put(&mut c.queues.transient_nonexclusive, v.boolean()),
+    ),
+    option(
+        "queues",
+        "relaxed_redeclaration",
+        "true|false",
+        "Whether a quorum queue may be redeclared as classic",
+        |c, v| put(&mut c.queues.relaxed_redeclaration, v.boolean()),
+    ),
+    option(
+        "interceptors",
+        "timestamp",
+        "off|if-absent|overwrite",
+        "Whether messages get their time of arrival",
+        |c, v| put(&mut c.interceptors.timestamp, v.text().and_then(str::parse)),
+    ),
+    option(
+        "interceptors",
+        "routing_node",
+        "off|if-absent|overwrite",
+        "Whether messages get this node's name",
+        |c, v| put(&mut c.interceptors.routing_node, v.text().and_then(str::parse)),
+    ),
+    option("interceptors", "sent_time", "true|false", "Whether deliveries get their time of sending", |c, v| {
+        put(&mut c.interceptors.sent_time, v.boolean())
+    }),
     option(
         "shovel",
         "predeclared",
@@ -422,6 +489,11 @@ fn non_empty(value: &Value) -> Result<String, String> {
         "" => Err("must not be empty".into()),
         text => Ok(text.to_owned()),
     }
+}
+
+fn queue_types(value: &Value) -> Result<Vec<Kind>, String> {
+    let kinds: Option<_> = value.list()?.iter().map(|name| Kind::from_name(name)).collect();
+    kinds.ok_or_else(|| "must be some of classic, quorum and stream".to_owned())
 }
 
 fn permission(value: &Value) -> Result<String, String> {

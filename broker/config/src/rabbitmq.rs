@@ -15,6 +15,7 @@ use super::sources::{Setting, Value};
 use super::{Config, Error, Member, Origin, options};
 use crate::plugins;
 
+mod defaults;
 mod entries;
 mod keys;
 mod node;

@@ -14,10 +14,12 @@ use warren_proto::record::{self, Origin, Protocol, Stored, put_short_string};
 use self::annotations::DeliveryAnnotation;
 use crate::amqp10::convert::to_properties;
 use crate::amqp10::sections::{Body, Sections};
+use crate::model::properties::with_replaced;
 use crate::model::short_str::LEN_MAX;
 use crate::model::{Properties, PropertySummary, Table, Value, encoding, with_headers};
 
 pub mod annotations;
+pub mod interceptors;
 
 /// The header with a message's delay in milliseconds, for delayed exchanges.
 pub const DELAY: &str = "x-delay";
@@ -34,6 +36,8 @@ pub const CONVERTED_LEN_MAX: usize = (128 << 10) - 20;
 pub struct Message<'a> {
     pub stored: Stored<'a>,
     pub annotations: Annotations,
+    /// The time of this delivery, if its consumer is to be told.
+    pub sent_ms: Option<u64>,
 }
 
 impl<'a> Message<'a> {
@@ -47,7 +51,7 @@ impl<'a> Message<'a> {
             [] => Annotations::default(),
             encoded => Annotations::decode(encoded).map_err(|_| record::Error::Invalid("annotation"))?,
         };
-        Ok(Self { stored, annotations })
+        Ok(Self { stored, annotations, sent_ms: None })
     }
 
     /// The sections of an AMQP 1.0 message.
@@ -83,6 +87,14 @@ impl<'a> Message<'a> {
         if self.annotations != Annotations::default() {
             annotations::write_headers(&self.annotations, properties.headers.get_or_insert_default());
             properties.expiration.take_if(|_| self.annotations.is_expiration_removed);
+            if self.annotations.overwrites_timestamp || properties.timestamp.is_none() {
+                properties.timestamp = self.annotations.received_ms.map(|received_ms| received_ms / 1_000);
+            }
+        }
+        if let Some(sent_ms) = self.sent_ms {
+            let headers = properties.headers.get_or_insert_default();
+            headers.remove(interceptors::SENT_TIME);
+            headers.insert(interceptors::SENT_TIME, sent_ms.cast_signed());
         }
         if let Some(delivery) = delivery {
             delivery.write_headers(properties.headers.get_or_insert_default());
@@ -95,7 +107,8 @@ impl<'a> Message<'a> {
     #[inline]
     pub fn encoded_properties(&self, delivery: Option<DeliveryAnnotation>) -> Cow<'a, [u8]> {
         let stored = &self.stored;
-        if stored.protocol == Protocol::Amqp091 && stored.annotations.is_empty() && delivery.is_none() {
+        let is_plain = stored.annotations.is_empty() && delivery.is_none() && self.sent_ms.is_none();
+        if stored.protocol == Protocol::Amqp091 && is_plain {
             return Cow::Borrowed(stored.properties);
         }
         self.encode(delivery).map_or(Cow::Borrowed(stored.properties), |encoded| Cow::Owned(encoded.into()))
@@ -111,7 +124,11 @@ impl<'a> Message<'a> {
             return Some(properties.to_bytes());
         }
         let keep_expiration = !self.annotations.is_expiration_removed;
-        let published = Bytes::copy_from_slice(self.stored.properties);
+        let mut published = Bytes::copy_from_slice(self.stored.properties);
+        if self.annotations.received_ms.is_some() {
+            let timestamp = Properties { timestamp: properties.timestamp, ..Properties::default() };
+            published = with_replaced(&published, &timestamp.to_bytes(), true).ok()?;
+        }
         with_headers(&published, properties.headers.as_ref(), keep_expiration).ok()
     }
 

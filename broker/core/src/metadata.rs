@@ -28,7 +28,7 @@ pub use self::apply::IDS_MAX;
 pub use self::arguments::{Arguments, Kind, validate, validate_exchange};
 pub use self::change::{
     AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost, Parameter, Request,
-    SetPermissions, SetTopicPermission,
+    SetPermissions, SetTopicPermission, VhostDefaults,
 };
 pub use self::checks::{
     check_exchange_declare, check_exchange_name, check_new_queue, check_queue_declare, check_queue_name,
@@ -43,6 +43,7 @@ pub use self::objects::{
 pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
 pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};
 pub use self::policy::{ApplyTo, Definition, EffectivePolicies, Policy, SetPolicy};
+pub use self::queue_rules::QueueRules;
 pub use self::refusal::{Reason, Refusal};
 pub use self::view::{Catalog, Load, Unroutable, View};
 use crate::name::{UserName, VhostName};
@@ -62,6 +63,7 @@ mod objects;
 mod permission;
 mod placement;
 pub mod policy;
+mod queue_rules;
 mod refusal;
 mod requests;
 mod snapshot;

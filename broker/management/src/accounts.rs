@@ -56,10 +56,8 @@ async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, An
         (None, None) => Ok(None),
         (Some(_), None) => {
             let password = fields.text("password")?;
-            match password {
-                "" => Ok(None),
-                password => Ok(Some(api.admin.hash_password(password).await)),
-            }
+            let hash = api.admin.hash_password(password).await?;
+            Ok((!password.is_empty()).then_some(hash))
         }
         (None, Some(_)) => {
             let hash = fields.text("password_hash")?;

@@ -105,6 +105,7 @@ mod tests {
         let bootstrap = Bootstrap {
             cluster_id: id.into(),
             token_key: key.into(),
+            defaults: Default::default(),
             vhost: "/".into(),
             permissions: None,
             user: account("ann"),

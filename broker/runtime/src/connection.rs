@@ -111,6 +111,9 @@ struct ConnectionActor {
 pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
     let Accepted { stream, origin, refusal, admitted: (ticket, eviction) } = accepted;
     let socket = Rc::new(TcpStream::from_std(stream)?);
+    if let Err(error) = socket2::SockRef::from(&*socket).set_keepalive(port.shared.limits.keepalive) {
+        tracing::debug!(peer = %origin.peer, %error, "SO_KEEPALIVE cannot be set");
+    }
     if let Err(error) = socket.set_nodelay(true) {
         tracing::debug!(peer = %origin.peer, %error, "TCP_NODELAY cannot be set");
     }

@@ -101,8 +101,9 @@ pub struct Reply {
 
 impl Reply {
     /// The message as AMQP 1.0 sections: appends its start to `head`, and returns the rest without copying it.
-    pub fn amqp10(&self, head: &mut BytesMut) -> Bytes {
-        let rest_len = Message::read(&self.payload).map_or(0, |message| put_head(head, &message, Attempt::default()));
+    pub fn amqp10(&self, head: &mut BytesMut, sent_ms: Option<u64>) -> Bytes {
+        let message = Message::read(&self.payload).map(|message| Message { sent_ms, ..message });
+        let rest_len = message.map_or(0, |message| put_head(head, &message, Attempt::default()));
         self.payload.slice(self.payload.len() - rest_len..)
     }
 }

@@ -56,7 +56,7 @@ pub struct Received {
 
 impl Received {
     pub fn content(&self) -> Content<'_> {
-        Content::of(&self.delivery, self.kind).expect("the ledger has read it")
+        Content::of(&self.delivery, self.kind, None).expect("the ledger has read it")
     }
 }
 

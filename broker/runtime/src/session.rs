@@ -408,6 +408,12 @@ impl Session {
         self.now_ms
     }
 
+    /// The time that a delivery carries, if the interceptor for it is on.
+    #[inline]
+    pub fn sent_ms(&self) -> Option<u64> {
+        self.limits.interceptors.sent_time.then(self.limits.wall_ms)
+    }
+
     #[inline]
     pub fn consumer(&self, id: u32) -> Option<&Consumer> {
         self.consumers.by_id.get(&id)

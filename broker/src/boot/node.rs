@@ -332,10 +332,14 @@ impl Node {
             tokio::select! {
                 imported = async {
                     self.await_members(config.cluster.target_size).await;
-                    self.shared.admin.import_file(path, &self.first).await
+                    self.shared.admin.import_file(path, &self.first, config.definitions.skip_if_unchanged).await
                 } => imported?,
                 order = shutdown.next() => return order.map(Joining::Stops),
             }
+        } else if let Err(reason) = config.users.password_rules.check(config.users.default_pass.reveal())
+            && self.shared.metadata.view().user(&self.first.user).is_some_and(|user| user.password.is_none())
+        {
+            tracing::error!("the default user cannot log in until `warrenctl change_password` is run: {reason}");
         }
         Ok(Joining::Member(Member::new(self.shared.clone())))
     }
@@ -389,16 +393,24 @@ fn first(config: &Config) -> DefaultAccount {
 /// The initial metadata. If definitions will be imported, the default user cannot log in, and the import replaces it.
 fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
     let is_open = config.definitions.path.is_none();
-    let password = config.users.default_pass.reveal().as_bytes();
+    let password = config.users.default_pass.reveal();
+    let has_password = is_open && config.users.password_rules.check(password).is_ok();
+    let hash = || PasswordHash::new(config.users.password_hashing, rand::random(), password.as_bytes());
+    let mut defaults = warren_admin::Rules::of(config).defaults(&first.vhost);
+    if !is_open {
+        // The import adds them, unless it deletes the vhost.
+        defaults.users.clear();
+    }
     Bootstrap {
+        defaults,
         cluster_id: format!("{:032x}", rand::random::<u128>()),
         token_key: format!("{:032x}", rand::random::<u128>()),
         vhost: first.vhost.as_str().into(),
         permissions: Some(config.users.default_permissions.clone()),
         user: AddUser {
             name: first.user.as_str().into(),
-            password: is_open.then(|| PasswordHash::new(config.users.password_hashing, rand::random(), password)),
-            tags: is_open.then(|| "administrator".to_owned()).into_iter().collect(),
+            password: has_password.then(hash),
+            tags: if is_open { config.users.default_tags.clone() } else { Vec::new() },
         },
     }
 }

@@ -41,7 +41,7 @@ fn whole(catalog: &Catalog, name: &str, write: WriteArguments) -> Value {
     });
     let global = catalog
         .parameters()
-        .filter(|(vhost, component, ..)| vhost.is_empty() && component.is_empty())
+        .filter(|(vhost, component, name, _)| vhost.is_empty() && component.is_empty() && *name != super::HASH)
         .map(|(_, _, name, value)| json!({"name": name, "value": parsed(value)}));
     let mut document = json!({
         "rabbit_version": FORMAT_VERSION,

@@ -14,6 +14,7 @@ use warren_core::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncar
 
 use super::entry::{Checked, Entry};
 use super::{Phase, PlannedChange};
+use crate::Rules;
 
 mod accounts;
 mod settings;
@@ -30,6 +31,7 @@ pub(crate) struct Target<'a> {
     pub(super) default_queue_type: Kind,
     /// The algorithm for passwords that the document gives in plaintext.
     pub(super) password_hashing: Algorithm,
+    pub(super) rules: &'a Rules,
     /// The default user and vhost, if this import may be a new cluster's first change.
     pub(super) first: Option<&'a DefaultAccount>,
     /// The document comes from a backup: see [`for_backup`](super::export::for_backup).
@@ -80,7 +82,8 @@ pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> 
     let Value::Object(document) = document else {
         return Err("the definitions are no JSON object".to_owned());
     };
-    let mut before = accounts::replace_first(catalog, document, target);
+    let first = target.first.filter(|first| accounts::is_untouched(catalog, first));
+    let mut before = first.map(|first| accounts::replace_first(catalog, document, first)).unwrap_or_default();
     let begun = catalog.dry_run(before.iter().map(|planned| &planned.change));
     let begun = begun.map_err(|refused| refused.1.to_string())?;
     let mut importer = Importer {
@@ -97,6 +100,9 @@ pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> 
         placer: BulkPlacer::new(begun.clone()),
         plan: Plan::default(),
     };
+    if let Some(first) = first.filter(|first| begun.vhost(&first.vhost).is_some()) {
+        importer.default_users(&first.vhost);
+    }
     importer.read(document)?;
     importer.stage_limits()?;
     let mut plan = importer.plan;

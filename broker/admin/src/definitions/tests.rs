@@ -24,6 +24,7 @@ impl World {
         world.apply(&Change::Bootstrap(Bootstrap {
             cluster_id: "c".into(),
             token_key: "key".into(),
+            defaults: Default::default(),
             vhost: "/".into(),
             permissions: None,
             user: AddUser {
@@ -77,6 +78,7 @@ impl World {
             group_size: 3,
             default_queue_type: Kind::Classic,
             password_hashing: Algorithm::Sha512,
+            rules: &Rules::default(),
             first,
             is_restore: false,
         };

@@ -67,9 +67,10 @@ impl Channel {
         if replies.registration.token != reply.token {
             return;
         }
-        let Ok(message) = Message::read(&reply.payload) else {
+        let Ok(mut message) = Message::read(&reply.payload) else {
             return;
         };
+        message.sent_ms = client.session.sent_ms();
         output::put_deliver(
             client.session.output_mut(),
             self.id.number,

@@ -10,7 +10,7 @@ use warren_runtime::session::Session;
 
 impl Channel {
     pub(super) fn set_prefetch(&mut self, client: &mut Client, count: u16, global: bool) {
-        if !global {
+        if !global || !client.session.limits().global_prefetch {
             // Without `global`, the prefetch limit applies to each consumer that starts later.
             self.prefetch = count;
         } else {

@@ -52,8 +52,13 @@ struct Commit {
 }
 
 impl Transaction {
-    /// Adds a message. Refused (406) if the connection's transactions hold too many bytes.
+    /// Adds a message. Refused (406) if there are too many, or the connection's transactions hold too many bytes.
     pub(super) fn publish(&mut self, client: &mut Client, routed: Routed) -> Result<(), Fault> {
+        let count_max = client.session.limits().transaction_messages_max;
+        if count_max > 0 && self.messages.len() >= count_max {
+            let text = format!("a transaction may have at most {count_max} messages");
+            return Err(Fault::new(ReplyCode::PreconditionFailed, text));
+        }
         let message = &routed.message;
         let len = OVERHEAD + message.properties.len() + message.parts.iter().map(Bytes::len).sum::<usize>();
         let copies = routed.attributes.copies.as_ref().map_or(0, Copies::bytes);

@@ -349,7 +349,7 @@ impl Channel {
                 result
             }
             Unsent::Reply(accepted) => {
-                let rest = accepted.reply.amqp10(head);
+                let rest = accepted.reply.amqp10(head, session.sent_ms());
                 let result =
                     link.write(session.output_mut(), frames, Part::First { tag: self.ledger.next_tag() }, head, rest);
                 session.track_reply(accepted.guard);

@@ -316,6 +316,25 @@ fn flatten(key: &str, term: &Expr, origin: Origin, locate: &mut dyn FnMut(&str) 
             push(key.to_owned(), String::new());
             (1..).zip(items).for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
         }
+        ("default_user_tags", Expr::List(tags)) => {
+            push(key.to_owned(), String::new());
+            tags.iter().for_each(|tag| push(format!("{key}.{}", text(tag)), "true".to_owned()));
+        }
+        (_, Expr::List(tags)) if key.starts_with("default_users.") && key.ends_with(".tags") => {
+            push(key.to_owned(), tags.iter().map(text).collect::<Vec<_>>().join(","));
+        }
+        // The names and the keys of these rules are binaries.
+        (_, Expr::List(items))
+            if ["default_users", "default_limits", "default_policies"].iter().any(|rules| key.starts_with(rules)) =>
+        {
+            for item in items {
+                let (key, value) = match item {
+                    Expr::Tuple(parts) if parts.len() == 2 => (format!("{key}.{}", text(&parts[0])), &parts[1]),
+                    _ => (key.to_owned(), item),
+                };
+                flatten(&key, value, origin.clone(), locate, entries);
+            }
+        }
         ("vm_memory_high_watermark", Expr::Float(_) | Expr::Integer(_)) => push(format!("{key}.relative"), text(term)),
         ("disk_free_limit", Expr::Text(_) | Expr::Integer(_)) => push(format!("{key}.absolute"), text(term)),
         (NODES, Expr::Tuple(parts)) if !parts.is_empty() => {

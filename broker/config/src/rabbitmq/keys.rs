@@ -32,6 +32,7 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("anonymous_login_user", "users.anonymous_login_user", Kind::Words(&[("none", "")])),
     ("channel_max", "amqp.channel_max", Kind::Limit(1, 65_535)),
     ("channel_max_per_node", "amqp.channels_max", NO_LIMIT),
+    ("channel_tx_message_max", "amqp.transaction_messages_max", NO_LIMIT),
     ("cluster_exchange_limit", "cluster.exchanges_max", NO_LIMIT),
     ("cluster_formation.target_cluster_size_hint", "cluster.target_size", Kind::Same),
     ("cluster_name", "cluster.display_name", Kind::Same),
@@ -46,6 +47,8 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("default_queue_type", "amqp.default_queue_type", Kind::Same),
     ("default_user", "users.default_user", Kind::Same),
     ("default_vhost", "users.default_vhost", Kind::Same),
+    ("definitions.skip_if_unchanged", "definitions.skip_if_unchanged", SWITCH),
+    ("deprecated_features.permit.transient_nonexcl_queues permit_deprecated_features.transient_nonexcl_queues", "queues.transient_nonexclusive", SWITCH),
     ("frame_max", "amqp.frame_max", Kind::Limit(4_096, 16 << 20)),
     ("handshake_timeout", "amqp.handshake_timeout_ms", Kind::Limit(100, 600_000)),
     ("heartbeat", "amqp.heartbeat_s", Kind::Same),
@@ -58,11 +61,13 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("proxy_protocol", "amqp.proxy_protocol", SWITCH),
     ("queue_leader_locator", "cluster.queue_leader_locator", Kind::Words(&[("least-leaders", "balanced"), ("random", "balanced")])),
     ("quorum_queue.initial_cluster_size", "cluster.group_size", Kind::Limit(1, 7)),
+    ("quorum_queue.property_equivalence.relaxed_checks_on_redeclaration quorum_relaxed_checks_on_redeclaration", "queues.relaxed_redeclaration", SWITCH),
     ("shovel.topology.predeclared", "shovel.predeclared", SWITCH),
     ("ssl_cert_login_from", "tls.cert_login_from", Kind::Same),
     ("ssl_cert_login_san_index", "tls.cert_login_san_index", Kind::Same),
     ("ssl_cert_login_san_type", "tls.cert_login_san_type", Kind::Same),
     ("ssl_options.cacertfile", "tls.ca_file", Kind::Same),
+    ("tcp_listen_options.keepalive", "amqp.keepalive", SWITCH),
     ("vhost_max", "cluster.vhosts_max", NO_LIMIT),
 ];
 
@@ -114,6 +119,7 @@ pub(super) fn translate(mut entries: Vec<Entry>, out: &mut Translation) -> Resul
         };
         out.set_text(option, value, &entry.origin);
     }
+    super::defaults::translate(entries, out)?;
     amqp_listeners(entries, out)?;
     http_listeners("management", [15672, 15671], entries, out);
     http_listeners("prometheus", [15692, 15691], entries, out);
@@ -164,7 +170,7 @@ fn fraction(entry: &Entry) -> Result<f64, Error> {
     number.ok_or_else(|| entry.wrong("must be a number such as 0.6"))
 }
 
-fn switch(entry: &Entry) -> Result<bool, Error> {
+pub(super) fn switch(entry: &Entry) -> Result<bool, Error> {
     entry.value.parse().map_err(|_| entry.wrong("must be true or false"))
 }
 

@@ -59,6 +59,52 @@ fn check(given: &[(&str, &str)], expected: &str) {
 }
 
 #[test]
+fn defaults_and_interceptors_mean_the_same_in_both_syntaxes() {
+    let conf = "default_limits.vhosts.1.pattern = ^a{1,2}
+        default_limits.vhosts.1.max_queues = 3
+        default_policies.operator.p.expires = 1h30m
+        default_policies.operator.p.max_length_bytes = 1KB
+        default_policies.operator.mirror.vhost_pattern = a
+        default_policies.operator.mirror.classic_queues.ha_mode = all
+        default_users.u.password = hush=
+        default_users.u.tags = a, b
+        default_user_tags.administrator = false
+        message_interceptors.incoming.set_header_timestamp.overwrite = true
+        message_interceptors.incoming.set_header_routing_node.overwrite = false
+        message_interceptors.outgoing.timestamp.enabled = true
+        deprecated_features.permit.global_qos = false
+        queue_types.stream.enabled = false
+        tcp_listen_options.keepalive = false";
+    let terms = r#"[{rabbit, [
+        {default_limits, [{vhosts, [{<<"1">>, [{<<"pattern">>, "^a{1,2}"}, {<<"max_queues">>, 3}]}]}]},
+        {default_policies, [{operator, [{<<"p">>, [{<<"expires">>, 5400000}, {<<"max_length_bytes">>, 1024}]}]}]},
+        {default_users, [{<<"u">>, [{<<"password">>, <<"hush=">>}, {<<"tags">>, [a, b]}]}]},
+        {default_user_tags, []},
+        {message_interceptors, [
+            {rabbit_msg_interceptor_timestamp, #{incoming => true, overwrite => true, outgoing => true}},
+            {rabbit_msg_interceptor_routing_node, #{overwrite => false}}]},
+        {permit_deprecated_features, #{global_qos => false}},
+        {stream_queues_enabled, false},
+        {tcp_listen_options, [{keepalive, false}]}]}]."#;
+    let expected = r#"global_prefetch = false
+        keepalive = false
+        default_tags = []
+        vhost_limits = ["1.vhost_pattern=^a{1,2}", "1.max_queues=3"]
+        operator_policies = ["p.expires=5400000", "p.max_length_bytes=1024"]
+        users = ["u.password=hush=", "u.tags=a,
+        types = ["classic", "quorum"]
+        timestamp = "overwrite"
+        routing_node = "if-absent"
+        sent_time = true"#;
+    for file in [("rabbitmq.conf", conf), ("advanced.config", terms)] {
+        check(&[file], expected);
+        assert!(!Machine::with(&[file]).printed("--print-config").contains("hush"));
+        let weak = Machine::with(&[file]).printed("--users-password-len-min=6");
+        assert!(weak.contains("u: minimum required password length is 6") && !weak.contains("hush"), "{weak}");
+    }
+}
+
+#[test]
 fn without_settings_a_node_has_the_defaults_of_rabbitmq() {
     let machine = Machine::with(&[]);
     let config = machine.load(&[]).expect("valid");

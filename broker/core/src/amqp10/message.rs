@@ -13,6 +13,7 @@ use super::sections::{HEADER, MESSAGE_ANNOTATIONS};
 pub use super::sections::{Property, Sections};
 use super::value::{Value, Writer};
 use crate::message::annotations::{DeliveryAnnotation, first_and_last_death};
+use crate::message::interceptors::{RECEIVED_TIME, ROUTED_BY, SENT_TIME};
 use crate::message::{CONVERTED_LEN_MAX, Copies, DELAY, Message, MessageAttributes, expiration_ms};
 use crate::model::PropertySummary;
 use crate::model::short_str::LEN_MAX;
@@ -139,7 +140,7 @@ fn put_annotations(
     delivery: Option<DeliveryAnnotation>,
     published: Value<'_>,
 ) {
-    let Message { stored, annotations } = message;
+    let Message { stored, annotations, sent_ms } = message;
     map.symbol_key("x-exchange").put(&*String::from_utf8_lossy(stored.exchange));
     map.symbol_key("x-routing-key").put(&*String::from_utf8_lossy(stored.routing_key));
     let of_delivery: &[&str] = match delivery {
@@ -158,6 +159,10 @@ fn put_annotations(
     };
     let is_free = |name: &str| !matches!(name, "x-exchange" | "x-routing-key") && !of_delivery.contains(&name);
     let mut written = BTreeSet::new();
+    if let Some(sent_ms) = sent_ms {
+        map.symbol_key(SENT_TIME).put(sent_ms.cast_signed());
+        written.insert(SENT_TIME);
+    }
     if !annotations.deaths.is_empty() {
         map.symbol_key("x-opt-deaths").maps(&annotations.deaths, put_death);
         written.insert("x-opt-deaths");
@@ -166,7 +171,10 @@ fn put_annotations(
         let deaths = first_and_last_death(&annotations.deaths).into_iter().flatten();
         let delay = annotations.delayed_ms.map(|delayed_ms| (DELAY, Value::I64(delayed_ms.saturating_neg())));
         let added = deaths.map(|(name, text)| (name, Value::String(text))).chain(delay);
-        for (name, value) in added.chain(convert::modified(&annotations.modified)) {
+        let received = annotations.received_ms.map(|time_ms| (RECEIVED_TIME, Value::Timestamp(time_ms.cast_signed())));
+        let node = annotations.routed_by.as_deref().map(|node| (ROUTED_BY, Value::String(node)));
+        let node = node.filter(|_| annotations.overwrites_routed_by || published.get(ROUTED_BY).is_none());
+        for (name, value) in added.chain(convert::modified(&annotations.modified)).chain(received).chain(node) {
             if is_free(name) && written.insert(name) {
                 map.symbol_key(name).put(value);
             }

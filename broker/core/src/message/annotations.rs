@@ -7,6 +7,7 @@ use bytes::Bytes;
 use warren_proto::queue::{Annotations, Death};
 
 use super::DELAY;
+use super::interceptors::{ROUTED_BY, TIMESTAMP};
 use crate::amqp10::convert::add_modified;
 use crate::model::{Table, Value};
 
@@ -43,6 +44,16 @@ impl DeliveryAnnotation {
 
 /// Writes the annotations into `headers`. The delay becomes negative, so that no exchange delays the message again.
 pub fn write_headers(annotations: &Annotations, headers: &mut Table) {
+    let received = annotations.received_ms.map(|received_ms| received_ms.cast_signed().into());
+    for (name, value, overwrites) in [
+        (TIMESTAMP, received, annotations.overwrites_timestamp),
+        (ROUTED_BY, annotations.routed_by.as_deref().map(text), annotations.overwrites_routed_by),
+    ] {
+        if let Some(value) = value.filter(|_| overwrites || !headers.contains(name)) {
+            headers.remove(name);
+            headers.insert(name, value);
+        }
+    }
     if !annotations.modified.is_empty() {
         add_modified(&annotations.modified, headers);
     }

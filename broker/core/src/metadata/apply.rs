@@ -95,7 +95,7 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             if edit.catalog.vhost(&describe.name).is_some() {
                 return Err(Refusal::VhostExists(describe.name));
             }
-            edit.add_vhost(vhost(describe));
+            add_vhost(&mut edit, describe);
         }
         Change::SetVhost(describe) => match edit.catalog.vhosts.get_mut(&*describe.name) {
             Some(space) => {
@@ -267,8 +267,24 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
     Ok(Outcome::Done)
 }
 
+fn add_vhost(edit: &mut Edit<'_>, mut describe: DescribeVhost) {
+    let (name, defaults) = (describe.name.clone(), std::mem::take(&mut describe.defaults));
+    edit.add_vhost(Vhost { limits: defaults.limits, ..vhost(describe) });
+    for set in defaults.policies {
+        let (operator, policy) = (set.operator, set.name.clone());
+        edit.put_policy(&name, operator, &policy, Some(Policy::new(set)));
+    }
+    for (add, [configure, write, read]) in defaults.users {
+        let user_name = add.name.clone();
+        if edit.catalog.user(&user_name).is_none() {
+            edit.put_user(user(add, edit.id));
+        }
+        edit.put_permission(user_name, name.clone(), Permission::new(&configure, &write, &read));
+    }
+}
+
 fn vhost(describe: DescribeVhost) -> Vhost {
-    let DescribeVhost { name, description, tags, default_queue_type, is_protected } = describe;
+    let DescribeVhost { name, description, tags, default_queue_type, is_protected, .. } = describe;
     Vhost { name, description, tags, default_queue_type, is_protected, limits: Limits::default() }
 }
 
@@ -288,7 +304,8 @@ fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
     edit.catalog.cluster_id = bootstrap.cluster_id;
     edit.catalog.token_key = bootstrap.token_key;
     if edit.catalog.vhost(&bootstrap.vhost).is_none() {
-        edit.add_vhost(Vhost { name: bootstrap.vhost.clone(), ..Vhost::default() });
+        let (name, defaults) = (bootstrap.vhost.clone(), bootstrap.defaults);
+        add_vhost(&mut edit, DescribeVhost { name, defaults, ..DescribeVhost::default() });
     }
     let name = bootstrap.user.name.clone();
     edit.put_user(user(bootstrap.user, edit.id));

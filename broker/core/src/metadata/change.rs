@@ -229,6 +229,8 @@ pub struct Bootstrap {
     pub user: AddUser,
     /// What `user` may configure, write and read in `vhost`; `None` for everything.
     pub permissions: Option<[String; 3]>,
+    #[serde(default)]
+    pub defaults: VhostDefaults,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -240,6 +242,18 @@ pub struct DescribeVhost {
     pub default_queue_type: String,
     /// Whether the vhost is protected from deletion.
     pub is_protected: bool,
+    /// Ignored unless the vhost is new.
+    #[serde(default)]
+    pub defaults: VhostDefaults,
+}
+
+/// What a vhost begins with. It is part of the change that creates the vhost, so no client finds the vhost without it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VhostDefaults {
+    pub limits: Limits,
+    pub policies: Vec<SetPolicy>,
+    /// Users with what they may configure, write and read. One who exists only gets the permissions.
+    pub users: Vec<(AddUser, [String; 3])>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

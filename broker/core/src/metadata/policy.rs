@@ -84,7 +84,7 @@ impl ApplyTo {
 }
 
 /// A policy as it was submitted.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetPolicy {
     pub vhost: VhostName,
     pub name: String,

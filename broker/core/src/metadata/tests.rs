@@ -132,6 +132,7 @@ fn bootstrap() -> Change {
     Change::Bootstrap(Bootstrap {
         cluster_id: "cluster".into(),
         token_key: "key".into(),
+        defaults: Default::default(),
         vhost: "/".into(),
         permissions: None,
         user: AddUser {

@@ -386,6 +386,7 @@ mod tests {
         let bootstrap = Change::Bootstrap(Bootstrap {
             cluster_id: "c".into(),
             token_key: "key".into(),
+            defaults: Default::default(),
             vhost: "v".into(),
             permissions: None,
             user,

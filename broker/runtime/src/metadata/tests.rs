@@ -55,6 +55,7 @@ fn bootstrap() -> Change {
     Change::Bootstrap(Bootstrap {
         cluster_id: "cluster".into(),
         token_key: "key".into(),
+        defaults: Default::default(),
         vhost: "/".into(),
         permissions: None,
         user: AddUser { name: "guest".into(), password: None, tags: vec!["administrator".into()] },

@@ -23,9 +23,9 @@ pub struct Content<'a> {
 impl<'a> Content<'a> {
     /// Decodes a delivery's payload; `None` if it is malformed. Queues only store valid messages, so that would be a
     /// bug of the node that wrote it.
-    pub(crate) fn of(delivery: &'a Delivery, kind: Kind) -> Option<Self> {
+    pub(crate) fn of(delivery: &'a Delivery, kind: Kind, sent_ms: Option<u64>) -> Option<Self> {
         let message = match Message::read(&delivery.payload) {
-            Ok(message) => message,
+            Ok(message) => Message { sent_ms, ..message },
             Err(error) => {
                 tracing::error!(message = delivery.seq, %error, "a stored message cannot be read");
                 return None;

@@ -190,7 +190,7 @@ impl Ledger {
             return false;
         };
         let (group, kind, no_ack) = (consumer.group, consumer.kind, consumer.no_ack);
-        let Some(content) = Content::of(delivery, kind) else {
+        let Some(content) = Content::of(delivery, kind, session.sent_ms()) else {
             session.settle(Settlement::Discard, group, delivery.seq, delivery.consumer);
             return false;
         };
@@ -210,7 +210,7 @@ impl Ledger {
     /// [`Answer::Empty`] follows.
     pub fn got<'a>(&mut self, session: &mut Session, got: &'a Got) -> Option<(u64, Content<'a>)> {
         let &Got { ref delivery, group, kind, no_ack, .. } = got;
-        let Some(content) = Content::of(delivery, kind) else {
+        let Some(content) = Content::of(delivery, kind, session.sent_ms()) else {
             session.settle(Settlement::Discard, group, delivery.seq, 0);
             session.events.push_back(Event::Answered(self.channel, Ok(Answer::Empty(group, kind))));
             return None;

@@ -7,8 +7,9 @@ use std::sync::atomic::AtomicU64;
 
 use warren_cluster::NodeId;
 use warren_core::auth::{CertName, Credentials, Mechanism};
-use warren_core::metadata::Kind;
+use warren_core::message::interceptors::Interceptors;
 use warren_core::metadata::arguments::LeaderLocator;
+use warren_core::metadata::{Kind, QueueRules};
 
 use super::trace::Traces;
 use crate::budget::NodeMemory;
@@ -76,6 +77,18 @@ pub struct Limits {
     /// Type of a new durable queue when neither its arguments nor its virtual host name one. Exclusive queues are
     /// always classic.
     pub default_queue_type: Kind,
+    pub queue_rules: QueueRules,
+    /// The prefetch limit of an AMQP 0-9-1 consumer whose channel has set none; 0: no limit.
+    pub default_prefetch: u16,
+    /// Whether basic.qos with `global` limits the whole channel. If not, the flag is ignored.
+    pub global_prefetch: bool,
+    /// Maximum number of messages in one transaction; 0: no limit.
+    pub transaction_messages_max: usize,
+    pub interceptors: Interceptors,
+    /// Tells interceptors the time in milliseconds since 1970. A session's own time counts from its start.
+    pub wall_ms: fn() -> u64,
+    /// Whether the kernel sends TCP keepalive probes to idle clients.
+    pub keepalive: bool,
     /// Maximum number of queues in the cluster; a declaration beyond it is refused. 0: no limit.
     pub queues_max: u64,
     /// Maximum number of exchanges in the cluster, including the predeclared ones of each virtual host; 0: no limit.
@@ -156,6 +169,13 @@ impl Default for Limits {
             channels_max: 0,
             consumers_max: 0,
             default_queue_type: Kind::Classic,
+            queue_rules: QueueRules::default(),
+            default_prefetch: 0,
+            global_prefetch: true,
+            transaction_messages_max: 0,
+            interceptors: Interceptors::default(),
+            wall_ms: || 0,
+            keepalive: true,
             queues_max: 0,
             exchanges_max: 0,
             frame_max: 131_072,

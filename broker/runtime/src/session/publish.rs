@@ -245,6 +245,7 @@ impl Session {
             self.trace_message(channel, message, targets);
         }
         let attributes = message.attributes;
+        let annotations = self.limits.interceptors.incoming(self.limits.wall_ms, &self.limits.node_name);
         let mut publish = Publish {
             protocol: message.protocol,
             persistent: attributes.persistent,
@@ -254,7 +255,7 @@ impl Session {
             is_moved: false,
             is_repeat: attributes.is_repeat,
             bcc: attributes.copies.as_ref().map_or(&[], |copies| &copies.bcc),
-            annotations: &[],
+            annotations: &annotations,
             exchange: message.exchange.as_bytes(),
             routing_key: message.routing_key.as_bytes(),
             properties: message.stored_properties(),

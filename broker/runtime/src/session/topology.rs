@@ -299,10 +299,13 @@ impl Session {
         if let Some(vhost) = catalog.vhost(&declare.vhost) {
             fill_in_type(&vhost.default_queue_type, self.limits.default_queue_type, &mut declare);
         }
-        if let Some(existing) = catalog.check_queue_declare(&declare)? {
+        let rules = &self.limits.queue_rules;
+        let relaxed = catalog.queue(&declare.vhost, &declare.name).and_then(|existing| rules.relax(existing, &declare));
+        if let Some(existing) = catalog.check_queue_declare(relaxed.as_ref().unwrap_or(&declare))? {
             let name = declare.name.clone();
             return Ok(self.count_queue(channel, &existing, name, Some(Box::new(declare)), is_counted));
         }
+        rules.check_new(&declare).map_err(|text| Refusal::new(Reason::PreconditionFailed, text))?;
         catalog.check_queues_max(&declare, self.limits.queues_max)?;
         self.count_declaration(&declare.arguments)?;
         let settings = check_new_queue(&declare)?;

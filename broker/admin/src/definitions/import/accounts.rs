@@ -7,7 +7,7 @@ use warren_core::metadata::{
     USER_LIMITS, VHOST_LIMITS,
 };
 
-use super::{Catalog, Checked, Entry, Importer, Phase, PlannedChange, Target};
+use super::{Catalog, Checked, DefaultAccount, Entry, Importer, Phase, PlannedChange};
 
 /// Whether the document comes from RabbitMQ before 3.6, which used MD5 for passwords without naming the algorithm.
 pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
@@ -17,18 +17,19 @@ pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
     matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) < (3, 6))
 }
 
+/// Whether the cluster is new, and still waits for its first import.
+pub(super) fn is_untouched(catalog: &Catalog, first: &DefaultAccount) -> bool {
+    catalog.users().count() == 1
+        && catalog.user(&first.user).is_some_and(|user| user.password.is_none() && user.tags.is_empty())
+}
+
 /// The changes to a new cluster's default user and vhost. The user and its permissions are deleted unless the document
 /// lists them. The vhost is deleted if it has no queues and the document lists only other vhosts.
 pub(super) fn replace_first(
     catalog: &Catalog,
     document: &Map<String, Value>,
-    target: &Target<'_>,
+    first: &DefaultAccount,
 ) -> Vec<PlannedChange> {
-    let Some(first) = target.first else { return Vec::new() };
-    let is_untouched = |user: &warren_core::metadata::User| user.password.is_none() && user.tags.is_empty();
-    if catalog.users().count() != 1 || !catalog.user(&first.user).is_some_and(|user| is_untouched(user)) {
-        return Vec::new();
-    }
     let listed = |section: &str| document.get(section).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
     let (user, vhost) = (first.user.as_str(), first.vhost.as_str());
     // Several nodes import at once, so a default user that the document lists is updated in place: deleting it could
@@ -58,6 +59,21 @@ pub(super) fn replace_first(
 }
 
 impl Importer<'_> {
+    /// Adds the default users of a new cluster's vhost, now that it is known to stay.
+    pub(super) fn default_users(&mut self, vhost: &str) {
+        for (add, [configure, write, read]) in self.target.rules.defaults(vhost).users {
+            self.users.insert(add.name.to_string());
+            let entry = format!("the default user '{}'", add.name);
+            let set = SetPermissions { user: add.name.clone(), vhost: vhost.into(), configure, write, read };
+            for (phase, change) in
+                [(Phase::Vhosts, Change::AddUser(add)), (Phase::DefaultPermissions, Change::SetPermissions(set))]
+            {
+                let planned = PlannedChange { change, entry: entry.clone(), may_exist: true };
+                self.plan.phases.entry(phase).or_default().push(planned);
+            }
+        }
+    }
+
     fn known_user(&self, entry: &Entry<'_>) -> Checked<String> {
         let user = entry.text("user")?;
         if self.users.contains(user) {
@@ -111,6 +127,9 @@ impl Importer<'_> {
                 && known.verify_password(password.as_bytes())
             {
                 return Ok(known.password.clone());
+            }
+            if !password.is_empty() {
+                self.target.rules.passwords.check(password).or_else(|reason| entry.fault(reason))?;
             }
             let hashed = || PasswordHash::new(self.target.password_hashing, rand::random(), password.as_bytes());
             return Ok((!password.is_empty()).then(hashed));
@@ -189,6 +208,7 @@ impl Importer<'_> {
                 _ => entry.tags(entry.fields)?,
             },
             default_queue_type: default_queue_type.clone(),
+            defaults: self.target.rules.defaults(name),
             is_protected: match metadata.get("protected_from_deletion") {
                 None => known.is_some_and(|known| known.is_protected),
                 Some(Value::Null) => false,
@@ -200,6 +220,7 @@ impl Importer<'_> {
         };
         let is_new = self.vhosts.insert(name.to_owned(), default_queue_type).is_none();
         if is_new {
+            self.users.extend(describe.defaults.users.iter().map(|(user, _)| user.name.to_string()));
             self.phase(Phase::Vhosts, entry, Change::AddVhost(describe), true);
         } else if known.is_some_and(|known| {
             known.description != describe.description
@@ -227,7 +248,7 @@ impl Importer<'_> {
             let there = self.catalog.queues(vhost).count() as u64;
             let known = self.catalog.vhost(vhost).map(|vhost| vhost.limits.clone());
             let fits = |limits: &Limits| limits.queues_max().is_none_or(|max| there + new <= max);
-            let known = known.unwrap_or_default();
+            let known = known.unwrap_or_else(|| self.target.rules.defaults(vhost).limits);
             if fits(&known) {
                 continue;
             }

@@ -5,6 +5,7 @@ use warren_bridge::definition::faults;
 use warren_core::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
 use super::{Checked, Entry, Importer, Phase};
+use crate::definitions::HASH;
 
 impl Importer<'_> {
     pub(super) fn global_parameter(&mut self, entry: &Entry<'_>) -> Checked<()> {
@@ -15,7 +16,9 @@ impl Importer<'_> {
             value: entry.fields.get("value").unwrap_or(&Value::Null).to_string(),
             ..Parameter::default()
         };
-        self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
+        if parameter.name != HASH {
+            self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
+        }
         Ok(())
     }
 

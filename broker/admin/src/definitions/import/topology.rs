@@ -117,6 +117,10 @@ impl Importer<'_> {
             }
             Err(refusal) => return entry.fault(refusal),
         }
+        if let Err(reason) = self.target.rules.queues.check_new(&declare) {
+            self.note(format!("queue '{name}' in vhost '{vhost}' left out: {reason}"));
+            return Ok(());
+        }
         if !declare.is_transient() {
             let Target { home, members, group_size, .. } = *self.target;
             declare.placement = self.placer.place(home.node, members, group_size, &declare);

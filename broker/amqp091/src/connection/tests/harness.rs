@@ -226,6 +226,7 @@ impl Broker {
         broker.change(Change::Bootstrap(Bootstrap {
             cluster_id: "test".to_owned(),
             token_key: "key".into(),
+            defaults: Default::default(),
             vhost: "/".into(),
             permissions: None,
             user,

@@ -106,6 +106,7 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
     let bootstrap = Change::Bootstrap(Bootstrap {
         cluster_id: "test".to_owned(),
         token_key: "key".into(),
+        defaults: Default::default(),
         vhost: "/".into(),
         permissions: None,
         user: AddUser { name: "guest".into(), password: None, tags: Vec::new() },

@@ -17,6 +17,7 @@ use super::{Config, Error, Member, Origin, options};
 use crate::plugins;
 
 mod classes;
+mod defaults;
 mod entries;
 mod http;
 mod keys;

@@ -38,6 +38,7 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("anonymous_login_user", "users.anonymous_login_user", Kind::Words(&[("none", "")])),
     ("max_channels_per_connection channel_max", "amqp.channel_max", Kind::Limit(1, 65_535)),
     ("channel_max_per_node", "amqp.channels_max", Kind::Count),
+    ("channel_tx_message_max", "amqp.transaction_messages_max", Kind::Count),
     ("cluster_exchange_limit", "cluster.exchanges_max", Kind::Count),
     ("cluster_formation.target_cluster_size_hint", "cluster.target_size", Kind::Same),
     ("cluster_name", "cluster.display_name", Kind::Same),
@@ -53,6 +54,8 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("default_queue_type", "amqp.default_queue_type", Kind::Words(&[("rabbit_classic_queue", "classic"), ("rabbit_quorum_queue", "quorum"), ("rabbit_stream_queue", "stream")])),
     ("default_user", "users.default_user", Kind::Same),
     ("default_vhost", "users.default_vhost", Kind::Same),
+    ("definitions.skip_if_unchanged", "definitions.skip_if_unchanged", SWITCH),
+    ("deprecated_features.permit.transient_nonexcl_queues permit_deprecated_features.transient_nonexcl_queues", "queues.transient_nonexclusive", SWITCH),
     ("frame_max", "amqp.frame_max", Kind::Limit(4_096, 16 << 20)),
     ("handshake_timeout", "amqp.handshake_timeout_ms", Kind::Limit(100, 600_000)),
     ("heartbeat", "amqp.heartbeat_s", Kind::Same),
@@ -73,11 +76,13 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("queue_master_locator", "cluster.queue_leader_locator", Kind::Locator),
     ("queue_leader_locator", "cluster.queue_leader_locator", Kind::Locator),
     ("quorum_queue.initial_cluster_size", "cluster.group_size", Kind::Limit(1, 7)),
+    ("quorum_queue.property_equivalence.relaxed_checks_on_redeclaration quorum_relaxed_checks_on_redeclaration", "queues.relaxed_redeclaration", SWITCH),
     ("shovel.topology.predeclared", "shovel.predeclared", SWITCH),
     ("ssl_cert_login_from", "tls.cert_login_from", Kind::Same),
     ("ssl_cert_login_san_index", "tls.cert_login_san_index", Kind::Same),
     ("ssl_cert_login_san_type", "tls.cert_login_san_type", Kind::Same),
     ("ssl_handshake_timeout", "tls.handshake_timeout_ms", Kind::Limit(100, 600_000)),
+    ("tcp_listen_options.keepalive", "amqp.keepalive", SWITCH),
     ("vhost_max", "cluster.vhosts_max", Kind::Count),
 ];
 
@@ -117,6 +122,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
         out.set_text(option, value, &entry.origin);
     }
     super::tls::translate(entries, out)?;
+    super::defaults::translate(entries, out)?;
     amqp_listeners(entries, out)?;
     super::http::translate(entries, out);
     logins(entries, out)?;
@@ -153,7 +159,7 @@ fn fraction(entry: &Entry) -> Result<f64, Error> {
     number.ok_or_else(|| entry.wrong("must be a number such as 0.6"))
 }
 
-fn switch(entry: &Entry) -> Result<bool, Error> {
+pub(super) fn switch(entry: &Entry) -> Result<bool, Error> {
     entry.value.parse().map_err(|_| entry.wrong("must be true or false"))
 }
 

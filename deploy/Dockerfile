@@ -9,6 +9,7 @@ ENV HOME=/var/lib/rabbitmq RABBITMQ_DATA_DIR=/var/lib/rabbitmq RABBITMQ_HOME=/op
 # The variable still counts when a warren.toml is mounted, and the file when cron or su have cleared the environment.
 ENV WARREN_RABBITMQ_CONFIG_DIR=/etc/rabbitmq
 COPY deploy/image/docker-entrypoint.sh deploy/image/nc deploy/image/rabbitmq-server /usr/local/bin/
+COPY deploy/image/gosu /usr/sbin/
 COPY deploy/image/10-defaults.conf /etc/rabbitmq/conf.d/
 COPY LICENSE /usr/share/doc/warren/
 # The directories are open to all, so that the container can run as any user. Those in PATH stay root's, who runs the
@@ -18,7 +19,7 @@ RUN groupadd --system --gid 999 rabbitmq && useradd --system --uid 999 --gid rab
  && printf '[rabbitmq]\nconfig_dir = "/etc/rabbitmq"\n' >/etc/warren/warren.toml \
  && echo '[rabbitmq_management,rabbitmq_prometheus].' >/etc/rabbitmq/enabled_plugins \
  && echo 'Warren loads no plugins. `rabbitmq-plugins list` shows what is built in.' >/opt/rabbitmq/plugins/README \
- && ln -s /opt/rabbitmq/plugins /plugins \
+ && ln -s /opt/rabbitmq/plugins /plugins && ln -s gosu /usr/sbin/su-exec \
  && chown -R rabbitmq: /etc/rabbitmq /opt/rabbitmq/plugins /var/log/rabbitmq $HOME \
  && chmod 1777 /etc/rabbitmq /etc/rabbitmq/conf.d /var/log/rabbitmq $HOME \
  && for name in warrenctl warren-perf rabbitmqctl rabbitmq-diagnostics rabbitmq-plugins rabbitmq-queues rabbitmq-streams \

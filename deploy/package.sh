@@ -15,7 +15,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
 CARGO_DEB=cargo-deb@3.8.0
 RABBITMQADMIN=rabbitmqadmin@2.35.0
-TOOLS=(rabbitmqctl rabbitmq-{diagnostics,plugins,queues,streams,upgrade})
+TOOLS=(rabbitmqctl rabbitmq-{diagnostics,plugins,queues,server,streams,upgrade})
 VERSION=$(sed -n 's/^version = "\(.*\)"/\1/p' "$TOP/Cargo.toml")
 umask 022
 
@@ -122,6 +122,9 @@ make_deb() {
   install_tool "$CARGO_DEB"
   # The manifest names the files below `target/release`.
   prefix_files "$STAGE/deb/release/usr"
+  printf 'warren (%s-1) unstable; urgency=medium\n\n  * Warren %s.\n\n -- %s  %s\n' "$VERSION" "$VERSION" \
+    "$(sed -n 's/^maintainer = "\(.*\)"/\1/p' "$TOP/broker/Cargo.toml")" "$(date -Ru -r "$program")" |
+    gzip -9n >"$STAGE/deb/release/usr/share/doc/warren/changelog.Debian.gz"
   (cd "$TOP" && CARGO_TARGET_DIR=$STAGE/deb cargo deb --package warren-broker --no-build --no-strip --output "$out/")
 }
 

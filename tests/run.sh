@@ -272,7 +272,7 @@ packages() {
   case $1 in
     console) missing chromium chromium ;;
     image) missing dockerd docker.io; missing docker-compose docker-compose; missing debootstrap debootstrap
-      missing curl curl ;;
+      missing curl curl; missing lintian lintian ;;
     chaos) missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace; missing iptables iptables
       missing ping iputils-ping ;;
     interop) missing go golang-go; missing javac default-jdk-headless; missing mvn maven; missing amqp-publish amqp-tools ;;

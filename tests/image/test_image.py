@@ -220,6 +220,13 @@ def test_a_node_joins_a_listed_one_that_starts_later_and_alone():
     consume("amqp://guest:guest@%s/%%2F" % address("hare1"))
 
 
+def test_a_node_that_is_not_in_its_list_answers_ping_and_says_what_to_do():
+    compose({"hare": {"hostname": "hare", "volumes": [CONF]}}, {"r.conf": listed("far1", "far2")})
+    until("it answers", lambda: succeeds("hare", "rabbitmq-diagnostics ping && rabbitmqctl -n rabbit@hare ping"))
+    until("it advises", lambda: "remove the list" in docker("logs", "hare"))
+    assert not succeeds("hare", "rabbitmqctl status || rabbitmq-diagnostics check_running")
+
+
 def test_scripts_join_running_nodes():
     node = {"environment": {"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-setcookie clover"}}
     compose({name: {"hostname": name, **node} for name in ("hare1", "hare2")})
@@ -241,6 +248,18 @@ def test_start_scripts(script):
     await_start("hare")
     until("fern has permissions", lambda: succeeds("hare", "rabbitmqctl list_permissions | grep fern"))
     publish_and_consume("amqp://fern:moss@127.0.0.1/%2F")
+
+
+@pytest.mark.parametrize("tool", ["gosu", "su-exec"])
+def test_an_entry_point_drops_root(tool):
+    compose({"hare": {"entrypoint": [tool, "rabbitmq"], "command": "rabbitmq-server"}})
+    await_start("hare")
+    assert inside("hare", "stat -c %u:%g /proc/1") == "999:999\n"
+    publish_and_consume()
+    inside("hare", "usermod -aG mail rabbitmq")
+    for user, shown in {"rabbitmq": "999 999 8 /var/lib/rabbitmq", "999:daemon": "999 1 /var/lib/rabbitmq", "77:78": "77 78 /"}.items():
+        assert docker("exec", "hare", tool, user, "sh", "-c", "echo $(id -u) $(id -G) $HOME").strip() == shown
+    assert not succeeds("hare", "{0} missing true || {0} rabbitmq {0} root true".format(tool))
 
 
 def test_any_user_runs_it_with_a_read_only_root():

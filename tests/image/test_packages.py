@@ -59,6 +59,13 @@ def test_the_debian_package():
     consume(url)
 
 
+def test_the_debian_package_follows_the_policy_and_stands_in_for_rabbitmqs():
+    run("lintian", "--fail-on", "error", *(WORK / "packages").glob("*.deb"))
+    inside("machine", """apt-get install -y /packages/warren_*.deb
+        apt-get satisfy -y "rabbitmq-server (= $(rabbitmqctl version))"
+        [ -x /usr/sbin/rabbitmq-server ]""")
+
+
 def test_the_tarball():
     inside("machine", """cd /packages
         tar -C /usr/local --strip-components 1 -xf warren-*.tar.gz

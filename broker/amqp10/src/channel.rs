@@ -22,14 +22,13 @@ use self::outgoing::{Transfers, Unsent};
 use self::window::Windows;
 use crate::management;
 
+mod address_v1;
 mod attach;
 mod incoming;
 mod outgoing;
 mod source;
 mod window;
 
-/// The highest handle of a link, as in RabbitMQ.
-const HANDLE_MAX: u32 = 255;
 /// The cost of attaching a link or of a request to the management node, in steps of a turn's work.
 const REQUEST_STEPS: usize = 100;
 /// Encoding or comparing this many bytes counts as one such step.
@@ -124,7 +123,7 @@ impl Channel {
         let mut channel = Self {
             ledger,
             windows: Windows::new(number, begin, client.session.is_alarmed()),
-            handle_max: begin.handle_max.unwrap_or(u32::MAX).min(HANDLE_MAX),
+            handle_max: begin.handle_max.unwrap_or(u32::MAX).min(client.session.limits().links_max - 1),
             links: BTreeMap::new(),
             consumers: BTreeMap::new(),
             unconfirmed: Unconfirmed::default(),

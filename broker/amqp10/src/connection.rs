@@ -19,9 +19,8 @@ use warren_runtime::statistics::{ChannelReport, SessionQuota};
 use crate::OFFER;
 use crate::channel::{Channel, Client};
 
-/// RabbitMQ's limits: the size of frames before open, the highest channel number, the shortest idle timeout.
+/// RabbitMQ's limits: the size of frames before open, and the shortest idle timeout.
 const FRAME_MAX_UNOPENED: u32 = 8_192;
-const CHANNEL_MAX: u16 = 63;
 const IDLE_TIMEOUT_MS_MIN: u32 = 1_000;
 /// How often a channel checks whether the client has read enough for its next request.
 const READER_POLL_MS: u64 = 10;
@@ -173,10 +172,10 @@ impl Connection {
     /// A connection that was just accepted.
     pub fn new(session: Session) -> Self {
         Self {
+            channel_max: session.limits().sessions_max - 1,
             client: Client::new(session),
             stage: Stage::SaslHeader,
             container_id: String::new(),
-            channel_max: CHANNEL_MAX,
             channels: BTreeMap::new(),
             ended: BTreeSet::new(),
         }
@@ -265,7 +264,7 @@ impl Connection {
             return Err(Fault::new(NOT_ALLOWED, text));
         }
         self.client.frame_max = self.client.frame_max.min(frame_max);
-        self.channel_max = open.channel_max.unwrap_or(u16::MAX).min(CHANNEL_MAX);
+        self.channel_max = open.channel_max.unwrap_or(u16::MAX).min(self.channel_max);
         self.container_id = open.container_id.unwrap_or_default().to_owned();
         let session = &mut self.client.session;
         session.set_client_properties(&convert::to_table(open.properties))?;
@@ -366,7 +365,8 @@ impl Connection {
         if self.client.session.close() {
             tracing::warn!(peer = %self.client.session.origin().peer, %fault, "connection closed");
             if self.stage == Stage::Open {
-                self.send_open();
+                // A close may only follow an open, which clients take for success: they would reconnect for ever.
+                return self.client.session.refuse();
             }
             let error = Some(fault.error());
             self.client.send(0, &Close { error });

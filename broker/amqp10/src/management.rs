@@ -16,7 +16,7 @@ use warren_core::name::percent_decode;
 use warren_core::queue::client::ChannelId;
 use warren_proto::queue::Delete;
 use warren_runtime::direct_reply::is_reply_name;
-use warren_runtime::session::topology::{NewExchange, NewQueue};
+use warren_runtime::session::topology::{NewExchange, NewQueue, TEMPORARY_PREFIX};
 use warren_runtime::session::{Answer, Progress, Reason, Refusal, Session};
 
 pub(crate) const ADDRESS: &str = "/management";
@@ -274,7 +274,10 @@ fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str) {
         ),
         None => (Kind::Classic, [false, true, true], Table::new()),
     };
-    arguments.insert("x-queue-type", model::Value::LongStr(kind.name().into()));
+    // RabbitMQ adds the type to a client's declaration, but the queue of a dynamic terminus has no arguments.
+    if queue.is_some() && !name.starts_with(TEMPORARY_PREFIX) && !arguments.contains("x-queue-type") {
+        arguments.insert("x-queue-type", model::Value::LongStr(kind.name().into()));
+    }
     map.string_key("name").put(name);
     map.string_key("vhost").put(session.vhost());
     map.string_key("durable").put(durable);

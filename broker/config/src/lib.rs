@@ -137,6 +137,12 @@ pub struct Amqp {
     pub channels_max: u64,
     /// Maximum number of consumers per channel; 0: no limit.
     pub consumers_max: usize,
+    /// Maximum AMQP 1.0 sessions per connection.
+    pub sessions_max: u16,
+    /// Maximum AMQP 1.0 links per session.
+    pub links_max: u32,
+    /// Whether AMQP 1.0 links may have addresses of version 1.
+    pub address_v1: bool,
     /// The type of a durable queue if neither its declaration nor its virtual host specifies one.
     pub default_queue_type: QueueType,
     pub message_size_max: u64,
@@ -287,6 +293,9 @@ impl Default for Amqp {
             connections_max: 10_000,
             channels_max: 0,
             consumers_max: 0,
+            sessions_max: 64,
+            links_max: 256,
+            address_v1: false,
             default_queue_type: QueueType::Classic,
             message_size_max: 16 << 20,
             handshake_timeout_ms: 10_000,

@@ -183,6 +183,15 @@ pub(super) static OPTIONS: &[Opt] = &[
     option("amqp", "consumers_max", "N", "Maximum consumers per channel; 0: no limit", |c, v| {
         put(&mut c.amqp.consumers_max, number(v, 0..=COUNT_MAX))
     }),
+    option("amqp", "sessions_max", "N", "Maximum AMQP 1.0 sessions per connection", |c, v| {
+        put(&mut c.amqp.sessions_max, number(v, 1..=65_535))
+    }),
+    option("amqp", "links_max", "N", "Maximum AMQP 1.0 links per session", |c, v| {
+        put(&mut c.amqp.links_max, number(v, 1..=u32::MAX.into()))
+    }),
+    option("amqp", "address_v1", "true|false", "Accept the AMQP 1.0 addresses of RabbitMQ 3", |c, v| {
+        put(&mut c.amqp.address_v1, v.boolean())
+    }),
     option(
         "amqp",
         "default_queue_type",

@@ -74,7 +74,7 @@ fn the_example_file_documents_every_option_at_its_default() {
 }
 
 /// A valid, non-default value for each option, written as in an environment variable or a flag.
-const OTHERS: [(&str, &str); 73] = [
+const OTHERS: [(&str, &str); 76] = [
     ("node.name", "rabbit@a.b"),
     ("node.data_dir", "d"),
     ("cluster.name", "other"),
@@ -104,6 +104,9 @@ const OTHERS: [(&str, &str); 73] = [
     ("amqp.connections_max", "1"),
     ("amqp.channels_max", "1"),
     ("amqp.consumers_max", "1"),
+    ("amqp.sessions_max", "1"),
+    ("amqp.links_max", "1"),
+    ("amqp.address_v1", "true"),
     ("amqp.default_queue_type", "quorum"),
     ("amqp.message_size_max", "1024"),
     ("amqp.handshake_timeout_ms", "100"),

@@ -109,6 +109,7 @@ fn a_bad_login_or_open_is_refused() {
             scope.spawn(move || {
                 let (began, mut client) = (Instant::now(), Client::start(Socket::dial(0)));
                 assert_eq!(client.log_in(&login(mechanism, plain(user, "wrong"))), code);
+                assert!(!differs("amqp10-refused-login") || began.elapsed() >= PAUSE);
                 assert_eq!(client.rest(), []);
                 assert!(began.elapsed() >= PAUSE, "{mechanism}");
             });
@@ -117,12 +118,7 @@ fn a_bad_login_or_open_is_refused() {
             scope.spawn(move || {
                 let mut client = logged_in(login);
                 client.send(of!(open: container_id = "refused").with(open));
-                let rest = client.rest();
-                if differs("amqp10-refused-open") {
-                    return assert_eq!(rest, [], "{text}");
-                }
-                assert_eq!(Vec::from_iter(rest.iter().map(Value::name)), ["open", "close"], "{text}");
-                assert!(rest[1]["error"]["description"].text().contains(text), "{rest:?}");
+                assert_eq!(client.rest(), [], "{text}");
             });
         }
         let mut client = Client::start(Socket::dial(0));
@@ -138,7 +134,7 @@ fn guest_may_connect_only_from_loopback() {
     if client.log_in(&Login::default()) == Some(0) {
         client.send(of!(open: container_id = "elsewhere"));
     }
-    assert!(client.rest().last().is_none_or(|last| last.name() == "close"));
+    assert_eq!(client.rest(), []);
 }
 
 #[test]

@@ -94,6 +94,18 @@ fn a_queue_is_declared_inspected_purged_and_deleted() {
 }
 
 #[test]
+fn only_a_queue_that_a_client_has_declared_has_its_type_as_an_argument() {
+    let (stage, mut client) = begin();
+    let source = of!(source: dynamic = true, capabilities = Array(vec![symbol("temporary-queue")]));
+    let (_, answer) = client.attach(of!(attach: role = true, source = source));
+    let mut node = Management::attach(&mut client);
+    let dynamic = node.ask(&format!("GET {}", answer["source"]["address"].text()), Null, 200);
+    assert_eq!(dynamic["arguments"], map! {});
+    let declared = node.ask(&format!("PUT /queues/{}", stage.case.queue("plain")), map! {}, 201);
+    assert_eq!(declared["arguments"], map! { "x-queue-type" => "classic" });
+}
+
+#[test]
 fn exchanges_and_bindings_are_declared_listed_and_deleted() {
     let (mut stage, mut client) = begin();
     let mut node = Management::attach(&mut client);

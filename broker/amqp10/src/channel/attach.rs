@@ -1,7 +1,7 @@
 //! Attaches and detaches links (section 2.6).
 //!
-//! An attach takes up to three steps: a dynamic terminus gets its queue, the link gets its role, and the client is
-//! answered. After a step that has waited, the frame is decoded again.
+//! An attach takes several steps: the queue and the binding that the terminus needs are declared, the link gets its
+//! role, and the client is answered. After a step that has waited, the frame is decoded again.
 
 use bytes::Bytes;
 use warren_codec::amqp10::fault::{FRAMING_ERROR, HANDLE_IN_USE, INVALID_FIELD, NOT_IMPLEMENTED};
@@ -14,6 +14,7 @@ use warren_core::metadata::Access;
 use warren_core::name::QueueName;
 use warren_runtime::session::{Answer, Progress, Reason, Refusal, Session};
 
+use super::address_v1::AddressV1;
 use super::incoming::{IncomingLink, To};
 use super::outgoing::{Origin, OutgoingLink};
 use super::{Channel, Client, Failure, REQUEST_STEPS, Waiting, queue_deleted, source};
@@ -25,6 +26,10 @@ pub(super) struct Link {
     pub(super) address: Option<String>,
     /// The queue that was declared for this link, and is deleted with it.
     pub(super) temporary: Option<QueueName>,
+    /// Whether the last declaration that an address of version 1 needs was requested.
+    pub(super) is_declared: bool,
+    /// Whether the attach is past all declarations.
+    is_started: bool,
     pub(super) role: Role,
     /// The link's estimated memory.
     bytes: usize,
@@ -53,7 +58,8 @@ pub(super) fn has_capability(capabilities: Value<'_>, name: &str) -> bool {
 
 pub(super) fn bad_address<T>(address: Option<&str>) -> Result<T, Failure> {
     let address = address.unwrap_or_default();
-    Failure::link(INVALID_FIELD, format!("Attach refused: bad address '{address}'"))
+    let hint = AddressV1::parse(address, true).map_or("", |_| " (amqp_address_v1_not_permitted)");
+    Failure::link(INVALID_FIELD, format!("Attach refused: bad address '{address}'{hint}"))
 }
 
 fn target<'a>(attach: &Attach<'a>) -> Option<Target<'a>> {
@@ -81,6 +87,8 @@ impl Channel {
             name: attach.name.to_owned(),
             address: address.filter(|address| !address.is_empty()).map(str::to_owned),
             temporary: None,
+            is_declared: false,
+            is_started: false,
             role: Role::Detached,
             bytes: size_of::<Link>() + body.len(),
         };
@@ -100,13 +108,18 @@ impl Channel {
         let Performative::Attach(attach) = Performative::decode(&mut &*body)? else {
             unreachable!("only an attach waits for this");
         };
+        let link = self.attaching(&attach);
         let step = match result {
-            Ok(Answer::Queue { name, .. }) => {
-                let link = self.attaching(&attach);
-                (link.address, link.temporary) = (Some(address::of_queue(&name)), Some(name));
+            result if link.is_started => result.map(|_| None).map_err(Failure::from),
+            Ok(Answer::Queue { name, .. }) if !link.is_declared => {
+                link.temporary = Some(name);
                 self.start_link(client, &attach)
             }
-            Ok(_) => Ok(None),
+            Ok(_) => self.start_link(client, &attach),
+            // Another client was quicker to declare the queue, with other settings.
+            Err(refusal) if refusal.reason == Reason::Conflict && link.temporary.is_none() && link.is_declared => {
+                self.start_link(client, &attach)
+            }
             Err(refusal) => Err(refusal.into()),
         };
         self.after_step(client, &attach, body, step)
@@ -154,9 +167,9 @@ impl Channel {
         if attach.rcv_settle_mode == Some(1) && attach.snd_settle_mode != Some(SETTLED) {
             return Failure::link(NOT_IMPLEMENTED, "rcv-settle-mode second not supported");
         }
-        let (is_dynamic, capabilities) = match (attach.is_receiver, attach.source, target(attach)) {
-            (true, Some(source), _) => (source.dynamic, source.capabilities),
-            (false, _, Some(target)) => (target.dynamic, target.capabilities),
+        let (is_dynamic, capabilities, durable) = match (attach.is_receiver, attach.source, target(attach)) {
+            (true, Some(source), _) => (source.dynamic, source.capabilities, source.durable),
+            (false, _, Some(target)) => (target.dynamic, target.capabilities, target.durable),
             _ => return Failure::link(INVALID_FIELD, "Attach refused: the link has no terminus"),
         };
         let (id, session) = (self.id(), &mut client.session);
@@ -167,24 +180,41 @@ impl Channel {
                 false => Failure::link(NOT_IMPLEMENTED, "Dynamic terminus not supported"),
             };
         }
+        if is_dynamic {
+            link.address = link.temporary.as_deref().map(address::of_queue);
+        }
+        let v1 = link.address.as_deref().filter(|_| session.limits().address_v1);
+        let v1 = v1.and_then(|address| AddressV1::parse(address, attach.is_receiver));
+        if let Some(v1) = &v1
+            && let Some(progress) = v1.declare(session, id, link, attach.is_receiver, durable > Some(0))?
+        {
+            return Ok(Some(progress));
+        }
+        link.is_started = true;
         if attach.is_receiver {
-            let (origin, progress) = source::open(session, id, attach, &mut link.address)?;
+            let queue = match &v1 {
+                Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)) => Some(name.as_str()),
+                Some(AddressV1::Exchange(..)) | None => link.temporary.as_deref(),
+            };
+            let (origin, progress) = source::open(session, id, attach, queue, &mut link.address)?;
             let consumer = origin.consumer();
             link.role = Role::Outgoing(OutgoingLink::new(attach, origin));
             self.consumers.extend(consumer.map(|consumer| (consumer, attach.handle)));
             return Ok(progress);
         }
-        let to = match link.address.as_deref() {
-            None => To::Anonymous,
-            Some(management::ADDRESS) => To::Management,
-            Some(address) => {
-                let Some((exchange, key)) = address::target(address) else {
-                    return bad_address(Some(address));
-                };
-                let queue = session.check_target(&exchange, &key)?;
-                let (exchange, key) = (exchange.into_owned(), key.into_owned());
-                To::Exchange { exchange, key, queue }
+        let to = match (v1, link.address.as_deref()) {
+            (Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)), _) => To::exchange(session, "", &name)?,
+            (Some(AddressV1::Exchange(exchange, key)), _) if key.is_empty() => {
+                session.check_exchange(&exchange)?;
+                To::Subject { exchange }
             }
+            (Some(AddressV1::Exchange(exchange, key)), _) => To::exchange(session, &exchange, &key)?,
+            (None, None) => To::Anonymous,
+            (None, Some(management::ADDRESS)) => To::Management,
+            (None, Some(address)) => match address::target(address) {
+                Some((exchange, key)) => To::exchange(session, &exchange, &key)?,
+                None => return bad_address(Some(address)),
+            },
         };
         link.role = Role::Incoming(IncomingLink::new(attach, to));
         Ok(None)
@@ -298,7 +328,8 @@ impl Channel {
     /// Detaches the links whose target is this queue.
     pub(crate) fn on_queue_gone(&mut self, client: &mut Client, group: u64) {
         let is_lost = |link: &Link| matches!(&link.role, Role::Incoming(link) if link.queue() == Some(group));
-        while let Some((&handle, _)) = self.links.iter().find(|(_, link)| is_lost(link)) {
+        let lost = self.links.iter().filter(|(_, link)| is_lost(link));
+        for handle in lost.map(|(handle, _)| *handle).collect::<Vec<_>>() {
             self.detach(client, handle, &queue_deleted());
         }
     }
@@ -308,8 +339,7 @@ impl Channel {
         session.add_work(self.links.len());
         for link in self.links.values() {
             if let Role::Incoming(link) = &link.role
-                && let To::Exchange { exchange, key, .. } = &link.to
-                && let Err(refusal) = session.check_target(exchange, key)
+                && let Err(refusal) = link.to.check(session)
                 && refusal.reason == Reason::AccessRefused
             {
                 return Err(refusal);

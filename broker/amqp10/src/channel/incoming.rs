@@ -14,10 +14,11 @@ use warren_codec::amqp10::performative::{
 };
 use warren_core::amqp10::message::{Incoming, Malformed, Property};
 use warren_core::amqp10::{Value, Writer, address};
+use warren_core::model::short_str::LEN_MAX;
 use warren_proto::record::Protocol;
 use warren_runtime::session::describe::LinkInfo;
 use warren_runtime::session::publish::Message;
-use warren_runtime::session::{Confirm, Ledger, NackCause, Session};
+use warren_runtime::session::{Confirm, Ledger, NackCause, Refusal, Session};
 
 use super::attach::Role;
 use super::window::{Windows, ahead};
@@ -38,9 +39,30 @@ pub(super) enum To {
         key: String,
         queue: Option<u64>,
     },
+    /// To an exchange, with each message's subject as its routing key.
+    Subject {
+        exchange: String,
+    },
     /// To the address in each message's `to`.
     Anonymous,
     Management,
+}
+
+impl To {
+    /// Refuses unless the user can publish with this exchange and routing key.
+    pub(super) fn exchange(session: &mut Session, exchange: &str, key: &str) -> Result<Self, Refusal> {
+        let queue = session.check_target(exchange, key)?;
+        Ok(Self::Exchange { exchange: exchange.to_owned(), key: key.to_owned(), queue })
+    }
+
+    /// Repeats the checks of the attach.
+    pub(super) fn check(&self, session: &mut Session) -> Result<(), Refusal> {
+        match self {
+            Self::Exchange { exchange, key, .. } => session.check_target(exchange, key).map(drop),
+            Self::Subject { exchange } => session.check_exchange(exchange),
+            Self::Anonymous | Self::Management => Ok(()),
+        }
+    }
 }
 
 pub(super) struct IncomingLink {
@@ -236,6 +258,12 @@ impl IncomingLink {
     ) -> Result<bool, Failure> {
         let (exchange, routing_key) = match &self.to {
             To::Exchange { exchange, key, .. } => (Cow::from(exchange), Cow::from(key)),
+            To::Subject { exchange } => {
+                match incoming.sections.property(Property::Subject).as_str().unwrap_or_default() {
+                    subject if subject.len() <= LEN_MAX => (Cow::from(exchange), Cow::from(subject)),
+                    _ => return Failure::link(PRECONDITION_FAILED, format!("the subject has over {LEN_MAX} bytes")),
+                }
+            }
             _ => match incoming.sections.property(Property::To).as_str().map(|to| (to, address::target(to))) {
                 Some((_, Some(target))) => target,
                 Some((to, None)) => {

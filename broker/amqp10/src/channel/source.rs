@@ -26,11 +26,12 @@ pub(super) fn wants_replies(attach: &Attach<'_>) -> bool {
     attach.is_receiver && attach.snd_settle_mode == Some(SETTLED) && attach.source.is_some_and(is_volatile)
 }
 
-/// Starts to get messages for a link. Sets the address of a link for direct replies.
+/// Starts to get messages for a link, from `queue` or else from its address. Sets the address of a link for direct replies.
 pub(super) fn open(
     session: &mut Session,
     channel: ChannelId,
     attach: &Attach<'_>,
+    queue: Option<&str>,
     address: &mut Option<String>,
 ) -> Result<(Origin, Option<Progress>), Failure> {
     let source = attach.source.unwrap_or_default();
@@ -47,7 +48,7 @@ pub(super) fn open(
     if address == Some(management::ADDRESS) {
         return Ok((Origin::Management, None));
     }
-    let Some(name) = address.and_then(address::queue) else {
+    let Some(name) = queue.map(Into::into).or_else(|| address.and_then(address::queue)) else {
         return bad_address(address);
     };
     let kind = session.find_queue(&name).map_or(Kind::Classic, |queue| queue.kind);

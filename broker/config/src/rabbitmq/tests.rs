@@ -59,6 +59,18 @@ fn check(given: &[(&str, &str)], expected: &str) {
 }
 
 #[test]
+fn the_settings_of_amqp_1_0_have_two_spellings() {
+    let conf =
+        "deprecated_features.permit.amqp_address_v1 = true\nsession_max_per_connection = 200\nlink_max_per_session = 9";
+    let terms = "[{rabbit, [{permit_deprecated_features, #{amqp_address_v1 => true}},
+        {session_max_per_connection, 200}, {link_max_per_session, 9}]}].";
+    for file in [("rabbitmq.conf", conf), ("advanced.config", terms)] {
+        let amqp = Machine::with(&[file]).load(&[]).expect("valid").amqp;
+        assert_eq!((amqp.address_v1, amqp.sessions_max, amqp.links_max), (true, 200, 9));
+    }
+}
+
+#[test]
 fn without_settings_a_node_has_the_defaults_of_rabbitmq() {
     let machine = Machine::with(&[]);
     let config = machine.load(&[]).expect("valid");

@@ -73,6 +73,12 @@ pub struct Limits {
     pub channels_max: u64,
     /// Maximum number of consumers on one channel; 0: no limit.
     pub consumers_max: usize,
+    /// Maximum number of AMQP 1.0 sessions on one connection; at least 1.
+    pub sessions_max: u16,
+    /// Maximum number of links in one AMQP 1.0 session; at least 1.
+    pub links_max: u32,
+    /// Whether AMQP 1.0 links may have addresses of version 1.
+    pub address_v1: bool,
     /// Type of a new durable queue when neither its arguments nor its virtual host name one. Exclusive queues are
     /// always classic.
     pub default_queue_type: Kind,
@@ -155,6 +161,9 @@ impl Default for Limits {
             channel_max: 2_047,
             channels_max: 0,
             consumers_max: 0,
+            sessions_max: 64,
+            links_max: 256,
+            address_v1: false,
             default_queue_type: Kind::Classic,
             queues_max: 0,
             exchanges_max: 0,

@@ -108,12 +108,19 @@ impl Session {
             Ok(None)
         } else if exchange.is_empty() {
             Ok(Some(catalog.expect_queue(&self.vhost, routing_key)?.group))
-        } else if catalog.expect_exchange(&self.vhost, exchange)?.internal {
-            let text = format!("forbidden to publish to internal {}", Resource::exchange(&self.vhost, exchange));
-            Err(Refusal::new(Reason::Forbidden, text))
         } else {
-            Ok(None)
+            self.check_exchange(exchange).map(|()| None)
         }
+    }
+
+    /// The part of [`Session::check_target`] that does not depend on the routing key.
+    pub fn check_exchange(&mut self, exchange: &str) -> Result<(), Refusal> {
+        self.allow(Access::Write, "exchange", exchange)?;
+        if !exchange.is_empty() && self.catalog().expect_exchange(&self.vhost, exchange)?.internal {
+            let text = format!("forbidden to publish to internal {}", Resource::exchange(&self.vhost, exchange));
+            return Err(Refusal::new(Reason::Forbidden, text));
+        }
+        Ok(())
     }
 
     /// Checks the user's permissions and finds the message's queues.

@@ -24,6 +24,9 @@ use super::limits::{FEW_DECLARATIONS, TABLE_VALUES_MAX};
 use super::{Answer, Operation, Progress, Reason, Refusal, Session};
 use crate::direct_reply::is_reply_name;
 
+/// The start of the names from [`Session::declare_temporary`].
+pub const TEMPORARY_PREFIX: &str = "amq.dyn-";
+
 /// An exchange as a client declares it.
 pub struct NewExchange<'a> {
     pub name: &'a str,
@@ -253,7 +256,7 @@ impl Session {
     /// Declares an exclusive queue with a generated name, for [`Session::delete_temporary`].
     pub fn declare_temporary(&mut self, channel: ChannelId) -> Result<Progress, Refusal> {
         self.tally.queues_declared += 1;
-        let name = QueueName::from(self.random_name("amq.dyn-"));
+        let name = QueueName::from(self.random_name(TEMPORARY_PREFIX));
         let new = NewQueue { name: "", durable: false, exclusive: true, auto_delete: false, arguments: &Table::new() };
         self.declare_as(channel, name, &new, false)
     }

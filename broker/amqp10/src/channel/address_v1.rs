@@ -1,0 +1,73 @@
+//! The addresses of RabbitMQ 3 (version 1), which an operator has to permit. A link to one may create a queue.
+
+use warren_core::metadata::{Access, Destination};
+use warren_core::model::short_str::LEN_MAX;
+use warren_core::model::{Table, Value};
+use warren_core::queue::client::ChannelId;
+use warren_runtime::session::topology::NewQueue;
+use warren_runtime::session::{Progress, Refusal, Session};
+
+use super::attach::Link;
+
+pub(super) enum AddressV1 {
+    /// `NAME` or `/queue/NAME`: declared if it is missing.
+    Queue(String),
+    /// `/amq/queue/NAME`.
+    ExistingQueue(String),
+    /// `/exchange/NAME`, `/exchange/NAME/KEY`, `/topic/KEY`, or `/queue` for the default exchange. Without a key, a
+    /// target routes by each message's subject.
+    Exchange(String, String),
+}
+
+impl AddressV1 {
+    /// `None` also for all addresses of version 2. The only escape sequence is `%2F`.
+    pub(super) fn parse(address: &str, is_source: bool) -> Option<Self> {
+        let name = |text: &str| Some(text.replace("%2F", "/")).filter(|name| (1..=LEN_MAX).contains(&name.len()));
+        Some(match address.splitn(5, '/').collect::<Vec<_>>()[..] {
+            [queue] | ["", "queue", queue] => Self::Queue(name(queue).filter(|name| !name.contains(['\r', '\n']))?),
+            ["", "amq", "queue", queue] => Self::ExistingQueue(name(queue)?),
+            ["", "queue"] if !is_source => Self::Exchange(String::new(), String::new()),
+            ["", "exchange", exchange] | ["", "exchange", exchange, ""] => {
+                Self::Exchange(name(exchange)?, String::new())
+            }
+            ["", "exchange", exchange, key] => Self::Exchange(name(exchange)?, name(key)?),
+            ["", "topic", key] => Self::Exchange("amq.topic".to_owned(), name(key)?),
+            _ => return None,
+        })
+    }
+
+    /// Starts the next declaration that the link needs, if there is one.
+    pub(super) fn declare(
+        &self,
+        session: &mut Session,
+        channel: ChannelId,
+        link: &mut Link,
+        is_source: bool,
+        durable: bool,
+    ) -> Result<Option<Progress>, Refusal> {
+        let mut arguments = Table::new();
+        arguments.insert("x-queue-type", Value::LongStr("classic".into()));
+        let new = NewQueue { name: "", durable: false, exclusive: false, auto_delete: false, arguments: &arguments };
+        let progress = match (self, &link.temporary) {
+            _ if link.is_declared => return Ok(None),
+            (Self::Queue(name), _) => {
+                // As in RabbitMQ, an existing queue may have any settings, but needs this permission too.
+                session.allow(Access::Configure, "queue", name)?;
+                if session.find_queue(name).is_some() {
+                    return Ok(None);
+                }
+                link.is_declared = true;
+                session.declare_queue(channel, &NewQueue { name, durable, ..new }, false)
+            }
+            (Self::Exchange(..), None) if is_source => {
+                session.declare_queue(channel, &NewQueue { exclusive: true, ..new }, false)
+            }
+            (Self::Exchange(exchange, key), Some(queue)) => {
+                link.is_declared = true;
+                session.bind(channel, exchange, Destination::Queue(queue.clone()), (key, &Table::new()), true)
+            }
+            (Self::Exchange(..) | Self::ExistingQueue(_), _) => return Ok(None),
+        };
+        progress.map(Some)
+    }
+}

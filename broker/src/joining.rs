@@ -112,14 +112,10 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
     }
     let data_dir_id = assign_data_dir_id(data_dir)?;
     let request = Request::join(config, data_dir_id).map_err(Error::NoAddress)?;
-    if discovers && config.cluster.join {
-        tracing::info!(
-            "this node is not in its own list of nodes, or has cluster.join: it waits until it can join a cluster"
-        );
-    }
-    let mut said = String::new();
+    let mut said = vec![String::new(); others.len()];
+    let mut has_advised = false;
     loop {
-        for seed in &others {
+        for (seed, said) in others.iter().zip(&mut said) {
             match ask(config, &seed.address.to_string(), tls.cloned(), &request).await {
                 Ok(answer) => {
                     tracing::info!(by = seed.name, "the node has joined its cluster");
@@ -128,9 +124,9 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
                     return Ok(Some(joined));
                 }
                 Err(error) if is_retryable(&error) || (discovers && !config.cluster.join) => {
-                    if error.text != said {
+                    if error.text != *said {
                         tracing::warn!(reason = error.text, "cannot join the cluster yet");
-                        said = error.text;
+                        *said = error.text;
                     }
                 }
                 Err(error) => return Err(Error::Refused(error.text).into()),
@@ -147,7 +143,22 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
             }
             return Ok(None);
         }
+        if !std::mem::replace(&mut has_advised, true) {
+            advise(&config.node.name, discovers);
+        }
         tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Logs how an operator ends the wait of a node that can only join.
+fn advise(name: &str, discovers: bool) {
+    match discovers {
+        true => tracing::warn!(
+            "{name} is not in its own list of nodes, or has cluster.join, so it waits until a listed node admits it. \
+             To form a new cluster with them, add {name} to cluster_formation.classic_config.nodes on all nodes. \
+             To run it alone, remove the list"
+        ),
+        false => tracing::warn!("{name} waits until a seed admits it. To form a new cluster, remove cluster.join"),
     }
 }
 

@@ -57,21 +57,25 @@ impl StoppedNode {
                 Some(call) = calls_rx.recv() => call,
             };
             let Answer { rows, next } = self.answer(&call).await;
-            match rows {
-                Ok(rows) => {
-                    for row in rows {
-                        // The caller may have disconnected.
-                        let _gone = answer.row(row).await;
-                    }
-                    answer.finish();
-                }
-                Err((status, text)) => answer.fail(u32::from(status), text),
-            }
+            send(rows, answer).await;
             if let Some(next) = next {
                 break next;
             }
         };
         Ok(next)
+    }
+
+    /// Answers for a node that no cluster has admitted yet.
+    pub(crate) async fn answer_while_joining(&self, call: &str, answer: AdminAnswer) {
+        let rows = match Request::decode(call) {
+            Ok(Request::Ping) => Ok(Vec::new()),
+            Ok(Request::FindNode { name }) => self.find_node(&name),
+            _ => Err((
+                status::UNAVAILABLE,
+                format!("{} is waiting to join a cluster: see its log", self.config.node.name),
+            )),
+        };
+        send(rows, answer).await;
     }
 
     async fn answer(&mut self, call: &str) -> Answer {
@@ -204,6 +208,19 @@ impl StoppedNode {
 
 const NOT_RUNNING: &str = "this command requires the 'rabbit' app to be running on the target node. \
     Start it with 'rabbitmqctl start_app'.";
+
+async fn send(rows: Result<Vec<String>, Failure>, answer: AdminAnswer) {
+    match rows {
+        Ok(rows) => {
+            for row in rows {
+                // The caller may have disconnected.
+                let _gone = answer.row(row).await;
+            }
+            answer.finish();
+        }
+        Err((status, text)) => answer.fail(u32::from(status), text),
+    }
+}
 
 fn failure(error: &anyhow::Error) -> Result<Vec<String>, Failure> {
     Err((status::SOFTWARE, format!("{error:#}")))

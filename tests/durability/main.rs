@@ -7,6 +7,7 @@
 mod addresses;
 mod alarms;
 mod amqp10;
+mod amqp10_options;
 mod backup;
 mod bounds;
 mod bridges;
@@ -15,6 +16,7 @@ mod crashes;
 mod damage;
 mod dead_letters;
 mod delays;
+mod diagnostics;
 mod drill;
 mod features;
 mod kills;

@@ -17,6 +17,8 @@ pub enum CheckCall {
     Synced,
     /// A [`ReplicaRow`](super::ReplicaRow) for each replica of the metadata group.
     Metadata,
+    /// A row with the columns of `stream_status` for each replica of a stream.
+    Stream { vhost: String, queue: String },
     /// The latest lines of the node's log, as strings.
     Log { lines: u32 },
     /// A [`ThreadRow`] for each thread of the node.

@@ -26,6 +26,7 @@ impl Inner {
                 let nodes = self.names().into_keys().collect();
                 Ok(self.replica_rows(GROUP, nodes).await)
             }
+            CheckCall::Stream { vhost, queue } => self.stream_status(&vhost, &queue).await,
             CheckCall::Log { lines } => {
                 let lines = usize::try_from(lines).unwrap_or(usize::MAX);
                 Ok(recent(lines).iter().map(json).collect())

@@ -10,7 +10,7 @@ use warren_admin_api::{
     PermissionRow, Processes, ReplicaRow, StatusRow, Totals, UserRow, Version, VhostMetadata, VhostRow, status,
 };
 use warren_config::plugins::BUILT_IN;
-use warren_core::metadata::{Access, Policy, Queue};
+use warren_core::metadata::{Access, Kind, Policy, Queue};
 use warren_core::model::Table;
 use warren_host::resources::Watermark;
 use warren_host::resources::{self, resident_bytes};
@@ -51,10 +51,41 @@ impl Inner {
         found
     }
 
-    pub(super) async fn quorum_status(&self, vhost: &str, name: &str) -> Rows {
+    fn queue_for_status(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
         let missing = || format!("queue '{name}' was not found in virtual host '{vhost}'");
-        let queue = self.view.queue(vhost, name);
-        let queue = queue.ok_or_else(|| Failure::new(status::DATA, missing()))?;
+        self.view.queue(vhost, name).ok_or_else(|| Failure::new(status::DATA, missing()))
+    }
+
+    /// A replica whose node does not answer has no numbers.
+    pub(super) async fn stream_status(&self, vhost: &str, name: &str) -> Rows {
+        let queue = self.queue_for_status(vhost, name)?;
+        if queue.kind != Kind::Stream {
+            return Err(Failure::new(status::DATA, format!("{} is not a stream", queue.resource())));
+        }
+        let replicas = self.replicas_of(vec![queue.group]).await.remove(&queue.group).unwrap_or_default();
+        let rows = queue.replicas().iter().map(|&node| {
+            let found = replicas.iter().find(|replica| replica.node == node);
+            let is_leader = found.is_some_and(|replica| replica.role == "leader");
+            let (first, next) = found.and_then(|replica| replica.offsets).unzip();
+            // A message gets its offset only when it is committed.
+            let last = next.map(|next| next.cast_signed() - 1);
+            serde_json::json!({
+                "role": if is_leader { "writer" } else { "replica" },
+                "node": self.name_of(node),
+                "epoch": found.and_then(|replica| replica.term),
+                "offset": last,
+                "committed_offset": last,
+                "committed_chunk_id": last,
+                "first_offset": first,
+                "readers": found.map(|replica| if is_leader { replica.consumer_count } else { 0 }),
+                "segments": found.map(|_| 1),
+            })
+        });
+        Ok(rows.map(|row| json(&row)).collect())
+    }
+
+    pub(super) async fn quorum_status(&self, vhost: &str, name: &str) -> Rows {
+        let queue = self.queue_for_status(vhost, name)?;
         let nodes: Vec<u64> = match queue.home() {
             Some(process) => vec![process.node],
             None => queue.replicas().to_vec(),

@@ -117,6 +117,8 @@ pub struct Replica {
     pub bytes: u64,
     /// The part of `bytes` that belongs to unacknowledged messages.
     pub unacked_bytes: u64,
+    /// For a stream: the offsets of its oldest message and of its next one.
+    pub offsets: Option<(u64, u64)>,
     /// Messages enqueued since the queue was created.
     pub published: u64,
     /// Log entries that were read from disk.
@@ -257,6 +259,7 @@ impl From<Description> for Replica {
             dead: stats.dead_letters,
             bytes: stats.ready_bytes + stats.unacked_bytes,
             unacked_bytes: stats.unacked_bytes,
+            offsets: stats.offsets,
             published: stats.totals.published,
             reads,
             utilisation,

@@ -5,6 +5,7 @@ use warren_admin_api::{
     BindingRow, ChannelRow, ConnectionRow, ExchangeRow, NodeCall, ParameterRow, PermissionRow, PolicyRow, QueueRow,
     ReportPart, Request, Row, UserRow, VhostRow,
 };
+use warren_codec::uri::without_secrets;
 
 use super::{Inner, Rows, json};
 
@@ -83,6 +84,21 @@ fn of_vhost(vhost: &str) -> Vec<Listing> {
     ]
 }
 
+/// Removes the credentials and the query from each URI in the value, because reports are passed on to others.
+fn masked(value: Value) -> Value {
+    match value {
+        Value::Array(items) => items.into_iter().map(masked).collect(),
+        Value::Object(fields) => fields.into_iter().map(|(name, field)| (name, masked(field))).collect(),
+        // A parameter's value is JSON in a string.
+        Value::String(text) if text.contains(['@', '?']) => Value::String(match serde_json::from_str(&text) {
+            Ok(inner) => masked(inner).to_string(),
+            Err(_) if text.contains("://") => without_secrets(&text),
+            Err(_) => text,
+        }),
+        other => other,
+    }
+}
+
 impl Inner {
     /// Builds the report. Parts that fail are left out, because reports are needed when something does not work.
     pub(super) async fn report(&self) -> Rows {
@@ -94,14 +110,14 @@ impl Inner {
         parts.extend(single(Request::Status).await.map(ReportPart::Status));
         parts.extend(single(Request::ClusterStatus).await.map(ReportPart::ClusterStatus));
         let environment = single(Request::Node(NodeCall::Environment)).await;
-        parts.extend(environment.map(ReportPart::Environment));
+        parts.extend(environment.map(masked).map(ReportPart::Environment));
         let catalog = self.view.catalog();
         let vhosts = catalog.vhosts().flat_map(|vhost| of_vhost(&vhost.name));
         for Listing { title, request, columns } in of_cluster().into_iter().chain(vhosts) {
             parts.push(ReportPart::Listing { title, columns });
             let rows = self.perform(request).await.unwrap_or_default();
             let rows = rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok());
-            parts.extend(rows.map(ReportPart::Row));
+            parts.extend(rows.map(masked).map(ReportPart::Row));
         }
         Ok(parts.iter().map(json).collect())
     }

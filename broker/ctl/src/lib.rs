@@ -472,10 +472,6 @@ impl Invocation {
         let first = || rows.first().cloned().unwrap_or(Value::Null);
         let text = match &self.plan.show {
             Show::Rows { columns } => self.style.rows(columns, rows),
-            Show::Stream(columns) => {
-                let rows: Vec<Value> = rows.iter().map(report::stream_replica).collect();
-                self.style.rows(columns, &rows)
-            }
             Show::Message if self.style.is_json() => format!("{}\n", json!({"result": "ok", "message": first()})),
             Show::Message => {
                 let message = first();

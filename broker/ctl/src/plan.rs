@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 use warren_admin_api::{
-    BindingRow, ChannelRow, ConnectionRow, ConsumerRow, ExchangeRow, FeatureFlag, PermissionRow, QueueRow, ReplicaRow,
-    Request, Row, UserRow, VhostRow, Which, status,
+    BindingRow, ChannelRow, CheckCall, ConnectionRow, ConsumerRow, ExchangeRow, FeatureFlag, PermissionRow, QueueRow,
+    ReplicaRow, Request, Row, UserRow, VhostRow, Which, status,
 };
 use warren_config::Secret;
 
@@ -52,8 +52,6 @@ pub(super) enum Show {
     },
     Status(ByteUnit),
     ClusterStatus,
-    /// The replicas of a stream.
-    Stream(Columns),
     /// Prints an empty listing for the stored offsets of a stream's readers, since none are stored.
     Tracking(Columns),
     /// A message's properties, one per row.
@@ -223,8 +221,8 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
             let banner = format!("Status of stream {queue} on node {{node}} ...");
             let names = STREAM_COLUMNS.map(str::to_owned).to_vec();
             Plan {
-                show: Show::Stream(Columns { names, framed: true }),
-                ..Plan::done(Request::QuorumStatus { vhost, queue }, "")
+                show: Show::Rows { columns: Columns { names, framed: true } },
+                ..Plan::done(Request::Check(CheckCall::Stream { vhost, queue }), "")
             }
             .with_banner(banner)
         }

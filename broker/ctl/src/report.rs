@@ -3,8 +3,8 @@
 use std::fmt::Display;
 
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
-use warren_admin_api::{ClusterStatusRow, Listener, ReplicaRow, ReportPart, StatusRow};
+use serde_json::Value;
+use warren_admin_api::{ClusterStatusRow, Listener, ReportPart, StatusRow};
 
 use super::format::{Style, plain_lines};
 use super::line::ByteUnit;
@@ -111,23 +111,6 @@ pub(super) fn status(row: &Value, banner: bool, unit: ByteUnit) -> String {
     );
     text.section("Listeners", row.listeners.iter().map(format_listener));
     text.0
-}
-
-/// The row of `stream_status` for a replica's [`ReplicaRow`].
-pub(super) fn stream_replica(row: &Value) -> Value {
-    let row: ReplicaRow = read(row);
-    let first = row.snapshot.map(|index| index.max(0));
-    json!({
-        "role": if row.state == "leader" { "writer" } else { "replica" },
-        "node": row.node,
-        "epoch": row.term,
-        "offset": row.last_log,
-        "committed_offset": row.commit,
-        "committed_chunk_id": row.commit,
-        "first_offset": first,
-        "readers": 0,
-        "segments": 1,
-    })
 }
 
 /// The output of `report`: all parts, each under its heading.

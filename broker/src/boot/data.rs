@@ -13,7 +13,7 @@ use warren_runtime::replicas::metadata::Recovery;
 use warren_runtime::{fatal, files, stage};
 use warren_store::RocksStore;
 
-use super::{Certificates, rebuild, vanished};
+use super::{Certificates, rebuild, stopped, vanished};
 use crate::joining::{self, Joined};
 use crate::recovery;
 
@@ -55,7 +55,8 @@ impl Data {
             // A node with a log does not ask to join, which it could not with the files that it keeps.
             std::fs::create_dir_all(data_dir.join(LOG)).context("the new store cannot be made")?;
         }
-        let joined = joining::at_start(config, certificates.cluster.as_ref()).await?;
+        let tls = certificates.cluster.as_ref();
+        let joined = stopped::answer_during(config, tls, joining::at_start(config, tls)).await?;
         let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
         let store: Arc<dyn LogStore> = loop {
             match RocksStore::open_with_memory(data_dir.join(LOG), &identity, node_memory.unwrap_or(u64::MAX)) {

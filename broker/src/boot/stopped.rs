@@ -1,12 +1,14 @@
 //! Starts the process of a stopped node (`stop_app`). Its cluster port takes operators' calls, and tells other nodes
-//! that this one is down.
+//! that this one is down. A node that waits to be admitted to a cluster uses its port in the same way.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::sync::mpsc;
 use warren_admin_api::status;
 use warren_cluster::NodeId;
+use warren_cluster::tls::Credentials;
 use warren_cluster::transport::{
     self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused, SnapshotOffer, SnapshotSink,
 };
@@ -22,12 +24,50 @@ use crate::stopped::StoppedNode;
 
 /// The maximum number of operators' calls that may be queued while another one is handled.
 const CALLS_MAX: usize = 16;
+/// A node that has its answers to its join requests within this time does not open its port twice.
+const QUICK_JOIN: Duration = Duration::from_secs(1);
 
 /// Answers operators' calls until one starts or resets the node, and returns the [`Stage`] in which the process
 /// restarts. Returns `None` if the process should end.
 pub(super) async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
     let tls = crate::cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
     actix::spawn(renewal::watch(tls.iter().cloned().collect())?);
+    let (peer_links, mut calls_rx) = listen(&config, tls.clone())?;
+    tracing::info!(node = config.node.name, cluster = %config.cluster.listen, "the node is stopped, and waits for an operator");
+    let stopped = StoppedNode { config, tls, open_replicas, failed };
+    let next = stopped.serve(&mut calls_rx).await?;
+    tokio::task::spawn_blocking(move || peer_links.shutdown()).await?;
+    Ok(next)
+}
+
+/// Answers `ping` until `joining` is done.
+pub(super) async fn answer_during<T>(
+    config: &Config,
+    tls: Option<&Credentials>,
+    joining: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let mut joining = Box::pin(joining);
+    if let Ok(joined) = tokio::time::timeout(QUICK_JOIN, &mut joining).await {
+        return joined;
+    }
+    let (peer_links, mut calls_rx) = listen(config, tls.cloned())?;
+    let node = StoppedNode { config: config.clone(), tls: None, open_replicas, failed: None };
+    let joined = loop {
+        tokio::select! {
+            joined = &mut joining => break joined,
+            Some((call, answer)) = calls_rx.recv() => node.answer_while_joining(&call, answer).await,
+        }
+    };
+    drop(calls_rx);
+    tokio::task::spawn_blocking(move || peer_links.shutdown()).await?;
+    joined
+}
+
+/// Opens the cluster port for operators' calls only.
+fn listen(
+    config: &Config,
+    tls: Option<Credentials>,
+) -> anyhow::Result<(transport::Handle, mpsc::Receiver<(String, AdminAnswer)>)> {
     let data_dir = &config.node.data_dir;
     let identity = transport::Identity {
         cluster: config.cluster.name.clone(),
@@ -44,11 +84,11 @@ pub(super) async fn run_stopped(config: Config, failed: Option<String>) -> anyho
     };
     let options = transport::Options {
         unreachable_after_ms: config.cluster.silence_ms,
-        tls: tls.clone(),
+        tls,
         is_stopped: true,
         ..transport::Options::default()
     };
-    let (calls_tx, mut calls_rx) = mpsc::channel(CALLS_MAX);
+    let (calls_tx, calls_rx) = mpsc::channel(CALLS_MAX);
     let listen = config.cluster.listen.resolve()?;
     let peer_links = GrpcTransport::start(
         identity,
@@ -58,11 +98,7 @@ pub(super) async fn run_stopped(config: Config, failed: Option<String>) -> anyho
         Arc::new(NullInbox),
         Arc::new(CallQueue(calls_tx)),
     )?;
-    tracing::info!(node = config.node.name, cluster = %config.cluster.listen, "the node is stopped, and waits for an operator");
-    let stopped = StoppedNode { config, tls, open_replicas, failed };
-    let next = stopped.serve(&mut calls_rx).await?;
-    tokio::task::spawn_blocking(move || peer_links.shutdown()).await?;
-    Ok(next)
+    Ok((peer_links, calls_rx))
 }
 
 /// Receives nothing, because a stopped node accepts no peer links.

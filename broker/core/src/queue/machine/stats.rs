@@ -20,6 +20,8 @@ pub struct Stats {
     pub ready_bytes: u64,
     /// Total size of the unacked messages' publish payloads, in bytes.
     pub unacked_bytes: u64,
+    /// For a stream: the offsets of its oldest message and of its next one.
+    pub offsets: Option<(u64, u64)>,
     /// Consumers that are not cancelled.
     pub consumers: u64,
     /// Sessions that have sent commands and have not ended.
@@ -182,6 +184,7 @@ impl QueueMachine {
                 Some(stream) => stream.bytes(),
             },
             unacked_bytes: self.unacked_bytes,
+            offsets: self.stream.as_ref().map(|stream| (stream.first(), stream.next())),
             consumers: self.consumers.len() as u64,
             sessions: self.session_slots.len() as u64,
             ended: self.ended,

@@ -7,6 +7,7 @@
 mod addresses;
 mod alarms;
 mod amqp10;
+mod amqp10_options;
 mod backup;
 mod bounds;
 mod bridges;
@@ -16,6 +17,7 @@ mod damage;
 mod dead_letters;
 mod defaults;
 mod delays;
+mod diagnostics;
 mod drill;
 mod features;
 mod http_rules;

@@ -31,10 +31,6 @@ const VARIABLE_KEYS: &[(&str, &str)] = &[
     ("MANAGEMENT_SSL_CACERTFILE", "management.ssl.cacertfile"),
     ("MANAGEMENT_SSL_CERTFILE", "management.ssl.certfile"),
     ("MANAGEMENT_SSL_KEYFILE", "management.ssl.keyfile"),
-    ("MANAGEMENT_SSL_VERIFY", "management.ssl.verify"),
-    ("MANAGEMENT_SSL_FAIL_IF_NO_PEER_CERT", "management.ssl.fail_if_no_peer_cert"),
-    ("MANAGEMENT_SSL_DEPTH", "management.ssl.depth"),
-    ("SSL_DEPTH", "ssl_options.depth"),
     ("QUORUM_DIR", "raft.data_dir"),
     ("STREAM_DIR", "stream.data_dir"),
 ];

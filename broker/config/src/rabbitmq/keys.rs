@@ -56,9 +56,11 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("default_vhost", "users.default_vhost", Kind::Same),
     ("definitions.skip_if_unchanged", "definitions.skip_if_unchanged", SWITCH),
     ("deprecated_features.permit.transient_nonexcl_queues permit_deprecated_features.transient_nonexcl_queues", "queues.transient_nonexclusive", SWITCH),
+    ("deprecated_features.permit.amqp_address_v1 permit_deprecated_features.amqp_address_v1", "amqp.address_v1", SWITCH),
     ("frame_max", "amqp.frame_max", Kind::Limit(4_096, 16 << 20)),
     ("handshake_timeout", "amqp.handshake_timeout_ms", Kind::Limit(100, 600_000)),
     ("heartbeat", "amqp.heartbeat_s", Kind::Same),
+    ("link_max_per_session", "amqp.links_max", Kind::Same),
     ("load_definitions management.load_definitions definitions.local.path definitions.local_path", "definitions.path", Kind::Words(&[("none", "")])),
     ("log.console.formatter", "log.format", Kind::Words(&[("plaintext", "text")])),
     ("log.default.level", "log.filter", Kind::Level),
@@ -77,6 +79,7 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("queue_leader_locator", "cluster.queue_leader_locator", Kind::Locator),
     ("quorum_queue.initial_cluster_size", "cluster.group_size", Kind::Limit(1, 7)),
     ("quorum_queue.property_equivalence.relaxed_checks_on_redeclaration quorum_relaxed_checks_on_redeclaration", "queues.relaxed_redeclaration", SWITCH),
+    ("session_max_per_connection", "amqp.sessions_max", Kind::Same),
     ("shovel.topology.predeclared", "shovel.predeclared", SWITCH),
     ("ssl_cert_login_from", "tls.cert_login_from", Kind::Same),
     ("ssl_cert_login_san_index", "tls.cert_login_san_index", Kind::Same),
@@ -206,8 +209,6 @@ pub(super) fn address(host: &str, port: &str) -> String {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
     }
-}
-
 }
 
 fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {

@@ -15,7 +15,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
 CARGO_DEB=cargo-deb@3.8.0
 RABBITMQADMIN=rabbitmqadmin@2.35.0
-TOOLS=(rabbitmqctl rabbitmq-{diagnostics,plugins,queues,server,streams,upgrade})
+TOOLS=(rabbitmqctl rabbitmq-{diagnostics,plugins,queues,streams,upgrade})
 VERSION=$(sed -n 's/^version = "\(.*\)"/\1/p' "$TOP/Cargo.toml")
 umask 022
 

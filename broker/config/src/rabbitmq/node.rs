@@ -81,7 +81,7 @@ pub(super) fn translate(
     };
     let origin = interface.as_ref().or(port.as_ref()).map_or(&Origin::Default, |entry| &entry.origin);
     out.set_text("cluster.listen", address(host, port_text), origin);
-    entries.retain(|entry| entry.key != "proto_dist" || own.cluster.tls_cert_file.is_none());
+    entries.retain(|entry| entry.key != "proto_dist" || own.cluster.tls.cert_file.is_none());
     Ok(())
 }
 

@@ -62,10 +62,11 @@ fn matches(pattern: &str, key: &str, value: &str) -> bool {
     {
         return words.split(',').any(|word| matches(&[before, word, after].concat(), key, value));
     }
-    let (pattern, wanted) = pattern.split_once('=').unwrap_or((pattern, value));
+    let (pattern, wanted) = pattern.split_once('=').map_or((pattern, None), |(key, value)| (key, Some(value)));
     let mut parts = key.split('.');
     let fits = |own: &str, part: &str| own.strip_suffix('*').map_or(own == part, |start| part.starts_with(start));
-    wanted == value && pattern.split('.').all(|own| parts.next().is_some_and(|part| fits(own, part)))
+    pattern.split('.').all(|own| parts.next().is_some_and(|part| fits(own, part)))
+        && wanted.is_none_or(|wanted| wanted == value && parts.next().is_none())
 }
 
 fn row_of(key: &str, value: &str) -> Option<&'static Row> {

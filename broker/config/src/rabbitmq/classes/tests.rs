@@ -29,7 +29,9 @@ fn a_key_is_translated_if_and_only_if_the_table_says_so() {
             _ => [true, false],
         }
     };
-    assert_eq!(schema_keys().filter(is_wrong).collect::<Vec<_>>(), []);
+    // Each of these is the alternative to another key, which wins in a file that has all keys.
+    let overruled = ["credential_validator.regexp", "management.listener.ssl_opts.versions.1"];
+    assert_eq!(schema_keys().filter(is_wrong).map(|(key, _)| key).collect::<Vec<_>>(), overruled);
 }
 
 #[test]

@@ -170,8 +170,9 @@ pub(super) fn read(
             }
         }
     }
+    read_flags(variables, &mut terms, out);
+    super::tls::drop_replaced(&mut entries, &terms, out);
     entries.extend(terms);
-    read_flags(variables, &mut entries, out);
     // Ignoring an encrypted password would leave the default one.
     let is_encrypted = |entry: &&Entry| entry.value.starts_with("encrypted:") || entry.key.ends_with(".encrypted");
     if let Some(entry) = entries.iter().find(is_encrypted) {

@@ -232,6 +232,9 @@ fn tls_settings_are_read_in_all_their_forms() {
            tls_cert_file = "p"
            tls_server_name = "disable""#,
     );
+    let advanced = r#"[{rabbit, [{ssl_options, [{certfile, "c"}, {verify, verify_peer}]}]}]."#;
+    let given = [("rabbitmq.conf", "ssl_options.fail_if_no_peer_cert = false"), ("advanced.config", advanced)];
+    check(&given, "fail_if_no_peer_cert = true");
 }
 
 #[test]
@@ -331,6 +334,7 @@ fn a_restriction_that_is_not_obeyed_stops_the_node_until_it_is_listed() {
         (conf("[{rabbit, [{auth_backends, [{rabbit_auth_backend_ldap, internal}]}]}]."), "auth_backends"),
         (conf("[{rabbit, [{ssl_options, [{verify_fun, {own, check}}]}]}]."), "ssl_options.verify_fun"),
         (conf("[{rabbitmq_shovel, [{shovels, [{one, [{ack_mode, no_ack}]}]}]}]."), "shovel.shovels"),
+        (conf("ssl_options.crl_sources.1 = http"), "ssl_options.crl_sources"),
         (conf("auth_new.secret = hush"), "auth_new"),
         (conf("management.cors.deny = hush"), "management.cors.deny"),
         (conf("prometheus.token = hush"), "prometheus.token"),

@@ -32,10 +32,26 @@ const OF_LISTENERS: [(&str, &str, Words); 2] =
 const OF_CLIENTS: [(&str, &str, Words); 2] =
     [("sni", "server_name", &[("none", "disable")]), ("server_name_indication", "server_name", &[])];
 
+/// As in RabbitMQ, Erlang `terms` replace all TLS options that `conf` has for a listener. Terms without a certificate
+/// could not serve it alone, and so add to them.
+pub(super) fn drop_replaced(conf: &mut Vec<Entry>, terms: &[Entry], out: &mut Translation) {
+    for prefix in ["ssl_options.", "management.ssl.", "management.listener.ssl_opts.", "prometheus.ssl."] {
+        let Some(new) = certificate(terms, prefix) else { continue };
+        let is_replaced = |old: &mut Entry| old.key.starts_with(prefix) && matches!(old.origin, Origin::File { .. });
+        for Entry { key, origin, .. } in conf.extract_if(.., is_replaced) {
+            out.warn(format!("{origin}: {key} has no effect. {} replaces all of {prefix}*", new.origin));
+        }
+    }
+}
+
+fn certificate<'a>(entries: &'a [Entry], prefix: &str) -> Option<&'a Entry> {
+    entries.iter().find(|entry| entry.key.starts_with(prefix) && entry.key.ends_with(".certfile"))
+}
+
 /// Must precede the translation of the HTTP listeners, because a certificate implies their TLS port.
 pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
     for (prefix, port) in [("management.ssl.", "15671"), ("prometheus.ssl.", "15691")] {
-        if let Some(entry) = entries.iter().find(|one| one.key.starts_with(prefix) && one.key.ends_with(".certfile")) {
+        if let Some(entry) = certificate(entries, prefix) {
             let implied = Entry { key: format!("{prefix}port"), value: port.into(), origin: entry.origin.clone() };
             entries.insert(0, implied);
         }

@@ -3,11 +3,12 @@
 use std::net::IpAddr;
 
 use warren_core::auth::{CertLogin, CertName, SanType};
-use x509_cert::der::asn1::{Ia5StringRef, PrintableStringRef, TeletexStringRef, Utf8StringRef};
+use x509_cert::attr::AttributeTypeAndValue;
 use x509_cert::der::oid::ObjectIdentifier;
 use x509_cert::der::{Any, Decode as _, Tag, Tagged as _};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::name::Name;
 use x509_cert::time::Time;
 
 /// The object identifier of the commonName attribute (X.520).
@@ -36,20 +37,21 @@ impl Certificate {
         let certificate = x509_cert::Certificate::from_der(der).ok()?.tbs_certificate;
         let attributes = certificate.subject.0.iter().flat_map(|names| names.0.iter());
         let names = attributes.filter(|attribute| attribute.oid == COMMON_NAME);
-        let names: Vec<&str> = names.filter_map(|attribute| text(&attribute.value)).collect();
+        // Skipping an unreadable name could leave that of another user.
+        let names: Option<Vec<_>> = names.map(|attribute| text(&attribute.value)).collect();
         // A malformed extension counts as missing.
         let alternative = certificate.get::<SubjectAltName>().ok().flatten();
         let alternative_names = alternative.map(|(_, names)| names.0.iter().filter_map(alternative_name).collect());
         Some(Self {
-            subject: certificate.subject.to_string(),
-            issuer: certificate.issuer.to_string(),
+            subject: distinguished(&certificate.subject),
+            issuer: distinguished(&certificate.issuer),
             validity: format!(
                 "{} - {}",
                 moment(certificate.validity.not_before),
                 moment(certificate.validity.not_after)
             ),
             valid_until: certificate.validity.not_after.to_unix_duration().as_secs(),
-            common_name: names.join(","),
+            common_name: names.unwrap_or_default().join(","),
             alternative_names: alternative_names.unwrap_or_default(),
         })
     }
@@ -84,12 +86,29 @@ fn alternative_name(name: &GeneralName) -> Option<(SanType, String)> {
     }
 }
 
-fn text(value: &Any) -> Option<&str> {
+/// Formats a name as RabbitMQ does, because users are named after it.
+fn distinguished(name: &Name) -> String {
+    let parts = name.0.iter().rev().map(|set| set.0.iter().map(attribute).collect::<Vec<_>>().join("+"));
+    parts.collect::<Vec<_>>().join(",")
+}
+
+fn attribute(attribute: &AttributeTypeAndValue) -> String {
+    let value = text(&attribute.value).and_then(|text| Any::new(Tag::Utf8String, text.into_bytes()).ok());
+    let value = value.unwrap_or_else(|| attribute.value.clone());
+    let plain = AttributeTypeAndValue { oid: attribute.oid, value }.to_string();
+    let plain = plain.strip_prefix("EMAIL=").map(|address| format!("EMAILADDRESS={address}")).unwrap_or(plain);
+    plain.bytes().map(|byte| if byte < b'~' { char::from(byte).to_string() } else { format!("\\{byte:02X}") }).collect()
+}
+
+fn text(value: &Any) -> Option<String> {
+    let bytes = value.value();
     match value.tag() {
-        Tag::Utf8String => Utf8StringRef::try_from(value).ok().map(|text| text.as_str()),
-        Tag::PrintableString => PrintableStringRef::try_from(value).ok().map(|text| text.as_str()),
-        Tag::Ia5String => Ia5StringRef::try_from(value).ok().map(|text| text.as_str()),
-        Tag::TeletexString => TeletexStringRef::try_from(value).ok().map(|text| text.as_str()),
+        Tag::Utf8String | Tag::PrintableString | Tag::Ia5String => String::from_utf8(bytes.to_vec()).ok(),
+        // In practice this is Latin-1.
+        Tag::TeletexString => Some(bytes.iter().copied().map(char::from).collect()),
+        Tag::BmpString => {
+            bytes.as_chunks().0.iter().map(|pair| char::from_u32(u16::from_be_bytes(*pair).into())).collect()
+        }
         _ => None,
     }
 }
@@ -107,7 +126,7 @@ mod tests {
     use openssl::x509::extension::SubjectAlternativeName;
     use openssl::x509::{X509, X509Name};
 
-    use super::{CertLogin, CertName, Certificate};
+    use super::{Any, CertLogin, CertName, Certificate, Tag, text};
 
     /// Makes and parses a certificate. It has version 1 if there are no alternative names.
     fn make(subject: &[(&str, &str)], names: Option<&SubjectAlternativeName>) -> Result<Certificate, ErrorStack> {
@@ -159,6 +178,14 @@ mod tests {
         assert_eq!(read.valid_until, 1_804_118_400);
         assert_eq!(read.login(from(CertLogin::CommonName)), Some("orders"));
         assert_eq!(read.login(from(CertLogin::DistinguishedName)), Some(read.subject.as_str()));
+
+        let read =
+            make(&[("ST", "x"), ("CN", "Jörg"), ("emailAddress", "j@example.com")], None).expect("a certificate");
+        assert_eq!(read.subject, r"EMAILADDRESS=j@example.com,CN=J\C3\B6rg,ST=x");
+        assert_eq!(read.common_name, "Jörg");
+        for (tag, bytes) in [(Tag::BmpString, &b"\0_\0\xf6"[..]), (Tag::TeletexString, b"_\xf6")] {
+            assert_eq!(text(&Any::new(tag, bytes).expect("it is short")).as_deref(), Some("_ö"));
+        }
     }
 
     #[test]

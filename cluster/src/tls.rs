@@ -103,7 +103,7 @@ impl Credentials {
         let mut stream = Stream::new(self.session()?, socket)?;
         let outcome = Pin::new(&mut stream).accept().await;
         clear_errors();
-        if let Some(error) = refusal(stream.ssl()) {
+        if let Some(error) = outcome.as_ref().err().and_then(|error| refusal(stream.ssl(), error)) {
             let mut logged = self.inner.refusals.lock().unwrap_or_else(PoisonError::into_inner);
             if logged.len() < REFUSALS_MAX && logged.insert(error.clone()) {
                 tracing::warn!(%error, "a client's TLS failed");
@@ -165,7 +165,7 @@ impl Credentials {
 
 /// Explains an error of a TLS session. The kind is `InvalidData` if TLS has failed, and not the socket.
 pub fn failure(session: &SslRef, error: ssl::Error) -> io::Error {
-    match refusal(session).cloned().or_else(|| error.ssl_error().map(reasons)) {
+    match refusal(session, &error).or_else(|| error.ssl_error().map(reasons)) {
         Some(text) => io::Error::new(io::ErrorKind::InvalidData, text),
         None => error.into_io_error().unwrap_or_else(|_| io::ErrorKind::UnexpectedEof.into()),
     }
@@ -177,8 +177,12 @@ pub fn clear_errors() {
     drop(ErrorStack::get());
 }
 
-fn refusal(session: &SslRef) -> Option<&String> {
-    session.ex_data(*verify::REFUSAL)?.get()
+fn refusal(session: &SslRef, error: &ssl::Error) -> Option<String> {
+    session.ex_data(*verify::REFUSAL)?.get().cloned().or_else(|| {
+        // A client's certificate may be valid, but have a key that the handshake cannot use.
+        let leaf = session.peer_certificate().filter(|_| session.is_server() && session.peer_finished(&mut []) == 0)?;
+        Some(verify::refusal(&leaf, &reasons(error.ssl_error()?)))
+    })
 }
 
 fn reasons(stack: &ErrorStack) -> String {

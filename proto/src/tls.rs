@@ -14,6 +14,9 @@ pub struct Settings {
     pub key_password: Password,
     /// The trusted CA certificates. Without them, a client trusts those of the system.
     pub ca_file: Option<PathBuf>,
+    /// Whether `ca_file` may hold the other end's own certificate, or only intermediates. Otherwise a root in it must
+    /// have issued the chain, as RabbitMQ demands of clients.
+    pub allows_pinning: bool,
     /// Whether the other end's certificate is requested and verified.
     pub verify_peer: bool,
     /// Whether a listener with `verify_peer` refuses clients without a certificate.
@@ -69,6 +72,7 @@ impl Default for Settings {
             key_file: None,
             key_password: Password::default(),
             ca_file: None,
+            allows_pinning: false,
             verify_peer: false,
             fail_if_no_peer_cert: false,
             depth: 10,
@@ -84,8 +88,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The defaults for an end that demands a valid certificate.
+    /// The defaults for connections between brokers, which demand a valid certificate.
     pub fn verifying() -> Self {
-        Self { verify_peer: true, fail_if_no_peer_cert: true, ..Self::default() }
+        Self { verify_peer: true, fail_if_no_peer_cert: true, allows_pinning: true, ..Self::default() }
     }
 }

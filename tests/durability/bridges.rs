@@ -277,17 +277,18 @@ fn a_shovel_over_tls_checks_its_peer_and_logs_in_with_a_certificate() {
     let mut from = Cluster::prepare(&[]);
     let mut to = from.prepare_another(&[]);
     from.start_single();
-    // Each certificate signs itself, and so is its own authority.
+    // The server's certificate signs itself, and so is its own authority.
     let authority = Authority::new(to.path(0).join("tls"));
-    let [server, guest] = ["server", "guest"].map(|name| {
-        authority.make(name, name, P256, name, LEAF);
+    let [server, guest] = [("server", "server"), ("guest", "ca")].map(|(name, issuer)| {
+        authority.make(name, name, P256, issuer, LEAF);
         authority.file(name).display().to_string()
     });
     to.prepare_single();
     let tls = format!(
-        "listen = [{:?}]\ncert_file = \"{server}.pem\"\nkey_file = \"{server}.key\"\nca_file = \"{guest}.pem\"\n\
+        "listen = [{:?}]\ncert_file = \"{server}.pem\"\nkey_file = \"{server}.key\"\nca_file = {:?}\n\
          verify_peer = true\ncert_login_from = \"common_name\"",
-        to.tls_address(0)
+        to.tls_address(0),
+        authority.file("ca.pem")
     );
     to.configure(0, "tls", &tls);
     to.start_node(0);

@@ -151,8 +151,9 @@ def test_the_log_has_the_lines_that_tests_wait_for():
 
 
 def test_only_certificates_get_in_if_the_configuration_says_so():
-    run(*"openssl req -x509 -newkey ed25519 -nodes -subj /CN=guest -keyout key.pem -out cert.pem".split(),
-        "-addext", "basicConstraints=CA:FALSE")
+    request = "openssl req -x509 -newkey ed25519 -nodes -subj"
+    run(*f"{request} /CN=hare -keyout key.pem -out cert.pem".split())
+    run(*f"{request} /CN=guest -keyout guest.key -out guest.pem -CA cert.pem -CAkey key.pem".split())
     Path("key.pem").chmod(0o644)
     conf = """listeners.ssl.default = 5671
         ssl_options.certfile = /certs/cert.pem
@@ -164,7 +165,7 @@ def test_only_certificates_get_in_if_the_configuration_says_so():
     volumes = [CONF, "./key.pem:/certs/key.pem:ro", "./cert.pem:/certs/cert.pem:ro"]
     compose({"hare": {"volumes": volumes, "ports": ["5671:5671", "5672:5672"]}}, {"r.conf": conf})
     assert "started TLS (SSL) listener on [::]:5671" in await_start("hare")
-    context = ssl._create_unverified_context(certfile="cert.pem", keyfile="key.pem")
+    context = ssl._create_unverified_context(certfile="guest.pem", keyfile="guest.key")
     secured = {"ssl_options": pika.SSLOptions(context), "credentials": pika.credentials.ExternalCredentials()}
     pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", 5671, **secured)).close()
     with pytest.raises(pika.exceptions.AuthenticationError):

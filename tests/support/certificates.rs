@@ -7,7 +7,10 @@ use std::process::Command;
 use openssl::ssl::{Ssl, SslContext, SslFiletype, SslMethod, SslVerifyMode};
 
 const CONFIGURATION: &str = "[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=9\n\
-    unique_subject=no\n[leaf]\nsubjectAltName=IP:127.0.0.1\n[authority]\nbasicConstraints=CA:TRUE\n";
+    unique_subject=no\n[leaf]\nsubjectAltName=IP:127.0.0.1\n[authority]\nbasicConstraints=CA:TRUE\n\
+    [end]\nbasicConstraints=CA:FALSE\n[server]\nextendedKeyUsage=serverAuth\n\
+    [base]\n2.5.29.20=DER:020101\nfreshestCRL=URI:http://delta\n\
+    [delta]\n2.5.29.20=DER:020102\n2.5.29.27=critical,DER:020101\n";
 /// A kind of key that is quick to make.
 pub const P256: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
 /// The arguments for a certificate that names 127.0.0.1.
@@ -60,7 +63,7 @@ impl Authority {
         self.openssl(&format!("x509 -req -in csr {signer} {issuer}.key -out {label}.pem {more}"));
     }
 
-    /// Writes the revocation list of `issuer` to `file`.
+    /// Writes the revocation list of `issuer` to `file`, which further arguments for `openssl ca` may follow.
     pub fn revoke(&self, issuer: &str, labels: &[&str], file: &str) {
         let ca = format!("ca -config ca.cnf -cert {issuer}.pem -keyfile {issuer}.key");
         self.write("index", "");

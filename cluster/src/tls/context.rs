@@ -136,7 +136,7 @@ fn set_identity(
     let key_path = settings.key_file.as_deref().unwrap_or(path);
     let mut problem = "holds no private key in PEM";
     let key = PKey::private_key_from_pem_callback(&read(key_path)?, |buffer| {
-        problem = "is encrypted, and the password is missing or wrong";
+        problem = "is encrypted, and the password is missing or wrong, or the cipher is obsolete";
         Ok(settings.key_password.0.as_bytes().read(buffer).unwrap_or(0))
     });
     let key = key.map_err(|_| unfit(key_path, problem))?;
@@ -157,19 +157,22 @@ fn set_trust(context: &mut SslContextBuilder, settings: &Settings, authorities: 
         let loaded = load(SslFiletype::PEM).or_else(|_| load(SslFiletype::ASN1));
         loaded.map_err(|_| unfit(&path, "holds no revocation list"))?;
     }
-    let check = settings.crl_check;
-    let mut flags = match check {
+    let Settings { crl_check, allows_pinning, .. } = *settings;
+    let mut flags = match crl_check {
         CrlCheck::Off => X509VerifyFlags::empty(),
         CrlCheck::Peer => X509VerifyFlags::CRL_CHECK,
         CrlCheck::Chain | CrlCheck::BestEffort => X509VerifyFlags::CRL_CHECK | X509VerifyFlags::CRL_CHECK_ALL,
     };
+    // Without these, OpenSSL takes a delta list for a complete one, and forgets what its base has revoked.
+    flags |= X509VerifyFlags::USE_DELTAS | X509VerifyFlags::EXTENDED_CRL_SUPPORT;
     // Intermediates are trust anchors only if there is no root, because depth and revocation do not apply to anchors.
-    flags.set(X509VerifyFlags::PARTIAL_CHAIN, !authorities.iter().any(|one| has_issued(one, one)));
+    flags.set(X509VerifyFlags::PARTIAL_CHAIN, allows_pinning && !authorities.iter().any(|one| has_issued(one, one)));
     context.verify_param_mut().set_flags(flags)?;
     context.set_verify_depth(settings.depth.into());
     let mut mode = SslVerifyMode::PEER;
     mode.set(SslVerifyMode::FAIL_IF_NO_PEER_CERT, settings.fail_if_no_peer_cert);
-    context.set_verify_callback(mode, move |is_valid, store| is_valid || verify::tolerates(store, check));
+    context
+        .set_verify_callback(mode, move |is_valid, store| verify::accepts(is_valid, store, crl_check, allows_pinning));
     Ok(())
 }
 

@@ -71,6 +71,18 @@ fn certificates_of_another_authority_are_not_trusted() {
 }
 
 #[test]
+fn a_certificate_that_the_settings_forbid_is_not_trusted() {
+    let authority = Authority::new("forbidden");
+    let good = authority.issue("n");
+    for strict in [
+        Settings { ca_file: good.cert_file.clone(), allows_pinning: false, ..good.clone() },
+        Settings { crl_check: warren_proto::tls::CrlCheck::Peer, ..good.clone() },
+    ] {
+        check_apart(secured(strict), secured(good.clone()), "is refused: unable to get");
+    }
+}
+
+#[test]
 fn a_node_without_tls_is_not_talked_to() {
     let authority = Authority::new("plain");
     check_apart(secured(authority.issue("n1")), patient(), "has no TLS connection to \"n2\"");

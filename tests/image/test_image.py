@@ -128,6 +128,15 @@ def test_a_wrong_value_ends_the_container():
     assert done.returncode == 78 and "/etc/rabbitmq/rabbitmq.conf:2" in done.stdout
 
 
+def test_a_volume_with_rabbitmqs_data_is_refused_until_they_are_left_behind():
+    write({"old/mnesia/rabbit@hare/msg_stores/vhosts/.keep": ""})
+    volume = f"{Path.cwd()}/old:/var/lib/rabbitmq"
+    done = attempt("docker", "run", "-v", volume, "warren")
+    assert done.returncode == 78 and "export_definitions" in done.stdout
+    compose({"hare": {"volumes": [volume], "environment": {"WARREN_RABBITMQ_LEAVE_DATA_BEHIND": "true"}}})
+    await_start("hare")
+
+
 def test_a_directory_mounted_over_the_configuration_keeps_guest_local():
     compose({"hare": {"volumes": ["./etc:/etc/rabbitmq:ro"]}}, {"etc/rabbitmq.conf": "heartbeat = 5"})
     await_start("hare")

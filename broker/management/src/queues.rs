@@ -83,13 +83,20 @@ async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[St
     let leaders = api.leaders_of(call, &queues).await?;
     // Only a replica knows which consumer is active.
     let has_active = |queue: &Queue, _: &LeaderStats| queue.settings.single_active_consumer;
-    let replicas = api.replicas_of(&queues, &leaders, has_active).await;
+    let mut replicas = api.replicas_of(&queues, &leaders, has_active).await;
     let format = Format::for_list(api, call).await;
     // Autoscalers add up the queues that they select by name. A list of all queues must not fail for one of them.
     if format.has_counts() && call.query("page").is_some() && call.query("name").is_some_and(|name| !name.is_empty()) {
         let leaderless = queues.iter().filter(|queue| led(queue, &replicas, &leaders).is_none());
-        for queue in list::search(call, leaderless.collect(), |queue| queue.name.as_str()).await? {
-            check_counts_known(queue, all_of(&replicas, queue))?;
+        let leaderless = list::search(call, leaderless.collect(), |queue| queue.name.as_str()).await?;
+        let check = |replicas: &Replicas| {
+            leaderless.iter().try_for_each(|queue| check_counts_known(queue, all_of(replicas, queue)))
+        };
+        if check(&replicas).is_err() {
+            // The cached answers may be older than a new queue's replicas.
+            api.replicas.forget().await;
+            replicas = api.replicas_of(&queues, &leaders, has_active).await;
+            check(&replicas)?;
         }
     }
     list::answer_sorted(

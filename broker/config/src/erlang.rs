@@ -118,6 +118,12 @@ impl<'a> Reader<'a> {
 
     fn nested(&mut self) -> Option<Expr> {
         if self.skip("<<") {
+            // A binary of numbers, as raw socket options have. It is not evaluated, so it must not pass for a text.
+            if self.rest.trim_start().starts_with(|c: char| c.is_ascii_digit()) {
+                let bits =
+                    Expr::Tuple(vec![Expr::Atom("bits".to_owned()), Expr::Text(self.run(|c| c != '>').to_owned())]);
+                return self.skip(">>").then(|| Expr::List(vec![bits]));
+            }
             let text = if self.skip("\"") { self.quoted('"')? } else { String::new() };
             if self.skip("/utf8") || self.skip(">>") {
                 let _is_end = self.skip(">>");
@@ -137,9 +143,12 @@ impl<'a> Reader<'a> {
         if self.skip("{") {
             return Some(Expr::Tuple(self.items("}")?));
         }
+        if self.skip("16#") {
+            return i64::from_str_radix(self.run(|c| c.is_ascii_hexdigit()), 16).ok().map(Expr::Integer);
+        }
         self.rest = self.rest.trim_start();
         if self.rest.starts_with(|c: char| c == '-' || c.is_ascii_digit()) {
-            let digits = self.run(|c| c == '-' || c == '.' || c.is_ascii_digit());
+            let digits = self.run(|c| "-._e".contains(c) || c.is_ascii_digit()).replace('_', "");
             let integer = digits.parse().ok().map(Expr::Integer);
             return integer.or_else(|| digits.parse().ok().map(Expr::Float));
         }

@@ -521,7 +521,8 @@ impl Config {
         if translation.is_none() {
             settings.splice(in_file..in_file, sources::rabbitmq_variables(&env));
         }
-        let Translation { settings: theirs, mut found, obeyed } = translation.unwrap_or_default();
+        let Translation { settings: theirs, mut found, obeyed } =
+            translation.unwrap_or_default().overridden_by(&settings);
         settings.splice(..0, theirs);
         let (mut config, given) = Self::of(&settings)?;
         if let Some(shows_secrets) = flags.print {

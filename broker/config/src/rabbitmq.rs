@@ -17,11 +17,13 @@ use super::{Config, Error, Member, Origin, options};
 use crate::plugins;
 
 mod classes;
+mod conf;
 mod defaults;
 mod entries;
 mod http;
 mod keys;
 mod node;
+mod shell;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -82,6 +84,20 @@ pub(super) struct Translation {
 }
 
 impl Translation {
+    /// Notes each of RabbitMQ's settings that one of Warren's own replaces.
+    pub(super) fn overridden_by(mut self, own: &[Setting]) -> Self {
+        for Setting { option, origin, .. } in &self.settings {
+            if matches!(origin, Origin::File { .. } | Origin::Variable(_))
+                && let Some(winner) = own.iter().rfind(|own| std::ptr::eq(own.option, *option))
+            {
+                self.obeyed.retain(|line| !line.starts_with(&format!("{origin}: ")));
+                let text = format!("{origin}: {} is overridden by {}", option.key(), winner.origin);
+                self.found.notes.push(Note::Warning(text));
+            }
+        }
+        self
+    }
+
     fn set(&mut self, key: &str, value: Value, origin: &Origin) {
         let found = key.split_once('.').map(|(section, name)| options::find(section, name));
         let option = found.and_then(Result::ok).expect("the key is one of ours");
@@ -135,25 +151,25 @@ pub(super) fn translate(
     node::translate(own, &mut variables, &mut entries, reader, &mut out)?;
     keys::translate(&mut entries, &mut out)?;
     note_missing_plugins(config_dir, &mut variables, &mut entries, &mut out);
-    for entry in entries {
-        let note = classes::note(&entry, &own.rabbitmq.ignored_keys);
-        obeyed.retain(|other| note.is_none() || other.key != entry.key);
-        out.found.notes.extend(note);
-    }
-    out.obeyed = obeyed.iter().map(|entry| format!("{}: {} is obeyed", entry.origin, entry.key)).collect();
-    let unused = variables.unused();
-    if !unused.is_empty() {
-        out.warn(format!("these variables have no effect: {}", unused.join(", ")));
+    out.found.notes.extend(entries.iter().filter_map(|entry| classes::note(entry, &own.rabbitmq.ignored_keys)));
+    variables.note(&mut out);
+    for entry in obeyed {
+        let start = format!("{}: {} ", entry.origin, entry.key);
+        if !out.found.notes.iter().any(|note| note.to_string().starts_with(&start)) {
+            out.obeyed.push(start + "is obeyed");
+        }
     }
     Ok(out)
 }
 
-fn note_missing_plugins(dir: &Path, variables: &mut Variables<'_>, entries: &mut Vec<Entry>, out: &mut Translation) {
+fn note_missing_plugins(dir: &Path, variables: &mut Variables, entries: &mut Vec<Entry>, out: &mut Translation) {
     let named = variables.take("ENABLED_PLUGINS_FILE");
     let path = named.map_or_else(|| dir.join(plugins::FILE), |entry| entry.value.into());
-    let text = std::fs::read_to_string(&path).unwrap_or_default();
+    let listed = variables.take("ENABLED_PLUGINS");
+    let place = listed.as_ref().map_or_else(|| path.display().to_string(), |entry| entry.origin.to_string());
+    let text = listed.map_or_else(|| std::fs::read_to_string(&path).unwrap_or_default(), |entry| entry.value);
     for name in plugins::listed(&text).into_iter().filter(|name| !plugins::is_built_in(name)) {
-        out.error(format!("{}: Warren has no plugin {name}, so what needs it will not work", path.display()));
+        out.error(format!("{place}: Warren has no plugin {name}, so what needs it will not work"));
         // This plugin restricts access without any key.
         if name == "rabbitmq_trust_store" {
             entries.push(Entry { key: name, value: String::new(), origin: entries::at(&path, 1) });

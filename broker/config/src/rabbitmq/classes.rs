@@ -73,6 +73,11 @@ fn row_of(key: &str, value: &str) -> Option<&'static Row> {
     ROWS.iter().find(|row| row.patterns.iter().any(|pattern| matches(pattern, key, value)))
 }
 
+/// False if the table says that no translator takes the entry.
+pub(super) fn may_be_obeyed(entry: &Entry) -> bool {
+    row_of(&entry.key, &entry.value).is_none_or(|row| row.class == Class::Obeyed)
+}
+
 /// What to say about an entry that was not translated; `None` if Warren obeys it anyway.
 pub(super) fn note(Entry { key, value, origin }: &Entry, ignored_keys: &[String]) -> Option<Note> {
     let (class, text) = match row_of(key, value) {

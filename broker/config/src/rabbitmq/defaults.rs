@@ -103,9 +103,7 @@ fn prefetch(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error
     // The term is `{Global, Count}`. RabbitMQ limits the whole channel only if that is permitted explicitly, and Warren
     // has no default for such a limit.
     let mut keys = "default_consumer_prefetch.false default_consumer_prefetch.true";
-    if let Some(entry) =
-        take_last(entries, "deprecated_features.permit.global_qos permit_deprecated_features.global_qos")
-    {
+    if let Some(entry) = take(entries, "deprecated_features.permit.global_qos") {
         let is_permitted = switch(&entry)?;
         out.set_text("amqp.global_prefetch", is_permitted, &entry.origin);
         if is_permitted {

@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use regex::{Captures, Regex};
-
-use super::Translation;
+use super::{Note, Translation, classes, conf, shell};
 use crate::erlang::{self, Expr};
 use crate::{Error, Origin, log_directives};
 
@@ -54,7 +52,7 @@ pub(super) struct Entry {
 
 impl Entry {
     /// Another entry from the same place.
-    fn with(&self, key: &str, value: &str) -> Self {
+    pub(super) fn with(&self, key: &str, value: &str) -> Self {
         Self { key: key.to_owned(), value: value.to_owned(), origin: self.origin.clone() }
     }
 
@@ -71,50 +69,58 @@ impl Entry {
 
 /// The variables `RABBITMQ_*` and those of `rabbitmq-env.conf`, by their names without that prefix. An empty one counts
 /// as unset.
-pub(super) struct Variables<'a> {
-    env: &'a BTreeMap<String, String>,
+pub(super) struct Variables {
+    /// The environment after `rabbitmq-env.conf`.
+    env: BTreeMap<String, String>,
+    /// The commands of that file that were not understood.
+    code: Vec<Entry>,
     entries: BTreeMap<String, Entry>,
     used: BTreeSet<String>,
 }
 
-impl<'a> Variables<'a> {
-    pub(super) fn read(config_dir: &Path, env: &'a BTreeMap<String, String>) -> Result<Self, Error> {
-        let mut all = Vec::new();
+impl Variables {
+    pub(super) fn read(config_dir: &Path, env: &BTreeMap<String, String>) -> Result<Self, Error> {
         let named = env.get("RABBITMQ_CONF_ENV_FILE").filter(|path| !path.is_empty());
         let path = named.map_or_else(|| config_dir.join("rabbitmq-env.conf"), PathBuf::from);
-        for (line, text) in (1..).zip(read_if_present(&path)?.unwrap_or_default().lines()) {
-            let text = text.trim().trim_start_matches("export ").trim_start_matches("readonly ");
-            if let Some((key, value)) = text.split_once('=').filter(|_| !text.starts_with('#')) {
-                let value = expand(value.split(" #").next().unwrap_or_default().trim(), env);
-                all.push((key.to_owned(), value.trim_matches(['"', '\'']).to_owned(), at(&path, line)));
-            }
-        }
+        let mut after = env.clone();
+        let shell::Script { assignments: mut all, code } =
+            shell::read(&path, &read_if_present(&path)?.unwrap_or_default(), &mut after);
+        after.retain(|_, value| !value.contains(shell::UNKNOWN));
         // Kubernetes and Docker's links describe a service called `rabbitmq` in variables with the same prefix.
         let is_of_service = |name: &str, value: &str| {
             value.starts_with("tcp://") || name.contains("_SERVICE_") || name.contains("_TCP")
         };
         for (name, value) in env {
             if name.starts_with("RABBITMQ_") && !is_of_service(name, value) {
-                all.push((name.clone(), value.clone(), Origin::Variable(name.clone())));
+                all.push(Entry { key: name.clone(), value: value.clone(), origin: Origin::Variable(name.clone()) });
             }
         }
-        let entries = all.into_iter().filter(|(_, value, _)| !value.is_empty());
-        let entries = entries.map(|(key, value, origin)| {
-            let name = key.trim_start_matches("RABBITMQ_").to_owned();
-            (name, Entry { key, value, origin })
-        });
-        Ok(Self { env, entries: entries.collect(), used: SILENT.map(str::to_owned).into() })
+        let entries = all.into_iter().filter(|entry| !entry.value.is_empty());
+        let entries = entries.map(|entry| (entry.key.trim_start_matches("RABBITMQ_").to_owned(), entry));
+        Ok(Self { env: after, code, entries: entries.collect(), used: BTreeSet::new() })
     }
 
     /// Looks a variable up, and marks it as used.
     pub(super) fn take(&mut self, name: &str) -> Option<Entry> {
         self.used.insert(name.to_owned());
-        self.entries.get(name).cloned()
+        self.entries.get(name).filter(|entry| !entry.value.contains(shell::UNKNOWN)).cloned()
     }
 
-    pub(super) fn unused(&self) -> Vec<&str> {
-        let unused = self.entries.iter().filter(|(name, _)| !self.used.contains(*name));
-        unused.map(|(_, entry)| entry.key.as_str()).collect()
+    /// Notes the variables that were not used, and those that were needed but have no known value.
+    pub(super) fn note(&self, out: &mut Translation) {
+        let mut unused = Vec::new();
+        for (name, Entry { key, value, origin }) in &self.entries {
+            if !self.used.contains(name) {
+                unused.extend((!SILENT.contains(&name.as_str())).then_some(key.as_str()));
+            } else if value.contains(shell::UNKNOWN) {
+                out.found.notes.push(Note::Refusal(format!(
+                    "{origin}: {key} needs a shell. Write its value, or set RABBITMQ_{name} in the environment"
+                )));
+            }
+        }
+        if !unused.is_empty() {
+            out.warn(format!("these variables have no effect: {}", unused.join(", ")));
+        }
     }
 
     /// The flags for the Erlang runtime, each with its arguments.
@@ -134,23 +140,9 @@ impl<'a> Variables<'a> {
     }
 }
 
-/// Replaces variables and calls of `hostname` as a shell would. Any other code stays as it is.
-fn expand(text: &str, env: &BTreeMap<String, String>) -> String {
-    let pattern = Regex::new(r"\$\{(\w+)\}|\$(\w+)|\$\(hostname( -s)?\)|`hostname( -s)?`").expect("it is valid");
-    let value = |found: &Captures<'_>| match found.get(1).or_else(|| found.get(2)).map(|name| name.as_str()) {
-        None | Some("HOSTNAME") => warren_host::process::host_name(),
-        Some(name) => env.get(name).cloned().unwrap_or_default(),
-    };
-    pattern.replace_all(text, value).into_owned()
-}
-
 /// Reads everything that has a key in `rabbitmq.conf`.
-pub(super) fn read(
-    config_dir: &Path,
-    variables: &mut Variables<'_>,
-    out: &mut Translation,
-) -> Result<Vec<Entry>, Error> {
-    let mut entries = Vec::new();
+pub(super) fn read(config_dir: &Path, variables: &mut Variables, out: &mut Translation) -> Result<Vec<Entry>, Error> {
+    let mut entries = variables.code.clone();
     for (name, key, value) in IMPLIED {
         entries.extend(variables.take(name).map(|variable| variable.with(key, value)));
     }
@@ -166,15 +158,16 @@ pub(super) fn read(
             if erlang::without_comments(text).trim_start().starts_with('[') {
                 read_terms(&path, text, &mut terms)?;
             } else {
-                read_conf(&path, text, variables.env, &mut entries)?;
+                conf::read(&path, text, 0, &mut entries)?;
             }
         }
     }
+    let mut entries = conf::substitute(&entries, &variables.env)?;
     entries.extend(terms);
     read_flags(variables, &mut entries, out);
     // Ignoring an encrypted password would leave the default one.
     let is_encrypted = |entry: &&Entry| entry.value.starts_with("encrypted:") || entry.key.ends_with(".encrypted");
-    if let Some(entry) = entries.iter().find(is_encrypted) {
+    if let Some(entry) = entries.iter().filter(is_encrypted).find(|entry| classes::may_be_obeyed(entry)) {
         return Err(entry.with(&entry.key, "").wrong("encrypted values are not supported"));
     }
     read_variables(variables, &mut entries)?;
@@ -182,7 +175,7 @@ pub(super) fn read(
 }
 
 /// The configuration files, which need not exist.
-fn files(config_dir: &Path, variables: &mut Variables<'_>, out: &mut Translation) -> Result<Vec<PathBuf>, Error> {
+fn files(config_dir: &Path, variables: &mut Variables, out: &mut Translation) -> Result<Vec<PathBuf>, Error> {
     let named = variables.take("CONFIG_FILE");
     let main = named.as_ref().map(|entry| PathBuf::from(&entry.value));
     let main = main.unwrap_or_else(|| config_dir.join("rabbitmq"));
@@ -194,61 +187,11 @@ fn files(config_dir: &Path, variables: &mut Variables<'_>, out: &mut Translation
         out.warn(format!("{}: there is no file {}", named.origin, named.value));
     }
     let more = variables.take("CONFIG_FILES");
-    let more = more.map_or_else(|| config_dir.join("conf.d"), |entry| entry.value.into());
-    let is_pattern = more.to_string_lossy().contains('*');
-    match std::fs::read_dir(more.parent().filter(|_| is_pattern).unwrap_or(&more)) {
-        Ok(listed) => {
-            let listed = listed.flatten().map(|entry| entry.path());
-            let sorted: BTreeSet<PathBuf> = listed.filter(|path| path.extension() == Some("conf".as_ref())).collect();
-            files.extend(sorted);
-        }
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            files.push(more)
-        }
-        Err(error) => {
-            let path = more.display().to_string();
-            return Err(Error::Unreadable { path, error });
-        }
-    }
+    let more = more.map_or_else(|| config_dir.join("conf.d/*.conf"), |entry| entry.value.into());
+    files.extend(conf::matching(&if more.is_dir() { more.join("*") } else { more })?);
     let advanced = variables.take("ADVANCED_CONFIG_FILE");
     files.push(advanced.map_or_else(|| config_dir.join("advanced.config"), |entry| entry.value.into()));
     Ok(files)
-}
-
-/// Reads lines of the form `key = value`.
-fn read_conf(path: &Path, text: &str, env: &BTreeMap<String, String>, entries: &mut Vec<Entry>) -> Result<(), Error> {
-    for (line, text) in (1..).zip(text.lines().map(str::trim)) {
-        if text.is_empty() || text.starts_with('#') {
-            continue;
-        }
-        let wrong = |reason: String| Error::Syntax { path: path.display().to_string(), line, reason };
-        // `default_pass: c2VjcmV0==` must not pass for an unknown key, which is ignored and logged.
-        let (key, value) = text
-            .split_once('=')
-            .filter(|(key, _)| !key.trim().contains([' ', '\t', ':']))
-            .ok_or_else(|| wrong("expected KEY = VALUE".into()))?;
-        let quoted = value.trim_start().strip_prefix('\'').and_then(|rest| rest.rsplit_once('\''));
-        let (value, _) = quoted.unwrap_or_else(|| (value.split('#').next().unwrap_or_default().trim(), ""));
-        entries.push(Entry {
-            key: substitute(key.trim(), env).map_err(wrong)?,
-            value: substitute(value, env).map_err(wrong)?,
-            origin: at(path, line),
-        });
-    }
-    Ok(())
-}
-
-/// Replaces each `$(NAME)` by that variable.
-fn substitute(mut text: &str, env: &BTreeMap<String, String>) -> Result<String, String> {
-    let mut done = String::new();
-    while let Some((before, rest)) = text.split_once("$(")
-        && let Some((name, after)) = rest.split_once(')')
-    {
-        let value = env.get(name).ok_or_else(|| format!("the variable {name} is not set"))?;
-        done.extend([before, value]);
-        text = after;
-    }
-    Ok(done + text)
 }
 
 /// Reads a file of the form `[{application, [{key, value}]}].`
@@ -300,6 +243,15 @@ fn conf_key(application: &str, key: &str) -> String {
         "cors_allow_origins" => "cors.allow_origins",
         "cluster_nodes" => NODES,
         "quorum_cluster_size" => "quorum_queue.initial_cluster_size",
+        "permit_deprecated_features" => "deprecated_features.permit",
+        "local_random_exchange_enabled" => "exchange_types.local_random.enabled",
+        "management_db_cache_multiplier" => "db_cache_multiplier",
+        "hide_http_allow_header" => "http.hide_allow_header",
+        "require_definition_json_extension" => "definitions.require_json_extension",
+        "max_http_body_size" => "http.max_body_size",
+        "cors_max_age" => "cors.max_age",
+        "content_security_policy" => "csp.policy",
+        "strict_transport_security" => "hsts.policy",
         other => other,
     };
     match application {
@@ -326,6 +278,11 @@ fn flatten(key: &str, term: &Expr, origin: Origin, locate: &mut dyn FnMut(&str) 
         ) => {
             push(key.to_owned(), String::new());
             (1..).zip(items).for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
+        }
+        ("default_permissions", Expr::List(patterns)) if patterns.len() == 3 => {
+            for (name, pattern) in ["configure", "write", "read"].iter().zip(patterns) {
+                push(format!("{key}.{name}"), text(pattern));
+            }
         }
         ("default_user_tags", Expr::List(tags)) => {
             push(key.to_owned(), String::new());
@@ -378,15 +335,21 @@ fn text(term: &Expr) -> String {
         Expr::Tuple(parts) if matches!(parts[..], [Expr::Integer(_), _, _, _]) => {
             parts.iter().map(text).collect::<Vec<_>>().join(".")
         }
+        Expr::Tuple(parts) if parts.len() == 8 => {
+            let hex = |part: &Expr| if let Expr::Integer(number) = part { format!("{number:x}") } else { text(part) };
+            parts.iter().map(hex).collect::<Vec<_>>().join(":")
+        }
         Expr::Tuple(parts) | Expr::List(parts) => parts.iter().map(text).collect::<Vec<_>>().join(":"),
         Expr::Call { function, .. } => function.clone(),
     }
 }
 
 /// Reads flags of the form `-APPLICATION KEY VALUE...`.
-fn read_flags(variables: &mut Variables<'_>, entries: &mut Vec<Entry>, out: &mut Translation) {
+fn read_flags(variables: &mut Variables, entries: &mut Vec<Entry>, out: &mut Translation) {
+    let is_application =
+        |name: &&str| name.starts_with("rabbit") || ["kernel", "ssl", "ra", "osiris", "amqp_client"].contains(name);
     for (flag, arguments) in variables.erlang_flags() {
-        if let Some(application) = flag.key.strip_prefix('-').filter(|name| name.starts_with("rabbit")) {
+        if let Some(application) = flag.key.strip_prefix('-').filter(is_application) {
             for [key, value] in arguments.as_chunks().0 {
                 let value = value.replace("\\\"", "\"");
                 let value = value.trim_matches('\'');
@@ -397,6 +360,8 @@ fn read_flags(variables: &mut Variables<'_>, entries: &mut Vec<Entry>, out: &mut
             }
         } else if flag.key == "-proto_dist" && arguments.concat().contains("tls") {
             entries.push(flag.with("proto_dist", &arguments.concat()));
+        } else if ["-config", "-args_file"].contains(&flag.key.as_str()) {
+            entries.push(flag.with(&flag.key[1..], ""));
         } else if !["-setcookie", "-proto_dist"].contains(&flag.key.as_str()) {
             out.warn(format!("{}: {} has no effect", flag.origin, flag.key));
         }
@@ -423,7 +388,7 @@ fn words(text: &str) -> Vec<String> {
     }
 }
 
-fn read_variables(variables: &mut Variables<'_>, entries: &mut Vec<Entry>) -> Result<(), Error> {
+fn read_variables(variables: &mut Variables, entries: &mut Vec<Entry>) -> Result<(), Error> {
     for (name, key) in VARIABLE_KEYS {
         entries.extend(variables.take(name).map(|variable| variable.with(key, &variable.value)));
     }

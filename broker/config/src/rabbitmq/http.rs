@@ -6,10 +6,10 @@ use super::keys::address;
 use crate::Origin;
 use crate::sources::Value;
 
-/// The headers that can be added to all responses, each with its keys.
+/// The headers that can be added to all responses, each with its key.
 const HEADERS: [(&str, &str); 6] = [
-    ("content-security-policy", "management.csp.policy management.content_security_policy"),
-    ("strict-transport-security", "management.hsts.policy management.strict_transport_security"),
+    ("content-security-policy", "management.csp.policy"),
+    ("strict-transport-security", "management.hsts.policy"),
     ("x-content-type-options", "management.headers.content_type_options"),
     ("x-xss-protection", "management.headers.xss_protection"),
     ("x-frame-options", "management.headers.frame_options"),
@@ -32,8 +32,8 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) {
         out.set("management.cors_allow_origins", Value::List(origins), &origin);
     }
     let mut headers = Vec::new();
-    for (name, keys) in HEADERS {
-        if let Some(entry) = take(entries, keys) {
+    for (name, key) in HEADERS {
+        if let Some(entry) = take(entries, key) {
             headers.push(format!("{name}: {}", entry.value));
             out.set("management.headers", Value::List(headers.clone()), &entry.origin);
         }
@@ -43,15 +43,16 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) {
 /// The listeners of the HTTP API or the metrics. As in RabbitMQ, one with TLS replaces the default one without.
 fn listeners(section: &str, default_ports: [u16; 2], entries: &mut Vec<Entry>, out: &mut Translation) {
     // `listener` is the old form, for one listener of either kind.
-    let is_old_secured = take(entries, &format!("{section}.listener.ssl")).is_some_and(|entry| entry.value == "true");
+    let old_secured = take(entries, &format!("{section}.listener.ssl")).filter(|entry| entry.value == "true");
     let mut listener = |kind: &str, default_port: u16| {
         let mut part = |name: &str| {
             let old = format!(" {section}.listener.{name}");
-            let old = if is_old_secured == (kind == "ssl") { &old } else { "" };
+            let old = if old_secured.is_some() == (kind == "ssl") { &old } else { "" };
             take(entries, &format!("{section}.{kind}.{name}{old}"))
         };
         let (host, port) = (part("ip"), part("port"));
-        let origin = port.as_ref().or(host.as_ref())?.origin.clone();
+        let switch = old_secured.as_ref().filter(|_| kind == "ssl");
+        let origin = port.as_ref().or(host.as_ref()).or(switch)?.origin.clone();
         let port = port.map_or_else(|| default_port.to_string(), |port| port.value);
         Some((address(host.as_ref().map_or("0.0.0.0", |host| &host.value), &port), origin))
     };

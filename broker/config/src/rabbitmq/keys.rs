@@ -31,7 +31,7 @@ const UNLIMITED: [&str; 4] = ["0", "infinity", "undefined", "false"];
 const SWITCH: Kind = Kind::Words(&[("on", "true"), ("off", "false")]);
 
 /// RabbitMQ's keys that are one option of ours. Keys that mean the same are separated by spaces. Of two rows for one
-/// option, the later one wins.
+/// option, the later one wins, or the lower one if they are limits.
 #[rustfmt::skip]
 const PLAIN: &[(&str, &str, Kind)] = &[
     ("anonymous_login_pass", "users.anonymous_login_pass", Kind::Same),
@@ -48,15 +48,15 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("consumer_max_per_channel", "amqp.consumers_max", Kind::Count),
     ("consumer_timeout", "amqp.consumer_timeout_ms", Kind::Limit(1, 315_360_000_000)),
     ("default_pass", "users.default_pass", Kind::Same),
-    ("default_permissions.configure default_permissions.1", "users.default_configure", Kind::Same),
-    ("default_permissions.write default_permissions.2", "users.default_write", Kind::Same),
-    ("default_permissions.read default_permissions.3", "users.default_read", Kind::Same),
+    ("default_permissions.configure", "users.default_configure", Kind::Same),
+    ("default_permissions.write", "users.default_write", Kind::Same),
+    ("default_permissions.read", "users.default_read", Kind::Same),
     ("default_queue_type", "amqp.default_queue_type", Kind::Words(&[("rabbit_classic_queue", "classic"), ("rabbit_quorum_queue", "quorum"), ("rabbit_stream_queue", "stream")])),
     ("default_user", "users.default_user", Kind::Same),
     ("default_vhost", "users.default_vhost", Kind::Same),
     ("definitions.skip_if_unchanged", "definitions.skip_if_unchanged", SWITCH),
-    ("deprecated_features.permit.transient_nonexcl_queues permit_deprecated_features.transient_nonexcl_queues", "queues.transient_nonexclusive", SWITCH),
-    ("deprecated_features.permit.amqp_address_v1 permit_deprecated_features.amqp_address_v1", "amqp.address_v1", SWITCH),
+    ("deprecated_features.permit.transient_nonexcl_queues", "queues.transient_nonexclusive", SWITCH),
+    ("deprecated_features.permit.amqp_address_v1", "amqp.address_v1", SWITCH),
     ("frame_max", "amqp.frame_max", Kind::Limit(4_096, 16 << 20)),
     ("handshake_timeout", "amqp.handshake_timeout_ms", Kind::Limit(100, 600_000)),
     ("heartbeat", "amqp.heartbeat_s", Kind::Same),
@@ -65,8 +65,8 @@ const PLAIN: &[(&str, &str, Kind)] = &[
     ("log.console.formatter", "log.format", Kind::Words(&[("plaintext", "text")])),
     ("log.default.level", "log.filter", Kind::Level),
     ("log.console.level", "log.filter", Kind::Level),
-    ("management.cors.max_age management.cors_max_age", "management.cors_max_age_s", Kind::Words(&[("undefined", "0")])),
-    ("management.http.max_body_size management.max_http_body_size", "management.body_size_max", Kind::Limit(1, 1 << 30)),
+    ("management.cors.max_age", "management.cors_max_age_s", Kind::Words(&[("undefined", "0")])),
+    ("management.http.max_body_size", "management.body_size_max", Kind::Limit(1, 1 << 30)),
     ("management.login_session_timeout", "management.session_timeout_min", Kind::Limit(1, 525_600)),
     ("management.require_auth_for_api_reference", "management.require_auth_for_api_reference", SWITCH),
     ("management.restrictions.operator_policy_changes.disabled", "management.disable_operator_policy_changes", SWITCH),
@@ -91,6 +91,7 @@ const PLAIN: &[(&str, &str, Kind)] = &[
 
 /// Removes the entries that Warren obeys, and translates them.
 pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
+    let mut limits = BTreeMap::new();
     for (keys, option, kind) in PLAIN {
         let Some(entry) = take(entries, keys) else { continue };
         let value = match kind {
@@ -118,6 +119,9 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
             }
             Kind::Limit(least, most) => {
                 let wanted = limit(&entry, *most, out)?;
+                if limits.insert(option, wanted).is_some_and(|other| other < wanted) {
+                    continue;
+                }
                 entries.extend((wanted < *least).then(|| entry.clone()));
                 wanted.max(*least).to_string()
             }
@@ -225,7 +229,8 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
     // In Erlang's terms, a pair of backends has the one for logins in its key.
     let is_internal = |entry: &mut Entry| {
         let is_named = entry.value.trim_start_matches("rabbit_auth_backend_") == "internal";
-        is_named && entry.key.strip_prefix("auth_backends.").is_some_and(|rest| !rest.contains('_'))
+        let rest = entry.key.strip_prefix("auth_backends.");
+        is_named && rest.is_some_and(|rest| !rest.contains('_') || rest == "rabbit_auth_backend_internal")
     };
     let internal: Vec<_> = entries.extract_if(.., is_internal).collect();
     let has_internal_logins = internal.iter().any(|entry| !entry.key.ends_with(".authz"));

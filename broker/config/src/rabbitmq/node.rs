@@ -22,10 +22,12 @@ const CLUSTER_PORT: &str = "25672";
 pub(super) const INTERFACE: &str = "distribution.listener.interface";
 /// Our directory within the one that RabbitMQ would use. So RabbitMQ's own data can stay where they are.
 const DATA: &str = "warren";
+/// Where Bitnami's image has its volume.
+const BITNAMI_BASE: &str = "/bitnami/rabbitmq/mnesia";
 
 pub(super) fn translate(
     own: &Config,
-    variables: &mut Variables<'_>,
+    variables: &mut Variables,
     entries: &mut Vec<Entry>,
     reader: Reader,
     out: &mut Translation,
@@ -60,8 +62,8 @@ pub(super) fn translate(
     out.set_text("node.data_dir", dir.join(DATA).display(), &Origin::Default);
     let is_elsewhere = own.node.data_dir != Node::default().data_dir;
     let data_dir = if is_elsewhere { own.node.data_dir.clone() } else { dir.join(DATA) };
-    let mut theirs: BTreeSet<_> =
-        directories(&base).chain([dir]).filter(|dir| dir.join("msg_stores").exists()).collect();
+    let places = directories(&base).chain(directories(Path::new(BITNAMI_BASE))).chain([dir]);
+    let mut theirs: BTreeSet<_> = places.filter(|dir| has_foreign_data(dir)).collect();
     // The package has a home of its own, and its user may not look into RabbitMQ's.
     let usual_base = RabbitMq::default().home.join("mnesia");
     if base != usual_base && *home == Node::default().data_dir {
@@ -85,6 +87,16 @@ pub(super) fn translate(
     Ok(())
 }
 
+/// Whether a directory has RabbitMQ's messages or users. A node's directory that only another user can read may have them.
+fn has_foreign_data(dir: &Path) -> bool {
+    let is_of_node = dir.file_name().is_some_and(|name| name.to_string_lossy().contains('@'));
+    ["msg_stores", "schema.DAT", "coordination"].iter().any(|name| {
+        dir.join(name)
+            .try_exists()
+            .unwrap_or_else(|error| is_of_node && error.kind() == io::ErrorKind::PermissionDenied)
+    })
+}
+
 /// Refuses to start if RabbitMQ has used the directory `theirs` since this node last started. The node would not have
 /// RabbitMQ's users, but might have the default user whom the operator had deleted there.
 fn note_foreign_data(theirs: &Path, data_dir: &Path, is_left_behind: bool, out: &mut Translation) {
@@ -102,7 +114,7 @@ fn note_foreign_data(theirs: &Path, data_dir: &Path, is_left_behind: bool, out: 
 }
 
 /// The node's name, `rabbit@HOST` by default.
-fn name(own: &Config, variables: &mut Variables<'_>) -> (String, Origin) {
+fn name(own: &Config, variables: &mut Variables) -> (String, Origin) {
     let is_long = variables.take("USE_LONGNAME").is_some_and(|entry| entry.value == "true");
     let host = || host(is_long);
     match variables.take("NODENAME") {
@@ -114,7 +126,7 @@ fn name(own: &Config, variables: &mut Variables<'_>) -> (String, Origin) {
 }
 
 /// This machine's name, with or without its domain.
-fn host(is_long: bool) -> String {
+pub(super) fn host(is_long: bool) -> String {
     let host = warren_host::process::host_name();
     if !is_long {
         return host.split('.').next().unwrap_or_default().to_owned();
@@ -198,7 +210,7 @@ fn with_ordinal(name: &str, ordinal: u32) -> Option<String> {
 }
 
 /// Derives the cluster's secret from the Erlang cookie. Returns false if there is none.
-fn secret(home: &Path, variables: &mut Variables<'_>, reader: Reader, out: &mut Translation) -> Result<bool, Error> {
+fn secret(home: &Path, variables: &mut Variables, reader: Reader, out: &mut Translation) -> Result<bool, Error> {
     let mut flags = variables.erlang_flags().into_iter();
     let flag = flags.find(|(flag, _)| flag.key == "-setcookie");
     let flag = flag.map(|(flag, arguments)| (arguments.concat().trim_matches(['"', '\'']).to_owned(), flag.origin));

@@ -338,6 +338,15 @@ fn a_restriction_that_is_not_obeyed_stops_the_node_until_it_is_listed() {
         (conf("cluster_formation.peer_discovery_backend = consul"), "cluster_formation.peer_discovery_backend"),
         (conf("max_message_size = 100"), "max_message_size"),
         (conf("vhost_max = 0"), "vhost_max"),
+        (conf("auth_ldap.other_bind.password = encrypted:hush"), "auth_ldap"),
+        (conf("amqp1_0.default_user = none"), "amqp1_0.default_user"),
+        (conf("[{rabbit, [{local_random_exchange_enabled, false}]}]."), "exchange_types"),
+        (conf("[{rabbit, [{default_pass, <<1, 2>>}]}]."), "default_pass"),
+        (("rabbitmq-env.conf", "SERVER_START_ARGS=\"-pa x \\\n -proto_dist inet_tls\""), "proto_dist"),
+        (("rabbitmq-env.conf", ". /etc/hush"), "shell_code"),
+        (("rabbitmq-env.conf", "[ -f a ] && DEFAULT_PASS=hush"), "shell_code"),
+        (("RABBITMQ_SERVER_START_ARGS", "-config other"), "config"),
+        (("RABBITMQ_ENABLED_PLUGINS", "rabbitmq_shovel,rabbitmq_trust_store"), "rabbitmq_trust_store"),
         (("enabled_plugins", "[rabbitmq_trust_store]."), "rabbitmq_trust_store"),
         (("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-proto_dist inet_tls"), "proto_dist"),
     ] {
@@ -362,6 +371,65 @@ fn a_check_names_each_key_and_changes_nothing() {
 }
 
 #[test]
+fn a_key_without_effect_is_not_called_obeyed() {
+    let machine = Machine::with(&[("rabbitmq.conf", "heartbeat = 5\ncredential_validator.min_length = 9")]);
+    let config = machine.load(&["--check-config", "--amqp-heartbeat-s=6"]).expect("valid");
+    let report = config.rabbitmq.found.report.expect("a report");
+    assert!(report.contains("overridden by --amqp-heartbeat-s") && !report.contains("obeyed"), "{report}");
+}
+
+#[test]
+fn a_file_may_refer_to_other_files_and_keys() {
+    check(&[("all/any", "heartbeat = 2"), ("RABBITMQ_CONFIG_FILES", "TOP/all")], "heartbeat_s = 2");
+    check(
+        &[
+            ("rabbitmq.conf", "heartbeat = 1\ninclude more/*.x # all\ninclude missing\ndefault_user = 'a' # it's"),
+            ("more/1.x", "heartbeat = 2\ndefault_pass = $(<password)\ndefault_vhost = $( default_user )-1"),
+            ("more/password", "hush\n"),
+            ("prod-1.cfg", "default_permissions.read = '''\n^#\n'''"),
+            ("test-1.conf", "heartbeat = 3"),
+            ("RABBITMQ_CONFIG_FILES", "TOP/prod-*"),
+        ],
+        r#"# missing:1: include has no effect
+           heartbeat_s = 2
+           default_user = "a"
+           default_pass = "hush"
+           default_vhost = "a-1"
+           default_read = "^#""#,
+    );
+}
+
+#[test]
+fn variables_are_assigned_as_by_a_shell() {
+    let script = r#"ulimit -n 9 # it's enough
+        IP=127.0.0.1; export NODE_IP_ADDRESS=$IP NODE_PORT="${PORT:-5673}"
+        DEFAULT_PASS='a$b #c'
+        SERVER_START_ARGS="+K true
+            -kernel inet_dist_use_interface {127,0,0,1}"
+        SERVER_START_ARGS="$SERVER_START_ARGS -rabbit default_vhost <<\"v\">>"
+        NAME=$(cat name)
+        DEFAULT_USER=a$NAME"#;
+    check(
+        &[("rabbitmq-env.conf", script), (".erlang.cookie", "clover")],
+        r#"# rabbitmq-env.conf:8: DEFAULT_USER needs a shell
+           listen = "127.0.0.1:25672"
+           listen = ["127.0.0.1:5673"]
+           default_pass = "a$b #c"
+           default_vhost = "v""#,
+    );
+}
+
+#[test]
+fn harmless_terms_do_not_stop_the_node() {
+    let terms = r#"[{kernel, [{inet_default_connect_options, [{raw, 6, 18, <<5000:64/native>>}]}]},
+        {rabbit, [{consumer_timeout, 60_000}, {default_permissions, [<<"c">>, <<"w">>, <<"r">>]},
+            {auth_backends, [{rabbit_auth_backend_internal, rabbit_auth_backend_internal}]}]},
+        {rabbitmq_management, [{management_db_cache_multiplier, 5}, {hide_http_allow_header, false}]}]."#;
+    let conf = "default_permissions.read = overridden\nstomp.default_pass = encrypted:x";
+    Machine::with(&[("advanced.config", terms), ("rabbitmq.conf", conf)]).load(&[]).expect("valid");
+}
+
+#[test]
 fn a_variable_that_names_a_file_is_enough() {
     let mut machine = Machine::with(&[("own.conf", "heartbeat = 5"), ("RABBITMQ_CONFIG_FILE", "TOP/own")]);
     machine.env.retain(|(name, _)| name != "WARREN_RABBITMQ_CONFIG_DIR");
@@ -375,6 +443,7 @@ fn a_node_does_not_start_beside_data_that_rabbitmq_has_used_last() {
     let machine = Machine::with(&[(theirs, "")]);
     let is_refused = || matches!(machine.load(&[]), Err(Error::Refused(text)) if text.contains("export_definitions"));
     assert!(is_refused());
+    assert!(Machine::with(&[("mnesia/rabbit@old/schema.DAT", "")]).load(&[]).is_err());
     let ours = machine.load(&["--rabbitmq-leave-data-behind=true"]).expect("valid").node.data_dir;
     fs::create_dir_all(&ours).expect("a directory");
     for (path, s, expected) in
@@ -418,6 +487,9 @@ fn access_restrictions_of_rabbitmq_are_kept() {
         ("listeners.tcp = none\nlisteners.tcp.default = 5672", "[amqp]\nlisten = []"),
         ("auth_mechanisms.1 = PLAIN\nauth_mechanisms.1 = EXTERNAL", r#"auth_mechanisms = ["EXTERNAL"]"#),
         ("", r#"auth_mechanisms = ["PLAIN", "AMQPLAIN", "ANONYMOUS"]"#),
+        ("management.listener.ssl = true", "[management]\nlisten = []\ntls_listen"),
+        ("ranch_connection_max = 5\nconnection_max = infinity", "connections_max = 5"),
+        ("[{kernel, [{inet_dist_use_interface, {16#fd00,0,0,0,0,0,0,17}}]}].", r#"listen = "[fd00:0:0:0:0:0:0:11]:"#),
         ("default_permissions.write = ^a", r#"default_write = "^a""#),
         (
             r#"[{rabbit, [{default_permissions, [<<"">>, <<"w">>, <<"r">>]}]}]."#,
@@ -447,7 +519,11 @@ fn a_wrong_value_names_its_file_and_line() {
             "cluster_formation.peer_discovery_backend = k8s\ncluster_formation.k8s.ordinal_start = one",
             "rabbitmq.conf:2: cluster_formation.k8s.ordinal_start = one: must be",
         ),
-        ("default_user = $(NOBODY)", "rabbitmq.conf:1: the variable NOBODY is not set"),
+        ("default_user = $(NOBODY)", "rabbitmq.conf:1: default_user: the variable NOBODY is not set"),
+        ("default_user = $(default_user)", "rabbitmq.conf:1: default_user: the variable"),
+        ("include rabbitmq.conf", "rabbitmq.conf:1: the files include each other"),
+        ("default_pass = $(<missing)", "rabbitmq.conf:1: there is no such file"),
+        ("default_pass = '''\nvhost_max = 1", "rabbitmq.conf:1: the value has no closing"),
         ("disk_free_limit.absolute = 2 gigs", "rabbitmq.conf:1: disk_free_limit.absolute = 2 gigs: must be"),
         ("listeners.tcp.1 = x\nlisteners.tcp.2 = 5672", "rabbitmq.conf:1: listeners.tcp.1 = x: must be a port"),
         (

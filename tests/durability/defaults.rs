@@ -142,6 +142,27 @@ fn the_default_user_gets_no_weak_password_and_only_its_tags() {
 }
 
 #[test]
+fn logins_and_the_default_users_permissions_are_restricted() {
+    let conf = "auth_mechanisms.1 = PLAIN\nauth_mechanisms.2 = ANONYMOUS\nanonymous_login_user = none
+        default_permissions.configure = ^own\ndefault_permissions.write = ^$\ndefault_permissions.read = ^$";
+    let mut cluster = node_with(&[("rabbitmq.conf", conf)]);
+    cluster.start_node(0);
+    let table = b"\x05LOGINS\0\0\0\x05guest\x08PASSWORDS\0\0\0\x05guest";
+    for (mechanism, response) in [("ANONYMOUS", Vec::new()), ("AMQPLAIN", table.to_vec())] {
+        Login { mechanism: mechanism.to_owned(), response, ..cluster.login(0) }.refused();
+    }
+    let mut client = cluster.login(0).connect();
+    let [configure, write, read] = [client.channel(), client.channel(), client.channel()];
+    client.call(configure, &durable("own"));
+    assert_eq!(client.refused(configure, &durable("foreign")).code, 403);
+    assert_eq!(client.refused(read, &consume("own", "tag")).code, 403);
+    client.publish(write, "", "own", &Properties::default(), b"");
+    assert_eq!(client.closed(write).code, 403);
+    drop(client);
+    cluster.finish();
+}
+
+#[test]
 fn neither_a_restart_nor_a_new_node_imports_unchanged_definitions() {
     let conf = format!(
         "{DEFAULTS}
@@ -181,6 +202,7 @@ fn neither_a_restart_nor_a_new_node_imports_unchanged_definitions() {
 fn clients_get_the_configured_defaults_and_refusals() {
     let conf = "deprecated_features.permit.transient_nonexcl_queues = false
         deprecated_features.permit.global_qos = false
+        deprecated_features.permit.amqp_address_v1 = true
         queue_types.stream.enabled = false
         quorum_queue.property_equivalence.relaxed_checks_on_redeclaration = true
         channel_tx_message_max = 1";
@@ -201,6 +223,12 @@ fn clients_get_the_configured_defaults_and_refusals() {
     ] {
         let channel = client.channel();
         assert!(client.refused(channel, &refused).text.contains(text), "{text}");
+    }
+
+    amqp10::Client::connect(&cluster.login(0)).fill("plain", &["m"]);
+    let features = ctl(&cluster, "-s list_deprecated_features --formatter table").expect("a listing");
+    for row in ["amqp_address_v1\tdenied_by_default\tpermitted", "global_qos\tdenied_by_default\tdenied"] {
+        assert!(features.contains(row), "{features}");
     }
 
     fill(&mut client, "q", &["m"; 9]);

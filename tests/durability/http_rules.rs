@@ -18,8 +18,8 @@ const CONF: &str = "management.cors.allow_origins.1 = https://board
     prometheus.authentication.enabled = true
     management.oauth_enabled = true";
 const GUEST: &str = "authorization: Basic Z3Vlc3Q6Z3Vlc3Q=";
-/// The user `a` with the password `b`, who has no tags.
-const UNTAGGED: &str = "authorization: Basic YTpi";
+/// The user `a` with the password `b`, who is a policymaker in `/`.
+const TENANT: &str = "authorization: Basic YTpi";
 
 fn ask(address: &str, request: &str, header: &str, body: &str) -> String {
     let connect = || TcpStream::connect(address).map_err(|error| error.to_string());
@@ -43,7 +43,9 @@ fn restrictions_hold_or_stop_the_node() {
     cluster.configure(0, "rabbitmq", r#"ignored_keys = ["management.oauth_enabled"]"#);
     cluster.spawn_with(0, &[("WARREN_MANAGEMENT_LISTEN", &api), ("WARREN_PROMETHEUS_LISTEN", &metrics)]);
     cluster.await_ready(0);
-    cluster.ctl(0, &["add_user", "a", "b"]).expect("the node runs");
+    for line in ["add_user a b", "set_user_tags a policymaker", "set_permissions a .* .* .*"] {
+        cluster.ctl(0, &Vec::from_iter(line.split(' '))).expect("the node runs");
+    }
     for (address, request, header, body, expected) in [
         (&api, "OPTIONS /api/overview", "origin: https://board", "", "allow-origin: https://board"),
         (&api, "PUT /api/vhosts/v", &*format!("{GUEST}\r\norigin: https://board"), "", "1.1 201"),
@@ -55,8 +57,12 @@ fn restrictions_hold_or_stop_the_node() {
         (&api, "GET /api/", "host: a", "", "1.1 401"),
         (&api, "PUT /api/operator-policies/v/p", GUEST, "{}", "configuration forbids"),
         (&api, "DELETE /api/queues/quorum/replicas/on/n/shrink", GUEST, "", "configuration forbids"),
+        (&api, "PUT /api/parameters/vhost-limits/%2F/limits", TENANT, "", "Not administrator"),
+        (&api, "DELETE /api/parameters/vhost-limits/%2F/limits", TENANT, "", "Not administrator"),
+        (&api, "PUT /api/global-parameters/imported_definition_hash_value", TENANT, "", "Not administrator"),
+        (&api, "DELETE /api/global-parameters/imported_definition_hash_value", TENANT, "", "Not administrator"),
         (&metrics, "GET /figures", "host: a", "", "1.1 401"),
-        (&metrics, "GET /figures/per-object", UNTAGGED, "", "1.1 401"),
+        (&metrics, "GET /figures/per-object", TENANT, "", "1.1 401"),
         (&metrics, "GET /figures", GUEST, "", "1.1 200"),
     ] {
         let answer = ask(address, request, header, body);

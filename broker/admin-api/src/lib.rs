@@ -90,14 +90,25 @@ pub use self::node::{NodeCall, ProcessRow, ReportPart, UnresponsiveRow};
 pub use self::queues::{QueueRow, Which};
 pub use self::settings::{ImportedRow, ParameterRow, PolicyRow, TopicPermissionRow, UserLimitsRow, VhostLimitsRow};
 
-/// RabbitMQ's deprecated features: (name, deprecation phase in RabbitMQ 4.3, state in Warren).
-pub const DEPRECATED: [(&str, &str, &str); 5] = [
-    ("classic_queue_mirroring", "removed", "denied"),
-    ("global_qos", "denied_by_default", "permitted"),
-    ("management_metrics_collection", "permitted_by_default", "permitted"),
-    ("ram_node_type", "removed", "denied"),
-    ("transient_nonexcl_queues", "denied_by_default", "permitted"),
+/// RabbitMQ's deprecated features, each with its deprecation phase in RabbitMQ 4.3.
+const DEPRECATED: [(&str, &str); 6] = [
+    ("amqp_address_v1", "denied_by_default"),
+    ("classic_queue_mirroring", "removed"),
+    ("global_qos", "denied_by_default"),
+    ("management_metrics_collection", "permitted_by_default"),
+    ("ram_node_type", "removed"),
+    ("transient_nonexcl_queues", "denied_by_default"),
 ];
+
+/// Whether a node permits a deprecated feature, by its answer to [`NodeCall::Environment`].
+pub fn is_permitted(environment: &serde_json::Value, feature: &str) -> bool {
+    environment["rabbit"]["permit_deprecated_features"][feature] == true
+}
+
+/// The name, the deprecation phase and the state of each deprecated feature on such a node.
+pub fn deprecated(environment: &serde_json::Value) -> [(&'static str, &'static str, &'static str); 6] {
+    DEPRECATED.map(|(name, phase)| (name, phase, if is_permitted(environment, name) { "permitted" } else { "denied" }))
+}
 
 /// Exit statuses, as rabbitmqctl uses sysexits.
 pub mod status {

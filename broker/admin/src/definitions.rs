@@ -39,7 +39,7 @@ use import::Target;
 const CHUNK_LEN: usize = 1 << 18;
 /// The global parameter with the hash of the definitions that were last imported at a start. It describes this cluster's
 /// history, so it is neither exported nor imported.
-const HASH: &str = "imported_definition_hash_value";
+pub const HASH: &str = "imported_definition_hash_value";
 /// The delay before an import at boot is retried.
 const RETRY: Duration = Duration::from_secs(1);
 /// Maximum number of changes submitted concurrently.

@@ -49,6 +49,12 @@ pub fn of(config: &Config) -> Value {
             "loopback_users": config.users.loopback_users,
             "max_message_size": config.amqp.message_size_max,
             "password_hashing_module": config.users.password_hashing.name(),
+            "permit_deprecated_features": {
+                "amqp_address_v1": config.amqp.address_v1,
+                "global_qos": config.amqp.global_prefetch,
+                "management_metrics_collection": true,
+                "transient_nonexcl_queues": config.queues.transient_nonexclusive,
+            },
             "quorum_cluster_size": config.cluster.group_size,
             "ssl_cert_login_from": cert_login_from,
             "ssl_listeners": listeners(&config.tls.listen),

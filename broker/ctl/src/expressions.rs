@@ -3,7 +3,7 @@
 //! Nothing is evaluated: an expression is one of these, or it is refused.
 
 use serde_json::{Value, json};
-use warren_admin_api::{DEPRECATED, NodeCall, Request};
+use warren_admin_api::{NodeCall, Request, is_permitted};
 use warren_config::erlang;
 use warren_core::RABBITMQ_VERSION;
 
@@ -52,6 +52,8 @@ pub(super) enum Expression {
     Memory,
     /// The value of the named setting of the `rabbit` application.
     Setting(String),
+    /// Whether the named deprecated feature is permitted.
+    IsPermitted(String),
 }
 
 /// Whether `code` is that of the script in docker-library/healthcheck, which fails unless the node runs without alarms.
@@ -82,8 +84,7 @@ pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
     let of_node = |expression| Some((Request::Status, expression));
     if let Some(feature) = code.strip_prefix("rabbit_deprecated_features:is_permitted(") {
         let feature = feature.strip_suffix(')')?;
-        let is_permitted = DEPRECATED.iter().any(|known| (known.0, known.2) == (feature, "permitted"));
-        return of_node(Expression::Fixed(if is_permitted { "true" } else { "false" }));
+        return Some((Request::Node(NodeCall::Environment), Expression::IsPermitted(feature.to_owned())));
     }
     // Tests of clients raise alarms in this way.
     for (resource, is_disk) in [("disk", true), ("memory", false)] {
@@ -207,6 +208,7 @@ pub(super) fn evaluate(expression: &Expression, row: &Value) -> String {
             let used = row.get("memory_used").and_then(Value::as_u64).unwrap_or(0);
             format!("[{{total,{used}}}]")
         }
+        Expression::IsPermitted(feature) => is_permitted(row, feature).to_string(),
         Expression::Setting(name) => match row.get("rabbit").and_then(|settings| settings.get(name)) {
             Some(value) => format!("{{ok,{}}}", super::terms::setting(name, value)),
             None => "undefined".to_owned(),
@@ -234,8 +236,8 @@ mod tests {
         let status = json!({"node": "rabbit@mq-1", "is_running": true, "away": ["mq2"], "alarms": [], "disk_free": 7,
             "pid": 12, "data_directory": "/data", "totals": {"queue_count": 3}});
         let cluster = json!({"cluster_name": "shop", "disk_nodes": ["mq1", "mq2"], "running_nodes": ["mq1"]});
-        let environment =
-            json!({"rabbit": {"heartbeat": 60, "default_vhost": "/", "channel_max_per_node": "infinity"}});
+        let environment = json!({"rabbit": {"heartbeat": 60, "default_vhost": "/", "channel_max_per_node": "infinity",
+            "permit_deprecated_features": {"global_qos": true}}});
         for (code, row, expected) in [
             ("node().", &status, "'rabbit@mq-1'"),
             ("rabbit_misc:version().", &status, "\"4.3.6\""),
@@ -249,8 +251,8 @@ mod tests {
             ("rabbit_mnesia:dir().", &status, "\"/data\""),
             ("length(rabbit_amqqueue:list()).", &status, "3"),
             ("length(rabbit_nodes:list_running()).", &cluster, "1"),
-            ("rabbit_deprecated_features:is_permitted(global_qos).", &status, "true"),
-            ("rabbit_deprecated_features:is_permitted(amqp_address_v1).", &status, "false"),
+            ("rabbit_deprecated_features:is_permitted(global_qos).", &environment, "true"),
+            ("rabbit_deprecated_features:is_permitted(amqp_address_v1).", &environment, "false"),
             ("nodes().", &cluster, "[mq1]"),
             ("rabbit_mnesia:status().", &cluster, "[{nodes,[{disc,[mq1,mq2]}]},\n {running_nodes,[mq1]}]"),
             ("rabbit_nodes:cluster_name().", &cluster, "<<\"shop\">>"),

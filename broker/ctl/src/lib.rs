@@ -138,7 +138,7 @@ impl Invocation {
                 let banner = plan.banner.filter(|_| style.banner).map(|banner| banner + "\n");
                 return ended(banner.unwrap_or_default() + &text);
             }
-            Show::Known { columns, rows } => return ended(style.rows(&columns, &rows)),
+            Show::Empty(columns) => return ended(style.rows(&columns, &[])),
             Show::Hash(Some(password)) => return Err(hashed(&password, style)),
             _ => {}
         }
@@ -480,6 +480,10 @@ impl Invocation {
                 let names = ["keys", "values"].map(str::to_owned).to_vec();
                 self.style.rows(&plan::Columns { names, framed: true }, &rows)
             }
+            Show::Deprecated(columns) => {
+                let row = |(name, phase, state)| serde_json::json!({"name": name, "deprecation_phase": phase, "state": state});
+                self.style.rows(columns, &warren_admin_api::deprecated(&first()).map(row))
+            }
             Show::Tracking(columns) => self.style.rows(columns, &[]),
             Show::ClusterStatus => self.style.report(&first(), report::cluster_status),
             Show::Status(_) if !has_started(&first()) => return Next::Exit(not_running()),
@@ -598,9 +602,7 @@ impl Invocation {
             Show::Value(expression) => expressions::evaluate(expression, &first()) + "\n",
             Show::Report => report::all(self.style, rows),
             Show::Text(text) => text.clone(),
-            Show::Hash(_) | Show::Known { .. } | Show::SecretHash | Show::LogStream(_) | Show::Backup(_) => {
-                String::new()
-            }
+            Show::Hash(_) | Show::Empty(_) | Show::SecretHash | Show::LogStream(_) | Show::Backup(_) => String::new(),
         };
         Next::Exit(Exit { status: 0, text })
     }

@@ -1,6 +1,5 @@
 //! Maps each command to a request and an output format.
 
-use serde_json::Value;
 use warren_admin_api::{
     BindingRow, ChannelRow, CheckCall, ConnectionRow, ConsumerRow, ExchangeRow, FeatureFlag, PermissionRow, QueueRow,
     ReplicaRow, Request, Row, UserRow, VhostRow, Which, status,
@@ -45,11 +44,10 @@ pub(super) enum Show {
     Rows {
         columns: Columns,
     },
-    /// Prints fixed rows, without calling a node.
-    Known {
-        columns: Columns,
-        rows: Vec<Value>,
-    },
+    /// Prints an empty listing, without calling a node.
+    Empty(Columns),
+    /// The deprecated features, from the node's environment.
+    Deprecated(Columns),
     Status(ByteUnit),
     ClusterStatus,
     /// Prints an empty listing for the stored offsets of a stream's readers, since none are stored.

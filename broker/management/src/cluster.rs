@@ -6,8 +6,7 @@ use std::sync::Arc;
 use futures_util::future::join;
 use serde_json::{Map, Value, json};
 use warren_admin::NodeFacts;
-use warren_admin_api::DEPRECATED;
-use warren_admin_api::{Listener, NodeCall, QueueKind, Request};
+use warren_admin_api::{Listener, NodeCall, QueueKind, Request, deprecated};
 use warren_cluster::NodeId;
 use warren_config::plugins::BUILT_IN;
 use warren_core::RABBITMQ_VERSION;
@@ -333,9 +332,10 @@ pub(super) async fn enable_feature_flag(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::done())
 }
 
-pub(super) async fn deprecated_features(_: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn deprecated_features(api: Rc<Api>, call: Call) -> Answered {
+    let environment = api.admin.perform(Request::Node(NodeCall::Environment)).await?.pop().unwrap_or_default();
     let row = |(name, phase, state): &(&str, &str, &str)| json!({"name": name, "deprecation_phase": phase, "state": state, "desc": "", "doc_url": "", "provided_by": "rabbit"});
-    list::answer(&call, DEPRECATED.to_vec(), |feature| feature.0, row).await
+    list::answer(&call, deprecated(&environment).to_vec(), |feature| feature.0, row).await
 }
 
 /// Responds that OAuth is disabled: Warren has no single sign-on.

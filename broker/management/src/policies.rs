@@ -3,10 +3,11 @@
 use std::rc::Rc;
 
 use serde_json::{Value, json};
+use warren_admin::definitions;
 use warren_admin_api::Request;
 use warren_core::metadata::Catalog;
 
-use super::access::{may_see, user_of};
+use super::access::{Access, may_see, user_of};
 use super::answer::{Answer, Answered};
 use super::request::Call;
 use super::{Api, list, objects, queues};
@@ -119,7 +120,18 @@ pub(super) async fn parameter(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(rows.first().ok_or_else(Answer::not_found)?))
 }
 
+/// A policymaker may neither lift a vhost's limits, nor have the next start bring back the definitions' old users.
+fn check_change(api: &Api, call: &Call) -> Result<(), Answer> {
+    match (call.name("component"), call.name("name")) {
+        ("vhost-limits", _) | ("", definitions::HASH) => {
+            Access::Administrator.check(user_of(call)?, call, &api.admin.catalog())
+        }
+        _ => Ok(()),
+    }
+}
+
 pub(super) async fn put_parameter(api: Rc<Api>, call: Call) -> Answered {
+    check_change(&api, &call)?;
     let catalog = api.admin.catalog();
     catalog.vhost(call.name("vhost")).ok_or_else(|| Answer::missing("vhost_not_found"))?;
     let is_new = parameter_rows(&catalog, &call)?.is_empty();
@@ -137,6 +149,7 @@ pub(super) async fn put_parameter(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn delete_parameter(api: Rc<Api>, call: Call) -> Answered {
+    check_change(&api, &call)?;
     if parameter_rows(&api.admin.catalog(), &call)?.is_empty() {
         return Err(Answer::not_found());
     }
@@ -174,6 +187,7 @@ pub(super) async fn global_parameter(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn put_global_parameter(api: Rc<Api>, call: Call) -> Answered {
+    check_change(&api, &call)?;
     let is_new = global(&api.admin.catalog(), &call).is_err();
     let fields = call.fields()?;
     fields.need(&["value"])?;
@@ -189,6 +203,7 @@ pub(super) async fn put_global_parameter(api: Rc<Api>, call: Call) -> Answered {
 }
 
 pub(super) async fn delete_global_parameter(api: Rc<Api>, call: Call) -> Answered {
+    check_change(&api, &call)?;
     global(&api.admin.catalog(), &call)?;
     let request =
         Request::ClearParameter { vhost: String::new(), component: String::new(), name: call.name("name").to_owned() };

@@ -57,6 +57,8 @@ impl AddressV1 {
                     return Ok(None);
                 }
                 link.is_declared = true;
+                // RabbitMQ makes this queue even where transient ones are denied.
+                let durable = durable || !session.limits().queue_rules.transient_nonexclusive;
                 session.declare_queue(channel, &NewQueue { name, durable, ..new }, false)
             }
             (Self::Exchange(..), None) if is_source => {

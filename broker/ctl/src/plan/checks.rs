@@ -1,7 +1,6 @@
 //! Plans of health checks and of other commands about one node.
 
-use warren_admin_api::DEPRECATED;
-use warren_admin_api::{CertificateRow, CheckCall, QueueKind, ReplicaRow, Request, ThreadRow};
+use warren_admin_api::{CertificateRow, CheckCall, NodeCall, QueueKind, ReplicaRow, Request, ThreadRow};
 
 use super::{Exit, Plan, Show};
 use crate::checks;
@@ -57,12 +56,10 @@ pub(super) fn query(query: Query, vhost: String) -> Result<Plan, Exit> {
         }
         Query::TlsVersions => text("tlsv1.3\ntlsv1.2\n".to_owned()),
         Query::ListDeprecatedFeatures { used } => {
-            let row =
-                |(name, phase, state)| serde_json::json!({"name": name, "deprecation_phase": phase, "state": state});
-            let rows = DEPRECATED.into_iter().filter(|_| !used).map(row).collect();
             let names = ["name", "deprecation_phase", "state"].map(str::to_owned).to_vec();
             let columns = super::Columns { names, framed: true };
-            Plan { show: Show::Known { columns, rows }, ..Plan::done(Request::Ping, "") }
+            let show = if used { Show::Empty(columns) } else { Show::Deprecated(columns) };
+            Plan { show, ..Plan::done(Request::Node(NodeCall::Environment), "") }
         }
         Query::CheckIfAnyDeprecatedFeaturesAreUsed => {
             Plan::result(Request::Ping, "Cluster reported no deprecated features in use")
@@ -70,7 +67,7 @@ pub(super) fn query(query: Query, vhost: String) -> Result<Plan, Exit> {
         }
         Query::ListStreamConnections { .. } => {
             let columns = super::Columns { names: Vec::new(), framed: false };
-            Plan { show: Show::Known { columns, rows: Vec::new() }, ..Plan::done(Request::Ping, "") }
+            Plan { show: Show::Empty(columns), ..Plan::done(Request::Ping, "") }
         }
         Query::DiscoverPeers => {
             Plan { show: Show::Value(Expression::Nodes("disk_nodes")), ..Plan::done(Request::ClusterStatus, "") }

@@ -9,18 +9,12 @@ use crate::{Exit, Failure, Next};
 /// Command lines that need no call to a node.
 #[test]
 fn commands_without_a_call() {
-    let cases: [(&[&str], &str); 10] = [
+    let cases: [(&[&str], &str); 9] = [
         (&["version"], "4.3.6\n"),
         (&["--version"], "4.3.6\n"),
         (&["-q", "version"], "4.3.6\n"),
         (&["--dry-run", "delete_user", "u"], "Deleting user \"u\" ...\n"),
         (&["-q", "--dry-run", "delete_user", "u"], ""),
-        (
-            &["-s", "list_deprecated_features", "--formatter", "table"],
-            "classic_queue_mirroring\tremoved\tdenied\nglobal_qos\tdenied_by_default\tpermitted\n\
-             management_metrics_collection\tpermitted_by_default\tpermitted\n\
-             ram_node_type\tremoved\tdenied\ntransient_nonexcl_queues\tdenied_by_default\tpermitted\n",
-        ),
         (&["list_deprecated_features", "--used"], ""),
         (&["autocomplete", "list_queues"], "list_queues\n"),
         (&["list_stream_connections"], ""),

@@ -66,6 +66,7 @@ mod backup;
 mod bridges;
 mod checks;
 mod clients;
+mod deprecated;
 mod inspect;
 mod join;
 pub mod json;
@@ -81,6 +82,7 @@ pub use self::backup::{BACKUP_AGAIN, RestoreCall, RestoredRow};
 pub use self::bridges::{BridgeCall, LINK_COLUMNS, SHOVEL_COLUMNS, bridge_columns};
 pub use self::checks::{CheckCall, ThreadRow};
 pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow, LinkRow, SessionRow};
+pub use self::deprecated::{deprecated, is_permitted};
 pub use self::inspect::{
     BrowsedRow, DeadLetterGroup, DeadLettersRow, EventRow, FindingRow, InspectCall, MessageRow, NodeLossRow, Origin,
     OverruledRow, ReplayRow, ReplayState, ResourceRow, RouteRow, Scan, SettingRow, Severity,
@@ -89,26 +91,6 @@ pub use self::join::NoAddress;
 pub use self::node::{NodeCall, ProcessRow, ReportPart, UnresponsiveRow};
 pub use self::queues::{QueueRow, Which};
 pub use self::settings::{ImportedRow, ParameterRow, PolicyRow, TopicPermissionRow, UserLimitsRow, VhostLimitsRow};
-
-/// RabbitMQ's deprecated features, each with its deprecation phase in RabbitMQ 4.3.
-const DEPRECATED: [(&str, &str); 6] = [
-    ("amqp_address_v1", "denied_by_default"),
-    ("classic_queue_mirroring", "removed"),
-    ("global_qos", "denied_by_default"),
-    ("management_metrics_collection", "permitted_by_default"),
-    ("ram_node_type", "removed"),
-    ("transient_nonexcl_queues", "denied_by_default"),
-];
-
-/// Whether a node permits a deprecated feature, by its answer to [`NodeCall::Environment`].
-pub fn is_permitted(environment: &serde_json::Value, feature: &str) -> bool {
-    environment["rabbit"]["permit_deprecated_features"][feature] == true
-}
-
-/// The name, the deprecation phase and the state of each deprecated feature on such a node.
-pub fn deprecated(environment: &serde_json::Value) -> [(&'static str, &'static str, &'static str); 6] {
-    DEPRECATED.map(|(name, phase)| (name, phase, if is_permitted(environment, name) { "permitted" } else { "denied" }))
-}
 
 /// Exit statuses, as rabbitmqctl uses sysexits.
 pub mod status {

@@ -56,3 +56,10 @@ pub fn listed(text: &str) -> BTreeSet<String> {
     let names = code.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '-');
     names.filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
+
+/// Which of `management` and `prometheus` get no port with these plugins. A plugin also enables the one that it extends.
+pub fn closed_ports(enabled: &BTreeSet<String>) -> Vec<&'static str> {
+    let all = [("management", &["_management", "_top", "_tracing"][..]), ("prometheus", &["_prometheus"])];
+    let is_enabled = |ending: &&str| enabled.iter().any(|name| name.ends_with(ending));
+    all.into_iter().filter(|(_, endings)| !endings.iter().any(is_enabled)).map(|(section, _)| section).collect()
+}

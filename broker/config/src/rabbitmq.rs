@@ -150,7 +150,7 @@ pub(super) fn translate(
     let mut entries = obeyed.clone();
     node::translate(own, &mut variables, &mut entries, reader, &mut out)?;
     keys::translate(&mut entries, &mut out)?;
-    note_missing_plugins(config_dir, &mut variables, &mut entries, &mut out);
+    read_plugins(config_dir, &mut variables, &mut entries, &mut out);
     out.found.notes.extend(entries.iter().filter_map(|entry| classes::note(entry, &own.rabbitmq.ignored_keys)));
     variables.note(&mut out);
     for entry in obeyed {
@@ -162,13 +162,21 @@ pub(super) fn translate(
     Ok(out)
 }
 
-fn note_missing_plugins(dir: &Path, variables: &mut Variables, entries: &mut Vec<Entry>, out: &mut Translation) {
+/// Closes the ports of the plugins that the list of enabled ones lacks, and notes those that Warren lacks.
+fn read_plugins(dir: &Path, variables: &mut Variables, entries: &mut Vec<Entry>, out: &mut Translation) {
     let named = variables.take("ENABLED_PLUGINS_FILE");
     let path = named.map_or_else(|| dir.join(plugins::FILE), |entry| entry.value.into());
     let listed = variables.take("ENABLED_PLUGINS");
     let place = listed.as_ref().map_or_else(|| path.display().to_string(), |entry| entry.origin.to_string());
-    let text = listed.map_or_else(|| std::fs::read_to_string(&path).unwrap_or_default(), |entry| entry.value);
-    for name in plugins::listed(&text).into_iter().filter(|name| !plugins::is_built_in(name)) {
+    let Some(text) = listed.map(|entry| entry.value).or_else(|| std::fs::read_to_string(&path).ok()) else { return };
+    let names = plugins::listed(&text);
+    for section in plugins::closed_ports(&names) {
+        out.warn(format!("{place} lacks rabbitmq_{section}, so its port stays closed"));
+        for option in ["listen", "tls_listen"] {
+            out.set_text(&format!("{section}.{option}"), "", &Origin::Default);
+        }
+    }
+    for name in names.into_iter().filter(|name| !plugins::is_built_in(name)) {
         out.error(format!("{place}: Warren has no plugin {name}, so what needs it will not work"));
         // This plugin restricts access without any key.
         if name == "rabbitmq_trust_store" {

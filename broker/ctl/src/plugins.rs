@@ -1,15 +1,15 @@
 //! The commands of rabbitmq-plugins.
 //!
-//! Built-in plugins are always active. `enable` and `disable` only record the operator's choice in a file in RabbitMQ's
+//! Built-in plugins need no loading. `enable` and `disable` only record the operator's choice in a file in RabbitMQ's
 //! format, `[rabbitmq_management,rabbitmq_mqtt].`, so that a playbook finds its changes when it runs again. The server
-//! only logs which of them it lacks. Without the file, all built-in plugins count as explicitly enabled, except those that
-//! RabbitMQ enables as dependencies.
+//! logs which of them it lacks, and starts without the HTTP API or the metrics if the file lacks their plugins. Without
+//! the file, all built-in plugins count as explicitly enabled, except those that RabbitMQ enables as dependencies.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use warren_admin_api::{StatusRow, status};
-use warren_config::plugins::{BUILT_IN, IMPLICIT, is_built_in, listed};
+use warren_config::plugins::{BUILT_IN, IMPLICIT, closed_ports, is_built_in, listed};
 use warren_core::RABBITMQ_VERSION;
 use warren_core::pattern::Pattern;
 
@@ -138,6 +138,9 @@ fn changed(
     let stays: Vec<&str> = removed.iter().map(|name| name.as_str()).filter(|name| is_built_in(name)).collect();
     if !stays.is_empty() {
         text.push_str(&format!("Built in, and there all the same: {}\n", stays.join(", ")));
+    }
+    if closed_ports(&before.0) != closed_ports(&next.0) {
+        text.push_str("The ports of the HTTP API and the metrics open or close at the node's next start.\n");
     }
     if added.is_empty() && removed.is_empty() {
         text.push_str("Plugin configuration unchanged.\n");

@@ -553,3 +553,16 @@ fn the_printed_file_is_equivalent_and_has_secrets_only_on_request() {
     let printed = machine.printed("--print-config");
     assert!(!printed.contains("\"123\"") && !printed.contains(expected.cluster.secret.reveal()));
 }
+
+#[test]
+fn a_plugin_that_is_not_in_the_list_gets_no_port() {
+    for (file, ports) in [
+        (("rabbitmq.conf", ""), (1, 1)),
+        (("enabled_plugins", "[]."), (0, 0)),
+        (("enabled_plugins", "[rabbitmq_shovel_management]."), (1, 0)),
+        (("RABBITMQ_ENABLED_PLUGINS", "rabbitmq_management_agent,rabbitmq_prometheus"), (0, 1)),
+    ] {
+        let config = Machine::with(&[file]).load(&[]).expect("valid");
+        assert_eq!((config.management.listen.len(), config.prometheus.listen.len()), ports, "{file:?}");
+    }
+}

@@ -33,6 +33,7 @@ pub use types::{Cache, Effect, Error, Event, Options, ProposeError, Role, Status
 mod clock;
 mod codec;
 mod compaction;
+mod confirmation;
 pub mod forced_recovery;
 mod log_loss;
 mod members;
@@ -151,6 +152,7 @@ pub struct GroupCore<M: Machine> {
     /// Ticks left in which a leader keeps ticking.
     active_ticks: u32,
     heartbeats: Heartbeats,
+    confirmations: confirmation::Confirmations,
     /// After a vote request: the ticks left until this follower forgets its leader, unless it hears from the leader.
     leader_expiry_ticks: Option<u32>,
     /// Ticks without a leader until this replica stands for election.
@@ -427,6 +429,9 @@ impl<M: Machine> GroupCore<M> {
                 "a peer sent a misaddressed or implausible Raft message"
             );
             return;
+        }
+        if matches!(message.get_msg_type(), MessageType::MsgReadIndex | MessageType::MsgReadIndexResp) {
+            return self.receive_confirmation(&message);
         }
         if self.may_have_lost_log() {
             if self.ignores_candidate(&message) {

@@ -3,7 +3,9 @@
 //!
 //! ```text
 //! log entry of a queue = batch*
-//! batch                = node:u64 incarnation:u64 id:u64 first_seq:u64 count:u32 len:u32 command*     (len bytes)
+//! batch                = node:u64 incarnation:u64 id:u64 first_seq:u64 count:u32 len:u32 speculation:u64
+//!                        command*                                                                     (len bytes)
+//! speculation          = 0, or else 4 * term + 2 * is_resent + 1
 //! command              = kind:u8 len:u32 payload                                                      (len bytes)
 //! publish payload      = protocol:u8 flags:u8 [priority:u8 if FLAG_PRIORITY] [ttl_ms:u64 if FLAG_TTL]
 //!                        [group:u64 id:u64 floor:u64 if FLAG_ORIGIN] [len:u32 shortstr* if FLAG_BCC]
@@ -69,7 +71,7 @@ pub enum Error {
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// The length of a batch's header, which precedes its commands, in bytes.
-pub const BATCH_HEADER_LEN: usize = 40;
+pub const BATCH_HEADER_LEN: usize = 48;
 /// The length of a command's header, which precedes its payload, in bytes.
 pub const COMMAND_HEADER_LEN: usize = 5;
 
@@ -98,6 +100,7 @@ const KIND_FENCED: u8 = 13;
 const KIND_GRANT: u8 = 14;
 const KIND_MODIFY: u8 = 15;
 const KIND_RESTORE: u8 = 16;
+const KIND_READ: u8 = 17;
 const KIND_SESSION_DOWN: u8 = 20;
 const KIND_NODE_DOWN: u8 = 21;
 const KIND_TICK: u8 = 22;
@@ -425,6 +428,8 @@ pub enum Command<'a> {
     Purge,
     /// Asks for the number of ready messages and consumers.
     Stat,
+    /// Like `Stat`, but the leader answers it, and it never reaches the log.
+    Read(queue::Read),
     /// Deletes the queue if the given conditions hold.
     Delete(queue::Delete),
     /// A consumer's session has written deliveries to the client's socket, so the queue may send more.
@@ -468,7 +473,7 @@ pub enum Command<'a> {
     MessagesLost(queue::MessagesLost),
     /// Changes the queue's settings (system command).
     Configure(queue::Configure),
-    /// Changes how many messages the leader may deliver early (system command).
+    /// Changes what the leader may deliver early (system command).
     Lease(queue::Lease),
     /// Ends a handover without the sessions that have not answered (system command).
     EndHandover,
@@ -572,6 +577,7 @@ impl BatchWriter {
             Command::Get(get) => self.message(KIND_GET, get),
             Command::Purge => self.header(KIND_PURGE, 0),
             Command::Stat => self.header(KIND_STAT, 0),
+            Command::Read(read) => self.message(KIND_READ, read),
             Command::Delete(delete) => self.message(KIND_DELETE, delete),
             Command::Credit(credit) => self.message(KIND_CREDIT, credit),
             Command::RepliesReceived(received) => self.message(KIND_REPLIES_RECEIVED, received),
@@ -650,14 +656,18 @@ pub struct Batch<'a> {
     pub first_seq: u64,
     /// How many commands the batch holds.
     pub count: u32,
-    offset: usize,
-    commands: &'a [u8],
+    /// `None` if the batch's messages must be committed before they are delivered.
+    pub speculation: Option<Speculation>,
+    /// Where the commands begin in the entry's payload.
+    pub offset: usize,
+    /// The commands' bytes.
+    pub encoded: &'a [u8],
 }
 
 impl<'a> Batch<'a> {
     /// Iterates over the commands in order. Stops after the first error.
     pub fn commands(&self) -> Commands<'a> {
-        Commands { rest: self.commands, offset: self.offset, failed: false }
+        Commands { rest: self.encoded, offset: self.offset, failed: false }
     }
 }
 
@@ -716,6 +726,12 @@ pub struct Batches<'a> {
 }
 
 impl<'a> Batches<'a> {
+    /// For batches that begin at `offset` of their entry's payload.
+    #[must_use]
+    pub fn at(self, offset: usize) -> Self {
+        Self { whole: self.whole + offset, ..self }
+    }
+
     fn decode(&mut self) -> Result<Batch<'a>> {
         let rest = &mut self.rest;
         let session = SessionId {
@@ -726,9 +742,10 @@ impl<'a> Batches<'a> {
         let first_seq = take_u64(rest, "sequence number")?;
         let count = take_u32(rest, "command count")?;
         let len = take_u32(rest, "batch length")? as usize;
+        let speculation = Speculation::decode(take_u64(rest, "speculation")?);
         let offset = self.whole - rest.len();
-        let commands = take(rest, len, "batch")?;
-        Ok(Batch { session, first_seq, count, offset, commands })
+        let encoded = take(rest, len, "batch")?;
+        Ok(Batch { session, first_seq, count, speculation, offset, encoded })
     }
 }
 
@@ -786,6 +803,7 @@ impl<'a> Commands<'a> {
             KIND_GET => Command::Get(queue::Get::decode(payload).map_err(invalid("get"))?),
             KIND_PURGE => Command::Purge,
             KIND_STAT => Command::Stat,
+            KIND_READ => Command::Read(queue::Read::decode(payload).map_err(invalid("read"))?),
             KIND_DELETE => Command::Delete(queue::Delete::decode(payload).map_err(invalid("delete"))?),
             KIND_CREDIT => Command::Credit(queue::Credit::decode(payload).map_err(invalid("credit"))?),
             KIND_REPLIES_RECEIVED => {
@@ -875,8 +893,10 @@ fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
 
 mod events;
 mod peek;
+mod speculation;
 #[cfg(test)]
 mod tests;
 
 pub use self::events::{Delivery, Events};
-pub use self::peek::{peek, reads_ready_messages};
+pub use self::peek::{peek, peek_read, reads_ready_messages};
+pub use self::speculation::Speculation;

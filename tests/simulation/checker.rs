@@ -8,6 +8,7 @@ use warren_cluster::GroupId;
 use warren_cluster::group::{GroupCore, Role};
 use warren_cluster::machine::Machine;
 use warren_core::queue::machine::QueueMachine;
+use warren_proto::record::{Events, SessionId};
 use warren_runtime::queue::replica::QueueReplica;
 
 use super::options::Options;
@@ -30,6 +31,8 @@ struct Message {
     fresh: [u32; 2],
     /// Whether it was delivered: from the original queue, and as a dead letter.
     was_delivered: [bool; 2],
+    /// Whether it goes to a classic queue, which may deliver it before its publish is committed.
+    is_classic: bool,
     /// Whether a client has acknowledged or discarded the message.
     settled: bool,
     len: usize,
@@ -67,6 +70,9 @@ pub(crate) struct Checker {
     states: BTreeMap<(GroupId, u64, u64), (u64, u64)>,
     /// The client that holds each unsettled message.
     holders: BTreeMap<MessageId, u64>,
+    /// For each read that has left its node, by group, session and number: the latest leader at that time.
+    reads: BTreeMap<(GroupId, SessionId, u64), (u64, u64)>,
+    pub(crate) answered_reads: u64,
     /// The clients whose node was unreachable for a leader during their present connection.
     doubted: BTreeSet<u64>,
     /// The (publisher, queue) pairs that have had no confirm since the faults ended.
@@ -120,9 +126,9 @@ impl Checker {
         self.violation.get_or_insert(Violation(text));
     }
 
-    pub(crate) fn published(&mut self, id: MessageId, connection: u64, len: usize) {
+    pub(crate) fn published(&mut self, id: MessageId, connection: u64, len: usize, is_classic: bool) {
         self.say(|| format!("published {id:?}"));
-        self.messages.insert(id, Message { len, connection, ..Message::default() });
+        self.messages.insert(id, Message { len, connection, is_classic, ..Message::default() });
     }
 
     /// Records a permanent quorum loss. Earlier messages may be lost, or reappear after being settled; later messages
@@ -207,6 +213,8 @@ impl Checker {
         let fresh = &mut message.fresh[usize::from(letter)];
         *fresh += u32::from(!redelivered);
         let connection = message.connection;
+        // The publish may be lost and sent again, while this client holds the message.
+        let may_be_orphan = message.is_classic && !redelivered && !message.confirmed;
         let is_pardoned = message.pardoned || self.pardoned.contains(&id.queue);
         if *fresh > 1 && !is_pardoned {
             let text =
@@ -223,8 +231,30 @@ impl Checker {
             if !letter && let Some(holder) = self.holders.insert(id, client) {
                 self.fail(format!("client {client} gets {id:?}, which client {holder} holds"));
             }
+            if may_be_orphan {
+                self.holders.remove(&id);
+            }
         }
         Some((id, connection))
+    }
+
+    /// Records a read that a session sends.
+    pub(crate) fn read_sent(&mut self, group: GroupId, session: SessionId, number: u64) {
+        if let Some((&(_, epoch, term), _)) = self.leaders.range((group, 0, 0)..(group + 1, 0, 0)).next_back() {
+            self.reads.insert((group, session, number), (epoch, term));
+        }
+    }
+
+    /// Checks that the leader that answers a read was not deposed when it was sent. A forced recovery deposes nobody.
+    pub(crate) fn read_answered(&mut self, events: &Events, session: SessionId, number: u64) {
+        let Some((epoch, term)) = self.reads.remove(&(events.group, session, number)) else { return };
+        self.answered_reads += 1;
+        if events.recovery_epoch == epoch && events.term < term {
+            self.fail(format!(
+                "group {}: the leader of term {} answers a read in term {term}",
+                events.group, events.term
+            ));
+        }
     }
 
     /// Checks that a consumer holds no more messages than its prefetch limit.

@@ -608,7 +608,7 @@ impl Client {
                 number: self.published,
             };
             let len = random.below(options.body_max + 1) as usize;
-            checker.published(id, self.connections, len);
+            checker.published(id, self.connections, len, !options.queues[id.queue].quorum);
             if self.is_amqp10 {
                 self.transfer(id.queue, &body(id, len), options);
             } else {

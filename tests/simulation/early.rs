@@ -4,7 +4,7 @@ use bytes::Buf as _;
 use warren_cluster::NodeId;
 use warren_cluster::transport::{Envelope, Port, Transport as _};
 use warren_proto::queue::reply::Kind as Reply;
-use warren_proto::record::{Events, SessionId};
+use warren_proto::record::{Events, SessionId, peek_read};
 use warren_runtime::directory::Directory;
 
 use super::world::{Event, World};
@@ -13,20 +13,32 @@ use super::world::{Event, World};
 const PAUSE_US: u64 = 1_500_000;
 
 impl World {
-    /// Counts the early deliveries and handovers in an outgoing envelope, and now and then lets its sender fail.
+    /// Counts the early deliveries and handovers in an outgoing envelope, checks its reads, and now and then lets its sender fail.
     pub(crate) fn watch_early(&mut self, from: NodeId, to: NodeId, envelope: Envelope) -> Envelope {
-        if !self.options.workers || envelope.port != Port::SESSION {
+        if envelope.port == Port::QUEUE
+            && let Some((session, read)) = peek_read(&envelope.payload)
+        {
+            self.checker.read_sent(envelope.to, session, read.number);
+        }
+        if envelope.port != Port::SESSION {
             return envelope;
         }
         let mut payload = envelope.payload;
         let session = SessionId { node: to, incarnation: payload.get_u64_le(), id: envelope.to };
         let mut events = Events::decode(&payload).expect("a leader has encoded them");
         let early = events.deliveries.iter().filter(|delivery| delivery.is_early).count();
+        for (_, reply) in &events.replies {
+            if let Some(Reply::Read(answer)) = reply.kind
+                && answer.stats.is_some()
+            {
+                self.checker.read_answered(&events, session, answer.number);
+            }
+        }
         let mut replies = events.replies.iter();
         self.summary.early += early as u64;
         self.summary.handovers += u64::from(replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Handover(_)))));
         let is_calm = self.healed || self.now_us < self.calm_until_us.max(self.struck_us + PAUSE_US);
-        if early > 0 && !is_calm && self.faults.below(10) == 0 {
+        if early > 0 && self.options.workers && !is_calm && self.faults.below(10) == 0 {
             self.struck_us = self.now_us;
             if self.faults.below(3) == 0 {
                 // The delivery arrives late, and perhaps after the next leader has begun.

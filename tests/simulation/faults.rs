@@ -514,6 +514,11 @@ impl World {
                     self.after(10, Event::Stray(from, number, from, early));
                 }
             }
+            (Mutation::HidesResend, Port::QUEUE) => {
+                let mut payload = envelope.payload;
+                warren_proto::record::Speculation::set_resent(&mut payload, false);
+                return Envelope { payload, ..envelope };
+            }
             (Mutation::RenamesSessions, Port::QUEUE) => {
                 if let Some((batch, _)) = Mutation::early(envelope.to, &envelope.payload)
                     && batch.first_seq == 1
@@ -535,7 +540,10 @@ impl World {
                     return Envelope { payload, ..envelope };
                 }
             }
-            (Mutation::GrantsVotes | Mutation::AcksEarly | Mutation::DoesNotFence, Port::RAFT) => {
+            (
+                Mutation::GrantsVotes | Mutation::AcksEarly | Mutation::DoesNotFence | Mutation::ConfirmsItself,
+                Port::RAFT,
+            ) => {
                 // The envelope holds a length, the sender's recovery epoch and the Raft message; the payloads of its
                 // entries follow.
                 let (len, rest) = envelope.payload.split_at(4);
@@ -545,19 +553,32 @@ impl World {
                 };
                 let (epoch, head) = head.split_at(8);
                 let mut epoch = epoch.try_into().map_or(0, u64::from_le_bytes);
+                let encode = |message: &Message, epoch: u64| {
+                    let len = 8 + message.encoded_len() as u32;
+                    let payload = [&len.to_le_bytes()[..], &epoch.to_le_bytes(), &message.encode_to_vec(), payloads]
+                        .concat()
+                        .into();
+                    Envelope { payload, ..envelope.clone() }
+                };
                 if let Ok(mut message) = Message::decode(head) {
                     match (mutation, message.get_msg_type()) {
                         (Mutation::GrantsVotes, MessageType::MsgRequestVoteResponse) => message.reject = false,
                         (Mutation::AcksEarly, MessageType::MsgAppendResponse) if !message.reject => message.index += 1,
+                        (Mutation::ConfirmsItself, MessageType::MsgReadIndex) => {
+                            for voter in self.members.clone().into_iter().filter(|voter| *voter != from) {
+                                let forged = Message {
+                                    msg_type: MessageType::MsgReadIndexResp as i32,
+                                    from: voter,
+                                    to: from,
+                                    ..message.clone()
+                                };
+                                self.after(10, Event::Stray(from, number, voter, encode(&forged, epoch)));
+                            }
+                        }
                         (Mutation::DoesNotFence, _) => epoch = self.recovery_epoch_at(to, envelope.to).unwrap_or(epoch),
                         _ => return envelope,
                     }
-                    let mut payload = BytesMut::new();
-                    payload.put_u32_le(8 + message.encoded_len() as u32);
-                    payload.put_u64_le(epoch);
-                    payload.extend_from_slice(&message.encode_to_vec());
-                    payload.extend_from_slice(payloads);
-                    return Envelope { payload: payload.freeze(), ..envelope };
+                    return encode(&message, epoch);
                 }
             }
             _ => {}

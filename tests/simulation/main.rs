@@ -107,6 +107,7 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.drains += summary.drains;
                             found.1.early += summary.early;
                             found.1.handovers += summary.handovers;
+                            found.1.reads += summary.reads;
                             found.1.crashes += summary.crashes;
                             found.1.panics += summary.panics;
                             found.1.lost_disks += summary.lost_disks;
@@ -167,6 +168,7 @@ fn random_seeds_violate_no_invariant() {
         sum.drains,
         sum.early,
         sum.handovers,
+        sum.reads,
         sum.panics,
         sum.lost_disks,
         sum.repairs,

@@ -88,9 +88,13 @@ pub(crate) enum Mutation {
     IgnoresFence,
     /// Leased messages that a lost session may have got are not marked as redelivered.
     ForgetsLeased,
+    /// Sessions on other nodes than the leader's do not say that they have sent a batch before.
+    HidesResend,
+    /// A leader counts itself as confirmed as soon as it has asked.
+    ConfirmsItself,
 }
 
-pub(crate) const ALL: [Mutation; 35] = [
+pub(crate) const ALL: [Mutation; 37] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -126,6 +130,8 @@ pub(crate) const ALL: [Mutation; 35] = [
     Mutation::NeverClaims,
     Mutation::IgnoresFence,
     Mutation::ForgetsLeased,
+    Mutation::HidesResend,
+    Mutation::ConfirmsItself,
 ];
 
 impl Mutation {
@@ -153,7 +159,7 @@ impl Mutation {
 
     /// Whether this mutation only affects early deliveries. Other mutations run without the workers that get many.
     pub(crate) fn needs_workers(self) -> bool {
-        matches!(self, Self::NeverClaims | Self::IgnoresFence | Self::ForgetsLeased)
+        matches!(self, Self::NeverClaims | Self::IgnoresFence | Self::ForgetsLeased | Self::HidesResend)
     }
 
     /// Applies this mutation to a queue's events for a session.

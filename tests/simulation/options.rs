@@ -276,6 +276,10 @@ impl Options {
             (options.workers, options.getters, options.messages) = (true, 1, 500);
             (options.prefetch, options.disk_us) = (vec![1, 1, 3], (5_000, 30_000));
             (options.window, options.body_max) = (500, options.body_max.min(300));
+            if mutation.map_or_else(|| is_drawn(64) || is_drawn(65), |mutation| mutation == Mutation::HidesResend) {
+                // The workers keep up, so classic queues deliver what is not committed.
+                (options.window, options.burst, options.prefetch) = (4, 2, vec![1, 3, 10]);
+            }
         }
         if mutation.map_or_else(|| is_drawn(60), |mutation| mutation == Mutation::BlamesData) && !options.recovers {
             options.faults.read_errors = 10;
@@ -292,6 +296,9 @@ impl Options {
             // These mutations have no effect without the matching fault.
             Some(Mutation::HidesLoss) => options.faults.lost_disks = 12,
             Some(Mutation::ForgetsLeased) => options.mix.requeue = 0,
+            Some(Mutation::ConfirmsItself) => {
+                (options.nodes, options.getters, options.messages, options.faults.partitions) = (5, 4, 10, 100);
+            }
             Some(Mutation::SkipsCorrupt) => options.faults.rots = 20,
             _ => {}
         }

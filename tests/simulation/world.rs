@@ -112,6 +112,7 @@ pub(crate) struct Summary {
     /// Early deliveries to sessions on other nodes, and how often such a session was told of a handover.
     pub(crate) early: u64,
     pub(crate) handovers: u64,
+    pub(crate) reads: u64,
     /// Deliveries to AMQP 1.0 clients, and their drains that were answered.
     pub(crate) transfers: u64,
     pub(crate) drains: u64,
@@ -334,6 +335,7 @@ impl World {
         self.summary.confirmed = self.checker.confirmed;
         self.summary.delivered = self.checker.delivered;
         (self.summary.transfers, self.summary.drains) = (self.checker.transfers, self.checker.drains);
+        self.summary.reads = self.checker.answered_reads;
         self.summary.letters = self.checker.letters;
         Ok(self.summary)
     }

@@ -187,7 +187,8 @@ impl Protocol for Connection {
 
 impl Connection {
     /// A connection that was just accepted.
-    pub fn new(session: Session) -> Self {
+    pub fn new(mut session: Session) -> Self {
+        session.set_speculation(true);
         Self {
             has_header: false,
             channel_max: session.limits().channel_max,

@@ -170,7 +170,8 @@ impl Protocol for Connection {
 
 impl Connection {
     /// A connection that was just accepted.
-    pub fn new(session: Session) -> Self {
+    pub fn new(mut session: Session) -> Self {
+        session.set_speculation(true);
         Self {
             channel_max: session.limits().sessions_max - 1,
             client: Client::new(session),

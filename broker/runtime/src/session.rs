@@ -520,6 +520,26 @@ impl Session {
         }
     }
 
+    /// Whether classic queues may deliver this session's messages, and deliver to its new consumers, before the publishes
+    /// are committed. A failure can then duplicate a message, so this is not for transactions or for moving messages.
+    pub fn set_speculation(&mut self, is_allowed: bool) {
+        self.queues.speculates = is_allowed;
+    }
+
+    /// Sends a basic.get, or else asks for the queue's counts. A durable queue may answer without a write.
+    fn read(
+        &mut self,
+        queue: &warren_core::metadata::Queue,
+        channel: ChannelId,
+        get: Option<warren_proto::queue::Get>,
+    ) {
+        match get {
+            _ if !queue.is_transient() => self.queues.client(queue.group).read(channel, get, self.now_ms),
+            Some(get) => self.ask(queue.group, channel, RequestKind::Get, &Command::Get(get)),
+            None => self.ask(queue.group, channel, RequestKind::Stat, &Command::Stat),
+        }
+    }
+
     /// Sends a command that expects a reply to a queue. The reply is passed to `channel`.
     pub fn ask(&mut self, group: u64, channel: ChannelId, asked: RequestKind, command: &Command<'_>) {
         let now_ms = self.now_ms;

@@ -141,6 +141,11 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
+    /// Whether a leader transfer is in progress. Proposals are refused meanwhile.
+    pub fn is_transferring(&self) -> bool {
+        self.raw.raft.lead_transferee.is_some()
+    }
+
     /// Whether the replica on `member` is reachable, lags only slightly, and is not in the log-loss state.
     pub fn has_caught_up(&self, member: NodeId) -> bool {
         let raft = &self.raw.raft;

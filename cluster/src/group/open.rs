@@ -122,6 +122,7 @@ impl<M: Machine> GroupCore<M> {
             held_by_all: 0,
             active_ticks: ACTIVE_TICKS,
             heartbeats: Heartbeats::default(),
+            confirmations: Default::default(),
             leader_expiry_ticks: None,
             election_in_ticks: 0,
             elections_without_result: 0,

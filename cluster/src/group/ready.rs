@@ -33,6 +33,7 @@ impl<M: Machine> GroupCore<M> {
 
     fn poll_raft(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
         self.raw.store().check()?;
+        self.send_confirmations(out)?;
         self.poll_reclaim(out);
         self.may_remove_freed = true;
         while self.raw.has_ready() {

@@ -25,16 +25,16 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         | Kind::MsgHeartbeatResponse
         | Kind::MsgSnapshot
         | Kind::MsgTransferLeader
+        | Kind::MsgReadIndex
+        | Kind::MsgReadIndexResp
         | Kind::MsgTimeoutNow => true,
-        // Local message types, and those that this build does not use.
+        // Local message types.
         Kind::MsgHup
         | Kind::MsgBeat
         | Kind::MsgPropose
         | Kind::MsgUnreachable
         | Kind::MsgSnapStatus
-        | Kind::MsgCheckQuorum
-        | Kind::MsgReadIndex
-        | Kind::MsgReadIndexResp => false,
+        | Kind::MsgCheckQuorum => false,
     };
     let numbers =
         [message.term, message.index, message.log_term, message.commit, message.commit_term, message.reject_hint];

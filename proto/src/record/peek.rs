@@ -1,9 +1,10 @@
 //! What a queue's leader needs to know about a batch before it decodes the whole batch.
 
 use super::{
-    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, KIND_DELETE, KIND_END_HANDOVER, KIND_GET, KIND_PUBLISH, KIND_PURGE,
-    KIND_RESTORE, KIND_STAT, Result, SessionId, take_u32, take_u64,
+    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_DELETE, KIND_END_HANDOVER, KIND_GET, KIND_PUBLISH, KIND_PURGE,
+    KIND_RESTORE, KIND_STAT, Result, SessionId, batches, take_u32, take_u64,
 };
+use crate::queue;
 
 /// Returns the session that sent the first batch in `bytes`, and a count: the batch's number of commands if it starts
 /// with a publish, otherwise 0. Returns defaults if `bytes` is too short.
@@ -33,4 +34,11 @@ pub fn reads_ready_messages(bytes: &[u8]) -> bool {
         rest = commands.get(len..).unwrap_or_default();
     }
     false
+}
+
+/// The session and its read, if that is what `bytes` holds.
+pub fn peek_read(bytes: &[u8]) -> Option<(SessionId, queue::Read)> {
+    let batch = batches(bytes).next()?.ok().filter(|batch| batch.first_seq == 0)?;
+    let Command::Read(read) = batch.commands().next()?.ok()? else { return None };
+    Some((batch.session, read))
 }

@@ -136,6 +136,7 @@ impl Channel {
             return Err(Fault::new(ReplyCode::PreconditionFailed, text));
         }
         self.transaction.get_or_insert_default();
+        client.session.set_speculation(false);
         client.reply(self.id.number, &Method::TxSelectOk {});
         Ok(())
     }

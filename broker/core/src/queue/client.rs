@@ -25,7 +25,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_proto::queue::{self, reply::Kind as Reply};
-use warren_proto::record::{BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionId};
+use warren_proto::record::{BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionId, Speculation};
 
 use self::link::Link;
 pub use self::stream::Share;
@@ -145,6 +145,8 @@ struct SealedBatch {
     first: u64,
     last: u64,
     sealed_ms: u64,
+    /// How often it was sent.
+    sends: u64,
     bytes: Bytes,
 }
 
@@ -158,7 +160,7 @@ struct Unconfirmed {
     since_ms: u64,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct PendingRequest {
     seq: u64,
     asked: RequestKind,
@@ -223,6 +225,11 @@ pub struct QueueClient {
     credit_bytes: usize,
     unconfirmed: VecDeque<Unconfirmed>,
     requests: VecDeque<PendingRequest>,
+    reads: reads::Reads,
+    /// Whether a classic queue may deliver the messages of the next batches before they are committed.
+    pub speculates: bool,
+    /// The latest term in which the queue has sent events.
+    term: u64,
     /// Requests to change a consumer's allowance, with their replies. The channel gets each reply only after the
     /// deliveries that precede it have arrived.
     allowed: Vec<(PendingRequest, queue::Allowed)>,
@@ -276,6 +283,9 @@ impl QueueClient {
             credit_bytes: SENT_BYTES_MAX,
             unconfirmed: VecDeque::new(),
             requests: VecDeque::new(),
+            reads: reads::Reads::default(),
+            speculates: false,
+            term: 0,
             allowed: Vec::new(),
             consumers: FxHashMap::default(),
             ended_consumers: VecDeque::new(),
@@ -377,7 +387,7 @@ impl QueueClient {
     pub fn modify(&mut self, modify: queue::Modify, now_ms: u64) {
         self.write_settlements(now_ms);
         let size = prost::Message::encoded_len(&modify);
-        self.push_command(now_ms, size, |batch| batch.push(&Command::Modify(modify)));
+        self.reads.settled_seq = self.push_command(now_ms, size, |batch| batch.push(&Command::Modify(modify)));
     }
 
     /// Requests a confirm with this confirm number once the queue has applied all settlements so far, as for a publish.
@@ -436,7 +446,10 @@ impl QueueClient {
                 batch.push(&Command::RepliesReceived(queue::RepliesReceived { upto }))
             });
         }
-        let Some(batch) = self.current_batch.take() else { return };
+        let Some(mut batch) = self.current_batch.take() else { return };
+        if self.speculates {
+            batch.allow_speculation(self.term);
+        }
         if self.unapplied.is_empty() {
             self.progress_ms = now_ms;
         }
@@ -444,18 +457,22 @@ impl QueueClient {
         let first = last + 1 - u64::from(batch.count());
         let bytes = batch.finish();
         self.unapplied_bytes += bytes.len();
-        self.unapplied.push_back(SealedBatch { first, last, sealed_ms: now_ms, bytes });
+        self.unapplied.push_back(SealedBatch { first, last, sealed_ms: now_ms, sends: 0, bytes });
     }
 
     /// Returns the next batch to send to the leader, if the limits for unanswered batches allow it. The batch then
     /// counts as sent.
     #[inline]
     pub fn next_send(&mut self) -> Option<Bytes> {
-        let batch = self.unapplied.get(self.sent)?;
+        let batch = self.unapplied.get_mut(self.sent)?;
         let full = self.sent >= SENT_BATCHES_MAX || self.sent_bytes + batch.bytes.len() > self.credit_bytes;
         if full && self.sent > 0 {
             return None;
         }
+        if batch.sends > 0 {
+            Speculation::set_resent(&mut batch.bytes, true);
+        }
+        batch.sends += 1;
         self.sent += 1;
         self.sent_bytes += batch.bytes.len();
         Some(batch.bytes.clone())
@@ -465,12 +482,14 @@ impl QueueClient {
     pub fn not_sent(&mut self) {
         let Some(last) = self.sent.checked_sub(1) else { return };
         self.sent = last;
+        self.unapplied[last].sends -= 1;
         self.sent_bytes -= self.unapplied[last].bytes.len();
     }
 
     /// Must be called when the queue has a new leader, or messages between the two nodes may have been lost. Sends
     /// everything unapplied again, and requests missed deliveries.
     pub fn rewind(&mut self, now_ms: u64) {
+        self.give_up_reads(true, now_ms);
         self.sent = 0;
         self.sent_bytes = 0;
         self.rewound_ms = now_ms;
@@ -480,7 +499,7 @@ impl QueueClient {
     /// Whether [`QueueClient::tick`] must be called regularly.
     #[inline]
     pub fn needs_tick(&self) -> bool {
-        self.needs_resync || self.pending_resync.is_some() || !self.unapplied.is_empty() || !self.requests.is_empty()
+        self.needs_resync || self.pending_resync.is_some() || !self.unapplied.is_empty() || self.has_requests()
     }
 
     /// Reports publishes and requests that were not answered within `timeout_ms`. If the queue has made no progress
@@ -497,6 +516,9 @@ impl QueueClient {
                 NackCause::Unavailable(self.group),
             ));
             self.unconfirmed.pop_front();
+        }
+        if self.reads.pending.first().is_some_and(|read| now_ms >= read.since_ms + SILENCE_MS) {
+            self.give_up_reads(false, now_ms);
         }
         self.requests.retain(|request| {
             let is_late = now_ms.saturating_sub(request.since_ms) >= timeout_ms;
@@ -550,7 +572,9 @@ impl QueueClient {
                 false => QueueNotice::Lost(range.channel, numbers),
             });
         }
-        for request in self.allowed.into_iter().map(|(request, _)| request).chain(self.requests) {
+        for request in
+            self.allowed.into_iter().map(|(request, _)| request).chain(self.requests).chain(self.reads.pending)
+        {
             out.push(match has_crashed {
                 true => QueueNotice::Crashed(request.channel, request.asked),
                 false => QueueNotice::Ended(request.channel, request.asked),
@@ -560,13 +584,13 @@ impl QueueClient {
 
     /// Whether a request waits for its reply.
     pub fn has_requests(&self) -> bool {
-        !self.requests.is_empty()
+        !self.requests.is_empty() || !self.reads.pending.is_empty()
     }
 
     /// Whether the session waits for the queue, or has consumers there.
     #[inline]
     pub fn is_in_use(&self) -> bool {
-        !self.is_all_applied() || !self.requests.is_empty() || !self.consumers.is_empty()
+        !self.is_all_applied() || self.has_requests() || !self.consumers.is_empty()
     }
 
     /// Adds a command to the current batch and returns its sequence number.
@@ -600,7 +624,7 @@ impl QueueClient {
         for message in messages {
             NumberRange::push(&mut ranges, message);
         }
-        self.push_command(now_ms, ranges.len() * 12, |batch| batch.settle(outcome, &ranges));
+        self.reads.settled_seq = self.push_command(now_ms, ranges.len() * 12, |batch| batch.settle(outcome, &ranges));
     }
 
     /// Removes batches that are applied and contain no unanswered request.
@@ -626,6 +650,7 @@ impl QueueClient {
 mod claims;
 mod events;
 mod link;
+mod reads;
 mod resync;
 mod stream;
 #[cfg(test)]

@@ -24,7 +24,7 @@
 //!   exceed the queue's limits. There are two exceptions, during which no message is delivered: a handover, and very
 //!   many messages that have expired at once, which are removed in steps.
 //! - Within a priority, messages that were never delivered have higher numbers than those that were, unless the
-//!   latter come from a backup.
+//!   latter come from a backup, or their publishes were lost with a leader.
 //! - Each command of a session is applied once and in order, even if it arrives several times. A dead letter from
 //!   another queue is also accepted once.
 //! - The machine remembers that it refused a publish until the publisher's session has received the refusal.
@@ -62,7 +62,7 @@ use std::ops::Range;
 use warren_proto::machine::{Meta, Stamp};
 use warren_proto::queue;
 use warren_proto::queue::reply::Kind as ReplyKind;
-use warren_proto::record::{Batch, Command, NumberRange, SessionId, Stored, batches};
+use warren_proto::record::{Batch, Batches, Command, NumberRange, SessionId, Stored, batches};
 use warren_proto::version;
 
 use self::attribute_index::AttributeIndex;
@@ -79,7 +79,7 @@ use self::handover::Handover;
 use self::live_entries::LiveEntries;
 pub use self::loss::Losses;
 pub use self::modified::Modified;
-pub use self::preview::Preview;
+pub use self::preview::{Early, Preview};
 use self::ready::{Message, Ready};
 use self::received_origins::ReceivedOrigins;
 use self::slab::Slab;
@@ -274,6 +274,12 @@ impl Unacked {
     /// Marks a message that was delivered by a basic.get and not to a consumer.
     const GET: u32 = u32::MAX;
 
+    /// Whether it is an orphan: its publish was lost, so it has no place in the log. See `machine/handover.rs`.
+    #[inline]
+    const fn is_orphan(&self) -> bool {
+        self.log_ref.index == 0
+    }
+
     #[inline]
     const fn new(message: Message, session: u32, consumer: u32, delivery: u64) -> Self {
         Self {
@@ -352,8 +358,10 @@ pub struct QueueMachine {
     last_used_ms: u64,
     /// The term of the last entry; 0 before the first one.
     term: u64,
-    /// How many of the first ready messages the leader of `term` may have delivered early.
-    lease: u32,
+    /// What the leader of `term` may have delivered early.
+    lease: queue::Lease,
+    /// Leaders before this term may have delivered messages whose publishes were lost.
+    doubted_term: u64,
     handover: Option<Box<Handover>>,
     /// No acknowledgement timeout can pass before this time, in milliseconds since 1970; 0 if no delivery has a
     /// timeout.
@@ -401,7 +409,8 @@ impl QueueMachine {
             received_origins: ReceivedOrigins::new(),
             last_used_ms: 0,
             term: 0,
-            lease: 0,
+            lease: queue::Lease::default(),
+            doubted_term: 0,
             handover: None,
             next_timeout_ms: 0,
             now_ms: 0,
@@ -424,7 +433,7 @@ impl QueueMachine {
     /// do the same.
     pub fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
         self.open_entry(meta, payload, out);
-        self.apply_batches(meta.index, payload, out);
+        self.apply_batches(meta.index, batches(payload), out);
         self.live_entries.close();
         if let Some(stream) = &mut self.stream {
             let dropped = stream.close(payload, &self.config, self.now_ms);
@@ -461,8 +470,8 @@ impl QueueMachine {
         }
     }
 
-    fn apply_batches(&mut self, index: u64, payload: &[u8], out: &mut Vec<Effect>) {
-        for batch in batches(payload) {
+    fn apply_batches(&mut self, index: u64, batches: Batches<'_>, out: &mut Vec<Effect>) {
+        for batch in batches {
             match batch {
                 Ok(batch) if batch.session == SessionId::SYSTEM => self.apply_system_batch(&batch, out),
                 Ok(batch) => self.apply_session_batch(index, &batch, out),
@@ -507,7 +516,7 @@ impl QueueMachine {
                 Some(Ok(command)) if self.is_ignored(&command) => true,
                 // A salvage accepts gaps, so it cannot tell a repeated publish from one that fills a gap.
                 Some(Ok(command)) if seq > last_seq || self.salvage_since.is_some() => {
-                    self.apply_command(index, slot, seq, command, out)
+                    self.apply_command(index, batch, slot, seq, command, out)
                 }
                 Some(Ok(command)) => self.repeat_reply(slot, seq, &command, out),
                 Some(Err(_)) | None => false,
@@ -537,7 +546,15 @@ impl QueueMachine {
 
     /// Applies a command that was not applied before. Returns false if a session must not send this command, or if it
     /// cannot be decoded; then nothing has changed.
-    fn apply_command(&mut self, index: u64, slot: u32, seq: u64, command: Command<'_>, out: &mut Vec<Effect>) -> bool {
+    fn apply_command(
+        &mut self,
+        index: u64,
+        batch: &Batch<'_>,
+        slot: u32,
+        seq: u64,
+        command: Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> bool {
         match command {
             Command::Publish { offset, payload } => {
                 let Ok(len) = u32::try_from(payload.len()) else {
@@ -546,7 +563,7 @@ impl QueueMachine {
                 let Ok(message) = Stored::decode(payload) else {
                     return false;
                 };
-                if self.ended || !self.publish(LogRef { index, offset, len }, &message, payload) {
+                if self.ended || !self.publish(LogRef { index, offset, len }, &message, payload, batch.speculation) {
                     self.record_refused(slot, seq);
                 }
             }
@@ -611,6 +628,7 @@ impl QueueMachine {
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
             | Command::Lease(_)
+            | Command::Read(_)
             | Command::EndHandover
             | Command::Configure(_) => return false,
         }
@@ -680,7 +698,7 @@ impl QueueMachine {
                 Some(Ok(Command::EntriesLost(entries))) => self.remove_lost(&entries, out),
                 Some(Ok(Command::MessagesLost(lost))) => self.count_lost(&lost),
                 Some(Ok(Command::Configure(configure))) => self.configure(&configure),
-                Some(Ok(Command::Lease(lease))) => self.set_lease(lease.messages),
+                Some(Ok(Command::Lease(lease))) => self.set_lease(lease),
                 Some(Ok(Command::EndHandover)) => self.end_handover(out),
                 Some(_) | None => {
                     self.totals.malformed += 1;

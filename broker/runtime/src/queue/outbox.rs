@@ -124,6 +124,11 @@ impl Outbox {
         self.add_to_session(effect, term, true, payload);
     }
 
+    /// Adds the delivery of a message whose publish is not committed.
+    pub(super) fn add_speculative(&mut self, effect: Effect, term: u64, payload: Bytes) {
+        self.add_to_session(effect, term, false, |_| Some(payload));
+    }
+
     /// Buffers an effect for its session, or defers it if the session's node must wait. `is_kept` says whether the
     /// message will still be in the log later.
     fn add_to_session(

@@ -46,6 +46,7 @@ mod describe;
 mod early;
 mod members;
 mod propose;
+mod queries;
 mod reclaim;
 mod sessions;
 
@@ -77,6 +78,7 @@ pub struct QueueReplica {
     proposed_settings: u64,
     proposals: Proposals,
     early: EarlyDeliveries,
+    answers: queries::Answers,
     /// The replica that should become the first leader; `None` if the group is not new.
     first_leader: Option<NodeId>,
     placement: PlacementPlan,
@@ -159,6 +161,7 @@ impl QueueReplica {
             proposed_settings: 0,
             proposals: Proposals::default(),
             early: EarlyDeliveries::default(),
+            answers: queries::Answers::new(),
             first_leader,
             placement: PlacementPlan::default(),
             session_checks_ms: Vec::new(),
@@ -404,7 +407,7 @@ impl QueueReplica {
     /// Proposes waiting commands, performs effects, sends dead letters and reports statistics. Must be called after
     /// each message, tick or timer.
     fn drive(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.transfer_leadership(now_ms);
+        self.transfer_leadership(now_ms)?;
         self.report_unreachable_nodes(now_ms);
         self.report_truncation();
         self.propose_and_perform(now_ms)?;
@@ -449,17 +452,15 @@ impl QueueReplica {
             self.outbox.credit = self.credit.per_session();
             if self.outputs.is_empty() {
                 self.send_deferred()?;
-                let system_command = self.deliver_early(now_ms)?;
+                let has_request = self.deliver_early(now_ms)?;
+                self.send_answers()?;
                 self.serve_readers(now_ms)?;
                 let gone = self.outbox.flush();
-                if gone.is_empty() && system_command.is_none() {
+                if gone.is_empty() && !has_request {
                     if self.outbox.take_queue_ended() {
                         self.metadata.remove_queue(self.queue.group);
                     }
                     return Ok(());
-                }
-                if let Some(command) = system_command {
-                    self.pending.push(system(&command));
                 }
                 for session in gone {
                     self.pending.push(system(&Command::SessionDown(session)));
@@ -523,6 +524,7 @@ impl QueueReplica {
             self.proposals = Proposals::default();
             self.credit = Credit::default();
             self.early = EarlyDeliveries::default();
+            self.answers.clear();
             self.end_backup();
         }
         if role != Role::Leader {
@@ -548,7 +550,7 @@ impl QueueReplica {
                     for effect in effects {
                         self.effect(effect)?;
                     }
-                    if self.shell.core().machine().lease() > 0 {
+                    if self.shell.core().machine().has_lease() {
                         // The first entry of this term ends the previous leader's lease, and starts the handover.
                         self.pending.push(system(&Command::Tick));
                     }
@@ -612,6 +614,9 @@ impl QueueReplica {
         if self.directory.has_ended(record::peek(&bytes).0) {
             return;
         }
+        if let Some((session, read)) = record::peek_read(&bytes) {
+            return self.on_read(session, &read, now_ms);
+        }
         let machine = self.shell.core().machine();
         if !self.credit.accept(&bytes, |session| machine.last_seq(session)) {
             METRICS.resent_batches.inc();
@@ -659,14 +664,16 @@ impl QueueReplica {
         self.readers.on_resync(&request, self.shell.core().machine());
         let machine = self.shell.core().machine();
         machine.resync(&request, &mut effects);
+        let mut early = Vec::new();
         if let Some(preview) = &self.early.preview {
-            preview.repeat(machine, request.session(), &mut effects);
+            preview.repeat(machine, request.session(), &mut early);
         }
         let mut log = Log::of(&mut self.shell);
         for effect in effects {
             self.outbox.add_redelivery(effect, self.term, |at| log.read(at));
         }
-        log.end()
+        log.end()?;
+        self.send_early(early)
     }
 }
 

@@ -105,6 +105,7 @@ impl Session {
             allowance,
             upto: consume.has_link_credit.then_some(0),
             is_mover: consume.is_mover,
+            speculates: self.queues.speculates,
             ..queue::Attach::default()
         };
         // The tag, arguments and filters count twice per replica: in its state machine and in its log.
@@ -209,9 +210,8 @@ impl Session {
         publish_count: Option<u64>,
     ) -> Operation {
         let is_acked_by_session = no_ack && !queue.is_transient();
-        let get =
-            Command::Get(queue::Get { no_ack: no_ack && !is_acked_by_session, peek_position: 0, is_acked_by_session });
-        self.ask(queue.group, channel, RequestKind::Get, &get);
+        let get = queue::Get { no_ack: no_ack && !is_acked_by_session, peek_position: 0, is_acked_by_session };
+        self.read(&queue, channel, Some(get));
         Operation::Get { queue, no_ack, publish_count }
     }
 

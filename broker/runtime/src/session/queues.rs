@@ -103,6 +103,8 @@ pub(crate) struct Queues {
     /// A delivery was skipped because the node's memory for unread output was used up
     /// ([`OutputBacklog::is_node_full`]), and it still is.
     awaits_node: bool,
+    /// See [`Session::set_speculation`](super::Session::set_speculation).
+    pub(super) speculates: bool,
     unapplied_bytes: usize,
     unapplied_commands: u64,
     /// Number of queue clients that wait for something that can time out.
@@ -127,6 +129,7 @@ impl Queues {
             unapplied_commands: 0,
             needing_tick: 0,
             stream_consumers: 0,
+            speculates: false,
         }
     }
 
@@ -144,6 +147,7 @@ impl Queues {
             entry.dirty = true;
             self.dirty.push(group);
         }
+        entry.client.speculates = self.speculates;
         &mut entry.client
     }
 
@@ -306,6 +310,9 @@ impl Queues {
                     self.publish_counts.increment(group);
                 }
             }
+            let reads =
+                client.send_reads(|read| sender.send(group, read).map(|()| entry.leader = sender.leader_node(group)));
+            self.has_unsent |= reads == Err(NotSent::Full);
             if let Some(request) = client.take_resync(share, now_ms) {
                 sender.resync(group, request);
             } else if is_over && client.readers() > 0 {

@@ -352,7 +352,7 @@ impl Session {
         is_counted: bool,
     ) -> Progress {
         if is_counted {
-            self.ask(existing.group, channel, RequestKind::Stat, &Command::Stat);
+            self.read(existing, channel, None);
             return Progress::Pending(Operation::Count { queue: name, declare });
         }
         // A declaration counts as use of the queue and restarts its expiry (`x-expires`).

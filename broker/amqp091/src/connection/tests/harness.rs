@@ -555,7 +555,12 @@ impl Broker {
             let meta = Meta { index: self.index, term: 1, time_ms: self.now_ms, version: 1 };
             log.entries.insert(self.index, batch.clone());
             let mut effects = Vec::new();
-            log.machine.apply(&meta, &batch, &mut effects);
+            match warren_proto::record::peek_read(&batch) {
+                Some((session, read)) => {
+                    effects.push(machine::Effect::answer(session, &read, log.machine.read(session, &read, self.now_ms)))
+                }
+                None => log.machine.apply(&meta, &batch, &mut effects),
+            }
             moved |= self.effects(group, effects, &mut keeps);
         }
         for (group, request) in std::mem::take(&mut self.wire.resyncs) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use warren_proto::queue::{self, reply::Kind as Reply};
-use warren_proto::record::{Command, Delivery, Events, NumberRange};
+use warren_proto::record::{Delivery, Events, NumberRange};
 
 use super::stream::StreamReader;
 use super::{
@@ -32,6 +32,7 @@ impl QueueClient {
         } else if events.refused.is_empty() && events.replies.is_empty() && events.deliveries.is_empty() {
             self.on_no_progress(events.applied, now_ms, out);
         }
+        self.term = self.term.max(events.term);
         if events.credit > 0 {
             self.credit_bytes = SENT_BYTES_MAX.min(events.credit as usize);
         }
@@ -42,7 +43,12 @@ impl QueueClient {
                 Some(Reply::Handover(handover)) => self.fence(events, handover.term, now_ms),
                 Some(Reply::Forgotten(_)) => out.push(QueueNotice::Forgotten),
                 Some(
-                    Reply::Cancelled(_) | Reply::GetAgain(_) | Reply::GetOk(_) | Reply::Resynced(_) | Reply::Allowed(_),
+                    Reply::Cancelled(_)
+                    | Reply::GetAgain(_)
+                    | Reply::GetOk(_)
+                    | Reply::Resynced(_)
+                    | Reply::Allowed(_)
+                    | Reply::Read(_),
                 ) => {}
                 _ => self.answer(events, *seq, reply, now_ms, out),
             }
@@ -56,6 +62,7 @@ impl QueueClient {
         for (seq, reply) in &events.replies {
             match &reply.kind {
                 Some(Reply::Cancelled(_)) => self.answer(events, *seq, reply, now_ms, out),
+                Some(Reply::Read(answer)) => self.on_read(answer, now_ms, out),
                 Some(Reply::GetAgain(_)) => self.get_again(*seq, now_ms),
                 Some(Reply::Allowed(allowed)) => {
                     if let Some(request) = self.find_request(*seq).and_then(|at| self.requests.remove(at)) {
@@ -151,6 +158,7 @@ impl QueueClient {
                 Some(Reply::GetOk(ok)) if *seq == delivery.get_seq => Some(ok.ready),
                 _ => None,
             });
+            self.reads.expects_messages = ready > Some(0);
             return Accepted::Got(channel, ready.unwrap_or(0));
         }
         if let Some(consumer_state) = self.consumers.get_mut(&delivery.consumer) {
@@ -264,11 +272,8 @@ impl QueueClient {
 
     /// Repeats a basic.get that still waits for its answer, as a new command.
     fn get_again(&mut self, seq: u64, now_ms: u64) {
-        if let Some(request) = self.find_request(seq).and_then(|at| self.requests.remove(at))
-            && let Some(get) = request.get
-        {
-            let seq = self.push_command(now_ms, 0, |batch| batch.push(&Command::Get(get)));
-            self.requests.push_back(PendingRequest { seq, ..request });
+        if let Some(request) = self.find_request(seq).and_then(|at| self.requests.remove(at)) {
+            self.ask_again(request, now_ms);
         }
     }
 
@@ -298,13 +303,9 @@ impl QueueClient {
                 self.consumers.remove(&consumer);
             }
             (RequestKind::Cancel(consumer), _) => self.end_consumer(consumer),
+            (RequestKind::Get, _) => self.reads.expects_messages = false,
             (
-                RequestKind::Allow(_)
-                | RequestKind::Get
-                | RequestKind::Purge
-                | RequestKind::Stat
-                | RequestKind::Use
-                | RequestKind::Delete,
+                RequestKind::Allow(_) | RequestKind::Purge | RequestKind::Stat | RequestKind::Use | RequestKind::Delete,
                 _,
             ) => {}
         }

@@ -45,7 +45,7 @@ impl QueueMachine {
     /// Opens a cut. The caller must keep the log entries of removed messages from now on.
     pub fn open_cut(&mut self) {
         let mut messages = self.ready.clone();
-        for (seq, unacked) in self.unacked.iter() {
+        for (seq, unacked) in self.stored_unacked() {
             let message = Message {
                 log_ref: unacked.log_ref,
                 acquired: unacked.acquired.saturating_add(1),

@@ -69,7 +69,7 @@ impl QueueMachine {
             let Message { log_ref, acquired, .. } = message;
             (number, log_ref, MessageState::Ready, acquired)
         });
-        let unacked = self.unacked.iter().filter(|(number, _)| *number >= from);
+        let unacked = self.stored_unacked().filter(|(number, _)| *number >= from);
         let unacked = unacked.map(|(number, unacked)| {
             let tag = match unacked.consumer {
                 Unacked::GET => String::new(),

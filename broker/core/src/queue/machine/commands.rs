@@ -181,7 +181,8 @@ impl QueueMachine {
         let count = self.ready_and_delayed();
         // To update the live entries, iterate over either the remaining or the purged messages, whichever are fewer.
         if count > (self.unacked.len() + self.dead_letters.len()) as u64 {
-            let unacked = self.unacked.iter().map(|(_, unacked)| unacked.log_ref.index);
+            let unacked =
+                self.stored_unacked().map(|(_, unacked)| unacked.log_ref.index).collect::<Vec<_>>().into_iter();
             let dead_letters = self.dead_letters.from(0).map(|(_, letter)| letter.log_ref.index);
             let leased = leased.iter().map(|(_, message)| message.log_ref.index);
             self.live_entries.keep_only(unacked.chain(dead_letters).chain(leased));
@@ -216,9 +217,27 @@ impl QueueMachine {
     }
 
     pub(super) fn stat(&self, slot: u32, seq: u64, out: &mut Vec<Effect>) {
+        self.reply(slot, seq, ReplyKind::Stats(self.counts()), out);
+    }
+
+    fn counts(&self) -> queue::Stats {
         let ready = self.stream.as_ref().map_or(self.ready.len() as u64, |stream| stream.len());
-        let consumers = self.consumers.len() as u64;
-        self.reply(slot, seq, ReplyKind::Stats(queue::Stats { ready, consumers }), out);
+        queue::Stats { ready, consumers: self.consumers.len() as u64 }
+    }
+
+    /// Answers a read at the group's time `time_ms`. `None` if its command would change the queue, or could get another
+    /// answer. With `x-expires`, each use is a change.
+    pub fn read(&self, session: SessionId, read: &queue::Read, time_ms: u64) -> Option<queue::Stats> {
+        let is_settled = !self.ended && self.handover.is_none() && self.salvage_since.is_none();
+        let is_current =
+            self.last_seq(session) >= read.after && self.next_deadline().is_none_or(|due_ms| due_ms > time_ms + 1);
+        let changes = self.config.settings.expires_ms.is_some() || (read.is_get && !self.ready.is_empty());
+        (is_settled && is_current && !changes).then(|| self.counts())
+    }
+
+    /// Counts a basic.get that was answered as a read.
+    pub fn count_empty_get(&mut self) {
+        self.local_totals.got_empty += 1;
     }
 
     pub(super) fn delete(&mut self, slot: u32, seq: u64, delete: &queue::Delete, out: &mut Vec<Effect>) {
@@ -333,6 +352,7 @@ impl QueueMachine {
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
             | Command::Lease(_)
+            | Command::Read(_)
             | Command::EndHandover
             | Command::Configure(_) => return false,
         }
@@ -395,8 +415,7 @@ impl QueueMachine {
             return false;
         }
         let mut again: Vec<_> = self
-            .unacked
-            .iter()
+            .stored_unacked()
             .filter(|(_, unacked)| unacked.session == slot)
             .filter(|(_, unacked)| wanted.get(&unacked.consumer).is_some_and(|next| unacked.delivery >= *next))
             .map(|(number, unacked)| (self.consumer_number(unacked), unacked.delivery, number, unacked))

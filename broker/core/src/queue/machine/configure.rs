@@ -69,7 +69,7 @@ impl QueueMachine {
     fn recount_sizes(&mut self, is_limited: bool) {
         let messages: Vec<(u64, u32)> = {
             let ready = self.ready.messages().map(|(seq, log_ref)| (seq, log_ref.len));
-            let unacked = self.unacked.iter().map(|(seq, unacked)| (seq, unacked.log_ref.len));
+            let unacked = self.stored_unacked().map(|(seq, unacked)| (seq, unacked.log_ref.len));
             let delayed = self.delayed.iter();
             let delayed = delayed.map(|(seq, delayed)| (seq, delayed.message.log_ref.len));
             ready.chain(unacked).chain(delayed).collect()

@@ -51,12 +51,12 @@ impl QueueMachine {
     /// message with the lowest number. Unlike [`Details::head`], it needs no pass over the unacked messages, so it can
     /// miss an older unacked message of another priority.
     pub fn approximate_head(&self) -> Option<LogRef> {
-        let unacked = self.unacked.iter().next().map(|(_, unacked)| unacked.log_ref);
+        let unacked = self.stored_unacked().next().map(|(_, unacked)| unacked.log_ref);
         self.ready.heads().chain(unacked).min_by_key(|log_ref| (log_ref.index, log_ref.offset))
     }
 
     fn head(&self) -> Option<LogRef> {
-        let unacked = self.unacked.iter().map(|(_, unacked)| unacked.log_ref);
+        let unacked = self.stored_unacked().map(|(_, unacked)| unacked.log_ref);
         let ready = self.ready.heads();
         ready.chain(unacked).min_by_key(|log_ref| (log_ref.index, log_ref.offset))
     }
@@ -67,7 +67,7 @@ impl QueueMachine {
             cached.ready += 1;
             cached.bytes += u64::from(log_ref.len);
         }
-        for (_, unacked) in self.unacked.iter().filter(|(_, unacked)| unacked.log_ref.index >= from) {
+        for (_, unacked) in self.stored_unacked().filter(|(_, unacked)| unacked.log_ref.index >= from) {
             cached.unacked += 1;
             cached.bytes += u64::from(unacked.log_ref.len);
         }

@@ -8,6 +8,12 @@ use warren_proto::record::{Delivery, Events, SessionId};
 use super::{Effect, LogRef};
 
 impl Effect {
+    /// The answer to a read.
+    pub fn answer(session: SessionId, read: &queue::Read, stats: Option<queue::Stats>) -> Self {
+        let kind = Some(ReplyKind::Read(queue::ReadAnswer { number: read.number, stats }));
+        Self::Reply { session, seq: 0, reply: queue::Reply { kind } }
+    }
+
     /// The session that receives the effect; `None` for effects that concern the node or the metadata.
     #[inline]
     pub fn session(&self) -> Option<SessionId> {

@@ -15,14 +15,21 @@
 //! redelivered if a session has ended or not answered, since that one may have got it.
 //!
 //! A session that has not answered gets nothing until it does. Its late claims only advance its delivery numbers.
+//!
+//! If the previous leader has *speculated*, the publishes of delivered messages may be lost too:
+//! - The numbers that those messages may have had are skipped, so a settlement never means another message.
+//! - A claim for such a number makes an *orphan*. It takes up its consumer's prefetch limit, and any settlement removes it.
+//! - If there is such a claim, or a session has not answered, the publishes that sessions send again are marked as
+//!   redelivered.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::SessionId;
 
 use super::ready::Message;
-use super::{Effect, QueueMachine, Unacked};
+use super::{Effect, LogRef, QueueMachine, Unacked};
 
 /// The largest lease, in messages. It bounds the work of a handover, and how many messages one can mark as redelivered
 /// that nobody has got.
@@ -34,23 +41,25 @@ pub(super) struct Handover {
     pub(super) awaited: BTreeSet<SessionId>,
     /// The numbers of the messages that may have been delivered early, each with whether a session has claimed it.
     pub(super) leased: BTreeMap<u64, bool>,
-    /// Whether a session has ended without an answer.
-    pub(super) has_lost_session: bool,
+    /// The numbers that lost publishes may have had.
+    pub(super) skipped: Vec<Range<u64>>,
+    /// Whether a session has ended without an answer, or has claimed a message whose publish is lost.
+    pub(super) is_in_doubt: bool,
     /// Whether the queue was purged. The leased messages that nobody claims are then removed at the end.
     pub(super) is_purged: bool,
 }
 
 impl Handover {
     pub(super) fn session_ended(&mut self, session: SessionId) {
-        self.has_lost_session |= self.awaited.remove(&session);
+        self.is_in_doubt |= self.awaited.remove(&session);
     }
 }
 
 impl QueueMachine {
-    /// How many of the first ready messages the leader may deliver early.
+    /// Whether the leader may deliver anything early.
     #[inline]
-    pub fn lease(&self) -> u32 {
-        self.lease
+    pub fn has_lease(&self) -> bool {
+        self.lease != queue::Lease::default()
     }
 
     /// The sessions that a handover waits for; `None` if there is no handover.
@@ -60,19 +69,20 @@ impl QueueMachine {
     }
 
     /// Changes the lease. There is none during a handover, so that another change of leader need not start a second one.
-    pub(super) fn set_lease(&mut self, messages: u32) {
+    pub(super) fn set_lease(&mut self, lease: queue::Lease) {
         if self.handover.is_none() {
-            self.lease = messages.min(LEASE_MAX);
+            self.lease = queue::Lease { messages: lease.messages.min(LEASE_MAX), ..lease };
         }
     }
 
     /// Ends the previous leader's lease, and starts a handover if that leader may have delivered anything early.
     pub(super) fn begin_handover(&mut self, out: &mut Vec<Effect>) {
         let lease = std::mem::take(&mut self.lease);
-        if lease == 0 || self.ready.is_empty() {
+        let skipped = if lease.speculates && !self.ended { self.ready.skip_unused(LEASE_MAX) } else { Vec::new() };
+        if skipped.is_empty() && (lease.messages == 0 || self.ready.is_empty()) {
             return;
         }
-        let mut handover = Handover::default();
+        let mut handover = Handover { skipped, ..Handover::default() };
         for slot in self.session_slots.values() {
             let session = &mut self.sessions[*slot];
             if session.is_receiver {
@@ -84,7 +94,7 @@ impl QueueMachine {
             return;
         }
         // The leased messages are taken and put back, because only a message that was taken can be requeued later.
-        let leased: Vec<_> = (0..lease).map_while(|_| self.ready.pop()).collect();
+        let leased: Vec<_> = (0..lease.messages).map_while(|_| self.ready.pop()).collect();
         for (seq, message) in leased {
             self.ready.requeue(seq, message);
             handover.leased.insert(seq, false);
@@ -146,14 +156,37 @@ impl QueueMachine {
         }
     }
 
-    /// Takes a leased message from the ready ones, unless the claim is for an earlier delivery of it.
+    /// Takes a leased message from the ready ones, unless the claim is for an earlier delivery of it. Returns an orphan
+    /// if the publish is lost.
     fn take_claimed(&mut self, seq: u64, acquired: u32) -> Option<Message> {
-        let is_claimed = self.handover.as_mut()?.leased.get_mut(&seq)?;
+        let handover = self.handover.as_mut()?;
+        if handover.skipped.iter().any(|numbers| numbers.contains(&seq)) && self.unacked.get(seq).is_none() {
+            handover.is_in_doubt = true;
+            self.totals.published += 1;
+            return Some(Message::default());
+        }
+        let is_claimed = handover.leased.get_mut(&seq)?;
         if *is_claimed || self.ready.get(seq)?.acquired != acquired {
             return None;
         }
         *is_claimed = true;
         self.ready.remove(seq)
+    }
+
+    /// Adds the message of a publish that may have reached the leaders from `term` on, and returns its number.
+    pub(super) fn push_resent(&mut self, log_ref: LogRef, priority: Option<u8>, term: u64) -> u64 {
+        let handover = self.handover.as_mut().filter(|handover| !handover.skipped.is_empty() && term < self.term);
+        // The end of the handover decides, unless it would remove the message for an earlier purge.
+        let is_marked = term < self.doubted_term || handover.as_ref().is_some_and(|handover| handover.is_purged);
+        if !is_marked && handover.is_none() {
+            return self.ready.push(log_ref, priority);
+        }
+        let seq = self.ready.skip(log_ref, priority);
+        self.ready.requeue(seq, Message { log_ref, acquired: is_marked.into(), failed: 0 });
+        if let Some(handover) = handover.filter(|_| !is_marked) {
+            handover.leased.insert(seq, false);
+        }
+        seq
     }
 
     /// Handles a session's answer to the handover that began in `term`.
@@ -181,7 +214,10 @@ impl QueueMachine {
     /// Ends the handover, if there is one, and does what has waited for that.
     pub(super) fn end_handover(&mut self, out: &mut Vec<Effect>) {
         let Some(handover) = self.handover.take() else { return };
-        let is_unknown = handover.has_lost_session || !handover.awaited.is_empty();
+        let is_unknown = handover.is_in_doubt || !handover.awaited.is_empty();
+        if is_unknown && !handover.skipped.is_empty() {
+            self.doubted_term = self.term;
+        }
         // The priority of the nearest later message that was claimed.
         let mut overtaken = None;
         for (&seq, &is_claimed) in handover.leased.iter().rev() {

@@ -1,6 +1,6 @@
 //! What happens to a message: publishing, delivery, settlement, requeueing, expiry, length limits, dead-lettering.
 
-use warren_proto::record::{Command, NumberRange, Outcome, Stored, system};
+use warren_proto::record::{Command, NumberRange, Outcome, Speculation, Stored, system};
 
 use super::attribute_index::{AttributeIndex, Attributes};
 use super::commands::more_waits_effect;
@@ -62,7 +62,13 @@ impl Remover<'_> {
 impl QueueMachine {
     /// Adds a published message, unless it is a duplicate. Returns false if the queue refuses it.
     #[inline]
-    pub(super) fn publish(&mut self, log_ref: LogRef, message: &Stored<'_>, payload: &[u8]) -> bool {
+    pub(super) fn publish(
+        &mut self,
+        log_ref: LogRef,
+        message: &Stored<'_>,
+        payload: &[u8],
+        speculation: Option<Speculation>,
+    ) -> bool {
         let origin = message.origin.filter(|_| !message.is_moved);
         if let Some(origin) = &origin
             && self.received_origins.contains(origin)
@@ -105,7 +111,10 @@ impl QueueMachine {
             self.received_origins.record(origin, log_ref.index);
         }
         let priority = self.config.level(message.priority);
-        let seq = self.ready.push(log_ref, priority);
+        let seq = match speculation {
+            Some(Speculation { term, is_resent: true }) => self.push_resent(log_ref, priority, term),
+            _ => self.ready.push(log_ref, priority),
+        };
         self.live_entries.add();
         self.totals.published += 1;
         let expires_ms = self.expires_ms(message);
@@ -410,6 +419,11 @@ impl QueueMachine {
             {
                 session.consumers.remove(&number);
             }
+            if unacked.is_orphan() {
+                totals.acked += 1;
+                attribute_index.remove(seq);
+                return;
+            }
             let failed = unacked.failed.saturating_add(u32::from(is_failed));
             let mut dead_letter_or_drop = |attribute_index: &mut AttributeIndex, totals: &mut Totals, reason| {
                 let modified = attribute_index.remove(seq);
@@ -520,6 +534,11 @@ impl QueueMachine {
         } else {
             self.add_unacked(seq, unacked);
         }
+    }
+
+    /// The unacked messages that are in the log, ascending.
+    pub(super) fn stored_unacked(&self) -> impl Iterator<Item = (u64, &Unacked)> {
+        self.unacked.iter().filter(|(_, unacked)| !unacked.is_orphan())
     }
 
     pub(super) fn add_unacked(&mut self, seq: u64, unacked: Unacked) {

@@ -9,25 +9,37 @@
 //! - it is within the lease;
 //! - the consumer, or the session of a basic.get, is known.
 //!
+//! A classic queue also *speculates*: it sends a consumer a message whose publish is not committed, if both sessions
+//! allow that. If publish and delivery are in the same entry, the next leader has both or neither, so the message need
+//! not be among those of the lease.
+//!
 //! Any other delivery waits until that is so or until it is committed, and the later ones wait behind it.
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use warren_proto::machine::Meta;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::SessionId;
+use warren_proto::record::{self, SessionId};
 
 use super::handover::LEASE_MAX;
-use super::{Effect, QueueMachine};
+use super::{Effect, Kind, LogRef, QueueMachine};
 
-/// A leader sends early deliveries only while its last committed entry is younger than this. It is half of the usual
-/// silence after which the other nodes elect a new leader, so one that was frozen or cut off has stopped by then.
+/// A leader sends early deliveries only for this long after a commit or a confirmation has shown that it leads. It is half
+/// of the usual silence after which the other nodes elect a new leader, so one that was frozen or cut off has stopped by then.
 const CURRENT_MS: u64 = 500;
+
+/// An early delivery or its reply. A speculative delivery has its publish payload, because the log does not.
+pub type Early = (Effect, Option<Bytes>);
 
 /// A delivery that is not committed yet.
 #[derive(Debug)]
 struct Uncommitted {
     effect: Effect,
+    /// The publish payload, if the delivery may be speculative.
+    payload: Option<Bytes>,
+    /// Whether the publish is in the same entry.
+    is_immediate: bool,
     /// At least [`QueueMachine::taken_total`] after this delivery.
     taken: u64,
     /// How many messages were still ready, for the reply to a basic.get.
@@ -40,13 +52,19 @@ pub struct Preview {
     machine: QueueMachine,
     /// The index of the entry that is being applied.
     index: u64,
+    /// The length of that entry so far.
+    entry_len: usize,
+    /// The commands of the uncommitted batches that allow speculation, each after its entry's index and its offset there.
+    batches: VecDeque<((u64, usize), Bytes)>,
+    /// The group's time when the latest confirmation of this leader was requested.
+    confirmed_ms: u64,
     effects: Vec<Effect>,
     /// In the order of the log.
     uncommitted: VecDeque<Uncommitted>,
     /// How many deliveries at the front of `uncommitted` were sent.
     sent: usize,
     /// The lease that the leader has last asked for. Only one change is on its way at a time.
-    lease: u32,
+    lease: queue::Lease,
     /// The largest lease that was needed since the last [`Preview::shrink_lease`].
     demand: u32,
 }
@@ -58,6 +76,9 @@ impl Preview {
         Self {
             machine: QueueMachine { cut: None, ..committed.clone() },
             index: 0,
+            entry_len: 0,
+            batches: VecDeque::new(),
+            confirmed_ms: 0,
             effects: Vec::new(),
             uncommitted: VecDeque::new(),
             sent: 0,
@@ -69,48 +90,97 @@ impl Preview {
     /// Starts the next entry with its first batches. The index need only be higher than the previous one.
     ///
     /// The machine treats an entry that has nothing but a tick specially, so that one must be passed here as a whole.
-    pub fn open_entry(&mut self, meta: &Meta, batches: &[u8]) {
+    pub fn open_entry(&mut self, meta: &Meta, batches: &Bytes) {
         self.machine.live_entries.close();
         self.machine.take_freed(&mut Vec::new());
-        self.index = meta.index;
+        (self.index, self.entry_len) = (meta.index, 0);
         self.machine.open_entry(meta, batches, &mut self.effects);
         self.add(batches);
     }
 
     /// Adds batches to the current entry.
-    pub fn add(&mut self, batches: &[u8]) {
-        self.machine.apply_batches(self.index, batches, &mut self.effects);
+    pub fn add(&mut self, batches: &Bytes) {
+        let (index, placed) = (self.index, record::batches(batches).at(self.entry_len));
+        for batch in placed.clone().flatten() {
+            if self.machine.lease.speculates && batch.speculation.is_some_and(|since| since.term <= self.machine.term) {
+                self.batches.push_back(((index, batch.offset), batches.slice_ref(batch.encoded)));
+            }
+        }
+        self.entry_len += batches.len();
+        self.machine.apply_batches(index, placed, &mut self.effects);
         let (taken, ready) = (self.machine.taken_total(), self.machine.ready_len());
-        let deliveries = self.effects.drain(..).filter(|effect| effect.log_ref().is_some());
-        self.uncommitted.extend(deliveries.map(|effect| Uncommitted { effect, taken, ready }));
+        let mut effects = std::mem::take(&mut self.effects);
+        for effect in effects.drain(..) {
+            let Some(at) = effect.log_ref() else { continue };
+            let (payload, is_immediate) = (self.payload(at), at.index == index);
+            self.uncommitted.push_back(Uncommitted { effect, payload, is_immediate, taken, ready });
+        }
+        self.effects = effects;
     }
 
-    /// Appends the deliveries that may be sent now. `time_ms` is the group's time. Every effect of `committed` must have
-    /// been passed to [`Preview::was_sent`].
-    pub fn release(&mut self, committed: &QueueMachine, time_ms: u64, out: &mut Vec<Effect>) {
-        let is_current = time_ms < committed.now_ms + CURRENT_MS;
-        let leased_through = committed.taken_total() + u64::from(self.lease.min(committed.lease));
+    /// Frees the batches of the entries up to `index`, which are committed.
+    pub fn applied(&mut self, index: u64) {
+        while self.batches.pop_front_if(|((of, _), _)| *of <= index).is_some() {}
+    }
+
+    /// Records that a majority has confirmed this leader, which had asked for that at the group's time `time_ms`.
+    pub fn confirm(&mut self, time_ms: u64) {
+        self.confirmed_ms = time_ms;
+    }
+
+    /// Appends the deliveries that may be sent now, and returns whether the leader should ask for a confirmation.
+    /// `time_ms` is the group's time. `has_room` is false while deliveries would have to wait in memory. Every effect of
+    /// `committed` must have been passed to [`Preview::was_sent`].
+    pub fn release(&mut self, committed: &QueueMachine, time_ms: u64, has_room: bool, out: &mut Vec<Early>) -> bool {
+        let age_ms = time_ms.saturating_sub(committed.now_ms.max(self.confirmed_ms));
+        let speculates = has_room && self.lease.speculates && committed.lease.speculates;
+        let mut is_used = false;
         while let Some(next) = self.uncommitted.get(self.sent)
-            && let Some(delivery) = committed.early(&next.effect)
+            && let Some(early) = next.early(committed)
+            && (early.1.is_none() || speculates)
         {
-            let needed = u32::try_from(next.taken - committed.taken_total()).unwrap_or(u32::MAX);
+            let needed = if next.is_immediate { 0 } else { next.taken - committed.taken_total() };
+            let needed = u32::try_from(needed).unwrap_or(u32::MAX);
             self.demand = self.demand.max(needed);
-            if !is_current || next.taken > leased_through {
-                return;
+            let is_leased = needed <= self.lease.messages.min(committed.lease.messages);
+            is_used |= is_leased;
+            if !is_leased || age_ms >= CURRENT_MS {
+                break;
             }
-            push_with_reply(delivery, next.ready, out);
+            push_with_reply(early, next.ready, out);
             self.sent += 1;
         }
+        is_used && age_ms >= CURRENT_MS / 2
     }
 
     /// Appends the early deliveries to a session that are not committed yet, for a resync.
-    pub fn repeat(&self, committed: &QueueMachine, session: SessionId, out: &mut Vec<Effect>) {
+    pub fn repeat(&self, committed: &QueueMachine, session: SessionId, out: &mut Vec<Early>) {
         let sent = self.uncommitted.iter().take(self.sent);
         for sent in sent.filter(|sent| sent.effect.session() == Some(session)) {
-            if let Some(delivery) = committed.early(&sent.effect) {
-                push_with_reply(delivery, sent.ready, out);
+            if let Some(early) = sent.early(committed) {
+                push_with_reply(early, sent.ready, out);
             }
         }
+    }
+
+    /// An uncommitted publish payload, if its batch allows speculation.
+    fn payload(&self, at: LogRef) -> Option<Bytes> {
+        let after = self.batches.partition_point(|(place, _)| *place <= (at.index, at.offset as usize));
+        let ((_, offset), commands) =
+            self.batches.get(after.checked_sub(1)?).filter(|((index, _), _)| *index == at.index)?;
+        Some(commands.slice_ref(commands.get(at.offset as usize - offset..)?.get(..at.len as usize)?))
+    }
+
+    /// Like [`QueueMachine::read`], but after the uncommitted commands. A count never includes an uncommitted message.
+    pub fn read(
+        &self,
+        committed: &QueueMachine,
+        session: SessionId,
+        read: &queue::Read,
+        time_ms: u64,
+    ) -> Option<queue::Stats> {
+        let is_stored = self.machine.totals.published == committed.totals.published;
+        self.machine.read(session, read, time_ms).filter(|stats| is_stored || stats.ready == 0)
     }
 
     /// Whether an effect of the committed machine is a delivery that was sent early. Must be called for each effect.
@@ -129,33 +199,40 @@ impl Preview {
         was_sent
     }
 
-    /// Returns a larger lease to propose, if more than half of the present one was needed.
+    /// Returns a larger lease to propose, if more than half of the present one was needed, or the queue should speculate.
     pub fn grow_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
-        let is_short = self.demand > self.lease / 2;
-        is_short.then(|| self.change_lease(committed)).flatten()
+        let is_short = self.demand > self.lease.messages / 2 || self.machine.should_speculate();
+        is_short.then(|| self.resize_lease(committed)).flatten()
     }
 
     /// Returns a smaller lease to propose, if little of the present one was needed since the previous call.
     pub fn shrink_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
-        let is_long = self.demand <= self.lease / 8;
-        let lease = is_long.then(|| self.change_lease(committed)).flatten();
+        let is_long = self.demand <= self.lease.messages / 8;
+        let lease = is_long.then(|| self.resize_lease(committed)).flatten();
         self.demand = 0;
         lease
     }
 
     /// Asks for four times the demand, so that the lease is still large enough when the change is committed.
-    fn change_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
+    fn resize_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
         let messages = self.demand.saturating_mul(4).min(LEASE_MAX);
-        let may_change = self.lease == committed.lease && committed.handover.is_none();
-        (may_change && messages != self.lease).then(|| {
-            self.lease = messages;
-            queue::Lease { messages }
-        })
+        let speculates = self.lease.speculates || self.machine.should_speculate();
+        self.change_lease(committed, queue::Lease { messages, speculates })
     }
 
-    /// Whether there is no lease. Then all early deliveries are committed, and the preview may be dropped.
+    /// Returns the empty lease to propose, after which the next leader needs no handover.
+    pub fn end_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
+        self.change_lease(committed, queue::Lease::default())
+    }
+
+    fn change_lease(&mut self, committed: &QueueMachine, lease: queue::Lease) -> Option<queue::Lease> {
+        let may_change = self.lease == committed.lease && committed.handover.is_none();
+        (may_change && std::mem::replace(&mut self.lease, lease) != lease).then_some(lease)
+    }
+
+    /// Whether no ready message is leased and all early deliveries are committed, so that the preview may be dropped.
     pub fn is_unused(&self, committed: &QueueMachine) -> bool {
-        self.lease == 0 && committed.lease == 0 && self.sent == 0
+        self.lease == committed.lease && self.lease.messages == 0 && self.sent == 0
     }
 
     /// Approximate memory use in bytes.
@@ -164,31 +241,55 @@ impl Preview {
     }
 }
 
-impl QueueMachine {
-    /// Turns a delivery of the preview into an early one, if this committed machine has its message ready and knows its
-    /// receiver.
-    fn early(&self, previewed: &Effect) -> Option<Effect> {
-        let mut delivery = previewed.clone();
+impl Uncommitted {
+    /// Turns a delivery of the preview into an early one, if the committed machine knows its receiver, and has its message
+    /// ready or would skip its number.
+    fn early(&self, committed: &QueueMachine) -> Option<Early> {
+        let mut delivery = self.effect.clone();
         let Effect::Deliver { session, consumer, seq, acquired, is_early, log_ref, .. } = &mut delivery else {
             return None;
         };
-        let message = self.ready.get(*seq).filter(|message| message.acquired == *acquired)?;
-        let session = &self.sessions[*self.session_slots.get(session)?];
+        *is_early = true;
+        if committed.ready.is_unused_within(*seq, LEASE_MAX) {
+            let is_allowed = *acquired == 0 && committed.attached(*session, *consumer)?.speculates;
+            let payload = self.payload.clone().filter(|_| is_allowed)?;
+            return Some((delivery, Some(payload)));
+        }
+        let message = committed.ready.get(*seq).filter(|message| message.acquired == *acquired)?;
+        let session = &committed.sessions[*committed.session_slots.get(session)?];
         let is_known = session.is_receiver && (*consumer == 0 || session.consumers.contains_key(consumer));
         // The preview does not know where in the log its batches end up.
-        (*is_early, *log_ref) = (true, message.log_ref);
-        is_known.then_some(delivery)
+        *log_ref = message.log_ref;
+        is_known.then_some((delivery, None))
+    }
+}
+
+impl QueueMachine {
+    /// Whether this is a classic queue with a waiting consumer, and its lease does not allow speculation yet. That part
+    /// of a lease lasts for the term, so that even a lone message leaves at once.
+    #[inline]
+    pub fn should_speculate(&self) -> bool {
+        !self.lease.speculates
+            && self.config.kind == Kind::Classic
+            && self.consumers.any_credit()
+            && self.handover.is_none()
+    }
+
+    /// Whether a preview could deliver the next published message at once.
+    #[inline]
+    pub fn may_speculate(&self) -> bool {
+        self.lease.speculates && self.ready.is_empty() && self.consumers.len() > 0
     }
 }
 
 /// Appends a delivery, and the reply that belongs to it if it answers a basic.get.
-fn push_with_reply(delivery: Effect, ready: u64, out: &mut Vec<Effect>) {
-    let reply = identity(&delivery).and_then(|(session, _, _, get_seq, _)| {
+fn push_with_reply(delivery: Early, ready: u64, out: &mut Vec<Early>) {
+    let reply = identity(&delivery.0).and_then(|(session, _, _, get_seq, _)| {
         let kind = Some(ReplyKind::GetOk(queue::GetOk { ready }));
         (get_seq > 0).then_some(Effect::Reply { session, seq: get_seq, reply: queue::Reply { kind } })
     });
     out.push(delivery);
-    out.extend(reply);
+    out.extend(reply.map(|reply| (reply, None)));
 }
 
 /// The session, the consumer, and the numbers of the delivery, the basic.get and the message.

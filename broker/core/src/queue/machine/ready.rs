@@ -16,6 +16,7 @@
 
 use std::collections::BTreeMap;
 use std::mem::size_of;
+use std::ops::Range;
 
 use self::dense::DenseQueue;
 use super::LogRef;
@@ -83,6 +84,18 @@ impl Level {
             }
             None => self.sparse.remove(seq),
         }
+    }
+
+    fn unused_within(&self, len: u32) -> Range<u64> {
+        self.next_seq..self.dense_first() + u64::from(len)
+    }
+
+    /// Moves all messages to the sparse part, so that the numbers can go on at `next_seq`.
+    fn skip_to(&mut self, next_seq: u64) {
+        while let (seq, Some(log_ref)) = (self.dense_first(), self.dense.pop()) {
+            self.sparse.insert(seq, Message::new(log_ref));
+        }
+        self.next_seq = next_seq;
     }
 
     fn compact(&mut self) {
@@ -220,14 +233,25 @@ impl Ready {
     /// messages before it move to the sparse part.
     pub(super) fn skip(&mut self, log_ref: LogRef, priority: Option<u8>) -> u64 {
         let seq = self.push(log_ref, priority);
-        let level = self.level_mut(seq).expect("the message was added to a level");
-        while level.dense_first() < seq {
-            let first = level.dense_first();
-            let log_ref = level.dense.pop().expect("the dense part is not empty");
-            level.sparse.insert(first, Message::new(log_ref));
-        }
+        self.level_mut(seq).expect("the message was added to a level").skip_to(seq + 1);
         self.remove(seq);
         seq
+    }
+
+    /// Whether no message has this number yet, and [`Ready::skip_unused`] would skip it, now or later.
+    pub(super) fn is_unused_within(&self, seq: u64, len: u32) -> bool {
+        self.level(seq).is_some_and(|level| level.unused_within(len).contains(&seq))
+    }
+
+    /// Skips and returns the unused numbers among the first `len` of each priority that were never delivered.
+    pub(super) fn skip_unused(&mut self, len: u32) -> Vec<Range<u64>> {
+        let levels = std::iter::once(&mut self.base).chain(self.others.values_mut());
+        let skip = |level: &mut Level| {
+            let unused = Some(level.unused_within(len)).filter(|unused| !unused.is_empty())?;
+            level.skip_to(unused.end);
+            Some(unused)
+        };
+        levels.filter_map(skip).collect()
     }
 
     /// Removes and returns the next message: the one with the lowest number in the highest priority.

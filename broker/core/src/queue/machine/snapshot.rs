@@ -490,8 +490,11 @@ impl QueueMachine {
                 consumer.unsettled += 1;
                 slot
             };
-            self.live_entries.restore(log_ref.index, 1);
-            self.add_unacked(seq, Unacked { log_ref, delivery, session, consumer, acquired, failed, delivered_ms: 0 });
+            let unacked = Unacked { log_ref, delivery, session, consumer, acquired, failed, delivered_ms: 0 };
+            if !unacked.is_orphan() {
+                self.live_entries.restore(log_ref.index, 1);
+            }
+            self.add_unacked(seq, unacked);
         }
         Ok(())
     }

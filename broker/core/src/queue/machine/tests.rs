@@ -52,7 +52,7 @@ fn check_details(machine: &QueueMachine, cached_from: u64) {
         return assert_eq!(details.cached, None);
     }
     let ready: Vec<LogRef> = machine.ready.messages().map(|(_, log_ref)| *log_ref).collect();
-    let unacked: Vec<LogRef> = machine.unacked.iter().map(|(_, unacked)| unacked.log_ref).collect();
+    let unacked: Vec<LogRef> = machine.stored_unacked().map(|(_, unacked)| unacked.log_ref).collect();
     let all = || ready.iter().chain(&unacked);
     let first = all().min_by_key(|log_ref| (log_ref.index, log_ref.offset));
     assert_eq!(details.head.as_ref(), first);
@@ -75,6 +75,8 @@ fn check(machine: &QueueMachine) {
         assert!(seqs.insert(seq), "message {seq} is in two states");
         *entries.entry(log_ref.index).or_default() += 1;
     }
+    // Orphans are in no entry.
+    entries.remove(&0);
     for (_, dead_letter) in machine.dead_letters.from(0) {
         *entries.entry(dead_letter.log_ref.index).or_default() += 1;
     }
@@ -107,7 +109,8 @@ fn check(machine: &QueueMachine) {
     }
     assert_eq!(totals.dead_lettered - totals.dead_letters_removed, machine.dead_letters.len() as u64);
     let numbered = |level: &ready::Level| (level.next_seq() & !(0xFF << 56)) - 1;
-    assert_eq!(totals.published, machine.ready.levels().map(|(_, level)| numbered(level)).sum::<u64>());
+    let numbers: u64 = machine.ready.levels().map(|(_, level)| numbered(level)).sum();
+    assert!(numbers == totals.published || numbers >= handover::LEASE_MAX.into(), "only a handover skips numbers");
 }
 
 /// Checks that nothing exceeds the limits, and that sizes, expiry times and keys are counted correctly.

@@ -1,7 +1,7 @@
 //! Moves a queue's replicas and its leader to the nodes that its placement in the metadata specifies.
 
 use warren_cluster::NodeId;
-use warren_cluster::group::{Event, Reconfiguration, Role, TargetMembers};
+use warren_cluster::group::{Error, Event, Reconfiguration, Role, TargetMembers};
 use warren_core::metadata::Change;
 use warren_proto::node::{ReplicaQuery, node_message::Kind};
 
@@ -105,10 +105,10 @@ impl QueueReplica {
     }
 
     /// Transfers leadership if another replica should lead.
-    pub(super) fn transfer_leadership(&mut self, now_ms: u64) {
+    pub(super) fn transfer_leadership(&mut self, now_ms: u64) -> Result<(), Error> {
         let is_due = self.placement.next_check_ms().is_some_and(|check_ms| check_ms <= now_ms);
         if self.role != Role::Leader || !is_due || !self.directory.is_up_to_date() {
-            return;
+            return Ok(());
         }
         let core = self.shell.core();
         let voter = |node: &NodeId| Voter {
@@ -126,7 +126,9 @@ impl QueueReplica {
                 self.placement.record_skew_transfer(self.term, now_ms);
             }
             tracing::debug!(queue = %self.queue.name, target, "transferring leadership");
+            self.end_early_deliveries(now_ms)?;
             self.shell.handle(Event::TransferLeader(target));
         }
+        Ok(())
     }
 }

@@ -91,6 +91,13 @@ impl QueueReplica {
         };
     }
 
+    /// Proposes the next entry at once, however many are uncommitted.
+    pub(super) fn propose_now(&mut self, now_ms: u64) {
+        self.fill_entry(true, now_ms);
+        self.proposals.is_sealed |= self.proposals.has_entry();
+        self.propose(now_ms);
+    }
+
     /// Whether an entry with all waiting commands may be proposed now.
     fn may_propose(&self, now_ms: u64) -> bool {
         self.shell.core().in_flight() < ENTRIES_AT_ONCE || (self.proposals.is_due(now_ms) && self.has_room_in_log())
@@ -142,7 +149,7 @@ impl QueueReplica {
             // The preview needs to know whether the entry has nothing but a tick.
             proposals.is_sealed = others.is_empty() && *first == system(&Command::Tick);
             if let Some(preview) = preview {
-                preview.open_entry(&meta, if proposals.is_sealed { first } else { &[] });
+                preview.open_entry(&meta, &if proposals.is_sealed { first.clone() } else { Bytes::new() });
             }
             to_add = if proposals.is_sealed { others } else { to_add };
         }

@@ -20,9 +20,10 @@
 //! stream         = 13 next:u64 segment_start:u64 segment_bytes:u64
 //!                     chunks:u64 (first_index:u64 entries:u64 first_offset:u64 bytes:u64 last_ms:u64)*
 //!                     skipped:u64 (index:u64 ranges:u32 (first:u64 len:u32)*)*           ascending
-//! term           = 14 term:u64 lease:u32
-//! handover       = 15 has_lost_session:u8 is_purged:u8 awaited:u32 session:u32*          ascending
+//! term           = 14 term:u64 lease:u32 speculates:u8 doubted_term:u64
+//! handover       = 15 is_in_doubt:u8 is_purged:u8 awaited:u32 session:u32*               ascending
 //!                     leased:u32 (seq:u64 is_claimed:u8)*                                ascending
+//!                     skipped:u32 (start:u64 end:u64)*
 //! nodes down     = 16 nodes:u32 session*                                                 ascending
 //! modified       = 17 messages:u64 (seq:u64 len:u32 annotations)*                        ascending
 //! losses         = 18 entries:u64 messages:u64 may_be_truncated:u8 salvage_since:u64     0: no salvage
@@ -205,11 +206,13 @@ impl QueueMachine {
         if self.term > 0 {
             out.u8(TERM);
             out.u64(self.term);
-            out.u32(self.lease);
+            out.u32(self.lease.messages);
+            out.u8(u8::from(self.lease.speculates));
+            out.u64(self.doubted_term);
         }
         if let Some(handover) = &self.handover {
             out.u8(HANDOVER);
-            out.u8(u8::from(handover.has_lost_session));
+            out.u8(u8::from(handover.is_in_doubt));
             out.u8(u8::from(handover.is_purged));
             out.count(handover.awaited.len());
             for session in &handover.awaited {
@@ -219,6 +222,11 @@ impl QueueMachine {
             for (seq, is_claimed) in &handover.leased {
                 out.u64(*seq);
                 out.u8(u8::from(*is_claimed));
+            }
+            out.count(handover.skipped.len());
+            for numbers in &handover.skipped {
+                out.u64(numbers.start);
+                out.u64(numbers.end);
             }
         }
         if !self.ended_with_node.is_empty() {
@@ -295,7 +303,10 @@ impl QueueMachine {
                 REFUSED => self.read_refused(reader, sessions)?,
                 RECEIVED_ORIGINS => self.read_received_origins(reader)?,
                 LAST_USED => self.last_used_ms = reader.u64()?,
-                TERM => (self.term, self.lease) = (reader.u64()?, reader.u32()?),
+                TERM => {
+                    (self.term, self.lease.messages) = (reader.u64()?, reader.u32()?);
+                    (self.lease.speculates, self.doubted_term) = (reader.flag()?, reader.u64()?);
+                }
                 HANDOVER => self.read_handover(reader, sessions)?,
                 NODES_DOWN => {
                     let mut nodes = Ascending(None);
@@ -329,8 +340,7 @@ impl QueueMachine {
     }
 
     fn read_handover(&mut self, reader: &mut Reader<'_>, sessions: &[u32]) -> Result<()> {
-        let mut handover =
-            Handover { has_lost_session: reader.flag()?, is_purged: reader.flag()?, ..Handover::default() };
+        let mut handover = Handover { is_in_doubt: reader.flag()?, is_purged: reader.flag()?, ..Handover::default() };
         for _ in 0..reader.u32()? {
             let slot = sessions.get(reader.u32()? as usize).ok_or(Error::Invalid("handover"))?;
             handover.awaited.insert(self.sessions[*slot].id);
@@ -341,6 +351,9 @@ impl QueueMachine {
                 return Err(Error::Invalid("handover"));
             }
             handover.leased.insert(seq, reader.flag()?);
+        }
+        for _ in 0..reader.u32()? {
+            handover.skipped.push(reader.u64()?..reader.u64()?);
         }
         self.handover = Some(Box::new(handover));
         Ok(())

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use proptest::prelude::*;
-use warren_proto::record::{Events, system};
+use warren_proto::record::{Events, peek_read, system};
 
 use super::generate::config;
 use super::*;
@@ -78,11 +78,17 @@ struct Client {
 }
 
 impl Client {
+    fn speculates(id: SessionId) -> bool {
+        !id.id.is_multiple_of(3)
+    }
+
     fn new(id: u64) -> Self {
         let id = SessionId { node: 1, incarnation: 1, id };
+        let mut core = QueueClient::new(id, 1);
+        core.speculates = Self::speculates(id);
         Self {
             id,
-            core: QueueClient::new(id, 1),
+            core,
             consumers: Vec::new(),
             links: BTreeMap::new(),
             no_ack: false,
@@ -102,7 +108,12 @@ struct World {
     clients: [Client; SESSIONS],
     ended: Vec<SessionId>,
     next_id: u32,
-    delivered: BTreeSet<u64>,
+    /// The payloads of the committed entries.
+    log: BTreeMap<u64, Bytes>,
+    /// The payload of each message number that a client has got. No two publishes have the same one.
+    delivered: BTreeMap<u64, Bytes>,
+    /// How many publishes were delivered under a second number.
+    repeated: usize,
     /// How many early deliveries a new leader's log has lacked.
     lost: usize,
     early: Vec<u64>,
@@ -118,7 +129,9 @@ impl World {
             clients: [1, 2, 3].map(Client::new),
             ended: Vec::new(),
             next_id: SESSIONS as u32,
-            delivered: BTreeSet::new(),
+            log: BTreeMap::new(),
+            delivered: BTreeMap::new(),
+            repeated: 0,
             lost: 0,
             early: Vec::new(),
         }
@@ -128,10 +141,20 @@ impl World {
         let (client, now_ms) = (&mut self.clients[who], self.meta.time_ms);
         self.next_id += 1;
         match *step {
-            Step::Publish(priority, ttl_ms) => (0..5).for_each(|_| {
-                let message = Publish { priority, ttl_ms, properties: &[0, 0], ..Publish::default() };
-                client.core.publish(&message, None, now_ms);
-            }),
+            Step::Publish(priority, ttl_ms) => {
+                (0..if self.next_id.is_multiple_of(4) { 5 } else { 1 }).for_each(|nth| {
+                    let name = format!("{}.{nth}", self.next_id);
+                    let message = Publish {
+                        priority,
+                        ttl_ms,
+                        properties: &[0, 0],
+                        routing_key: name.as_bytes(),
+                        persistent: !client.core.speculates,
+                        ..Publish::default()
+                    };
+                    client.core.publish(&message, None, now_ms);
+                })
+            }
             Step::Settle(outcome) => {
                 if let Some((seq, consumer)) = client.held.pop_front() {
                     client.core.settle(outcome, seq, consumer, now_ms);
@@ -143,6 +166,7 @@ impl World {
                     consumer,
                     prefetch,
                     priority,
+                    speculates: client.core.speculates,
                     upto: (prefetch == 0).then_some(0),
                     ..queue::Attach::default()
                 });
@@ -166,8 +190,7 @@ impl World {
             }
             Step::Get(no_ack) if !client.core.has_requests() => {
                 client.no_ack = no_ack;
-                let get = Command::Get(queue::Get { no_ack, peek_position: 0, is_acked_by_session: false });
-                client.core.ask(CHANNEL, RequestKind::Get, &get, now_ms);
+                client.core.read(CHANNEL, Some(queue::Get { no_ack, ..queue::Get::default() }), now_ms);
             }
             Step::Get(_) => {}
             Step::Purge => client.core.ask(CHANNEL, RequestKind::Purge, &Command::Purge, now_ms),
@@ -190,41 +213,54 @@ impl World {
         while let Some(batch) = self.clients[who].core.next_send() {
             self.propose(&batch);
         }
-        let mut effects = Vec::new();
+        let (mut effects, mut early) = (Vec::new(), Vec::new());
+        let sent = self.clients[who].core.send_reads(|bytes| {
+            let (session, read) = peek_read(&bytes).ok_or("no read")?;
+            let stats = self
+                .preview
+                .as_ref()
+                .and_then(|preview| preview.read(&self.machine, session, &read, self.meta.time_ms));
+            effects.push(Effect::answer(session, &read, stats));
+            Ok::<_, &str>(())
+        });
+        assert_eq!(sent, Ok(()));
         if let Some(request) = self.clients[who].core.take_resync(Share::of(0), self.meta.time_ms) {
             self.machine.resync(&request, &mut effects);
             if let Some(preview) = &self.preview {
-                preview.repeat(&self.machine, request.session(), &mut effects);
+                preview.repeat(&self.machine, request.session(), &mut early);
             }
         }
         if self.preview.is_none() && self.machine.term == self.meta.term {
             let preview = self.preview.insert(Preview::new(&self.machine));
             for (meta, payload) in &self.uncommitted {
-                preview.open_entry(meta, payload);
+                preview.open_entry(meta, &payload.clone().into());
             }
         }
         let lease = self.preview.as_mut().and_then(|preview| {
-            let repeated = effects.len();
-            preview.release(&self.machine, self.meta.time_ms, &mut effects);
-            self.early.extend(effects[repeated..].iter().filter_map(number));
+            let repeated = early.len();
+            preview.applied(self.log.keys().last().copied().unwrap_or(0));
+            if preview.release(&self.machine, self.meta.time_ms, true, &mut early) {
+                preview.confirm(self.meta.time_ms);
+            }
+            self.early.extend(early[repeated..].iter().filter_map(|(effect, _)| number(effect)));
             let shrinks = self.next_id.is_multiple_of(50);
             let lease = preview.grow_lease(&self.machine);
             lease.or_else(|| shrinks.then(|| preview.shrink_lease(&self.machine)).flatten())
         });
-        self.send(effects);
+        self.send_with(effects, early);
         if let Some(lease) = lease {
             self.propose(&system(&Command::Lease(lease)));
         }
     }
 
     /// Adds a batch to the latest entry or to a new one.
-    fn propose(&mut self, batch: &[u8]) {
+    fn propose(&mut self, batch: &Bytes) {
         if self.uncommitted.back().is_none_or(|(last, _)| last.term < self.meta.term) || !self.next_id.is_multiple_of(3)
         {
             self.meta.index += 1;
             self.uncommitted.push_back((self.meta, Vec::new()));
             if let Some(preview) = &mut self.preview {
-                preview.open_entry(&self.meta, &[]);
+                preview.open_entry(&self.meta, &Bytes::new());
             }
         }
         self.uncommitted.back_mut().expect("there is an entry").1.extend(batch);
@@ -239,6 +275,7 @@ impl World {
         };
         let mut effects = Vec::new();
         self.machine.apply(&meta, &payload, &mut effects);
+        self.log.insert(meta.index, payload.into());
         check(&self.machine);
         let chunks = self.machine.snapshot();
         self.machine = QueueMachine::restore(self.machine.declared().clone(), &chunks).expect("its own snapshot");
@@ -271,11 +308,29 @@ impl World {
     }
 
     fn send(&mut self, effects: Vec<Effect>) {
+        self.send_with(effects, Vec::new());
+    }
+
+    fn send_with(&mut self, effects: Vec<Effect>, early: Vec<Early>) {
+        let effects: Vec<Early> = effects.into_iter().map(|effect| (effect, None)).chain(early).collect();
+        let read = |at: LogRef| self.log[&at.index].slice(at.offset as usize..).slice(..at.len as usize);
         for client in &mut self.clients {
             let mut events = Events { term: self.meta.term, ..Events::default() };
-            let mut own = effects.iter().filter(|effect| effect.session() == Some(client.id)).peekable();
+            let mut own = effects.iter().filter(|(effect, _)| effect.session() == Some(client.id)).peekable();
             if own.peek().is_some() {
-                own.for_each(|effect| effect.clone().add_to(&mut events, Bytes::new()));
+                for (effect, payload) in own.cloned() {
+                    if let Some(payload) = &payload {
+                        // The publishers that allow no speculation send persistent messages.
+                        let is_allowed =
+                            client.core.speculates && !Stored::decode(payload).expect("a message").persistent;
+                        assert!(
+                            is_allowed && self.machine.config.kind == Kind::Classic,
+                            "{effect:?} must wait for its commit"
+                        );
+                    }
+                    let payload = payload.or_else(|| effect.log_ref().map(read));
+                    effect.add_to(&mut events, payload.unwrap_or_default());
+                }
                 client.inbox.push_back(events);
             }
         }
@@ -300,7 +355,13 @@ impl World {
                         link.delivered += 1;
                         assert!(link.delivered <= link.upto_max, "message {seq} exceeds the credit");
                     }
-                    let is_first = self.delivered.insert(seq);
+                    let is_first = self.delivered.values().all(|payload| *payload != delivery.payload);
+                    let before = self.delivered.insert(seq, delivery.payload.clone());
+                    self.repeated += usize::from(!is_first && before.is_none());
+                    assert!(
+                        before.is_none_or(|before| before == delivery.payload),
+                        "two messages have the number {seq}"
+                    );
                     assert!(is_first || delivery.redelivered, "message {seq} comes again unmarked");
                     if consumer > 0 || !self.clients[who].no_ack {
                         self.clients[who].held.push_back((seq, consumer));
@@ -366,7 +427,7 @@ fn number(effect: &Effect) -> Option<u64> {
 
 #[test]
 fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
-    let lost = std::cell::Cell::new(0);
+    let [lost, repeated] = [0, 0].map(std::cell::Cell::new);
     let steps = proptest::collection::vec((0..SESSIONS, step()), 1..600);
     proptest!(|(mut config in config(), steps in steps)| {
         (config.auto_delete, config.settings.expires_ms) = (false, None);
@@ -374,7 +435,9 @@ fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
         steps.iter().for_each(|(who, step)| world.step(*who, step));
         world.finish();
         lost.set(lost.get() + world.lost);
+        repeated.set(repeated.get() + world.repeated);
     });
+    assert!(repeated.get() > 5, "only {} delivered publishes were lost", repeated.get());
     assert!(lost.get() > 20, "only {} early deliveries were lost", lost.get());
 }
 
@@ -386,7 +449,7 @@ fn a_link_with_credit_for_one_message_waits_for_no_commit() {
             world.step(0, &step);
         }
         world.finish();
-        world.propose(&system(&Command::Lease(queue::Lease { messages: 8 })));
+        world.propose(&system(&Command::Lease(queue::Lease { messages: 8, speculates: false })));
         world.preview = None;
         world.commit();
         for delivered in 2..=5 {
@@ -399,4 +462,35 @@ fn a_link_with_credit_for_one_message_waits_for_no_commit() {
         world.finish();
         assert_eq!(world.lost, 4);
     }
+}
+
+/// A queue with a consumer of session 0 that has a prefetch limit of 1, and has waited for long.
+fn with_idle_consumer() -> World {
+    let mut world = World::new(Config::default());
+    world.step(0, &Step::Attach(1, 0));
+    world.finish();
+    world.step(1, &Step::Publish(None, None));
+    world.flush(0);
+    world
+}
+
+#[test]
+fn a_delivered_publish_that_is_lost_comes_again_when_its_consumer_has_room() {
+    let mut world = with_idle_consumer();
+    world.step(0, &Step::Receive);
+    assert_eq!((world.delivered.len(), world.machine.totals.published), (1, 0));
+    world.fail(0, true);
+    world.finish();
+    assert_eq!(world.delivered.len(), 1);
+    world.step(0, &Step::Settle(Outcome::Ack));
+    world.finish();
+    assert_eq!((world.repeated, world.machine.totals.redelivered), (1, 1));
+}
+
+#[test]
+fn a_lost_publish_that_nobody_has_got_is_not_marked() {
+    let mut world = with_idle_consumer();
+    world.fail(0, true);
+    world.finish();
+    assert_eq!((world.lost, world.delivered.len(), world.machine.totals.redelivered), (1, 1, 0));
 }

@@ -193,7 +193,10 @@ impl World {
             ["tick"] => self.apply(&warren_proto::record::system(&Command::Tick)),
             ["lease", messages] => {
                 let messages = number(messages);
-                self.apply(&warren_proto::record::system(&Command::Lease(queue::Lease { messages })));
+                self.apply(&warren_proto::record::system(&Command::Lease(queue::Lease {
+                    messages,
+                    speculates: false,
+                })));
             }
             ["new-term"] => {
                 self.term += 1;

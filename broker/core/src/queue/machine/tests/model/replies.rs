@@ -60,6 +60,7 @@ impl Model {
             | Command::Modify(_)
             | Command::Restore { .. }
             | Command::Lease(_)
+            | Command::Read(_)
             | Command::EndHandover
             | Command::Configure(_) => {
                 panic!("not a command of these tests' sessions")

@@ -10,7 +10,7 @@ use warren_tests::{map, of};
 use crate::members::ctl;
 
 const QUEUES: [(&str, &str); 3] = [("quorum", "quorum"), ("classic", "classic"), ("stream", "stream")];
-/// The credit of a link, and the window of a session.
+/// The most credit of a link, and the window of a session.
 const CREDIT: u32 = 4_096;
 const QUORUM: &str = "/queues/quorum";
 
@@ -116,6 +116,43 @@ fn without_a_quorum_credit_runs_out() {
     }
     client.detached(link).has_error("link:transfer-limit-exceeded", "");
     cluster.kill(0);
+    cluster.finish();
+}
+
+#[test]
+fn a_link_to_an_unavailable_queue_stops_no_other_link() {
+    let mut cluster = cluster_with(&[("quorum", "quorum"), ("other", "quorum")]);
+    let mut old = cluster.login(0).connect();
+    let (channel, queue) = (old.channel(), "transient".into());
+    old.call(channel, &QueueDeclare { queue, ..Default::default() });
+    let mut client = Client::connect(&cluster.login(0));
+    let healthy = client.sender("/queues/transient");
+    cluster.kill_all(&[1, 2]);
+    let message = data([0; 20_000]).bytes();
+    let stalled = [(QUORUM, false), ("/queues/other", true)].map(|(address, settled)| {
+        let ((link, _), mut sent) = (client.attach(to(address)), 0);
+        // The outcome on the healthy link follows all credit that the earlier transfers have caused.
+        client.publish(healthy, &[data("")]);
+        while client.buffered("flow") > 0 {
+            let flow = client.expect(of!(flow: handle = link));
+            let [count, credit] = ["delivery_count", "link_credit"].map(|field| flow[field].uint().expect("a number"));
+            while sent < count.wrapping_sub(FIRST) + credit {
+                client.deliver(of!(transfer: handle = link, settled = settled), &message);
+                sent += 1;
+                assert!(sent * 20_000 < 9 << 20, "credit for more than half of the connection's limit");
+            }
+            client.publish(healthy, &[data("")]);
+        }
+        assert!(sent >= 170, "{sent}");
+        (link, FIRST.wrapping_add(sent))
+    });
+    cluster.spawn(1);
+    cluster.spawn(2);
+    cluster.await_healthy();
+    for (link, count) in stalled {
+        client.expect(of!(flow: handle = link, delivery_count = count));
+    }
+    drop((client, old));
     cluster.finish();
 }
 

@@ -262,7 +262,7 @@ impl Channel {
             None if flow.echo => self.windows.send_flow(client, Flow::default()),
             None => {}
             Some(handle) => match &mut self.links.get_mut(&handle).ok_or_else(|| unattached(handle))?.role {
-                Role::Incoming(link) => link.on_flow(client, &self.windows, flow),
+                Role::Incoming(link) => link.on_flow(client, &mut self.windows, flow),
                 Role::Outgoing(link) => link.on_flow(client, &self.windows, flow),
                 Role::Detached => {}
             },
@@ -270,13 +270,14 @@ impl Channel {
         self.send_unsent(client)
     }
 
-    /// Tells the client the outcomes of its transfers, and of an alarm that has begun or ended.
+    /// Tells the client the outcomes of its transfers, new credit, and an alarm that has begun or ended.
     pub(crate) fn end_turn(&mut self, client: &mut Client) {
         if self.awaits_reader() && client.session.requests_max() > 0 {
             self.waiting = None;
         }
         if !matches!(self.waiting, Some(Waiting::Begin)) {
             self.send_outcomes(client);
+            self.renew_credits(client);
             self.windows.update(client);
         }
     }

@@ -75,6 +75,7 @@ pub mod limits;
 mod memory;
 mod opening;
 mod operation;
+pub mod outflow;
 mod protocol;
 pub mod publish;
 mod queues;

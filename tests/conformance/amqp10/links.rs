@@ -13,7 +13,7 @@ fn the_brokers_attach_says_what_is_in_force() {
     let (link, answer) = client.attach(to(&queue).with(of!(attach: name = "mine", snd_settle_mode = 0u8)));
     answer.has(of!(attach: name = "mine", snd_settle_mode = 0u8, rcv_settle_mode = 0u8, source = of!(source),
         target = of!(target: address = &queue), max_message_size = 16u64 << 20));
-    client.expect(of!(flow: handle = link, delivery_count = FIRST, link_credit = given(170)));
+    client.expect(of!(flow: handle = link, delivery_count = FIRST, link_credit = 170u32));
     let filter = map! { symbol("unknown") => described(symbol("unknown"), 1) };
     let source = of!(source: address = &queue, filter = filter);
     for (asked, given) in [(0u8, 0u8), (1, 1), (2, 0)] {

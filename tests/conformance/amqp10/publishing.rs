@@ -32,18 +32,19 @@ fn each_delivery_gets_its_own_outcome_while_links_interleave() {
 fn credit_is_topped_up_when_half_is_used() {
     let (mut stage, mut client) = begin();
     let queue = stage.queue("quorum");
-    let half = given(170) / 2;
+    let halves = [170 / 2, given(170) / 2];
     for settled in [false, true] {
         let link = client.sender(&queue);
-        for round in 1..=2 {
+        let mut count = FIRST;
+        for half in halves {
             for _ in 0..half {
                 client.deliver(of!(transfer: handle = link, settled = settled), &data("").bytes());
             }
-            let count = FIRST.wrapping_add(round * half);
-            client.expect(of!(flow: handle = link, delivery_count = count, link_credit = 2 * half));
+            count = count.wrapping_add(half);
+            client.expect(of!(flow: handle = link, delivery_count = count, link_credit = given(170)));
         }
     }
-    until_ready(&mut stage.old, 1, name(&queue), 4 * half);
+    until_ready(&mut stage.old, 1, name(&queue), 2 * (halves[0] + halves[1]));
 }
 
 #[test]

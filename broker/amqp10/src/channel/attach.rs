@@ -248,7 +248,7 @@ impl Channel {
                 }
                 reply.max_message_size = Some(client.session.limits().message_size_max);
                 client.send(self.windows.channel, &reply);
-                incoming.renew_credit(client, &self.windows);
+                incoming.renew_credit(client, &mut self.windows);
             }
             Role::Outgoing(outgoing) => {
                 if let Some(source) = reply.source.as_mut().filter(|source| source.dynamic) {

@@ -17,6 +17,7 @@ use warren_core::amqp10::{Value, Writer, address};
 use warren_core::model::short_str::LEN_MAX;
 use warren_proto::record::Protocol;
 use warren_runtime::session::describe::LinkInfo;
+use warren_runtime::session::outflow::Outflow;
 use warren_runtime::session::publish::Message;
 use warren_runtime::session::{Confirm, Ledger, NackCause, Refusal, Session};
 
@@ -25,9 +26,10 @@ use super::window::{Windows, ahead};
 use super::{Channel, Client, Failure, REQUEST_STEPS, Waiting, queue_deleted, unattached};
 use crate::management;
 
-/// A link's credit. It is renewed while fewer messages than this are unconfirmed, so a link has at most half of the
-/// commands that a session may have on their way, and one queue without a majority does not stop the other links.
+/// The most credit that a link gets. It gets less if its queues have no room: see [`Outflow`].
 pub(super) const CREDIT: u32 = 4_096;
+/// The most credit before the size of a link's messages is known. RabbitMQ gives as much, so clients may rely on it.
+const FIRST_CREDIT: u32 = 170;
 /// The longest delivery tag (section 2.8.7).
 const TAG_LEN_MAX: usize = 32;
 
@@ -55,6 +57,10 @@ impl To {
         Ok(Self::Exchange { exchange: exchange.to_owned(), key: key.to_owned(), queue })
     }
 
+    fn queue(&self) -> Option<u64> {
+        if let Self::Exchange { queue, .. } = self { *queue } else { None }
+    }
+
     /// Repeats the checks of the attach.
     pub(super) fn check(&self, session: &mut Session) -> Result<(), Refusal> {
         match self {
@@ -72,6 +78,9 @@ pub(super) struct IncomingLink {
     is_settled: Option<bool>,
     delivery_count: u32,
     credit: u32,
+    /// The credit after the last grant.
+    granted: u32,
+    outflow: Outflow,
     unconfirmed: u32,
     /// Whether a queue has got a message of this link.
     has_routed: bool,
@@ -123,6 +132,7 @@ impl Unconfirmed {
 
 impl IncomingLink {
     pub(super) fn new(attach: &Attach<'_>, to: To) -> Self {
+        let outflow = Outflow::new(to.queue());
         Self {
             handle: attach.handle,
             to,
@@ -133,6 +143,8 @@ impl IncomingLink {
             },
             delivery_count: attach.initial_delivery_count.unwrap_or(0),
             credit: 0,
+            granted: 0,
+            outflow,
             unconfirmed: 0,
             has_routed: false,
             unfinished: None,
@@ -142,15 +154,28 @@ impl IncomingLink {
     }
 
     pub(super) fn queue(&self) -> Option<u64> {
-        if let To::Exchange { queue, .. } = self.to { queue } else { None }
+        self.to.queue()
     }
 
-    /// Waits for the end of a delivery, because clients disagree on whether an unfinished one counts.
-    pub(super) fn renew_credit(&mut self, client: &mut Client, windows: &Windows) {
-        if self.credit <= CREDIT / 2 && self.unconfirmed < CREDIT && self.unfinished.is_none() {
-            self.credit = CREDIT;
-            self.send_flow(client, windows);
+    /// Grants credit if half of the last grant is used, and the queues have room for twice what is left. Waits for the
+    /// end of a delivery, because clients disagree on whether an unfinished one counts.
+    pub(super) fn renew_credit(&mut self, client: &mut Client, windows: &mut Windows) {
+        if self.credit > self.granted / 2 || self.unfinished.is_some() {
+            return;
         }
+        let room = self.outflow.room(&client.session).min(CREDIT as usize) as u32;
+        let credit = match self.to {
+            To::Management => CREDIT,
+            _ if self.granted == 0 => room.min(FIRST_CREDIT),
+            _ => room,
+        };
+        if credit < (2 * self.credit).max(1) {
+            windows.short_of_credit.insert(self.handle);
+            return;
+        }
+        (self.credit, self.granted) = (credit, credit);
+        self.outflow.granted();
+        self.send_flow(client, windows);
     }
 
     fn send_flow(&self, client: &mut Client, windows: &Windows) {
@@ -163,7 +188,7 @@ impl IncomingLink {
         windows.send_flow(client, flow);
     }
 
-    pub(super) fn on_flow(&mut self, client: &mut Client, windows: &Windows, flow: &Flow<'_>) {
+    pub(super) fn on_flow(&mut self, client: &mut Client, windows: &mut Windows, flow: &Flow<'_>) {
         // A sender may give up credit by advancing its count.
         if let Some(count) = flow.delivery_count
             && let Ok(unused) = u32::try_from(ahead(count, self.delivery_count))
@@ -193,10 +218,11 @@ impl IncomingLink {
         if let Some(format @ 1..) = transfer.message_format {
             return Failure::link(NOT_IMPLEMENTED, format!("message-format {format} not supported"));
         }
-        if self.credit == 0 {
+        // A sender may count on RabbitMQ's credit, which ignores sizes. The connection's limits then hold it back.
+        if self.credit == 0 && self.unconfirmed >= CREDIT {
             return Failure::link(TRANSFER_LIMIT_EXCEEDED, "a transfer without link credit");
         }
-        (self.credit, self.delivery_count) = (self.credit - 1, self.delivery_count.wrapping_add(1));
+        (self.credit, self.delivery_count) = (self.credit.saturating_sub(1), self.delivery_count.wrapping_add(1));
         Ok(Delivery { id, is_settled: false })
     }
 
@@ -250,7 +276,7 @@ impl IncomingLink {
 
     /// Routes and sends a message. Returns whether a queue or a requester gets it.
     fn publish(
-        &self,
+        &mut self,
         session: &mut Session,
         ledger: &mut Ledger,
         incoming: &Incoming<'_>,
@@ -287,6 +313,7 @@ impl IncomingLink {
             true => ledger.publish_unconfirmed(session, &message, &targets),
             false => ledger.publish(session, &message, &targets, true, None),
         };
+        self.outflow.sent(session, &targets, incoming.properties.len() + incoming.body.len());
         Ok(sent.is_routed)
     }
 
@@ -413,14 +440,14 @@ impl Channel {
         let result = match link.assemble(client, transfer, payload) {
             Ok(Some((delivery, request))) if matches!(link.to, To::Management) => {
                 delivery.settle(client, self.windows.channel, State::ACCEPTED);
-                link.renew_credit(client, &self.windows);
+                link.renew_credit(client, &mut self.windows);
                 return self.on_request(client, handle, &request);
             }
             Ok(Some(message)) => link.on_message(client, &mut self.ledger, &mut self.unconfirmed, message),
             other => other.map(drop),
         };
         match result {
-            Ok(()) => link.renew_credit(client, &self.windows),
+            Ok(()) => link.renew_credit(client, &mut self.windows),
             Err(Failure::Link(fault)) => {
                 let info = Writer::collect(|out| {
                     if !link.tag.is_empty() {
@@ -442,6 +469,15 @@ impl Channel {
         let (request, progress) = management::Request::start(&mut client.session, self.id(), payload);
         client.has_new_token |= request.renews_token();
         self.proceed(client, progress, Waiting::Management(request, pair))
+    }
+
+    /// Grants credit to the links that have waited for room in their queues.
+    pub(super) fn renew_credits(&mut self, client: &mut Client) {
+        for handle in std::mem::take(&mut self.windows.short_of_credit) {
+            if let Some(Role::Incoming(link)) = self.links.get_mut(&handle).map(|link| &mut link.role) {
+                link.renew_credit(client, &mut self.windows);
+            }
+        }
     }
 
     /// Settles the deliveries that their queues have answered. Accepted ones with consecutive ids share a disposition.
@@ -471,7 +507,6 @@ impl Channel {
                 }
                 if let Some(Role::Incoming(link)) = self.links.get_mut(&handle).map(|link| &mut link.role) {
                     link.unconfirmed -= 1;
-                    link.renew_credit(client, &self.windows);
                 }
             }
         }

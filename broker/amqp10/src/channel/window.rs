@@ -1,5 +1,7 @@
 //! Flow control of an AMQP 1.0 session (section 2.5.6): how many transfer frames each side may still send.
 
+use std::collections::BTreeSet;
+
 use warren_codec::amqp10::Fault;
 use warren_codec::amqp10::fault::WINDOW_VIOLATION;
 use warren_codec::amqp10::performative::{Begin, Flow};
@@ -21,6 +23,8 @@ pub(super) struct Windows {
     next_outgoing_id: u32,
     remote_incoming: u32,
     remote_outgoing: u32,
+    /// The handles of incoming links that get credit as soon as their queues have room.
+    pub(super) short_of_credit: BTreeSet<u32>,
 }
 
 /// By how much the serial number `count` is ahead of `other` (RFC 1982).
@@ -38,6 +42,7 @@ impl Windows {
             next_outgoing_id: 0,
             remote_incoming: begin.incoming_window,
             remote_outgoing: begin.outgoing_window,
+            short_of_credit: BTreeSet::new(),
         }
     }
 

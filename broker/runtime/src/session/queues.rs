@@ -195,6 +195,12 @@ impl Queues {
         self.unapplied_commands
     }
 
+    /// The bytes and the number of the commands that one queue has not applied yet.
+    pub(super) fn unapplied_in(&self, group: u64) -> (usize, u64) {
+        let entry = self.entries.get(&group);
+        entry.map_or((0, 0), |entry| (entry.client.unapplied_bytes(), entry.client.unapplied_commands()))
+    }
+
     /// Whether a batch could not be sent in the last flush because its peer link or mailbox was full.
     pub(crate) fn has_unsent(&self) -> bool {
         self.has_unsent

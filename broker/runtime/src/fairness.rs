@@ -4,15 +4,25 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use actix::{Actor, AsyncContext as _, fut};
 use futures_util::task::AtomicWaker;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::metrics::METRICS;
 
 /// How long an actor may handle messages before it yields. With shorter turns, a publisher on a transient queue's thread
 /// gets ahead of the queue's consumers.
 const TURN_MS: u64 = 3;
+/// The filter expressions of all streams of a thread get one part in this many of its time.
+const FILTER_PARTS: u32 = 4;
+
+thread_local! {
+    /// Streams take their [`FilterTurn`]s one at a time. Each holds a reference from its request to the end of its rest.
+    static FILTERING: Arc<Semaphore> = Arc::new(Semaphore::new(1));
+}
 
 /// Completes after all runnable tasks of the thread have run and the runtime has checked the sockets.
 ///
@@ -74,6 +84,41 @@ impl Turn {
     }
 }
 
+/// A stream's turn to evaluate filter expressions. Clients choose what those cost, and one message can take many times
+/// [`TURN_MS`], so the stream pays for the measured time with a rest.
+pub(crate) struct FilterTurn(OwnedSemaphorePermit);
+
+impl FilterTurn {
+    pub(crate) async fn wait() -> Self {
+        Self(FILTERING.with(Arc::clone).acquire_owned().await.expect("the semaphore is never closed"))
+    }
+
+    /// Calls `work` at once. The future completes when the stream may ask for its next turn.
+    pub(crate) fn take(self, work: &mut dyn FnMut()) -> impl Future<Output = ()> + use<> {
+        let began_ms = processor_ms();
+        work();
+        self.rest(Duration::from_millis(processor_ms() - began_ms))
+    }
+
+    /// No filter of the thread runs for as long as this one has. The remainder of the rest delays only this stream.
+    async fn rest(self, used: Duration) {
+        if used.is_zero() {
+            return yield_fairly().await;
+        }
+        let line = Arc::clone(self.0.semaphore());
+        tokio::time::sleep(used).await;
+        drop(self);
+        let streams = Arc::strong_count(&line) as u32 - 1;
+        tokio::time::sleep(used * (FILTER_PARTS * streams - 2)).await;
+    }
+}
+
+/// The processor time of this thread. A turn of less than a millisecond counts as 0 or 1, which is right on average.
+fn processor_ms() -> u64 {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    (time.tv_sec * 1_000 + time.tv_nsec / 1_000_000) as u64
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
@@ -124,6 +169,17 @@ mod tests {
             futures_util::future::try_join_all(handled).await.expect("they run");
             turns.take()
         })
+    }
+
+    #[tokio::test]
+    async fn no_filter_of_the_thread_runs_right_after_a_costly_one() {
+        use futures_util::FutureExt as _;
+
+        let mut rest = Box::pin(FilterTurn::wait().await.rest(Duration::from_secs(3_600)));
+        assert!((&mut rest).now_or_never().is_none() && FilterTurn::wait().now_or_never().is_none());
+        // The stream is deleted.
+        drop(rest);
+        assert!(FilterTurn::wait().now_or_never().is_some());
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::supervisor::{Environment, SupervisedReplica};
 use super::timer::{HasTimer, QueueTimer};
 use crate::clock::now_ms;
 use crate::directory::{Directory, Inbound, SessionEvent};
-use crate::fairness::Turn;
+use crate::fairness::{FilterTurn, Turn};
 use crate::fatal;
 use crate::mailbox::start_registered;
 use crate::metadata::client::MetadataClient;
@@ -28,6 +28,8 @@ pub struct QueueActor {
     ticking: Option<SpawnHandle>,
     timer: QueueTimer,
     turn: Turn,
+    /// The actor waits for a [`FilterTurn`], has one, or rests after one.
+    is_filtering: bool,
 }
 
 impl QueueActor {
@@ -55,6 +57,7 @@ impl QueueActor {
                 ticking: None,
                 timer: QueueTimer::default(),
                 turn: Turn::default(),
+                is_filtering: false,
             }
         });
     }
@@ -71,6 +74,7 @@ impl QueueActor {
             fatal::stop_group(&error);
         }
         self.run_ticks(ctx);
+        self.run_filters(ctx);
         let ended_ms = now_ms();
         match self.replica.next_wake(ended_ms) {
             Some((due, next_check_ms)) => self.timer.arm(ctx, due, next_check_ms, |actor, ctx| {
@@ -82,6 +86,21 @@ impl QueueActor {
             None => self.timer.stop(ctx),
         }
         self.turn.handled(ctx, began_ms, ended_ms);
+    }
+
+    /// Gets the stream's filters a turn if they wait for one. The mailbox is served meanwhile.
+    fn run_filters(&mut self, ctx: &mut Context<Self>) {
+        if self.is_filtering || !self.replica.replica().is_some_and(|replica| replica.awaits_filter_turn()) {
+            return;
+        }
+        self.is_filtering = true;
+        let rested = FilterTurn::wait().into_actor(self).then(|turn, actor, ctx| {
+            fut::wrap_future(turn.take(&mut || actor.run(ctx, |actor, now| actor.replica.filter(now))))
+        });
+        ctx.spawn(rested.map(|(), actor: &mut Self, ctx| {
+            actor.is_filtering = false;
+            actor.run_filters(ctx);
+        }));
     }
 
     /// Runs the Raft ticks only while the replica needs them.

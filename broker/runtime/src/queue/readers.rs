@@ -7,6 +7,9 @@
 //! The sessions get messages in turn, and a session's consumers share its turns, so that one with many slow filters does
 //! not starve the others. The amount that is read per millisecond is limited for all of them together, so that they do
 //! not starve other queues on the same thread.
+//!
+//! Readers with filter expressions stand in a line of their own, which only moves when the shell gives it a turn. So
+//! neither other readers nor the stream's commands, such as the end of the filter's own session, wait for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -147,19 +150,41 @@ impl DecodedEntry {
 /// Identifies a reader: its session, and its consumer id in that session.
 type Key = (SessionId, u32);
 
+/// Readers that take turns.
+#[derive(Default)]
+struct Line {
+    /// The readers that might have something to read.
+    candidates: BTreeSet<Key>,
+    /// The session that had the last turn, and the consumer that had each session's last turn.
+    last_session: Option<SessionId>,
+    last_consumers: BTreeMap<SessionId, u32>,
+    /// Whether a reader may have more to read, and needs nothing but a turn for that.
+    continues: bool,
+}
+
+impl Line {
+    /// The reader whose turn it is.
+    fn next_candidate(&self) -> Option<Key> {
+        let after = |key: Option<Key>| self.candidates.range((Excluded(key?), Unbounded)).next();
+        let first = after(self.last_session.map(|session| (session, u32::MAX))).or_else(|| self.candidates.first())?;
+        let next = after(self.last_consumers.get(&first.0).map(|last| (first.0, *last)));
+        Some(*next.filter(|next| next.0 == first.0).unwrap_or(first))
+    }
+}
+
+/// The indexes in [`Readers::lines`] of the readers without filter expressions, and of those with them.
+const PLAIN: usize = 0;
+const FILTERED: usize = 1;
+
 /// A stream's consumers on the leader, with their positions and credit.
 #[derive(Default)]
 pub(super) struct Readers {
     readers: BTreeMap<Key, Reader>,
-    /// The readers that might have something to read.
-    candidates: BTreeSet<Key>,
+    lines: [Line; 2],
+    /// Whether the next call of [`Readers::work`] serves the readers with filter expressions too.
+    has_filter_turn: bool,
     /// Cache of decoded entries; the most recently used one is last.
     decoded: VecDeque<Arc<DecodedEntry>>,
-    /// The session that had the last turn, and the consumer that had each session's last turn.
-    last_session: Option<SessionId>,
-    last_consumers: BTreeMap<SessionId, u32>,
-    /// Whether the last call of [`Readers::work`] used up the read budget while a reader had more to read.
-    continues: bool,
     /// The rate limiter's leaky bucket: bytes read, drained by [`BYTES_PER_MS`] per millisecond, as of `read_ms`.
     read: usize,
     read_ms: u64,
@@ -177,7 +202,6 @@ impl Readers {
                 continue;
             };
             let key = (session, asked.consumer);
-            self.candidates.insert(key);
             match self.readers.get_mut(&key) {
                 Some(reader) if asked.credit_only => {
                     if asked.grant.is_none() {
@@ -209,13 +233,14 @@ impl Readers {
                     self.readers.insert(key, reader);
                 }
             }
+            self.lines[self.readers[&key].line()].candidates.insert(key);
         }
         let attached = machine.stats().consumers;
         if self.readers.len() as u64 > attached {
             self.readers.retain(|(session, consumer), _| machine.attached(*session, *consumer).is_some());
         }
-        if self.last_consumers.len() > self.readers.len() {
-            self.last_consumers
+        for line in self.lines.iter_mut().filter(|line| line.last_consumers.len() > self.readers.len()) {
+            line.last_consumers
                 .retain(|&session, _| self.readers.range((session, 0)..=(session, u32::MAX)).next().is_some());
         }
     }
@@ -232,7 +257,15 @@ impl Readers {
 
     /// Whether [`Readers::work`] should be called again at once.
     pub(super) fn continues(&self) -> bool {
-        self.continues
+        self.lines[PLAIN].continues
+    }
+
+    pub(super) fn awaits_filter_turn(&self) -> bool {
+        self.lines[FILTERED].continues
+    }
+
+    pub(super) fn begin_filter_turn(&mut self) {
+        (self.has_filter_turn, self.lines[FILTERED].continues) = (true, false);
     }
 
     /// Reads messages for readers that have credit, within the limits of one turn. Passes each effect to `deliver` with
@@ -249,20 +282,38 @@ impl Readers {
         let next = stream.next();
         if next != self.known_next {
             self.known_next = next;
-            let may_read = self.readers.iter().filter(|(_, reader)| reader.may_read(next));
-            self.candidates.extend(may_read.map(|(key, _)| *key));
-        }
-        self.continues = false;
-        if self.candidates.is_empty() {
-            return;
+            for (key, reader) in self.readers.iter().filter(|(_, reader)| reader.may_read(next)) {
+                self.lines[reader.line()].candidates.insert(*key);
+            }
         }
         let passed = usize::try_from(now_ms.saturating_sub(self.read_ms)).unwrap_or(usize::MAX);
         self.read = self.read.saturating_sub(passed.saturating_mul(BYTES_PER_MS));
         self.read_ms = now_ms;
+        self.serve_line(PLAIN, log, &is_stalled, &mut deliver);
+        if std::mem::take(&mut self.has_filter_turn) {
+            // The shell limits the rate of these turns, so each has a whole budget, and leaves no debt to other readers.
+            let read = std::mem::take(&mut self.read);
+            self.serve_line(FILTERED, log, &is_stalled, &mut deliver);
+            self.read = read;
+        } else {
+            self.lines[FILTERED].continues = !self.lines[FILTERED].candidates.is_empty();
+        }
+    }
+
+    /// Serves the readers of one line until the read budget is used up.
+    fn serve_line(
+        &mut self,
+        line: usize,
+        log: &mut impl StreamLog,
+        is_stalled: impl Fn(NodeId) -> bool,
+        mut deliver: impl FnMut(Effect, Bytes),
+    ) {
+        let next = self.known_next;
+        self.lines[line].continues = false;
         let mut stalled = Vec::new();
-        while let Some(key) = self.next_candidate() {
+        while let Some(key) = self.lines[line].next_candidate() {
             if is_stalled(key.0.node) {
-                self.candidates.remove(&key);
+                self.lines[line].candidates.remove(&key);
                 stalled.push(key);
                 continue;
             }
@@ -272,14 +323,14 @@ impl Readers {
             }
             let reader = self.readers.get(&key).filter(|reader| reader.may_read(next));
             if !is_attached || reader.is_none() {
-                self.candidates.remove(&key);
+                self.lines[line].candidates.remove(&key);
                 if !is_attached {
                     self.readers.remove(&key);
                 }
                 continue;
             }
             if self.read >= BYTES_PER_MS {
-                self.continues = true;
+                self.lines[line].continues = true;
                 break;
             }
             let Some(mut reader) = self.readers.remove(&key) else {
@@ -288,18 +339,10 @@ impl Readers {
             if self.serve(key, &mut reader, log, &mut deliver) {
                 self.readers.insert(key, reader);
             }
-            self.last_session = Some(key.0);
-            self.last_consumers.insert(key.0, key.1);
+            self.lines[line].last_session = Some(key.0);
+            self.lines[line].last_consumers.insert(key.0, key.1);
         }
-        self.candidates.extend(stalled);
-    }
-
-    /// The reader whose turn it is.
-    fn next_candidate(&self) -> Option<Key> {
-        let after = |key: Option<Key>| self.candidates.range((Excluded(key?), Unbounded)).next();
-        let first = after(self.last_session.map(|session| (session, u32::MAX))).or_else(|| self.candidates.first())?;
-        let next = after(self.last_consumers.get(&first.0).map(|last| (first.0, *last)));
-        Some(*next.filter(|next| next.0 == first.0).unwrap_or(first))
+        self.lines[line].candidates.extend(stalled);
     }
 
     /// Gives a reader one turn. Returns false if the reader cannot continue, because the log lacks the next entry.
@@ -446,6 +489,10 @@ impl Reader {
             self.delivery_max = last;
         }
         Some(queue::Granted { consumer: grant.consumer, echo: std::mem::take(&mut grant.echo), last, ready })
+    }
+
+    fn line(&self) -> usize {
+        if self.filter.as_ref().is_some_and(|filter| filter.expressions.is_some()) { FILTERED } else { PLAIN }
     }
 
     fn has_credit(&self) -> bool {

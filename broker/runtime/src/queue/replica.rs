@@ -368,6 +368,17 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
+    /// Whether readers with filter expressions wait for [`QueueReplica::filter`].
+    pub(super) fn awaits_filter_turn(&self) -> bool {
+        self.readers.awaits_filter_turn()
+    }
+
+    /// Serves the readers with filter expressions for one turn.
+    pub(super) fn filter(&mut self, now_ms: u64) -> Result<(), Error> {
+        self.readers.begin_filter_turn();
+        self.drive(now_ms)
+    }
+
     /// Handles an event for the session through which the queue sends its dead letters.
     pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) -> Result<(), Error> {
         self.dead_letters.on_event(event, now_ms);

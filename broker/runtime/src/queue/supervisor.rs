@@ -187,6 +187,11 @@ impl SupervisedReplica {
         self.try_run(now_ms, |replica| replica.wake(is_due, now_ms)).unwrap_or(Ok(()))
     }
 
+    /// Gives a stream's filter expressions a turn, if the replica is running.
+    pub(super) fn filter(&mut self, now_ms: u64) -> Result<(), Error> {
+        self.try_run(now_ms, |replica| replica.filter(now_ms)).unwrap_or(Ok(()))
+    }
+
     /// Passes an event for the queue's dead-letter session to the replica, if it is running.
     pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) -> Result<(), Error> {
         let result = self.try_run(now_ms, |replica| replica.handle_dead_letter_event(event, now_ms));

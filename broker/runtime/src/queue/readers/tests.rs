@@ -544,7 +544,7 @@ fn many_readers_at_different_positions_share_one_limit() {
     }
     assert_eq!(served.len() as u64, READERS);
     assert!(served.values().all(|count| *count == 1));
-    assert!(world.readers.candidates.is_empty(), "no reader has credit");
+    assert!(world.readers.lines[PLAIN].candidates.is_empty(), "no reader has credit");
 }
 
 #[test]
@@ -683,8 +683,8 @@ fn a_drain_goes_on_beyond_the_window() {
     world.finish(0);
 }
 
-/// The offsets that a new leader delivers in its first turn, at the time 1,000, to a reader with these filters.
-fn first_turn(log: &mut Log, sql: &str, filter: &[&str]) -> Vec<u64> {
+/// Attaches a reader with these filters. An empty `sql` is no filter.
+fn attach(log: &mut Log, readers: &mut Readers, sql: &str, filter: &[&str]) -> SessionId {
     let reader = session(100 + log.index);
     let descriptor = [0, 0x80, 0, 0, 0, 0, 0, 0, 0x01, 0x20];
     let text = warren_core::amqp10::Writer::collect(|out| out.put(sql));
@@ -697,9 +697,15 @@ fn first_turn(log: &mut Log, sql: &str, filter: &[&str]) -> Vec<u64> {
         ..queue::Attach::default()
     }));
     log.apply(batch.finish());
-    let (mut readers, mut request, mut offsets) = (Readers::default(), request(reader, 0, 1), Vec::new());
+    let mut request = request(reader, 0, 1);
     request.consumers[0].delivery_max = u64::MAX;
     readers.on_resync(&request, &log.machine);
+    reader
+}
+
+/// The offsets that one call delivers, at the time 1,000.
+fn delivered(log: &mut Log, readers: &mut Readers) -> Vec<u64> {
+    let mut offsets = Vec::new();
     let deliver = |effect, _| {
         if let Effect::Deliver { seq, .. } = effect {
             offsets.push(seq);
@@ -707,6 +713,29 @@ fn first_turn(log: &mut Log, sql: &str, filter: &[&str]) -> Vec<u64> {
     };
     readers.work(log, 1_000, |_| false, deliver);
     offsets
+}
+
+/// The offsets that a new leader delivers in its first turn to a reader with these filters.
+fn first_turn(log: &mut Log, sql: &str, filter: &[&str]) -> Vec<u64> {
+    let mut readers = Readers::default();
+    attach(log, &mut readers, sql, filter);
+    readers.begin_filter_turn();
+    delivered(log, &mut readers)
+}
+
+#[test]
+fn expressions_run_only_in_their_turns_and_end_with_their_session() {
+    let (log, readers) = (&mut Log::new(Config::default()), &mut Readers::default());
+    log.publish(500, 5);
+    let costly = attach(log, readers, &format!("{}1 > 0", "1 + ".repeat(90)), &[]);
+    assert!(delivered(log, readers).is_empty() && readers.awaits_filter_turn() && !readers.continues());
+    readers.begin_filter_turn();
+    assert!(!delivered(log, readers).is_empty() && readers.awaits_filter_turn());
+    attach(log, readers, "", &[]);
+    assert_eq!(delivered(log, readers), Vec::from_iter(0..500), "another reader does not pay for the filter");
+    log.apply(system(&Command::SessionDown(costly)));
+    readers.begin_filter_turn();
+    assert!(delivered(log, readers).is_empty() && !readers.awaits_filter_turn());
 }
 
 #[test]

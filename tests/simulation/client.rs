@@ -145,6 +145,11 @@ impl Client {
         self.phase == Phase::Offline
     }
 
+    /// Whether a request after the handshake was answered.
+    pub(crate) fn is_served(&self) -> bool {
+        matches!(self.phase, Phase::Declaring(_) | Phase::Running)
+    }
+
     /// Whether the client has no outstanding confirms, unsettled deliveries, or unanswered drain or echo.
     pub(crate) fn is_at_rest(&self) -> bool {
         match self.purpose {

@@ -88,9 +88,13 @@ pub(crate) enum Mutation {
     IgnoresFence,
     /// Leased messages that a lost session may have got are not marked as redelivered.
     ForgetsLeased,
+    /// A node that lags makes the others wait at every barrier.
+    NeverDefers,
+    /// A node that has deferred a barrier does not make its clients wait.
+    ServesOutdated,
 }
 
-pub(crate) const ALL: [Mutation; 35] = [
+pub(crate) const ALL: [Mutation; 37] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -126,6 +130,8 @@ pub(crate) const ALL: [Mutation; 35] = [
     Mutation::NeverClaims,
     Mutation::IgnoresFence,
     Mutation::ForgetsLeased,
+    Mutation::NeverDefers,
+    Mutation::ServesOutdated,
 ];
 
 impl Mutation {

@@ -77,6 +77,8 @@ pub(crate) struct Node {
     pub(crate) skipped_entries: Vec<u64>,
     /// The node's disk is slow until this time.
     pub(crate) slow_until_us: u64,
+    /// How much longer each write takes.
+    pub(crate) sick_us: u64,
     /// Whether the node's host is up, even if its process is not running.
     pub(crate) host_up: bool,
     /// Whether a start of the process is pending.
@@ -170,7 +172,7 @@ pub(crate) struct NodeProcess {
     pub(crate) ticking: std::collections::BTreeSet<GroupId>,
     alarms: BTreeMap<GroupId, Alarm>,
     directory: Arc<Directory>,
-    client: MetadataClient,
+    pub(crate) client: MetadataClient,
     members: Vec<NodeId>,
     view: View,
     io: Io,
@@ -492,7 +494,10 @@ impl NodeProcess {
     pub(crate) fn letter(&mut self, target: Target, letter: Letter, wall_ms: u64) -> Result<(), Error> {
         match (target, letter) {
             (Target::Metadata, Letter::Inbound(message)) => self.metadata.handle(message),
-            (Target::Metadata, Letter::Submit(message)) => self.metadata.submit(message),
+            (Target::Metadata, Letter::Submit(mut message)) => {
+                message.is_topology &= self.mutation != Some(Mutation::NeverDefers);
+                self.metadata.submit(message);
+            }
             (Target::Metadata, Letter::PeerEvent(event)) => self.metadata.on_peer_event(event),
             (Target::Metadata, Letter::OwnerEvent(notice)) => self.owner.notice(notice),
             (Target::Queue(_), Letter::Begin(queue)) => return self.begin(queue, wall_ms),
@@ -613,6 +618,9 @@ impl NodeProcess {
 
     /// Stands in for the connection's socket and mailbox: passes on `input`, and ends the turn.
     pub(crate) fn turn(&mut self, key: u64, input: Turn, now_us: u64) -> Turned {
+        if self.mutation == Some(Mutation::ServesOutdated) {
+            self.view.set_progress(0, 0);
+        }
         let Self { sessions, directory, boxes, .. } = self;
         let Some(session) = sessions.get_mut(&key) else {
             return Turned::default();

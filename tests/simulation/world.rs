@@ -263,6 +263,7 @@ impl World {
                     was_member: false,
                     skipped_entries: Vec::new(),
                     slow_until_us: 0,
+                    sick_us: 0,
                     host_up: true,
                     starting: true,
                     is_late: !founders.contains(id),
@@ -772,7 +773,7 @@ impl World {
         if writes {
             let (low, high) = self.options.disk_us;
             let delay = if slow { self.pace.from(20_000, 400_000) } else { self.pace.from(low, high) };
-            self.after(delay, Event::Written(id, number));
+            self.after(delay + self.nodes[&id].sick_us, Event::Written(id, number));
         }
     }
 

@@ -142,6 +142,11 @@ impl Admin {
         self.inner.metadata.is_stalled(warren_runtime::clock::now_ms())
     }
 
+    /// Waits until this node shows the changes that other nodes have answered so far.
+    pub async fn catch_up(&self) {
+        self.inner.metadata.catch_up().await;
+    }
+
     /// Performs a request as if it came from the command-line tools.
     pub async fn perform(&self, request: Request) -> Result<Vec<Value>, Failure> {
         let rows = self.inner.perform(request).await?;

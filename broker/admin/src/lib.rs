@@ -454,6 +454,18 @@ impl Inner {
     }
 
     async fn dispatch(&self, request: Request) -> Rows {
+        // Probes must not wait for a node that lags.
+        if !matches!(
+            request,
+            Request::Ping
+                | Request::Status
+                | Request::FindNode { .. }
+                | Request::Check(_)
+                | Request::AwaitStartup
+                | Request::ClusterStatus
+        ) {
+            self.metadata.catch_up().await;
+        }
         match request {
             Request::Ping => Ok(Vec::new()),
             Request::Status => self.status(),

@@ -53,7 +53,7 @@ impl Protocol for Connection {
     }
 
     fn on_input(&mut self, input: &mut BytesMut) {
-        while self.client.session.takes_input(input) {
+        while self.client.session.takes_input(input, frame::is_request) {
             if !self.has_header {
                 let Some(&header) = input.first_chunk() else { return };
                 drop(input.split_to(header.len()));

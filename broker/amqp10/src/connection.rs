@@ -63,7 +63,7 @@ impl Protocol for Connection {
     }
 
     fn on_input(&mut self, input: &mut BytesMut) {
-        while self.client.session.takes_input(input) {
+        while self.client.session.takes_input(input, frame::is_request) {
             let frame_max = match self.stage {
                 Stage::SaslHeader | Stage::AmqpHeader => {
                     let Some(&header) = input.first_chunk() else { return };

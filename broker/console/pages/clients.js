@@ -16,6 +16,7 @@ const REASONS = {
   commit: "its queues are still storing what it has sent",
   unread_output: "it does not read what it is sent",
   waiting_channel: "its channels wait for answers",
+  metadata: "its node is slow to apply declarations",
   direct_replies: "its direct replies are on their way",
   input_budget: "the node's memory for input is used up",
   in_flight_budget: "the node has too many publishes in flight",

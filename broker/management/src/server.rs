@@ -406,6 +406,9 @@ impl Server {
             let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route, &user)).await;
             (call.body, _large_body) = read.map_err(|_| body_timed_out())??;
             caller.repair.request_ended();
+            if !route.path.starts_with("/health/") {
+                self.api.admin.catch_up().await;
+            }
             if route.is_heavy {
                 permit = Some(Rc::new(self.heavy.acquire(user, 1).await));
             }

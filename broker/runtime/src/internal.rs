@@ -122,6 +122,7 @@ impl Client {
         vhost: &str,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Self, Refusal> {
+        shared.metadata.catch_up().await;
         let client =
             Self { handle: Handle::start(shared, user, peer), alarms: Arc::clone(&shared.alarms), _permit: permit };
         client.handle.with(|state| state.session.open(vhost))?;

@@ -3,7 +3,9 @@
 use warren_cluster::log::memory::Record;
 use warren_cluster::log::{LogStore as _, ReplicaState};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::metadata::Change;
+use warren_core::metadata::arguments::LeaderLocator;
+use warren_core::metadata::{Change, DeclareQueue, Placement, place_replicas};
+use warren_core::model::Table;
 use warren_proto::record::{Stored, publishes};
 
 use super::{Event, Summary, World};
@@ -15,6 +17,8 @@ use crate::random::Random;
 
 /// The time limit for each step of a scenario.
 const STEP_US: u64 = 20_000_000;
+/// How long a write to a sick disk takes.
+const SICK_US: u64 = 3_000_000;
 /// The version and the time that precede an entry's payload.
 const ENTRY_HEADER_LEN: usize = 10;
 
@@ -24,17 +28,20 @@ pub(crate) enum Scenario {
     Absence,
     /// Every copy of an entry is damaged. Only its messages may be lost, and the queue must count them.
     Loss,
+    /// A node's writes take seconds. Declarations on other nodes must not wait for it, and its clients must see them.
+    SickDisk,
 }
 
 impl Scenario {
     /// The scenario that a seed runs instead of random faults, if any.
     pub(crate) fn draw(seed: u64, mutation: Option<Mutation>) -> Option<Self> {
         let kept = [crate::KEPT, crate::KEPT_AS_DRAWN, crate::KEPT_UNCHANGED, crate::KEPT_AMQP10].concat();
-        let odds = if crate::number("SIMULATION_SCENARIOS").is_some() { 4 } else { 40 };
+        let odds = if crate::number("SIMULATION_SCENARIOS").is_some() { 5 } else { 40 };
         match (mutation, Random::new(seed, 70).below(odds)) {
             (None, _) if kept.contains(&seed) => None,
             (Some(Mutation::ForgetsRetained), _) | (None, 0) => Some(Self::Absence),
             (Some(Mutation::NeverGivesUp), _) | (None, 1..4) => Some(Self::Loss),
+            (Some(Mutation::NeverDefers | Mutation::ServesOutdated), _) | (None, 4) => Some(Self::SickDisk),
             _ => None,
         }
     }
@@ -61,6 +68,7 @@ impl Scenario {
         match self {
             Self::Absence => world.return_under_load(group, id, &drawn),
             Self::Loss => world.lose_entry(group, id, &drawn),
+            Self::SickDisk => world.declare_beside_sick_disk(id, &drawn),
         }?;
         Ok(world.summary)
     }
@@ -151,6 +159,57 @@ impl World {
         }
         self.summary.lost_entries += losses.entries;
         Ok(())
+    }
+
+    /// In one of three runs, the sick node leads the metadata.
+    fn declare_beside_sick_disk(&mut self, sick: NodeId, drawn: &Options) -> Result<(), Violation> {
+        let healthy = sick % 3 + 1;
+        let client = self.nodes[&healthy].process.as_ref().expect("no node has failed").client.clone();
+        self.options.messages = self.checker.confirmed;
+        self.nodes.get_mut(&sick).expect("a node").sick_us = SICK_US;
+        let mut declare = DeclareQueue {
+            vhost: "/".into(),
+            name: "reply".into(),
+            durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments: Table::new(),
+            placement: Placement::on(vec![healthy], healthy),
+        };
+        let began_us = self.now_us;
+        for _ in 0..3 {
+            self.change(healthy, Change::DeclareQueue(declare.clone()))?;
+            let queue = client.view().queue("/", "reply").expect("a node reads its writes");
+            self.change(healthy, Change::DeleteQueue { group: queue.group })?;
+        }
+        if self.now_us >= began_us + SICK_US {
+            return Err(Violation(format!("declarations have waited for the disk of node {sick}")));
+        }
+        let (catalog, lagging) = (client.view().catalog(), client.view().lagging_peers());
+        declare.placement = place_replicas(&catalog, healthy, &[], &lagging, 3, LeaderLocator::Balanced, &declare);
+        if matches!(declare.placement, Placement::Replicated { leader, .. } if leader == sick) {
+            return Err(Violation(format!("node {sick} lags, and is chosen to lead a new queue")));
+        }
+
+        let applied =
+            |world: &Self, id| world.nodes[&id].process.as_ref().map(|it| it.metadata.core().status().applied);
+        let (answered, at) = (applied(self, healthy), self.seats.len());
+        self.seat(Purpose::Publish, drawn.amqp10);
+        self.seats[at].only_node = Some(sick);
+        self.wait_until("a client of the sick node is served", |world| world.seats[at].client.is_served())?;
+        if applied(self, sick) < answered {
+            return Err(Violation(format!("node {sick} serves a client without the changes that were answered")));
+        }
+        self.nodes.get_mut(&sick).expect("a node").sick_us = 0;
+        self.options.prefetch = vec![50];
+        self.drain(drawn)
+    }
+
+    /// Makes a change through a node, and waits for the answer.
+    fn change(&mut self, id: NodeId, change: Change) -> Result<(), Violation> {
+        let answer = self.nodes[&id].process.as_ref().expect("no node has failed").client.ask(change);
+        self.after_step(id, Ok(()));
+        self.wait_until("a change is answered", |_| !answer.is_empty())
     }
 
     /// Adds the seed's consumers, lets them meet the fault, and ends like any other run.

@@ -66,6 +66,12 @@ pub enum Error {
     BadEnd(u8),
 }
 
+/// Whether `input` begins with a method other than basic.ack, basic.reject and basic.nack.
+pub fn is_request(input: &[u8]) -> bool {
+    let is_method = input.first().is_some_and(|octet| Kind::from_octet(*octet) == Some(Kind::Method));
+    is_method && !matches!(input.get(HEAD_LEN..HEAD_LEN + 4), None | Some([0, 60, 0, 80 | 90 | 120]))
+}
+
 /// Takes one frame off the front of `buffer`. Returns `None` if the frame is incomplete.
 ///
 /// `frame_max` counts the whole frame. Like RabbitMQ, we accept a payload of up to `frame_max`, eight bytes more than

@@ -6,7 +6,7 @@ use warren_core::output::Sink;
 use warren_proto::buffer::Append as _;
 
 use super::fault::{FRAMING_ERROR, Fault};
-use super::performative::{Composite, Transfer};
+use super::performative::{Composite, Performative, Transfer};
 
 /// The first bytes of a connection, and those after the login.
 pub const SASL_HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
@@ -53,6 +53,14 @@ pub fn decode(buffer: &mut BytesMut, size_max: u32) -> Result<Option<Frame>, Fau
     buffer.advance(offset);
     let body = buffer.split_to(size - offset).freeze();
     Ok(Some(Frame { kind, channel, body }))
+}
+
+/// Whether `input` begins with a whole frame that attaches a link or completes a message.
+pub fn is_request(input: &[u8]) -> bool {
+    let Some(mut head) = input.get(..HEAD_LEN) else { return false };
+    let (size, offset) = (head.get_u32() as usize, usize::from(head.get_u8()) * 4);
+    let performative = input.get(offset..size).and_then(|mut body| Performative::decode(&mut body).ok());
+    matches!(performative, Some(Performative::Attach(_) | Performative::Transfer(Transfer { more: false, .. })))
 }
 
 /// Appends a frame with a performative.

@@ -171,6 +171,20 @@ pub enum Change {
 }
 
 impl Change {
+    /// Whether this adds or removes queues, exchanges or bindings, as clients do in their daily work.
+    pub fn is_topology(&self) -> bool {
+        matches!(
+            self,
+            Self::DeclareExchange(_)
+                | Self::DeleteExchange(_)
+                | Self::DeclareQueue(_)
+                | Self::DeleteQueue { .. }
+                | Self::Bind(_)
+                | Self::Unbind(_)
+                | Self::SessionEnded { .. }
+        )
+    }
+
     /// The entry version that introduced this change. The change is refused until the cluster has agreed on that
     /// version, because some node might not understand it. A new field or value, such as a new exchange type, gets an
     /// arm with a guard.

@@ -27,17 +27,18 @@ pub fn place(catalog: &Catalog, local: NodeId, live: &[NodeId], members: &[NodeI
 }
 
 /// Places a new replicated queue that a client of `local` declares. `group_size` and `leader_locator` apply unless the
-/// queue's arguments or policies set them.
+/// queue's arguments or policies set them. Nodes that are `lagging` are avoided like those that are down.
 pub fn place_replicas(
     catalog: &Catalog,
     local: NodeId,
     members: &[NodeId],
+    lagging: &[NodeId],
     group_size: usize,
     leader_locator: LeaderLocator,
     declare: &DeclareQueue,
 ) -> Placement {
     let (size, locator) = requested(catalog, declare);
-    placed(catalog, local, members, size.unwrap_or(group_size), locator.unwrap_or(leader_locator))
+    placed(catalog, local, members, lagging, size.unwrap_or(group_size), locator.unwrap_or(leader_locator))
 }
 
 /// Places the queues of an import. They are all planned before the first one exists, so this keeps count of the load
@@ -68,7 +69,7 @@ impl BulkPlacer {
             .chain(members.iter().copied().filter(is_starting))
             .min_by_key(|node| (catalog.load(*node).leaders, *node != local, *node))
             .filter(|_| locator != Some(LeaderLocator::ClientLocal));
-        let placement = placed(catalog, leader.unwrap_or(local), members, size, LeaderLocator::ClientLocal);
+        let placement = placed(catalog, leader.unwrap_or(local), members, &[], size, LeaderLocator::ClientLocal);
         self.catalog.add_load(&placement);
         placement
     }
@@ -84,17 +85,19 @@ fn requested(catalog: &Catalog, declare: &DeclareQueue) -> (Option<usize>, Optio
 
 /// Places the hidden queue of an exchange that a client of `local` declares. The local node leads.
 pub fn place_hidden_queue(catalog: &Catalog, local: NodeId, members: &[NodeId], group_size: usize) -> Placement {
-    placed(catalog, local, members, group_size, LeaderLocator::ClientLocal)
+    placed(catalog, local, members, &[], group_size, LeaderLocator::ClientLocal)
 }
 
 fn placed(
     catalog: &Catalog,
     local: NodeId,
     members: &[NodeId],
+    lagging: &[NodeId],
     group_size: usize,
     leader_locator: LeaderLocator,
 ) -> Placement {
-    let live: Vec<_> = catalog.nodes().filter(|(_, node)| node.live).map(|(id, _)| id).collect();
+    let live: Vec<_> =
+        catalog.nodes().filter(|(id, node)| node.live && !lagging.contains(id)).map(|(id, _)| id).collect();
     let replicas = place(catalog, local, &live, members, group_size);
     let leader = match leader_locator {
         LeaderLocator::ClientLocal => replicas.first().copied(),

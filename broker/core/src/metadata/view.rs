@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use imbl::{OrdMap, OrdSet};
@@ -46,6 +47,15 @@ const FEW_EXCHANGES: usize = 16;
 #[derive(Clone, Default)]
 pub struct View {
     catalog: Arc<ArcSwap<Catalog>>,
+    lag: Arc<Lag>,
+}
+
+/// What this node knows about nodes that are slow to apply changes, itself included. It is not replicated.
+#[derive(Default)]
+struct Lag {
+    required: AtomicU64,
+    reached: AtomicU64,
+    peers: ArcSwap<Vec<NodeId>>,
 }
 
 impl View {
@@ -63,6 +73,38 @@ impl View {
     /// Replaces the catalog. Only the code that runs the metadata machine calls this.
     pub fn publish(&self, catalog: Catalog) {
         self.catalog.store(Arc::new(catalog));
+    }
+
+    /// The log index that [`View::reached`] must reach before a request that arrives now may use the catalog. Other nodes
+    /// have answered changes up to it without waiting for this one.
+    #[inline]
+    pub fn required(&self) -> u64 {
+        self.lag.required.load(Ordering::Acquire)
+    }
+
+    /// The log index up to which nobody needs to wait. Must be read before the catalog.
+    #[inline]
+    pub fn reached(&self) -> u64 {
+        self.lag.reached.load(Ordering::Acquire)
+    }
+
+    /// Sets [`View::required`] and [`View::reached`].
+    pub fn set_progress(&self, required: u64, reached: u64) {
+        self.lag.reached.store(reached, Ordering::Release);
+        self.lag.required.store(required, Ordering::Release);
+    }
+
+    /// The other nodes that were slow to apply this node's latest change.
+    pub fn lagging_peers(&self) -> Arc<Vec<NodeId>> {
+        self.lag.peers.load_full()
+    }
+
+    pub fn set_lagging(&self, peer: NodeId, lags: bool) {
+        let known = self.lagging_peers();
+        if known.contains(&peer) != lags {
+            let others = known.iter().copied().filter(|other| *other != peer);
+            self.lag.peers.store(Arc::new(others.chain(lags.then_some(peer)).collect()));
+        }
     }
 
     pub fn vhost_exists(&self, vhost: &str) -> bool {

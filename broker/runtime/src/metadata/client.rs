@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use actix::prelude::*;
 use bytes::Bytes;
@@ -13,6 +14,8 @@ use crate::mailbox::{Mailbox, MailboxRef};
 
 /// The metadata count as stalled after this long without progress: several elections, or a very large entry.
 const STALLED_MS: u64 = 5_000;
+/// How often a request checks whether its lagging node has [reached](View::reached) what it requires.
+pub(crate) const LAG_POLL_MS: u64 = 50;
 
 /// The change may or may not take effect: no majority answered in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,8 +30,10 @@ pub struct Submit {
     pub request: Request,
     /// The command as it goes into the log.
     pub command: Bytes,
-    /// Gets the outcome once the change is applied here and on every reachable node. Dropped on timeout.
+    /// Gets the outcome once the change holds here and on every reachable node. Dropped on timeout.
     pub answer: Option<oneshot::Sender<Outcome>>,
+    /// See [`Change::is_topology`].
+    pub is_topology: bool,
 }
 
 /// A handle to this node's replica of the metadata. Clones refer to the same replica.
@@ -77,8 +82,15 @@ impl MetadataClient {
         }
     }
 
-    /// Makes a change. Resolves when it is applied on this node and on every reachable one, so that a client that gets
-    /// the reply sees the change on any of them.
+    /// Waits until the view shows the changes that other nodes have answered so far. Only a node that lags has to.
+    pub async fn catch_up(&self) {
+        let required = self.view.required();
+        while self.view.reached() < required {
+            tokio::time::sleep(Duration::from_millis(LAG_POLL_MS)).await;
+        }
+    }
+
+    /// Makes a change. Resolves when a client that gets the reply sees the change on any reachable node.
     pub async fn submit(&self, change: Change) -> Result<Outcome, Unavailable> {
         self.ask(change).await.map_err(|_| Unavailable)
     }
@@ -95,7 +107,7 @@ impl MetadataClient {
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its answer.
-        self.actor.force_send(Submit { request, command, answer: Some(answer) });
+        self.actor.force_send(Submit { request, command, answer: Some(answer), is_topology: change.is_topology() });
         outcome
     }
 
@@ -104,7 +116,7 @@ impl MetadataClient {
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: these changes follow from node and queue events, not from client traffic.
-        self.actor.force_send(Submit { request, command, answer: None });
+        self.actor.force_send(Submit { request, command, answer: None, is_topology: change.is_topology() });
     }
 
     /// Submits the deletion of a queue from the metadata, after its state machine has ended.

@@ -88,6 +88,10 @@ struct PublisherSession {
     targets: BTreeSet<GroupId>,
     /// The number of the next dead letter to process.
     next_id: u64,
+    /// On a node that lags: dead letters below this number are routed once the view has [reached](View::reached) that
+    /// index, and whether the next one waits for it.
+    required: (u64, u64),
+    awaits_metadata: bool,
     /// The dead letter that was not yet sent to all its targets. No other one is started meanwhile.
     fanout: Option<DeadLetterFanout>,
     /// The size of the dead-letter copies that were published since the last flush. [`Queues::unapplied_bytes`] does
@@ -187,6 +191,8 @@ impl DeadLetterPublisher {
                 leaders: Leaders::new(Arc::clone(&self.directory), self.view.clone(), id),
                 targets: BTreeSet::new(),
                 next_id: 0,
+                required: (0, 0),
+                awaits_metadata: false,
                 fanout: None,
                 copied_bytes: 0,
                 undelivered: BTreeMap::new(),
@@ -214,6 +220,7 @@ impl DeadLetterPublisher {
             if session.next_repeat_ms().is_some_and(|at_ms| now_ms >= at_ms) {
                 session.due = std::mem::take(&mut session.to_repeat);
             }
+            session.awaits_metadata = false;
             session.has_more = looked_at == DEAD_LETTERS_MAX || session.steps >= TURN_STEPS_MAX;
             if session.has_more || !session.has_room() {
                 break;
@@ -221,6 +228,14 @@ impl DeadLetterPublisher {
             let next = if let Some(id) = session.due.pop_first() {
                 first(source, id).filter(|(other, _)| *other == id)
             } else if let Some((id, dead_letter)) = first(source, session.next_id) {
+                if id >= session.required.0 && self.view.reached() < self.view.required() {
+                    let last = source.machine().dead_letters(id).last().map_or(id, |(last, _)| last);
+                    session.required = (last + 1, self.view.required());
+                }
+                session.awaits_metadata = self.view.reached() < session.required.1;
+                if session.awaits_metadata {
+                    break;
+                }
                 session.next_id = id + 1;
                 Some((id, dead_letter))
             } else {
@@ -438,7 +453,7 @@ impl DeadLetterPublisher {
         let clients = if session.clients.has_unsent() {
             Some(now_ms + RESEND_MS)
         } else {
-            session.clients.needs_tick().then_some(now_ms + TICK_MS)
+            (session.clients.needs_tick() || session.awaits_metadata).then_some(now_ms + TICK_MS)
         };
         let behind = session.has_more.then(|| session.resume_ms().max(now_ms));
         to_repeat.into_iter().chain(clients).chain(behind).min()

@@ -6,13 +6,13 @@
 //!                                                                      ─▶ the other nodes' barriers ─▶ answer
 //! ```
 //!
-//! A change is answered only when every reachable node has applied it, so what a client was told holds on all of them.
+//! A change is answered only when it holds on every reachable node: see `metadata/barriers.rs`.
 //! A request is repeated until it has been applied, so it may be logged twice; the machine skips duplicates.
 //!
 //! No actor and no clock: its shell, `replicas/actor.rs`, feeds it what arrives, tells it the time and carries out its
 //! rounds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use actix::Message;
@@ -25,12 +25,13 @@ use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{
     Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, NodeIncarnation, Outcome, Queue, Request,
 };
-use warren_proto::node::{Barrier, BarrierPassed, node_message::Kind};
+use warren_proto::node::{Barrier, BarrierPassed};
 
 use super::exchange::Update;
 use crate::directory::{Deleted, Directory, Inbound, SessionEvent};
 use crate::metadata::client::{MetadataClient, Submit};
 
+mod barriers;
 mod membership;
 mod nodes;
 mod suspects;
@@ -41,8 +42,6 @@ pub use membership::Conflict;
 const REPEAT_TICKS: u32 = 5;
 /// A request fails if neither it nor any other request of this node was answered for this many ticks.
 const WAIT_TICKS: u32 = 100;
-/// Ticks after which an answer no longer waits for reachable nodes that have not applied the change.
-const BARRIER_TICKS: u32 = 50;
 /// The interval in ticks at which the node resends "session ended" notices that queues have not acknowledged.
 const ENDS_TICKS: u32 = 10;
 /// Ticks after which [`Inbound::NodeLeaving`] expires.
@@ -176,8 +175,8 @@ impl Unpublished {
     }
 }
 
-/// Outcomes of changes, each with the sender on which its requester is answered.
-type Answers = Vec<(oneshot::Sender<Outcome>, Outcome)>;
+/// Outcomes of changes, each with the sender on which its requester is answered, and [`Change::is_topology`].
+type Answers = Vec<(oneshot::Sender<Outcome>, Outcome, bool)>;
 
 /// Changes of bindings by exchange.
 pub type Updates = BTreeMap<u64, Vec<Update>>;
@@ -186,6 +185,7 @@ pub type Updates = BTreeMap<u64, Vec<Update>>;
 struct Waiter {
     command: Bytes,
     answer: Option<oneshot::Sender<Outcome>>,
+    is_topology: bool,
     age: u32,
     /// The request's age when it was last sent to the leader.
     sent_at: Option<u32>,
@@ -199,13 +199,6 @@ impl Waiter {
     }
 }
 
-/// Answers to metadata changes, held back until `nodes` have applied the changes too.
-struct Waiting {
-    nodes: BTreeSet<NodeId>,
-    answers: Answers,
-    age: u32,
-}
-
 /// This node's replica of the metadata group.
 pub struct MetadataReplica {
     setup: Setup,
@@ -216,10 +209,8 @@ pub struct MetadataReplica {
     requests: BTreeMap<u64, Waiter>,
     /// For how many ticks requests have waited without an answer to any.
     unanswered_ticks: u32,
-    barriers: BTreeMap<u64, Waiting>,
+    barriers: barriers::Barriers,
     next_barrier: u64,
-    /// Other nodes' requests to be told when this replica has applied an entry that it has not reached yet.
-    foreign_barriers: Vec<(NodeId, Barrier)>,
     /// The log index of the published catalog.
     published: u64,
     /// The applied entries' decisions about queues. [`MetadataReplica::publish`] returns them after it has published
@@ -289,9 +280,8 @@ impl MetadataReplica {
             role: Role::Follower,
             requests: BTreeMap::new(),
             unanswered_ticks: 0,
-            barriers: BTreeMap::new(),
+            barriers: barriers::Barriers::default(),
             next_barrier: 1,
-            foreign_barriers: Vec::new(),
             published: 0,
             decisions: Vec::new(),
             recovered_queues: Vec::new(),
@@ -445,7 +435,9 @@ impl MetadataReplica {
             }
         }
         if let Some((index, answers)) = self.answers.take() {
-            self.wait_for_peers(index, answers);
+            let (topology, others) = answers.into_iter().partition(|(.., is_topology)| *is_topology);
+            self.wait_for_peers(index, topology, true);
+            self.wait_for_peers(index, others, false);
         }
     }
 
@@ -465,7 +457,7 @@ impl MetadataReplica {
                 if let Some(waiter) = self.take_waiter(request)
                     && let Some(answer) = waiter.answer
                 {
-                    round.applied.answers.push((answer, outcome));
+                    round.applied.answers.push((answer, outcome, waiter.is_topology));
                 }
             }
             // Dropping the waiter tells the requester that the change may or may not have taken effect.
@@ -636,54 +628,6 @@ impl MetadataReplica {
         self.unreachable_ticks.clear();
     }
 
-    /// Replies to the requesters of metadata changes once every reachable peer has applied `index`.
-    fn wait_for_peers(&mut self, index: u64, answers: Answers) {
-        if answers.is_empty() {
-            return;
-        }
-        let core = self.shell.core();
-        let catalog = core.machine().catalog();
-        // A node that is still joining serves no clients yet.
-        let serves = |node: NodeId| core.members().contains(&node) || catalog.node(node).is_some_and(|node| node.live);
-        let nodes: BTreeSet<NodeId> =
-            self.peers.iter().filter(|(node, state)| state.is_up() && serves(**node)).map(|(node, _)| *node).collect();
-        if nodes.is_empty() {
-            respond(answers);
-            return;
-        }
-        let request = self.next_barrier;
-        self.next_barrier += 1;
-        for node in &nodes {
-            self.setup.directory.tell(*node, Kind::Barrier(Barrier { index, request, suspect: 0 }));
-        }
-        self.barriers.insert(request, Waiting { nodes, answers, age: 0 });
-    }
-
-    fn passed(&mut self, node: NodeId, request: u64) {
-        let Some(waiting) = self.barriers.get_mut(&request) else {
-            return;
-        };
-        waiting.nodes.remove(&node);
-        if waiting.nodes.is_empty()
-            && let Some(waiting) = self.barriers.remove(&request)
-        {
-            respond(waiting.answers);
-        }
-    }
-
-    fn answer_barriers(&mut self) {
-        let published = self.published;
-        let directory = &self.setup.directory;
-        self.foreign_barriers.retain(|(node, barrier)| {
-            let hears_suspect = self.peers.get(&barrier.suspect).is_some_and(|state| state.is_up());
-            let reached = barrier.index <= published && !hears_suspect;
-            if reached {
-                directory.tell(*node, Kind::BarrierPassed(BarrierPassed { request: barrier.request }));
-            }
-            !reached
-        });
-    }
-
     /// Sends the requests whose turn has come.
     fn send_requests(&mut self) {
         let first = self.requests.values_mut().take(SENT_MAX);
@@ -731,19 +675,7 @@ impl MetadataReplica {
         for command in again {
             self.forward(command);
         }
-        let mut late = Vec::new();
-        for (request, waiting) in &mut self.barriers {
-            waiting.age += 1;
-            if waiting.age >= BARRIER_TICKS {
-                late.push(*request);
-            }
-        }
-        for request in late {
-            if let Some(waiting) = self.barriers.remove(&request) {
-                tracing::warn!(nodes = ?waiting.nodes, "nodes are slow to apply a metadata change");
-                respond(waiting.answers);
-            }
-        }
+        self.tick_barriers();
         self.watch_nodes();
         self.detect_removal();
         self.shell.handle(Event::Tick);
@@ -805,12 +737,12 @@ impl MetadataReplica {
 
     /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
     pub fn submit(&mut self, message: Submit) {
-        let Submit { request: Request { id, .. }, command, answer } = message;
+        let Submit { request: Request { id, .. }, command, answer, is_topology } = message;
         if self.requests.len() >= WAITING_MAX {
             // Dropping the reply channel fails the request.
             return;
         }
-        let mut waiter = Waiter { command, answer, age: 0, sent_at: None };
+        let mut waiter = Waiter { command, answer, is_topology, age: 0, sent_at: None };
         // The node's own changes, such as the end of another node, do not wait behind those of clients.
         if waiter.answer.is_none() {
             self.forward(waiter.send());
@@ -823,16 +755,10 @@ impl MetadataReplica {
         match event {
             PeerEvent::Peer { node, state } => self.peer_changed(node, state),
             PeerEvent::Introduced(other) => self.introduced(other),
-            PeerEvent::BarrierAsked(node, barrier) => {
-                // Only a node's latest question about a suspect needs an answer.
-                if barrier.suspect != 0 {
-                    self.foreign_barriers.retain(|(from, held)| (*from, held.suspect) != (node, barrier.suspect));
-                }
-                self.foreign_barriers.push((node, barrier));
-                self.answer_barriers();
-            }
+            PeerEvent::BarrierAsked(node, barrier) => self.barrier_asked(node, barrier),
             PeerEvent::BarrierPassed(node, passed) => {
-                self.passed(node, passed.request);
+                self.setup.client.view().set_lagging(node, passed.lags);
+                self.barriers.passed(node, passed.request);
                 self.add_witness(node, passed.request);
             }
         }
@@ -841,20 +767,10 @@ impl MetadataReplica {
     fn peer_changed(&mut self, node: NodeId, state: PeerState) {
         self.peers.insert(node, state);
         if !matches!(state, PeerState::Up { .. }) {
-            let waiting: Vec<u64> = self.barriers.keys().copied().collect();
-            for request in waiting {
-                self.passed(node, request);
-            }
+            self.barriers.peer_left(node);
         }
         self.answer_barriers();
         self.update_suspect(node, state);
-    }
-}
-
-fn respond(answers: Answers) {
-    for (answer, outcome) in answers {
-        // A failed send can be ignored: the requester has stopped waiting.
-        let _ = answer.send(outcome);
     }
 }
 

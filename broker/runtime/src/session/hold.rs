@@ -11,6 +11,8 @@ pub enum Hold {
     Alarm,
     /// Its queues have yet to store what it has sent.
     Commit,
+    /// Its node has yet to apply changes of the metadata that other nodes have answered.
+    Metadata,
     /// It does not read what it is sent.
     UnreadOutput,
     /// It has sent much on channels that wait for an answer.
@@ -26,9 +28,10 @@ pub enum Hold {
 }
 
 impl Hold {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Alarm,
         Self::Commit,
+        Self::Metadata,
         Self::UnreadOutput,
         Self::WaitingChannel,
         Self::DirectReplies,
@@ -42,6 +45,7 @@ impl Hold {
         match self {
             Self::Alarm => "alarm",
             Self::Commit => "commit",
+            Self::Metadata => "metadata",
             Self::UnreadOutput => "unread_output",
             Self::WaitingChannel => "waiting_channel",
             Self::DirectReplies => "direct_replies",

@@ -25,6 +25,12 @@ pub(super) struct Io {
     replies: VecDeque<(u64, CountGuard)>,
     /// The last turn stopped before the end of the input.
     has_input_left: bool,
+    /// [`View::required`](super::View::required) at the last read, and [`View::reached`](super::View::reached) at the
+    /// turn's start.
+    required: u64,
+    pub(super) reached: u64,
+    /// The next frame has had to wait for the metadata.
+    needs_metadata: bool,
     /// Whether the shell has stopped reading the socket, and when that last changed.
     is_paused: bool,
     pause_changed_ms: u64,
@@ -45,6 +51,9 @@ impl Session {
     pub(super) fn on_received(&mut self, read: usize) {
         self.io.received_ms = self.now_ms;
         self.io.traffic.recv_oct += read as u64;
+        if read > 0 {
+            self.io.required = self.view.required();
+        }
     }
 
     /// Counts a frame that the protocol has received.
@@ -54,14 +63,16 @@ impl Session {
     }
 
     /// Whether the protocol may handle the next frame of `input` now. Discards the input of a closed connection.
+    /// On a node that lags, `needs_metadata` is asked whether that frame must wait for changes made on other nodes.
     #[inline]
-    pub fn takes_input(&mut self, input: &mut BytesMut) -> bool {
+    pub fn takes_input(&mut self, input: &mut BytesMut, needs_metadata: impl FnOnce(&[u8]) -> bool) -> bool {
         if !self.events.is_empty() {
             return false;
         }
         if let Phase::Refused | Phase::Answering | Phase::Closed { .. } | Phase::Lost = self.phase {
             input.clear();
         }
+        self.io.needs_metadata = self.io.reached < self.io.required && needs_metadata(input);
         let may = self.may_work() && !self.must_input_wait();
         self.io.has_input_left = !may && !input.is_empty();
         may && !input.is_empty()
@@ -73,6 +84,13 @@ impl Session {
         matches!(self.phase, Phase::CheckingPassword | Phase::CheckingLimits)
             || self.has_deferred_publishes()
             || self.is_blocked()
+            || self.awaits_metadata()
+    }
+
+    /// A handshake does not wait: it would time out.
+    #[inline]
+    pub(super) fn awaits_metadata(&self) -> bool {
+        self.io.needs_metadata && self.io.reached < self.io.required && self.phase == Phase::Running
     }
 
     /// Whether this turn is still within its limit of work.
@@ -101,6 +119,7 @@ impl Session {
             (Hold::Alarm, self.is_blocked()),
             (Hold::UnreadOutput, output.len() >= limits.output_bytes_max),
             (Hold::Commit, !self.has_room()),
+            (Hold::Metadata, self.awaits_metadata()),
             (Hold::WaitingChannel, memory.held >= limits.held_bytes_max),
             (Hold::DirectReplies, self.replies_in_transit.is_paused()),
             (Hold::InputBudget, memory.buffers.exceeded_limit().is_some()),

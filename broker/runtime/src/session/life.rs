@@ -5,6 +5,7 @@
 
 use super::events::Event;
 use super::{Effect, Refusal, Session};
+use crate::metadata::client::LAG_POLL_MS;
 
 /// Maximum wait for each step of a session's end.
 pub const LINGER_MS: u64 = 10_000;
@@ -251,6 +252,7 @@ impl Session {
             heartbeat(self.io.heartbeat_ms),
             heartbeat(self.io.client_heartbeat_ms),
             after(self.is_blocked(), HANG_UP_POLL_MS),
+            after(self.awaits_metadata(), LAG_POLL_MS),
             // Other connections change the node's use of memory without telling this one.
             after(self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(), TICK_MS),
             self.tally.pace.next_check_ms(),

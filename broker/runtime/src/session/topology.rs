@@ -317,9 +317,9 @@ impl Session {
             self.allow(Access::Write, "exchange", dead_letter_exchange)?;
         }
         if !declare.is_transient() {
-            let (local, limits) = (self.id.node, &self.limits);
-            declare.placement =
-                place_replicas(&catalog, local, &limits.members, limits.group_size, limits.leader_locator, &declare);
+            let (local, limits, lagging) = (self.id.node, &self.limits, self.view.lagging_peers());
+            let (size, locator) = (limits.group_size, limits.leader_locator);
+            declare.placement = place_replicas(&catalog, local, &limits.members, &lagging, size, locator, &declare);
         }
         self.owns_exclusive |= declare.exclusive_owner.is_some();
         Ok(self.change(channel, Change::DeclareQueue(declare), Operation::Declare))

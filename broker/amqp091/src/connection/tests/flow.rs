@@ -603,3 +603,23 @@ fn a_link_that_its_queue_cancels_gives_back_all_its_messages() {
         assert_eq!(broker.stats("q").ready, ready);
     }
 }
+
+#[test]
+fn on_a_lagging_node_requests_wait_for_earlier_changes_and_settlements_do_not() {
+    let mut broker = Broker::new();
+    let at = broker.channel();
+    broker.call(at, 1, &declare("jobs"));
+    broker.publish(at, 1, "", "jobs", b"job");
+    broker.call(at, 1, &get("jobs", false));
+    broker.view.set_progress(7, 6);
+    broker.send(at, 1, &Method::BasicReject { delivery_tag: 1, requeue: true });
+    broker.feed(at, &publishes(1, "jobs", 10));
+    assert_eq!(broker.stats("jobs").ready, 1);
+    assert_eq!(broker.clients[at].core.session().hold(), Some(Hold::Metadata));
+    // A later change does not prolong the wait.
+    broker.view.set_progress(8, 7);
+    broker.tick(100);
+    assert!(broker.clients[at].core.has_unfinished_work());
+    broker.feed(at, &[]);
+    assert_eq!(broker.stats("jobs").ready, 2);
+}

@@ -252,6 +252,17 @@ fn large_dead_letters_for_one_target_are_sent_a_few_at_a_time() {
 }
 
 #[test]
+fn on_a_lagging_node_dead_letters_wait_for_earlier_changes_only() {
+    let mut world = World::new(AT_MOST_ONCE, 2, 1, 0);
+    for (reached, ready) in [(6, 0), (7, 2)] {
+        world.publisher.view.set_progress(reached + 1, reached);
+        world.run_after(0);
+        assert_eq!(world.ready()[0], ready);
+        assert!(ready > 0 || world.publisher.next_tick_ms(world.now_ms).is_some());
+    }
+}
+
+#[test]
 fn a_costly_dead_letter_is_followed_by_a_pause_however_often_the_queue_is_woken() {
     let mut world = World::new(AT_MOST_ONCE, 3, 16_000, 0);
     for sent in 1..=3 {

@@ -87,7 +87,8 @@ impl MetadataReplica {
             if voter == self.setup.directory.node() {
                 self.add_witness(voter, request);
             } else if self.peers.get(&voter).is_some_and(|state| state.is_up()) {
-                self.setup.directory.tell(voter, Kind::Barrier(Barrier { index: 0, request, suspect: process.node }));
+                let question = Barrier { request, suspect: process.node, ..Barrier::default() };
+                self.setup.directory.tell(voter, Kind::Barrier(question));
             }
         }
     }

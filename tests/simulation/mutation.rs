@@ -92,6 +92,10 @@ pub(crate) enum Mutation {
     HidesResend,
     /// A leader counts itself as confirmed as soon as it has asked.
     ConfirmsItself,
+    /// A node that lags makes the others wait at every barrier.
+    NeverDefers,
+    /// A node that has deferred a barrier does not make its clients wait.
+    ServesOutdated,
 }
 
 pub(crate) const ALL: [Mutation; 37] = [
@@ -132,6 +136,8 @@ pub(crate) const ALL: [Mutation; 37] = [
     Mutation::ForgetsLeased,
     Mutation::HidesResend,
     Mutation::ConfirmsItself,
+    Mutation::NeverDefers,
+    Mutation::ServesOutdated,
 ];
 
 impl Mutation {

@@ -7,8 +7,9 @@
 //!   Persisted ────┘                Role
 //! ```
 //!
-//! No actor, no await, no clock, no thread. The log is read synchronously through [`log::LogStore`]; everything is
-//! written through `Write` effects, whose order is the order in which they must reach the disk.
+//! No actor, no await, no clock, no thread. Everything is written through `Write` effects, whose order is the order in
+//! which they must reach the disk. Entries for the owner and for followers are [fetched](GroupCore::fetch) by other
+//! threads. Opening, repairing and installing a snapshot read the [`log::LogStore`] synchronously.
 //!
 //! A group does not tick while it is idle. Failures are detected per node, not per group, and arrive as
 //! [`Event::PeerDown`].
@@ -37,6 +38,7 @@ pub mod forced_recovery;
 mod log_loss;
 mod members;
 mod open;
+mod read_ahead;
 mod ready;
 mod repair;
 pub mod salvage;
@@ -263,12 +265,39 @@ impl<M: Machine> GroupCore<M> {
         self.raw.store().cache()
     }
 
+    /// Whether the next read of this entry returns without waiting for the disk, be it with an error. If not, the entry
+    /// is requested, and the caller asks again after each [`Event::Fetched`].
+    pub fn fetch(&mut self, index: u64) -> bool {
+        // The owner reads nothing during a repair, which replaces entries.
+        self.is_repairing() || self.raw.mut_store().fetch(index)
+    }
+
+    /// The read that the shell must submit, if one is due.
+    pub fn next_read(&mut self) -> Option<log::reader::Read> {
+        self.raw.mut_store().next_read()
+    }
+
+    fn fetched(&mut self) {
+        self.raw.mut_store().finish_read();
+        // The owner frees the caches when the group becomes idle again.
+        self.active_ticks = ACTIVE_TICKS;
+        if self.raw.store().append_waits.take() && self.raw.raft.state == StateRole::Leader {
+            let cached = self.cache().first_index;
+            for &peer in self.members.iter().chain(&self.learners).filter(|peer| **peer != self.node) {
+                if self.raw.raft.prs().get(peer).is_some_and(|progress| progress.next_idx < cached) {
+                    self.raw.raft.send_append(peer);
+                }
+            }
+        }
+    }
+
     /// The payload of an entry that is live or recent.
     pub fn payload(&mut self, index: u64) -> Result<Option<Bytes>, Error> {
         Ok(self.payload_with_time(index)?.map(|(_, payload)| payload))
     }
 
-    /// The timestamp (see [`Meta::time_ms`]) and the payload of an entry that is live or recent.
+    /// The timestamp (see [`Meta::time_ms`]) and the payload of an entry that is live or recent. Waits for the disk,
+    /// unless [`GroupCore::fetch`] has just returned true.
     ///
     /// # Errors
     /// If the error can be repaired, the caller must drop the effects that it has not performed, and pass the error
@@ -372,6 +401,7 @@ impl<M: Machine> GroupCore<M> {
         match event {
             Event::Message(bytes) => self.message(&bytes, false),
             Event::Persisted(number) => self.persisted(number),
+            Event::Fetched => self.fetched(),
             Event::Tick => self.tick(),
             Event::PeerDown(peer) => self.peer_down(peer),
             Event::PeerUp(peer) => {

@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
+use std::task::Poll;
 
 use bytes::Bytes;
 pub use warren_proto::transport::ReplicaState;
@@ -16,6 +17,7 @@ pub use warren_proto::transport::ReplicaState;
 use crate::GroupId;
 
 pub mod memory;
+pub mod reader;
 pub mod scrub;
 pub mod writer;
 
@@ -178,6 +180,11 @@ pub trait LogStore: Send + Sync + 'static {
 
     /// Reads the entry at `index`; `None` if it is not stored.
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error>;
+
+    /// Like [`LogStore::entry`], but pending if that might wait for a disk. The default suits a store without one.
+    fn entry_from_memory(&self, group: GroupId, generation: u32, index: u64) -> Poll<Result<Option<LogEntry>, Error>> {
+        Poll::Ready(self.entry(group, generation, index))
+    }
 
     /// Reads one chunk of a machine snapshot.
     fn snapshot_chunk(

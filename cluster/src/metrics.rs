@@ -25,6 +25,7 @@ pub struct Metrics {
     pub commit: Times,
     /// Damaged records that the store has corrected.
     pub corrections: IntCounter,
+    pub(crate) read: Times,
     pub(crate) batch_bytes: Histogram,
     pub(crate) waiting_bytes: IntGauge,
     pub(crate) stall_seconds: Counter,
@@ -38,6 +39,10 @@ impl Metrics {
         let batch_bytes = HistogramOpts::new("warren_log_batch_bytes", "Size of a synced write to the log");
         Self {
             sync: Times::new("warren_log_sync_seconds", "Time of a synced write to the log"),
+            read: Times::new(
+                "warren_log_read_seconds",
+                "Time of a read of log entries from the disk, with its wait for a thread",
+            ),
             commit: Times::new(
                 "warren_commit_seconds",
                 "Time from a leader's proposal until a majority has it, sampled one at a time in each group",

@@ -1,14 +1,16 @@
-//! A simulated disk: an in-memory store, and a request queue that the simulation processes in place of the writer
-//! thread.
+//! A simulated disk: an in-memory store, and request queues that the simulation processes in place of the writer and
+//! reader threads.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::GroupId;
 use warren_cluster::group::salvage;
 use warren_cluster::log::memory::MemoryStore;
+use warren_cluster::log::reader::{Read, SubmitRead};
 use warren_cluster::log::writer::{Backlog, Request, Stopped, Submit};
 use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, Write};
 
@@ -21,6 +23,8 @@ pub(crate) struct Store {
     mutation: Option<Mutation>,
     /// While this is set, the device fails to read entries.
     pub(crate) is_unreadable: AtomicBool,
+    /// Whether most entries have to be fetched.
+    pub(crate) delays_reads: AtomicBool,
     /// A write failure was injected, so the node is expected to stop.
     pub(crate) broken: AtomicBool,
     /// The store is an old copy, so the node may report damage.
@@ -33,6 +37,7 @@ impl Store {
             memory: MemoryStore::new(),
             mutation,
             is_unreadable: AtomicBool::new(false),
+            delays_reads: AtomicBool::new(false),
             broken: AtomicBool::new(false),
             has_forgotten: AtomicBool::new(false),
         })
@@ -172,6 +177,14 @@ impl LogStore for Store {
         self.read(group, index, self.memory.entry(group, generation, index))
     }
 
+    fn entry_from_memory(&self, group: GroupId, generation: u32, index: u64) -> Poll<Result<Option<LogEntry>, Error>> {
+        // Some entries are in memory, so that their messages could overtake others.
+        match self.delays_reads.load(Ordering::Relaxed) && !index.is_multiple_of(5) {
+            true => Poll::Pending,
+            false => Poll::Ready(self.entry(group, generation, index)),
+        }
+    }
+
     fn snapshot_chunk(
         &self,
         group: GroupId,
@@ -202,7 +215,7 @@ struct Queue {
     writing: Vec<Request>,
 }
 
-/// Replaces the log writer thread.
+/// Replaces the log's writer and reader threads.
 pub(crate) struct Disk {
     store: Arc<Store>,
     /// Whether requests run synchronously, because a thread of the node blocks on the disk.
@@ -212,6 +225,7 @@ pub(crate) struct Disk {
     /// Beyond this size, the groups share a write by the log writer's rule.
     batch_bytes_max: usize,
     queue: Mutex<Queue>,
+    reads: Mutex<Vec<Read>>,
 }
 
 impl Disk {
@@ -222,6 +236,7 @@ impl Disk {
             failed: AtomicBool::new(false),
             batch_bytes_max,
             queue: Mutex::default(),
+            reads: Mutex::default(),
         })
     }
 
@@ -240,6 +255,11 @@ impl Disk {
         if self.carry_out().is_err() {
             self.failed.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// The reads that were submitted since the last call.
+    pub(crate) fn take_reads(&self) -> Vec<Read> {
+        std::mem::take(&mut self.reads.lock().expect("one thread"))
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -278,6 +298,12 @@ impl Disk {
             // Ignore errors: a failed store rejects all writes.
             let _ = self.store.write(&writes, false);
         }
+    }
+}
+
+impl SubmitRead for Disk {
+    fn submit_read(&self, read: Read) {
+        self.reads.lock().expect("one thread").push(read);
     }
 }
 

@@ -110,6 +110,7 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.crashes += summary.crashes;
                             found.1.panics += summary.panics;
                             found.1.lost_disks += summary.lost_disks;
+                            found.1.reads += summary.reads;
                             found.1.rots += summary.rots;
                             found.1.old_copies += summary.old_copies;
                             found.1.holes += summary.holes;
@@ -169,6 +170,7 @@ fn random_seeds_violate_no_invariant() {
         sum.handovers,
         sum.panics,
         sum.lost_disks,
+        sum.reads,
         sum.repairs,
         sum.lost_entries,
         sum.catch_ups,

@@ -56,6 +56,8 @@ pub(crate) enum Mutation {
     ForgetsCluster,
     /// A corrupt replica state is read as if it had never been written.
     SkipsCorrupt,
+    /// A replica is sometimes not told that its read is done.
+    LosesReads,
     /// An error of the device is taken for damage.
     BlamesData,
     /// A replica that is asked for an entry says that it has no copy.
@@ -90,7 +92,7 @@ pub(crate) enum Mutation {
     ForgetsLeased,
 }
 
-pub(crate) const ALL: [Mutation; 35] = [
+pub(crate) const ALL: [Mutation; 36] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -110,6 +112,7 @@ pub(crate) const ALL: [Mutation; 35] = [
     Mutation::FoundsAnew,
     Mutation::ForgetsCluster,
     Mutation::SkipsCorrupt,
+    Mutation::LosesReads,
     Mutation::BlamesData,
     Mutation::DeniesCopies,
     Mutation::NeverGivesUp,

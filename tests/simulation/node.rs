@@ -208,6 +208,7 @@ impl NodeProcess {
         let view = View::new();
         let own = NodeIncarnation { node: id, incarnation };
         let boxes = Boxes::new(options.mailbox);
+        node.store.delays_reads.store(options.delays_reads, std::sync::atomic::Ordering::Relaxed);
         let disk = Disk::new(node.store.clone(), options.batch_bytes_max);
         // Ignore the lost nodes until their removal is committed.
         let recovery = node.recovery.as_ref();
@@ -226,6 +227,7 @@ impl NodeProcess {
             // Support the next version, so that the cluster raises its entry version while faults happen.
             versions: Versions::new(version::NEXT),
             store: node.store.clone(),
+            reader: disk.clone(),
             writer: disk.clone(),
             transport,
             events: Arc::new(Reports::new(directory.clone())),

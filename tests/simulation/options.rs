@@ -125,6 +125,8 @@ pub(crate) struct Options {
     pub(crate) overtakes: bool,
     /// Minimum and maximum latency of a synced write, in microseconds.
     pub(crate) disk_us: (u64, u64),
+    /// Whether entries that a replica has not cached are fetched, which takes as long as a write.
+    pub(crate) delays_reads: bool,
     /// Maximum clock skew of the nodes.
     pub(crate) skew_ms: u64,
     /// Ticks after which an unreachable node is considered down.
@@ -225,6 +227,7 @@ impl Options {
             skew_ms: *random.pick(&[0, 5, 500, 60_000]),
             down_after_ticks: *random.pick(&[600, 600, 15]),
             loses_node: random.below(6) == 0,
+            delays_reads: false,
             rejects: false,
             workers: false,
             rots_everywhere: false,
@@ -266,6 +269,9 @@ impl Options {
         options.foreign_seed = (is_static && is_foreign).then_some(seed);
         options.amqp10 = mutation.is_none() && is_drawn(36) && !crate::KEPT_UNCHANGED.contains(&seed);
         options.rejects = mutation.map_or_else(|| is_drawn(48), |mutation| mutation == Mutation::StaysDead);
+        let is_unchanged = crate::KEPT_UNCHANGED.contains(&seed) || crate::KEPT_AMQP10.contains(&seed);
+        let delays_reads = (is_drawn(80) || is_drawn(81)) && !is_unchanged;
+        options.delays_reads = mutation.map_or(delays_reads, |mutation| mutation == Mutation::LosesReads);
         if options.rejects {
             options.faults.partitions += 10;
         }

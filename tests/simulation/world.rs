@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use warren_cluster::group::Role;
 use warren_cluster::log::LogStore as _;
+use warren_cluster::log::reader::Read;
 use warren_cluster::transport::{Envelope, OutgoingSnapshot};
 use warren_cluster::{GroupId, NodeId, version};
 use warren_core::metadata::GROUP;
@@ -27,6 +28,7 @@ use super::wire::PeerLink;
 
 mod foreign;
 mod poison;
+mod reads;
 mod scenario;
 mod seats;
 
@@ -55,6 +57,10 @@ pub(crate) enum Event {
     Beat(NodeId, u64),
     /// The disk write in progress completes.
     Written(NodeId, u64),
+    /// The disk performs a read.
+    Read(NodeId, u64, Read),
+    /// A replica is told that its read is done.
+    Fetched(NodeId, u64, GroupId),
     /// The peer link's first envelope is due.
     Arrive(NodeId, NodeId),
     /// An envelope arrives out of order.
@@ -129,6 +135,8 @@ pub(crate) struct Summary {
     pub(crate) holes: u64,
     /// Nodes that found out that their store was an old copy.
     pub(crate) found_forgotten: u64,
+    /// Reads that were performed in place of the reader threads.
+    pub(crate) reads: u64,
     /// Steps that replicas took during repairs.
     pub(crate) repairs: u64,
     /// Entries that were given up because every copy was damaged.
@@ -377,6 +385,8 @@ impl World {
             | Event::Ring(node, process, _)
             | Event::Beat(node, process)
             | Event::Written(node, process)
+            | Event::Read(node, process, _)
+            | Event::Fetched(node, process, _)
             | Event::Stray(node, process, ..)
             | Event::Open(node, process, _)
             | Event::Snapshot(node, process, ..)
@@ -409,6 +419,8 @@ impl World {
                 }
                 self.after_step(node, Ok(()));
             }
+            Event::Read(node, process, read) => self.perform_read(node, process, &read),
+            Event::Fetched(node, _, group) => self.report_read(node, group),
             Event::Arrive(from, to) => self.arrive(from, to),
             Event::Stray(node, _, from, envelope) => self.deliver(from, node, envelope),
             Event::Open(node, _, peer) => self.open(node, peer),
@@ -769,6 +781,7 @@ impl World {
                 self.after(TICK_US, Event::Tick(id, number, Target::Queue(group)));
             }
         }
+        self.schedule_reads(id);
         if writes {
             let (low, high) = self.options.disk_us;
             let delay = if slow { self.pace.from(20_000, 400_000) } else { self.pace.from(low, high) };

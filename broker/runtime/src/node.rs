@@ -9,6 +9,7 @@ use prost::Message as _;
 use warren_cluster::group::Event;
 use warren_cluster::group::shell::Events;
 use warren_cluster::group::staging::SnapshotStager;
+use warren_cluster::log::reader::Fetched;
 use warren_cluster::log::writer::Persisted;
 use warren_cluster::transport::{Envelope, Inbox, Introduction, PeerState, Port, Refused, SnapshotOffer, SnapshotSink};
 use warren_cluster::{GroupId, NodeId};
@@ -247,6 +248,13 @@ impl Persisted for Reports {
     fn persisted(&self, group: GroupId, number: u64) {
         // The mailbox bound can be ignored: one message per write in flight. Dropping one would stall the group.
         self.0.deliver_always(group, Inbound::Group(Event::Persisted(number)));
+    }
+}
+
+impl Fetched for Reports {
+    fn fetched(&self, group: GroupId) {
+        // The mailbox bound can be ignored: a replica has one read at a time.
+        self.0.deliver_always(group, Inbound::Group(Event::Fetched));
     }
 }
 

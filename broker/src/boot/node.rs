@@ -11,6 +11,7 @@ use warren_cluster::NodeId;
 use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{CachesSize, Options};
+use warren_cluster::log::reader::Reader;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_cluster::version::{self, Versions};
@@ -193,6 +194,9 @@ impl Node {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
             workers => workers,
         };
+        let events = Arc::new(Reports::new(directory.clone()));
+        // Twice the workers, so that the disk has work while half of the threads wait for a processor.
+        let reader = Arc::new(Reader::start(data.store.clone(), 2 * workers, events.clone())?);
         let threads: Vec<Arbiter> = (0..workers).map(|_| Arbiter::new()).collect();
         let handles: Vec<ArbiterHandle> = threads.iter().map(Arbiter::handle).collect();
         let (ready_tx, ready) = watch::channel(false);
@@ -207,9 +211,10 @@ impl Node {
                 data_dir_id: data.data_dir_id,
                 versions,
                 store: data.store.clone(),
+                reader,
                 writer: writer.clone(),
                 transport: transport.clone(),
-                events: Arc::new(Reports::new(directory.clone())),
+                events,
             },
             members: others.founders.clone(),
             peers: others.peers,

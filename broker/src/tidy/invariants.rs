@@ -46,7 +46,7 @@ const RULES: &[Rule] = &[
     Rule {
         invariant: "Only `boot` opens the store",
         roots: &NODE,
-        names: "io.store io.writer",
+        names: "io.store io.reader io.writer",
         only_in: &["group/shell"],
     },
     Rule {

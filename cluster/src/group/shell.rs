@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::{Effect, Error, Event, GroupCore, Options, ProposeError, Reconfiguration, Role, Status, TargetMembers};
+use crate::log::reader::SubmitRead;
 use crate::log::writer::{Done, Persisted, Request, Submit};
 use crate::log::{self, LogStore, ReplicaState, Write};
 use crate::machine::Machine;
@@ -33,6 +34,8 @@ pub struct Io {
     pub versions: Versions,
     /// Where logs are read.
     pub store: Arc<dyn LogStore>,
+    /// Where logs are read without waiting for the disk.
+    pub reader: Arc<dyn SubmitRead>,
     /// Where logs are written.
     pub writer: Arc<dyn Submit>,
     /// The peer links to other nodes.
@@ -194,6 +197,13 @@ impl<M: Machine> GroupShell<M> {
         let _ = self.io.writer.submit(Request { writes, sync: true, done: Some(done) });
     }
 
+    /// Starts the next read, if one is due. This or [`GroupShell::poll`] must follow [`GroupCore::fetch`].
+    pub fn start_read(&mut self) {
+        if let Some(read) = self.core.next_read() {
+            self.io.reader.submit_read(read);
+        }
+    }
+
     /// Performs the pending writes and sends, and moves all other effects into `out`.
     pub fn poll(&mut self, out: &mut Vec<Output<M::Effect>>) -> Result<(), Error> {
         let was_repairing = self.core.is_repairing();
@@ -271,6 +281,7 @@ impl<M: Machine> GroupShell<M> {
                 }
             }
         }
+        self.start_read();
         if changed {
             // The core may not know yet that a new member is unreachable.
             self.detect_unreachable_members();

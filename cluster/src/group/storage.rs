@@ -7,8 +7,10 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
@@ -16,9 +18,11 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use warren_proto::transport::LogSummary;
 
 use super::codec::{self, EntryId};
+use super::read_ahead::ReadAhead;
 use super::terms;
 use super::types::{Cache, Error, Options};
 use crate::GroupId;
+use crate::log::reader::Read;
 use crate::log::{LogEntry, LogStore, ReplicaState};
 
 /// The capacity of the cache for single entries read from the store.
@@ -88,6 +92,9 @@ pub(super) struct LogView {
     reads_total: u64,
     /// The ranges of entries that raft-rs has just read from the store. Their payloads will be needed next.
     recent_reads: RefCell<VecDeque<Vec<LogEntry>>>,
+    read_ahead: RefCell<ReadAhead>,
+    /// An append to a follower waits for a read.
+    pub(super) append_waits: Cell<bool>,
     /// The payloads of entries that were passed to raft-rs and are not appended to the log yet.
     held_payloads: BTreeMap<EntryId, Bytes>,
     /// A member needs a snapshot, but the stored one was taken before it joined.
@@ -135,6 +142,8 @@ impl LogView {
             reads: VecDeque::new(),
             reads_total: 0,
             recent_reads: RefCell::default(),
+            read_ahead: RefCell::default(),
+            append_waits: Cell::new(false),
             held_payloads: BTreeMap::new(),
             snapshot_wanted: Cell::new(false),
             failed: Cell::new(None),
@@ -212,6 +221,9 @@ impl LogView {
                 self.cache_bytes -= entry.data.len();
             }
         }
+        if first.index <= stored_last {
+            self.read_ahead.take();
+        }
         self.reads.retain(|entry| entry.index < first.index);
         self.recent_reads.get_mut().clear();
         self.persisted = self.persisted.min(first.index - 1);
@@ -231,11 +243,12 @@ impl LogView {
     /// Evicts cached entries that are persisted and applied, oldest first, until the cache is as small as `retention`
     /// says.
     pub(super) fn evict(&mut self, applied: u64, retention: Retention) {
-        let full_caches = self.cache_bytes_max.saturating_mul(FULL_CACHES_MAX);
-        let total_max = full_caches.min(self.caches_size.bytes_max);
         let keep = match retention {
-            Retention::Full if self.count_cache() <= total_max => self.cache_bytes_max,
-            Retention::Full | Retention::Small => self.cache_bytes_max / SMALL_CACHE_PART,
+            Retention::Full => {
+                self.count_cache();
+                self.cache_limit()
+            }
+            Retention::Small => self.cache_bytes_max / SMALL_CACHE_PART,
             Retention::Nothing => 0,
         };
         let all = retention == Retention::Nothing;
@@ -250,22 +263,27 @@ impl LogView {
         }
         if all {
             self.reads.clear();
+            self.read_ahead.get_mut().release_memory();
             self.cache.shrink_to_fit();
         }
         self.count_cache();
     }
 
-    /// Updates this replica's part in the total size of all replicas' entry caches, and returns that total in bytes.
-    fn count_cache(&mut self) -> usize {
-        let before = std::mem::replace(&mut self.counted_bytes, self.cache_bytes);
-        let total = &self.caches_size.bytes;
-        if self.cache_bytes >= before {
-            let more = self.cache_bytes - before;
-            total.fetch_add(more, Ordering::Relaxed) + more
-        } else {
-            let less = before - self.cache_bytes;
-            total.fetch_sub(less, Ordering::Relaxed) - less
+    /// The size limit for a leader's cache, which is lower while all groups together cache much.
+    fn cache_limit(&self) -> usize {
+        let total_max = self.cache_bytes_max.saturating_mul(FULL_CACHES_MAX).min(self.caches_size.bytes_max);
+        match self.caches_size.bytes.load(Ordering::Relaxed) <= total_max {
+            true => self.cache_bytes_max,
+            false => self.cache_bytes_max / SMALL_CACHE_PART,
         }
+    }
+
+    /// Updates this replica's part in the total size of all replicas' entry caches.
+    fn count_cache(&mut self) {
+        let bytes = self.cache_bytes + self.read_ahead.get_mut().bytes();
+        let before = std::mem::replace(&mut self.counted_bytes, bytes);
+        // The addition wraps around, so it subtracts if the cache has shrunk.
+        self.caches_size.bytes.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
     }
 
     /// Replaces the log and the replica state with the snapshot that was staged under `state.generation`.
@@ -274,6 +292,7 @@ impl LogView {
         self.cache_bytes = 0;
         self.reads.clear();
         self.recent_reads.get_mut().clear();
+        self.read_ahead.take();
         self.last_index = state.snapshot_index;
         self.persisted = state.snapshot_index;
         self.state = state;
@@ -293,27 +312,90 @@ impl LogView {
                 return Ok(Some(entry.clone()));
             }
         }
+        if let Poll::Ready(read) = self.read_ahead.get_mut().get(index) {
+            return read;
+        }
         let read = self.store.entry(self.group, self.state.generation, index)?;
-        if let Some(entry) = &read {
-            self.reads_total += 1;
-            self.reads.push_back(entry.clone());
-            while self.reads.len() > READ_CACHE_ENTRIES
-                || (self.reads.len() > 1
-                    && self.reads.iter().map(|entry| entry.data.len()).sum::<usize>() > READ_CACHE_BYTES)
-            {
-                self.reads.pop_front();
+        Ok(read.inspect(|entry| self.keep_read(entry.clone())))
+    }
+
+    fn keep_read(&mut self, entry: LogEntry) {
+        self.reads_total += 1;
+        self.reads.push_back(entry);
+        while self.reads.len() > READ_CACHE_ENTRIES
+            || (self.reads.len() > 1
+                && self.reads.iter().map(|entry| entry.data.len()).sum::<usize>() > READ_CACHE_BYTES)
+        {
+            self.reads.pop_front();
+        }
+    }
+
+    /// See [`super::GroupCore::fetch`].
+    pub(super) fn fetch(&mut self, index: u64) -> bool {
+        if index >= self.cache_first()
+            || self.reads.iter().rev().any(|entry| entry.index == index)
+            || self.read_ahead.get_mut().has(index)
+        {
+            return true;
+        }
+        let Poll::Ready(read) = self.poll_entry(index) else { return false };
+        if let Ok(Some(entry)) = read {
+            self.keep_read(entry);
+        }
+        true
+    }
+
+    /// Reads an entry that was read ahead or that the store has in memory, and requests any other.
+    fn poll_entry(&self, index: u64) -> Poll<Result<Option<LogEntry>, crate::log::Error>> {
+        let mut read_ahead = self.read_ahead.borrow_mut();
+        let mut read = read_ahead.get(index);
+        if read.is_pending() && !read_ahead.is_wanted(index) {
+            read = self.store.entry_from_memory(self.group, self.state.generation, index);
+        }
+        if read.is_pending() {
+            read_ahead.want(index);
+        }
+        read
+    }
+
+    /// Reads the entries for an append to a follower, as far as they are in memory.
+    fn poll_entries(&self, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<LogEntry>, crate::log::Error> {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for index in indexes {
+            let Poll::Ready(entry) = self.poll_entry(index)? else {
+                self.append_waits.set(true);
+                break;
+            };
+            let entry = entry.ok_or(crate::log::Error::Missing { group: self.group, index })?;
+            bytes += entry.data.len();
+            if bytes <= bytes_max || entries.is_empty() {
+                entries.push(entry);
+            }
+            if bytes > bytes_max {
+                break;
             }
         }
-        Ok(read)
+        Ok(entries)
+    }
+
+    pub(super) fn next_read(&mut self) -> Option<Read> {
+        let read_ahead = &mut *self.read_ahead.borrow_mut();
+        read_ahead.start(self.group, self.state.generation, self.cache_first(), || self.cache_limit())
+    }
+
+    pub(super) fn finish_read(&mut self) {
+        self.reads_total += self.read_ahead.borrow_mut().finish(self.cache_limit()) as u64;
+        self.count_cache();
     }
 
     /// The cache's statistics.
     pub(super) fn cache(&self) -> Cache {
-        Cache {
-            first_index: self.cache.front().map_or(self.last_index + 1, |entry| entry.index),
-            bytes: self.cache_bytes as u64,
-            reads: self.reads_total,
-        }
+        let bytes = (self.cache_bytes + self.read_ahead.borrow().bytes()) as u64;
+        Cache { first_index: self.cache_first(), bytes, reads: self.reads_total }
+    }
+
+    fn cache_first(&self) -> u64 {
+        self.cache.front().map_or(self.last_index + 1, |entry| entry.index)
     }
 
     fn cached(&self, index: u64) -> Option<&LogEntry> {
@@ -321,14 +403,18 @@ impl LogView {
         self.cache.get(usize::try_from(index.checked_sub(first)?).ok()?)
     }
 
-    fn range(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, crate::log::Error> {
-        let cache_first = self.cache.front().map_or(self.last_index + 1, |entry| entry.index);
+    /// The first entries of `low..high`. With `may_defer`, none if the first one has to be fetched.
+    fn range(&self, low: u64, high: u64, bytes_max: u64, may_defer: bool) -> Result<Vec<Entry>, crate::log::Error> {
+        let cache_first = self.cache_first();
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let mut bytes = 0;
         let mut entries = Vec::new();
         if low < cache_first {
-            let stored =
-                self.store.entries(self.group, self.state.generation, low..high.min(cache_first), bytes_max)?;
+            let indexes = low..high.min(cache_first);
+            let stored = match may_defer {
+                true => self.poll_entries(indexes, bytes_max)?,
+                false => self.store.entries(self.group, self.state.generation, indexes, bytes_max)?,
+            };
             let missing = |index| crate::log::Error::Missing { group: self.group, index };
             for (expected, entry) in (low..).zip(&stored) {
                 if entry.index != expected {
@@ -337,7 +423,7 @@ impl LogView {
             }
             // Report missing entries as an error: with an empty result, raft-rs would retry forever.
             if stored.is_empty() && low < high {
-                return Err(missing(low));
+                return if may_defer { Ok(entries) } else { Err(missing(low)) };
             }
             bytes = stored.iter().map(|entry| entry.data.len()).sum();
             let whole = low + stored.len() as u64 == high.min(cache_first);
@@ -407,12 +493,15 @@ impl Storage for LogView {
         low: u64,
         high: u64,
         max_size: impl Into<Option<u64>>,
-        _context: GetEntriesContext,
+        context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         if low <= self.state.compacted_index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        let entries = self.range(low, high, max_size.into().unwrap_or(u64::MAX));
+        let entries = self.range(low, high, max_size.into().unwrap_or(u64::MAX), context.can_async());
+        if context.can_async() && low < high && entries.as_ref().is_ok_and(Vec::is_empty) {
+            return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
+        }
         Ok(entries.unwrap_or_else(|error| {
             self.failed.set(Some(error));
             Vec::new()

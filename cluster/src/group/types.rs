@@ -19,7 +19,8 @@ pub struct Options {
     pub appends_in_flight_max: usize,
     /// The limit for uncommitted proposals, in bytes. Beyond it, new proposals are refused.
     pub uncommitted_bytes_max: u64,
-    /// The size limit for a leader's cache of applied entries, in bytes. A follower's is a sixteenth of it.
+    /// The size limit for a leader's cache of applied entries, in bytes. A follower's is a sixteenth of it. What is read
+    /// ahead has the same limit again.
     pub cache_bytes_max: usize,
     /// The total cache size of all groups that share this counter. While it is high, each group caches less.
     pub caches_size: Arc<CachesSize>,
@@ -108,6 +109,8 @@ pub enum Event {
     Message(Bytes),
     /// The writer has stored everything up to the write with this number.
     Persisted(u64),
+    /// A read from [`super::GroupCore::next_read`] was performed.
+    Fetched,
     /// 100 ms have passed. Needed while [`GroupCore::is_active`].
     Tick,
     /// A peer is dead or unreachable.

@@ -13,12 +13,13 @@ use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::task::Poll;
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
-    DBRecoveryMode, ErrorKind, LogLevel, Options, ReadOptions, WriteBatch, WriteOptions,
+    DBRecoveryMode, ErrorKind, LogLevel, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 use rustix::fs::OFlags;
 use warren_cluster::GroupId;
@@ -486,6 +487,16 @@ impl LogStore for RocksStore {
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
         self.twice(|options| self.read_entry(group, generation, index, &options))
+    }
+
+    fn entry_from_memory(&self, group: GroupId, generation: u32, index: u64) -> Poll<Result<Option<LogEntry>, Error>> {
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::BlockCache);
+        match self.read_entry(group, generation, index, &options) {
+            Ok(Some(entry)) => Poll::Ready(Ok(Some(entry))),
+            // Only a full read can tell that an entry is missing or damaged.
+            Ok(None) | Err(_) => Poll::Pending,
+        }
     }
 
     fn snapshot_chunk(

@@ -68,6 +68,19 @@ fn passes_the_store_contract_suite() {
 }
 
 #[test]
+fn an_entry_is_read_from_memory_until_it_is_flushed() -> Result<(), Error> {
+    let directory = Directory::new();
+    let store = directory.open()?;
+    let entry = LogEntry { index: 1, term: 1, kind: 0, data: vec![0; BLOB_MIN as usize].into() };
+    store.write(&[Write::Append { group: 1, generation: 0, entries: vec![entry.clone()], stored_last: 0 }], false)?;
+    assert_eq!(store.entry_from_memory(1, 0, 1), Poll::Ready(Ok(Some(entry.clone()))));
+    store.db.flush_cf(store.entries()).expect("a healthy disk");
+    assert_eq!(store.entry(1, 0, 1)?, Some(entry));
+    assert_eq!(store.entry_from_memory(1, 0, 1), Poll::Pending);
+    Ok(())
+}
+
+#[test]
 fn passes_the_store_contract_suite_when_memory_is_flushed_at_every_write() {
     struct Flushing(RocksStore);
     impl LogStore for Flushing {

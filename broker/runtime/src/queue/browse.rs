@@ -2,7 +2,7 @@
 //! normal work in between.
 
 use bytes::Bytes;
-use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
+use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState, QueueMachine};
 use warren_proto::record::MessageTimes;
 
 use super::readers::{StreamLog, end_of_lost};
@@ -11,7 +11,17 @@ use super::readers::{StreamLog, end_of_lost};
 const MESSAGES_MAX: usize = 128;
 const BYTES_MAX: usize = 512 << 10;
 
-/// Reads one part of the queue's messages, starting at `from`.
+/// The index of the log entry that [`browse`] reads first.
+pub(super) fn first_entry(machine: &QueueMachine, from: BrowseFrom) -> Option<u64> {
+    let from = machine.browse_start(from);
+    match machine.stream() {
+        Some(stream) => stream.entry_before(from).map(|(index, _)| index),
+        None => machine.browse(from, 1).first().map(|(_, log_ref, ..)| log_ref.index),
+    }
+}
+
+/// Reads one part of the queue's messages, starting at `from`. Once the part has a message, it ends before an entry that
+/// has to be fetched.
 pub(super) fn browse(log: &mut impl StreamLog, from: BrowseFrom) -> BrowsedPart {
     let from = log.machine().browse_start(from);
     if log.machine().stream().is_some() {
@@ -22,7 +32,7 @@ pub(super) fn browse(log: &mut impl StreamLog, from: BrowseFrom) -> BrowsedPart 
     let (mut part, mut bytes) = (BrowsedPart::default(), 0);
     let mut entry = None;
     for (number, log_ref, state, deliveries) in found {
-        if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {
+        if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX || (bytes > 0 && !log.fetch(log_ref.index)) {
             part.next = Some(number);
             break;
         }
@@ -93,6 +103,7 @@ fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
             });
         }
         match stream.entry_after(index) {
+            Some(next) if bytes > 0 && !log.fetch(next) => return BrowsedPart { next: Some(offset), ..part },
             Some(next) => index = next,
             None => return part,
         }

@@ -68,6 +68,12 @@ pub(super) trait MessageSource {
 
     /// Reads a publish payload.
     fn read(&mut self, at: LogRef) -> Option<Bytes>;
+
+    /// Whether the entry at `index` can be read without waiting for a disk. If not, it is fetched, and the queue works
+    /// again when it is there.
+    fn fetch(&mut self, _index: u64) -> bool {
+        true
+    }
 }
 
 /// Publishes a queue's dead letters to its dead-letter exchange. Runs on the leader.
@@ -218,14 +224,14 @@ impl DeadLetterPublisher {
             if session.has_more || !session.has_room() {
                 break;
             }
-            let next = if let Some(id) = session.due.pop_first() {
-                first(source, id).filter(|(other, _)| *other == id)
-            } else if let Some((id, dead_letter)) = first(source, session.next_id) {
-                session.next_id = id + 1;
-                Some((id, dead_letter))
-            } else {
-                break;
-            };
+            let due = session.due.first().copied();
+            let next = first(source, due.unwrap_or(session.next_id)).filter(|(id, _)| due.is_none_or(|due| due == *id));
+            match &next {
+                Some((_, dead_letter)) if !source.fetch(dead_letter.log_ref.index) => break,
+                _ if due.is_some() => _ = session.due.pop_first(),
+                Some((id, _)) => session.next_id = id + 1,
+                None => break,
+            }
             if let Some((id, dead_letter)) = next {
                 self.route(id, &dead_letter, floor, source, now_ms);
             }

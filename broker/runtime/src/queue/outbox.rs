@@ -10,15 +10,20 @@
 //! Sessions of this node have no peer link that could be full. Their deliveries are deferred in the same way after a
 //! burst, until the queue's timer fires, so that the sessions can write or skip the burst's deliveries before more is
 //! read from the log.
+//!
+//! A delivery whose message is still being fetched from the disk is deferred too. The node's later deliveries wait behind
+//! it, so that the log is read in order. Confirms and replies wait only behind effects for their own session.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_cluster::transport::Envelope;
 use warren_cluster::{GroupId, NodeId};
 use warren_core::queue::machine::{Effect, LogRef};
+use warren_proto::queue::Resync;
 use warren_proto::record::{Events, SessionId};
 
 use crate::directory::{Directory, LeaderEpoch};
@@ -34,8 +39,10 @@ pub(super) struct Outbox {
     buffers: FxHashMap<SessionId, Buffer>,
     /// Encoded messages that a full peer link has refused, by node, in order.
     stalled: FxHashMap<NodeId, Vec<Envelope>>,
-    /// For each node whose peer link was full: the effects to send after its `stalled` messages. No list is empty.
+    /// For each node that must wait: the effects to send after its `stalled` messages. No list is empty.
     deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
+    /// The number of deferred effects for each session that has any.
+    deferred_counts: FxHashMap<SessionId, usize>,
     /// The size of the current burst of deliveries to sessions of this node.
     local_bytes: usize,
     /// Set while this replica leads: its recovery epoch and term.
@@ -51,6 +58,9 @@ pub(super) struct Outbox {
     /// See [`Events::recovery_epoch`].
     pub(super) recovery_epoch: u64,
 }
+
+/// The result of reading a message: `None` if it is gone, and pending while it is being fetched.
+type Payload = Poll<Option<Bytes>>;
 
 struct Deferred {
     effect: Effect,
@@ -76,6 +86,7 @@ impl Outbox {
             buffers: FxHashMap::default(),
             stalled: FxHashMap::default(),
             deferred: FxHashMap::default(),
+            deferred_counts: FxHashMap::default(),
             local_bytes: 0,
             leader_epoch: None,
             uninformed: BTreeSet::new(),
@@ -107,12 +118,18 @@ impl Outbox {
     }
 
     /// Adds an effect for its session. `payload` reads a message from the log.
-    pub(super) fn add(&mut self, effect: Effect, term: u64, payload: impl FnOnce(LogRef) -> Option<Bytes>) {
+    pub(super) fn add<P: Into<Payload>>(&mut self, effect: Effect, term: u64, payload: impl FnOnce(LogRef) -> P) {
         match effect {
-            Effect::SessionEnded { session } => self.directory.end_applied(self.group, session),
+            Effect::SessionEnded { session } => {
+                if self.deferred_counts.contains_key(&session) {
+                    self.drop_unread(|other, _, _| other == session);
+                }
+                self.directory.end_applied(self.group, session);
+            }
             Effect::QueueEnded => self.has_ended = true,
             _ => {
-                // A message that a basic.get returns may be deleted right afterwards, so it must be read now.
+                // A transient queue may delete the message of a basic.get right afterwards, so it must be read now. A
+                // durable queue, whose reads can be pending, keeps it until the session has it.
                 let is_kept = matches!(effect, Effect::Deliver { consumer: 1.., .. });
                 self.add_to_session(effect, term, is_kept, payload);
             }
@@ -120,29 +137,37 @@ impl Outbox {
     }
 
     /// Adds a delivery that is repeated after a resync. The message is unacked, so it stays in the log.
-    pub(super) fn add_redelivery(&mut self, effect: Effect, term: u64, payload: impl FnOnce(LogRef) -> Option<Bytes>) {
+    pub(super) fn add_redelivery<P: Into<Payload>>(
+        &mut self,
+        effect: Effect,
+        term: u64,
+        payload: impl FnOnce(LogRef) -> P,
+    ) {
         self.add_to_session(effect, term, true, payload);
     }
 
     /// Buffers an effect for its session, or defers it if the session's node must wait. `is_kept` says whether the
     /// message will still be in the log later.
-    fn add_to_session(
+    fn add_to_session<P: Into<Payload>>(
         &mut self,
         effect: Effect,
         term: u64,
         is_kept: bool,
-        payload: impl FnOnce(LogRef) -> Option<Bytes>,
+        payload: impl FnOnce(LogRef) -> P,
     ) {
         let Some(session) = effect.session() else { return };
-        let must_wait = self.must_wait(session.node);
+        let must_wait = self.must_wait(session, &effect);
         let log_ref = effect.log_ref().filter(|_| !(must_wait && is_kept));
-        let payload = log_ref.and_then(payload);
-        if log_ref.is_some() && payload.is_none() {
+        let (payload, must_wait) = match log_ref.map(|at| payload(at).into()) {
             // A leader that applies its log again after a restart repeats deliveries of messages that are long gone.
             // `payload` has reported any other reason.
-            return;
-        }
+            Some(Poll::Ready(None)) => return,
+            Some(Poll::Ready(payload)) => (payload, must_wait),
+            Some(Poll::Pending) => (None, true),
+            None => (None, must_wait),
+        };
         if must_wait {
+            *self.deferred_counts.entry(session).or_default() += 1;
             let deferred = Deferred { effect, term, payload };
             self.deferred.entry(session.node).or_default().push_back(deferred);
         } else {
@@ -182,9 +207,11 @@ impl Outbox {
         }
     }
 
-    /// Whether earlier messages for this node are still waiting.
-    fn must_wait(&self, node: NodeId) -> bool {
-        self.is_full(node) || self.deferred.contains_key(&node)
+    /// Whether the effect must wait behind earlier ones.
+    fn must_wait(&self, session: SessionId, effect: &Effect) -> bool {
+        self.is_full(session.node)
+            || (self.deferred.contains_key(&session.node)
+                && (effect.log_ref().is_some() || self.deferred_counts.contains_key(&session)))
     }
 
     fn is_full(&self, node: NodeId) -> bool {
@@ -207,19 +234,24 @@ impl Outbox {
         self.deferred.keys().any(|node| !self.is_full(*node))
     }
 
-    /// Adds the deferred effects for peer links that have room again, until these are full. `payload` reads a message
-    /// from the log.
-    pub(super) fn send_deferred(&mut self, mut payload: impl FnMut(LogRef) -> Option<Bytes>) {
+    /// Adds the deferred effects for peer links that have room again, until these are full or a message is being
+    /// fetched. `payload` reads a message from the log.
+    pub(super) fn send_deferred<P: Into<Payload>>(&mut self, mut payload: impl FnMut(LogRef) -> P) {
         for (node, mut deferred) in std::mem::take(&mut self.deferred) {
             let mut bytes = 0;
             while !self.is_full(node)
-                && let Some(next) = deferred.pop_front()
+                && let Some(mut next) = deferred.pop_front()
             {
                 let Some(session) = next.effect.session() else { continue };
-                let message = next.payload.or_else(|| match next.effect.log_ref() {
-                    Some(at) => payload(at),
-                    None => Some(Bytes::new()),
-                });
+                let read = match (next.payload.take(), next.effect.log_ref()) {
+                    (None, Some(at)) => payload(at).into(),
+                    (kept, _) => Poll::Ready(Some(kept.unwrap_or_default())),
+                };
+                let Poll::Ready(message) = read else {
+                    deferred.push_front(next);
+                    break;
+                };
+                uncount(&mut self.deferred_counts, session);
                 // If the message is no longer in the log, the delivery was settled or requeued in the meantime.
                 if let Some(message) = message {
                     bytes += message.len();
@@ -246,22 +278,35 @@ impl Outbox {
         }
     }
 
-    /// Must be called when a session asks for its deliveries again. Removes its deferred deliveries, because the resync
-    /// repeats them.
-    pub(super) fn on_resync(&mut self, session: SessionId) {
-        let Some(deferred) = self.deferred.get_mut(&session.node) else {
-            return;
-        };
-        let is_repeated = |deferred: &Deferred| deferred.effect.log_ref().is_some() && deferred.payload.is_none();
-        deferred.retain(|deferred| deferred.effect.session() != Some(session) || !is_repeated(deferred));
-        if deferred.is_empty() {
-            self.deferred.remove(&session.node);
+    /// Must be called when a session asks for its deliveries again. Removes the deferred deliveries to the consumers
+    /// that it names, because the resync repeats them.
+    pub(super) fn on_resync(&mut self, request: &Resync) {
+        if self.deferred_counts.contains_key(&request.session()) {
+            let named: BTreeSet<u32> = request.consumers.iter().map(|asked| asked.consumer).collect();
+            self.drop_unread(|session, consumer, _| session == request.session() && named.contains(&consumer));
         }
+    }
+
+    /// Removes deferred deliveries whose messages were not read yet. `is_needless` gets the session and the consumer.
+    pub(super) fn drop_unread(&mut self, is_needless: impl Fn(SessionId, u32, LogRef) -> bool) {
+        self.deferred.retain(|_, of_node| {
+            of_node.retain(|deferred| match deferred.effect {
+                Effect::Deliver { session, consumer, log_ref, .. }
+                    if deferred.payload.is_none() && is_needless(session, consumer, log_ref) =>
+                {
+                    uncount(&mut self.deferred_counts, session);
+                    false
+                }
+                _ => true,
+            });
+            !of_node.is_empty()
+        });
     }
 
     /// Must be called when this replica stops leading. The new leader sends everything that is still missing.
     pub(super) fn stop_leading(&mut self) {
         self.deferred.clear();
+        self.deferred_counts.clear();
         self.leader_epoch = None;
         self.uninformed.clear();
     }
@@ -356,6 +401,14 @@ impl Outbox {
     pub(super) fn on_peer_link_reset(&mut self, node: NodeId) {
         self.stalled.remove(&node);
         self.deferred.remove(&node);
+        self.deferred_counts.retain(|session, _| session.node != node);
+    }
+}
+
+fn uncount(counts: &mut FxHashMap<SessionId, usize>, session: SessionId) {
+    match counts.get_mut(&session) {
+        Some(count @ 2..) => *count -= 1,
+        _ => _ = counts.remove(&session),
     }
 }
 

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::NodeId;
@@ -44,6 +45,12 @@ pub(super) trait StreamLog {
 
     /// Reads the log entry at `index`. Returns its time and its payload; `None` if the log does not contain it.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)>;
+
+    /// Whether the entry at `index` can be read without waiting for a disk. If not, it is fetched, and the queue works
+    /// again when it is there.
+    fn fetch(&mut self, _index: u64) -> bool {
+        true
+    }
 }
 
 /// A consumer's position in the log: the log entry at `index`, whose messages have the offsets `first..end`.
@@ -285,7 +292,12 @@ impl Readers {
             let Some(mut reader) = self.readers.remove(&key) else {
                 continue;
             };
-            if self.serve(key, &mut reader, log, &mut deliver) {
+            let served = self.serve(key, &mut reader, log, &mut deliver);
+            if served.is_pending() {
+                self.candidates.remove(&key);
+                stalled.push(key);
+            }
+            if served != Poll::Ready(false) {
                 self.readers.insert(key, reader);
             }
             self.last_session = Some(key.0);
@@ -303,25 +315,26 @@ impl Readers {
     }
 
     /// Gives a reader one turn. Returns false if the reader cannot continue, because the log lacks the next entry.
+    /// Pending if that entry is being fetched.
     fn serve(
         &mut self,
         (session, consumer): (SessionId, u32),
         reader: &mut Reader,
         log: &mut impl StreamLog,
         deliver: &mut impl FnMut(Effect, Bytes),
-    ) -> bool {
+    ) -> Poll<bool> {
         let budget_end = self.read.saturating_add(READER_BYTES);
         // Delivers from a decoded entry even if decoding it has used up the budget: it may no longer be cached at the
         // next turn.
         let mut sent = 0;
         while self.read < budget_end {
             let Some(stream) = log.machine().stream() else {
-                return false;
+                return Poll::Ready(false);
             };
             if !reader.may_read(stream.next()) {
-                return true;
+                return Poll::Ready(true);
             }
-            let Some(cursor) = reader.find(stream) else { return true };
+            let Some(cursor) = reader.find(stream) else { return Poll::Ready(true) };
             if stream.is_lost(cursor.index)
                 && let Some(end) = end_of_lost(log, cursor.index, cursor.first)
             {
@@ -329,9 +342,12 @@ impl Readers {
                 reader.position = reader.position.max(end);
                 continue;
             }
+            if !self.decoded.iter().rev().any(|decoded| decoded.index == cursor.index) && !log.fetch(cursor.index) {
+                return Poll::Pending;
+            }
             let Some(decoded) = self.decode(cursor.index, log) else {
                 // The replica repairs its log, and the reader resumes with the next leader.
-                return false;
+                return Poll::Ready(false);
             };
             let end = cursor.first + decoded.spans.len() as u64;
             reader.cursor = Some(Cursor { end, ..cursor });
@@ -388,7 +404,7 @@ impl Readers {
                 deliver(unsolicited_reply(session, ReplyKind::ReaderPassed(passed)), Bytes::new());
             }
         }
-        true
+        Poll::Ready(true)
     }
 
     fn decode(&mut self, index: u64, log: &mut impl StreamLog) -> Option<Arc<DecodedEntry>> {

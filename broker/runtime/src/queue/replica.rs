@@ -6,6 +6,7 @@
 //! It uses no actor and no clock: its shell, `actor.rs`, passes in messages and the time.
 
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::group::shell::{GroupShell, Io, Output};
@@ -23,7 +24,6 @@ use self::propose::Proposals;
 pub use self::reclaim::IDLE_LOG_BYTES_MAX;
 use self::reclaim::Reclaim;
 use super::Deadline;
-use super::browse::browse;
 use super::credit::Credit;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
 use super::outbox::Outbox;
@@ -46,6 +46,7 @@ mod describe;
 mod early;
 mod members;
 mod propose;
+mod questions;
 mod reclaim;
 mod sessions;
 
@@ -95,6 +96,8 @@ pub struct QueueReplica {
     head_timestamp: Option<HeadTimestamp>,
     tail: Tail,
     backup: Option<Box<Backup>>,
+    /// The operators' questions that wait for the disk, each with the index of the entry that it needs.
+    questions: Vec<(u64, Inbound)>,
 }
 
 impl QueueReplica {
@@ -171,6 +174,7 @@ impl QueueReplica {
             head_timestamp: None,
             tail: Tail::default(),
             backup: None,
+            questions: Vec::new(),
         })
     }
 
@@ -189,6 +193,7 @@ impl QueueReplica {
     /// Handles one message. Must not be called again after [`Inbound::Stop`].
     pub fn handle(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
         match message {
+            Inbound::Group(Event::Fetched) => return self.fetched(now_ms),
             Inbound::Group(event) => {
                 let (up, down) = match event {
                     Event::PeerUp(node) => (Some(node), None),
@@ -261,29 +266,12 @@ impl QueueReplica {
                 self.update_queue(queue);
                 self.propose_settings();
             }
-            Inbound::Describe { in_detail, answer } => {
-                let description = self.describe(in_detail, now_ms)?;
-                drop(answer.send(description));
-            }
-            Inbound::Browse { from, answer } => {
-                if self.role == Role::Leader {
-                    let mut log = Log::of(&mut self.shell);
-                    let part = browse(&mut log, from);
-                    log.end()?;
-                    drop(answer.send(part));
-                }
-                return Ok(());
-            }
+            Inbound::Describe { .. } | Inbound::Browse { .. } | Inbound::Backup { .. } => self.ask(message, now_ms)?,
             Inbound::Tail { from, answer } => {
                 if self.role == Role::Leader {
                     drop(answer.send(self.tail.read(from, now_ms)));
                 }
                 return Ok(());
-            }
-            Inbound::Backup { id, step, answer } => {
-                if self.role == Role::Leader {
-                    drop(answer.send(self.back_up(id, step, now_ms)?));
-                }
             }
             Inbound::Stop { delete } => {
                 self.dead_letters.stop();
@@ -296,6 +284,18 @@ impl QueueReplica {
             }
         }
         self.drive(now_ms)
+    }
+
+    /// Goes on with everything that has waited for the disk.
+    fn fetched(&mut self, now_ms: u64) -> Result<(), Error> {
+        self.shell.handle(Event::Fetched);
+        self.drive(now_ms)?;
+        self.read_awaited_head();
+        self.shell.start_read();
+        if !self.needs_ticks() {
+            self.release_memory();
+        }
+        Ok(())
     }
 
     /// Advances Raft's timers. Must be called every 100 ms while [`QueueReplica::needs_ticks`] returns true.
@@ -413,12 +413,14 @@ impl QueueReplica {
             self.pending.push(delivered);
             self.propose_and_perform(now_ms)?;
         }
+        self.resume_questions(now_ms)?;
         self.reclaim.schedule(self.shell.core(), now_ms);
         let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
         self.utilisation.note(has_waiting_messages, now_ms);
         if self.role == Role::Leader {
             self.report(now_ms);
         }
+        self.shell.start_read();
         Ok(())
     }
 
@@ -471,13 +473,13 @@ impl QueueReplica {
         }
     }
 
-    /// Sends the replies and deliveries that were deferred because a peer link was full.
+    /// Sends the replies and deliveries that were deferred because a peer link was full, or for the disk.
     fn send_deferred(&mut self) -> Result<(), Error> {
         if !self.outbox.can_send_deferred() {
             return Ok(());
         }
         let mut log = Log::of(&mut self.shell);
-        self.outbox.send_deferred(|at| log.read(at));
+        self.outbox.send_deferred(|at| log.poll(at));
         log.end()
     }
 
@@ -513,7 +515,7 @@ impl QueueReplica {
 
     fn effect(&mut self, effect: Effect) -> Result<(), Error> {
         let mut log = Log::of(&mut self.shell);
-        self.outbox.add(effect, self.term, |at| log.read(at));
+        self.outbox.add(effect, self.term, |at| log.poll(at));
         log.end()
     }
 
@@ -536,6 +538,8 @@ impl QueueReplica {
                 if was != Role::Leader {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
                     self.propose_losses()?;
+                    // Applying the log again repeats the deliveries of messages that are long gone.
+                    self.outbox.drop_unread(|_, _, at| !self.shell.core().machine().is_live(at.index));
                     self.outbox.start_leading(self.leader_epoch(term));
                     self.placement.became_leader();
                     self.check_placement(TransferReason::Automatic, now_ms);
@@ -655,7 +659,7 @@ impl QueueReplica {
             return Ok(());
         }
         let mut effects = Vec::new();
-        self.outbox.on_resync(request.session());
+        self.outbox.on_resync(&request);
         self.readers.on_resync(&request, self.shell.core().machine());
         let machine = self.shell.core().machine();
         machine.resync(&request, &mut effects);
@@ -664,7 +668,7 @@ impl QueueReplica {
         }
         let mut log = Log::of(&mut self.shell);
         for effect in effects {
-            self.outbox.add_redelivery(effect, self.term, |at| log.read(at));
+            self.outbox.add_redelivery(effect, self.term, |at| log.poll(at));
         }
         log.end()
     }
@@ -681,6 +685,11 @@ impl<'a> Log<'a> {
         Self { core: shell.core_mut(), failed: None }
     }
 
+    /// Reads a message if that needs no disk, and fetches it otherwise.
+    fn poll(&mut self, at: LogRef) -> Poll<Option<Bytes>> {
+        if self.core.fetch(at.index) { Poll::Ready(self.read(at)) } else { Poll::Pending }
+    }
+
     fn end(self) -> Result<(), Error> {
         self.failed.map_or(Ok(()), Err)
     }
@@ -689,6 +698,10 @@ impl<'a> Log<'a> {
 impl MessageSource for Log<'_> {
     fn machine(&self) -> &QueueMachine {
         self.core.machine()
+    }
+
+    fn fetch(&mut self, index: u64) -> bool {
+        self.core.fetch(index)
     }
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
@@ -702,6 +715,10 @@ impl MessageSource for Log<'_> {
 impl StreamLog for Log<'_> {
     fn machine(&self) -> &QueueMachine {
         self.core.machine()
+    }
+
+    fn fetch(&mut self, index: u64) -> bool {
+        self.core.fetch(index)
     }
 
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {

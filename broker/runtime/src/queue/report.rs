@@ -1,5 +1,7 @@
 //! The statistics that a queue's leader reports to its node.
 
+use std::task::Poll;
+
 use bytes::Bytes;
 use warren_cluster::group::Status;
 use warren_core::message::timestamp;
@@ -30,13 +32,23 @@ pub(super) struct HeadTimestamp {
     /// The message that `timestamp` was read from.
     head: Option<LogRef>,
     timestamp: Option<u64>,
+    /// The message that is being fetched. Until it is there, the previous timestamp is reported.
+    pub(super) awaited: Option<LogRef>,
 }
 
 impl HeadTimestamp {
     /// The timestamp of `head`. Calls `read` for its payload only if the head has changed or the last read failed.
-    pub(super) fn refresh(&mut self, head: Option<LogRef>, read: impl FnOnce(LogRef) -> Option<Bytes>) -> Option<u64> {
+    pub(super) fn refresh<P: Into<Poll<Option<Bytes>>>>(
+        &mut self,
+        head: Option<LogRef>,
+        read: impl FnOnce(LogRef) -> P,
+    ) -> Option<u64> {
+        self.awaited = None;
         if head != self.head {
-            let payload = head.and_then(read);
+            let Poll::Ready(payload) = head.map_or(Poll::Ready(None), |at| read(at).into()) else {
+                self.awaited = head;
+                return self.timestamp;
+            };
             self.head = payload.as_ref().and(head);
             self.timestamp = payload.as_ref().and_then(timestamp);
         }

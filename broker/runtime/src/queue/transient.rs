@@ -122,7 +122,7 @@ impl TransientQueue {
                 self.apply_batch(bytes, now_ms);
             }
             Inbound::Resync(request) => {
-                self.outbox.on_resync(request.session());
+                self.outbox.on_resync(&request);
                 let mut effects = Vec::new();
                 self.machine.resync(&request, &mut effects);
                 for effect in effects {

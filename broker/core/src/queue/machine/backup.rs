@@ -5,6 +5,7 @@
 //! and never affects the replicated state.
 
 use std::collections::VecDeque;
+use std::task::Poll;
 
 use bytes::Bytes;
 use warren_proto::backup::{Message as Copied, Part};
@@ -31,6 +32,11 @@ pub struct Cut {
     delayed: DelayedMessages,
     attributes: AttributeIndex,
     stream: Option<StreamCut>,
+    /// The unfinished part, and its size.
+    part: Vec<Copied>,
+    part_bytes: usize,
+    /// The message whose entry the unfinished part waits for.
+    awaited: Option<(LogRef, Restore, Option<Modified>)>,
 }
 
 #[derive(Clone, Debug)]
@@ -62,6 +68,9 @@ impl QueueMachine {
             delayed: self.delayed.clone(),
             attributes: self.attribute_index.lookup_copy(),
             stream: None,
+            part: Vec::new(),
+            part_bytes: 0,
+            awaited: None,
         }));
     }
 
@@ -157,47 +166,61 @@ impl Cut {
     pub fn messages_left(&self) -> u64 {
         let of_stream = self.stream.as_ref().filter(|cut| cut.index.is_some());
         let of_stream = of_stream.map_or(0, |cut| cut.stream.next() - cut.offset);
-        of_stream + (self.dead_letters.len() + self.messages.len()) as u64
+        of_stream
+            + (self.dead_letters.len() + self.messages.len() + self.part.len() + usize::from(self.awaited.is_some()))
+                as u64
     }
 
     /// Takes the next messages, in the order in which they would leave the queue. `entry` reads the time and the payload
-    /// of the log entry at an index. Returns `None` if the log lacks a message.
-    pub fn take_part(&mut self, mut entry: impl FnMut(u64) -> Option<(u64, Bytes)>) -> Option<Part> {
-        let (mut messages, mut bytes) = (Vec::new(), 0);
-        let mut add = |state, payload: Bytes| {
-            bytes += payload.len() + MESSAGE_BYTES;
-            let state = Some(state);
-            messages.push(Copied { state, payload });
-            bytes < PART_BYTES
-        };
-        let mut has_room = true;
-        while has_room
+    /// of the log entry at an index. Returns `None` if the log lacks a message. If an entry is pending, the next call goes
+    /// on with the same part.
+    pub fn take_part(&mut self, entry: impl FnMut(u64) -> Poll<Option<(u64, Bytes)>>) -> Poll<Option<Part>> {
+        let Some(filled) = self.fill_part(entry) else { return Poll::Ready(None) };
+        filled.map(|()| {
+            self.part_bytes = 0;
+            Some(Part { messages: std::mem::take(&mut self.part) })
+        })
+    }
+
+    fn fill_part(&mut self, mut entry: impl FnMut(u64) -> Poll<Option<(u64, Bytes)>>) -> Option<Poll<()>> {
+        while self.part_bytes < PART_BYTES
             && let Some(cut) = &mut self.stream
             && let Some(index) = cut.index
         {
             // A restored stream has no gaps, so the offsets behind a lost entry move up.
-            let (time_ms, payload) = if cut.stream.is_lost(index) { Default::default() } else { entry(index)? };
+            let read = if cut.stream.is_lost(index) { Poll::Ready(Some(Default::default())) } else { entry(index) };
+            let Poll::Ready(read) = read else { return Some(Poll::Pending) };
+            let (time_ms, payload) = read?;
             let times = MessageTimes::of(&payload, time_ms);
             for (start, len) in cut.stream.message_spans(index, &payload) {
                 let state = Restore { offset: cut.offset, time_ms: times.at(start), ..Restore::default() };
-                has_room = add(state, span(&payload, start, len)?);
+                self.part_bytes += len as usize + MESSAGE_BYTES;
+                self.part.push(Copied { state: Some(state), payload: span(&payload, start, len)? });
                 cut.offset += 1;
             }
             cut.index = cut.stream.entry_after(index);
         }
         // Messages that were published together share an entry.
         let mut last: Option<(u64, Bytes)> = None;
-        while has_room && let Some((at, state, modified)) = self.pop() {
+        while self.part_bytes < PART_BYTES
+            && let Some((at, state, modified)) = self.awaited.take().or_else(|| self.pop())
+        {
             if last.as_ref().is_none_or(|(index, _)| *index != at.index) {
-                last = Some((at.index, entry(at.index)?.1));
+                let Poll::Ready(read) = entry(at.index) else {
+                    self.awaited = Some((at, state, modified));
+                    return Some(Poll::Pending);
+                };
+                last = Some((at.index, read?.1));
             }
             let whole = &last.as_ref()?.1;
             let payload = span(whole, at.offset, at.len)?;
             let annotated = modified.and_then(|modified| modified.annotate(&payload));
             // The copy keeps a part of scattered messages from holding all their entries in memory.
-            has_room = add(state, annotated.unwrap_or_else(|| Bytes::copy_from_slice(&payload)));
+            let payload = annotated.unwrap_or_else(|| Bytes::copy_from_slice(&payload));
+            self.part_bytes += payload.len() + MESSAGE_BYTES;
+            self.part.push(Copied { state: Some(state), payload });
         }
-        Some(Part { messages })
+        Some(Poll::Ready(()))
     }
 
     fn pop(&mut self) -> Option<(LogRef, Restore, Option<Modified>)> {

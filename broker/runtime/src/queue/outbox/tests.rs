@@ -70,7 +70,8 @@ fn messages_for_a_full_peer_link_stay_in_order() {
 /// What was sent: the message number of each delivery, and 0 for anything else.
 fn sent(link: &PeerLink) -> Vec<u64> {
     let sent = std::mem::take(&mut *link.sent.lock().expect("one thread"));
-    let events = sent.iter().map(|envelope| Events::decode(&envelope.payload.slice(8..)).expect("it was encoded"));
+    let sent = sent.iter().filter(|envelope| envelope.port == Port::SESSION);
+    let events = sent.map(|envelope| Events::decode(&envelope.payload.slice(8..)).expect("it was encoded"));
     let mut numbers = Vec::new();
     for events in events {
         numbers.extend(events.deliveries.iter().map(|delivery| delivery.seq));
@@ -132,7 +133,7 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
     assert!(read.take().is_empty(), "the peer link is still full");
 
     // The resync repeats this session's deliveries.
-    outbox.on_resync(session(4));
+    outbox.on_resync(&resync(4, 1));
     link.full.store(false, Ordering::Relaxed);
     outbox.on_peer_link_writable(2);
     assert!(outbox.can_send_deferred());
@@ -152,6 +153,38 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
     outbox.on_peer_link_writable(2);
     outbox.send_deferred(payload);
     assert!(outbox.flush().is_empty() && sent(&link).is_empty());
+}
+
+fn resync(id: u64, consumer: u32) -> Resync {
+    let SessionId { node, incarnation, id } = session(id);
+    let consumers = vec![queue::ResyncConsumer { consumer, ..Default::default() }];
+    Resync { node, incarnation, id, consumers, ..Resync::default() }
+}
+
+#[test]
+fn a_message_that_is_being_fetched_holds_up_deliveries_but_no_other_sessions_confirms() {
+    let (link, mut outbox) = outbox();
+    let without =
+        |index| move |at: LogRef| if at.index == index { Poll::Pending } else { Poll::Ready(Some(Bytes::new())) };
+    let applied = |id| Effect::Applied { session: session(id), upto: 9 };
+    for effect in [
+        deliver(4, 1, 1),
+        deliver(4, 0, 2),
+        applied(4),
+        applied(5),
+        deliver(6, 1, 3),
+        Effect::SessionEnded { session: session(6) },
+    ] {
+        outbox.add(effect, 1, |_| Payload::Pending);
+    }
+    // This resync repeats neither delivery.
+    outbox.on_resync(&resync(4, 2));
+    for (pending, expected) in [(1, &[0][..]), (2, &[1]), (0, &[2, 0])] {
+        outbox.send_deferred(without(pending));
+        outbox.flush();
+        assert_eq!(sent(&link), expected);
+    }
+    assert!(outbox.deferred_counts.is_empty());
 }
 
 /// The terms in which this node has announced that it leads the queue.

@@ -3,6 +3,8 @@
 //! Every step may be repeated. A round counts only once an entry is applied that was proposed after it: until then,
 //! another replica might be the leader and have newer messages.
 
+use std::task::Poll;
+
 use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::group::Error;
@@ -32,9 +34,17 @@ pub(super) struct Backup {
     last_part: Bytes,
 }
 
+/// How far a step has come.
+pub(super) enum Step {
+    /// The answer, and the encoded record of a part or no bytes.
+    Done(BackupAnswer, Bytes),
+    /// The step must be repeated when the entry at this index is fetched.
+    Awaits(u64),
+}
+
 impl QueueReplica {
-    /// Performs a step of the backup `id` on the leader. The bytes are the encoded record of a part, or empty.
-    pub(super) fn back_up(&mut self, id: u64, step: BackupStep, now_ms: u64) -> Result<(BackupAnswer, Bytes), Error> {
+    /// Performs a step of the backup `id` on the leader.
+    pub(super) fn back_up(&mut self, id: u64, step: BackupStep, now_ms: u64) -> Result<Step, Error> {
         if step == BackupStep::Open && self.backup.is_none() {
             self.shell.core_mut().keep_freed_entries(true);
             self.shell.core_mut().machine_mut().open_cut();
@@ -54,7 +64,7 @@ impl QueueReplica {
                 BackupStep::Open => BackupAnswer::Taken,
                 _ => BackupAnswer::Lost,
             };
-            return Ok((answer, Bytes::new()));
+            return Ok(Step::Done(answer, Bytes::new()));
         };
         backup.lease_end_ms = now_ms + BACKUP_LEASE_MS;
         match step {
@@ -65,11 +75,17 @@ impl QueueReplica {
             }
             BackupStep::Read { part } if part == backup.parts => {
                 let mut log = Log::of(&mut self.shell);
-                let part = backup.cut.as_mut().and_then(|cut| cut.take_part(|index| log.entry(index)));
+                let mut last = 0;
+                let entry = |index| {
+                    last = index;
+                    if log.fetch(index) { Poll::Ready(log.entry(index)) } else { Poll::Pending }
+                };
+                let part = backup.cut.as_mut().map_or(Poll::Ready(None), |cut| cut.take_part(entry));
                 log.end()?;
+                let Poll::Ready(part) = part else { return Ok(Step::Awaits(last)) };
                 let Some(part) = part else {
                     self.end_backup();
-                    return Ok((BackupAnswer::Unreadable, Bytes::new()));
+                    return Ok(Step::Done(BackupAnswer::Unreadable, Bytes::new()));
                 };
                 let kind = Some(Kind::Part(part));
                 backup.last_part = Record { kind }.encode_to_vec().into();
@@ -77,19 +93,19 @@ impl QueueReplica {
             }
             BackupStep::Release => {
                 self.end_backup();
-                return Ok((BackupAnswer::Done { messages_left: 0 }, Bytes::new()));
+                return Ok(Step::Done(BackupAnswer::Done { messages_left: 0 }, Bytes::new()));
             }
             BackupStep::Open | BackupStep::Close | BackupStep::Read { .. } | BackupStep::Renew => {}
         }
         if self.shell.status().applied < backup.barrier || !self.dead_letters.have_arrived(&mut backup.in_flight) {
-            return Ok((BackupAnswer::Waiting, Bytes::new()));
+            return Ok(Step::Done(BackupAnswer::Waiting, Bytes::new()));
         }
         let messages_left = backup.cut.as_ref().map_or(0, |cut| cut.messages_left());
         let part = match step {
             BackupStep::Read { .. } => backup.last_part.clone(),
             _ => Bytes::new(),
         };
-        Ok((BackupAnswer::Done { messages_left }, part))
+        Ok(Step::Done(BackupAnswer::Done { messages_left }, part))
     }
 
     /// Drops the cut, and lets compaction go on.

@@ -49,6 +49,13 @@ impl QueueReplica {
         self.head_timestamp = Some(HeadTimestamp::default());
     }
 
+    /// Takes the timestamp that the last report has lacked, because its entry may leave the cache before the next one.
+    pub(super) fn read_awaited_head(&mut self) {
+        if let Some(cache) = self.head_timestamp.as_mut().filter(|cache| cache.awaited.is_some()) {
+            cache.refresh(cache.awaited, |at| Log::of(&mut self.shell).poll(at));
+        }
+    }
+
     /// Reports the statistics to the node, if the last report was long enough ago.
     pub(super) fn report(&mut self, now_ms: u64) {
         let mut has_read = false;
@@ -57,7 +64,7 @@ impl QueueReplica {
             let read = |at| {
                 has_read = true;
                 // A read error is ignored: statistics must not stop the queue.
-                Log::of(&mut self.shell).read(at)
+                Log::of(&mut self.shell).poll(at)
             };
             let head_timestamp = self.head_timestamp.as_mut().and_then(|cache| cache.refresh(head, read));
             let core = self.shell.core();

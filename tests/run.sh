@@ -250,8 +250,10 @@ console() {
 
 hostile() {
   local suite=${1:-hostile}
+  cc -shared -fPIC -O2 -o "$WORK/$suite.slow_disk.so" tests/bench/slow_disk.c -ldl
   # The nodes have a low limit on open files, and the memory limits that are the defaults on a machine with 512 MiB.
-  (ulimit -n 1024 && WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up "$suite")
+  (ulimit -n 1024 && LD_PRELOAD=$WORK/$suite.slow_disk.so READ_MS=300 SLOW_READS_WHILE=$WORK/$suite.cluster/slow-reads \
+    WARREN_LIMITS_MEMORY_HIGH_WATERMARK=307MiB WARREN_LIMITS_CLIENT_MEMORY_MAX=77MiB cluster_up "$suite")
   cluster_up "$suite"
   live python3 -B tests/hostile/hostile.py
 }

@@ -2,9 +2,10 @@
 # Expects $TOP, $out (the report's directory), $nodes, $spread; starts and stops $broker's processes.
 #
 # $sync_ms (default 0) adds that many milliseconds to every sync of either broker, by preloading slow_disk.c.
+# $read_ms does the same for reads.
 #
 # WARREN_BENCH_RABBITMQ: a script that runs RabbitMQ on 127.0.0.1:5681 and so on: `up N` starts an empty cluster of N
-#   nodes, `down` stops it and deletes its data. Without it only Warren is measured. It has to pass SYNC_MS and
+#   nodes, `down` stops it and deletes its data. Without it only Warren is measured. It has to pass SYNC_MS, READ_MS and
 #   LD_PRELOAD on to its nodes. In a chroot, they need a copy of that library at the same path.
 # WARREN_BENCH_RABBITMQ_BASE (5681): another first port.
 # WARREN_BIN: a directory with the program `warren` to use, instead of building it.
@@ -24,7 +25,7 @@ RABBITMQ_BASE=${WARREN_BENCH_RABBITMQ_BASE:-5681}
 # shellcheck disable=SC2034 # the status of the script that sources this
 failed=0
 running=''
-sync_ms=${sync_ms:-0}
+sync_ms=${sync_ms:-0} read_ms=${read_ms:-0}
 
 # prepare ONLY: lists the brokers to measure in `brokers`, and sets up the tools and the report's directory.
 prepare() {
@@ -67,6 +68,7 @@ facts() {
   echo "nodes=$nodes"
   echo "spread=$spread"
   echo "sync_ms=$sync_ms"
+  echo "read_ms=$read_ms"
 }
 
 base_of() { if [ "$1" = warren ]; then echo "$WARREN_AMQP_BASE"; else echo "$RABBITMQ_BASE"; fi; }
@@ -90,7 +92,7 @@ start() {
     say "$busy: what it does takes from what is measured."
   done
   running=$1
-  if [ "$sync_ms" != 0 ]; then slower+=("SYNC_MS=$sync_ms" "LD_PRELOAD=$SLOW_DISK"); fi
+  if [ "$sync_ms$read_ms" != 00 ]; then slower+=("SYNC_MS=$sync_ms" "READ_MS=$read_ms" "LD_PRELOAD=$SLOW_DISK"); fi
   if [ "$1" = warren ]; then
     rm -rf "$WARREN_CLUSTER_DIR"
     "${slower[@]}" "WARREN_NODES=$nodes" "$TOP/deploy/cluster.sh" up
@@ -98,9 +100,9 @@ start() {
     "${slower[@]}" bash "$RABBITMQ" up "$nodes"
   fi >>"$out/runs/log" 2>&1 || die "$1 did not start: $out/runs/log"
   [ "$(pids_of "$1" | wc -l)" -eq "$nodes" ] || die "$1 has not $nodes nodes on 127.0.0.1:$(base_of "$1") and the next"
-  [ "$sync_ms" != 0 ] || return 0
+  [ "$sync_ms$read_ms" != 00 ] || return 0
   for pid in $(pids_of "$1"); do
-    grep -q "/${SLOW_DISK##*/}$" "/proc/$pid/maps" || die "$1 runs without $SLOW_DISK: its syncs are not slower"
+    grep -q "/${SLOW_DISK##*/}$" "/proc/$pid/maps" || die "$1 runs without $SLOW_DISK: its disk is not slower"
   done
 }
 

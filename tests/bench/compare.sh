@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Warren and RabbitMQ under the same load on this machine, one after the other in several rounds.
 #   compare.sh --out DIR [--rounds N] [--seconds S] [--warmup S] [--only warren|rabbitmq] [--workloads LETTERS]
-#              [--nodes N] [--waiting N] [--spread] [--sync-ms MS]
+#              [--nodes N] [--waiting N] [--spread] [--sync-ms MS] [--read-ms MS]
 # Workloads: a  1 queue, 16 B, up to 1,000 unconfirmed messages      g  consuming those
 #            b  the same with 1 KiB                                  h  a topic exchange of 10 and of 10,000 bindings
 #            c  1 KiB, waiting for each confirm                         (Warren alone)
@@ -17,7 +17,7 @@
 # Default: 3 rounds of 10 s each after 3 s of warmup, all workloads, 3 nodes, 200,000 waiting messages; all connections
 # go to the first node, or are spread over the nodes with --spread. Messages are persistent and the queues durable where
 # nothing else is said; RabbitMQ is measured with quorum queues, and with classic queues, which only one node has.
-# With --sync-ms every sync takes MS milliseconds longer, as on a network volume.
+# With --sync-ms every sync takes MS milliseconds longer, as on a network volume, and with --read-ms every read.
 # Writes DIR/compare.md, DIR/compare.json and each run's result to DIR/runs. The status is 0 if every run succeeded.
 # The environment: see brokers.sh.
 set -euo pipefail
@@ -28,7 +28,8 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=workloads.sh
 . "$TOP/tests/bench/workloads.sh"
 
-out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwx spread=0 nodes=3 waiting=200000 sync_ms=0
+out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwx spread=0 nodes=3 waiting=200000
+sync_ms=0 read_ms=0
 while [ $# -gt 0 ]; do
   case $1 in
     --out) out=${2:?} ;;
@@ -40,6 +41,7 @@ while [ $# -gt 0 ]; do
     --nodes) nodes=${2:?} ;;
     --waiting) waiting=${2:?} ;;
     --sync-ms) sync_ms=${2:?} ;;
+    --read-ms) read_ms=${2:?} ;;
     --spread) spread=1; shift; continue ;;
     -h | --help) usage; exit 0 ;;
     *) usage >&2; exit 64 ;;
@@ -48,7 +50,7 @@ while [ $# -gt 0 ]; do
 done
 # shellcheck disable=SC2015 # each of them must hold
 [ -n "$out" ] && [[ $rounds$waiting =~ ^[1-9][0-9]*$ ]] && [[ $workloads =~ ^[a-x]+$ ]] && [[ $nodes =~ ^[1-9]$ ]] &&
-  [[ $sync_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] &&
+  [[ $sync_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] && [[ $read_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] &&
   [[ $only =~ ^(warren|rabbitmq|)$ ]] || { usage >&2; exit 64; }
 
 prepare "$only"

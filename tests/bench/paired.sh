@@ -5,7 +5,7 @@
 # A cluster of each build is up all the time, and runs of SECONDS (1) alternate between them: the two runs of a pair are
 # close in time, so a shared machine's changing speed affects both alike. AFTER generates the load for both.
 # PAIRS should be a multiple of 4, so that both builds get each placement on threads equally often.
-# With sync_ms=MS in the environment, every sync takes that much longer.
+# With sync_ms=MS in the environment, every sync takes that much longer, and with read_ms=MS every read.
 # For each workload, prints AFTER's rate and p99 divided by BEFORE's: the geometric mean over the pairs, with its standard error.
 # The results of the single runs stay in DIR.
 set -euo pipefail

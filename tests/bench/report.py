@@ -176,6 +176,7 @@ def markdown(facts, servers, rows, topic, light, failures):
         f"after {facts['warmup']} s of warmup.",
         f"Where nothing else is said, persistent messages, prefetch 500, an acknowledgement for every 100; all connections {connections}.",
         *([f"Every sync takes {facts['sync_ms']} ms longer than this disk needs."] if facts["sync_ms"] != "0" else []),
+        *([f"Every read takes {facts['read_ms']} ms longer than this disk needs."] if facts["read_ms"] != "0" else []),
         "",
         "| | workload | measured | Warren | RabbitMQ quorum | RabbitMQ classic | Warren is better by |",
         "|---|---|---|---|---|---|---|",

@@ -1,5 +1,6 @@
 /* A slower disk for any program: preloaded, it makes every sync take SYNC_MS milliseconds longer (fractions are
-   allowed), as on a network volume.
+   allowed), as on a network volume, and every positional read READ_MS, even one from the page cache. If SLOW_READS_WHILE
+   names a file, reads are slow only while that exists.
      cc -shared -fPIC -O2 -o slow_disk.so slow_disk.c -ldl
      SYNC_MS=5 LD_PRELOAD=$PWD/slow_disk.so PROGRAM
    The data is still synced: the real system call follows the delay. */
@@ -8,34 +9,59 @@
 #include <errno.h>
 #include <stdlib.h>
 #include <time.h>
+#include <sys/uio.h>
+#include <unistd.h>
 
-static struct timespec longer;
+/* How often a slow read checks whether it may go on. */
+#define CHECK_MS 50
 
-__attribute__((constructor)) static void read_sync_ms(void) {
-    const char *text = getenv("SYNC_MS");
-    double seconds = text ? strtod(text, NULL) / 1000 : 0;
-    if (seconds > 0) {
-        longer.tv_sec = (time_t)seconds;
-        longer.tv_nsec = (long)((seconds - (double)longer.tv_sec) * 1e9);
-    }
+static double sync_ms, read_ms;
+static const char *slow_reads_while;
+
+static double number(const char *name) {
+    const char *text = getenv(name);
+    return text ? strtod(text, NULL) : 0;
 }
 
-static void wait_longer(void) {
-    struct timespec left = longer;
+__attribute__((constructor)) static void read_environment(void) {
+    sync_ms = number("SYNC_MS");
+    read_ms = number("READ_MS");
+    slow_reads_while = getenv("SLOW_READS_WHILE");
+}
+
+static void wait_ms(double ms) {
+    if (ms <= 0) {
+        return;
+    }
+    struct timespec left = {.tv_sec = (time_t)(ms / 1000)};
+    left.tv_nsec = (long)((ms - 1000 * (double)left.tv_sec) * 1e6);
     while (nanosleep(&left, &left) == -1 && errno == EINTR) {
     }
 }
 
-#define SLOWER(name)                                  \
-    int name(int fd) {                                \
-        static int (*original)(int);                  \
-        if (!original) {                              \
-            *(void **)&original = dlsym(RTLD_NEXT, #name); \
-        }                                             \
-        wait_longer();                                \
-        return original(fd);                          \
+static void wait_for_read(void) {
+    for (double left = read_ms; left > 0 && !(slow_reads_while && access(slow_reads_while, F_OK)); left -= CHECK_MS) {
+        wait_ms(left < CHECK_MS ? left : CHECK_MS);
     }
+}
 
-SLOWER(fsync)
-SLOWER(fdatasync)
-SLOWER(syncfs)
+#define SLOWER(wait, type, name, parameters, arguments)    \
+    type name parameters {                                 \
+        static type(*original) parameters;                 \
+        if (!original) {                                   \
+            *(void **)&original = dlsym(RTLD_NEXT, #name); \
+        }                                                  \
+        wait;                                              \
+        return original arguments;                         \
+    }
+#define SYNC(name) SLOWER(wait_ms(sync_ms), int, name, (int fd), (fd))
+#define READ(name, Buffer, Count, Offset) \
+    SLOWER(wait_for_read(), ssize_t, name, (int fd, Buffer to, Count count, Offset at), (fd, to, count, at))
+
+SYNC(fsync)
+SYNC(fdatasync)
+SYNC(syncfs)
+READ(pread, void *, size_t, off_t)
+READ(pread64, void *, size_t, off64_t)
+READ(preadv, const struct iovec *, int, off_t)
+READ(preadv64, const struct iovec *, int, off64_t)

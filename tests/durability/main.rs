@@ -31,6 +31,7 @@ mod policies;
 mod recovery;
 mod refusals;
 mod repair;
+mod slow_reads;
 mod starts;
 mod streams;
 mod tls;

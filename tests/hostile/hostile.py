@@ -27,6 +27,7 @@ import traceback
 import amqp
 import attacks10  # noqa: F401 (it adds its cases)
 import nodes
+import slow_reads  # noqa: F401 (it adds its cases)
 from amqp import Closed, Connection, method, publish
 from attacks import CASES
 from nodes import PATIENCE_S, PORTS
@@ -212,6 +213,7 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
         if earlier and not earlier.is_open():
             earlier = None
     stop.set()
+    nodes.SLOW_READS.unlink(missing_ok=True)
     for process in attackers:
         process.kill()
         process.join()

@@ -6,6 +6,7 @@ import shlex
 import subprocess
 import urllib.request
 from base64 import b64encode
+from pathlib import Path
 
 # Timeout for any operation of a well-behaved client, however busy the machine is.
 PATIENCE_S = 30
@@ -17,6 +18,8 @@ def ports(variable):
 
 PORTS, HTTP, METRICS = map(ports, ("WARREN_TEST_AMQP", "WARREN_TEST_HTTP", "WARREN_TEST_METRICS"))
 CLUSTER = [int(os.environ["WARREN_CLUSTER_BASE"]) + node for node in range(len(PORTS))]
+# While this file exists, the nodes' reads are slow.
+SLOW_READS = Path(os.environ["WARREN_CLUSTER_DIR"], "slow-reads")
 
 
 def pids():

@@ -56,6 +56,8 @@ pub(crate) enum Mutation {
     ForgetsCluster,
     /// A corrupt replica state is read as if it had never been written.
     SkipsCorrupt,
+    /// A replica is sometimes not told that its read is done.
+    LosesReads,
     /// An error of the device is taken for damage.
     BlamesData,
     /// A replica that is asked for an entry says that it has no copy.
@@ -98,7 +100,7 @@ pub(crate) enum Mutation {
     ServesOutdated,
 }
 
-pub(crate) const ALL: [Mutation; 37] = [
+pub(crate) const ALL: [Mutation; 40] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -118,6 +120,7 @@ pub(crate) const ALL: [Mutation; 37] = [
     Mutation::FoundsAnew,
     Mutation::ForgetsCluster,
     Mutation::SkipsCorrupt,
+    Mutation::LosesReads,
     Mutation::BlamesData,
     Mutation::DeniesCopies,
     Mutation::NeverGivesUp,

@@ -68,6 +68,12 @@ pub(super) trait MessageSource {
 
     /// Reads a publish payload.
     fn read(&mut self, at: LogRef) -> Option<Bytes>;
+
+    /// Whether the entry at `index` can be read without waiting for a disk. If not, it is fetched, and the queue works
+    /// again when it is there.
+    fn fetch(&mut self, _index: u64) -> bool {
+        true
+    }
 }
 
 /// Publishes a queue's dead letters to its dead-letter exchange. Runs on the leader.
@@ -225,22 +231,24 @@ impl DeadLetterPublisher {
             if session.has_more || !session.has_room() {
                 break;
             }
-            let next = if let Some(id) = session.due.pop_first() {
-                first(source, id).filter(|(other, _)| *other == id)
-            } else if let Some((id, dead_letter)) = first(source, session.next_id) {
-                if id >= session.required.0 && self.view.reached() < self.view.required() {
-                    let last = source.machine().dead_letters(id).last().map_or(id, |(last, _)| last);
-                    session.required = (last + 1, self.view.required());
+            let due = session.due.first().copied();
+            let next = first(source, due.unwrap_or(session.next_id)).filter(|(id, _)| due.is_none_or(|due| due == *id));
+            match &next {
+                Some((_, dead_letter)) if !source.fetch(dead_letter.log_ref.index) => break,
+                _ if due.is_some() => _ = session.due.pop_first(),
+                &Some((id, _)) => {
+                    if id >= session.required.0 && self.view.reached() < self.view.required() {
+                        let last = source.machine().dead_letters(id).last().map_or(id, |(last, _)| last);
+                        session.required = (last + 1, self.view.required());
+                    }
+                    session.awaits_metadata = self.view.reached() < session.required.1;
+                    if session.awaits_metadata {
+                        break;
+                    }
+                    session.next_id = id + 1;
                 }
-                session.awaits_metadata = self.view.reached() < session.required.1;
-                if session.awaits_metadata {
-                    break;
-                }
-                session.next_id = id + 1;
-                Some((id, dead_letter))
-            } else {
-                break;
-            };
+                None => break,
+            }
             if let Some((id, dead_letter)) = next {
                 self.route(id, &dead_letter, floor, source, now_ms);
             }

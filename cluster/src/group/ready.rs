@@ -43,6 +43,10 @@ impl<M: Machine> GroupCore<M> {
         self.announce_removal(out)?;
         self.store_wanted_snapshot(out);
         self.raw.mut_store().release_payloads();
+        // The owner reads the entries that the machine's effects refer to, and then polls again.
+        if !out.iter().any(|effect| matches!(effect, Effect::Machine(_))) {
+            self.raw.mut_store().enforce_total(self.applied);
+        }
         self.check_passed_over(self.applied)?;
         Ok(self.raw.store().check()?)
     }

@@ -52,7 +52,8 @@ pub struct CachesSize {
 }
 
 impl CachesSize {
-    /// Above a total of `bytes_max`, each group shrinks its cache, even if few caches are full.
+    /// Above a total of `bytes_max`, each group shrinks its cache, even if few caches are full. Above twice that, groups
+    /// only keep the entries that are not persisted or not applied.
     pub fn with_limit(bytes_max: usize) -> Self {
         let bytes = AtomicUsize::new(0);
         Self { bytes, bytes_max }
@@ -238,19 +239,28 @@ impl LogView {
             Retention::Full | Retention::Small => self.cache_bytes_max / SMALL_CACHE_PART,
             Retention::Nothing => 0,
         };
-        let all = retention == Retention::Nothing;
-        while self.cache_bytes > keep || all {
-            match self.cache.front() {
-                Some(entry) if entry.index <= self.persisted && entry.index <= applied => {
-                    self.cache_bytes -= entry.data.len();
-                    self.cache.pop_front();
-                }
-                _ => break,
-            }
-        }
-        if all {
+        self.shrink(applied, keep);
+        if retention == Retention::Nothing {
             self.reads.clear();
             self.cache.shrink_to_fit();
+        }
+    }
+
+    /// Evicts all entries that are persisted and applied if there are so many small caches that they take as much again
+    /// as the full ones may.
+    pub(super) fn enforce_total(&mut self, applied: u64) {
+        if self.caches_size.bytes.load(Ordering::Relaxed) > self.caches_size.bytes_max.saturating_mul(2) {
+            self.shrink(applied, 0);
+        }
+    }
+
+    fn shrink(&mut self, applied: u64, keep: usize) {
+        while (self.cache_bytes > keep || keep == 0)
+            && let Some(entry) = self.cache.front()
+            && entry.index <= self.persisted.min(applied)
+        {
+            self.cache_bytes -= entry.data.len();
+            self.cache.pop_front();
         }
         self.count_cache();
     }

@@ -94,3 +94,20 @@ fn the_caches_of_many_groups_have_a_common_limit() {
     }
     assert!(next.core.cache().bytes > 100, "what is gone no longer counts");
 }
+
+#[test]
+fn many_small_caches_are_bounded_too() {
+    let caches_size = Arc::new(crate::group::CachesSize::with_limit(500));
+    let shared = Options { cache_bytes_max: 16_000, caches_size, ..options() };
+    let mut groups = Vec::new();
+    for _ in 0..100 {
+        let mut alone = Single::open_with(&Arc::new(MemoryStore::new()), shared.clone()).expect("a new store");
+        alone.lead();
+        for value in 0..5 {
+            alone.propose(value);
+        }
+        groups.push(alone);
+    }
+    let cached: u64 = groups.iter().map(|alone| alone.core.cache().bytes).sum();
+    assert!((500..=1_000).contains(&cached), "{cached} bytes");
+}

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Medians and ratios of the runs that compare.sh left in DIR/runs: writes DIR/compare.md and DIR/compare.json.
 
-A run is a file ROUND-BROKER-NAME.json of warren-perf's, or of the nodes' memory; one that failed left only .err.
+A run is a file ROUND-BROKER-NAME.json of warren-perf's, or of the nodes' memory or writes; one that failed left only .err.
 """
 
 import json
@@ -34,19 +34,25 @@ def largest_mib(run):
     return max(nodes) / 1024 if nodes else None
 
 
+def written_kb(run):
+    """What the busiest node has written for each message, beyond what it writes in a run without messages."""
+    nodes = [(after - before) - (before - start) for start, before, after in zip(*run["written"])]
+    return max(nodes) / run["messages"] / 1000 if nodes and max(nodes) > 0 else None
+
+
 PUBLISHED = ("published", "/s", at("published", "per_s"), True)
 CONSUMED = ("consumed", "/s", at("consumed", "per_s"), True)
 BROKER_CPU = ("broker CPU per message, all nodes", "us", at("watched_cpu_us_per_message"), False)
 
 
-def latency(of, percentile):
+def latency(of, percentile, title=None):
     of_us = at(f"{of}_latency", percentile)
 
     def of_ms(run):
         us = of_us(run)
         return None if us is None else us / 1000
 
-    return (f"publish to {of}, {percentile}", "ms", of_ms, False)
+    return (f"{title or 'publish to ' + of}, {percentile}", "ms", of_ms, False)
 
 
 # (letter, run, what is done, [(what is measured, unit, how it is read from a run, whether more is better)])
@@ -82,6 +88,10 @@ WORKLOADS = [
     ("w", "w", "AMQP 1.0: 1 queue, 1 KiB, 1,000 unconfirmed",
      [CONSUMED, PUBLISHED, latency("deliver", "p50"), latency("confirm", "p50"), BROKER_CPU]),
     ("x", "x", "AMQP 1.0: a backlog of 256 B, 1 worker with credit 1", [CONSUMED]),
+    ("y", "y", "calls of 256 B, one at a time, through two durable queues",
+     [("calls", *CONSUMED[1:]), latency("deliver", "p50", "round trip"), latency("deliver", "p99", "round trip")]),
+    ("z", "z", "fanout exchange to 500 queues, 200 kB", [("confirmed", "/s", at("confirmed", "per_s"), True)]),
+    ("z", "zdisk", "the same", [("written to the busiest node's disk per message", "kB", written_kb, False)]),
 ]
 
 

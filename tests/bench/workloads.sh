@@ -2,11 +2,14 @@
 # Expects $out, $round, $seconds, $warmup, $waiting and $nodes.
 # shellcheck shell=bash disable=SC2154,SC2034 # the sourcing script sets these variables, and reads $failed
 
-# Time for a broker to settle after the last confirm, before its memory is measured.
+# Time for a broker to settle after the last confirm, before its memory or its writes are measured.
 SETTLE_S=5
 
 # The size of the workers' backlog.
 JOBS=60000
+
+# The number of messages and of queues in the large fanout.
+DOCUMENTS=5 DEVICES=500
 
 # The consumers' default prefetch limit, and how many deliveries they acknowledge at once.
 ACKS=(--prefetch 500 --ack-every 100)
@@ -63,6 +66,36 @@ outpaced() {
   timed p --size 1024 --confirm 1000 --consumers 4 "$@"
 }
 
+calls() {
+  local ACKS=(--prefetch 1)
+  timed y --calls --size 256 "$@"
+}
+
+# The bytes that each node has written to its disk, once the broker has settled, as a JSON list.
+written() {
+  local pid list=''
+  sleep "$SETTLE_S"
+  for pid in $(pids_of "$broker"); do
+    list+=${list:+, }$(awk '/^write_bytes:/ { print $2 }' "/proc/$pid/io")
+  done
+  echo "[$list]"
+}
+
+# Large messages for many queues without consumers. Every run declares and binds its queues again, so a run without
+# messages shows how much of the writes is due to that.
+documents() {
+  local fanout=(--fanout --queues "$DEVICES" --size 200000 --confirm 1 --publish-only --queue-prefix "bench-$round-z" "$@")
+  local result=$out/runs/$round-$broker-z start before
+  run fill --messages 0 "${fanout[@]}"
+  start=$(written)
+  run fill --messages 0 "${fanout[@]}"
+  before=$(written)
+  run z --messages "$DOCUMENTS" "${fanout[@]}"
+  [ ! -e "$result.json" ] ||
+    echo "{\"messages\": $DOCUMENTS, \"written\": [$start, $before, $(written)]}" >"${result}disk.json"
+  run fill --messages 0 --delete "${fanout[@]}"
+}
+
 measure() {
   local durable=(--persistent)
   if [ "$broker" = rabbitmq ]; then durable+=(--queue-type quorum); fi
@@ -74,6 +107,8 @@ measure() {
     memory f
     run g --drain --queue-prefix "bench-$round-f" --delete "${durable[@]}"
   fi
+  # Measure writes next, before the other workloads leave the store with work in the background.
+  ! wants z || documents "${durable[@]}"
   ! wants a || timed a --size 16 --confirm 1000 "${durable[@]}"
   ! wants b || timed b --size 1024 --confirm 1000 "${durable[@]}"
   ! wants c || timed c --size 1024 --confirm 1 "${durable[@]}"
@@ -99,6 +134,7 @@ measure() {
   ! wants s || timed s --size 262144 --confirm 100 "${durable[@]}"
   ! wants t || timed t --size 1024 --confirm 1 --publishers 200 "${durable[@]}"
   ! wants u || timed u --size 1024 --confirm 100 --queues 100 --publishers 100 --consumers 100 "${durable[@]}"
+  ! wants y || calls "${durable[@]}"
   durable+=(--protocol amqp10)
   ! wants v || timed v --size 16 --confirm 1000 "${durable[@]}"
   ! wants w || timed w --size 1024 --confirm 1000 "${durable[@]}"

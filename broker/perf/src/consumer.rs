@@ -10,7 +10,7 @@ use super::{
     Error,
     connection::{Connection, Stop, rare},
     meter::{Meter, now_ns},
-    wire::{CHANNEL, Hot, body_size, hot, stamp_of},
+    wire::{CHANNEL, Hot, Template, body_size, hot, stamp_of},
 };
 
 pub(super) struct Consumer {
@@ -19,6 +19,7 @@ pub(super) struct Consumer {
     pub(super) pending_consumes: usize,
     /// The `basic.get` to send for each message, instead of consuming.
     pub(super) get: Option<Method>,
+    pub(super) party: Option<Party>,
     /// How many messages each ack covers. `None` disables acks.
     pub(super) ack_every: Option<u32>,
     pub(super) is_stamped: bool,
@@ -26,6 +27,14 @@ pub(super) struct Consumer {
     /// Signalled when the server has accepted every `basic.consume`.
     pub(super) ready: Option<oneshot::Sender<()>>,
     pub(super) stop: Stop,
+}
+
+/// A consumer's role in calls, with the message that it publishes after each delivery.
+pub(super) enum Party {
+    /// Replies with the request's timestamp.
+    Service(Template),
+    /// Makes the next call.
+    Caller(Template),
 }
 
 /// The next expected frame of a delivery.
@@ -39,7 +48,10 @@ enum Expect {
 impl Consumer {
     /// Consumes until told to stop, then acks the remaining deliveries.
     pub(super) async fn run(mut self) -> Result<(), Error> {
-        let mut progress = Progress { expect: Expect::Method, tag: 0, unacked: 0 };
+        let mut progress = Progress { expect: Expect::Method, tag: 0, stamp: 0, unacked: 0 };
+        if let Some(Party::Caller(request)) = &self.party {
+            request.put(&mut self.connection.output.bytes, now_ns(), 0);
+        }
         if let Some(get) = &self.get {
             self.connection.output.put(CHANNEL, get);
         }
@@ -92,6 +104,7 @@ impl Consumer {
                         && let Some(stamp) = stamp_of(frame.payload)
                     {
                         recorder.record(stamp);
+                        progress.stamp = stamp;
                     }
                     *is_first = false;
                     *left = (*left)
@@ -110,6 +123,11 @@ impl Consumer {
             if let Expect::Body(0, _) = progress.expect {
                 progress.expect = Expect::Method;
                 consumed += 1;
+                match &self.party {
+                    Some(Party::Service(reply)) => reply.put(&mut output.bytes, progress.stamp, progress.tag),
+                    Some(Party::Caller(request)) => request.put(&mut output.bytes, now_ns(), progress.tag),
+                    None => {}
+                }
                 if let Some(every) = self.ack_every {
                     progress.unacked += 1;
                     if progress.unacked >= every {
@@ -133,6 +151,8 @@ struct Progress {
     expect: Expect,
     /// The latest delivery tag.
     tag: u64,
+    /// The latest delivery's timestamp.
+    stamp: u64,
     /// The number of deliveries since the last ack.
     unacked: u32,
 }

@@ -48,6 +48,13 @@ pub struct Options {
     /// Publish to a topic exchange with N bindings, one of which takes each message
     #[arg(long, value_name = "N", conflicts_with = "fanout")]
     pub topic_bindings: Option<u32>,
+    /// One client calls a service through a request queue and a reply queue, one call at a time and without confirms.
+    /// Replies count as consumed, and their delivery latency is the round trip
+    #[arg(long, requires = "delete", conflicts_with_all = [
+        "protocol", "publishers", "consumers", "queues", "fanout", "topic_bindings", "confirm", "rate", "ack_every",
+        "messages", "publish_only", "drain", "check",
+    ])]
+    pub calls: bool,
 
     /// Persistent messages (delivery mode 2)
     #[arg(long)]
@@ -157,6 +164,10 @@ impl Options {
         let usage = |text: &str| Err(Error::Usage(text.to_owned()));
         if self.drain {
             self.publishers = 0;
+        }
+        if self.calls {
+            // The service and the caller are consumers that answer each delivery.
+            (self.publishers, self.consumers, self.queues, self.confirm, self.ack_every) = (0, 2, 2, 0, 1);
         }
         if self.publish_only {
             self.consumers = 0;

@@ -14,7 +14,7 @@ use super::{
     Error,
     amqp10::{receiver::Receiver, sender::Sender},
     connection::{Connection, Stop},
-    consumer::Consumer,
+    consumer::{Consumer, Party},
     latency::Latencies,
     meter::{Meter, Totals, now_ns},
     options::{Options, Protocol},
@@ -42,6 +42,9 @@ const BINDINGS_AT_ONCE: u32 = 100;
 pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
     let mut control = Connection::open(&options.uri[0], options.stall()).await?;
     let waiting = declare(&mut control, options).await?;
+    if options.calls && waiting > 0 {
+        return Err(Error::QueueInUse(format!("{} or {}", options.queue_name(0), options.queue_name(1))));
+    }
     let mut run = Benchmark {
         options,
         waiting,
@@ -203,13 +206,17 @@ impl Benchmark<'_> {
             }
             let (ready_tx, ready_rx) = oneshot::channel();
             ready.extend((!options.get).then_some(ready_rx));
+            let party = options.calls.then(|| party(options, index, connection.frame_max)).transpose()?;
+            // A call counts once, when its reply arrives.
+            let meter = if matches!(party, Some(Party::Service(_))) { Arc::default() } else { self.meter() };
             let consumer = Consumer {
                 connection,
                 pending_consumes: queues.len(),
                 get,
+                party,
                 ack_every: (!options.no_ack).then_some(options.ack_every),
                 is_stamped: options.is_stamped() && !options.drain,
-                meter: self.meter(),
+                meter,
                 ready: Some(ready_tx),
                 stop: Stop::new(stop_rx),
             };
@@ -430,6 +437,13 @@ async fn open_publisher(
         ));
     }
     Ok((connection, templates, None))
+}
+
+/// The role of consumer 0 or 1 in calls. Each publishes to the other's queue.
+fn party(options: &Options, index: u32, frame_max: u32) -> Result<Party, Error> {
+    let queue = name(&options.queue_name(1 - index))?;
+    let message = Template::new(ShortStr::empty(), queue, options.persistent, options.size, frame_max);
+    Ok(if index == 0 { Party::Service(message) } else { Party::Caller(message) })
 }
 
 /// The routing keys that publisher `index` uses in turn.

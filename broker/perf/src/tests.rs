@@ -77,6 +77,8 @@ fn modes_and_counts_agree() {
         "--rate 0",
         "--rate nan",
         "--fanout --topic-bindings 3",
+        "--calls",
+        "--calls --delete --queues 3",
         "--durable --transient",
         "--protocol amqp10 --drain --get",
         "--protocol amqp10 --check --rate 1",

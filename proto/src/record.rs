@@ -9,6 +9,7 @@
 //!                        [group:u64 id:u64 floor:u64 if FLAG_ORIGIN] [len:u32 shortstr* if FLAG_BCC]
 //!                        [len:u32 queue.Annotations if FLAG_ANNOTATIONS]
 //!                        exchange:shortstr routing_key:shortstr properties_len:u32 properties body
+//! broadcast payload    = number:u64 publish-payload
 //! restore payload      = len:u32 queue.Restore publish-payload
 //! settle payload       = outcome:u8 (first:u64 len:u32)*
 //! events               = group:u64 recovery_epoch:u64 term:u64 applied:u64 credit:u32
@@ -98,6 +99,7 @@ const KIND_FENCED: u8 = 13;
 const KIND_GRANT: u8 = 14;
 const KIND_MODIFY: u8 = 15;
 const KIND_RESTORE: u8 = 16;
+const KIND_BROADCAST: u8 = 19;
 const KIND_SESSION_DOWN: u8 = 20;
 const KIND_NODE_DOWN: u8 = 21;
 const KIND_TICK: u8 = 22;
@@ -759,12 +761,14 @@ impl<'a> Commands<'a> {
         let kind = take_u8(rest, "command kind")?;
         let len = take_u32(rest, "command length")? as usize;
         let mut payload = take(rest, len, "command")?;
-        let offset = self.offset + COMMAND_HEADER_LEN;
-        self.offset = offset + len;
+        self.offset += COMMAND_HEADER_LEN + len;
+        if kind == KIND_BROADCAST {
+            take_u64(&mut payload, "broadcast")?;
+        }
         let invalid = |what| move |_| Error::Invalid(what);
         Ok(match kind {
-            KIND_PUBLISH => Command::Publish {
-                offset: u32::try_from(offset).map_err(|_| Error::Invalid("entry over 4 GiB"))?,
+            KIND_PUBLISH | KIND_BROADCAST => Command::Publish {
+                offset: u32::try_from(self.offset - payload.len()).map_err(|_| Error::Invalid("entry over 4 GiB"))?,
                 payload,
             },
             KIND_RESTORE => {
@@ -873,10 +877,12 @@ fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
     if range.len == 0 { Err(Error::Invalid("empty range")) } else { Ok(range) }
 }
 
+mod broadcast;
 mod events;
 mod peek;
 #[cfg(test)]
 mod tests;
 
+pub use self::broadcast::{Part, PayloadId, parts};
 pub use self::events::{Delivery, Events};
 pub use self::peek::{peek, reads_ready_messages};

@@ -11,6 +11,7 @@ mod amqp10_options;
 mod backup;
 mod bounds;
 mod bridges;
+mod broadcasts;
 mod consumers;
 mod crashes;
 mod damage;

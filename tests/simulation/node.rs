@@ -24,6 +24,7 @@ use warren_proto::node::{AdminForward, AdminRows};
 use warren_proto::record::SessionId;
 use warren_runtime::alarms::Watermark;
 use warren_runtime::alarms::{Alarms, Bounds};
+use warren_runtime::budget::NodeMemory;
 use warren_runtime::directory::{Directory, Inbound, SessionEvent};
 use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::metadata::client::MetadataClient;
@@ -32,7 +33,7 @@ use warren_runtime::node::{NodeInbox, Reports};
 use warren_runtime::queue::WakeSchedule;
 use warren_runtime::queue::replica::QueueReplica;
 use warren_runtime::queue::supervisor::{Environment, SupervisedReplica};
-use warren_runtime::queue::transient::{PagingFiles, TransientQueue};
+use warren_runtime::queue::transient::{Pool, TransientQueue};
 use warren_runtime::replicas::exchange::ExchangeRoutes;
 use warren_runtime::replicas::metadata::{ExchangeStep, MetadataReplica, Recovery, Round, Setup, Updates};
 use warren_runtime::replicas::owner::{Owner, Start};
@@ -363,10 +364,10 @@ impl NodeProcess {
         let group = queue.group;
         if queue.is_transient() {
             // The workload is too small for paging, so no file is created.
-            let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
+            let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
             let events = Arc::new(self.boxes.slot(Target::Queue(group)));
             let (directory, metadata) = (self.directory.clone(), self.client.clone());
-            let mut transient = TransientQueue::new(queue, directory, metadata, files, events, wall_ms);
+            let mut transient = TransientQueue::new(queue, directory, metadata, pool, events, wall_ms);
             transient.begin(wall_ms);
             self.transients.insert(group, transient);
             return Ok(());

@@ -28,6 +28,8 @@ pub enum Budget {
     Channels,
     /// The copies of their indexes that leaders need for early deliveries.
     Previews,
+    /// The messages that transient queues have not paged out.
+    Transient,
 }
 
 impl Budget {
@@ -48,6 +50,7 @@ impl Budget {
             Self::Output => "output",
             Self::Channels => "channels",
             Self::Previews => "previews",
+            Self::Transient => "transient",
         }
     }
 }
@@ -76,6 +79,16 @@ impl NodeMemory {
         let limit = METRICS.budget_limit.with_label_values(&[budget.name()]);
         limit.set(i64::try_from(max).unwrap_or(i64::MAX));
         Self::counted_in(METRICS.budget_used.with_label_values(&[budget.name()]), max)
+    }
+
+    /// How many bytes are held.
+    pub(crate) fn used(&self) -> usize {
+        self.0.held()
+    }
+
+    /// The limit, in bytes.
+    pub(crate) fn limit(&self) -> usize {
+        self.0.max
     }
 
     /// Takes `bytes` if they fit within the limit.

@@ -27,7 +27,7 @@ use warren_runtime::directory::Directory;
 use warren_runtime::fatal;
 use warren_runtime::metadata::client::MetadataClient;
 use warren_runtime::node::{NodeInbox, Reports};
-use warren_runtime::queue::transient::PagingFiles;
+use warren_runtime::queue::transient::Pool;
 use warren_runtime::replicas::actor::{Environment, ReplicasActor};
 use warren_runtime::replicas::metadata::PeerEvent;
 use warren_runtime::session::counts::ConnectionCounts;
@@ -225,7 +225,7 @@ impl Node {
             announce: (node_incarnation, name.clone(), own),
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
             queue_options: queue_options(config),
-            paging_files: PagingFiles::new(config.node.data_dir.clone()),
+            transient_pool: transient_pool(config),
             ready: ready_tx,
             drains: drains_tx,
         });
@@ -431,12 +431,19 @@ fn previews(config: &Config) -> NodeMemory {
     NodeMemory::of(Budget::Previews, quarter)
 }
 
+/// Transient queues keep at most an eighth of the memory watermark in memory, so that they page out long before an alarm.
+fn transient_pool(config: &Config) -> Pool {
+    let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
+    let eighth = usize::try_from(node_memory.unwrap_or(u64::MAX) / 8).unwrap_or(usize::MAX);
+    Pool::new(config.node.data_dir.clone(), NodeMemory::of(Budget::Transient, eighth.min(Pool::BUDGET_MAX)))
+}
+
 /// Options of the Raft groups of queues. With the environment variable `WARREN_TEST_PANICS_ON`, tests make queues and the
 /// metadata crash on log entries that contain its value.
 fn queue_options(config: &Config) -> Options {
     let defaults = Options::default();
-    // A lagging follower holds the appends in flight in memory. Each queue's appends, and the caches of all queues
-    // together, are limited to 1/32 of the memory watermark.
+    // A lagging follower holds the appends in flight in memory. Each queue's appends are limited to 1/32 of the memory
+    // watermark, and the caches of all queues shrink when they have that much together.
     let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
     let share = node_memory.unwrap_or(u64::MAX) / 32;
     let appends = share / defaults.append_bytes_max;

@@ -1,8 +1,8 @@
 //! What a queue's leader needs to know about a batch before it decodes the whole batch.
 
 use super::{
-    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, KIND_DELETE, KIND_END_HANDOVER, KIND_GET, KIND_PUBLISH, KIND_PURGE,
-    KIND_RESTORE, KIND_STAT, Result, SessionId, take_u32, take_u64,
+    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, KIND_BROADCAST, KIND_DELETE, KIND_END_HANDOVER, KIND_GET, KIND_PUBLISH,
+    KIND_PURGE, KIND_RESTORE, KIND_STAT, Result, SessionId, take_u32, take_u64,
 };
 
 /// Returns the session that sent the first batch in `bytes`, and a count: the batch's number of commands if it starts
@@ -17,7 +17,7 @@ pub fn peek(bytes: &[u8]) -> (SessionId, u32) {
         })
     }();
     let mut count = bytes.get(32..36).unwrap_or_default();
-    let publishes = matches!(bytes.get(BATCH_HEADER_LEN), Some(&(KIND_PUBLISH | KIND_RESTORE)));
+    let publishes = matches!(bytes.get(BATCH_HEADER_LEN), Some(&(KIND_PUBLISH | KIND_BROADCAST | KIND_RESTORE)));
     (session.unwrap_or_default(), if publishes { take_u32(&mut count, "command count").unwrap_or(0) } else { 0 })
 }
 

@@ -146,3 +146,15 @@ fn a_short_batch_does_not_keep_a_large_buffer() {
     let finished = batch.finish().try_into_mut().expect("the only reference");
     assert!(finished.capacity() <= BATCH_CAPACITY_MIN, "{}", finished.capacity());
 }
+
+#[test]
+fn a_broadcast_is_read_as_a_publish() {
+    let body = [Bytes::from(vec![7; 1_024])];
+    let (message, mut batch) = (message(&body), BatchWriter::new(SessionId::SYSTEM, 1));
+    assert_eq!([1, 2, 5].map(|queues| message.is_worth_sharing(queues)), [false, false, true]);
+    batch.broadcast(1, &message);
+    batch.publish(&message);
+    let batch = batch.finish();
+    let payloads: Vec<_> = publishes(&batch).map(|(offset, len)| &batch[offset as usize..][..len as usize]).collect();
+    assert_eq!((payloads[0], peek(&batch).1), (payloads[1], 2));
+}

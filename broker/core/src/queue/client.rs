@@ -335,12 +335,26 @@ impl QueueClient {
 
     /// Adds a message. `confirm` is the channel and the confirm number to confirm it with.
     pub fn publish(&mut self, message: &Publish<'_>, confirm: Option<(ChannelId, u64)>, now_ms: u64) {
+        self.publish_copy(message, None, confirm, now_ms);
+    }
+
+    /// Like [`QueueClient::publish`], for a message that can be a [broadcast](BatchWriter::broadcast).
+    pub fn publish_copy(
+        &mut self,
+        message: &Publish<'_>,
+        broadcast: Option<u64>,
+        confirm: Option<(ChannelId, u64)>,
+        now_ms: u64,
+    ) {
         // A client may settle a message and then publish another one with the same deduplication key. The queue must
         // apply the settlement first, or it would drop the new message as a duplicate.
         if self.settlements.is_some() && may_have_deduplication_key(message.properties) {
             self.write_settlements(now_ms);
         }
-        let seq = self.push_command(now_ms, message.payload_len(), |batch| batch.publish(message));
+        let seq = self.push_command(now_ms, message.payload_len(), |batch| match broadcast {
+            Some(number) => batch.broadcast(number, message),
+            None => batch.publish(message),
+        });
         let Some((channel, tag)) = confirm else { return };
         if let Some(range) = self.unconfirmed.back_mut()
             && range.channel == channel

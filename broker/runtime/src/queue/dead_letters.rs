@@ -120,6 +120,8 @@ struct PublisherSession {
 struct DeadLetterFanout {
     origin: Origin,
     message: OwnedPublish,
+    /// The message's number as a broadcast, if its targets share it.
+    broadcast: Option<u64>,
     /// Each remaining target, with the message's TTL there.
     targets: VecDeque<(GroupId, Option<u64>)>,
     at_least_once: bool,
@@ -315,15 +317,17 @@ impl DeadLetterPublisher {
             Purpose::Delays => arrival.delay_ms().or(outgoing.ttl_ms),
             Purpose::History => None,
         };
-        let targets = targets.iter().map(|target| (target.group, ttl_ms(target))).collect();
+        let targets: VecDeque<_> = targets.iter().map(|target| (target.group, ttl_ms(target))).collect();
         // A delayed message keeps the exchange that it was published to.
         let exchange = match queue.is_delay() {
             true => outgoing.message.stored.exchange,
             false => exchange.as_bytes(),
         };
+        let message = outgoing.to_publish(exchange, payload);
         session.fanout = Some(DeadLetterFanout {
             origin: Origin { group: queue.source_number(), id, floor },
-            message: outgoing.to_publish(exchange, payload),
+            broadcast: session.clients.next_broadcast(&message.as_publish(), targets.len()),
+            message,
             targets,
             at_least_once,
             waiting_since_ms: now_ms,
@@ -499,7 +503,7 @@ impl PublisherSession {
             publish.ttl_ms = ttl_ms;
             let confirm = at_least_once.then_some((CHANNEL, id));
             self.targets.insert(group);
-            self.clients.client(group).publish(&publish, confirm, now_ms);
+            self.clients.client(group).publish_copy(&publish, fanout.broadcast, confirm, now_ms);
             self.copied_bytes += publish.payload_len();
             if fanout.targets.is_empty() {
                 self.fanout = None;

@@ -19,7 +19,7 @@ use warren_proto::record::{self, Command, SessionId, batches, system};
 
 use self::deferred::Deferred;
 use self::entries::{Entries, payload_at};
-pub use self::paging::PagingFiles;
+pub use self::pool::Pool;
 use super::browse::browse;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
 use super::outbox::Outbox;
@@ -38,6 +38,7 @@ pub mod actor;
 mod deferred;
 mod entries;
 mod paging;
+mod pool;
 
 /// The Raft term in events to sessions. Always the same, because a transient queue has no elections.
 const TERM: u64 = 1;
@@ -70,7 +71,7 @@ impl TransientQueue {
         queue: Arc<Queue>,
         directory: Arc<Directory>,
         metadata: MetadataClient,
-        files: Arc<PagingFiles>,
+        pool: Arc<Pool>,
         dead_letter_events: MailboxRef<SessionEvent>,
         now_ms: u64,
     ) -> Self {
@@ -86,7 +87,7 @@ impl TransientQueue {
             machine,
             index: 0,
             time_ms: 0,
-            entries: Entries::new(files),
+            entries: Entries::new(pool),
             deferred: Deferred::default(),
             effects: Vec::new(),
             freed: Vec::new(),
@@ -235,7 +236,7 @@ impl TransientQueue {
             Meta { index: self.index, term: TERM, time_ms: self.time_ms, version: warren_cluster::version::LATEST };
         self.machine.apply(&meta, &bytes, &mut self.effects);
         if self.machine.is_live(self.index) {
-            self.entries.insert(self.index, self.time_ms, bytes.clone());
+            self.entries.insert(self.index, self.time_ms, &bytes);
         }
         self.send(Some((self.index, bytes)));
         self.utilisation.note(self.machine.has_waiting_messages(), self.time_ms);

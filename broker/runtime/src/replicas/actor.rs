@@ -25,7 +25,7 @@ use crate::mailbox::MailboxRef;
 use crate::metadata::client::{MetadataClient, Submit};
 use crate::metadata::orphans::Orphans;
 use crate::queue::actor::QueueActor;
-use crate::queue::transient::PagingFiles;
+use crate::queue::transient::Pool;
 use crate::queue::transient::actor::TransientActor;
 
 const MAILBOX: usize = 4_096;
@@ -71,8 +71,8 @@ pub struct Environment {
     pub skipped_entries: Vec<u64>,
     /// Options of the queues' groups.
     pub queue_options: Options,
-    /// Where transient queues keep what does not fit into memory.
-    pub paging_files: PagingFiles,
+    /// Where transient queues keep their messages.
+    pub transient_pool: Pool,
     /// Becomes true once this incarnation is recorded as alive in the metadata.
     pub ready: watch::Sender<bool>,
     /// Whether this node is draining.
@@ -100,7 +100,7 @@ struct Starter {
     directory: Arc<Directory>,
     io: Io,
     options: Options,
-    paging_files: Arc<PagingFiles>,
+    transient_pool: Arc<Pool>,
 }
 
 impl Start for Starter {
@@ -109,8 +109,8 @@ impl Start for Starter {
         let (directory, client) = (self.directory.clone(), self.client.clone());
         if queue.is_transient() {
             let register = |actor: Addr<TransientActor>| register(Arc::new(actor.recipient()));
-            let (files, panics_on) = (self.paging_files.clone(), self.options.panics_on.clone());
-            return TransientActor::start(&arbiter, queue, directory, client, files, panics_on, register);
+            let (pool, panics_on) = (self.transient_pool.clone(), self.options.panics_on.clone());
+            return TransientActor::start(&arbiter, queue, directory, client, pool, panics_on, register);
         }
         let (io, options) = (self.io.clone(), self.options.clone());
         let register = |actor: Addr<QueueActor>| register(Arc::new(actor.recipient()));
@@ -174,7 +174,7 @@ impl ReplicasActor {
                 directory: env.directory.clone(),
                 io: env.io.clone(),
                 options: env.queue_options,
-                paging_files: Arc::new(env.paging_files),
+                transient_pool: Arc::new(env.transient_pool),
             };
             let notices = Arc::new(ctx.address().recipient());
             Self {

@@ -50,6 +50,8 @@ pub(crate) struct DeferredPublish {
     pub(crate) hidden_ttls: HiddenQueueTtls,
     /// How many of the target queues the message has been sent to so far.
     pub(crate) done: usize,
+    /// The message's number as a broadcast, if its queues share it.
+    pub(crate) broadcast: Option<u64>,
     pub(crate) message: OwnedPublish,
 }
 
@@ -93,6 +95,7 @@ impl Session {
         if groups.is_empty() {
             return;
         }
+        let broadcast = self.queues.next_broadcast(&publish, groups.len());
         self.copied_bytes += publish.payload_len() * groups.len();
         let is_large = self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max;
         // A message must not overtake earlier deferred publishes.
@@ -103,13 +106,14 @@ impl Session {
                 groups,
                 hidden_ttls,
                 done: 0,
+                broadcast,
                 message: OwnedPublish::of(&publish),
             });
         }
         let (own_ttl_ms, now_ms) = (publish.ttl_ms, self.now_ms);
         for group in groups.iter() {
             publish.ttl_ms = hidden_ttls.ttl_ms(*group, own_ttl_ms);
-            self.queues.client(*group).publish(&publish, None, now_ms);
+            self.queues.client(*group).publish_copy(&publish, broadcast, None, now_ms);
         }
     }
 

@@ -274,6 +274,7 @@ impl Session {
         if groups.is_empty() {
             return sent;
         }
+        let broadcast = self.queues.next_broadcast(&publish, groups.len());
         // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for several queues multiply
         // those bytes, so they are checked against the limit on unapplied bytes here.
         let is_large = groups.len() > 1 && {
@@ -287,6 +288,7 @@ impl Session {
                 confirm,
                 groups: Arc::clone(groups),
                 done: 0,
+                broadcast,
                 hidden_ttls: targets.hidden_ttls.clone(),
                 message: OwnedPublish::of(&publish),
             });
@@ -298,7 +300,7 @@ impl Session {
         self.work += u32::try_from(groups.len()).unwrap_or(u32::MAX);
         for group in groups.iter() {
             publish.ttl_ms = targets.hidden_ttls.ttl_ms(*group, attributes.ttl_ms);
-            self.queues.client(*group).publish(&publish, confirm, now_ms);
+            self.queues.client(*group).publish_copy(&publish, broadcast, confirm, now_ms);
         }
         sent
     }
@@ -321,7 +323,7 @@ impl Session {
             let confirm = deferred.confirm.map(|number| (deferred.channel, number));
             for group in &deferred.groups[deferred.done..end] {
                 publish.ttl_ms = deferred.hidden_ttls.ttl_ms(*group, own_ttl_ms);
-                self.queues.client(*group).publish(&publish, confirm, now_ms);
+                self.queues.client(*group).publish_copy(&publish, deferred.broadcast, confirm, now_ms);
             }
             deferred.done = end;
             if end == deferred.groups.len()

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 use warren_core::queue::client::{QueueClient, QueueNotice, Share};
 use warren_proto::queue::Resync;
-use warren_proto::record::{self, Delivery, Events, SessionId};
+use warren_proto::record::{self, Delivery, Events, Publish, SessionId};
 
 use super::Limits;
 use super::catch_up::PublishCounts;
@@ -109,6 +109,8 @@ pub(crate) struct Queues {
     needing_tick: usize,
     /// Number of consumers of streams.
     stream_consumers: usize,
+    /// The number of the session's latest broadcast.
+    broadcasts: u64,
 }
 
 impl Queues {
@@ -127,7 +129,16 @@ impl Queues {
             unapplied_commands: 0,
             needing_tick: 0,
             stream_consumers: 0,
+            broadcasts: 0,
         }
+    }
+
+    /// Numbers a message for this many queues as a broadcast, if they should share it.
+    pub(crate) fn next_broadcast(&mut self, message: &Publish<'_>, queues: usize) -> Option<u64> {
+        message.is_worth_sharing(queues).then(|| {
+            self.broadcasts += 1;
+            self.broadcasts
+        })
     }
 
     /// The client of a queue, to send something to the queue. Created at first use.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use warren_cluster::group::panic_if_told;
 use warren_core::metadata::Queue;
 
-use super::{PagingFiles, TransientQueue};
+use super::{Pool, TransientQueue};
 use crate::clock::now_ms;
 use crate::contain::contain;
 use crate::directory::{Directory, Inbound, SessionEvent};
@@ -35,14 +35,14 @@ impl TransientActor {
         queue: Arc<Queue>,
         directory: Arc<Directory>,
         metadata: MetadataClient,
-        files: Arc<PagingFiles>,
+        pool: Arc<Pool>,
         panics_on: Option<Bytes>,
         register: impl FnOnce(Addr<Self>),
     ) {
         start_registered(arbiter, MAILBOX, register, move |ctx| {
             let dead_letter_events = Arc::new(ctx.address().recipient::<SessionEvent>());
             Self {
-                core: TransientQueue::new(queue, directory, metadata, files, dead_letter_events, now_ms()),
+                core: TransientQueue::new(queue, directory, metadata, pool, dead_letter_events, now_ms()),
                 timer: QueueTimer::default(),
                 turn: Turn::default(),
                 panics_on,

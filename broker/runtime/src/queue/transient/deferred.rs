@@ -29,7 +29,7 @@ pub(super) struct Deferred {
 impl Deferred {
     /// Keeps the batch for [`Deferred::pop`] if it has to wait. Returns whether it has to.
     pub(super) fn defer(&mut self, bytes: &Bytes, entries: &Entries, now_ms: u64) -> bool {
-        if !entries.must_wait(bytes.len()) && !self.has_batch_before(bytes) {
+        if !entries.must_wait(bytes) && !self.has_batch_before(bytes) {
             return false;
         }
         if self.batches.is_empty() {
@@ -52,7 +52,7 @@ impl Deferred {
     /// Returns the oldest batch if the queue can apply it now.
     pub(super) fn pop(&mut self, entries: &Entries, now_ms: u64) -> Option<Bytes> {
         let bytes = self.batches.front()?;
-        if entries.must_wait(bytes.len()) && now_ms < self.since_ms + WAIT_MAX_MS {
+        if entries.must_wait(bytes) && now_ms < self.since_ms + WAIT_MAX_MS {
             self.retry_ms = now_ms + RETRY_MS;
             return None;
         }
@@ -77,39 +77,37 @@ impl Deferred {
 mod tests {
     use std::sync::Arc;
 
-    use warren_proto::record::{BatchWriter, Command, SessionId, system};
+    use warren_proto::record::{BatchWriter, Command, Publish, SessionId, system};
 
-    use super::super::PagingFiles;
+    use super::super::Pool;
     use super::*;
+    use crate::budget::NodeMemory;
 
     const LONG: usize = 10_000;
 
-    /// A batch of the session `id` with this sequence number, padded to at least `len` bytes.
+    /// A batch of the session `id` with this sequence number, and a body of `len` bytes.
     fn batch(id: u64, seq: u64, len: usize) -> Bytes {
         let (node, incarnation) = (1, 1);
         let mut writer = BatchWriter::new(SessionId { node, incarnation, id }, seq);
-        writer.push(&Command::Tick);
-        while writer.len() < len {
-            writer.push(&Command::Tick);
-        }
+        writer.publish(&Publish { body: &[vec![0; len].into()], ..Publish::default() });
         writer.finish()
     }
 
     /// The entries of a queue that has filled its memory and the backlog of the paging thread.
-    fn backlogged(files: &Arc<PagingFiles>) -> Entries {
-        let mut entries = Entries::new(files.clone());
+    fn backlogged(pool: &Arc<Pool>) -> Entries {
+        let mut entries = Entries::new(pool.clone());
         for index in 0..12 {
-            entries.insert(index, 0, vec![0; 1 << 20].into());
+            entries.insert(index, 0, &batch(9, index, (1 << 20) - LONG / 4));
         }
         entries
     }
 
     #[test]
     fn a_sessions_batches_wait_in_order_while_the_disk_does_not_keep_up() {
-        let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
-        let resume = files.pause();
-        let (entries, mut deferred) = (backlogged(&files), Deferred::default());
-        let other_queue = Entries::new(files.clone());
+        let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
+        let resume = pool.files.pause();
+        let (entries, mut deferred) = (backlogged(&pool), Deferred::default());
+        let other_queue = Entries::new(pool.clone());
         assert!(!deferred.defer(&batch(1, 1, LONG), &other_queue, 0), "it fits");
         assert!(!deferred.defer(&batch(1, 1, 0), &entries, 0), "it is short");
 
@@ -122,7 +120,7 @@ mod tests {
         assert_eq!(deferred.next_retry_ms(), Some(2 * RETRY_MS));
 
         drop(resume);
-        files.settle();
+        pool.files.settle();
         let applied = std::iter::from_fn(|| deferred.pop(&entries, 2 * RETRY_MS));
         assert_eq!(applied.collect::<Vec<_>>(), waiting);
         assert_eq!(deferred.next_retry_ms(), None);
@@ -130,9 +128,9 @@ mod tests {
 
     #[test]
     fn a_lasting_backlog_does_not_starve_the_queue() {
-        let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
-        let _resume = files.pause();
-        let (entries, mut deferred) = (backlogged(&files), Deferred::default());
+        let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
+        let _resume = pool.files.pause();
+        let (entries, mut deferred) = (backlogged(&pool), Deferred::default());
         assert!((1..3).all(|seq| deferred.defer(&batch(1, seq, LONG), &entries, 0)));
         assert_eq!(deferred.pop(&entries, WAIT_MAX_MS), Some(batch(1, 1, LONG)));
         assert_eq!(deferred.pop(&entries, WAIT_MAX_MS), None);

@@ -1,96 +1,70 @@
-//! A transient queue's substitute for a log: each entry holds the batches that arrived in one mailbox message. Entries
-//! are kept in memory up to a limit, and paged out to a file beyond it.
+//! A transient queue's substitute for a log: each entry stands for the batches that arrived in one mailbox message. Only
+//! the parts of an entry that hold messages are kept, as blocks of the node's [`Pool`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_core::queue::machine::LogRef;
+use warren_proto::record::parts;
 
-use super::paging::{Hole, Paged, PagingFiles};
+use super::paging::Hole;
+use super::pool::{Block, Pool};
 
-/// The maximum number of bytes that a queue keeps in memory. Further entries are paged out to a file.
-const QUEUE_MEMORY_MAX: usize = 2 << 20;
-/// If the node's transient queues together hold more bytes than this, each is limited to [`SMALL_QUEUE_MEMORY_MAX`].
-const NODE_MEMORY_MAX: usize = 32 * QUEUE_MEMORY_MAX;
-const SMALL_QUEUE_MEMORY_MAX: usize = QUEUE_MEMORY_MAX / 16;
+/// An entry's index, and an offset in that entry.
+type Position = (u64, usize);
 
 pub(super) struct Entries {
-    /// Each entry with its time, by index.
-    entries: BTreeMap<u64, (u64, Entry)>,
-    files: Arc<PagingFiles>,
-    /// The size of the entries that are in memory, in bytes.
+    /// Each block with its entry's time, by the position at which it starts.
+    blocks: BTreeMap<Position, (u64, Arc<Block>)>,
+    pool: Arc<Pool>,
+    /// See [`Entries::memory`].
     memory: usize,
-    /// The entry that was last read from a file: the next message is often in it too.
-    last_read: RefCell<Option<(u64, Bytes)>>,
+    /// The block that was last read from a file: the next message is often in it too.
+    last_read: RefCell<Option<(Position, Bytes)>>,
     /// File space of removed entries that was not freed yet.
     hole: Option<Hole>,
-    /// Whether a failed write was already logged.
-    has_warned: bool,
-}
-
-enum Entry {
-    Memory(Bytes),
-    Paged(Paged),
 }
 
 impl Entries {
-    pub(super) fn new(files: Arc<PagingFiles>) -> Self {
-        Self {
-            entries: BTreeMap::new(),
-            files,
-            memory: 0,
-            last_read: RefCell::default(),
-            hole: None,
-            has_warned: false,
+    pub(super) fn new(pool: Arc<Pool>) -> Self {
+        Self { blocks: BTreeMap::new(), pool, memory: 0, last_read: RefCell::default(), hole: None }
+    }
+
+    /// Whether a part of this entry would have to be paged out while the disk does not keep up.
+    pub(super) fn must_wait(&self, entry: &[u8]) -> bool {
+        self.pool.files.is_backlogged(entry.len())
+            && parts(entry).iter().any(|part| self.pool.would_page_out(part, self.memory))
+    }
+
+    pub(super) fn insert(&mut self, index: u64, time_ms: u64, entry: &Bytes) {
+        for part in parts(entry) {
+            let block = self.pool.keep(entry, &part, self.memory);
+            self.memory += block.queue_memory();
+            self.blocks.insert((index, part.range.start), (time_ms, block));
         }
-    }
-
-    /// Whether an entry of `len` bytes would have to be paged out while the disk does not keep up.
-    pub(super) fn must_wait(&self, len: usize) -> bool {
-        !self.fits_in_memory(len) && self.files.is_backlogged(len)
-    }
-
-    fn fits_in_memory(&self, len: usize) -> bool {
-        let memory_max = if self.files.memory() > NODE_MEMORY_MAX { SMALL_QUEUE_MEMORY_MAX } else { QUEUE_MEMORY_MAX };
-        self.memory + len <= memory_max
-    }
-
-    pub(super) fn insert(&mut self, index: u64, time_ms: u64, bytes: Bytes) {
-        if !self.fits_in_memory(bytes.len()) {
-            match self.files.write(bytes.clone()) {
-                Ok(paged) => {
-                    self.entries.insert(index, (time_ms, Entry::Paged(paged)));
-                    return;
-                }
-                Err(error) if !self.has_warned => {
-                    self.has_warned = true;
-                    tracing::warn!(%error, "messages of a transient queue stay in memory: they cannot be written to a file");
-                }
-                Err(_) => {}
-            }
-        }
-        self.set_memory(self.memory + bytes.len());
-        self.entries.insert(index, (time_ms, Entry::Memory(bytes)));
     }
 
     pub(super) fn remove(&mut self, index: u64) {
-        match self.entries.remove(&index).map(|(_, entry)| entry) {
-            Some(Entry::Memory(bytes)) => self.set_memory(self.memory - bytes.len()),
-            Some(Entry::Paged(paged)) => self.free(paged),
-            None => {}
+        while let Some((&start, _)) = self.blocks.range(positions(index)).next()
+            && let Some((_, block)) = self.blocks.remove(&start)
+        {
+            self.release(block);
         }
     }
 
-    fn free(&mut self, paged: Paged) {
-        let freed = Hole::new(paged);
+    fn release(&mut self, block: Arc<Block>) {
+        self.memory -= block.queue_memory();
+        let Some(freed) = self.pool.release(block) else { return };
         let freed = match &mut self.hole {
             Some(hole) => hole.extend(freed).err(),
             None => Some(freed),
         };
         if let Some(before) = freed.and_then(|freed| self.hole.replace(freed)) {
-            self.files.free(before);
+            self.pool.files.free(before);
         }
     }
 
@@ -98,66 +72,71 @@ impl Entries {
     pub(super) fn end_round(&mut self) {
         self.last_read.get_mut().take();
         if let Some(hole) = self.hole.take() {
-            self.files.free(hole);
+            self.pool.files.free(hole);
         }
     }
 
-    /// The publish payload at `at`.
+    /// The publish payload at `at`. Panics if its file cannot be read.
     pub(super) fn payload(&self, at: LogRef) -> Option<Bytes> {
-        Some(payload_at(&self.entry(at.index)?, at))
+        self.read(at).map(expect_read)
     }
 
     /// Like [`Entries::payload`], but returns `None` instead of panicking if the file cannot be read.
     pub(super) fn try_payload(&self, at: LogRef) -> Option<Bytes> {
-        match &self.entries.get(&at.index)?.1 {
-            Entry::Memory(bytes) => Some(payload_at(bytes, at)),
-            Entry::Paged(paged) => Some(payload_at(&paged.read().ok()?, at)),
-        }
+        self.read(at)?.ok()
     }
 
-    /// Returns a whole entry. Panics if its file cannot be read, which deletes this queue and no other: the queue is
-    /// useless without its messages.
-    pub(super) fn entry(&self, index: u64) -> Option<Bytes> {
-        let paged = match &self.entries.get(&index)?.1 {
-            Entry::Memory(bytes) => return Some(bytes.clone()),
-            Entry::Paged(paged) => paged,
-        };
+    fn read(&self, at: LogRef) -> Option<io::Result<Bytes>> {
+        let before = self.blocks.range(..=(at.index, at.offset as usize)).next_back();
+        let (&start, (_, block)) = before.filter(|((index, _), _)| *index == at.index)?;
+        let at = LogRef { offset: at.offset - start.1 as u32, ..at };
         let mut last_read = self.last_read.borrow_mut();
-        if let Some((_, bytes)) = last_read.as_ref().filter(|(last, _)| *last == index) {
-            return Some(bytes.clone());
+        let cached = last_read.as_ref().filter(|(last, _)| *last == start).map(|(_, bytes)| bytes);
+        if let Some(bytes) = block.in_memory().or(cached) {
+            return Some(Ok(payload_at(bytes, at)));
         }
-        let bytes = paged.read();
-        let bytes = bytes.unwrap_or_else(|error| panic!("messages that were paged to a file cannot be read: {error}"));
-        *last_read = Some((index, bytes.clone()));
-        Some(bytes)
+        Some(block.read().map(|bytes| payload_at(&last_read.insert((start, bytes)).1, at)))
+    }
+
+    /// Returns an entry with its messages at their offsets, and zeros between its parts. Panics if its file cannot be
+    /// read.
+    pub(super) fn entry(&self, index: u64) -> Option<Bytes> {
+        let mut entry = Vec::new();
+        for ((_, offset), (_, block)) in self.blocks.range(positions(index)) {
+            entry.resize(*offset, 0);
+            entry.extend_from_slice(&expect_read(block.read()));
+        }
+        (!entry.is_empty()).then(|| entry.into())
     }
 
     /// When an entry was applied.
     pub(super) fn time_ms(&self, index: u64) -> Option<u64> {
-        self.entries.get(&index).map(|(time_ms, _)| *time_ms)
+        self.blocks.range(positions(index)).next().map(|(_, (time_ms, _))| *time_ms)
     }
 
-    /// The size of the entries that are in memory, in bytes.
+    /// The size of the messages that are in memory, in bytes, without broadcasts.
     pub(super) fn memory(&self) -> usize {
         self.memory
-    }
-
-    fn set_memory(&mut self, memory: usize) {
-        self.files.count_memory(self.memory, memory);
-        self.memory = memory;
     }
 }
 
 impl Drop for Entries {
     fn drop(&mut self) {
-        for entry in std::mem::take(&mut self.entries).into_values() {
-            if let (_, Entry::Paged(paged)) = entry {
-                self.free(paged);
-            }
+        for (_, block) in std::mem::take(&mut self.blocks).into_values() {
+            self.release(block);
         }
         self.end_round();
-        self.set_memory(0);
     }
+}
+
+/// All positions in an entry.
+fn positions(index: u64) -> RangeInclusive<Position> {
+    (index, 0)..=(index, usize::MAX)
+}
+
+/// A panic deletes this queue and no other. The queue is useless without its messages.
+fn expect_read(read: io::Result<Bytes>) -> Bytes {
+    read.unwrap_or_else(|error| panic!("messages that were paged to a file cannot be read: {error}"))
 }
 
 /// The publish payload at `at` in its entry.
@@ -167,61 +146,4 @@ pub(super) fn payload_at(entry: &Bytes, at: LogRef) -> Bytes {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn entries(files: &Arc<PagingFiles>) -> Entries {
-        Entries::new(Arc::clone(files))
-    }
-
-    fn bytes(index: u64, len: usize) -> Bytes {
-        (0..len).map(|at| (index as usize + at) as u8).collect()
-    }
-
-    #[test]
-    fn what_does_not_fit_into_memory_is_read_from_a_file() {
-        let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
-        let mut queue = entries(&files);
-        for index in 1..=100 {
-            queue.insert(index, 0, bytes(index, 100_000));
-        }
-        assert!((1_900_000..=QUEUE_MEMORY_MAX).contains(&queue.memory()), "{}", queue.memory());
-        for index in 1..=100 {
-            let whole = bytes(index, 100_000);
-            assert_eq!(queue.entry(index), Some(whole.clone()), "entry {index}");
-            let at = LogRef { index, offset: 5, len: 10 };
-            assert_eq!(queue.payload(at), Some(whole.slice(5..15)), "entry {index}");
-        }
-        for index in 1..=100 {
-            queue.remove(index);
-        }
-        assert_eq!((queue.memory(), files.memory(), queue.entry(1)), (0, 0, None));
-    }
-
-    #[test]
-    fn many_queues_keep_less_in_memory_each() {
-        let files = Arc::new(PagingFiles::new(std::env::temp_dir()));
-        let mut queues: Vec<Entries> = (0..100).map(|_| entries(&files)).collect();
-        for queue in &mut queues {
-            for index in 0..30 {
-                queue.insert(index, 0, bytes(index, 100_000));
-            }
-        }
-        let total = queues.iter().map(Entries::memory).sum::<usize>();
-        assert_eq!(total, files.memory());
-        assert!((NODE_MEMORY_MAX..NODE_MEMORY_MAX + 100 * QUEUE_MEMORY_MAX / 16).contains(&total), "{total}");
-        drop(queues);
-        assert_eq!(files.memory(), 0);
-    }
-
-    #[test]
-    fn without_a_file_messages_stay_in_memory() {
-        let files = Arc::new(PagingFiles::new("/nowhere".into()));
-        let mut queue = entries(&files);
-        for index in 0..30 {
-            queue.insert(index, 0, bytes(index, 100_000));
-        }
-        assert_eq!(queue.memory(), 3_000_000);
-        assert_eq!(queue.entry(29), Some(bytes(29, 100_000)));
-    }
-}
+mod tests;

@@ -41,15 +41,13 @@ const UNWRITTEN_MAX: usize = 32 << 20;
 
 /// The files to which a node's transient queues page out messages.
 #[derive(Debug)]
-pub struct PagingFiles {
+pub(super) struct PagingFiles {
     dir: PathBuf,
     /// The file that is written to, and its length.
     current: Mutex<Option<(Arc<File>, u64)>>,
     shared: Arc<Shared>,
     /// The paging thread's job queue. `None` if the thread could not be spawned.
     jobs: OnceLock<Option<Sender<Job>>>,
-    /// The size of the messages that all transient queues keep in memory, in bytes, without those that wait to be written.
-    memory: AtomicUsize,
 }
 
 /// State shared between the paging thread and the queues.
@@ -116,7 +114,7 @@ pub(super) struct Hole {
 
 impl PagingFiles {
     /// Sets up paging in `dir`. No file is created before the first write.
-    pub fn new(dir: PathBuf) -> Self {
+    pub(super) fn new(dir: PathBuf) -> Self {
         Self {
             dir,
             current: Mutex::default(),
@@ -128,7 +126,6 @@ impl PagingFiles {
                 has_failed: AtomicBool::new(false),
             }),
             jobs: OnceLock::new(),
-            memory: AtomicUsize::new(0),
         }
     }
 
@@ -218,17 +215,10 @@ impl PagingFiles {
         resume_tx
     }
 
-    /// Updates the node's total when the bytes that one queue keeps in memory change from `before` to `after`.
-    pub(super) fn count_memory(&self, before: usize, after: usize) {
-        if after > before {
-            self.memory.fetch_add(after - before, Ordering::Relaxed);
-        } else {
-            self.memory.fetch_sub(before - after, Ordering::Relaxed);
-        }
-    }
-
-    pub(super) fn memory(&self) -> usize {
-        self.memory.load(Ordering::Relaxed)
+    /// The file space that was not freed, in bytes.
+    #[cfg(test)]
+    pub(super) fn used(&self) -> u64 {
+        self.shared.used.load(Ordering::Relaxed)
     }
 }
 

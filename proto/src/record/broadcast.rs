@@ -1,0 +1,83 @@
+//! Broadcasts: messages that a session sends to several queues, and names so that a node can keep them once.
+//!
+//! Every batch still has the whole message, and a state machine sees an ordinary publish. So nothing depends on a node
+//! knowing the name.
+
+use std::ops::Range;
+
+use super::{
+    BATCH_CAPACITY_MIN, BatchWriter, COMMAND_HEADER_LEN, KIND_BROADCAST, KIND_PUBLISH, KIND_RESTORE, Publish,
+    SessionId, Stored, batches, take_long, take_u8, take_u64,
+};
+use crate::buffer::Append;
+
+/// A payload that is kept outside its batch can take a disk block of its own, so sharing must save at least that.
+const SAVED_BYTES_MIN: usize = 4_096;
+
+/// Names a publish payload: payloads with equal ids have equal bytes, in all queues and on all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct PayloadId {
+    session: SessionId,
+    broadcast: u64,
+    ttl_ms: Option<u64>,
+    is_repeat: bool,
+}
+
+/// A range of a log entry's payload that holds messages.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// From the start of its first message to the end of its last, in bytes.
+    pub range: Range<usize>,
+    /// Set if the part is exactly the publish payload of a broadcast.
+    pub id: Option<PayloadId>,
+}
+
+impl Publish<'_> {
+    /// Whether the message should be a broadcast if it goes to this many queues.
+    #[inline]
+    pub fn is_worth_sharing(&self, queues: usize) -> bool {
+        queues > 1 && self.payload_len() >= BATCH_CAPACITY_MIN.max(SAVED_BYTES_MIN / (queues - 1))
+    }
+}
+
+impl BatchWriter {
+    /// Like [`BatchWriter::publish`], for a copy of the session's broadcast with this number. The copies of a broadcast
+    /// may only differ in `ttl_ms` and `is_repeat`.
+    pub fn broadcast(&mut self, number: u64, message: &Publish<'_>) {
+        let len = size_of_val(&number) + message.payload_len();
+        self.bytes.reserve(COMMAND_HEADER_LEN + len);
+        self.header(KIND_BROADCAST, len);
+        self.bytes.put_u64_le(number);
+        message.encode(&mut self.bytes);
+    }
+}
+
+/// Divides the messages in a log entry's payload into parts, in order: one for each broadcast, and one for each run of
+/// other messages. Ignores what cannot be decoded.
+pub fn parts(entry: &[u8]) -> Vec<Part> {
+    let mut parts: Vec<Part> = Vec::new();
+    for batch in batches(entry).flatten() {
+        let mut rest = batch.commands;
+        while let Ok(kind) = take_u8(&mut rest, "command kind")
+            && let Ok(mut payload) = take_long(&mut rest, "command")
+        {
+            let id = match kind {
+                KIND_PUBLISH | KIND_RESTORE => None,
+                KIND_BROADCAST => take_id(&mut payload, batch.session),
+                _ => continue,
+            };
+            let end = batch.offset + batch.commands.len() - rest.len();
+            match parts.last_mut() {
+                Some(run) if run.id.is_none() && id.is_none() => run.range.end = end,
+                _ => parts.push(Part { range: end - payload.len()..end, id }),
+            }
+        }
+    }
+    parts
+}
+
+fn take_id(payload: &mut &[u8], session: SessionId) -> Option<PayloadId> {
+    let broadcast = take_u64(payload, "broadcast").ok()?;
+    let Stored { ttl_ms, is_repeat, .. } = Stored::decode(payload).ok()?;
+    Some(PayloadId { session, broadcast, ttl_ms, is_repeat })
+}

@@ -1,0 +1,61 @@
+//! What a message for many queues costs a node.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use warren_tests::amqp::shorthand::{bind, drain, durable, exclusive, until_ready, with};
+use warren_tests::amqp::wire::{Properties, Table, Value};
+use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+
+/// The bytes that a node's transient queues have in memory.
+fn transient_bytes(metrics: &str) -> usize {
+    let mut socket = TcpStream::connect(metrics).expect("the node serves metrics");
+    socket.write_all(b"GET /metrics HTTP/1.0\r\nhost: a\r\n\r\n").expect("the node reads");
+    let mut text = String::new();
+    socket.read_to_string(&mut text).expect("the node answers");
+    let used = text.lines().find_map(|line| line.strip_prefix("warren_budget_used_bytes{budget=\"transient\"} "));
+    used.and_then(|used| used.parse().ok()).unwrap_or_else(|| panic!("no budget in {text}"))
+}
+
+#[test]
+fn a_nodes_transient_queues_keep_a_broadcast_once_wherever_it_comes_from() {
+    let mut cluster = Cluster::prepare(&[("WARREN_LIMITS_UNAPPLIED_BYTES_MAX", "256KiB")]);
+    let metrics = cluster.tls_address(0);
+    cluster.spawn_with(0, &[("WARREN_PROMETHEUS_LISTEN", &metrics)]);
+    (1..3).for_each(|node| cluster.spawn(node));
+    cluster.await_healthy();
+    let mut owner = cluster.login(0).connect();
+    let channel = owner.channel();
+    let queues: Vec<String> = (0..10).map(|number| format!("screen{number}")).collect();
+    for (at, queue) in queues.iter().enumerate() {
+        owner.call(channel, &if at == 0 { durable(queue) } else { exclusive(queue) });
+        owner.call(channel, &bind(queue, "amq.fanout", ""));
+    }
+    let expires = [("x-message-ttl", Value::from(0)), ("x-dead-letter-exchange", Value::from("amq.fanout"))];
+    owner.call(channel, &with("expires", "classic", Table::from(expires)));
+
+    // From the same node, from another one, and as dead letters. The longer message goes to a few queues at a time.
+    let mut bodies = Vec::new();
+    for (node, exchange) in [(0, "amq.fanout"), (1, "amq.fanout"), (2, "")] {
+        let mut publisher = cluster.login(node).connect();
+        let sending = publisher.channel();
+        publisher.confirm(sending);
+        for len in [5_000, 50_000] {
+            let body = bodies.len().to_string().repeat(len);
+            publisher.publish(sending, exchange, "expires", &Properties::persistent(), body.as_bytes());
+            publisher.confirmed(sending);
+            bodies.push(body);
+        }
+    }
+    queues.iter().for_each(|queue| until_ready(&mut owner, channel, queue, 6));
+    let used = transient_bytes(&metrics);
+    assert!((165_000..170_000).contains(&used), "{used} bytes");
+    for queue in &queues {
+        assert!(drain(&mut owner, channel, queue) == bodies, "{queue}");
+    }
+    await_some("the memory to be freed", PATIENCE, || match transient_bytes(&metrics) {
+        0 => Ok(()),
+        used => Err(format!("{used} bytes")),
+    });
+    cluster.finish();
+}

@@ -1,6 +1,6 @@
 /* A slower disk for any program: preloaded, it makes every sync take SYNC_MS milliseconds longer (fractions are
-   allowed), as on a network volume, and every positional read READ_MS, even one from the page cache. If SLOW_READS_WHILE
-   names a file, reads are slow only while that exists.
+   allowed), as on a network volume, and every positional read READ_MS, even one from the page cache. If SLOW_WHILE
+   names a file, the disk is slow only while that exists.
      cc -shared -fPIC -O2 -o slow_disk.so slow_disk.c -ldl
      SYNC_MS=5 LD_PRELOAD=$PWD/slow_disk.so PROGRAM
    The data is still synced: the real system call follows the delay. */
@@ -12,11 +12,11 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* How often a slow read checks whether it may go on. */
+/* How often a slow call checks whether it may go on. */
 #define CHECK_MS 50
 
 static double sync_ms, read_ms;
-static const char *slow_reads_while;
+static const char *slow_while;
 
 static double number(const char *name) {
     const char *text = getenv(name);
@@ -26,21 +26,18 @@ static double number(const char *name) {
 __attribute__((constructor)) static void read_environment(void) {
     sync_ms = number("SYNC_MS");
     read_ms = number("READ_MS");
-    slow_reads_while = getenv("SLOW_READS_WHILE");
+    slow_while = getenv("SLOW_WHILE");
 }
 
 static void wait_ms(double ms) {
-    if (ms <= 0) {
-        return;
-    }
     struct timespec left = {.tv_sec = (time_t)(ms / 1000)};
     left.tv_nsec = (long)((ms - 1000 * (double)left.tv_sec) * 1e6);
     while (nanosleep(&left, &left) == -1 && errno == EINTR) {
     }
 }
 
-static void wait_for_read(void) {
-    for (double left = read_ms; left > 0 && !(slow_reads_while && access(slow_reads_while, F_OK)); left -= CHECK_MS) {
+static void delay(double ms) {
+    for (double left = ms; left > 0 && !(slow_while && access(slow_while, F_OK)); left -= CHECK_MS) {
         wait_ms(left < CHECK_MS ? left : CHECK_MS);
     }
 }
@@ -54,9 +51,9 @@ static void wait_for_read(void) {
         wait;                                              \
         return original arguments;                         \
     }
-#define SYNC(name) SLOWER(wait_ms(sync_ms), int, name, (int fd), (fd))
+#define SYNC(name) SLOWER(delay(sync_ms), int, name, (int fd), (fd))
 #define READ(name, Buffer, Count, Offset) \
-    SLOWER(wait_for_read(), ssize_t, name, (int fd, Buffer to, Count count, Offset at), (fd, to, count, at))
+    SLOWER(delay(read_ms), ssize_t, name, (int fd, Buffer to, Count count, Offset at), (fd, to, count, at))
 
 SYNC(fsync)
 SYNC(fdatasync)

@@ -137,7 +137,7 @@ pub(crate) struct Summary {
     /// Nodes that found out that their store was an old copy.
     pub(crate) found_forgotten: u64,
     /// Reads that were performed in place of the reader threads.
-    pub(crate) reads: u64,
+    pub(crate) disk_reads: u64,
     /// Steps that replicas took during repairs.
     pub(crate) repairs: u64,
     /// Entries that were given up because every copy was damaged.

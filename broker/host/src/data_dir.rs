@@ -63,6 +63,18 @@ pub fn stored_number(path: &Path) -> anyhow::Result<u64> {
     }
 }
 
+/// Whether a file that should hold a number holds something else.
+///
+/// # Errors
+/// If the file cannot be read, which says nothing about its content.
+pub fn is_garbled(path: &Path) -> anyhow::Result<bool> {
+    let Err(error) = stored_number(path) else { return Ok(false) };
+    match error.downcast_ref::<std::io::Error>() {
+        Some(cause) if cause.kind() != std::io::ErrorKind::InvalidData => Err(error),
+        _ => Ok(true),
+    }
+}
+
 pub fn store_number(path: &Path, number: u64) -> anyhow::Result<()> {
     store_text(path, &number.to_string())
 }
@@ -111,4 +123,21 @@ pub fn remove(path: &Path) -> anyhow::Result<()> {
 
 fn sync_parent(path: &Path) -> std::io::Result<()> {
     path.parent().map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_garbled;
+
+    #[test]
+    fn a_file_that_cannot_be_read_is_not_garbled() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(is_garbled(dir.path()).is_err());
+        let file = dir.path().join("number");
+        assert!(!is_garbled(&file).unwrap());
+        for (content, expected) in [(&b"17"[..], false), (b"", true), (b"1x", true), (b"\xff", true)] {
+            std::fs::write(&file, content).unwrap();
+            assert_eq!(is_garbled(&file).unwrap(), expected, "{content:?}");
+        }
+    }
 }

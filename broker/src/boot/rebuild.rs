@@ -59,12 +59,12 @@ const TURN_SPREAD: Duration = Duration::from_secs(60);
 pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow::Result<()> {
     let dir = &config.node.data_dir;
     let (damage, outdated, order) = (dir.join(DAMAGE), dir.join(OUTDATED), dir.join(REBUILD));
-    let is_garbled = |name| dir.join(name).exists() && data_dir::stored_number(&dir.join(name)).is_err();
-    if is_garbled(INCARNATION) {
+    let is_garbled = |name| data_dir::is_garbled(&dir.join(name));
+    if is_garbled(INCARNATION)? {
         tracing::warn!("the file {INCARNATION} is damaged; the clock takes its place");
         remove(&dir.join(INCARNATION))?;
     }
-    if is_garbled(DIRECTORY) && !damage.exists() {
+    if is_garbled(DIRECTORY)? && !damage.exists() {
         data_dir::store_text(&damage, &format!("the file {DIRECTORY} does not hold a number"))?;
     }
     if !damage.exists() && !outdated.exists() && !order.exists() {
@@ -113,7 +113,7 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
             let state = metadata.map(|state| ReplicaState { may_have_lost_log: false, is_salvaged: false, ..state });
             new.write(state.map(|state| Write::State { group: GROUP, state }).as_slice(), true)?;
         }
-        if !has_all_replicas || is_garbled(DIRECTORY) {
+        if !has_all_replicas || is_garbled(DIRECTORY)? {
             // A new id tells the cluster, and this node's replicas, that earlier replicas were lost.
             data_dir::store_number(&dir.join(DIRECTORY), data_dir::next_incarnation(&dir.join(INCARNATION))?)?;
             remove(&dir.join(RECOVERED))?;

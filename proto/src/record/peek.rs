@@ -1,8 +1,9 @@
 //! What a queue's leader needs to know about a batch before it decodes the whole batch.
 
 use super::{
-    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_DELETE, KIND_END_HANDOVER, KIND_GET, KIND_PUBLISH, KIND_PURGE,
-    KIND_RESTORE, KIND_STAT, Result, SessionId, batches, take_u32, take_u64,
+    BATCH_HEADER_LEN, Command, KIND_ALLOW, KIND_BROADCAST, KIND_CLAIMS, KIND_DELETE, KIND_END_HANDOVER, KIND_GET,
+    KIND_GRANT, KIND_PUBLISH, KIND_PURGE, KIND_RESTORE, KIND_SETTLE, KIND_STAT, Result, SessionId, batches, take_long,
+    take_u8, take_u32, take_u64,
 };
 use crate::queue;
 
@@ -18,22 +19,29 @@ pub fn peek(bytes: &[u8]) -> (SessionId, u32) {
         })
     }();
     let mut count = bytes.get(32..36).unwrap_or_default();
-    let publishes = matches!(bytes.get(BATCH_HEADER_LEN), Some(&(KIND_PUBLISH | KIND_RESTORE)));
+    let publishes = matches!(bytes.get(BATCH_HEADER_LEN), Some(&(KIND_PUBLISH | KIND_BROADCAST | KIND_RESTORE)));
     (session.unwrap_or_default(), if publishes { take_u32(&mut count, "command count").unwrap_or(0) } else { 0 })
 }
 
 /// Whether the first batch in `bytes` has a command that takes, removes or counts ready messages. The end of a
 /// handover takes them.
 pub fn reads_ready_messages(bytes: &[u8]) -> bool {
-    let mut rest = bytes.get(BATCH_HEADER_LEN..).unwrap_or_default();
-    while let Some((header, commands)) = rest.split_at_checked(COMMAND_HEADER_LEN) {
-        if let KIND_GET | KIND_PURGE | KIND_STAT | KIND_DELETE | KIND_END_HANDOVER = header[0] {
-            return true;
-        }
-        let len = take_u32(&mut &header[1..], "command length").map_or(usize::MAX, |len| len as usize);
-        rest = commands.get(len..).unwrap_or_default();
-    }
-    false
+    kinds(bytes).any(|kind| matches!(kind, KIND_GET | KIND_PURGE | KIND_STAT | KIND_DELETE | KIND_END_HANDOVER))
+}
+
+/// Whether a batch only settles deliveries and asks for more, outside a transaction.
+pub fn only_settles(batch: &[u8]) -> bool {
+    batches(batch).flatten().all(|batch| batch.speculation.is_some())
+        && kinds(batch).all(|kind| matches!(kind, KIND_SETTLE | KIND_CLAIMS | KIND_ALLOW | KIND_GRANT))
+}
+
+/// The kinds of a batch's commands.
+fn kinds(batch: &[u8]) -> impl Iterator<Item = u8> {
+    let mut rest = batch.get(BATCH_HEADER_LEN..).unwrap_or_default();
+    std::iter::from_fn(move || {
+        let kind = take_u8(&mut rest, "command kind").ok()?;
+        take_long(&mut rest, "command").is_ok().then_some(kind)
+    })
 }
 
 /// The session and its read, if that is what `bytes` holds.

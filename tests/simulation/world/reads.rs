@@ -18,7 +18,7 @@ impl World {
     }
 
     pub(super) fn perform_read(&mut self, id: NodeId, process: u64, read: &Read) {
-        self.summary.reads += 1;
+        self.summary.disk_reads += 1;
         read.perform(&*self.nodes[&id].store, || self.pace.below(16) > 0);
         if self.mutation != Some(Mutation::LosesReads) || self.pace.below(16) > 0 {
             let delay = self.half_read_us(id);

@@ -345,7 +345,7 @@ impl Readers {
             };
             let served = self.serve(key, &mut reader, log, &mut deliver);
             if served.is_pending() {
-                self.candidates.remove(&key);
+                self.lines[line].candidates.remove(&key);
                 stalled.push(key);
             }
             if served != Poll::Ready(false) {

@@ -46,8 +46,8 @@ mod describe;
 mod early;
 mod members;
 mod propose;
-mod queries;
 mod questions;
+mod reads;
 mod reclaim;
 mod sessions;
 
@@ -79,7 +79,7 @@ pub struct QueueReplica {
     proposed_settings: u64,
     proposals: Proposals,
     early: EarlyDeliveries,
-    answers: queries::Answers,
+    answers: reads::Answers,
     /// The replica that should become the first leader; `None` if the group is not new.
     first_leader: Option<NodeId>,
     placement: PlacementPlan,
@@ -164,7 +164,7 @@ impl QueueReplica {
             proposed_settings: 0,
             proposals: Proposals::default(),
             early: EarlyDeliveries::default(),
-            answers: queries::Answers::new(),
+            answers: reads::Answers::new(),
             first_leader,
             placement: PlacementPlan::default(),
             session_checks_ms: Vec::new(),

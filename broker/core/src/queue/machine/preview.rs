@@ -40,6 +40,8 @@ struct Uncommitted {
     payload: Option<Bytes>,
     /// Whether the publish is in the same entry.
     is_immediate: bool,
+    /// Whether it is still to be added to the demand.
+    is_uncounted: bool,
     /// At least [`QueueMachine::taken_total`] after this delivery.
     taken: u64,
     /// How many messages were still ready, for the reply to a basic.get.
@@ -65,8 +67,21 @@ pub struct Preview {
     sent: usize,
     /// The lease that the leader has last asked for. Only one change is on its way at a time.
     lease: queue::Lease,
-    /// The largest lease that was needed since the last [`Preview::shrink_lease`].
-    demand: u32,
+    demand: Demand,
+}
+
+/// The lease that deliveries have needed since it was last sized. The mean counts and not the peak: after a crash all
+/// leased messages may be marked as redelivered, which is worse than a wait for one unusually slow commit.
+#[derive(Debug, Default)]
+struct Demand {
+    deliveries: u64,
+    sum: u64,
+}
+
+impl Demand {
+    fn mean_times(&self, factor: u64) -> u32 {
+        (self.sum * factor).div_ceil(self.deliveries.max(1)).min(LEASE_MAX.into()) as u32
+    }
 }
 
 impl Preview {
@@ -83,7 +98,7 @@ impl Preview {
             uncommitted: VecDeque::new(),
             sent: 0,
             lease: committed.lease,
-            demand: 0,
+            demand: Demand::default(),
         }
     }
 
@@ -113,7 +128,14 @@ impl Preview {
         for effect in effects.drain(..) {
             let Some(at) = effect.log_ref() else { continue };
             let (payload, is_immediate) = (self.payload(at), at.index == index);
-            self.uncommitted.push_back(Uncommitted { effect, payload, is_immediate, taken, ready });
+            self.uncommitted.push_back(Uncommitted {
+                effect,
+                payload,
+                is_immediate,
+                is_uncounted: !is_immediate,
+                taken,
+                ready,
+            });
         }
         self.effects = effects;
     }
@@ -135,14 +157,16 @@ impl Preview {
         let age_ms = time_ms.saturating_sub(committed.now_ms.max(self.confirmed_ms));
         let speculates = has_room && self.lease.speculates && committed.lease.speculates;
         let mut is_used = false;
-        while let Some(next) = self.uncommitted.get(self.sent)
+        while let Some(next) = self.uncommitted.get_mut(self.sent)
             && let Some(early) = next.early(committed)
             && (early.1.is_none() || speculates)
         {
             let needed = if next.is_immediate { 0 } else { next.taken - committed.taken_total() };
-            let needed = u32::try_from(needed).unwrap_or(u32::MAX);
-            self.demand = self.demand.max(needed);
-            let is_leased = needed <= self.lease.messages.min(committed.lease.messages);
+            if std::mem::take(&mut next.is_uncounted) {
+                self.demand.deliveries += 1;
+                self.demand.sum += needed;
+            }
+            let is_leased = needed <= self.lease.messages.min(committed.lease.messages).into();
             is_used |= is_leased;
             if !is_leased || age_ms >= CURRENT_MS {
                 break;
@@ -151,6 +175,13 @@ impl Preview {
             self.sent += 1;
         }
         is_used && age_ms >= CURRENT_MS / 2
+    }
+
+    /// Whether the lease has room for all uncommitted deliveries, and none of them needs a commit for another reason.
+    pub fn has_lease_left(&self, committed: &QueueMachine) -> bool {
+        self.uncommitted.range(self.sent..).all(|next| {
+            next.taken - committed.taken_total() <= committed.lease.messages.into() && next.early(committed).is_some()
+        })
     }
 
     /// Appends the early deliveries to a session that are not committed yet, for a resync.
@@ -201,23 +232,28 @@ impl Preview {
 
     /// Returns a larger lease to propose, if more than half of the present one was needed, or the queue should speculate.
     pub fn grow_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
-        let is_short = self.demand > self.lease.messages / 2 || self.machine.should_speculate();
-        is_short.then(|| self.resize_lease(committed)).flatten()
+        // The first few deliveries say too little, unless they need as much as a whole lease of others would.
+        let is_known = self.demand.sum * 2 >= u64::from(self.lease.messages).pow(2);
+        let is_short = is_known && self.demand.mean_times(2) > self.lease.messages;
+        (is_short || self.machine.should_speculate()).then(|| self.resize_lease(committed)).flatten()
     }
 
     /// Returns a smaller lease to propose, if little of the present one was needed since the previous call.
     pub fn shrink_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
-        let is_long = self.demand <= self.lease.messages / 8;
+        let is_long = self.demand.mean_times(4) <= self.lease.messages;
         let lease = is_long.then(|| self.resize_lease(committed)).flatten();
-        self.demand = 0;
+        self.demand = Demand::default();
         lease
     }
 
-    /// Asks for four times the demand, so that the lease is still large enough when the change is committed.
+    /// Asks for three times the demand, so that the lease is still large enough when the change is committed.
     fn resize_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
-        let messages = self.demand.saturating_mul(4).min(LEASE_MAX);
+        let messages = self.demand.mean_times(3);
         let speculates = self.lease.speculates || self.machine.should_speculate();
-        self.change_lease(committed, queue::Lease { messages, speculates })
+        let lease = self.change_lease(committed, queue::Lease { messages, speculates })?;
+        // The mean so far counts as one delivery from now on.
+        self.demand = Demand { deliveries: 1, sum: self.demand.mean_times(1).into() };
+        Some(lease)
     }
 
     /// Returns the empty lease to propose, after which the next leader needs no handover.

@@ -2,10 +2,13 @@
 //!
 //! While the leader has a preview, the batches of consumers join the next entry as soon as they arrive. Their order and
 //! their time are fixed from then on, so the preview can apply them before the entry is proposed.
+//!
+//! Nobody waits for the commit of settlements whose next deliveries leave early. They are collected for an interval,
+//! because a round of Raft for each would take most of the processor time.
 
 use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
-use warren_proto::record::{Command, system};
+use warren_proto::record::{Command, only_settles, system};
 
 use super::QueueReplica;
 use crate::metrics::METRICS;
@@ -34,6 +37,8 @@ pub(super) struct Proposals {
     time_ms: u64,
     /// Whether nothing may be added to the entry: it is a tick, or Raft has refused it.
     is_sealed: bool,
+    /// Whether the entry has anything but settlements.
+    is_awaited: bool,
     /// When this leader last proposed an entry.
     proposed_ms: u64,
     /// When to propose the waiting commands, unless a commit or a message comes first.
@@ -64,8 +69,9 @@ impl QueueReplica {
         while self.has_unproposed() {
             let may_propose = self.may_propose(now_ms);
             self.fill_entry(may_propose, now_ms);
+            let is_urgent = may_propose && !self.can_wait();
             let proposals = &mut self.proposals;
-            if !proposals.has_entry() || !(may_propose || proposals.is_sealed || proposals.is_due(now_ms)) {
+            if !proposals.has_entry() || !(is_urgent || proposals.is_sealed || proposals.is_due(now_ms)) {
                 break;
             }
             match self.shell.propose_at(&proposals.entry, proposals.time_ms) {
@@ -83,7 +89,7 @@ impl QueueReplica {
         }
         self.proposals.next_ms = if !self.has_unproposed() {
             None
-        } else if self.may_propose(now_ms) {
+        } else if self.may_propose(now_ms) && !self.can_wait() {
             Some(now_ms + self.pending.throttle_ms())
         } else {
             // Once the interval is over, the next commit or the return of a peer triggers the next proposal.
@@ -101,6 +107,13 @@ impl QueueReplica {
     /// Whether an entry with all waiting commands may be proposed now.
     fn may_propose(&self, now_ms: u64) -> bool {
         self.shell.core().in_flight() < ENTRIES_AT_ONCE || (self.proposals.is_due(now_ms) && self.has_room_in_log())
+    }
+
+    /// Whether no client waits for the commit of the next entry.
+    fn can_wait(&self) -> bool {
+        !(self.proposals.is_awaited || self.proposals.is_sealed)
+            && self.pending.is_empty()
+            && self.early.preview.as_ref().is_some_and(|preview| preview.has_lease_left(self.shell.core().machine()))
     }
 
     fn has_room_in_log(&self) -> bool {
@@ -156,6 +169,7 @@ impl QueueReplica {
         if let Some(preview) = preview {
             to_add.iter().for_each(|batch| preview.add(batch));
         }
+        proposals.is_awaited |= !batches.iter().all(|batch| only_settles(batch));
         proposals.entry_bytes += batches.iter().map(Bytes::len).sum::<usize>();
         proposals.entry.extend(batches);
     }

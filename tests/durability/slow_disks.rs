@@ -1,0 +1,135 @@
+//! A disk that does not answer holds up only those who need it.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use warren_tests::amqp::Client;
+use warren_tests::amqp::method::{BasicConsume, TxCommit, TxCommitOk, TxSelect};
+use warren_tests::amqp::shorthand::{ack, consume, counts, drain, durable, prefetch, quorum, until_ready, with};
+use warren_tests::amqp::wire::{Properties, Table};
+use warren_tests::cluster::{Cluster, NODES};
+
+/// So many bodies of this size cause a snapshot, so a restarted replica does not read the first ones again.
+const COUNT: u32 = 30;
+const SIZE: usize = 200_000;
+
+fn body(number: u32) -> String {
+    format!("{number:04}").repeat(SIZE / 4)
+}
+
+/// Returns the paths of the library to preload, and of the file that switches it on.
+fn slow_disk(cluster: &Cluster) -> [String; 2] {
+    let [library, switch] = ["slow_disk.so", "slow"].map(|name| cluster.path(0).join(name).display().to_string());
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("bench/slow_disk.c");
+    let status = Command::new("cc").args(["-shared", "-fPIC", "-o", &library]).arg(source).arg("-ldl").status();
+    assert!(status.as_ref().is_ok_and(|status| status.success()), "{status:?}");
+    [library, switch]
+}
+
+fn connect(cluster: &Cluster, node: usize) -> Client {
+    let mut client = cluster.login(node).connect();
+    let channel = client.channel();
+    client.confirm(channel);
+    client
+}
+
+#[test]
+fn calls_and_reads_go_on_while_no_disk_syncs_and_all_that_is_promised_waits() {
+    let mut cluster = Cluster::prepare(&[]);
+    let [library, switch] = slow_disk(&cluster);
+    for node in 0..NODES {
+        cluster.spawn_with(node, &[("LD_PRELOAD", &library), ("SYNC_MS", "3600000"), ("SLOW_WHILE", &switch)]);
+    }
+    cluster.await_healthy();
+    let (mut caller, mut server, mut other) = (connect(&cluster, 0), connect(&cluster, 1), connect(&cluster, 2));
+    for queue in [durable("requests"), durable("replies"), durable("booked"), quorum("safe"), quorum("empty")] {
+        caller.call(1, &queue);
+    }
+    caller.call(1, &consume("replies", ""));
+    server.call(1, &consume("requests", ""));
+    let mut transaction = cluster.login(0).connect();
+    transaction.channel();
+    transaction.call(1, &TxSelect::default());
+    let publish = |client: &mut Client, queue, body: &str| {
+        client.publish(1, "", queue, &Properties::persistent(), body.as_bytes());
+    };
+    let call = |caller: &mut Client, server: &mut Client, number: u64| {
+        publish(caller, "requests", &number.to_string());
+        let request = server.delivery(1).text();
+        publish(server, "replies", &request);
+        assert_eq!(caller.delivery(1).text(), number.to_string());
+        [caller, server].iter_mut().for_each(|client| client.send(1, &ack(number)));
+    };
+    // A confirm shows that the lease which a consumer's arrival has caused is committed.
+    for queue in ["booked", "safe"] {
+        other.call(1, &consume(queue, ""));
+        publish(&mut caller, queue, "first");
+        other.delivery(1);
+    }
+    call(&mut caller, &mut server, 1);
+    caller.confirmed(1);
+    server.confirmed(1);
+    assert!(other.get(1, "empty", false).is_none());
+
+    fs::write(&switch, "").expect("the node's directory can be written");
+    publish(&mut other, "safe", "second");
+    publish(&mut transaction, "booked", "second");
+    transaction.send(1, &TxCommit::default());
+    (2..50).for_each(|number| call(&mut caller, &mut server, number));
+    assert_eq!(counts(&mut caller, 1, "empty"), (0, 0));
+    assert!(other.get(1, "empty", false).is_none());
+    assert!(other.pending(1).is_empty(), "a delivery before its commit");
+    fs::remove_file(&switch).expect("it was written");
+
+    transaction.expect::<TxCommitOk>(1);
+    caller.confirmed(1);
+    (0..2).for_each(|_| assert_eq!(other.delivery(1).text(), "second"));
+    drop((caller, server, other, transaction));
+    cluster.finish();
+}
+
+#[test]
+fn the_only_worker_goes_on_while_a_backlog_a_stream_and_dead_letters_wait_for_the_disk() {
+    let mut cluster = Cluster::prepare(&[("WARREN_RUNTIME_WORKERS", "1")]);
+    let [library, switch] = slow_disk(&cluster);
+    cluster.start_single();
+    let mut client = connect(&cluster, 0);
+    let mut limited = Table::from([("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "dead")]);
+    limited.0.extend(Table::from([("x-max-length", COUNT as i32)]).0);
+    for queue in
+        [quorum("dead"), quorum("jobs"), with("log", "stream", Table::default()), with("full", "quorum", limited)]
+    {
+        client.call(1, &queue);
+    }
+    let publish = |client: &mut Client, number| {
+        for queue in ["jobs", "log", "full"] {
+            client.publish(1, "", queue, &Properties::persistent(), body(number).as_bytes());
+        }
+        client.confirmed(1);
+    };
+    (0..COUNT).for_each(|number| publish(&mut client, number));
+    drop(client);
+    cluster.stop_all();
+    cluster.spawn_with(0, &[("LD_PRELOAD", &library), ("READ_MS", "3600000"), ("SLOW_WHILE", &switch)]);
+    cluster.await_healthy();
+    let (mut client, mut worker, mut reader) = (connect(&cluster, 0), connect(&cluster, 0), connect(&cluster, 0));
+    // This shows that all replicas have applied their logs.
+    publish(&mut client, COUNT);
+    until_ready(&mut client, 1, "dead", 1);
+
+    fs::write(&switch, "").expect("the node's directory can be written");
+    worker.call(1, &consume("jobs", ""));
+    reader.call(1, &prefetch(100));
+    reader.call(1, &BasicConsume { arguments: Table::from([("x-stream-offset", "first")]), ..consume("log", "") });
+    (COUNT + 1..2 * COUNT).for_each(|number| publish(&mut client, number));
+    fs::remove_file(&switch).expect("it was written");
+
+    for number in 0..2 * COUNT {
+        assert!(worker.delivery(1).text() == body(number) && reader.delivery(1).text() == body(number), "{number}");
+    }
+    until_ready(&mut client, 1, "dead", COUNT);
+    assert!(drain(&mut client, 1, "dead").into_iter().eq((0..COUNT).map(body)));
+    drop((client, worker, reader));
+    cluster.finish();
+}

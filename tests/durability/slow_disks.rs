@@ -42,14 +42,17 @@ fn calls_and_reads_go_on_while_no_disk_syncs_and_all_that_is_promised_waits() {
         cluster.spawn_with(node, &[("LD_PRELOAD", &library), ("SYNC_MS", "3600000"), ("SLOW_WHILE", &switch)]);
     }
     cluster.await_healthy();
-    let (mut caller, mut server, mut other) = (connect(&cluster, 0), connect(&cluster, 1), connect(&cluster, 2));
+    let [mut caller, mut server, mut other, mut transaction] = [0, 1, 2, 0].map(|node| {
+        let mut client = cluster.login(node).connect();
+        client.channel();
+        client
+    });
+    let mut publisher = connect(&cluster, 2);
     for queue in [durable("requests"), durable("replies"), durable("booked"), quorum("safe"), quorum("empty")] {
         caller.call(1, &queue);
     }
     caller.call(1, &consume("replies", ""));
     server.call(1, &consume("requests", ""));
-    let mut transaction = cluster.login(0).connect();
-    transaction.channel();
     transaction.call(1, &TxSelect::default());
     let publish = |client: &mut Client, queue, body: &str| {
         client.publish(1, "", queue, &Properties::persistent(), body.as_bytes());
@@ -61,31 +64,34 @@ fn calls_and_reads_go_on_while_no_disk_syncs_and_all_that_is_promised_waits() {
         assert_eq!(caller.delivery(1).text(), number.to_string());
         [caller, server].iter_mut().for_each(|client| client.send(1, &ack(number)));
     };
-    // A confirm shows that the lease which a consumer's arrival has caused is committed.
-    for queue in ["booked", "safe"] {
-        other.call(1, &consume(queue, ""));
-        publish(&mut caller, queue, "first");
-        other.delivery(1);
+    other.call(1, &consume("booked", ""));
+    other.call(1, &consume("safe", ""));
+    // The confirms show that the leases which the consumers' arrival has caused are committed.
+    for queue in ["requests", "replies", "booked"] {
+        publish(&mut publisher, queue, "first");
     }
-    call(&mut caller, &mut server, 1);
-    caller.confirmed(1);
-    server.confirmed(1);
+    publisher.confirmed(1);
+    [&mut caller, &mut server, &mut other].iter_mut().for_each(|client| drop(client.delivery(1)));
     assert!(other.get(1, "empty", false).is_none());
 
     fs::write(&switch, "").expect("the node's directory can be written");
-    publish(&mut other, "safe", "second");
+    publish(&mut publisher, "booked", "early");
+    assert_eq!(other.delivery(1).text(), "early");
+    publish(&mut publisher, "safe", "second");
     publish(&mut transaction, "booked", "second");
     transaction.send(1, &TxCommit::default());
     (2..50).for_each(|number| call(&mut caller, &mut server, number));
     assert_eq!(counts(&mut caller, 1, "empty"), (0, 0));
     assert!(other.get(1, "empty", false).is_none());
     assert!(other.pending(1).is_empty(), "a delivery before its commit");
+    publisher.call(1, &prefetch(1));
+    assert!(publisher.pending(1).is_empty(), "a confirm before its commit");
     fs::remove_file(&switch).expect("it was written");
 
     transaction.expect::<TxCommitOk>(1);
-    caller.confirmed(1);
+    publisher.confirmed(1);
     (0..2).for_each(|_| assert_eq!(other.delivery(1).text(), "second"));
-    drop((caller, server, other, transaction));
+    drop((caller, server, other, transaction, publisher));
     cluster.finish();
 }
 

@@ -67,6 +67,11 @@ impl World {
             drawn -= kinds[kind];
             kind += 1;
         }
+        // These faults need a whole cluster, which is rare among other faults. So they get its first chance.
+        if self.checker.delivered > 0 && self.is_whole() {
+            let rare = [(14, self.summary.holes), (16, self.summary.resumes)];
+            kind = rare.iter().find(|(rare, count)| kinds[*rare] > 0 && *count == 0).map_or(kind, |(rare, _)| *rare);
+        }
         let id = self.any_node();
         let now_us = self.now_us;
         match kind {
@@ -105,7 +110,11 @@ impl World {
             }
             5 => {
                 let peer = self.any_node();
-                if peer != id {
+                if peer != id && self.options.mutes {
+                    // If the peer is elected, this node goes on as a leader that hears a majority.
+                    let muted = self.members.iter().filter(|other| **other != id).map(|other| (id, *other));
+                    self.block(muted.chain([(peer, id)]).collect());
+                } else if peer != id {
                     self.block(vec![(id, peer)]);
                 }
             }

@@ -157,6 +157,8 @@ impl Mutation {
             Self::SkipsCorrupt => 152,
             Self::KeepsOldCopy => 27,
             Self::IgnoresFence => 167,
+            Self::HidesResend => 22,
+            Self::ConfirmsItself => 126,
             _ => 1,
         }
     }

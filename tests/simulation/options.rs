@@ -151,6 +151,8 @@ pub(crate) struct Options {
     pub(crate) loses_node: bool,
     /// Quick workers with a small prefetch limit meet a slow disk, and leaders fail right after an early delivery.
     pub(crate) workers: bool,
+    /// A one-way block keeps all nodes from hearing one, which still hears most of them.
+    pub(crate) mutes: bool,
     /// Records rot on all nodes at once, and no disk is lost.
     pub(crate) rots_everywhere: bool,
     /// The size limit for one write to a disk.
@@ -230,6 +232,7 @@ impl Options {
             delays_reads: false,
             rejects: false,
             workers: false,
+            mutes: false,
             rots_everywhere: false,
             amqp10: false,
             batch_bytes_max: usize::MAX,
@@ -272,6 +275,8 @@ impl Options {
         let is_unchanged = crate::KEPT_UNCHANGED.contains(&seed) || crate::KEPT_AMQP10.contains(&seed);
         let delays_reads = (is_drawn(80) || is_drawn(81)) && !is_unchanged;
         options.delays_reads = mutation.map_or(delays_reads, |mutation| mutation == Mutation::LosesReads);
+        options.mutes =
+            mutation.map_or_else(|| is_drawn(82) && !is_unchanged, |mutation| mutation == Mutation::ConfirmsItself);
         if options.rejects {
             options.faults.partitions += 10;
         }
@@ -303,7 +308,7 @@ impl Options {
             Some(Mutation::HidesLoss) => options.faults.lost_disks = 12,
             Some(Mutation::ForgetsLeased) => options.mix.requeue = 0,
             Some(Mutation::ConfirmsItself) => {
-                (options.nodes, options.getters, options.messages, options.faults.partitions) = (5, 4, 10, 100);
+                (options.nodes, options.getters, options.messages, options.faults.one_way) = (3, 4, 10, 100);
             }
             Some(Mutation::SkipsCorrupt) => options.faults.rots = 20,
             _ => {}

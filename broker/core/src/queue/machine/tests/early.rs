@@ -429,9 +429,13 @@ fn number(effect: &Effect) -> Option<u64> {
 fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
     let [lost, repeated] = [0, 0].map(std::cell::Cell::new);
     let steps = proptest::collection::vec((0..SESSIONS, step()), 1..600);
-    proptest!(|(mut config in config(), steps in steps)| {
+    proptest!(|(mut config in config(), steps in steps, keeps_up: bool)| {
         (config.auto_delete, config.settings.expires_ms) = (false, None);
         let mut world = World::new(config);
+        if keeps_up {
+            (0..2).for_each(|who| world.step(who, &Step::Attach(20, 1)));
+            world.finish();
+        }
         steps.iter().for_each(|(who, step)| world.step(*who, step));
         world.finish();
         lost.set(lost.get() + world.lost);

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use rand::seq::SliceRandom as _;
 use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr, Table, Value};
 use warren_codec::uri::Uri;
-use warren_core::metadata::{Destination, Kind, Queue};
+use warren_core::metadata::{Destination, Kind, Queue, View};
 use warren_core::model::properties::with_replaced;
 use warren_core::model::{peek_properties, with_headers};
 use warren_core::name::UserName;
@@ -237,6 +237,11 @@ pub(crate) fn queue_binding(queue: &ShortStr, exchange: &ShortStr, routing_key: 
 impl End {
     pub(crate) fn is_local(&self) -> bool {
         matches!(self.side, Side::Local { .. })
+    }
+
+    /// The metadata that a local end routes with.
+    pub(crate) fn view(&self) -> Option<&View> {
+        self.is_local().then(|| self.context.shared.metadata.view())
     }
 
     pub(crate) fn cluster_name(&self) -> String {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
 use warren_codec::amqp091::{Method, ShortStr, Table};
+use warren_core::metadata::View;
 use warren_runtime::internal::Unconfirmed;
 
 use crate::definition::{AckMode, Flow};
@@ -66,6 +67,8 @@ struct Pending {
     message: Message,
     taken_at: Instant,
     is_acked: bool,
+    /// The log index of the metadata that its routing needs: a binding may have been made just before it was published.
+    required: u64,
 }
 
 impl Pump {
@@ -149,8 +152,15 @@ impl Pump {
             && self.unconfirmed.iter().len() < self.window
             && self.unconfirmed_bytes < UNCONFIRMED_BYTES_MAX
         {
-            let Some(next) = self.waiting.first_entry() else {
-                if remaining.is_some_and(|remaining| remaining <= self.unconfirmed.iter().len() as u64) {
+            let reached = self.destination.view().map_or(0, View::reached);
+            let Some(next) = self.waiting.first_entry().filter(|next| next.get().required <= reached) else {
+                // On a node that lags, many messages wait for the metadata together.
+                let waiting_bytes: usize = self.waiting.values().map(|pending| pending.message.len()).sum();
+                let held = self.unconfirmed.iter().len() + self.waiting.len();
+                if self.waiting.len() >= TURN_MESSAGES_MAX
+                    || waiting_bytes >= UNCONFIRMED_BYTES_MAX
+                    || remaining.is_some_and(|remaining| remaining <= held as u64)
+                {
                     break;
                 }
                 let mut message = match self.source.next_event() {
@@ -162,7 +172,8 @@ impl Pump {
                     None => break,
                 };
                 if edit(&mut message)? {
-                    self.waiting.insert(message.tag, Pending { message, taken_at: now, is_acked: false });
+                    let required = self.destination.view().map_or(0, View::required);
+                    self.waiting.insert(message.tag, Pending { message, taken_at: now, is_acked: false, required });
                 } else {
                     self.source.ack(message.tag, false);
                     *taken += 1;

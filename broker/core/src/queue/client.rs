@@ -618,7 +618,7 @@ impl QueueClient {
         }
         let batch = self.current_batch.get_or_insert_with(|| {
             // Under load, a batch is about as long as the one before it, and growing it would copy it several times.
-            let expected_len = self.unapplied.back().map_or(0, |before| before.bytes.len());
+            let expected_len = self.unapplied.back().map_or(0, |before| before.bytes.len() * 3 / 2);
             BatchWriter::with_capacity(self.session, self.next_seq, expected_len.min(BATCH_BYTES_MAX))
         });
         push(batch);

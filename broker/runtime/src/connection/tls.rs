@@ -101,6 +101,8 @@ impl Tls {
                 self.encrypted_len = PLAIN.with_borrow_mut(|plain| {
                     // OpenSSL makes at least one record for each write, so the slices are joined first.
                     let len = plain.as_mut_slice().write_vectored(&slices[..count])?;
+                    // Records add far less than a sixteenth, so the buffer is not copied for each of them.
+                    self.session.get_mut().unsent.reserve(len + len / 16);
                     // No error here must pass for `WouldBlock`, because waiting for the socket would not help.
                     self.session.write_all(&plain[..len]).map(|()| len).map_err(io::Error::other)
                 })?;

@@ -69,9 +69,9 @@ pub(super) trait MessageSource {
     /// Reads a publish payload.
     fn read(&mut self, at: LogRef) -> Option<Bytes>;
 
-    /// Whether the entry at `index` can be read without waiting for a disk. If not, it is fetched, and the queue works
+    /// Whether the message can be read without waiting for a disk. If not, it is fetched, and the queue works
     /// again when it is there.
-    fn fetch(&mut self, _index: u64) -> bool {
+    fn fetch(&mut self, _at: LogRef) -> bool {
         true
     }
 }
@@ -236,7 +236,7 @@ impl DeadLetterPublisher {
             let due = session.due.first().copied();
             let next = first(source, due.unwrap_or(session.next_id)).filter(|(id, _)| due.is_none_or(|due| due == *id));
             match &next {
-                Some((_, dead_letter)) if !source.fetch(dead_letter.log_ref.index) => break,
+                Some((_, dead_letter)) if !source.fetch(dead_letter.log_ref) => break,
                 _ if due.is_some() => _ = session.due.pop_first(),
                 &Some((id, _)) => {
                     if id >= session.required.0 && self.view.reached() < self.view.required() {

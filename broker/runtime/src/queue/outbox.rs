@@ -43,6 +43,8 @@ pub(super) struct Outbox {
     deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
     /// The number of deferred effects for each session that has any.
     deferred_counts: FxHashMap<SessionId, usize>,
+    /// Whether the answer to a basic.get may be among them without its message.
+    may_have_unread_get: bool,
     /// The size of the current burst of deliveries to sessions of this node.
     local_bytes: usize,
     /// Set while this replica leads: its recovery epoch and term.
@@ -70,6 +72,12 @@ struct Deferred {
     payload: Option<Bytes>,
 }
 
+impl Deferred {
+    fn is_unread_get(&self) -> bool {
+        self.payload.is_none() && matches!(self.effect, Effect::Deliver { consumer: 0, .. })
+    }
+}
+
 #[derive(Default)]
 struct Buffer {
     events: Events,
@@ -87,6 +95,7 @@ impl Outbox {
             stalled: FxHashMap::default(),
             deferred: FxHashMap::default(),
             deferred_counts: FxHashMap::default(),
+            may_have_unread_get: false,
             local_bytes: 0,
             leader_epoch: None,
             uninformed: BTreeSet::new(),
@@ -128,8 +137,7 @@ impl Outbox {
             }
             Effect::QueueEnded => self.has_ended = true,
             _ => {
-                // A transient queue may delete the message of a basic.get right afterwards, so it must be read now. A
-                // durable queue, whose reads can be pending, keeps it until the session has it.
+                // A transient queue may delete the message of a basic.get right afterwards, so it is read now if possible.
                 let is_kept = matches!(effect, Effect::Deliver { consumer: 1.., .. });
                 self.add_to_session(effect, term, is_kept, payload);
             }
@@ -174,6 +182,7 @@ impl Outbox {
         if must_wait {
             *self.deferred_counts.entry(session).or_default() += 1;
             let deferred = Deferred { effect, term, payload };
+            self.may_have_unread_get |= deferred.is_unread_get();
             self.deferred.entry(session.node).or_default().push_back(deferred);
         } else {
             self.add_to_buffer(session, effect, term, payload.unwrap_or_default());
@@ -232,6 +241,13 @@ impl Outbox {
     /// turn.
     pub(super) fn end_pause(&mut self) {
         self.local_bytes = 0;
+    }
+
+    /// Whether the answer to a basic.get waits for its message to be fetched.
+    pub(super) fn has_unread_get(&mut self) -> bool {
+        self.may_have_unread_get =
+            self.may_have_unread_get && self.deferred.values().flatten().any(Deferred::is_unread_get);
+        self.may_have_unread_get
     }
 
     /// Whether the peer link to any node with deferred effects has room again.

@@ -718,8 +718,8 @@ impl MessageSource for Log<'_> {
         self.core.machine()
     }
 
-    fn fetch(&mut self, index: u64) -> bool {
-        self.core.fetch(index)
+    fn fetch(&mut self, at: LogRef) -> bool {
+        self.core.fetch(at.index)
     }
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {

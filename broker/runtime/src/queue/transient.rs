@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::machine::Meta;
@@ -128,7 +129,7 @@ impl TransientQueue {
                 self.machine.resync(&request, &mut effects);
                 for effect in effects {
                     let entries = &self.entries;
-                    self.outbox.add_redelivery(effect, TERM, |at| entries.payload(at));
+                    self.outbox.add_redelivery(effect, TERM, |at| entries.poll(at));
                 }
             }
             Inbound::IncarnationEnded { node, incarnation } => {
@@ -185,6 +186,7 @@ impl TransientQueue {
         let resumes = self.outbox.is_pausing().then_some(now_ms);
         let checks = [
             resumes,
+            self.entries.next_poll_ms(now_ms),
             self.deferred.next_retry_ms(),
             self.dead_letters.next_tick_ms(now_ms),
             self.reporter.next_check_ms(),
@@ -195,6 +197,7 @@ impl TransientQueue {
     /// Does the work that waited for the timer. `is_due` says that the state machine's deadline has passed.
     pub fn wake(&mut self, is_due: bool, now_ms: u64) {
         self.outbox.end_pause();
+        self.entries.wake();
         while let Some(bytes) = self.deferred.pop(&self.entries, now_ms) {
             self.apply_batch(bytes, now_ms);
         }
@@ -240,11 +243,7 @@ impl TransientQueue {
         }
         self.send(Some((self.index, bytes)));
         self.utilisation.note(self.machine.has_waiting_messages(), self.time_ms);
-        self.freed.clear();
         self.machine.take_freed(&mut self.freed);
-        for index in &self.freed {
-            self.entries.remove(*index);
-        }
     }
 
     /// Passes the machine's effects to the outbox. `current` is the entry that was just applied.
@@ -252,8 +251,8 @@ impl TransientQueue {
         for effect in self.effects.drain(..) {
             let entries = &self.entries;
             self.outbox.add(effect, TERM, |at| match &current {
-                Some((index, bytes)) if *index == at.index => Some(payload_at(bytes, at)),
-                _ => entries.payload(at),
+                Some((index, bytes)) if *index == at.index => Poll::Ready(Some(payload_at(bytes, at))),
+                _ => entries.poll(at),
             });
         }
     }
@@ -264,7 +263,7 @@ impl TransientQueue {
         delivered.into_iter().for_each(|command| self.apply(command, now_ms));
         if self.outbox.can_send_deferred() {
             let entries = &self.entries;
-            self.outbox.send_deferred(|at| entries.payload(at));
+            self.outbox.send_deferred(|at| entries.poll(at));
         }
         loop {
             let gone = self.outbox.flush();
@@ -289,6 +288,10 @@ impl TransientQueue {
             };
             report(&self.machine, replica)
         });
+        // A basic.get without acknowledgement removes its message before that is fetched.
+        if !self.outbox.has_unread_get() {
+            self.freed.drain(..).for_each(|index| self.entries.remove(index));
+        }
         self.entries.end_round();
     }
 
@@ -319,7 +322,7 @@ impl TransientQueue {
 
     fn details(&self, now_ms: u64) -> Details {
         let details = self.machine.details(0);
-        let payload = details.head.and_then(|at| self.entries.payload(at));
+        let payload = details.head.and_then(|at| self.entries.try_payload(at));
         let stored_ms = details.head.and_then(|at| self.entries.time_ms(at.index));
         Details {
             head_age_ms: stored_ms.map(|stored_ms| now_ms.saturating_sub(stored_ms)),
@@ -355,6 +358,10 @@ impl MessageSource for Memory<'_> {
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
         self.1.payload(at)
+    }
+
+    fn fetch(&mut self, at: LogRef) -> bool {
+        self.1.poll(at).is_ready()
     }
 }
 

@@ -12,15 +12,18 @@
 //! in short steps: the kernel would write it back in long bursts, and the Raft log's syncs would wait behind them.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSliceMut};
+use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::Poll;
 
 use bytes::Bytes;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
 /// The length after which a new file is begun, far below what file systems allow.
 const FILE_LEN: u64 = 64 << 30;
@@ -215,6 +218,15 @@ impl PagingFiles {
         resume_tx
     }
 
+    /// Removes all that was paged out from the page cache.
+    #[cfg(test)]
+    pub(super) fn evict(&self) {
+        self.settle();
+        let (file, _) = self.reserve(0).expect("there is a file");
+        file.sync_data().expect("the disk works");
+        fadvise(&file, 0, None, Advice::DontNeed).expect("it is a regular file");
+    }
+
     /// The file space that was not freed, in bytes.
     #[cfg(test)]
     pub(super) fn used(&self) -> u64 {
@@ -289,13 +301,26 @@ impl Paged {
         self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn read(&self) -> io::Result<Bytes> {
+    /// Reads the entry. Without `may_wait`, an entry that is not in the page cache is pending, and the kernel fetches it.
+    pub(super) fn read(&self, may_wait: bool) -> Poll<io::Result<Bytes>> {
         if let Some(unwritten) = &*self.unwritten() {
-            return Ok(unwritten.bytes.clone());
+            return Poll::Ready(Ok(unwritten.bytes.clone()));
         }
         let mut bytes = vec![0; self.len];
-        self.file.read_exact_at(&mut bytes, self.start)?;
-        Ok(bytes.into())
+        let cached = match preadv2(&self.file, &mut [IoSliceMut::new(&mut bytes)], self.start, ReadWriteFlags::NOWAIT) {
+            Err(Errno::AGAIN) => Ok(0),
+            cached => cached,
+        };
+        // If the file system cannot tell what is cached, the read has to wait.
+        let (may_wait, cached) = (may_wait || cached.is_err(), cached.unwrap_or(0));
+        let (rest, at) = (&mut bytes[cached..], self.start + cached as u64);
+        if !may_wait
+            && !rest.is_empty()
+            && fadvise(&self.file, at, NonZeroU64::new(rest.len() as u64), Advice::WillNeed).is_ok()
+        {
+            return Poll::Pending;
+        }
+        Poll::Ready(self.file.read_exact_at(rest, at).map(|()| bytes.into()))
     }
 }
 
@@ -322,6 +347,11 @@ mod tests {
 
     use super::*;
 
+    fn read(paged: &Paged) -> io::Result<Bytes> {
+        let Poll::Ready(read) = paged.read(true) else { panic!("the read may wait") };
+        read
+    }
+
     #[test]
     fn what_is_freed_takes_no_space_where_files_have_holes() {
         let files = PagingFiles::new(std::env::temp_dir());
@@ -339,8 +369,8 @@ mod tests {
             assert!(space() + 9_000_000 < before, "{before}, then {}", space());
         }
         assert!(first.unwritten().is_none(), "it is in the file");
-        assert_eq!(first.read().expect("readable"), [1; 100_000][..]);
-        assert_eq!(last.read().expect("readable"), [100; 100_000][..]);
+        assert_eq!(read(&first).expect("readable"), [1; 100_000][..]);
+        assert_eq!(read(&last).expect("readable"), [100; 100_000][..]);
     }
 
     #[test]
@@ -361,13 +391,13 @@ mod tests {
         let files = PagingFiles::new(std::env::temp_dir());
         let all: Vec<Paged> = (0..200).map(|byte| files.write(vec![byte; 300_000].into()).expect("a file")).collect();
         for (paged, byte) in all.iter().zip(0..) {
-            assert_eq!(paged.read().expect("readable"), vec![byte; 300_000]);
+            assert_eq!(read(&paged).expect("readable"), vec![byte; 300_000]);
         }
         files.settle();
         assert_eq!(files.shared.unwritten.load(Ordering::Relaxed), 0);
         for (paged, byte) in all.iter().zip(0..) {
             assert!(paged.unwritten().is_none());
-            assert_eq!(paged.read().expect("readable"), vec![byte; 300_000]);
+            assert_eq!(read(&paged).expect("readable"), vec![byte; 300_000]);
         }
     }
 

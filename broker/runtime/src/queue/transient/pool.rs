@@ -8,6 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::Poll;
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
@@ -169,10 +170,11 @@ impl Block {
         }
     }
 
-    pub(super) fn read(&self) -> io::Result<Bytes> {
+    /// See [`Paged::read`].
+    pub(super) fn read(&self, may_wait: bool) -> Poll<io::Result<Bytes>> {
         match &self.place {
-            Place::Memory(bytes, _) => Ok(bytes.clone()),
-            Place::Paged(paged) => paged.read(),
+            Place::Memory(bytes, _) => Poll::Ready(Ok(bytes.clone())),
+            Place::Paged(paged) => paged.read(may_wait),
         }
     }
 

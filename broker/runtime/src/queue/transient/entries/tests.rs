@@ -156,3 +156,18 @@ proptest! {
         prop_assert_eq!(pool.usage(), (0, 0, 0));
     }
 }
+
+#[test]
+fn a_message_that_has_left_the_page_cache_is_fetched() {
+    let (pool, mut queues) = queues(1, 0);
+    let (queue, entry) = (&mut queues[0], batch(7, 8 << 20, false));
+    queue.insert(1, 0, &entry);
+    pool.files.evict();
+    let at = publishes(&entry).map(|(offset, len)| LogRef { index: 1, offset, len }).next().expect("a message");
+    while queue.poll(at).is_pending() {
+        assert_eq!(queue.next_poll_ms(10), Some(12));
+    }
+    assert!(queue.try_payload(at) == Some(payload_at(&entry, at)));
+    queue.wake();
+    assert_eq!(queue.next_poll_ms(10), None);
+}

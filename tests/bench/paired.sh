@@ -7,6 +7,7 @@
 # PAIRS should be a multiple of 4, so that both builds get each placement on threads equally often.
 # With sync_ms=MS in the environment, every sync takes that much longer, and with read_ms=MS every read.
 # For each workload, prints AFTER's rate and p99 divided by BEFORE's: the geometric mean over the pairs, with its standard error.
+# A row is marked if it is slower by more than a tenth and by more than twice that error.
 # The results of the single runs stay in DIR.
 set -euo pipefail
 

@@ -8,6 +8,11 @@ from pathlib import Path
 from report import WORKLOADS, load, number
 
 
+def is_slower(ratio, error, more_is_better):
+    """Whether a figure is worse by more than a tenth, and by more than twice its standard error."""
+    return (1 - ratio if more_is_better else ratio - 1) > max(0.1, 2 * error)
+
+
 def main(out):
     runs = {build: load(out / build)[0] for build in ("before", "after")}
     print("| workload | before | after | after / before |\n|---|---|---|---|")
@@ -16,13 +21,14 @@ def main(out):
             continue
         # The workload's first rate, and its 99th percentiles.
         rates = [measure for measure in measures[:1] if measure[1] == "/s"]
-        for what, unit, read, _ in rates + [measure for measure in measures if measure[0].endswith("p99")]:
+        for what, unit, read, more_is_better in rates + [measure for measure in measures if measure[0].endswith("p99")]:
             before, after = ([read(run) for run in of_build["warren", name]] for of_build in runs.values())
             logarithms = [math.log(new / old) for old, new in zip(before, after)]
             ratio = math.exp(statistics.mean(logarithms))
             error = ratio * statistics.stdev(logarithms) / math.sqrt(len(logarithms))
             means = " | ".join(number(statistics.geometric_mean(values)) for values in (before, after))
-            print(f"| {title}: {what}, {unit} | {means} | {ratio:.3f} ± {error:.3f} |")
+            mark = " **slower**" if is_slower(ratio, error, more_is_better) else ""
+            print(f"| {title}: {what}, {unit} | {means} | {ratio:.3f} ± {error:.3f}{mark} |")
 
 
 if __name__ == "__main__":

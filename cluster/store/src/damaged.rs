@@ -18,7 +18,7 @@ use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Wri
 use super::scan::Scan;
 use super::view::View;
 use super::{
-    ENTRIES_BUFFER, RocksStore, database_options, families, keys, manifest, open_error, synced, unusable, unverified,
+    ENTRIES_BUFFER, RocksStore, families, keys, manifest, open_error, read_only_options, synced, unusable, unverified,
 };
 
 /// A damaged store. Reads from damaged or missing files fail, as do all writes.
@@ -37,10 +37,9 @@ impl DamagedStore {
     /// As for [`RocksStore::open`]. After [`Error::Damaged`], nothing can be read.
     pub fn open(path: &Path, identity: &Identity, skips_unreadable: bool) -> Result<Self, Error> {
         let open = |view: Option<View>| {
-            let mut options = database_options(false);
+            let mut options = read_only_options();
             if view.is_some() {
                 options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
-                // The tracking of write-ahead logs stays on: without it, RocksDB crashes in a read-only open.
                 options.set_paranoid_checks(false);
             }
             let files = view.as_ref().map_or(path, |view| &view.0);
@@ -54,7 +53,7 @@ impl DamagedStore {
         };
         let open_with_new_manifest = || open(Some(View::with_new_manifest(path).map_err(failed)?));
         manifest::restore_current(path);
-        let (db, view) = match open(None) {
+        let (db, view) = match synced::check_logs(path).and_then(|()| open(None)) {
             _ if manifest::is_cut(path) => open_with_new_manifest()?,
             Ok(opened) if opened.0.latest_sequence_number() >= synced::sequence(path) => opened,
             Err(error) if !is_damage(&error) => return Err(error),

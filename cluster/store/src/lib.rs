@@ -84,10 +84,9 @@ pub struct RocksStore {
     memtable_bytes: usize,
     /// The error of the first failed write. The log's contents are unknown from then on.
     failed: OnceLock<Error>,
-    /// Locked for the whole of a write, so that `synced` never records another thread's unsynced write.
-    writing: Mutex<()>,
-    /// `None` in a store that is only read.
-    synced: Option<Synced>,
+    /// Locked for the whole of a write, so that it never records another thread's unsynced write. `None` in a store
+    /// that is only read.
+    writing: Mutex<Option<Synced>>,
     /// The thread that reclaims disk space. It holds a reference to the database, so it stops before the database is
     /// closed.
     upkeep: Upkeep,
@@ -124,6 +123,7 @@ impl RocksStore {
         }
         if exists {
             refuse_other_families(&path)?;
+            synced::check_logs(&path)?;
         }
         let options = database_options(supports_direct_io(&path));
         let db = DB::open_cf_descriptors(&options, &path, families(memtable_bytes));
@@ -150,8 +150,7 @@ impl RocksStore {
             db,
             memtable_bytes,
             failed: OnceLock::new(),
-            writing: Mutex::default(),
-            synced,
+            writing: Mutex::new(synced),
         }
     }
 
@@ -287,7 +286,7 @@ impl RocksStore {
         let payload = Bytes::copy_from_slice(keys::decode_record(key, &corrected)?);
         tracing::warn!(path = %self.path.display(), "a damaged record is corrected from its parity: check the disk");
         METRICS.corrections.inc();
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let stored = self.db.get_pinned_cf_opt(family, key, &unverified()).ok().flatten();
         if keys::entry_index(key).is_some() && stored.as_deref() == Some(value) {
             let mut batch = WriteBatch::default();
@@ -295,6 +294,7 @@ impl RocksStore {
             batch.put_cf(family, key, corrected);
             // If this fails, the next read corrects the value again.
             let _ = self.db.write(batch);
+            let _ = writing.as_mut().map(Synced::wrote);
         }
         Some(payload)
     }
@@ -516,7 +516,7 @@ impl LogStore for RocksStore {
         if let Some(error) = self.failed.get() {
             return Err(error.clone());
         }
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let result = if writes.is_empty() {
             if sync { self.db.flush_wal(true) } else { Ok(()) }
         } else {
@@ -539,12 +539,13 @@ impl LogStore for RocksStore {
             };
             self.failed.get_or_init(|| error).clone()
         })?;
-        if sync
-            && let Some(synced) = &self.synced
-            && let Err(error) = synced.record(self.db.latest_sequence_number())
-        {
-            // Not fatal: the write has succeeded.
-            tracing::debug!(%error, "the last synced write is not recorded");
+        if let Some(synced) = &mut *writing {
+            let noted = if writes.is_empty() { Ok(()) } else { synced.wrote() };
+            let recorded = if sync { synced.record(self.db.latest_sequence_number()) } else { Ok(()) };
+            if let Err(error) = noted.and(recorded) {
+                // Not fatal: the write has succeeded.
+                tracing::debug!(%error, "the last synced write is not recorded");
+            }
         }
         self.upkeep.wrote(writes.iter().map(Write::len).sum());
         Ok(())
@@ -709,8 +710,6 @@ fn database_options(is_direct: bool) -> Options {
     // Tolerate a torn tail, which a power cut can leave. Corruption before the tail is an error, because the records
     // after it were acknowledged. This rules out recycling WAL files, which have old records after the tail.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // Finds a cut or missing file before the last one. `synced` does that for the last.
-    options.set_track_and_verify_wals_in_manifest(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_open_files(OPEN_FILES_MAX);
     options.set_max_background_jobs(2);
@@ -728,6 +727,13 @@ fn database_options(is_direct: bool) -> Options {
     options.set_stats_dump_period_sec(0);
     options.set_max_log_file_size(4 * MIB);
     options.set_keep_log_file_num(4);
+    options
+}
+
+fn read_only_options() -> Options {
+    let mut options = database_options(false);
+    // Without this, RocksDB crashes on a manifest that tracks write-ahead logs, as those of older formats do.
+    options.set_track_and_verify_wals_in_manifest(true);
     options
 }
 

@@ -1,4 +1,6 @@
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::ffi::c_int;
+use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
@@ -54,6 +56,14 @@ fn killed(directory: &Directory) -> Directory {
         std::fs::copy(file.path(), copy.0.join(file.file_name())).expect("a readable file");
     }
     copy
+}
+
+/// The names of the write-ahead logs that are not empty, oldest first.
+fn logs(directory: &Directory) -> Vec<String> {
+    let files = std::fs::read_dir(&directory.0).expect("a readable directory").flatten();
+    let files = files.filter(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 0));
+    let names: BTreeSet<_> = files.map(|file| file.file_name().to_string_lossy().into_owned()).collect();
+    names.into_iter().filter(|name| name.ends_with(".log")).collect()
 }
 
 #[test]
@@ -159,17 +169,7 @@ fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Err
         store.write(&[append(1, index..index + 1, 1, index - 1)], index < 20 || is_synced).expect("a write");
     }
     let copy = killed(&directory);
-    let log = |directory: &Directory| {
-        let files = std::fs::read_dir(&directory.0).expect("a readable directory");
-        let mut logs: Vec<_> = files
-            .map(|file| file.expect("a readable directory").path())
-            .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
-            .filter(|path| std::fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0))
-            .collect();
-        logs.sort();
-        logs.pop().expect("a write-ahead log")
-    };
-    let path = log(&copy);
+    let path = copy.0.join(logs(&copy).pop().expect("a write-ahead log"));
     let bytes = std::fs::read(&path).expect("a readable file");
     std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
     assert_eq!(copy.open_damaged().entry(1, 1, 19), Ok(Some(entry(19, 1, 20))));
@@ -186,9 +186,7 @@ fn a_missing_or_cut_write_ahead_log_is_damage() {
         store.db.flush_cf(store.replicas()).expect("a flush");
         store.write(&[append(1, index..index + 1, 1, index - 1), state], true).expect("a write");
     }
-    let files = std::fs::read_dir(&directory.0).expect("a readable directory");
-    let mut logs: Vec<_> = files.map(|file| file.expect("a readable directory").file_name()).collect();
-    logs.retain(|name| name.to_string_lossy().ends_with(".log"));
+    let logs = logs(&directory);
     assert!(logs.len() >= 3, "{logs:?}");
     for (name, is_cut) in logs.iter().flat_map(|name| [(name, true), (name, false)]) {
         let copy = killed(&directory);
@@ -204,6 +202,64 @@ fn a_missing_or_cut_write_ahead_log_is_damage() {
         let kept = (1..=3).filter(|index| left.entry(1, 1, *index) == Ok(Some(entry(*index, 1, 20))));
         assert!(left.has_forgotten() && kept.count() >= 2, "{name:?}, cut: {is_cut}");
     }
+}
+
+#[test]
+fn the_tail_of_an_earlier_log_counts_from_the_next_sync_until_it_is_flushed() -> Result<(), Error> {
+    let directory = Directory::new();
+    let store = directory.open()?;
+    store.write(&[append(1, 1..2, 1, 0)], true)?;
+    store.write(&[append(1, 2..3, 1, 1)], false)?;
+    let first = logs(&directory).remove(0);
+    let is_damaged_without_the_tail = || {
+        let copy = killed(&directory);
+        damage(&copy, &first, |bytes| bytes.truncate(bytes.len() - 1));
+        let has_forgotten = copy.open_damaged().has_forgotten();
+        assert_eq!(copy.open().err().map(|error| error.is_damage()), has_forgotten.then_some(true));
+        has_forgotten
+    };
+    store.db.flush_cf(store.replicas()).expect("a flush");
+    store.write(&[append(2, 1..2, 1, 0)], false)?;
+    assert!(!is_damaged_without_the_tail(), "a power cut can do that");
+    store.write(&[], true)?;
+    assert!(is_damaged_without_the_tail());
+
+    store.db.flush_cf(store.entries()).expect("a flush");
+    drop(store);
+    assert!(!logs(&directory).contains(&first) && !is_damaged_without_the_tail());
+    Ok(())
+}
+
+thread_local! {
+    /// The number of syncs that this thread has made.
+    static SYNCS: Cell<u64> = const { Cell::new(0) };
+}
+
+#[expect(unsafe_code, reason = "this replaces the C library's function, to count RocksDB's calls")]
+#[unsafe(no_mangle)]
+extern "C" fn fsync(file: BorrowedFd<'_>) -> c_int {
+    SYNCS.set(SYNCS.get() + 1);
+    rustix::fs::fsync(file).map_or(-1, |()| 0)
+}
+
+#[expect(unsafe_code, reason = "as for `fsync`")]
+#[unsafe(no_mangle)]
+extern "C" fn fdatasync(file: BorrowedFd<'_>) -> c_int {
+    fsync(file)
+}
+
+#[test]
+fn a_write_costs_one_sync_and_a_new_log_one_for_the_directory() -> Result<(), Error> {
+    let directory = Directory::new();
+    let store = RocksStore::open_with_memory(&directory.0, &identity("rabbits", "a"), 0)?;
+    SYNCS.set(0);
+    // The first memtable fills up, and its log stays until more are full.
+    for index in 1..=60 {
+        let entries = vec![entry(index, 1, store.memtable_bytes / 40)];
+        store.write(&[Write::Append { group: 1, generation: 1, entries, stored_last: index - 1 }], true)?;
+    }
+    assert_eq!((logs(&directory).len(), SYNCS.get()), (2, 60 + 1));
+    Ok(())
 }
 
 #[test]
@@ -360,12 +416,17 @@ fn an_open_store_is_refused() {
 #[test]
 fn the_format_of_unreleased_builds_is_refused() {
     let directory = Directory::new();
-    let store = directory.open().expect("a new store");
+    let mut options = database_options(false);
+    options.set_track_and_verify_wals_in_manifest(true);
+    let db = DB::open_cf_descriptors(&options, &directory.0, families(ENTRIES_BUFFER)).expect("a new database");
     let mut record = encode_identity(&identity("rabbits", "a"));
     record[0] = 1;
-    store.db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record)).expect("a write");
-    drop(store);
+    db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record)).expect("a write");
+    // This leaves a write-ahead log that the manifest tracks, as those builds did.
+    db.put_cf(super::entries(&db), b"a", b"b").and_then(|()| db.flush()).expect("a flush");
+    drop(db);
     let expected = Error::OlderFormat { path: directory.0.clone(), found: 1 };
+    assert_eq!(DamagedStore::open(&directory.0, &identity("rabbits", "a"), false).err().as_ref(), Some(&expected));
     assert_eq!(refusal(&directory), expected);
 }
 

@@ -5,6 +5,8 @@
 //! existing fields never change.
 
 pub mod buffer;
+#[cfg(feature = "grpc")]
+mod grpc;
 pub mod machine;
 pub mod record;
 pub mod tls;

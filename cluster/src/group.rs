@@ -26,6 +26,7 @@ use crate::machine::{Machine, Meta};
 use crate::{GroupId, NodeId};
 use clock::Clock;
 use codec::EntryId;
+pub use codec::proposals;
 pub use members::{Reconfiguration, TargetMembers};
 pub use storage::CachesSize;
 use storage::LogView;

@@ -8,6 +8,7 @@
 //! - Everything is bounded: send queues, input from unauthenticated connections, snapshots in flight.
 
 mod admin;
+mod dictionary;
 mod grpc;
 mod handshake;
 mod listener;
@@ -20,6 +21,7 @@ mod tls;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -124,10 +126,13 @@ pub struct Envelope {
     pub port: Port,
     /// The id of the destination mailbox within `port`.
     pub to: u64,
-    /// The bytes for the mailbox, at most [`PAYLOAD_LEN_MAX`]. A long received payload may be a slice of a larger
-    /// buffer.
+    /// The bytes for the mailbox, at most [`PAYLOAD_LEN_MAX`]. A received payload has a buffer of its own.
     pub payload: Bytes,
 }
+
+/// Finds the ranges of an envelope's payload that other envelopes probably have too, in ascending order. A peer link sends
+/// those once. A wrong answer only costs time: payloads always arrive as they were sent.
+pub type SharedParts = fn(&Envelope) -> Vec<Range<usize>>;
 
 /// Receives incoming envelopes and events about peers.
 ///
@@ -296,6 +301,8 @@ pub struct Options {
     pub queue_bytes_max: usize,
     /// The maximum number of envelopes in a peer link's send queue.
     pub queue_len_max: usize,
+    /// Called for each long envelope, on the thread that sends it.
+    pub shared_parts: SharedParts,
     /// The initial reconnect delay. It doubles up to `backoff_max_ms`.
     pub backoff_min_ms: u64,
     /// The maximum reconnect delay.
@@ -324,6 +331,7 @@ impl Default for Options {
             ping_ms: 100,
             queue_bytes_max: 64 << 20,
             queue_len_max: 65_536,
+            shared_parts: |_| Vec::new(),
             backoff_min_ms: 20,
             backoff_max_ms: 500,
             handshake_ms: 5_000,

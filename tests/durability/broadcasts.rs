@@ -2,10 +2,14 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use warren_tests::amqp::shorthand::{bind, drain, durable, exclusive, until_ready, with};
 use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+
+use crate::liveness::proxy;
 
 /// The bytes that a node's transient queues have in memory.
 fn transient_bytes(metrics: &str) -> usize {
@@ -15,6 +19,44 @@ fn transient_bytes(metrics: &str) -> usize {
     socket.read_to_string(&mut text).expect("the node answers");
     let used = text.lines().find_map(|line| line.strip_prefix("warren_budget_used_bytes{budget=\"transient\"} "));
     used.and_then(|used| used.parse().ok()).unwrap_or_else(|| panic!("no budget in {text}"))
+}
+
+#[test]
+fn a_broadcast_does_not_cross_a_peer_link_for_each_queue() {
+    let mut cluster = Cluster::prepare(&[]);
+    let bytes = Arc::new(AtomicUsize::new(0));
+    // The publisher's node forwards its batches on the first route, and the queues' leader appends on the second.
+    let _proxies = [(1, 0), (0, 2)].map(|(from, to)| {
+        let (spare, target) = (cluster.tls_address(to), cluster.cluster_address(to));
+        let text = std::fs::read_to_string(cluster.file(from)).expect("the file was written");
+        std::fs::write(cluster.file(from), text.replace(&target, &spare)).expect("the file can be written");
+        proxy(&spare, &target, Arc::clone(&bytes))
+    });
+    cluster.start_all();
+    let mut owner = cluster.login(0).connect();
+    let channel = owner.channel();
+    let queues: Vec<String> = (0..20).map(|number| format!("device{number}")).collect();
+    for queue in &queues {
+        owner.call(channel, &durable(queue));
+        owner.call(channel, &bind(queue, "amq.fanout", ""));
+    }
+    let mut publisher = cluster.login(1).connect();
+    let sending = publisher.channel();
+    publisher.confirm(sending);
+    let body = "abc".repeat(100_000);
+    publisher.publish(sending, "amq.fanout", "", &Properties::persistent(), body.as_bytes());
+    publisher.confirmed(sending);
+    for queue in &queues {
+        assert!(drain(&mut owner, channel, queue) == [body.as_str()], "{queue}");
+    }
+    let copies =
+        await_some("the body to cross both links", PATIENCE, || match bytes.load(Ordering::Relaxed) / body.len() {
+            copies @ 2.. => Ok(copies),
+            copies => Err(format!("{copies} copies")),
+        });
+    // A link forgets the body when it is idle, which it can be in between on a busy machine.
+    assert!(copies < queues.len() / 2, "{copies} copies");
+    cluster.finish();
 }
 
 #[test]

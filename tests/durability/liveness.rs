@@ -1,6 +1,9 @@
 //! Nodes that are well are not treated or reported as faulty.
 
+use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, TryRecvError};
 use std::{fs, io, thread};
 
@@ -11,8 +14,18 @@ use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name, pause};
 use warren_tests::load::{open, publish, publisher};
 use warren_tests::warnings::assert_no_false_alarm;
 
+fn forward(mut from: &TcpStream, mut to: &TcpStream, bytes: &AtomicUsize) -> io::Result<()> {
+    let mut buffer = vec![0; 64 << 10];
+    while let len @ 1.. = from.read(&mut buffer)? {
+        bytes.fetch_add(len, Ordering::Relaxed);
+        to.write_all(&buffer[..len])?;
+    }
+    Ok(())
+}
+
 /// Forwards connections until the returned sender is dropped. Then it closes them, and its port refuses new ones.
-fn proxy(address: &str, target: &str) -> mpsc::Sender<()> {
+/// Counts what passes in `bytes`.
+pub(crate) fn proxy(address: &str, target: &str, bytes: Arc<AtomicUsize>) -> mpsc::Sender<()> {
     let listener = TcpListener::bind(address).expect("the port belongs to this cluster");
     listener.set_nonblocking(true).expect("the socket is open");
     let target: SocketAddr = target.parse().expect("an address");
@@ -26,8 +39,9 @@ fn proxy(address: &str, target: &str) -> mpsc::Sender<()> {
                 continue;
             };
             for ends in [[&near, &far], [&far, &near]] {
-                let [mut from, mut to] = ends.map(|end| end.try_clone().expect("the socket is open"));
-                thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+                let bytes = Arc::clone(&bytes);
+                let [from, to] = ends.map(|end| end.try_clone().expect("the socket is open"));
+                thread::spawn(move || (forward(&from, &to, &bytes), to.shutdown(Shutdown::Both)));
             }
             sockets.push(near);
         }
@@ -56,7 +70,7 @@ fn two_nodes_serve_each_other_again_after_a_proxy_between_them_has_restarted() {
         fs::write(cluster.file(from), text.replace(&target, &spare)).expect("the file can be written");
         (spare, target)
     });
-    let start_proxies = || routes.each_ref().map(|(address, target)| proxy(address, target));
+    let start_proxies = || routes.each_ref().map(|(address, target)| proxy(address, target, Arc::default()));
     let proxies = start_proxies();
     cluster.start_all();
     // Transient queues cannot move, and would be deleted if their node were marked down.

@@ -2,20 +2,21 @@
 //!
 //! It runs on the peer links' and the log writer's threads, so nothing here may block, except for receiving snapshots.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use prost::Message as _;
-use warren_cluster::group::Event;
 use warren_cluster::group::shell::Events;
 use warren_cluster::group::staging::SnapshotStager;
+use warren_cluster::group::{Event, proposals};
 use warren_cluster::log::reader::Fetched;
 use warren_cluster::log::writer::Persisted;
 use warren_cluster::transport::{Envelope, Inbox, Introduction, PeerState, Port, Refused, SnapshotOffer, SnapshotSink};
 use warren_cluster::{GroupId, NodeId};
 use warren_proto::node::{AdminForward, AdminRows, ClockReading, NoReplica, NodeMessage, node_message::Kind};
 use warren_proto::record::{Command, SessionId, system};
-use warren_proto::{queue, record};
+use warren_proto::{METADATA_GROUP, queue, record};
 
 use crate::alarms::Alarms;
 use crate::clock;
@@ -149,6 +150,19 @@ impl NodeInbox {
             }
             Err(error) => tracing::warn!(from, %error, "a node sent malformed events"),
         }
+    }
+}
+
+/// Finds the broadcasts in a batch or an append for a queue: see [`warren_cluster::transport::SharedParts`].
+pub fn broadcasts(envelope: &Envelope) -> Vec<Range<usize>> {
+    let within = |Range { start, end }: Range<usize>| {
+        let parts = record::parts(&envelope.payload[start..end]).into_iter();
+        parts.filter_map(move |part| part.id.map(|_| start + part.range.start..start + part.range.end))
+    };
+    match envelope.port {
+        Port::QUEUE => within(0..envelope.payload.len()).collect(),
+        Port::RAFT if envelope.to != METADATA_GROUP => proposals(&envelope.payload).flat_map(within).collect(),
+        _ => Vec::new(),
     }
 }
 

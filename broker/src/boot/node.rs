@@ -27,7 +27,7 @@ use warren_runtime::clock;
 use warren_runtime::directory::Directory;
 use warren_runtime::fatal;
 use warren_runtime::metadata::client::MetadataClient;
-use warren_runtime::node::{NodeInbox, Reports};
+use warren_runtime::node::{NodeInbox, Reports, broadcasts};
 use warren_runtime::queue::transient::Pool;
 use warren_runtime::replicas::actor::{Environment, ReplicasActor};
 use warren_runtime::replicas::metadata::PeerEvent;
@@ -172,6 +172,7 @@ impl Node {
             unreachable_after_ms: config.cluster.silence_ms,
             tls: certificates.cluster.clone(),
             queue_bytes_max: peer_link_queue_bytes(config),
+            shared_parts: broadcasts,
             ..transport::Options::default()
         };
         let founds_alone_after = match config.rabbitmq.found.has_new_cookie {

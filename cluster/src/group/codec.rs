@@ -22,6 +22,8 @@
 //!
 //! A `head_len` of 0xffff_ffff is followed by a [`RepairMessage`].
 
+use std::ops::Range;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost_raft::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
@@ -178,6 +180,16 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<Decoded> {
     bytes.is_empty().then_some(Decoded { message, payloads, recovery_epoch })
 }
 
+/// Where an encoded Raft message has the payloads that its entries give to the state machine.
+pub fn proposals(message: &Bytes) -> impl Iterator<Item = Range<usize>> {
+    let payloads = decode(message.clone()).map(|decoded| decoded.payloads).unwrap_or_default();
+    let mut end = message.len() - payloads.iter().map(|(_, data)| data.len()).sum::<usize>();
+    payloads.into_iter().filter_map(move |(_, data)| {
+        end += data.len();
+        super::decode_entry(&data).map(|(_, _, proposal)| end - proposal.len()..end)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
@@ -216,6 +228,8 @@ mod tests {
         let (message, payloads) = message();
         let decoded = Decoded { message, payloads, recovery_epoch: 7 };
         assert_eq!(decode(encoded()), Some(decoded));
+        let end = encoded().len();
+        assert_eq!(proposals(&encoded()).last(), Some(end - 70_000 + crate::group::ENTRY_HEADER_LEN..end));
     }
 
     #[test]

@@ -135,7 +135,7 @@ impl PeerLink {
     fn new(peer: Peer, options: &Options) -> Arc<Self> {
         Arc::new(Self {
             peer,
-            queue: Queue::new(options.queue_bytes_max, options.queue_len_max),
+            queue: Queue::new(options.queue_bytes_max, options.queue_len_max, options.shared_parts),
             reconnect_now: Notify::new(),
             gone: watch::Sender::new(false),
             incoming_stream: Mutex::default(),

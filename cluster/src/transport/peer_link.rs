@@ -11,6 +11,7 @@ use warren_proto::transport as wire;
 use wire::peer_link_request;
 
 use super::Introduction;
+use super::dictionary::Dictionary;
 use super::grpc::{Failure, IncomingStream, PeerLink, Shared};
 use super::handshake::{self, Authenticated, Caller, HandshakeError, PeerRegistry as _, Purpose, Refusal};
 use super::listener::Meter;
@@ -138,6 +139,7 @@ struct OutgoingStream {
     token_rx: Option<oneshot::Receiver<(StreamToken, Introduction)>>,
     token: StreamToken,
     callee: Introduction,
+    dictionary: Dictionary,
 }
 
 /// The caller's requests: first its handshake messages, then batches from the send queue. Ends when the queue is reset.
@@ -154,6 +156,7 @@ fn outgoing(
         token_rx: Some(token_rx),
         token: StreamToken::default(),
         callee: Introduction::default(),
+        dictionary: Dictionary::default(),
     };
     futures_util::stream::unfold(outgoing, |mut outgoing| async move {
         if outgoing.token_rx.is_some()
@@ -164,13 +167,23 @@ fn outgoing(
         if let Some(token_rx) = outgoing.token_rx.take() {
             (outgoing.token, outgoing.callee) = token_rx.await.ok()?;
         }
-        let envelopes = outgoing.take().await?;
+        let mut envelopes = outgoing.take().await?;
+        yield_if_shared(&envelopes).await;
+        outgoing.dictionary.compress(&mut envelopes);
         if outgoing.shared.identity.membership.is_foreign(&outgoing.callee) {
             return None;
         }
         let batch = peer_link_request::Kind::Envelopes(wire::Envelopes { envelopes });
         Some((wire::PeerLinkRequest { kind: Some(batch) }, outgoing))
     })
+}
+
+/// References take time to process but hardly any room in the socket, so without this a stream could keep the thread from
+/// the other links and from the failure detector.
+async fn yield_if_shared(batch: &[wire::Envelope]) {
+    if batch.iter().any(|piece| piece.is_shared) {
+        tokio::task::yield_now().await;
+    }
 }
 
 impl OutgoingStream {
@@ -214,7 +227,7 @@ pub(super) async fn serve(
         shared.inbox().peer_link_reset(node);
     }
     link.reconnect_now.notify_one();
-    let mut reassembler = Reassembler::default();
+    let (mut dictionary, mut reassembler) = (Dictionary::default(), Reassembler::default());
     let reason = loop {
         let request = tokio::select! {
             biased;
@@ -223,7 +236,11 @@ pub(super) async fn serve(
         };
         match request {
             _ if shared.identity.membership.is_foreign(&proven.introduction) => break "it is from another cluster",
-            Ok(Some(wire::PeerLinkRequest { kind: Some(peer_link_request::Kind::Envelopes(batch)) })) => {
+            Ok(Some(wire::PeerLinkRequest { kind: Some(peer_link_request::Kind::Envelopes(mut batch)) })) => {
+                yield_if_shared(&batch.envelopes).await;
+                if let Err(reason) = dictionary.expand(&mut batch.envelopes) {
+                    break reason;
+                }
                 if let Err(reason) = deliver(&shared, &link, &incoming_stream, &mut reassembler, batch) {
                     break reason;
                 }

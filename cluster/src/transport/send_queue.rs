@@ -6,9 +6,12 @@
 //! The queue has two lanes, so that a quiet group does not wait behind the megabytes of a busy one. A short envelope
 //! takes the express lane if its [`Flow`] may overtake everything in the bulk lane. Each batch has all of the express
 //! lane and then some of the bulk lane, so every flow stays in order and neither lane starves.
+//!
+//! In the bulk lane, the [`SharedParts`] of a payload are fragments of their own, for the [dictionary](super::dictionary).
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -16,13 +19,14 @@ use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 use warren_proto::transport as wire;
 
-use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError};
+use super::dictionary::{self, SHARED_LEN_MIN};
+use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError, SharedParts};
 use crate::GroupId;
 use crate::metrics::METRICS;
 
 /// The payload bytes that one batch takes from the bulk lane. Longer payloads are fragmented. An express envelope may
 /// have to wait for a whole batch.
-const BATCH_LEN: usize = 256 << 10;
+pub(super) const BATCH_LEN: usize = 256 << 10;
 /// The maximum number of envelopes in one batch.
 const BATCH_COUNT_MAX: usize = 4_096;
 /// The queue's limits while the peer link is down: enough for the one-off messages at startup.
@@ -79,6 +83,7 @@ impl Flow {
 pub(super) struct Queue {
     bytes_max: usize,
     len_max: usize,
+    shared_parts: SharedParts,
     state: Mutex<State>,
 }
 
@@ -103,7 +108,8 @@ struct State {
     express: Vec<Envelope>,
     /// The size of the express lane in bytes, including the overhead: of its Raft messages, and of the others.
     express_bytes: (usize, usize),
-    bulk: VecDeque<Envelope>,
+    /// The envelopes of the bulk lane, each with its shared parts.
+    bulk: VecDeque<(Envelope, Vec<Range<usize>>)>,
     /// The number of envelopes in the bulk lane, for each flow that has any.
     bulk_flows: FxHashMap<Flow, usize>,
     /// How many of them are Raft messages.
@@ -140,8 +146,8 @@ pub(super) struct Batch {
 }
 
 impl Queue {
-    pub(super) fn new(bytes_max: usize, len_max: usize) -> Self {
-        Self { bytes_max, len_max, state: Mutex::default() }
+    pub(super) fn new(bytes_max: usize, len_max: usize, shared_parts: SharedParts) -> Self {
+        Self { bytes_max, len_max, shared_parts, state: Mutex::default() }
     }
 
     /// Queues the envelope, or returns it in the error. An empty queue also accepts one that exceeds its size limit.
@@ -150,6 +156,9 @@ impl Queue {
             return Err(SendError::TooLong(envelope));
         }
         let len = envelope.payload.len() + OVERHEAD;
+        let mut shared = if len > SHARED_LEN_MIN { (self.shared_parts)(&envelope) } else { Vec::new() };
+        // A longer part would evict its own beginning.
+        shared.retain(|part| (SHARED_LEN_MIN..=dictionary::BYTES_MAX).contains(&part.len()));
         let mut state = self.lock();
         let (bytes_max, len_max) = if state.open {
             (self.bytes_max, self.len_max)
@@ -165,7 +174,7 @@ impl Queue {
             METRICS.peer_link_full.inc_by(state.open.into());
             return Err(SendError::Full(envelope));
         }
-        state.push(envelope);
+        state.push(envelope, shared);
         if empty {
             state.token.filled.notify_one();
         }
@@ -261,7 +270,7 @@ impl State {
         self.express.len() + self.bulk.len()
     }
 
-    fn push(&mut self, envelope: Envelope) {
+    fn push(&mut self, envelope: Envelope, shared: Vec<Range<usize>>) {
         let (flow, len) = (Flow::of(envelope.port, envelope.to), envelope.payload.len());
         self.bytes += len + OVERHEAD;
         let may_overtake = len <= EXPRESS_LEN_MAX && self.may_overtake_bulk(flow);
@@ -276,7 +285,7 @@ impl State {
             *self.bulk_flows.entry(flow).or_default() += 1;
             self.bulk_raft_len += usize::from(flow.is_raft());
             self.delivery_bytes += delivery_bytes(&envelope);
-            self.bulk.push_back(envelope);
+            self.bulk.push_back((envelope, shared));
         }
     }
 
@@ -293,16 +302,21 @@ impl State {
         let mut envelopes = Vec::with_capacity(self.len().min(BATCH_COUNT_MAX));
         for Envelope { port, to, payload } in self.express.drain(..) {
             self.counters.count_sent(payload.len());
-            envelopes.push(wire::Envelope { port: port.0, to, payload, rest: 0 });
+            envelopes.push(wire::Envelope { port: port.0, to, payload, ..wire::Envelope::default() });
         }
         let (raft_bytes, other_bytes) = std::mem::take(&mut self.express_bytes);
         self.bytes -= raft_bytes + other_bytes;
         let mut room = BATCH_LEN;
         while room > 0 && envelopes.len() < BATCH_COUNT_MAX {
             let from = self.front_sent;
-            let Some(front) = self.bulk.front() else { break };
+            let Some((front, shared)) = self.bulk.front() else { break };
             let (port, to, len) = (front.port, front.to, front.payload.len());
-            let piece = front.payload.slice(from..len.min(from + BATCH_LEN));
+            let (end, is_shared) = match shared.get(shared.partition_point(|part| part.end <= from)) {
+                Some(part) if part.contains(&from) => (part.end, true),
+                Some(part) if part.start > from => (part.start, false),
+                Some(_) | None => (len, false),
+            };
+            let piece = front.payload.slice(from..end.min(len).min(from + BATCH_LEN));
             if piece.len() > room {
                 break;
             }
@@ -312,14 +326,14 @@ impl State {
             if rest == 0 {
                 self.pop_bulk();
             }
-            envelopes.push(wire::Envelope { port: port.0, to, payload: piece, rest: rest as u64 });
+            envelopes.push(wire::Envelope { port: port.0, to, payload: piece, rest: rest as u64, is_shared, key: 0 });
         }
         envelopes
     }
 
     /// Removes the bulk lane's first envelope, after its last fragment was taken.
     fn pop_bulk(&mut self) {
-        let Some(sent) = self.bulk.pop_front() else { return };
+        let Some((sent, _)) = self.bulk.pop_front() else { return };
         self.front_sent = 0;
         self.bytes -= sent.payload.len() + OVERHEAD;
         self.counters.count_sent(sent.payload.len());
@@ -380,7 +394,7 @@ impl Reassembler {
     /// The envelope's payload is always a copy. A slice would keep the whole receive buffer allocated for as long as a log
     /// entry is cached, and the stream would need a new buffer for the next batch, which costs more than the copy.
     pub(super) fn join(&mut self, piece: wire::Envelope) -> Result<Option<Envelope>, InvalidFragment> {
-        let wire::Envelope { port, to, payload, rest } = piece;
+        let wire::Envelope { port, to, payload, rest, .. } = piece;
         // Express envelopes of other flows can arrive between two fragments.
         let flow = Flow::of(Port(port), to);
         let is_other_flow = |partial: &PartialEnvelope| Flow::of(Port(partial.port), partial.to) != flow;

@@ -1,6 +1,13 @@
 //! Tests of the send queue: limits, resets and fragmentation.
 
+use proptest::prelude::*;
+
 use super::*;
+use crate::transport::dictionary::Dictionary;
+
+fn new_queue(bytes_max: usize, len_max: usize) -> Queue {
+    Queue::new(bytes_max, len_max, |_| Vec::new())
+}
 
 fn envelope(to: u64, len: usize) -> Envelope {
     Envelope { port: Port::RAFT, to, payload: Bytes::from(vec![u8::try_from(to % 251).unwrap_or(0); len]) }
@@ -15,14 +22,14 @@ fn take(queue: &Queue, token: &StreamToken) -> Option<Batch> {
 
 #[test]
 fn a_queue_that_is_full_by_count_or_bytes_returns_the_envelope() {
-    let queue = Queue::new(10_000, 3);
+    let queue = new_queue(10_000, 3);
     queue.open();
     for to in 0..3 {
         queue.push(envelope(to, 10)).expect("room for three");
     }
     let back = queue.push(envelope(3, 10)).expect_err("full by count").into_envelope();
     assert_eq!(back, envelope(3, 10));
-    let queue = Queue::new(10_000, 100);
+    let queue = new_queue(10_000, 100);
     queue.open();
     queue.push(envelope(1, 5_000)).expect("half");
     queue.push(envelope(2, 4_800)).expect("the other half");
@@ -33,7 +40,7 @@ fn a_queue_that_is_full_by_count_or_bytes_returns_the_envelope() {
 
 #[test]
 fn an_envelope_larger_than_the_limit_fits_into_an_empty_queue() {
-    let queue = Queue::new(1_000, 10);
+    let queue = new_queue(1_000, 10);
     queue.open();
     queue.push(envelope(1, 5_000)).expect("empty");
     assert!(matches!(queue.push(envelope(2, 1)), Err(SendError::Full(_))));
@@ -41,7 +48,7 @@ fn an_envelope_larger_than_the_limit_fits_into_an_empty_queue() {
 
 #[test]
 fn limits_are_lower_while_the_peer_link_is_down() {
-    let queue = Queue::new(64 << 20, 65_536);
+    let queue = new_queue(64 << 20, 65_536);
     let taken = (0..).take_while(|to| queue.push(envelope(*to, 10)).is_ok()).count();
     assert_eq!(taken, CLOSED_LEN_MAX);
     queue.open();
@@ -50,7 +57,7 @@ fn limits_are_lower_while_the_peer_link_is_down() {
 
 #[test]
 fn long_deliveries_leave_room_for_replication_and_for_short_events() {
-    let queue = Queue::new(4 << 20, 100_000);
+    let queue = new_queue(4 << 20, 100_000);
     let token = queue.open();
     let event = |len| Envelope { port: Port::SESSION, ..envelope(1, len) };
     let fill = || (0..).take_while(|_| queue.push(event(BATCH_LEN)).is_ok()).count();
@@ -67,7 +74,7 @@ fn long_deliveries_leave_room_for_replication_and_for_short_events() {
 
 #[test]
 fn writable_is_reported_once_after_a_refusal() {
-    let queue = Queue::new(4 << 20, 100_000);
+    let queue = new_queue(4 << 20, 100_000);
     let token = queue.open();
     let mut to = 0;
     while queue.push(envelope(to, 100_000)).is_ok() {
@@ -80,7 +87,7 @@ fn writable_is_reported_once_after_a_refusal() {
 
 #[test]
 fn a_reset_empties_the_queue_and_invalidates_the_token() {
-    let queue = Queue::new(1_000, 10);
+    let queue = new_queue(1_000, 10);
     let token = queue.open();
     queue.push(envelope(1, 10)).expect("room");
     queue.reset();
@@ -104,7 +111,7 @@ async fn waits<T>(future: &mut (impl Future<Output = T> + Unpin)) -> bool {
 
 #[tokio::test]
 async fn a_replaced_stream_does_not_take_the_new_ones_wake_up() {
-    let queue = Arc::new(Queue::new(1_000, 10));
+    let queue = Arc::new(new_queue(1_000, 10));
     let old = queue.open();
     let mut left_behind = Box::pin(queue.take(&old));
     assert!(waits(&mut left_behind).await);
@@ -121,7 +128,7 @@ async fn a_replaced_stream_does_not_take_the_new_ones_wake_up() {
 #[test]
 fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
     let lens = [0, 1, 100, BATCH_LEN - 1, BATCH_LEN, BATCH_LEN + 1, 3, 3 * BATCH_LEN + 17, 0, BATCH_LEN / 2, 7];
-    let queue = Queue::new(64 << 20, 65_536);
+    let queue = new_queue(64 << 20, 65_536);
     let token = queue.open();
     for len in lens {
         queue.push(envelope(1, len)).expect("room");
@@ -143,7 +150,7 @@ fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
 
 #[test]
 fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
-    let queue = Queue::new(64 << 20, 65_536);
+    let queue = new_queue(64 << 20, 65_536);
     let token = queue.open();
     let mut reassembler = Reassembler::default();
     let mut arriving = || -> Vec<(Port, u64, usize)> {
@@ -179,7 +186,7 @@ fn the_express_lane_takes_exactly_the_flows_that_may_overtake() {
     let mut overtaking = Vec::new();
     for earlier in mailboxes() {
         for later in mailboxes() {
-            let queue = Queue::new(64 << 20, 65_536);
+            let queue = new_queue(64 << 20, 65_536);
             let token = queue.open();
             for ((port, to), len) in [(earlier, EXPRESS_LEN_MAX + 1), (later, 1)] {
                 let sent = envelope(to, len);
@@ -199,7 +206,7 @@ fn the_express_lane_takes_exactly_the_flows_that_may_overtake() {
 
 #[test]
 fn a_flood_of_short_envelopes_stays_in_order_and_does_not_starve_long_ones() {
-    let queue = Queue::new(64 << 20, 65_536);
+    let queue = new_queue(64 << 20, 65_536);
     let token = queue.open();
     queue.push(envelope(1, BATCH_LEN)).expect("room");
     for len in 0..2_000 {
@@ -214,8 +221,13 @@ fn a_flood_of_short_envelopes_stays_in_order_and_does_not_starve_long_ones() {
 
 #[test]
 fn inconsistent_fragments_are_refused() {
-    let piece =
-        |to: u64, len: usize, rest: u64| wire::Envelope { port: 1, to, payload: Bytes::from(vec![0; len]), rest };
+    let piece = |to: u64, len: usize, rest: u64| wire::Envelope {
+        port: 1,
+        to,
+        payload: Bytes::from(vec![0; len]),
+        rest,
+        ..wire::Envelope::default()
+    };
     let check = |pieces: &[wire::Envelope]| {
         let mut reassembler = Reassembler::default();
         let (last, before) = pieces.split_last().expect("some pieces");
@@ -236,8 +248,47 @@ fn inconsistent_fragments_are_refused() {
 #[test]
 fn a_received_payload_does_not_keep_the_receive_buffer() {
     let buffer = Bytes::from(vec![7; BATCH_LEN]);
-    let piece = wire::Envelope { port: 1, to: 1, payload: buffer.slice(1..), rest: 0 };
+    let piece = wire::Envelope { port: 1, to: 1, payload: buffer.slice(1..), ..wire::Envelope::default() };
     let received = Reassembler::default().join(piece).expect("a valid piece");
     assert_eq!(received.as_ref().map(|envelope| &envelope.payload[..]), Some(&buffer[1..]));
     assert!(buffer.is_unique());
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn a_shared_part_is_sent_once_wherever_it_lies(
+        len in EXPRESS_LEN_MAX + 1..3 * BATCH_LEN,
+        margins in prop::collection::vec(prop_oneof![0..3_usize, 0..2 * BATCH_LEN], 1..5),
+    ) {
+        // A payload is a margin of `to` bytes and the body, twice.
+        let queue = Queue::new(64 << 20, 65_536, |envelope| {
+            let (margin, half) = (envelope.to as usize, envelope.payload.len() / 2);
+            vec![margin..half, half + margin..2 * half]
+        });
+        let token = queue.open();
+        let body = &(0..251).collect::<Vec<u8>>().repeat(len / 251 + 1)[..len];
+        let (mut sender, mut receiver) = (Dictionary::default(), Dictionary::default());
+        let (mut reassembler, mut carried) = (Reassembler::default(), 0);
+        for &margin in &margins {
+            let payload = [&vec![0; margin], body].concat().repeat(2).into();
+            let sent = Envelope { port: Port::QUEUE, to: margin as u64, payload };
+            queue.push(sent.clone()).expect("room");
+            let mut arrived = None;
+            while arrived.as_ref() != Some(&sent) {
+                prop_assert!(queue.counters().queued > 0, "the payload was changed");
+                // This one overtakes, between two fragments.
+                queue.push(envelope(2, 0)).expect("room");
+                let mut batch = take(&queue, &token).expect("a batch").envelopes;
+                sender.compress(&mut batch);
+                carried += batch.iter().map(|piece| piece.payload.len()).sum::<usize>();
+                prop_assert_eq!(receiver.expand(&mut batch), Ok(()));
+                for piece in batch {
+                    arrived = reassembler.join(piece).expect("pieces in order");
+                }
+            }
+        }
+        prop_assert_eq!(carried, len + 2 * margins.iter().sum::<usize>());
+    }
 }

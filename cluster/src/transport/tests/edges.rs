@@ -129,7 +129,12 @@ fn envelopes_without_a_handshake_are_not_delivered() {
         let endpoint = grpc::endpoint(&address).expect("an address");
         let mut client = grpc::client(endpoint.connect().await.expect("connected"));
         let batch = wire::Envelopes {
-            envelopes: vec![wire::Envelope { port: 1, to: 1, payload: Bytes::from_static(b"x"), rest: 0 }],
+            envelopes: vec![wire::Envelope {
+                port: 1,
+                to: 1,
+                payload: Bytes::from_static(b"x"),
+                ..wire::Envelope::default()
+            }],
         };
         let request = wire::PeerLinkRequest { kind: Some(wire::peer_link_request::Kind::Envelopes(batch)) };
         let mut responses = client.peer_link(tokio_stream::iter([request])).await.expect("opened").into_inner();

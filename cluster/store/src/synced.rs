@@ -11,8 +11,8 @@
 //! log  = number:u64 len:u64 crc:u32
 //! ```
 //!
-//! The file itself is never synced. After a power cut it can be old or invalid, which only weakens the check. Nor is it
-//! truncated: what it once said about a log stays true.
+//! The file itself is only synced when a new log has begun, so after a power cut it can lag behind the last log, but not
+//! behind the others. It is never truncated: what it once said about a log stays true.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -38,6 +38,7 @@ pub(super) struct Synced {
     directory: PathBuf,
     /// The lengths of the write-ahead logs that are not empty, by their numbers.
     logs: BTreeMap<u64, u64>,
+    has_new_log: bool,
 }
 
 impl Synced {
@@ -45,7 +46,7 @@ impl Synced {
     pub(super) fn open(directory: &Path) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).open(directory.join(FILE))?;
-        Ok(Self { file, directory: directory.to_path_buf(), logs: BTreeMap::new() })
+        Ok(Self { file, directory: directory.to_path_buf(), logs: BTreeMap::new(), has_new_log: false })
     }
 
     /// Notes the logs' lengths. To be called after every write, before the next one begins.
@@ -66,18 +67,19 @@ impl Synced {
                 logs.insert(number, len);
             }
         }
-        self.logs = logs;
+        (self.logs, self.has_new_log) = (logs, true);
         Ok(())
     }
 
     /// Records that all writes so far are on the disk. The last one has the number `sequence`.
-    pub(super) fn record(&self, sequence: u64) -> io::Result<()> {
+    pub(super) fn record(&mut self, sequence: u64) -> io::Result<()> {
         let mut bytes = [sequence.to_le_bytes(), (!sequence).to_le_bytes()].concat();
         for (&number, &len) in &self.logs {
             bytes.extend_from_slice([number, len].map(u64::to_le_bytes).as_flattened());
             bytes.extend(checksum(number, len).to_le_bytes());
         }
-        self.file.write_all_at(&bytes, 0)
+        self.file.write_all_at(&bytes, 0)?;
+        if std::mem::take(&mut self.has_new_log) { self.file.sync_data() } else { Ok(()) }
     }
 }
 

@@ -249,7 +249,7 @@ extern "C" fn fdatasync(file: BorrowedFd<'_>) -> c_int {
 }
 
 #[test]
-fn a_write_costs_one_sync_and_a_new_log_one_for_the_directory() -> Result<(), Error> {
+fn a_write_costs_one_sync_and_a_new_log_two_more() -> Result<(), Error> {
     let directory = Directory::new();
     let store = RocksStore::open_with_memory(&directory.0, &identity("rabbits", "a"), 0)?;
     SYNCS.set(0);
@@ -258,7 +258,8 @@ fn a_write_costs_one_sync_and_a_new_log_one_for_the_directory() -> Result<(), Er
         let entries = vec![entry(index, 1, store.memtable_bytes / 40)];
         store.write(&[Write::Append { group: 1, generation: 1, entries, stored_last: index - 1 }], true)?;
     }
-    assert_eq!((logs(&directory).len(), SYNCS.get()), (2, 60 + 1));
+    // Each log syncs the record of synced writes, and the directory. The open has synced that for the first.
+    assert_eq!((logs(&directory).len(), SYNCS.get()), (2, 60 + 3));
     Ok(())
 }
 

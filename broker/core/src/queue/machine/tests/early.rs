@@ -436,7 +436,12 @@ fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
             (0..2).for_each(|who| world.step(who, &Step::Attach(20, 1)));
             world.finish();
         }
-        steps.iter().for_each(|(who, step)| world.step(*who, step));
+        for (who, step) in &steps {
+            world.step(*who, step);
+            if keeps_up {
+                (0..SESSIONS).for_each(|who| world.step(who, &Step::Receive));
+            }
+        }
         world.finish();
         lost.set(lost.get() + world.lost);
         repeated.set(repeated.get() + world.repeated);

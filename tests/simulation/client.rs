@@ -96,7 +96,7 @@ fn queue_name(queue: usize) -> String {
     format!("queue-{queue}")
 }
 
-const STREAM: &str = "stream";
+pub(crate) const STREAM: &str = "stream";
 
 /// The name of a queue's dead-letter queue.
 fn letters_name(queue: usize) -> String {

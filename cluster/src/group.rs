@@ -65,6 +65,13 @@ fn decode_entry(data: &[u8]) -> Option<(u16, u64, &[u8])> {
     Some((header.get_u16_le(), header.get_u64_le(), payload))
 }
 
+/// The end of an entry's data that the machine applies. `None` if the entry is the group's own.
+pub fn machine_payload(entry: &crate::log::LogEntry) -> Option<&[u8]> {
+    let (version, _, payload) = decode_entry(&entry.data)?;
+    let is_normal = entry.kind == raft::eraftpb::EntryType::EntryNormal as u8;
+    (is_normal && version != log_loss::INTERNAL_VERSION).then_some(payload)
+}
+
 const ELECTION_TICKS: usize = 10;
 /// How many ticks the other members of a new group wait, so that the preferred leader campaigns first.
 const FIRST_ELECTION_DELAY_TICKS: u64 = 5;

@@ -16,6 +16,7 @@ pub use warren_proto::transport::ReplicaState;
 
 use crate::GroupId;
 
+pub mod bodies;
 pub mod memory;
 pub mod reader;
 pub mod scrub;
@@ -122,7 +123,7 @@ impl Write {
         }
     }
 
-    /// The approximate number of bytes that this write puts on disk.
+    /// The approximate number of bytes that this write puts on disk, if none of its [`bodies`] is stored yet.
     pub fn len(&self) -> usize {
         const RECORD: usize = 40;
         match self {

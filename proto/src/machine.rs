@@ -85,3 +85,6 @@ pub trait Machine: 'static {
     /// Appends to `out` the indexes of the entries that stopped being live since the last call.
     fn take_freed(&mut self, out: &mut Vec<u64>);
 }
+
+/// Names bytes that the entries of several groups have in common. No client can give different bytes the same name.
+pub type BodyName = [u8; 42];

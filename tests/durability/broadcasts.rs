@@ -59,3 +59,36 @@ fn a_nodes_transient_queues_keep_a_broadcast_once_wherever_it_comes_from() {
     });
     cluster.finish();
 }
+
+#[test]
+fn a_nodes_durable_queues_store_a_broadcast_once_and_keep_it_for_the_last_of_them() {
+    let mut cluster = Cluster::start();
+    let mut client = cluster.login(0).connect();
+    let channel = client.channel();
+    let queues: Vec<String> = (0..20).map(|number| format!("device{number}")).collect();
+    for queue in &queues {
+        client.call(channel, &durable(queue));
+        client.call(channel, &bind(queue, "amq.fanout", ""));
+    }
+    let body = "document".repeat(25_000);
+    client.confirm(channel);
+    client.publish(channel, "amq.fanout", "", &Properties::persistent(), body.as_bytes());
+    client.confirmed(channel);
+    for half in queues.chunks(10) {
+        cluster.kill_all(&[0, 1, 2]);
+        for node in 0..3 {
+            let files = std::fs::read_dir(cluster.data(node).join("log")).expect("the node has a store");
+            let bytes: u64 = files.flatten().flat_map(|file| file.metadata()).map(|file| file.len()).sum();
+            assert!(bytes < 5 * body.len() as u64, "node {node} has {bytes} bytes");
+        }
+        cluster.start_all();
+        let mut client = cluster.login(1).connect();
+        let channel = client.channel();
+        for queue in half {
+            until_ready(&mut client, channel, queue, 1);
+            assert!(drain(&mut client, channel, queue) == [body.as_str()], "{queue}");
+            cluster.ctl(1, &["delete_queue", queue]).expect("the queue exists");
+        }
+    }
+    cluster.finish();
+}

@@ -553,7 +553,7 @@ impl Client {
             Purpose::Publish => self.publish(options, random, checker),
             Purpose::Consume(_) | Purpose::Letters(_) => self.settle(options, random, checker),
             Purpose::Read => self.read_on(random),
-            Purpose::Route => self.route(random, checker),
+            Purpose::Route => self.route(options, random, checker),
             Purpose::Subscribe(at) => {
                 self.read_on(random);
                 if !self.draining && random.chance(200) {
@@ -643,7 +643,7 @@ impl Client {
     }
 
     /// Publishes to the exchanges now and then, for as long as the faults last.
-    fn route(&mut self, random: &mut Random, checker: &mut Checker) {
+    fn route(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
         if self.draining || self.unconfirmed.len() >= 50 || !random.chance(1_500) {
             return;
         }
@@ -661,7 +661,8 @@ impl Client {
             };
             self.put(1, &method);
             let properties = Properties { delivery_mode: Some(2), ..Properties::default() };
-            let body = Bytes::from(body(id, routing::FILLER_LEN));
+            let is_large = options.broadcasts && random.below(4) == 0;
+            let body = Bytes::from(body(id, routing::FILLER_LENS[usize::from(is_large)]));
             put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
             self.unconfirmed.insert(self.next_tag, id);
             self.next_tag += 1;

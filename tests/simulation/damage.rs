@@ -34,7 +34,9 @@ impl World {
         let group = *self.faults.pick(&groups);
         let Ok(Some(state)) = store.memory().state(group) else { return };
         let mut entries = store.intact_entries(group);
+        let body = self.body_to_rot(id);
         let records = match self.faults.below(4) {
+            _ if body.is_some() => Vec::from_iter(body),
             0 if !self.options.rots_everywhere => vec![Record::State(group)],
             1 if state.snapshot_chunks > 0 && state.voters.len() > 1 && !self.has_damage(group, |_| true) => {
                 vec![Record::Chunk(group, state.generation, state.snapshot_index, 0)]
@@ -61,6 +63,25 @@ impl World {
             3 => self.replace_store(id, false),
             drawn => self.crash(id, drawn == 4),
         }
+    }
+
+    /// Draws one of a node's shared bodies, if each entry that holds it has a copy on another node.
+    fn body_to_rot(&mut self, id: NodeId) -> Option<Record> {
+        let store = self.nodes[&id].store.memory();
+        // A crash could bring back holders whose removal is not synced.
+        let references = Some(store.references()).filter(|all| !all.is_empty() && store.unsynced() == 0)?;
+        let (_, body) = *self.faults.pick(&references);
+        for ((group, generation, index), _) in references.into_iter().filter(|(_, key)| *key == body) {
+            let entry = store.entry(group, generation, index).ok()??;
+            let mut others = self.nodes.values().filter(|node| node.id != id);
+            if store.state(group).ok()??.generation != generation
+                || self.has_damage(group, |damaged| damaged.is_none_or(|damaged| damaged == index))
+                || !others.any(|node| node.store.intact_entries(group).contains(&entry))
+            {
+                return None;
+            }
+        }
+        Some(Record::Body(body))
     }
 
     /// Whether a replica of the group has lost a record that passes `test`, which gets the index of an entry.

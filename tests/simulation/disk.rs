@@ -1,6 +1,7 @@
 //! A simulated disk: an in-memory store, and request queues that the simulation processes in place of the writer and
 //! reader threads.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -13,6 +14,7 @@ use warren_cluster::log::memory::MemoryStore;
 use warren_cluster::log::reader::{Read, SubmitRead};
 use warren_cluster::log::writer::{Backlog, Request, Stopped, Submit};
 use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, Write};
+use warren_runtime::queue::bodies::find_bodies;
 
 use super::mutation::Mutation;
 use super::random::Random;
@@ -34,7 +36,7 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn new(mutation: Option<Mutation>) -> Arc<Self> {
         Arc::new(Self {
-            memory: MemoryStore::new(),
+            memory: MemoryStore::new().sharing(find_bodies),
             mutation,
             is_unreadable: AtomicBool::new(false),
             delays_reads: AtomicBool::new(false),
@@ -200,7 +202,13 @@ impl LogStore for Store {
         if let Some(mutation) = self.mutation {
             mutation.spoil_writes(&mut writes);
         }
-        self.memory.write(&writes, sync && self.mutation != Some(Mutation::NeverSyncs))
+        let sync = sync && self.mutation != Some(Mutation::NeverSyncs);
+        self.memory
+            .write_spoiled(&writes, sync, |changes| self.mutation.iter().for_each(|bug| bug.spoil_bodies(changes)))?;
+        // No client would notice a leak, and a repair would hide a loss.
+        let held = BTreeSet::from_iter(self.memory.references().into_iter().map(|(_, body)| body));
+        assert!(held.into_iter().eq(self.memory.bodies()), "the stored bodies are not those that the entries hold");
+        Ok(())
     }
 
     fn disk_usage(&self) -> Result<u64, Error> {

@@ -4,6 +4,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use warren_cluster::NodeId;
 use warren_cluster::log::Write;
+use warren_cluster::log::bodies::Change;
 use warren_cluster::machine::Meta;
 use warren_core::metadata::GROUP;
 use warren_core::queue::machine::{Config, QueueMachine};
@@ -84,6 +85,12 @@ pub(crate) enum Mutation {
     FillsHoles,
     /// The entries of messages that are gone stay on the disk.
     KeepsLog,
+    /// A restarted store does not know which entries hold its shared bodies.
+    ForgetsHolders,
+    /// A shared body is deleted with the first of its holders.
+    FreesBodyEarly,
+    /// A new or repaired entry relies on a shared body that is damaged.
+    TrustsDamagedBody,
     /// Sessions on other nodes than the leader's do not claim early deliveries.
     NeverClaims,
     /// Sessions on other nodes than the leader's accept early deliveries from a leader that they have fenced off.
@@ -100,7 +107,7 @@ pub(crate) enum Mutation {
     ServesOutdated,
 }
 
-pub(crate) const ALL: [Mutation; 40] = [
+pub(crate) const ALL: [Mutation; 43] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -134,6 +141,9 @@ pub(crate) const ALL: [Mutation; 40] = [
     Mutation::KeepsOldCopy,
     Mutation::FillsHoles,
     Mutation::KeepsLog,
+    Mutation::ForgetsHolders,
+    Mutation::FreesBodyEarly,
+    Mutation::TrustsDamagedBody,
     Mutation::NeverClaims,
     Mutation::IgnoresFence,
     Mutation::ForgetsLeased,
@@ -248,6 +258,29 @@ impl Mutation {
                     }
                 }
                 _ => {}
+            }
+        }
+    }
+
+    /// Whether this mutation only affects shared bodies. Other mutations run without them.
+    pub(crate) fn needs_broadcasts(self) -> bool {
+        matches!(self, Self::ForgetsHolders | Self::FreesBodyEarly | Self::TrustsDamagedBody)
+    }
+
+    /// Applies this mutation to a store's changes of shared bodies.
+    pub(crate) fn spoil_bodies(self, changes: &mut Vec<Change>) {
+        for change in std::mem::take(changes) {
+            match (self, &change) {
+                (Self::ForgetsHolders, Change::PutHolder(..)) => {}
+                (Self::FreesBodyEarly, &Change::DeleteHolder(_, key)) => {
+                    changes.extend([change, Change::DeleteBody(key)])
+                }
+                (Self::TrustsDamagedBody, Change::PutBody(key, _))
+                    if changes.ends_with(&[Change::DeleteBody(*key)]) =>
+                {
+                    changes.pop();
+                }
+                _ => changes.push(change),
             }
         }
     }

@@ -155,6 +155,8 @@ pub(crate) struct Options {
     pub(crate) mutes: bool,
     /// Records rot on all nodes at once, and no disk is lost.
     pub(crate) rots_everywhere: bool,
+    /// Whether some messages of the routing workload are large enough for the stores to share.
+    pub(crate) broadcasts: bool,
     /// The size limit for one write to a disk.
     pub(crate) batch_bytes_max: usize,
 }
@@ -234,6 +236,7 @@ impl Options {
             workers: false,
             mutes: false,
             rots_everywhere: false,
+            broadcasts: false,
             amqp10: false,
             batch_bytes_max: usize::MAX,
             joins: false,
@@ -275,6 +278,12 @@ impl Options {
         let is_unchanged = crate::KEPT_UNCHANGED.contains(&seed) || crate::KEPT_AMQP10.contains(&seed);
         let delays_reads = (is_drawn(80) || is_drawn(81)) && !is_unchanged;
         options.delays_reads = mutation.map_or(delays_reads, |mutation| mutation == Mutation::LosesReads);
+        let broadcasts = is_drawn(90) && (is_drawn(91) || !options.subscribers.is_empty()) && !is_unchanged;
+        if mutation.map_or(broadcasts, Mutation::needs_broadcasts) {
+            options.broadcasts = true;
+            options.subscribers.extend([Subscriber::to_everything(), Subscriber::to_everything()]);
+            options.faults.rots += 20;
+        }
         options.mutes =
             mutation.map_or_else(|| is_drawn(82) && !is_unchanged, |mutation| mutation == Mutation::ConfirmsItself);
         if options.rejects {

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use warren_cluster::GroupId;
+use warren_cluster::log::bodies::BODY_LEN_MIN;
 use warren_codec::amqp091::{Method, Table};
 use warren_core::metadata::{Binding, Catalog, Destination};
 
@@ -34,8 +35,8 @@ const BINDINGS: [(&str, &str, &[&str]); 7] = [
     ("topic", "#.c", &["a.b.c", "b.c"]),
     ("topic", "*.*", &["a.b", "b.c"]),
 ];
-/// The length of the filler in each body.
-pub(crate) const FILLER_LEN: usize = 40;
+/// The length of the filler in an ordinary body, and in one that stores share.
+pub(crate) const FILLER_LENS: [usize; 2] = [40, BODY_LEN_MIN];
 
 /// A client with a queue of its own.
 #[derive(Clone, Debug)]
@@ -54,6 +55,11 @@ impl Subscriber {
             bindings: (0..BINDINGS.len()).filter(|_| random.below(2) == 0).collect(),
         };
         (0..count).map(subscriber).collect()
+    }
+
+    /// A subscriber with a durable queue and all bindings.
+    pub(crate) fn to_everything() -> Self {
+        Self { durable: true, bindings: (0..BINDINGS.len()).collect() }
     }
 
     /// The methods that declare and bind the queue of this subscriber, whose index is `at`.
@@ -204,7 +210,7 @@ impl RoutingChecker {
         redelivered: bool,
     ) -> Result<MessageId, String> {
         let unknown = || format!("subscriber {subscriber} got a message that nobody published");
-        let id = name(bytes).filter(|id| bytes == body(*id, FILLER_LEN)).ok_or_else(unknown)?;
+        let id = name(bytes).filter(|id| FILLER_LENS.iter().any(|len| bytes == body(*id, *len))).ok_or_else(unknown)?;
         let message = self.messages.get_mut(&id).ok_or_else(unknown)?;
         message.reached.insert(queue_name(subscriber));
         if redelivered || message.pardoned {

@@ -5,6 +5,7 @@ use warren_core::metadata::arguments::Arguments;
 use warren_core::queue::machine;
 
 pub mod actor;
+pub mod bodies;
 mod browse;
 mod credit;
 mod dead_letters;

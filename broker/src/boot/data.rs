@@ -9,6 +9,7 @@ use warren_config::Config;
 use warren_host::data_dir::{DIRECTORY, INCARNATION, LOG, SET_ASIDE, first_incarnation, next_incarnation};
 use warren_host::resources::memory_bytes;
 use warren_runtime::alarms::Reserve;
+use warren_runtime::queue::bodies::find_bodies;
 use warren_runtime::replicas::metadata::Recovery;
 use warren_runtime::{fatal, files, stage};
 use warren_store::RocksStore;
@@ -60,7 +61,7 @@ impl Data {
         let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
         let store: Arc<dyn LogStore> = loop {
             match RocksStore::open_with_memory(data_dir.join(LOG), &identity, node_memory.unwrap_or(u64::MAX)) {
-                Ok(store) => break Arc::new(store),
+                Ok(store) => break Arc::new(store.sharing(find_bodies)),
                 Err(error @ log::Error::NoSpace { .. }) => {
                     tracing::error!(%error, "the disk is full: the node starts when there is space");
                     reserve.await_space(files::free_bytes(data_dir)).await;

@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
+use super::bodies::{self, BodyKey, Change, FindBodies, Holder, Holders, Plan, Reference};
 use super::{Error, LogEntry, LogStore, ReplicaState, Write};
 use crate::GroupId;
 
@@ -13,6 +14,7 @@ use crate::GroupId;
 #[derive(Debug, Default)]
 pub struct MemoryStore {
     inner: Mutex<Inner>,
+    find_bodies: Option<FindBodies>,
 }
 
 #[derive(Debug, Default)]
@@ -20,7 +22,8 @@ struct Inner {
     now: Content,
     durable: Content,
     /// The batches written since the last sync, in order. Applying them to `durable` gives `now`.
-    unsynced: Vec<Vec<Write>>,
+    unsynced: Vec<(Vec<Write>, Plan)>,
+    holders: Holders,
     fail_next: Option<Error>,
     /// A failed write leaves the store unusable until it is opened again.
     failed: bool,
@@ -32,7 +35,12 @@ type ChunkKey = (GroupId, u32, u64, u32);
 
 #[derive(Clone, Debug, Default)]
 struct Content {
+    /// Without their shared bodies.
     entries: BTreeMap<EntryKey, LogEntry>,
+    /// For the entries that have any.
+    references: BTreeMap<EntryKey, Vec<Reference>>,
+    bodies: BTreeMap<BodyKey, Bytes>,
+    holders: BTreeSet<(Holder, BodyKey)>,
     states: BTreeMap<GroupId, ReplicaState>,
     chunks: BTreeMap<ChunkKey, Bytes>,
     /// The records that are marked as corrupt. May include removed ones.
@@ -48,12 +56,59 @@ pub enum Record {
     Entry(GroupId, u32, u64),
     /// A snapshot chunk, by group, generation, snapshot index and chunk number.
     Chunk(GroupId, u32, u64, u32),
+    /// A shared body.
+    Body(BodyKey),
 }
 
 impl MemoryStore {
     /// An empty store.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Makes the store keep the [`bodies`] that `find` finds in new entries once.
+    pub fn sharing(self, find: FindBodies) -> Self {
+        Self { find_bodies: Some(find), ..self }
+    }
+
+    /// Like [`LogStore::write`], but `spoil` can inject a bug into the changes of shared bodies.
+    pub fn write_spoiled(
+        &self,
+        writes: &[Write],
+        sync: bool,
+        spoil: impl FnOnce(&mut Vec<Change>),
+    ) -> Result<(), Error> {
+        let mut guard = self.lock();
+        let inner = &mut *guard;
+        if let Some(error) = inner.fail_next.take() {
+            inner.failed = true;
+            return Err(error);
+        }
+        if inner.failed {
+            return Err(Error::Io("an earlier write failed".into()));
+        }
+        let mut plan = inner.holders.plan(writes, self.find_bodies, |key| inner.now.body(key).is_some());
+        spoil(&mut plan.changes);
+        inner.now.apply_all(writes, &plan);
+        inner.unsynced.push((writes.to_vec(), plan));
+        if sync {
+            for (writes, plan) in inner.unsynced.drain(..) {
+                inner.durable.apply_all(&writes, &plan);
+            }
+            inner.syncs += 1;
+        }
+        Ok(())
+    }
+
+    /// The keys of the stored bodies, ascending.
+    pub fn bodies(&self) -> Vec<BodyKey> {
+        self.lock().now.bodies.keys().copied().collect()
+    }
+
+    /// The references that the stored entries have.
+    pub fn references(&self) -> Vec<(Holder, BodyKey)> {
+        let now = &self.lock().now;
+        now.references.iter().flat_map(|(entry, all)| all.iter().map(|reference| (*entry, reference.key))).collect()
     }
 
     /// The next write fails with `error` and changes nothing; so does every later one until [`MemoryStore::crash`].
@@ -70,8 +125,12 @@ impl MemoryStore {
     pub fn crash_keeping(&self, count: usize) {
         let mut guard = self.lock();
         let inner = &mut *guard;
-        for write in inner.unsynced.drain(..).take(count).flatten() {
-            inner.durable.apply(&write);
+        for (writes, plan) in inner.unsynced.drain(..).take(count) {
+            inner.durable.apply_all(&writes, &plan);
+        }
+        inner.holders = Holders::default();
+        for (holder, key) in &inner.durable.holders {
+            inner.holders.insert(*holder, *key);
         }
         inner.now = inner.durable.clone();
         inner.failed = false;
@@ -92,10 +151,12 @@ impl MemoryStore {
         !self.corrupt_records().is_empty()
     }
 
-    /// The stored records that are corrupt.
+    /// The stored records that are corrupt, and the entries that hold a corrupt body.
     pub fn corrupt_records(&self) -> Vec<Record> {
         let now = &self.lock().now;
-        now.corrupt.iter().copied().filter(|record| now.holds(*record)).collect()
+        let holders = now.holders.iter().filter(|(_, key)| now.corrupt.contains(&Record::Body(*key)));
+        let holders = holders.map(|&((group, generation, index), _)| Record::Entry(group, generation, index));
+        now.corrupt.iter().copied().chain(holders).filter(|record| now.holds(*record)).collect()
     }
 
     /// The number of batches that a crash would undo.
@@ -116,41 +177,69 @@ impl MemoryStore {
 impl Content {
     fn holds(&self, record: Record) -> bool {
         match record {
+            Record::Body(key) => self.bodies.contains_key(&key),
             Record::State(group) => self.states.contains_key(&group),
             Record::Entry(group, generation, index) => self.entries.contains_key(&(group, generation, index)),
             Record::Chunk(group, generation, at, number) => self.chunks.contains_key(&(group, generation, at, number)),
         }
     }
 
-    /// Returns a copy of `stored`, or an error if `record` is corrupt.
-    fn read<T: Clone>(&self, record: Record, stored: Option<&T>) -> Result<Option<T>, Error> {
-        match stored {
-            Some(stored) => self.check(record).map(|()| Some(stored.clone())),
-            None => Ok(None),
-        }
+    fn body(&self, key: &BodyKey) -> Option<&Bytes> {
+        self.bodies.get(key).filter(|_| !self.corrupt.contains(&Record::Body(*key)))
     }
 
-    fn check(&self, record: Record) -> Result<(), Error> {
-        if !self.corrupt.contains(&record) {
-            return Ok(());
-        }
-        Err(match record {
-            Record::Entry(group, _, index) => Error::Corrupt { group, index },
-            Record::State(group) => Error::CorruptRecord { group, what: "replica state".into() },
-            Record::Chunk(group, _, at, number) => {
-                Error::CorruptRecord { group, what: format!("chunk {number} of the snapshot at {at}") }
+    /// Joins a stored entry with its bodies.
+    fn whole(&self, key @ (group, generation, index): EntryKey, stored: &LogEntry) -> Result<LogEntry, Error> {
+        let data = match self.references.get(&key) {
+            _ if self.corrupt.contains(&Record::Entry(group, generation, index)) => None,
+            None => Some(stored.data.clone()),
+            Some(references) => bodies::join::<Error>(&stored.data, references, |key, out| {
+                out.extend_from_slice(self.body(key).map_or(&[], |body| body));
+                Ok(())
+            })?,
+        };
+        Ok(LogEntry { data: data.ok_or(Error::Corrupt { group, index })?, ..*stored })
+    }
+
+    /// Returns a copy of `stored`, or `None` if `record` is corrupt.
+    fn read<T: Clone>(&self, record: Record, stored: Option<&T>) -> Option<Option<T>> {
+        (stored.is_none() || !self.corrupt.contains(&record)).then(|| stored.cloned())
+    }
+
+    fn apply_all(&mut self, writes: &[Write], plan: &Plan) {
+        for change in &plan.changes {
+            match change {
+                Change::PutBody(key, body) => {
+                    self.corrupt.remove(&Record::Body(*key));
+                    assert!(self.bodies.insert(*key, body.clone()).is_none(), "a body is put twice");
+                }
+                Change::DeleteBody(key) => _ = self.bodies.remove(key),
+                Change::PutHolder(holder, key) => {
+                    assert!(self.holders.insert((*holder, *key)), "a holder is put twice")
+                }
+                Change::DeleteHolder(holder, key) => _ = self.holders.remove(&(*holder, *key)),
             }
-        })
+        }
+        let mut references = plan.references.iter();
+        writes.iter().for_each(|write| self.apply(write, &mut references));
     }
 
-    fn apply(&mut self, write: &Write) {
+    fn apply<'a>(&mut self, write: &Write, references: impl Iterator<Item = &'a Vec<Reference>>) {
         match write {
             Write::Append { group, generation, entries, stored_last } => {
                 let Some(first) = entries.first() else { return };
                 self.remove_entries((*group, *generation, first.index)..=(*group, *generation, *stored_last));
-                for entry in entries {
+                for (mut entry, references) in entries.iter().cloned().zip(references) {
                     self.corrupt.remove(&Record::Entry(*group, *generation, entry.index));
-                    self.entries.insert((*group, *generation, entry.index), entry.clone());
+                    let key = (*group, *generation, entry.index);
+                    self.references.remove(&key);
+                    if !references.is_empty() {
+                        let mut stripped = Vec::new();
+                        bodies::strip(&entry.data, references, &mut stripped);
+                        entry.data = stripped.into();
+                        self.references.insert(key, references.clone());
+                    }
+                    self.entries.insert(key, entry);
                 }
             }
             Write::State { group, state } => {
@@ -188,6 +277,7 @@ impl Content {
         let keys: Vec<EntryKey> = self.entries.range(range).map(|(key, _)| *key).collect();
         for key in keys {
             self.entries.remove(&key);
+            self.references.remove(&key);
         }
     }
 }
@@ -200,6 +290,7 @@ impl LogStore for MemoryStore {
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
         let now = &self.lock().now;
         now.read(Record::State(group), now.states.get(&group))
+            .ok_or_else(|| Error::CorruptRecord { group, what: "replica state".into() })
     }
 
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
@@ -230,13 +321,12 @@ impl LogStore for MemoryStore {
         let mut bytes = 0;
         let inner = self.lock();
         let range = (group, generation, range.start)..(group, generation, range.end);
-        for entry in inner.now.entries.range(range).map(|(_, entry)| entry) {
-            bytes += entry.data.len();
+        for (key, entry) in inner.now.entries.range(range) {
+            bytes += entry.data.len() + inner.now.references.get(key).map_or(0, |all| bodies::shared_len(all));
             if bytes > bytes_max && !found.is_empty() {
                 break;
             }
-            inner.now.check(Record::Entry(group, generation, entry.index))?;
-            found.push(entry.clone());
+            found.push(inner.now.whole(*key, entry)?);
         }
         Ok(found)
     }
@@ -244,7 +334,7 @@ impl LogStore for MemoryStore {
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
         let now = &self.lock().now;
         let stored = now.entries.get(&(group, generation, index));
-        now.read(Record::Entry(group, generation, index), stored)
+        stored.map(|stored| now.whole((group, generation, index), stored)).transpose()
     }
 
     fn snapshot_chunk(
@@ -256,37 +346,20 @@ impl LogStore for MemoryStore {
     ) -> Result<Option<Bytes>, Error> {
         let now = &self.lock().now;
         let stored = now.chunks.get(&(group, generation, snapshot_index, number));
-        now.read(Record::Chunk(group, generation, snapshot_index, number), stored)
+        let corrupt =
+            || Error::CorruptRecord { group, what: format!("chunk {number} of the snapshot at {snapshot_index}") };
+        now.read(Record::Chunk(group, generation, snapshot_index, number), stored).ok_or_else(corrupt)
     }
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
-        let mut guard = self.lock();
-        let inner = &mut *guard;
-        if let Some(error) = inner.fail_next.take() {
-            inner.failed = true;
-            return Err(error);
-        }
-        if inner.failed {
-            return Err(Error::Io("an earlier write failed".into()));
-        }
-        for write in writes {
-            inner.now.apply(write);
-        }
-        inner.unsynced.push(writes.to_vec());
-        if sync {
-            for write in inner.unsynced.drain(..).flatten() {
-                inner.durable.apply(&write);
-            }
-            inner.syncs += 1;
-        }
-        Ok(())
+        self.write_spoiled(writes, sync, |_| {})
     }
 
     fn disk_usage(&self) -> Result<u64, Error> {
         let inner = self.lock();
         let entries: usize = inner.now.entries.values().map(|entry| entry.data.len()).sum();
-        let chunks: usize = inner.now.chunks.values().map(Bytes::len).sum();
-        Ok((entries + chunks) as u64)
+        let others: usize = inner.now.chunks.values().chain(inner.now.bodies.values()).map(Bytes::len).sum();
+        Ok((entries + others) as u64)
     }
 }
 

@@ -37,6 +37,22 @@ pub(crate) fn entry(index: u64, term: u64, len: usize) -> LogEntry {
     LogEntry { index, term, kind: (term % 3) as u8, data: data.into() }
 }
 
+/// The length of the bodies of [`holder`].
+pub(crate) const BODY_LEN: usize = bodies::BODY_LEN_MIN;
+const HOLDER_KIND: u8 = 200;
+
+/// A test entry with a shared body for each of `fillers`, and a byte of its own before and after each.
+pub(crate) fn holder(index: u64, term: u64, fillers: &[u8]) -> LogEntry {
+    let parts = fillers.iter().map(|filler| [&[index as u8][..], &[*filler; BODY_LEN], &[term as u8]].concat());
+    LogEntry { index, term, kind: HOLDER_KIND, data: parts.collect::<Vec<_>>().concat().into() }
+}
+
+/// Finds the bodies of [`holder`]. All get the same name, as after a fault.
+pub(crate) fn find_bodies(_: GroupId, entry: &LogEntry) -> Vec<(Range<usize>, bodies::BodyName)> {
+    let starts = (1..entry.data.len()).step_by(BODY_LEN + 2).filter(|_| entry.kind == HOLDER_KIND);
+    starts.map(|start| (start..start + BODY_LEN, [0; size_of::<bodies::BodyName>()])).collect()
+}
+
 /// Test entries of one term.
 pub(crate) fn entries(range: Range<u64>, term: u64) -> Vec<LogEntry> {
     range.map(|index| entry(index, term, 20)).collect()
@@ -315,7 +331,11 @@ fn against_model(make: Make<'_>) {
             match step {
                 Step::Append { first_back, count, slack } => {
                     let first = (*last + 1).saturating_sub(first_back).max(1);
-                    let new: Vec<_> = (first..first + count).map(|index| entry(index, number as u64, 30)).collect();
+                    let new = (first..first + count).map(|index| match index % 16 {
+                        1 => holder(index, number as u64, &[number as u8 % 7, index as u8 % 3]),
+                        _ => entry(index, number as u64, 30),
+                    });
+                    let new: Vec<_> = new.collect();
                     let stored_last = log.last_key_value().map_or(0, |(index, _)| *index) + slack;
                     log.split_off(&first);
                     log.extend(new.iter().map(|entry| (entry.index, entry.clone())));

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use rocksdb::{DB, DBRecoveryMode, ReadOptions};
+use rocksdb::{ColumnFamily, DB, DBRecoveryMode, ReadOptions};
 use warren_cluster::GroupId;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
@@ -85,6 +85,10 @@ impl DamagedStore {
         self.scan.get_or_init(|| Scan::of(&self.store.path)).value(key)
     }
 
+    fn scanned_payload(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
+        Some(self.store.payload(family, key, &self.scanned(key)?)?.into_owned())
+    }
+
     /// If `read` has found damage, returns what `otherwise` finds.
     fn rescue<T>(&self, read: Result<T, Error>, otherwise: impl FnOnce(&Error) -> Option<T>) -> Result<T, Error> {
         read.or_else(|error| match error.is_damage() || self.skips_unreadable {
@@ -141,9 +145,19 @@ impl LogStore for DamagedStore {
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
         self.rescue(self.store.entry(group, generation, index), |_| {
-            let read = self.store.read_entry(group, generation, index, &unverified());
+            let body = |key: &[u8], out: &mut Vec<u8>| {
+                let len = out.len();
+                if self.store.read_body(key, &unverified(), out).is_err() || out.len() == len {
+                    out.extend(self.scanned_payload(self.store.entries(), key).unwrap_or_default());
+                }
+                Ok(())
+            };
+            let read = self.store.read_entry(group, generation, index, &unverified(), &body);
             let key = keys::entry(group, generation, index);
-            read.ok().flatten().or_else(|| self.store.decode(group, index, &key, &self.scanned(&key)?).ok()).map(Some)
+            read.ok()
+                .flatten()
+                .or_else(|| self.store.decode(group, index, &key, &self.scanned(&key)?, &body).ok())
+                .map(Some)
         })
     }
 
@@ -157,10 +171,7 @@ impl LogStore for DamagedStore {
         self.rescue(self.store.snapshot_chunk(group, generation, snapshot_index, number), |error| {
             let key = keys::chunk(group, generation, snapshot_index, number);
             let read = self.store.read_record(self.store.replicas(), &key, &unverified(), || error.clone());
-            read.ok()
-                .flatten()
-                .or_else(|| self.store.payload(self.store.replicas(), &key, &self.scanned(&key)?))
-                .map(Some)
+            read.ok().flatten().or_else(|| self.scanned_payload(self.store.replicas(), &key).map(Bytes::from)).map(Some)
         })
     }
 

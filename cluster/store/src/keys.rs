@@ -3,20 +3,28 @@
 //! Integers in keys are big-endian, so that keys sort as the numbers do.
 //!
 //! ```text
-//! family "entries"  group:u64 generation:u32 index:u64                        -> crc:u32 term:u64 kind:u8 data
+//! family "entries"  group:u64 generation:u32 index:u64                        -> crc:u32 term:u64 kind:u8 count:u32
+//!                                                                                (offset:u32 body_key)*count data
 //!                   ff*40 02 group:u64                                        -> a second copy of the replica state
+//!                   ff*40 04 body_key                                         -> crc:u32 body
+//!                   ff*40 05 group:u64 generation:u32 index:u64 body_key      -> crc:u32
 //! family "default"  01                                                        -> crc:u32 version:u32 identity
 //!                   02 group:u64                                              -> crc:u32 transport.ReplicaState
 //!                   03 group:u64 generation:u32 snapshot_index:u64 number:u32 -> crc:u32 chunk
 //! ```
+//!
+//! An entry's data lacks the [shared bodies](bodies) that it refers to. Each reference is also a key with tag 05, so
+//! that a starting node finds them without reading the entries.
 //!
 //! Integers in values are little-endian. The CRC-32 covers the key and the rest of the value, so it detects a value
 //! under the wrong key as well as a flipped bit. Every value ends with [parity](crate::parity).
 
 use std::ops::Range;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut};
 use warren_cluster::GroupId;
+use warren_cluster::log::LogEntry;
+use warren_cluster::log::bodies::{self, BodyKey, Holder, Reference};
 
 use crate::parity;
 
@@ -30,12 +38,19 @@ pub(crate) const ENTRY_KEY_LEN: usize = 20;
 /// The length of a chunk's key, in bytes.
 const CHUNK_KEY_LEN: usize = 25;
 const CRC_LEN: usize = 4;
-/// The length of the header that precedes the data in an entry's value, in bytes.
-const ENTRY_HEADER_LEN: usize = CRC_LEN + 9;
+/// The length of an entry's term, kind and number of references, in bytes.
+const ENTRY_HEADER_LEN: usize = 13;
+const REFERENCE_LEN: usize = size_of::<u32>() + size_of::<BodyKey>();
+/// The length of a body's key, in bytes.
+pub(crate) const BODY_KEY_LEN: usize = AFTER_ENTRIES.len() + 1 + size_of::<BodyKey>();
+/// The length of a holder's key, in bytes. No key is longer.
+pub(crate) const HOLDER_KEY_LEN: usize = BODY_KEY_LEN + ENTRY_KEY_LEN;
 
-const COPIES: [u8; 2 * ENTRY_KEY_LEN] = [u8::MAX; 2 * ENTRY_KEY_LEN];
+const AFTER_ENTRIES: [u8; 2 * ENTRY_KEY_LEN] = [u8::MAX; 2 * ENTRY_KEY_LEN];
 const TAG_STATE: u8 = 2;
 const TAG_CHUNK: u8 = 3;
+const TAG_BODY: u8 = 4;
+const TAG_HOLDER: u8 = 5;
 
 /// Key of the store's own identity.
 pub(crate) const IDENTITY: [u8; 1] = [1];
@@ -87,12 +102,31 @@ pub(crate) fn state(group: GroupId) -> [u8; 9] {
 
 /// The key under which the entries' family has a copy of the state with this key. It sorts after all entries.
 pub(crate) fn copy(key: &[u8]) -> Vec<u8> {
-    [&COPIES, key].concat()
+    [&AFTER_ENTRIES, key].concat()
 }
 
 /// The key range of the copies of all replica states.
 pub(crate) fn copies() -> Range<Vec<u8>> {
     copy(&[TAG_STATE])..copy(&[TAG_STATE + 1])
+}
+
+pub(crate) fn body(key: &BodyKey) -> Vec<u8> {
+    [&AFTER_ENTRIES[..], &[TAG_BODY], key].concat()
+}
+
+pub(crate) fn holder((group, generation, index): Holder, key: &BodyKey) -> Vec<u8> {
+    [&AFTER_ENTRIES[..], &[TAG_HOLDER], &entry(group, generation, index), key].concat()
+}
+
+/// The key range of all holders. They are the last keys of their family.
+pub(crate) fn holders() -> Range<Vec<u8>> {
+    [&AFTER_ENTRIES[..], &[TAG_HOLDER]].concat()..[&AFTER_ENTRIES[..], &[TAG_HOLDER + 1]].concat()
+}
+
+/// Undoes [`holder`].
+pub(crate) fn split_holder(key: &[u8]) -> Option<(Holder, BodyKey)> {
+    let (mut entry, body) = key.get(AFTER_ENTRIES.len() + 1..)?.split_at_checked(ENTRY_KEY_LEN)?;
+    Some(((entry.get_u64(), entry.get_u32(), entry.get_u64()), body.try_into().ok()?))
 }
 
 /// The key range of all replica states.
@@ -102,7 +136,7 @@ pub(crate) fn states() -> Range<Vec<u8>> {
 
 /// Extracts the group id from the key of a stored replica state or its copy; `None` for any other key.
 pub(crate) fn state_group(key: &[u8]) -> Option<GroupId> {
-    let key: &[u8; 9] = key.strip_prefix(&COPIES).unwrap_or(key).try_into().ok()?;
+    let key: &[u8; 9] = key.strip_prefix(&AFTER_ENTRIES).unwrap_or(key).try_into().ok()?;
     (key[0] == TAG_STATE).then(|| (&key[1..]).get_u64())
 }
 
@@ -154,33 +188,57 @@ fn successor(mut prefix: Vec<u8>) -> Vec<u8> {
     vec![u8::MAX; len + ENTRY_KEY_LEN]
 }
 
+/// The length of a value with a payload of `len` bytes.
+pub(crate) fn value_len(len: usize) -> usize {
+    CRC_LEN + len + parity::stripe_len(len)
+}
+
+/// The length of an entry's value.
+pub(crate) fn entry_value_len(entry: &LogEntry, references: &[Reference]) -> usize {
+    value_len(ENTRY_HEADER_LEN + REFERENCE_LEN * references.len() + entry.data.len() - bodies::shared_len(references))
+}
+
 /// Encodes an entry's value into `out`, replacing its contents.
-pub(crate) fn encode_entry(key: &EntryKey, term: u64, kind: u8, data: &[u8], out: &mut Vec<u8>) {
-    out.clear();
-    out.reserve(ENTRY_HEADER_LEN + data.len() + parity::stripe_len(ENTRY_HEADER_LEN + data.len()));
-    out.put_u32_le(0);
-    out.put_u64_le(term);
-    out.put_u8(kind);
-    out.put_slice(data);
+pub(crate) fn encode_entry(key: &EntryKey, entry: &LogEntry, references: &[Reference], out: &mut Vec<u8>) {
+    begin(entry_value_len(entry, references), out);
+    out.put_u64_le(entry.term);
+    out.put_u8(entry.kind);
+    out.put_u32_le(references.len() as u32);
+    for reference in references {
+        out.put_u32_le(reference.offset);
+        out.put_slice(&reference.key);
+    }
+    bodies::strip(&entry.data, references, out);
     seal(key, out);
 }
 
-/// The term, the kind and the data in the payload of an entry's value.
-pub(crate) fn split_entry(mut payload: Bytes) -> Option<(u64, u8, Bytes)> {
-    Some((payload.try_get_u64_le().ok()?, payload.try_get_u8().ok()?, payload))
+/// The term, the kind, the references and the remaining data in the payload of an entry's value.
+pub(crate) fn split_entry(mut payload: &[u8]) -> Option<(u64, u8, Vec<Reference>, &[u8])> {
+    let mut header = payload.split_off(..ENTRY_HEADER_LEN)?;
+    let (term, kind, count) = (header.get_u64_le(), header.get_u8(), header.get_u32_le() as usize);
+    let references = payload.split_off(..count.checked_mul(REFERENCE_LEN)?)?.chunks(REFERENCE_LEN);
+    let reference = |mut bytes: &[u8]| Some(Reference { offset: bytes.get_u32_le(), key: bytes.try_into().ok()? });
+    Some((term, kind, references.map(reference).collect::<Option<_>>()?, payload))
 }
 
-/// The length of the data in an entry's value.
+/// The length of an entry's whole data. The value is not verified.
 pub(crate) fn entry_data_len(value: &[u8]) -> usize {
-    (CRC_LEN + parity::data_len(value.len().saturating_sub(CRC_LEN)).unwrap_or(0)).saturating_sub(ENTRY_HEADER_LEN)
+    let entry = value.get(CRC_LEN..).and_then(|rest| split_entry(&rest[..parity::data_len(rest.len())?]));
+    entry.map_or(value.len(), |(_, _, references, data)| data.len() + bodies::shared_len(&references))
 }
 
 /// Encodes the value of any record other than an entry.
 pub(crate) fn encode_record(key: &[u8], payload: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(CRC_LEN + payload.len() + parity::stripe_len(payload.len()));
-    out.put_u32_le(0);
+    let mut out = Vec::new();
+    encode_record_into(key, payload, &mut out);
+    out
+}
+
+/// Like [`encode_record`], replacing the contents of `out`.
+pub(crate) fn encode_record_into<'a>(key: &[u8], payload: &[u8], out: &'a mut Vec<u8>) -> &'a [u8] {
+    begin(value_len(payload.len()), out);
     out.put_slice(payload);
-    seal(key, &mut out);
+    seal(key, out);
     out
 }
 
@@ -201,6 +259,12 @@ pub(crate) fn corrected(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         mismatch => parity::correct(rest, mismatch)?,
     }
     Some(value)
+}
+
+fn begin(len: usize, value: &mut Vec<u8>) {
+    value.clear();
+    value.reserve(len);
+    value.put_u32_le(0);
 }
 
 fn seal(key: &[u8], value: &mut Vec<u8>) {

@@ -6,6 +6,7 @@
 //! which ordinary compactions do not rewrite. A blob file is deleted when it has no live entries left. If a few
 //! long-lived entries keep files alive, `upkeep` runs blob garbage collection.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -19,17 +20,20 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
-    DBRecoveryMode, ErrorKind, LogLevel, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
+    DBRecoveryMode, ErrorKind, LogLevel, Options, ReadOptions, ReadTier, Snapshot, WriteBatch, WriteOptions,
 };
 use rustix::fs::OFlags;
 use warren_cluster::GroupId;
-use warren_cluster::log::{Error, Identity, LogEntry, LogStore, REMOVED_SINGLY_MAX, ReplicaState, Write};
+use warren_cluster::log::bodies::{self, FindBodies, Holders};
+use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 use warren_cluster::metrics::METRICS;
 
+use self::batch::{Batching, Removals};
 pub use self::damaged::DamagedStore;
 use self::synced::Synced;
 use self::upkeep::Upkeep;
 
+mod batch;
 mod damaged;
 mod keys;
 mod manifest;
@@ -40,9 +44,9 @@ mod upkeep;
 mod view;
 
 /// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
-pub const FORMAT_VERSION: u32 = 7;
+pub const FORMAT_VERSION: u32 = 8;
 /// The oldest format that this build reads. Unreleased builds wrote the earlier ones, which have other encodings.
-const FORMAT_VERSION_MIN: u32 = 7;
+const FORMAT_VERSION_MIN: u32 = 8;
 
 const MIB: usize = 1 << 20;
 /// The size of a memtable for entries.
@@ -81,6 +85,8 @@ const BLOB_RECORD_ERRORS: [&str; 3] = ["Blob CRC mismatch", "decoding blob recor
 pub struct RocksStore {
     path: PathBuf,
     db: Arc<DB>,
+    find_bodies: Option<FindBodies>,
+    batching: Mutex<Batching>,
     memtable_bytes: usize,
     /// The error of the first failed write. The log's contents are unknown from then on.
     failed: OnceLock<Error>,
@@ -93,14 +99,8 @@ pub struct RocksStore {
     upkeep: Upkeep,
 }
 
-/// The entries that a batch removes. The upkeep thread is notified only after the write, or it could compact before the
-/// tombstones exist.
-#[derive(Default)]
-struct Removals {
-    has_single_deletes: bool,
-    /// The key ranges that the batch's range tombstones cover.
-    ranges: Vec<Range<Vec<u8>>>,
-}
+/// Appends the body with this key to the buffer, or nothing if it is missing or corrupt.
+type ReadBody<'a> = &'a dyn Fn(&[u8], &mut Vec<u8>) -> Result<(), Error>;
 
 impl RocksStore {
     /// Opens the store in `path`. Creates the directory and the store if they do not exist.
@@ -137,9 +137,17 @@ impl RocksStore {
         }
         let mut store = Self::new(path, db, memtable_bytes, Some(synced));
         store.check_identity(identity)?;
+        let holders = store.twice(|options| store.read_holders(options))?;
+        store.batching.get_mut().unwrap_or_else(PoisonError::into_inner).holders = holders;
         manifest::record(&store.path);
         store.upkeep.start()?;
         Ok(store)
+    }
+
+    /// Makes the store keep the [`bodies`] that `find` finds in new entries once.
+    pub fn sharing(mut self, find: FindBodies) -> Self {
+        self.find_bodies = Some(find);
+        self
     }
 
     fn new(path: PathBuf, db: DB, memtable_bytes: usize, synced: Option<Synced>) -> Self {
@@ -147,6 +155,8 @@ impl RocksStore {
         Self {
             path,
             upkeep: Upkeep::new(db.clone()),
+            find_bodies: None,
+            batching: Mutex::default(),
             db,
             memtable_bytes,
             failed: OnceLock::new(),
@@ -218,7 +228,7 @@ impl RocksStore {
 
     /// Reads, and reads a second time if that finds damage. If a blob's checksum has failed, the second read leaves the
     /// check to the entry's own checksum, which names the entry and does not stop at its neighbours.
-    fn twice<T>(&self, read: impl Fn(ReadOptions) -> Result<T, Error>) -> Result<T, Error> {
+    fn twice<T>(&self, mut read: impl FnMut(ReadOptions) -> Result<T, Error>) -> Result<T, Error> {
         read(ReadOptions::default()).or_else(|error| match &error {
             Error::Damaged { reason, .. } if BLOB_RECORD_ERRORS.iter().any(|text| reason.contains(text)) => {
                 read(unverified())
@@ -226,6 +236,25 @@ impl RocksStore {
             _ if error.is_damage() => read(ReadOptions::default()),
             _ => Err(error),
         })
+    }
+
+    /// Like [`RocksStore::twice`], for entries. One that is removed during the read can seem to have lost a body, so
+    /// corruption only counts if a snapshot has it too. Other reads do without one, because it takes RocksDB's mutex.
+    fn with_bodies<T>(&self, read: impl Fn(ReadOptions, ReadBody<'_>) -> Result<T, Error>) -> Result<T, Error> {
+        let read_in = |snapshot: Option<&Snapshot<'_>>| {
+            let within = |mut options: ReadOptions| {
+                if let Some(snapshot) = snapshot {
+                    options.set_snapshot(snapshot);
+                }
+                options
+            };
+            let body = |key: &[u8], out: &mut Vec<u8>| self.twice(|options| self.read_body(key, &within(options), out));
+            self.twice(|options| read(within(options), &body))
+        };
+        match read_in(None) {
+            Err(Error::Corrupt { .. }) => read_in(Some(&self.db.snapshot())),
+            read => read,
+        }
     }
 
     fn rows(&self, family: &ColumnFamily, bounds: Range<Vec<u8>>, mut options: ReadOptions) -> DBRawIterator<'_> {
@@ -266,7 +295,28 @@ impl RocksStore {
         rows.status().map_err(|error| self.read_error(&error))
     }
 
-    /// Reads any record but an entry. `corrupt` is the error for a wrong checksum.
+    fn read_holders(&self, options: ReadOptions) -> Result<Holders, Error> {
+        let damaged = || Error::Damaged { path: self.path.clone(), reason: "a reference to a body is corrupt".into() };
+        let (mut rows, mut holders) = (self.rows(self.entries(), keys::holders(), options), Holders::default());
+        rows.seek_to_first();
+        while let Some((key, value)) = rows.item() {
+            self.payload(self.entries(), key, value).ok_or_else(damaged)?;
+            let (holder, body) = keys::split_holder(key).ok_or_else(damaged)?;
+            holders.insert(holder, body);
+            rows.next();
+        }
+        rows.status().map_err(|error| self.read_error(&error))?;
+        Ok(holders)
+    }
+
+    /// See [`ReadBody`].
+    fn read_body(&self, key: &[u8], options: &ReadOptions, out: &mut Vec<u8>) -> Result<(), Error> {
+        let value = self.db.get_pinned_cf_opt(self.entries(), key, options).map_err(|error| self.read_error(&error))?;
+        out.put_slice(&value.as_ref().and_then(|value| self.payload(self.entries(), key, value)).unwrap_or_default());
+        Ok(())
+    }
+
+    /// Reads a state or a chunk. `corrupt` is the error for a wrong checksum.
     fn read_record(
         &self,
         family: &ColumnFamily,
@@ -275,21 +325,21 @@ impl RocksStore {
         corrupt: impl Fn() -> Error,
     ) -> Result<Option<Bytes>, Error> {
         let value = self.db.get_pinned_cf_opt(family, key, options).map_err(|error| self.read_error(&error))?;
-        value.map(|value| self.payload(family, key, &value).ok_or_else(corrupt)).transpose()
+        value.map(|value| Ok(self.payload(family, key, &value).ok_or_else(corrupt)?.into_owned().into())).transpose()
     }
 
-    /// Checks a value and returns its payload. An entry that its parity corrects is also written anew.
-    fn payload(&self, family: &ColumnFamily, key: &[u8], value: &[u8]) -> Option<Bytes> {
+    /// Checks a value and returns its payload. An entry or a body that its parity corrects is also written anew.
+    fn payload<'a>(&self, family: &ColumnFamily, key: &[u8], value: &'a [u8]) -> Option<Cow<'a, [u8]>> {
         if let Some(payload) = keys::decode_record(key, value) {
-            return Some(Bytes::copy_from_slice(payload));
+            return Some(Cow::Borrowed(payload));
         }
         let corrected = keys::corrected(key, value)?;
-        let payload = Bytes::copy_from_slice(keys::decode_record(key, &corrected)?);
+        let payload = Cow::Owned(keys::decode_record(key, &corrected)?.to_vec());
         tracing::warn!(path = %self.path.display(), "a damaged record is corrected from its parity: check the disk");
         METRICS.corrections.inc();
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let stored = self.db.get_pinned_cf_opt(family, key, &unverified()).ok().flatten();
-        if keys::entry_index(key).is_some() && stored.as_deref() == Some(value) {
+        if matches!(key.len(), keys::ENTRY_KEY_LEN | keys::BODY_KEY_LEN) && stored.as_deref() == Some(value) {
             let mut batch = WriteBatch::default();
             batch.single_delete_cf(family, key);
             batch.put_cf(family, key, corrected);
@@ -299,9 +349,20 @@ impl RocksStore {
         Some(payload)
     }
 
-    fn decode(&self, group: GroupId, index: u64, key: &[u8], value: &[u8]) -> Result<LogEntry, Error> {
-        let entry = self.payload(self.entries(), key, value).and_then(keys::split_entry);
-        entry.map(|(term, kind, data)| LogEntry { index, term, kind, data }).ok_or(Error::Corrupt { group, index })
+    fn decode(
+        &self,
+        group: GroupId,
+        index: u64,
+        key: &[u8],
+        value: &[u8],
+        body: ReadBody<'_>,
+    ) -> Result<LogEntry, Error> {
+        let corrupt = || Error::Corrupt { group, index };
+        let payload = self.payload(self.entries(), key, value).ok_or_else(corrupt)?;
+        let (term, kind, references, stripped) = keys::split_entry(&payload).ok_or_else(corrupt)?;
+        let data = bodies::join(stripped, &references, |key, out| body(&keys::body(key), out));
+        let data = data.map_err(|error| entry_error(group, index, error))?.ok_or_else(corrupt)?;
+        Ok(LogEntry { index, term, kind, data })
     }
 
     fn read_state(&self, group: GroupId, is_copy: bool, options: &ReadOptions) -> Result<Option<ReplicaState>, Error> {
@@ -319,104 +380,12 @@ impl RocksStore {
         generation: u32,
         index: u64,
         options: &ReadOptions,
+        body: ReadBody<'_>,
     ) -> Result<Option<LogEntry>, Error> {
         let key = keys::entry(group, generation, index);
         let value = self.db.get_pinned_cf_opt(self.entries(), key, options);
-        let value = value.map_err(|error| self.entry_error(group, index, &error))?;
-        value.map(|value| self.decode(group, index, &key, &value)).transpose()
-    }
-
-    fn entry_error(&self, group: GroupId, index: u64, error: &rocksdb::Error) -> Error {
-        match self.read_error(error) {
-            Error::Io(reason) => Error::Unreadable { group, index, reason },
-            damage => damage,
-        }
-    }
-
-    fn batch(&self, writes: &[Write], removals: &mut Removals) -> WriteBatch {
-        let (entries_family, replicas_family) = (self.entries(), self.replicas());
-        let bytes: usize = writes.iter().map(|write| write.len() + 64).sum();
-        let mut batch = WriteBatch::with_capacity_bytes(bytes);
-        let mut value = Vec::new();
-        for write in writes {
-            match write {
-                Write::Append { group, generation, entries, stored_last } => {
-                    let Some(first) = entries.first() else { continue };
-                    // A single delete cancels only one put, so a key must be deleted before it is written again.
-                    self.remove(&mut batch, removals, *group, *generation, first.index..stored_last.saturating_add(1));
-                    for (entry, index) in entries.iter().zip(first.index..) {
-                        assert_eq!(entry.index, index, "entries of group {group} ascend without gaps");
-                        let key = keys::entry(*group, *generation, index);
-                        keys::encode_entry(&key, entry.term, entry.kind, &entry.data, &mut value);
-                        batch.put_cf(entries_family, key, &value);
-                    }
-                }
-                Write::State { group, state } => {
-                    // No other node can tell how this one has voted, so the state goes into two files.
-                    let (key, state) = (keys::state(*group), state.encode_to_vec());
-                    batch.put_cf(replicas_family, key, keys::encode_record(&key, &state));
-                    let key = keys::copy(&key);
-                    batch.put_cf(entries_family, &key, keys::encode_record(&key, &state));
-                }
-                Write::Remove { group, generation, ranges } => {
-                    for range in ranges {
-                        self.remove(&mut batch, removals, *group, *generation, range.clone());
-                    }
-                }
-                Write::SnapshotChunk { group, generation, snapshot_index, number, data } => {
-                    let key = keys::chunk(*group, *generation, *snapshot_index, *number);
-                    batch.put_cf(replicas_family, &key, keys::encode_record(&key, data));
-                }
-                Write::RemoveSnapshot { group, generation, snapshot_index } => {
-                    let chunks = keys::snapshot_chunks(*group, *generation, *snapshot_index);
-                    batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
-                }
-                Write::DropGeneration { group, generation } => {
-                    let entries = keys::generation_entries(*group, *generation);
-                    let chunks = keys::generation_chunks(*group, *generation);
-                    self.remove_all(&mut batch, removals, entries);
-                    batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
-                }
-                Write::DropGroup { group } => {
-                    let entries = keys::group_entries(*group);
-                    let chunks = keys::group_chunks(*group);
-                    self.remove_all(&mut batch, removals, entries);
-                    batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
-                    batch.delete_cf(replicas_family, keys::state(*group));
-                    batch.delete_cf(entries_family, keys::copy(&keys::state(*group)));
-                }
-            }
-        }
-        batch
-    }
-
-    fn remove(
-        &self,
-        batch: &mut WriteBatch,
-        removals: &mut Removals,
-        group: GroupId,
-        generation: u32,
-        range: Range<u64>,
-    ) {
-        if range.is_empty() {
-            return;
-        }
-        let key = |index| keys::entry(group, generation, index);
-        if range.end - range.start > REMOVED_SINGLY_MAX {
-            self.remove_all(batch, removals, key(range.start).to_vec()..key(range.end).to_vec());
-        } else {
-            for index in range {
-                batch.single_delete_cf(self.entries(), key(index));
-            }
-            removals.has_single_deletes = true;
-        }
-    }
-
-    /// Removes entries with a range tombstone. Only for wide ranges: each tombstone slows down all reads, and frees no
-    /// disk space, until upkeep has compacted it away.
-    fn remove_all(&self, batch: &mut WriteBatch, removals: &mut Removals, bounds: Range<Vec<u8>>) {
-        batch.delete_range_cf(self.entries(), &bounds.start, &bounds.end);
-        removals.ranges.push(bounds);
+        let value = value.map_err(|error| entry_error(group, index, self.read_error(&error)))?;
+        value.map(|value| self.decode(group, index, &key, &value, body)).transpose()
     }
 }
 
@@ -466,7 +435,7 @@ impl LogStore for RocksStore {
             return Ok(Vec::new());
         }
         let bound = |index| keys::entry(group, generation, index).to_vec();
-        self.twice(|options| {
+        self.with_bodies(|options, body| {
             let mut rows = self.rows(self.entries(), bound(range.start)..bound(range.end), options);
             let (mut found, mut bytes) = (Vec::new(), 0);
             rows.seek_to_first();
@@ -476,23 +445,22 @@ impl LogStore for RocksStore {
                     break;
                 }
                 let index = keys::entry_index(key).unwrap_or_default();
-                found.push(self.decode(group, index, key, value)?);
+                found.push(self.decode(group, index, key, value, body)?);
                 rows.next();
             }
             let next = found.last().map_or(range.start, |last| last.index + 1);
-            rows.status().map_err(|error| self.entry_error(group, next, &error))?;
+            rows.status().map_err(|error| entry_error(group, next, self.read_error(&error)))?;
             Ok(found)
         })
     }
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
-        self.twice(|options| self.read_entry(group, generation, index, &options))
+        self.with_bodies(|options, body| self.read_entry(group, generation, index, &options, body))
     }
 
     fn entry_from_memory(&self, group: GroupId, generation: u32, index: u64) -> Poll<Result<Option<LogEntry>, Error>> {
-        let mut options = ReadOptions::default();
-        options.set_read_tier(ReadTier::BlockCache);
-        match self.read_entry(group, generation, index, &options) {
+        let options = from_memory();
+        match self.read_entry(group, generation, index, &options, &|key, out| self.read_body(key, &options, out)) {
             Ok(Some(entry)) => Poll::Ready(Ok(Some(entry))),
             // Only a full read can tell that an entry is missing or damaged.
             Ok(None) | Err(_) => Poll::Pending,
@@ -522,7 +490,9 @@ impl LogStore for RocksStore {
         } else {
             let options = if sync { synced() } else { WriteOptions::default() };
             let mut removals = Removals::default();
-            let written = self.db.write_opt(self.batch(writes, &mut removals), &options);
+            let batch = self.batch(writes, &mut removals);
+            self.upkeep.wrote(batch.size_in_bytes());
+            let written = self.db.write_opt(batch, &options);
             if removals.has_single_deletes {
                 self.upkeep.removed();
             }
@@ -546,7 +516,6 @@ impl LogStore for RocksStore {
             // Not fatal: the write has succeeded.
             tracing::debug!(%error, "the last synced write is not recorded");
         }
-        self.upkeep.wrote(writes.iter().map(Write::len).sum());
         Ok(())
     }
 
@@ -651,6 +620,21 @@ fn unusable(path: &Path, error: &std::io::Error) -> Error {
 fn shows_damage(error: &rocksdb::Error) -> bool {
     let says = |text| error.as_ref().contains(text);
     says("No such file") || (error.kind() == ErrorKind::Corruption && !says("IO error"))
+}
+
+/// Makes an error of the device name the entry that was being read.
+fn entry_error(group: GroupId, index: u64, error: Error) -> Error {
+    match error {
+        Error::Io(reason) => Error::Unreadable { group, index, reason },
+        damage => damage,
+    }
+}
+
+/// Options for a read that fails if it needs the disk.
+fn from_memory() -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_read_tier(ReadTier::BlockCache);
+    options
 }
 
 /// Options for a read in which RocksDB checks nothing, and so must cache nothing.

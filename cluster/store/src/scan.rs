@@ -50,11 +50,13 @@ impl Scan {
     }
 }
 
-/// The entries of a blob file. Each is `key_len:u64 value_len:u64`, 16 more bytes, the key and the value.
+/// The entries and bodies of a blob file. Each is `key_len:u64 value_len:u64`, 16 more bytes, the key and the value.
 fn blob_records(file: &[u8]) -> Vec<(Vec<u8>, Range<usize>)> {
     let record = |at: usize| {
-        let (len, rest) = file[at..].strip_prefix(&(keys::ENTRY_KEY_LEN as u64).to_le_bytes())?.split_first_chunk()?;
-        let (key, rest) = rest.get(16..)?.split_at_checked(keys::ENTRY_KEY_LEN)?;
+        let is_next = |len: &usize| file[at..].starts_with(&(*len as u64).to_le_bytes());
+        let key_len = [keys::ENTRY_KEY_LEN, keys::BODY_KEY_LEN].into_iter().find(is_next)?;
+        let (len, rest) = file[at + size_of::<u64>()..].split_first_chunk()?;
+        let (key, rest) = rest.get(16..)?.split_at_checked(key_len)?;
         let value = rest.get(..usize::try_from(u64::from_le_bytes(*len)).ok()?)?;
         let start = file.len() - rest.len();
         Some((key.to_vec(), start..start + value.len()))

@@ -6,6 +6,8 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use super::suite::{self, append, entries, entry, remove, state};
 use super::*;
 
+mod sharing;
+
 /// A temporary directory that is deleted on drop.
 pub(super) struct Directory(pub(super) PathBuf);
 
@@ -19,7 +21,7 @@ impl Directory {
     }
 
     pub(super) fn open(&self) -> Result<RocksStore, Error> {
-        RocksStore::open(&self.0, &identity("rabbits", "a"))
+        RocksStore::open(&self.0, &identity("rabbits", "a")).map(|store| store.sharing(suite::find_bodies))
     }
 
     fn open_damaged(&self) -> DamagedStore {
@@ -329,7 +331,7 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
     damage(&directory, ".blob", flip);
     let store = directory.open().expect("only a value is damaged");
     assert_eq!(store.entry(1, 1, 1), Ok(entries.first().cloned()));
-    assert!(store.read_entry(1, 1, 1, &ReadOptions::default()).is_ok(), "the entry is written anew");
+    assert!(store.read_entry(1, 1, 1, &ReadOptions::default(), &|_, _| Ok(())).is_ok(), "the entry is written anew");
 }
 
 #[test]

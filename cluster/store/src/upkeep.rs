@@ -237,9 +237,9 @@ impl Shared {
     }
 }
 
-/// A key range that covers all entries.
+/// A key range that covers all entries and their bodies.
 fn everything() -> Range<Vec<u8>> {
-    vec![]..vec![u8::MAX; super::keys::ENTRY_KEY_LEN + 1]
+    vec![]..super::keys::holders().end
 }
 
 /// Options for a manual compaction that does not block automatic ones.

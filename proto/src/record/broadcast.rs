@@ -11,6 +11,7 @@ use super::{
     take_long, take_u8, take_u64,
 };
 use crate::buffer::Append;
+use crate::machine::BodyName;
 
 /// A payload that is kept outside its batch can take a disk block of its own, so sharing must save at least that.
 const SAVED_BYTES_MIN: usize = 4_096;
@@ -31,6 +32,19 @@ pub struct Part {
     pub range: Range<usize>,
     /// Set if the part is exactly the publish payload of a broadcast.
     pub id: Option<PayloadId>,
+}
+
+impl PayloadId {
+    /// The id as bytes. The names of a session's broadcasts sort in the order of their numbers.
+    pub fn name(&self) -> BodyName {
+        let Self { session: SessionId { node, incarnation, id }, broadcast, ttl_ms, is_repeat } = *self;
+        let numbers = [node, incarnation, id, broadcast, ttl_ms.unwrap_or(0)].map(u64::to_be_bytes);
+        let mut name = [0; size_of::<BodyName>()];
+        let (head, flags) = name.split_at_mut(size_of_val(&numbers));
+        head.copy_from_slice(numbers.as_flattened());
+        flags.copy_from_slice(&[ttl_ms.is_some(), is_repeat].map(u8::from));
+        name
+    }
 }
 
 impl Publish<'_> {

@@ -3,7 +3,7 @@ use super::*;
 
 #[test]
 fn passes_the_store_contract_suite() {
-    suite::run(&|| Box::new(MemoryStore::new()));
+    suite::run(&|| Box::new(MemoryStore::new().sharing(suite::find_bodies)));
 }
 
 #[test]

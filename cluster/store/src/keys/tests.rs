@@ -57,9 +57,8 @@ fn key_ranges_contain_exactly_their_group_or_generation() {
 fn every_flipped_bit_is_noticed_and_corrected() {
     let key = entry(1, 2, 3);
     let mut written = Vec::new();
-    encode_entry(&key, 4, 5, b"payload", &mut written);
-    let payload = decode_record(&key, &written).map(Bytes::copy_from_slice);
-    assert_eq!(payload.and_then(split_entry), Some((4, 5, Bytes::from_static(b"payload"))));
+    encode_entry(&key, &LogEntry { index: 3, term: 4, kind: 5, data: "payload".into() }, &[], &mut written);
+    assert_eq!(decode_record(&key, &written).and_then(split_entry), Some((4, 5, vec![], &b"payload"[..])));
     for bit in 0..written.len() * 8 {
         let mut value = written.clone();
         value[bit / 8] ^= 1 << (bit % 8);

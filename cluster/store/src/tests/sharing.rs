@@ -1,0 +1,139 @@
+//! Shared bodies on the disk.
+
+use super::*;
+use crate::suite::{BODY_LEN, holder};
+
+/// Makes the group's log one entry with these bodies.
+fn hold(group: GroupId, fillers: &[u8]) -> Write {
+    Write::Append { group, generation: 1, entries: vec![holder(1, 1, fillers)], stored_last: 1 }
+}
+
+/// The number of stored bodies, and of their holders.
+fn records(store: &RocksStore) -> [usize; 2] {
+    let rows = || store.db.iterator_cf(store.entries(), rocksdb::IteratorMode::Start).flatten();
+    [keys::BODY_KEY_LEN, keys::HOLDER_KEY_LEN].map(|len| rows().filter(|(key, _)| key.len() == len).count())
+}
+
+/// A store in which groups 1 and 2 hold a body that is in a blob file.
+fn flushed() -> Result<Directory, Error> {
+    let directory = Directory::new();
+    let states = [1, 2].map(|group| Write::State { group, state: state(0) });
+    directory.open()?.write(&[states, [hold(1, &[7]), hold(2, &[7])]].concat(), true)?;
+    directory.open()?;
+    Ok(directory)
+}
+
+#[test]
+fn a_body_is_written_once_and_goes_with_its_last_holder_after_a_restart() -> Result<(), Error> {
+    let removals: [fn(GroupId) -> Write; 5] = [
+        |group| remove(group, 1, 1..2),
+        |group| remove(group, 1, 0..u64::MAX),
+        |group| append(group, 1..2, 2, 1),
+        |group| Write::DropGeneration { group, generation: 1 },
+        |group| Write::DropGroup { group },
+    ];
+    for removal in removals {
+        let directory = Directory::new();
+        let store = directory.open()?;
+        store.write(&[hold(1, &[7, 7]), hold(2, &[7, 8])], false)?;
+        let batch = store.batch(&[hold(3, &[7])], &mut Removals::default());
+        assert!(batch.size_in_bytes() < 300);
+        drop(store);
+        let store = directory.open()?;
+        assert_eq!(records(&store), [2, 3]);
+        store.write(&[removal(2)], false)?;
+        assert_eq!((records(&store), store.entry(1, 1, 1)?), ([1, 1], Some(holder(1, 1, &[7, 7]))));
+        store.write(&[removal(1), hold(3, &[7]), hold(4, &[9]), removal(4)], false)?;
+        assert_eq!((records(&store), store.entry(3, 1, 1)?), ([1, 1], Some(holder(1, 1, &[7]))));
+        store.write(&[removal(3)], false)?;
+        store.db.compact_range_cf(store.entries(), None::<&[u8]>, None::<&[u8]>);
+        assert_eq!(records(&store), [0, 0]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_damaged_body_is_damage_of_its_holders_until_any_holder_is_written() -> Result<(), Error> {
+    for written in [1, 3] {
+        let directory = flushed()?;
+        damage(&directory, ".blob", |bytes| bytes[1_000..3_000].fill(0));
+        let store = directory.open()?;
+        assert_eq!(store.entry_from_memory(1, 1, 1), Poll::Pending);
+        assert_eq!(store.entry(1, 1, 1), Err(Error::Corrupt { group: 1, index: 1 }));
+        assert_eq!(LogStore::entries(&store, 2, 1, 0..9, 0), Err(Error::Corrupt { group: 2, index: 1 }));
+        store.write(&[hold(written, &[7])], true)?;
+        assert!([1, 2, written].iter().all(|group| store.entry(*group, 1, 1) == Ok(Some(holder(1, 1, &[7])))));
+    }
+    Ok(())
+}
+
+#[test]
+fn parity_corrects_a_body_and_it_is_written_anew() -> Result<(), Error> {
+    let directory = flushed()?;
+    damage(&directory, ".blob", |bytes| bytes[1_000] ^= 1);
+    let store = directory.open()?;
+    assert_eq!(store.entry(1, 1, 1)?, Some(holder(1, 1, &[7])));
+    assert!(store.entry_from_memory(1, 1, 1).is_ready());
+    Ok(())
+}
+
+#[test]
+fn a_body_is_salvaged_from_a_file_that_rocksdb_cannot_use_and_stays_shared() -> Result<(), Error> {
+    for part in [".blob", "MANIFEST"] {
+        let (directory, new) = (flushed()?, Directory::new());
+        damage(&directory, part, |bytes| bytes.truncate(bytes.len() - 10));
+        let new = new.open()?;
+        warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false)?;
+        assert_eq!((records(&new), new.entry(2, 1, 1)?), ([1, 2], Some(holder(1, 1, &[7]))), "{part}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_entry_that_is_replaced_during_every_read_is_not_corrupt() -> Result<(), Error> {
+    let directory = flushed()?;
+    let (store, filler) = (directory.open()?, AtomicU32::new(1));
+    store.write(&[hold(1, &[0])], false)?;
+    let read = store.with_bodies(|options, body| {
+        store.read_entry(1, 1, 1, &options, &|key, out| {
+            store.write(&[hold(1, &[filler.fetch_add(1, Ordering::Relaxed) as u8])], false)?;
+            body(key, out)
+        })
+    });
+    assert!(read?.is_some());
+    Ok(())
+}
+
+#[test]
+fn bodies_count_for_the_limit_of_a_read_and_upkeep_frees_their_space() -> Result<(), Error> {
+    let directory = Directory::new();
+    let entries: Vec<_> = (1..=3).map(|index| holder(index, 1, &[index as u8])).collect();
+    directory.open()?.write(&[Write::Append { group: 1, generation: 1, entries, stored_last: 0 }], true)?;
+    let store = directory.open()?;
+    assert_eq!(LogStore::entries(&store, 1, 1, 0..9, 3 * BODY_LEN)?.len(), 2);
+    store.write(&[Write::DropGroup { group: 1 }], false)?;
+    store.upkeep.round().expect("a healthy disk");
+    assert_eq!(number(&store.db, store.entries(), "rocksdb.live-blob-file-size"), 0);
+    Ok(())
+}
+
+#[test]
+fn a_batch_fits_the_buffer_that_it_begins_with() -> Result<(), Error> {
+    let directory = Directory::new();
+    let store = directory.open()?;
+    let large = entry(1, 1, 100_000);
+    for write in [
+        Write::SnapshotChunk { group: 1, generation: 1, snapshot_index: 1, number: 0, data: large.data.clone() },
+        Write::Append { group: 1, generation: 1, entries: vec![large], stored_last: 50 },
+        Write::State { group: 1, state: state(1) },
+        Write::DropGroup { group: 1 },
+        remove(1, 1, 1..20),
+        hold(1, &[1, 1, 2]),
+    ] {
+        let writes = [write];
+        let capacity = batch::capacity(&writes, &Holders::default().plan(&writes, store.find_bodies, |_| false));
+        let len = store.batch(&writes, &mut Removals::default()).size_in_bytes();
+        assert!((len..len + 1_000).contains(&capacity), "{capacity} bytes for {len}");
+    }
+    Ok(())
+}

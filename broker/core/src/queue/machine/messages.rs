@@ -155,12 +155,18 @@ impl QueueMachine {
         u32::try_from(message.stored.body.len() + properties).unwrap_or(u32::MAX)
     }
 
+    #[inline]
+    pub(super) fn refuses_when_full(&self) -> bool {
+        let Arguments { len_max, bytes_max, overflow, .. } = self.config.settings;
+        (len_max.is_some() || bytes_max.is_some()) && overflow != Overflow::DropHead
+    }
+
     /// Whether the queue must refuse a message because it would exceed a length limit. Dead letters that wait for
     /// delivery count as part of the queue, except when the new message is itself a dead letter: it may be one of this
     /// queue's own that is routed back here, and would then block its own delivery forever.
     fn exceeds_limit(&self, size: u32, is_dead_letter: bool) -> bool {
         let Arguments { len_max, bytes_max, .. } = self.config.settings;
-        if (len_max.is_none() && bytes_max.is_none()) || self.config.settings.overflow == Overflow::DropHead {
+        if !self.refuses_when_full() {
             return false;
         }
         // The message would go to a consumer at once, so the length limits do not apply.

@@ -116,8 +116,9 @@ impl Preview {
     /// Adds batches to the current entry.
     pub fn add(&mut self, batches: &Bytes) {
         let (index, placed) = (self.index, record::batches(batches).at(self.entry_len));
+        let speculates = self.machine.lease.speculates && self.machine.allows_speculation();
         for batch in placed.clone().flatten() {
-            if self.machine.lease.speculates && batch.speculation.is_some_and(|since| since.term <= self.machine.term) {
+            if speculates && batch.speculation.is_some_and(|since| since.term <= self.machine.term) {
                 self.batches.push_back(((index, batch.offset), batches.slice_ref(batch.encoded)));
             }
         }
@@ -301,14 +302,18 @@ impl Uncommitted {
 }
 
 impl QueueMachine {
+    /// A queue that refuses messages when it is full does not speculate: the next leader could refuse a message that
+    /// a consumer has got, and its publisher would send it again unmarked.
+    #[inline]
+    fn allows_speculation(&self) -> bool {
+        self.config.kind == Kind::Classic && !self.refuses_when_full()
+    }
+
     /// Whether this is a classic queue with a waiting consumer, and its lease does not allow speculation yet. That part
     /// of a lease lasts for the term, so that even a lone message leaves at once.
     #[inline]
     pub fn should_speculate(&self) -> bool {
-        !self.lease.speculates
-            && self.config.kind == Kind::Classic
-            && self.consumers.any_credit()
-            && self.handover.is_none()
+        !self.lease.speculates && self.allows_speculation() && self.consumers.any_credit() && self.handover.is_none()
     }
 
     /// Whether a preview could deliver the next published message at once.

@@ -469,8 +469,8 @@ fn a_link_with_credit_for_one_message_waits_for_no_commit() {
 }
 
 /// A queue with a consumer of session 0 that has a prefetch limit of 1, and has waited for long.
-fn with_idle_consumer() -> World {
-    let mut world = World::new(Config::default());
+fn with_idle_consumer(config: Config) -> World {
+    let mut world = World::new(config);
     world.step(0, &Step::Attach(1, 0));
     world.finish();
     world.step(1, &Step::Publish(None, None));
@@ -480,7 +480,7 @@ fn with_idle_consumer() -> World {
 
 #[test]
 fn a_delivered_publish_that_is_lost_comes_again_when_its_consumer_has_room() {
-    let mut world = with_idle_consumer();
+    let mut world = with_idle_consumer(Config::default());
     world.step(0, &Step::Receive);
     assert_eq!((world.delivered.len(), world.machine.totals.published), (1, 0));
     world.fail(0, true);
@@ -493,8 +493,19 @@ fn a_delivered_publish_that_is_lost_comes_again_when_its_consumer_has_room() {
 
 #[test]
 fn a_lost_publish_that_nobody_has_got_is_not_marked() {
-    let mut world = with_idle_consumer();
+    let mut world = with_idle_consumer(Config::default());
     world.fail(0, true);
     world.finish();
     assert_eq!((world.lost, world.delivered.len(), world.machine.totals.redelivered), (1, 1, 0));
+}
+
+#[test]
+fn a_message_that_the_next_leader_refuses_was_not_delivered() {
+    let mut config = Config::default();
+    (config.settings.len_max, config.settings.overflow) = (Some(0), Overflow::RejectPublish);
+    let mut world = with_idle_consumer(config);
+    world.step(0, &Step::Receive);
+    world.fail(0, true);
+    world.finish();
+    assert_eq!(world.delivered.len() as u64 + world.machine.totals.refused, 1);
 }

@@ -1,14 +1,21 @@
 //! A disk that does not answer holds up only those who need it.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
+use serde_json::json;
 use warren_tests::amqp::Client;
-use warren_tests::amqp::method::{BasicConsume, TxCommit, TxCommitOk, TxSelect};
-use warren_tests::amqp::shorthand::{ack, consume, counts, drain, durable, prefetch, quorum, until_ready, with};
+use warren_tests::amqp::method::{BasicConsume, QueueDeclare, TxCommit, TxCommitOk, TxSelect};
+use warren_tests::amqp::shorthand::{
+    ack, bind, consume, counts, drain, durable, fill, prefetch, quorum, until_ready, with,
+};
 use warren_tests::amqp::wire::{Properties, Table};
-use warren_tests::cluster::{Cluster, NODES};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
+
+use crate::members::ctl;
 
 /// So many bodies of this size cause a snapshot, so a restarted replica does not read the first ones again.
 const COUNT: u32 = 30;
@@ -25,6 +32,19 @@ fn slow_disk(cluster: &Cluster) -> [String; 2] {
     let status = Command::new("cc").args(["-shared", "-fPIC", "-o", &library]).arg(source).arg("-ldl").status();
     assert!(status.as_ref().is_ok_and(|status| status.success()), "{status:?}");
     [library, switch]
+}
+
+/// Starts a cluster. Returns for each node the file that stops its syncs. The HTTP API is at the address for TLS.
+fn start_with_switches() -> (Cluster, [String; NODES]) {
+    let mut cluster = Cluster::prepare(&[]);
+    let [library, switch] = slow_disk(&cluster);
+    let switches = std::array::from_fn(|node| format!("{switch}{node}"));
+    for (node, switch) in switches.iter().enumerate() {
+        let api = ("WARREN_MANAGEMENT_LISTEN", &*cluster.tls_address(node));
+        cluster.spawn_with(node, &[("LD_PRELOAD", &library), ("SYNC_MS", "3600000"), ("SLOW_WHILE", switch), api]);
+    }
+    cluster.await_healthy();
+    (cluster, switches)
 }
 
 fn connect(cluster: &Cluster, node: usize) -> Client {
@@ -137,5 +157,68 @@ fn the_only_worker_goes_on_while_a_backlog_a_stream_and_dead_letters_wait_for_th
     until_ready(&mut client, 1, "dead", COUNT);
     assert!(drain(&mut client, 1, "dead").into_iter().eq((0..COUNT).map(body)));
     drop((client, worker, reader));
+    cluster.finish();
+}
+
+#[test]
+fn a_shovel_on_a_node_that_lags_routes_by_a_binding_that_was_made_elsewhere() {
+    let (cluster, switches) = start_with_switches();
+    // A transient source needs no disk, wherever it is.
+    let mut client = connect(&cluster, 0);
+    client.call(1, &QueueDeclare { durable: false, ..durable("source") });
+    client.call(1, &quorum("target"));
+    let shovel =
+        json!({"src-uri": "amqp://", "src-queue": "source", "dest-uri": "amqp://", "dest-exchange": "amq.fanout"});
+    ctl(&cluster, 0, &["set_parameter", "shovel", "s", &shovel.to_string()]);
+    let sick = await_some("the shovel runs", PATIENCE, || {
+        let rows = cluster.rows(0, &["shovel_status"])?;
+        let runs = |node: &usize| rows.iter().any(|row| row["state"] == "running" && row["node"] == name(*node));
+        (0..NODES).find(runs).ok_or_else(|| format!("{rows:?}"))
+    });
+    let healthy = (sick + 1) % NODES;
+    client = connect(&cluster, healthy);
+
+    fs::write(&switches[sick], "").expect("the node's directory can be written");
+    client.call(1, &bind("target", "amq.fanout", ""));
+    fill(&mut client, "source", &["first", "second"]);
+    await_some("the shovel has taken both messages", PATIENCE, || {
+        let rows = cluster.rows(healthy, &["shovel_status"])?;
+        let has_taken = rows.iter().any(|row| row["pending"] == 2 || row["forwarded"] == 2);
+        has_taken.then_some(()).ok_or_else(|| format!("{rows:?}"))
+    });
+    fs::remove_file(&switches[sick]).expect("it was written");
+
+    until_ready(&mut client, 1, "target", 2);
+    assert_eq!(drain(&mut client, 1, "target"), ["first", "second"]);
+    drop(client);
+    cluster.finish();
+}
+
+#[test]
+fn the_http_api_of_a_node_that_lags_refuses_a_user_who_was_deleted_elsewhere() {
+    let (cluster, switches) = start_with_switches();
+    ctl(&cluster, 0, &["add_user", "a", "b"]);
+    ctl(&cluster, 0, &["set_user_tags", "a", "administrator"]);
+    let ask = |path: &str| {
+        let mut stream = TcpStream::connect(cluster.tls_address(2)).expect("HTTP is served");
+        let request = format!("GET /api/{path} HTTP/1.1\r\nconnection: close\r\nauthorization: Basic YTpi\r\n\r\n");
+        stream.write_all(request.as_bytes()).expect("the connection is open");
+        stream
+    };
+    let status = |mut stream: TcpStream| {
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).expect("an answer");
+        answer.split(' ').nth(1).unwrap_or_default().to_owned()
+    };
+    assert_eq!(status(ask("users")), "200");
+
+    fs::write(&switches[2], "").expect("the node's directory can be written");
+    ctl(&cluster, 0, &["delete_user", "a"]);
+    let waiting = ask("users");
+    // A probe does not wait, and its answer shows that the node has had time to read the request before it.
+    status(ask("health/checks/local-alarms"));
+    fs::remove_file(&switches[2]).expect("it was written");
+
+    assert_eq!(status(waiting), "401");
     cluster.finish();
 }

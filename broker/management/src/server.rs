@@ -394,6 +394,10 @@ impl Server {
         let _large_body;
         let mut permit = None;
         if route.access != Access::Anybody || route.is_hidden_by(&self.api.rules) {
+            // The changes that a lagging node waits for may revoke this user's access.
+            if !route.path.starts_with("/health/") {
+                self.api.admin.catch_up().await;
+            }
             let authorization = call.header("authorization");
             let login = Box::pin(self.api.logins.login(peer, authorization)).await?;
             route.access.check(&login.user, &call, &self.api.admin.catalog())?;
@@ -406,9 +410,6 @@ impl Server {
             let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route, &user)).await;
             (call.body, _large_body) = read.map_err(|_| body_timed_out())??;
             caller.repair.request_ended();
-            if !route.path.starts_with("/health/") {
-                self.api.admin.catch_up().await;
-            }
             if route.is_heavy {
                 permit = Some(Rc::new(self.heavy.acquire(user, 1).await));
             }

@@ -3,9 +3,10 @@
 //! ```text
 //!   state machine: dead letter ──▶ annotations ──▶ routing ──▶ QueueClient of each target ──▶ the target's leader
 //!              ▲                                                        │
-//!              └──────────── DeadLettersDelivered in the log ◀──────────┘  once sent (at-most-once),
-//!                                                                          or once all targets have confirmed it
+//!              └──────────── DeadLettersDelivered in the log ◀──────────┘  once all targets have answered
 //! ```
+//!
+//! A dead letter that is refused or times out is sent again only with the strategy at-least-once.
 //!
 //! Messages of a delayed exchange take the same path when their delay has passed: they are dead letters of the hidden
 //! queue that held them, without a death, and always delivered at least once.
@@ -112,6 +113,8 @@ struct PublisherSession {
     steps: u32,
     /// When `steps` was last reduced.
     steps_ms: u64,
+    /// Whether a dead letter that is refused or times out is sent again.
+    at_least_once: bool,
     /// Dead letters to send again, from `repeat_ms` on.
     to_repeat: BTreeSet<u64>,
     repeat_ms: u64,
@@ -134,7 +137,8 @@ struct DeadLetterFanout {
     broadcast: Option<u64>,
     /// Each remaining target, with the message's TTL there.
     targets: VecDeque<(GroupId, Option<u64>)>,
-    at_least_once: bool,
+    /// Whether the state machine keeps the dead letter until its targets have answered.
+    is_kept: bool,
     /// Since when the copy for the next target has waited for the unapplied bytes to fall below [`FANOUT_BYTES_MAX`].
     waiting_since_ms: u64,
 }
@@ -207,6 +211,7 @@ impl DeadLetterPublisher {
                 has_more: false,
                 steps: 0,
                 steps_ms: now_ms,
+                at_least_once: false,
                 to_repeat: BTreeSet::new(),
                 repeat_ms: 0,
                 due: BTreeSet::new(),
@@ -331,7 +336,10 @@ impl DeadLetterPublisher {
         if targets.is_empty() {
             return session.delivered.push(id);
         }
-        if at_least_once {
+        session.at_least_once = at_least_once;
+        // A transient queue has no next leader. In a queue that refuses messages, a kept dead letter takes up room.
+        let is_kept = at_least_once || (!queue.is_transient() && queue.settings.overflow == Overflow::DropHead);
+        if is_kept {
             let groups = targets.iter().map(|target| target.group).collect();
             session.undelivered.insert(id, groups);
         }
@@ -352,7 +360,7 @@ impl DeadLetterPublisher {
             broadcast: session.clients.next_broadcast(&message.as_publish(), targets.len()),
             message,
             targets,
-            at_least_once,
+            is_kept,
             waiting_since_ms: now_ms,
         });
     }
@@ -519,18 +527,18 @@ impl PublisherSession {
             && let Some(fanout) = &mut self.fanout
             && let Some((group, ttl_ms)) = fanout.targets.pop_front()
         {
-            let (id, at_least_once) = (fanout.origin.id, fanout.at_least_once);
+            let (id, is_kept) = (fanout.origin.id, fanout.is_kept);
             fanout.waiting_since_ms = now_ms;
             let mut publish = fanout.message.as_publish();
             publish.origin = Some(fanout.origin);
             publish.ttl_ms = ttl_ms;
-            let confirm = at_least_once.then_some((CHANNEL, id));
+            let confirm = is_kept.then_some((CHANNEL, id));
             self.targets.insert(group);
             self.clients.client(group).publish_copy(&publish, fanout.broadcast, confirm, now_ms);
             self.copied_bytes += publish.payload_len();
             if fanout.targets.is_empty() {
                 self.fanout = None;
-                if !at_least_once {
+                if !is_kept {
                     self.delivered.push(id);
                 } else if self.to_repeat.contains(&id) {
                     // A target refused this dead letter before its last copy was sent. Start the retry delay only now,
@@ -550,7 +558,10 @@ impl PublisherSession {
         for notice in notices.drain(..) {
             match notice {
                 QueueNotice::Confirmed(_, range) | QueueNotice::Lost(_, range) => {
-                    range.numbers().for_each(|id| self.on_confirmed(id, group))
+                    range.numbers().for_each(|id| self.on_answered(id, group))
+                }
+                QueueNotice::Refused(_, range, _) if !self.at_least_once => {
+                    range.numbers().for_each(|id| self.on_answered(id, group))
                 }
                 QueueNotice::Refused(_, range, _) => {
                     for id in range.numbers() {
@@ -575,12 +586,14 @@ impl PublisherSession {
         }
     }
 
-    fn on_confirmed(&mut self, id: u64, group: Option<GroupId>) {
+    /// Stops waiting for a target, or after a timeout, for all of them.
+    fn on_answered(&mut self, id: u64, group: Option<GroupId>) {
         let Some(targets) = self.undelivered.get_mut(&id) else {
             return;
         };
-        if let Some(group) = group {
-            targets.remove(&group);
+        match group {
+            Some(group) => _ = targets.remove(&group),
+            None => targets.clear(),
         }
         if targets.is_empty() {
             self.undelivered.remove(&id);

@@ -285,6 +285,18 @@ fn a_new_leader_completes_a_partly_sent_dead_letter_without_duplicates() {
 }
 
 #[test]
+fn a_new_leader_sends_a_dead_letter_that_was_lost_with_a_leader_of_its_target() {
+    let mut world = World::new(AT_MOST_ONCE, 1, TARGETS, 0);
+    world.down = 1;
+    world.run_after(0);
+    world.publisher.stop();
+    world.down = 0;
+    world.run_after(0);
+    assert_eq!(world.ready(), [1; TARGETS]);
+    assert!(!world.source.machine.has_dead_letters());
+}
+
+#[test]
 fn targets_that_do_not_answer_delay_the_other_copies_only_until_the_timeout() {
     for (strategy, in_the_end) in [(AT_MOST_ONCE, [0, 0, 0, 1, 1, 1]), (AT_LEAST_ONCE, [1; TARGETS])] {
         let mut world = World::new(strategy, 1, TARGETS, LARGE);

@@ -145,6 +145,7 @@ fn the_only_worker_goes_on_while_a_backlog_a_stream_and_dead_letters_wait_for_th
     until_ready(&mut client, 1, "dead", 1);
 
     fs::write(&switch, "").expect("the node's directory can be written");
+    client.call(1, &quorum("new"));
     worker.call(1, &consume("jobs", ""));
     reader.call(1, &prefetch(100));
     reader.call(1, &BasicConsume { arguments: Table::from([("x-stream-offset", "first")]), ..consume("log", "") });

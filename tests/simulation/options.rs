@@ -283,6 +283,8 @@ impl Options {
             options.broadcasts = true;
             options.subscribers.extend([Subscriber::to_everything(), Subscriber::to_everything()]);
             options.faults.rots += 20;
+            // All groups tick at the same instant, so a peer link needs room for a heartbeat of each.
+            options.link = options.link.max(16);
         }
         options.mutes =
             mutation.map_or_else(|| is_drawn(82) && !is_unchanged, |mutation| mutation == Mutation::ConfirmsItself);

@@ -428,7 +428,7 @@ impl Session {
     /// Begins a turn. The metadata are read anew in it.
     fn begin_turn(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        self.io.reached = self.view.reached();
+        self.io.reached = self.view.served();
         self.catalog = None;
         self.has_read_permission = false;
         self.is_traced = self.limits.traces.contains(&self.vhost);

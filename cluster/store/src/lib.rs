@@ -13,7 +13,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Poll;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -30,12 +30,14 @@ use warren_cluster::metrics::METRICS;
 
 use self::batch::{Batching, Removals};
 pub use self::damaged::DamagedStore;
+use self::known::KnownGroups;
 use self::synced::Synced;
 use self::upkeep::Upkeep;
 
 mod batch;
 mod damaged;
 mod keys;
+mod known;
 mod manifest;
 mod parity;
 mod scan;
@@ -87,6 +89,7 @@ pub struct RocksStore {
     db: Arc<DB>,
     find_bodies: Option<FindBodies>,
     batching: Mutex<Batching>,
+    known: Mutex<KnownGroups>,
     memtable_bytes: usize,
     /// The error of the first failed write. The log's contents are unknown from then on.
     failed: OnceLock<Error>,
@@ -139,6 +142,8 @@ impl RocksStore {
         store.check_identity(identity)?;
         let holders = store.twice(|options| store.read_holders(options))?;
         store.batching.get_mut().unwrap_or_else(PoisonError::into_inner).holders = holders;
+        // Damage is reported to whoever needs the damaged record.
+        *store.known() = KnownGroups::up_to(store.group_max().unwrap_or(GroupId::MAX));
         manifest::record(&store.path);
         store.upkeep.start()?;
         Ok(store)
@@ -157,6 +162,7 @@ impl RocksStore {
             upkeep: Upkeep::new(db.clone()),
             find_bodies: None,
             batching: Mutex::default(),
+            known: Mutex::new(KnownGroups::up_to(GroupId::MAX)),
             db,
             memtable_bytes,
             failed: OnceLock::new(),
@@ -204,6 +210,10 @@ impl RocksStore {
             }
         }
         Ok(true)
+    }
+
+    fn known(&self) -> MutexGuard<'_, KnownGroups> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn entries(&self) -> &ColumnFamily {
@@ -397,10 +407,12 @@ impl LogStore for RocksStore {
     }
 
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
+if self.known().lacks(group) { return Ok(None); }
         self.twice(|options| self.read_state(group, false, &options))
     }
 
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
+if self.known().lacks(group) { return Ok(Vec::new()); }
         let mut found = BTreeSet::new();
         let families = [(self.entries(), keys::group_entries(group)), (self.replicas(), keys::group_chunks(group))];
         for (family, mut range) in families {
@@ -420,6 +432,7 @@ impl LogStore for RocksStore {
     }
 
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
+if self.known().lacks(group) { return Ok(None); }
         let key = self.key(self.entries(), &keys::generation_entries(group, generation), |rows| rows.seek_to_last())?;
         Ok(key.as_deref().and_then(keys::entry_index))
     }
@@ -490,6 +503,7 @@ impl LogStore for RocksStore {
         } else {
             let options = if sync { synced() } else { WriteOptions::default() };
             let mut removals = Removals::default();
+            self.known().note(writes);
             let batch = self.batch(writes, &mut removals);
             self.upkeep.wrote(batch.size_in_bytes());
             let written = self.db.write_opt(batch, &options);

@@ -55,6 +55,8 @@ pub struct View {
 struct Lag {
     required: AtomicU64,
     reached: AtomicU64,
+    /// The log index up to which clients no longer wait, because this node is too far behind.
+    given_up: AtomicU64,
     peers: ArcSwap<Vec<NodeId>>,
 }
 
@@ -82,10 +84,21 @@ impl View {
         self.lag.required.load(Ordering::Acquire)
     }
 
-    /// The log index up to which nobody needs to wait. Must be read before the catalog.
+    /// The log index that the catalog has reached. Must be read before the catalog.
     #[inline]
     pub fn reached(&self) -> u64 {
         self.lag.reached.load(Ordering::Acquire)
+    }
+
+    /// Like [`View::reached`], for clients. Unlike a message that is confirmed already, they do not wait without end.
+    #[inline]
+    pub fn served(&self) -> u64 {
+        self.reached().max(self.lag.given_up.load(Ordering::Acquire))
+    }
+
+    /// Lets clients go on without the changes that are required now.
+    pub fn give_up(&self) {
+        self.lag.given_up.store(self.required(), Ordering::Release);
     }
 
     /// Sets [`View::required`] and [`View::reached`].

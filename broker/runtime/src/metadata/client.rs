@@ -85,7 +85,7 @@ impl MetadataClient {
     /// Waits until the view shows the changes that other nodes have answered so far. Only a node that lags has to.
     pub async fn catch_up(&self) {
         let required = self.view.required();
-        while self.view.reached() < required {
+        while self.view.served() < required {
             tokio::time::sleep(Duration::from_millis(LAG_POLL_MS)).await;
         }
     }

@@ -337,8 +337,8 @@ impl DeadLetterPublisher {
             return session.delivered.push(id);
         }
         session.at_least_once = at_least_once;
-        // A transient queue has no next leader. In a queue that refuses messages, a kept dead letter takes up room.
-        let is_kept = at_least_once || (!queue.is_transient() && queue.settings.overflow == Overflow::DropHead);
+        // A transient queue has no next leader.
+        let is_kept = at_least_once || (!queue.is_transient() && source.machine().has_room_for_dead_letters());
         if is_kept {
             let groups = targets.iter().map(|target| target.group).collect();
             session.undelivered.insert(id, groups);

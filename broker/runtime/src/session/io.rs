@@ -25,7 +25,7 @@ pub(super) struct Io {
     replies: VecDeque<(u64, CountGuard)>,
     /// The last turn stopped before the end of the input.
     has_input_left: bool,
-    /// [`View::required`](super::View::required) at the last read, and [`View::reached`](super::View::reached) at the
+    /// [`View::required`](super::View::required) at the last read, and [`View::served`](super::View::served) at the
     /// turn's start.
     required: u64,
     pub(super) reached: u64,

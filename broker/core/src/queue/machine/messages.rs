@@ -155,6 +155,13 @@ impl QueueMachine {
         u32::try_from(message.stored.body.len() + properties).unwrap_or(u32::MAX)
     }
 
+    /// Whether dead letters can wait for their confirms without a length limit refusing or dropping other messages.
+    pub fn has_room_for_dead_letters(&self) -> bool {
+        let Arguments { len_max, bytes_max, overflow, .. } = self.config.settings;
+        (len_max.is_none() && bytes_max.is_none())
+            || (overflow == Overflow::DropHead && self.dead_letters_len() < OVERFLOWED_MAX as u64 / 16)
+    }
+
     #[inline]
     pub(super) fn refuses_when_full(&self) -> bool {
         let Arguments { len_max, bytes_max, overflow, .. } = self.config.settings;

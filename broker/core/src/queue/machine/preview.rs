@@ -65,7 +65,7 @@ pub struct Preview {
     uncommitted: VecDeque<Uncommitted>,
     /// How many deliveries at the front of `uncommitted` were sent.
     sent: usize,
-    /// The lease that the leader has last asked for. Only one change is on its way at a time.
+    /// The lease that the leader has last asked for. Only its end can follow a change that is on its way.
     lease: queue::Lease,
     demand: Demand,
 }
@@ -259,7 +259,9 @@ impl Preview {
 
     /// Returns the empty lease to propose, after which the next leader needs no handover.
     pub fn end_lease(&mut self, committed: &QueueMachine) -> Option<queue::Lease> {
-        self.change_lease(committed, queue::Lease::default())
+        let empty = queue::Lease::default();
+        // This need not wait for a change that is on its way: no lease before it can be taken for its commit.
+        (committed.has_lease() && std::mem::replace(&mut self.lease, empty) != empty).then_some(empty)
     }
 
     fn change_lease(&mut self, committed: &QueueMachine, lease: queue::Lease) -> Option<queue::Lease> {

@@ -256,6 +256,7 @@ fn on_a_lagging_node_dead_letters_wait_for_earlier_changes_only() {
     let mut world = World::new(AT_MOST_ONCE, 2, 1, 0);
     for (reached, ready) in [(6, 0), (7, 2)] {
         world.publisher.view.set_progress(reached + 1, reached);
+        world.publisher.view.give_up();
         world.run_after(0);
         assert_eq!(world.ready()[0], ready);
         assert!(ready > 0 || world.publisher.next_tick_ms(world.now_ms).is_some());

@@ -104,8 +104,11 @@ impl MetadataReplica {
             barriers.required = barriers.asked;
         }
         barriers.unpublished.retain(|index| *index > published);
-        let reached = if barriers.unpublished.len() < GIVE_UP_TICKS { published } else { barriers.required };
-        self.setup.client.view().set_progress(barriers.required, reached);
+        let view = self.setup.client.view();
+        view.set_progress(barriers.required, published);
+        if barriers.unpublished.len() >= GIVE_UP_TICKS {
+            view.give_up();
+        }
         barriers.foreign.retain(|(node, barrier)| {
             let hears_suspect = self.peers.get(&barrier.suspect).is_some_and(|state| state.is_up());
             let passes = (barrier.index <= published || (lags && barrier.may_defer)) && !hears_suspect;

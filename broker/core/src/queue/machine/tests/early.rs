@@ -514,3 +514,15 @@ fn a_message_that_the_next_leader_refuses_was_not_delivered() {
     world.finish();
     assert_eq!(world.delivered.len() as u64 + world.machine.totals.refused, 1);
 }
+
+#[test]
+fn a_leader_that_leaves_ends_a_lease_that_is_still_growing() {
+    let mut world = with_idle_consumer(Config::default());
+    world.step(1, &Step::Publish(None, None));
+    world.finish();
+    world.step(0, &Step::Settle(Outcome::Ack));
+    let preview = world.preview.as_mut().expect("a leader has one");
+    assert!(!preview.is_unused(&world.machine) && world.machine.lease.messages == 0);
+    assert_eq!(preview.end_lease(&world.machine), Some(queue::Lease::default()));
+    assert_eq!(preview.grow_lease(&world.machine), None);
+}

@@ -130,14 +130,15 @@ mod tests {
     use super::is_garbled;
 
     #[test]
-    fn a_file_that_cannot_be_read_is_not_garbled() {
-        let dir = tempfile::tempdir().unwrap();
+    fn a_file_that_cannot_be_read_is_not_garbled() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
         assert!(is_garbled(dir.path()).is_err());
         let file = dir.path().join("number");
-        assert!(!is_garbled(&file).unwrap());
+        assert!(!is_garbled(&file)?);
         for (content, expected) in [(&b"17"[..], false), (b"", true), (b"1x", true), (b"\xff", true)] {
-            std::fs::write(&file, content).unwrap();
-            assert_eq!(is_garbled(&file).unwrap(), expected, "{content:?}");
+            std::fs::write(&file, content)?;
+            assert_eq!(is_garbled(&file)?, expected, "{content:?}");
         }
+        Ok(())
     }
 }

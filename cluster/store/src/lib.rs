@@ -407,12 +407,16 @@ impl LogStore for RocksStore {
     }
 
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-if self.known().lacks(group) { return Ok(None); }
+        if self.known().lacks(group) {
+            return Ok(None);
+        }
         self.twice(|options| self.read_state(group, false, &options))
     }
 
     fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
-if self.known().lacks(group) { return Ok(Vec::new()); }
+        if self.known().lacks(group) {
+            return Ok(Vec::new());
+        }
         let mut found = BTreeSet::new();
         let families = [(self.entries(), keys::group_entries(group)), (self.replicas(), keys::group_chunks(group))];
         for (family, mut range) in families {
@@ -432,7 +436,9 @@ if self.known().lacks(group) { return Ok(Vec::new()); }
     }
 
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
-if self.known().lacks(group) { return Ok(None); }
+        if self.known().lacks(group) {
+            return Ok(None);
+        }
         let key = self.key(self.entries(), &keys::generation_entries(group, generation), |rows| rows.seek_to_last())?;
         Ok(key.as_deref().and_then(keys::entry_index))
     }

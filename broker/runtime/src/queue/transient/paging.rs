@@ -391,13 +391,13 @@ mod tests {
         let files = PagingFiles::new(std::env::temp_dir());
         let all: Vec<Paged> = (0..200).map(|byte| files.write(vec![byte; 300_000].into()).expect("a file")).collect();
         for (paged, byte) in all.iter().zip(0..) {
-            assert_eq!(read(&paged).expect("readable"), vec![byte; 300_000]);
+            assert_eq!(read(paged).expect("readable"), vec![byte; 300_000]);
         }
         files.settle();
         assert_eq!(files.shared.unwritten.load(Ordering::Relaxed), 0);
         for (paged, byte) in all.iter().zip(0..) {
             assert!(paged.unwritten().is_none());
-            assert_eq!(read(&paged).expect("readable"), vec![byte; 300_000]);
+            assert_eq!(read(paged).expect("readable"), vec![byte; 300_000]);
         }
     }
 

@@ -190,7 +190,8 @@ progress() {
     crates=$(grep -c '^name = ' "$TOP/Cargo.lock")
     if [ "$groups" -lt 6 ] && grep -q 'Compiling librocksdb-sys' "$1"; then what="compiling RocksDB"; fi
     # The shares of a build's time on 2 cores.
-    percent="$((40 * libraries / crates + 4 * (groups < 6 ? groups : 6) + 3 * (own < 15 ? own : 15))) %"
+    percent=$((40 * libraries / crates + 4 * (groups < 6 ? groups : 6) + 3 * (own < 15 ? own : 15)))
+    percent="$((percent < 99 ? percent : 99)) %"
   fi
   printf '%7s  %s%s' "$(minutes "$2")" "${percent:+$percent, }" "${what:-fetching libraries}"
 }

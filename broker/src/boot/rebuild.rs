@@ -92,7 +92,7 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
             return refuse(&format!("it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"));
         }
         remove(&new_log)?;
-        let new = RocksStore::open(&new_log, identity)?.sharing(find_bodies);
+        let new = RocksStore::open(&new_log, identity)?.sharing(find_bodies).trusting_bodies();
         let Copied { is_complete, has_all_replicas } = copy(&source, &new, identity, outdated.exists(), order.exists())
             .inspect_err(|_| {
                 tracing::error!(

@@ -37,7 +37,7 @@ impl RocksStore {
     pub(super) fn batch(&self, writes: &[Write], removals: &mut Removals) -> WriteBatch {
         let (entries_family, replicas_family) = (self.entries(), self.replicas());
         let Batching { holders, value } = &mut *self.batching.lock().unwrap_or_else(PoisonError::into_inner);
-        let plan = holders.plan(writes, self.find_bodies, |key| self.is_in_memory(key));
+        let plan = holders.plan(writes, self.find_bodies, |key| self.trusts_bodies || self.is_in_memory(key));
         let mut batch = WriteBatch::with_capacity_bytes(capacity(writes, &plan));
         for change in &plan.changes {
             let (key, payload) = match change {

@@ -88,6 +88,7 @@ pub struct RocksStore {
     path: PathBuf,
     db: Arc<DB>,
     find_bodies: Option<FindBodies>,
+    trusts_bodies: bool,
     batching: Mutex<Batching>,
     known: Mutex<KnownGroups>,
     memtable_bytes: usize,
@@ -155,12 +156,20 @@ impl RocksStore {
         self
     }
 
+    /// For a new store into which another is copied, group by group. It has just written all its bodies, so a further
+    /// holder does not write a flushed one again.
+    pub fn trusting_bodies(mut self) -> Self {
+        self.trusts_bodies = true;
+        self
+    }
+
     fn new(path: PathBuf, db: DB, memtable_bytes: usize, synced: Option<Synced>) -> Self {
         let db = Arc::new(db);
         Self {
             path,
             upkeep: Upkeep::new(db.clone()),
             find_bodies: None,
+            trusts_bodies: false,
             batching: Mutex::default(),
             known: Mutex::new(KnownGroups::up_to(GroupId::MAX)),
             db,

@@ -13,7 +13,7 @@ use std::path::Path;
 const FILE: &str = "LENGTH-SYNCED";
 /// A manifest or a write-ahead log consists of blocks of this size, which hold records: `crc:u32 len:u16 type:u8 data`.
 pub(super) const BLOCK: usize = 32 << 10;
-pub(super) const HEADER_LEN: usize = 7;
+const HEADER_LEN: usize = 7;
 
 fn current(directory: &Path) -> Option<String> {
     Some(fs::read_to_string(directory.join("CURRENT")).ok()?.trim().to_owned())
@@ -32,24 +32,25 @@ pub(super) fn record(directory: &Path) -> Option<()> {
     // A record that is being written, or that has not fitted on the disk, may never be completed.
     let mut last_block = vec![0; len as usize % BLOCK];
     manifest.read_exact_at(&mut last_block, len - len % BLOCK as u64).ok()?;
-    (!last_block.is_empty() && whole_len(&last_block) == last_block.len())
+    (!last_block.is_empty() && intact_len(&last_block) == last_block.len())
         .then(|| fs::write(directory.join(FILE), text).ok())?
 }
 
-/// Whether the manifest's whole records end before the recorded length.
+/// Whether the manifest's intact records end before the recorded length.
 pub(super) fn is_cut(directory: &Path) -> bool {
     let is_cut = || {
         let text = fs::read_to_string(directory.join(FILE)).ok()?;
         let (line, _) = text.trim().split_once('\n').filter(|(one, other)| one == other)?;
         let (name, len) = line.split_once(' ')?;
-        Some(current(directory)? == name && whole_len(&fs::read(directory.join(name)).ok()?) < len.parse().ok()?)
+        Some(current(directory)? == name && intact_len(&fs::read(directory.join(name)).ok()?) < len.parse().ok()?)
     };
     is_cut().unwrap_or(false)
 }
 
-/// Where the last whole record ends. RocksDB checks the records' contents.
-fn whole_len(manifest: &[u8]) -> usize {
-    std::iter::successors(Some(0), |end| Some(record_after(manifest, *end)?.end)).last().unwrap_or(0)
+/// The length of the intact records with which a manifest or a write-ahead log begins.
+pub(super) fn intact_len(file: &[u8]) -> usize {
+    let is_intact = |record: &Range<usize>| file[record.start..].starts_with(&checksum(&file[record.clone()]));
+    std::iter::successors(Some(0), |end| Some(record_after(file, *end).filter(is_intact)?.end)).last().unwrap_or(0)
 }
 
 /// The place of the record that follows the one that ends at `end`, if it is whole.
@@ -58,6 +59,11 @@ pub(super) fn record_after(file: &[u8], end: usize) -> Option<Range<usize>> {
     let &[.., low, high, 1..=u8::MAX] = file.get(start..start + HEADER_LEN)? else { return None };
     let end = start + HEADER_LEN + usize::from(u16::from_le_bytes([low, high]));
     (end <= file.len().min((start + 1).next_multiple_of(BLOCK))).then_some(start..end)
+}
+
+/// The checksum with which an intact `record` begins.
+pub(super) fn checksum(record: &[u8]) -> [u8; 4] {
+    crc32c::crc32c(&record[HEADER_LEN - 1..]).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
 }
 
 /// Writes RocksDB's file `CURRENT` anew if it names no manifest. It holds nothing but that name.

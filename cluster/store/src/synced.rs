@@ -2,6 +2,7 @@
 //!
 //! RocksDB cannot tell a write-ahead log that was cut or deleted from one whose last writes never happened. This file
 //! can: a store that recovers fewer writes, or needs a log that has become shorter, has lost what it had acknowledged.
+//! Only intact records count for a log's length, because RocksDB takes zeros or a damaged header for the log's end.
 //!
 //! RocksDB's own checks do not suit. Tracking the logs in the manifest adds syncs to the writes. `track_and_verify_wals`
 //! also reports an earlier log that has lost only unsynced writes, as it may in any power cut.
@@ -24,7 +25,7 @@ use bytes::Buf as _;
 use rocksdb::DB;
 use warren_cluster::log::Error;
 
-use super::{open_error, read_only_options};
+use super::{manifest, open_error, read_only_options, unusable};
 
 /// The file's name in the store's directory.
 pub(super) const FILE: &str = "SYNCED";
@@ -90,16 +91,16 @@ pub(super) fn sequence(directory: &Path) -> u64 {
     read(0).filter(|sequence| read(1) == Some(!sequence)).unwrap_or(0)
 }
 
-/// Reports damage if the store needs a log that is missing or cut. This must precede an open for writing, which flushes
-/// what is left and so needs none of the logs any more.
+/// Reports damage if the store needs a log that is missing, cut or corrupt. This must precede an open for writing,
+/// which flushes what is left and so needs none of the logs any more.
 pub(super) fn check_logs(directory: &Path) -> Result<(), Error> {
-    let Some(number) = last_short_log(directory) else { return Ok(()) };
+    let Some(number) = last_short_log(directory)? else { return Ok(()) };
     // RocksDB deletes the logs that it has flushed. This opens only the default family, so it loads no entries.
     let db = DB::open_for_read_only(&read_only_options(), directory, false);
     let first_needed = db.and_then(|db| db.property_int_value("rocksdb.min-log-number-to-keep"));
     match first_needed.map_err(|error| open_error(directory, &error)) {
         Ok(Some(first_needed)) if number >= first_needed => {
-            let reason = format!("its write-ahead log {number:06}.log is missing or cut");
+            let reason = format!("its write-ahead log {} is missing, cut or corrupt", log_name(number));
             Err(Error::Damaged { path: directory.to_path_buf(), reason })
         }
         Err(error) if !error.is_damage() => Err(error),
@@ -109,19 +110,33 @@ pub(super) fn check_logs(directory: &Path) -> Result<(), Error> {
 }
 
 /// The highest number of a log that is shorter than it was when it was synced.
-fn last_short_log(directory: &Path) -> Option<u64> {
-    let bytes = fs::read(directory.join(FILE)).ok()?;
-    let short = bytes.get(SEQUENCE_LEN..)?.as_chunks::<LOG_LEN>().0.iter().filter_map(|log| {
+fn last_short_log(directory: &Path) -> Result<Option<u64>, Error> {
+    // An error of the device must not make the check pass.
+    let read = |name: &str| {
+        fs::read(directory.join(name)).or_else(|error| match error.kind() {
+            io::ErrorKind::NotFound => Ok(Vec::new()),
+            io::ErrorKind::PermissionDenied => Err(unusable(directory, &error)),
+            _ => Err(Error::Io(format!("cannot read {name} in {}: {error}", directory.display()))),
+        })
+    };
+    let mut last = None;
+    for log in read(FILE)?.get(SEQUENCE_LEN..).unwrap_or_default().as_chunks::<LOG_LEN>().0 {
         let mut log = log.as_slice();
         let (number, len) = (log.get_u64_le(), log.get_u64_le());
-        (log.get_u32_le() == checksum(number, len) && log_len(directory, number).ok()? < len).then_some(number)
-    });
-    short.max()
+        if log.get_u32_le() == checksum(number, len) && len > manifest::intact_len(&read(&log_name(number))?) as u64 {
+            last = last.max(Some(number));
+        }
+    }
+    Ok(last)
+}
+
+fn log_name(number: u64) -> String {
+    format!("{number:06}.log")
 }
 
 /// The present length of a log; 0 if it is missing.
 fn log_len(directory: &Path, number: u64) -> io::Result<u64> {
-    match fs::metadata(directory.join(format!("{number:06}.log"))) {
+    match fs::metadata(directory.join(log_name(number))) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
         metadata => Ok(metadata?.len()),
     }

@@ -179,7 +179,7 @@ fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Err
 }
 
 #[test]
-fn a_missing_or_cut_write_ahead_log_is_damage() {
+fn a_missing_cut_or_garbled_write_ahead_log_is_damage() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     for index in 1..=3 {
@@ -190,19 +190,21 @@ fn a_missing_or_cut_write_ahead_log_is_damage() {
     }
     let logs = logs(&directory);
     assert!(logs.len() >= 3, "{logs:?}");
-    for (name, is_cut) in logs.iter().flat_map(|name| [(name, true), (name, false)]) {
+    for (name, how) in logs.iter().flat_map(|name| ["missing", "cut", "zeros", "length", "type"].map(|how| (name, how)))
+    {
         let copy = killed(&directory);
-        let path = copy.0.join(name);
-        let bytes = std::fs::read(&path).expect("a readable file");
-        std::fs::remove_file(&path).expect("a writable directory");
-        if is_cut {
-            std::fs::write(&path, &bytes[..bytes.len() / 2]).expect("a writable directory");
+        match how {
+            "missing" => std::fs::remove_file(copy.0.join(name)).expect("a writable directory"),
+            "cut" => damage(&copy, name, |bytes| bytes.truncate(bytes.len() / 2)),
+            "zeros" => damage(&copy, name, |bytes| bytes.fill(0)),
+            "length" => damage(&copy, name, |bytes| bytes[5] ^= 0x10),
+            _ => damage(&copy, name, |bytes| bytes[6] ^= 4),
         }
-        assert!(refusal(&copy).is_damage(), "{name:?}, cut: {is_cut}");
+        assert!(refusal(&copy).is_damage(), "{name}: {how}");
         assert!(refusal(&copy).is_damage(), "the first attempt has hidden the damage");
         let left = copy.open_damaged();
         let kept = (1..=3).filter(|index| left.entry(1, 1, *index) == Ok(Some(entry(*index, 1, 20))));
-        assert!(left.has_forgotten() && kept.count() >= 2, "{name:?}, cut: {is_cut}");
+        assert!(left.has_forgotten() && kept.count() >= 2, "{name}: {how}");
     }
 }
 

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use rocksdb::DB;
 
-use super::manifest::{self, BLOCK, HEADER_LEN};
+use super::manifest::{self, BLOCK};
 use super::{database_options, keys};
 
 /// The directory, which is deleted on drop. It has links to the store's files, and copies of its write-ahead logs.
@@ -83,8 +83,7 @@ fn accept_records(log: &mut [u8]) {
             end = (end + 1).next_multiple_of(BLOCK);
             continue;
         };
-        let crc = crc32c::crc32c(&log[record.start + HEADER_LEN - 1..record.end]);
-        let masked = crc.rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes();
+        let masked = manifest::checksum(&log[record.clone()]);
         damaged.push((record.start, masked));
         if log[record.start..].starts_with(&masked) {
             damaged.drain(..).for_each(|(at, masked)| log[at..at + masked.len()].copy_from_slice(&masked));

@@ -68,6 +68,14 @@ fn a_damaged_body_is_damage_of_its_holders_until_any_holder_is_written() -> Resu
 }
 
 #[test]
+fn a_copy_of_a_store_does_not_write_a_flushed_body_again() -> Result<(), Error> {
+    let directory = flushed()?;
+    let len = |store: RocksStore| store.batch(&[hold(3, &[7])], &mut Removals::default()).size_in_bytes();
+    assert!(len(directory.open()?) > BODY_LEN && len(directory.open()?.trusting_bodies()) < BODY_LEN);
+    Ok(())
+}
+
+#[test]
 fn parity_corrects_a_body_and_it_is_written_anew() -> Result<(), Error> {
     let directory = flushed()?;
     damage(&directory, ".blob", |bytes| bytes[1_000] ^= 1);

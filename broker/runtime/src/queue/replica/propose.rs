@@ -3,8 +3,8 @@
 //! While the leader has a preview, the batches of consumers join the next entry as soon as they arrive. Their order and
 //! their time are fixed from then on, so the preview can apply them before the entry is proposed.
 //!
-//! Nobody waits for the commit of settlements whose next deliveries leave early. They are collected for an interval,
-//! because a round of Raft for each would take most of the processor time.
+//! Nobody waits for the commit of settlements and gets whose deliveries leave early. They are collected for an
+//! interval, because a round of Raft for each would take most of the processor time.
 
 use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
@@ -37,7 +37,7 @@ pub(super) struct Proposals {
     time_ms: u64,
     /// Whether nothing may be added to the entry: it is a tick, or Raft has refused it.
     is_sealed: bool,
-    /// Whether the entry has anything but settlements.
+    /// Whether the entry has anything but settlements and requests for deliveries.
     is_awaited: bool,
     /// When this leader last proposed an entry.
     proposed_ms: u64,

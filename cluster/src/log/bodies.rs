@@ -6,7 +6,7 @@
 //! Invariants:
 //! - After each atomic write, a body is stored if and only if an entry holds it. So no crash can part the two.
 //! - A new holder only relies on a body that the store has just verified, and otherwise writes it again. So the repair
-//!   of one holder repairs all of them.
+//!   of one holder repairs all of them. Only a rebuild relies on bodies that it has merely written.
 //! - No decision needs a read from the disk, for which all groups' writes would wait.
 
 use std::collections::{BTreeMap, BTreeSet};

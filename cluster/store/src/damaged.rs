@@ -54,7 +54,9 @@ impl DamagedStore {
         let open_with_new_manifest = || open(Some(View::with_new_manifest(path).map_err(failed)?));
         manifest::restore_current(path);
         let (db, view) = match synced::check_logs(path).and_then(|()| open(None)) {
-            _ if manifest::is_cut(path) => open_with_new_manifest()?,
+            _ if manifest::is_cut(path).or_else(|error| is_damage(&error).then_some(true).ok_or(error))? => {
+                open_with_new_manifest()?
+            }
             Ok(opened) if opened.0.latest_sequence_number() >= synced::sequence(path) => opened,
             Err(error) if !is_damage(&error) => return Err(error),
             _ => match open(Some(View::whole(path).map_err(failed)?)) {

@@ -122,7 +122,7 @@ impl RocksStore {
         let memtable_bytes = (node_memory / 96).clamp(2 * MIB as u64, ENTRIES_BUFFER as u64) as usize;
         let path = path.as_ref().to_path_buf();
         let exists = prepare_directory(&path)?;
-        if manifest::is_cut(&path) {
+        if manifest::is_cut(&path)? {
             return Err(Error::Damaged { path, reason: "its manifest has lost its last records".to_owned() });
         }
         if exists {

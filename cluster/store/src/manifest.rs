@@ -9,6 +9,9 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use super::Error;
+use super::synced::read_for_check;
+
 /// The file's name in the store's directory. It holds the manifest's name and length, twice.
 const FILE: &str = "LENGTH-SYNCED";
 /// A manifest or a write-ahead log consists of blocks of this size, which hold records: `crc:u32 len:u16 type:u8 data`.
@@ -37,14 +40,12 @@ pub(super) fn record(directory: &Path) -> Option<()> {
 }
 
 /// Whether the manifest's intact records end before the recorded length.
-pub(super) fn is_cut(directory: &Path) -> bool {
-    let is_cut = || {
-        let text = fs::read_to_string(directory.join(FILE)).ok()?;
-        let (line, _) = text.trim().split_once('\n').filter(|(one, other)| one == other)?;
-        let (name, len) = line.split_once(' ')?;
-        Some(current(directory)? == name && intact_len(&fs::read(directory.join(name)).ok()?) < len.parse().ok()?)
-    };
-    is_cut().unwrap_or(false)
+pub(super) fn is_cut(directory: &Path) -> Result<bool, Error> {
+    let read = |name| read_for_check(directory, name);
+    let text = String::from_utf8(read(FILE)?).unwrap_or_default();
+    let line = text.trim().split_once('\n').filter(|(one, other)| one == other);
+    let Some((name, len)) = line.and_then(|(line, _)| line.split_once(' ')) else { return Ok(false) };
+    Ok(read("CURRENT")?.trim_ascii() == name.as_bytes() && intact_len(&read(name)?) < len.parse().unwrap_or(0))
 }
 
 /// The length of the intact records with which a manifest or a write-ahead log begins.

@@ -109,16 +109,18 @@ pub(super) fn check_logs(directory: &Path) -> Result<(), Error> {
     }
 }
 
+/// A file's content; none if it is missing. An error of the device must not make a check pass.
+pub(super) fn read_for_check(directory: &Path, name: &str) -> Result<Vec<u8>, Error> {
+    fs::read(directory.join(name)).or_else(|error| match error.kind() {
+        io::ErrorKind::NotFound => Ok(Vec::new()),
+        io::ErrorKind::PermissionDenied => Err(unusable(directory, &error)),
+        _ => Err(Error::Io(format!("cannot read {name} in {}: {error}", directory.display()))),
+    })
+}
+
 /// The highest number of a log that is shorter than it was when it was synced.
 fn last_short_log(directory: &Path) -> Result<Option<u64>, Error> {
-    // An error of the device must not make the check pass.
-    let read = |name: &str| {
-        fs::read(directory.join(name)).or_else(|error| match error.kind() {
-            io::ErrorKind::NotFound => Ok(Vec::new()),
-            io::ErrorKind::PermissionDenied => Err(unusable(directory, &error)),
-            _ => Err(Error::Io(format!("cannot read {name} in {}: {error}", directory.display()))),
-        })
-    };
+    let read = |name: &str| read_for_check(directory, name);
     let mut last = None;
     for log in read(FILE)?.get(SEQUENCE_LEN..).unwrap_or_default().as_chunks::<LOG_LEN>().0 {
         let mut log = log.as_slice();

@@ -378,14 +378,31 @@ fn whoever_sets_a_local_end_needs_the_permissions_that_it_uses() {
     let lines = own.refusal(CREDENTIALS, "federation-upstream", &json!({"uri": foreign.local()}));
     assert!(lines.contains(&no_access), "{lines}");
 
-    // A user's name in a URI is no way around its password.
+    // A user's name in a URI is no way around its password, or around the rule for loopback users.
     let put = |name: &str, value: Json| {
         request(CREDENTIALS, "PUT", &own.parameter("shovel", name), &json!({"value": value})).0
     };
-    let borrowed = json!({"src-uri": format!("amqp://guest:wrong@/{}", own.name), "src-queue": "theirs"});
-    if put("borrowed", but(borrowed)) != 400 {
-        own.await_row("shovels", &json!({"name": "borrowed", "state": "terminated"}));
+    let address = addresses("AMQP").pop().expect("a node");
+    let port = address.rsplit(':').next().expect("a port");
+    let denied = [
+        ("guest:guest@".to_owned(), "may log in as 'guest'"),
+        ("guest@".to_owned(), "may log in as 'guest'"),
+        (format!("0.0.0.0:{port}"), "may log in as 'guest'"),
+        (format!("guest%00guest:@{address}"), "may log in as 'guest'"),
+        (format!("{SETTER}:wrong@"), "Login was refused"),
+        // A closed port and an open one look the same.
+        ("127.0.0.1:1".to_owned(), "no AMQP 0-9-1 broker answers"),
+        (addresses("HTTP").remove(0), "no AMQP 0-9-1 broker answers"),
+    ];
+    for (name, (authority, _)) in denied.iter().enumerate() {
+        let source = json!({"src-uri": format!("amqp://{authority}/{}", own.name), "src-queue": "theirs"});
+        assert_eq!(put(&name.to_string(), but(source)), 201);
     }
+    for (name, (_, reason)) in denied.iter().enumerate() {
+        let row = own.await_row("shovels", &json!({"name": name.to_string(), "state": "terminated"}));
+        assert!(row["reason"].to_string().contains(reason), "{row}");
+    }
+    let valid = but(json!({"dest-uri": own.remote_as(&format!("{SETTER}:secret@"))}));
     assert_eq!(put("valid", valid), 201);
     own.take("mine too", 1);
     own.await_ready("theirs", 1);

@@ -18,7 +18,7 @@ use warren_runtime::internal::{Client, Forwarded, Outgoing, Received};
 use warren_runtime::session::topology::{NewExchange, NewQueue};
 use warren_runtime::session::{Answer, Confirm, Progress, Refusal, Tags};
 
-use crate::remote::Connection;
+use crate::remote::{Connection, Tenant};
 use crate::supervisor::Context;
 
 /// The address under which local ends log in and are counted.
@@ -181,19 +181,30 @@ impl Dial<'_> {
 
     async fn open_side(self, uri: &Uri) -> Result<Side> {
         let shared = &self.context.shared;
+        let tenant = self.user.map(|name| Tenant { name, loopback_users: &shared.limits.loopback_users });
         if !uri.host.is_empty() {
             let permit = self.context.socket_permit(self.vhost)?;
             return Ok(Side::Remote {
-                connection: Connection::open(uri, &self.context.tls, self.name, shared.limits.message_size_max, permit)
-                    .await?,
+                connection: Connection::open(
+                    uri,
+                    &self.context.tls,
+                    self.name,
+                    tenant,
+                    shared.limits.message_size_max,
+                    permit,
+                )
+                .await?,
                 has_consumed: false,
                 is_no_ack: false,
             });
         }
         let mut user = self.user.cloned();
         if uri.has_user {
+            tenant.map_or(Ok(()), |tenant| tenant.check_local_login(uri))?;
+            // An administrator may act as any user without a password, and a tenant as itself.
+            let is_trusted = !uri.has_password && self.user.is_none_or(|setter| setter.as_str() == uri.user);
             let attempt = self.context.catalog().login_attempt(LOOPBACK, &uri.user, uri.password.as_bytes());
-            if !shared.limits.passwords.check(attempt).await {
+            if !is_trusted && !shared.limits.passwords.check(attempt).await {
                 return Err(Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused"));
             }
             user = Some(uri.user.as_str().into());

@@ -18,7 +18,7 @@ use warren_codec::uri::Uri;
 use warren_proto::tls::Settings;
 
 use self::dial::Dialed;
-pub(crate) use self::dial::Options;
+pub(crate) use self::dial::{Options, Tenant};
 use crate::end::{Error, Event, Message, Result};
 use crate::supervisor::SocketPermit;
 
@@ -82,10 +82,12 @@ impl Connection {
         uri: &Uri,
         tls: &Settings,
         name: &str,
+        tenant: Option<Tenant<'_>>,
         body_bytes_max: u64,
         permit: SocketPermit,
     ) -> Result<Self> {
-        let Dialed { stream, input, server_properties, frame_max, heartbeat } = dial::dial(uri, tls, name).await?;
+        let Dialed { stream, input, server_properties, frame_max, heartbeat } =
+            dial::dial(uri, tls, name, tenant).await?;
         let (shared, (linger_tx, linger_rx)) = (Rc::<Shared>::default(), oneshot::channel());
         let own = Rc::clone(&shared);
         actix_rt::spawn(async move {

@@ -3,11 +3,14 @@
 
 use std::str::FromStr;
 
+use warren_core::name::percent_decode;
+
 #[derive(Clone, PartialEq, Eq)]
 pub struct Uri {
     pub is_tls: bool,
-    /// Whether the URI has a user. If not, user and password are `guest`.
+    /// Whether the URI has a user, and a password. What it lacks is `guest`.
     pub has_user: bool,
+    pub has_password: bool,
     pub user: String,
     pub password: String,
     /// Empty if the URI has none.
@@ -32,11 +35,13 @@ impl Uri {
     /// Parses a URI. Without a path, its vhost is `default_vhost`.
     pub fn parse(text: &str, default_vhost: &str) -> Result<Self, String> {
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
-        let (is_tls, default_port) = match scheme {
+        let (is_tls, default_port) = match scheme.to_ascii_lowercase().as_str() {
             "amqp" => (false, 5672),
             "amqps" => (true, 5671),
             _ => return Err("a URI begins with amqp:// or amqps://".to_owned()),
         };
+        // A fragment means nothing. A `#` before an `@` belongs to the password.
+        let rest = rest.split_once('#').filter(|(_, fragment)| !fragment.contains('@')).map_or(rest, |(rest, _)| rest);
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let vhost = match path.get(1..) {
@@ -44,34 +49,36 @@ impl Uri {
             Some(vhost) if vhost.contains('/') => return Err("a slash in a vhost is written %2f".to_owned()),
             Some(vhost) => decode(vhost, "vhost")?,
         };
-        // Otherwise a user and the digits that begin a password would be taken for a host and its port.
-        if path.contains('@') && authority.contains(':') && !authority.contains('@') {
-            return Err("a slash in a password is written %2f, and an @ in a vhost %40".to_owned());
-        }
-        let (credentials, place) = authority.rsplit_once('@').unwrap_or(("guest:guest", authority));
-        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        let (credentials, place) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, "guest"));
         let (host, port) = match place.strip_prefix('[') {
             Some(bracketed) => {
                 let (host, after) = bracketed.split_once(']').ok_or("a bracket is not closed")?;
-                (host, after.strip_prefix(':'))
+                (host, after.strip_prefix(':').or_else(|| (!after.is_empty()).then_some("")))
             }
             None => place.split_once(':').map_or((place, None), |(host, port)| (host, Some(port))),
         };
+        if host.is_empty() && port.is_some() {
+            return Err("a port needs a host".to_owned());
+        }
+        // A user and a password that begins with digits and a slash look like a host, its port and a vhost.
+        let may_be_password = port.is_some() && path.contains('@') && !authority.contains('@');
         let port = port.map_or(Ok(default_port), str::parse);
-        let pair = |pair: &str| {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((decode(key, "query")?, decode(value, "query")?))
-        };
+        // Keys without a value count as absent, and an unknown key may have any value.
+        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+        let pair =
+            |(key, value): (&str, &str)| (key.to_owned(), percent_decode(value).unwrap_or_else(|| value.to_owned()));
         Ok(Self {
             is_tls,
-            has_user: authority.contains('@'),
-            user: decode(user, "user")?,
+            has_user: !credentials.is_empty(),
+            has_password: credentials.contains(':'),
+            user: decode(if credentials.is_empty() { "guest" } else { user }, "user")?,
             password: decode(password, "password")?,
-            host: host.to_owned(),
+            host: decode(host, "host")?,
             port: port.map_err(|_| "the port is not a number up to 65535")?,
             vhost,
-            query: query.split_terminator('&').map(pair).collect::<Result<_, String>>()?,
-            shown: format!("{scheme}://{place}{path}"),
+            query: pairs.map(pair).collect(),
+            shown: if may_be_password { format!("{scheme}://{host}") } else { format!("{scheme}://{place}{path}") },
         })
     }
 
@@ -113,5 +120,5 @@ impl FromStr for Uri {
 }
 
 fn decode(text: &str, what: &str) -> Result<String, String> {
-    warren_core::name::percent_decode(text).ok_or_else(|| format!("the {what} is not percent-encoded UTF-8"))
+    percent_decode(text).ok_or_else(|| format!("the {what} is not percent-encoded UTF-8"))
 }

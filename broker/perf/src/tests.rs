@@ -40,7 +40,9 @@ fn uris() {
     check("amqp://h:1/%2f", ["guest", "guest", "h:1", "/"]);
     check("amqp://u:p@h:1/a%2Fb", ["u", "p", "h:1", "a/b"]);
     check("amqp://u:p%40:@[::1]:65535/v", ["u", "p@:", "[::1]:65535", "v"]);
-    check("amqp://u@[::1]", ["u", "", "[::1]:5672", "/"]);
+    check("amqp://u@[::1]", ["u", "guest", "[::1]:5672", "/"]);
+    check("AMqp://@%68:1/a@b?x=%&y#z", ["guest", "guest", "h:1", "a@b"]);
+    check("amqp://h:1/a@b#c", ["guest", "guest", "h:1", "a@b"]);
     for bad in [
         "amqps://h",
         "h",
@@ -51,6 +53,7 @@ fn uris() {
         "amqp://h/%zz",
         "amqp://h/%ff",
         "amqp://[::1",
+        "amqp://[::1]1",
     ] {
         assert!(bad.parse::<Uri>().is_err(), "{bad}");
     }

@@ -14,6 +14,8 @@ const PREFETCH_DEFAULT: u16 = 1_000;
 const URI_LEN_MAX: usize = 2_048;
 const URIS_MAX: usize = 64;
 const RECONNECT_DELAY_MS_DEFAULT: u64 = 5_000;
+/// RabbitMQ counts the delay in whole seconds. With less, a failing bridge would flood its peer with connections.
+const RECONNECT_DELAY_S_MIN: f64 = 1.0;
 
 pub(super) struct Fields<'a> {
     /// The parameter's name.
@@ -134,6 +136,7 @@ impl<'a> Fields<'a> {
 
     pub(super) fn flow(&mut self, prefetch_keys: &str) -> Flow {
         let delay = self.read("reconnect-delay", "a number", Value::as_f64);
+        let delay = delay.map(|seconds| if seconds > 0.0 { seconds.max(RECONNECT_DELAY_S_MIN) } else { 0.0 });
         let prefetch = self.number(prefetch_keys);
         Flow {
             ack_mode: match self.choice("ack-mode", &["no-ack", "on-publish", "on-confirm"]) {

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 use warren_codec::uri::Uri;
 use warren_core::metadata::{self, Catalog, EffectivePolicies, Parameter, Policy};
 use warren_core::model::ShortStr;
+use warren_core::name::UserName;
 use warren_core::pattern::Pattern;
 
 use super::fields::Fields;
@@ -94,8 +95,8 @@ pub(super) fn set_faults(set: &Parameter) -> Vec<String> {
     members.into_iter().flat_map(faults).collect()
 }
 
-/// An upstream as a policy selects it, with the overrides of its set, and its faults.
-type Selected<'a> = (&'a Parameter, Arc<Upstream>, Vec<String>);
+/// An upstream as a policy selects it, with the overrides of its set; its faults; and the user who limits its links.
+type Selected<'a> = (&'a Parameter, Arc<Upstream>, Vec<String>, Option<&'a UserName>);
 
 /// Appends the links of a vhost.
 pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge>) {
@@ -120,7 +121,7 @@ pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge
     });
     for (kind, name, (policy, upstreams)) in exchanges.chain(queues) {
         let mut keys = BTreeSet::new();
-        for (parameter, upstream, faults) in upstreams {
+        for (parameter, upstream, faults, user) in upstreams {
             let remote = match kind {
                 Kind::Exchange => &upstream.exchange,
                 Kind::Queue => &upstream.queue,
@@ -132,7 +133,7 @@ pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge
                 policy: policy.to_owned(),
                 upstream: Arc::clone(upstream),
             };
-            let bridge = Bridge::new(parameter, faults, Job::Link(Box::new(link)));
+            let bridge = Bridge { user: user.cloned(), ..Bridge::new(parameter, faults, Job::Link(Box::new(link))) };
             // A set may list an upstream twice.
             if keys.insert(bridge.key.clone()) {
                 bridges.push(bridge);
@@ -159,9 +160,11 @@ fn select<'a>(catalog: &'a Catalog, vhost: &'a str, policy: &Policy) -> Vec<Sele
                 // Overrides can name any queue, so they must not get the permissions of whoever set the upstream.
                 if let Some(user) = set.and_then(|set| set.user.as_ref())
                     && upstream.user.as_ref() != Some(user)
-                    && selected.1.uris.iter().any(|uri| uri.host.is_empty())
                 {
-                    selected.2.push(format!("user '{user}' may not put another user's local upstream into a set"));
+                    selected.3 = Some(user);
+                    if selected.1.uris.iter().any(|uri| uri.host.is_empty()) {
+                        selected.2.push(format!("user '{user}' may not put another user's local upstream into a set"));
+                    }
                 }
                 Some(selected)
             };
@@ -179,5 +182,5 @@ fn with_overrides(parameter: &Parameter, overrides: Map<String, Value>) -> Selec
     let mut fields = Fields::of(parameter);
     fields.replace(overrides);
     let upstream = Upstream::read(&mut fields, &parameter.vhost);
-    (parameter, Arc::new(upstream), fields.finish())
+    (parameter, Arc::new(upstream), fields.finish(), parameter.user.as_ref())
 }

@@ -32,8 +32,8 @@ fn each_fault_of_a_shovel_has_a_line() {
         ),
         (
             "src-uri",
-            json!("amqp://u:12/secret@h"),
-            r#""amqp://h" not a valid URI: a slash in a password is written %2f, and an @ in a vhost %40"#,
+            json!("amqp://u:12/secret@h?frame_max=x"),
+            r#""amqp://u" not a valid URI: frame_max is not a number in its range"#,
         ),
         ("src-uri", json!(vec!["amqp://"; 65]), "src-uri has more than 64 URIs"),
         ("uri", json!("amqp://u:secret@h"), r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#),

@@ -5,10 +5,11 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use warren_codec::amqp091::frame::{self, FRAME_MIN_SIZE, Kind, PROTOCOL_HEADER};
 use warren_codec::amqp091::{Method, ShortStr, Table, put_method};
 use warren_codec::uri::Uri;
+use warren_core::name::UserName;
 use warren_proto::tls::Settings;
 
 use super::tls;
@@ -16,6 +17,29 @@ use crate::end::{Error, Result};
 
 /// The largest frames that are accepted, whatever the peer and the URI allow.
 const FRAME_MAX: u32 = 8 << 20;
+
+/// How long a tenant's peer has to greet: the name, TCP, TLS and AMQP take five round trips, of 300 ms around the world,
+/// and a lost packet takes a second. No failure is reported sooner, or its time would tell an open port from a closed one.
+const TENANT_GREETING: Duration = Duration::from_secs(3);
+
+/// The setter of a bridge who is no administrator. Such a user must gain nothing from the node's place in the network.
+#[derive(Clone, Copy)]
+pub(crate) struct Tenant<'a> {
+    pub(crate) name: &'a UserName,
+    pub(crate) loopback_users: &'a [String],
+}
+
+impl Tenant<'_> {
+    /// Checks the login of a URI that leads to this machine.
+    pub(crate) fn check_local_login(self, uri: &Uri) -> Result<()> {
+        // PLAIN ends the user at a NUL.
+        let user = uri.user.split('\0').next().unwrap_or_default();
+        if user != self.name.as_str() && self.loopback_users.iter().any(|name| name == user) {
+            return Err(Error::new(format!("only an administrator's bridge may log in as '{user}' on this machine")));
+        }
+        Ok(())
+    }
+}
 
 /// The values in a URI's query, or RabbitMQ's defaults.
 pub(crate) struct Options {
@@ -30,22 +54,26 @@ pub(crate) struct Options {
 impl Options {
     /// Fails if a known key has an invalid value.
     pub(crate) fn of(uri: &Uri) -> Result<Self, String> {
-        fn number<T: std::str::FromStr>(uri: &Uri, key: &str, default: T) -> Result<T, String> {
-            let given = uri.option(key).map_or(Ok(default), str::parse);
+        let number = |key: &str, default: i64| {
+            let given = uri.option(key).map_or(Ok(default), str::parse).map(|given| given.max(0).unsigned_abs());
             given.map_err(|_| format!("{key} is not a number in its range"))
-        }
+        };
         let mechanism = |name: &String| {
+            let name = name.strip_prefix("amqp_auth_mechanisms:").unwrap_or(name);
             let known = ["PLAIN", "AMQPLAIN", "EXTERNAL"].into_iter().find(|known| known.eq_ignore_ascii_case(name));
             known.ok_or("auth_mechanism is not plain, amqplain or external")
         };
-        let named = uri.query.iter().filter(|(key, _)| key == "auth_mechanism");
+        // RabbitMQ's demonstration mechanism proves the same password as the default ones.
+        let named = uri.query.iter().filter(|(key, name)| key == "auth_mechanism" && !name.ends_with("crdemo"));
         let named: Vec<_> = named.map(|(_, name)| mechanism(name)).collect::<Result<_, _>>()?;
-        tls::settings(uri, Settings::default())?;
+        if uri.is_tls {
+            tls::settings(uri, Settings::default())?;
+        }
         Ok(Self {
-            heartbeat_s: number(uri, "heartbeat", 10)?,
-            timeout_ms: number(uri, "connection_timeout", 60_000)?,
-            channel_max: number(uri, "channel_max", 0)?,
-            frame_max: number(uri, "frame_max", 0)?,
+            heartbeat_s: number("heartbeat", 10)?.try_into().unwrap_or(u16::MAX),
+            timeout_ms: number("connection_timeout", 60_000)?,
+            channel_max: number("channel_max", 0)?.try_into().unwrap_or(0),
+            frame_max: number("frame_max", 0)?.try_into().unwrap_or(0),
             mechanisms: if named.is_empty() { vec!["PLAIN", "AMQPLAIN"] } else { named },
         })
     }
@@ -65,11 +93,50 @@ pub(super) struct Dialed {
     pub(super) heartbeat: Duration,
 }
 
-pub(super) async fn dial(uri: &Uri, tls: &Settings, name: &str) -> Result<Dialed> {
+pub(super) async fn dial(uri: &Uri, tls: &Settings, name: &str, tenant: Option<Tenant<'_>>) -> Result<Dialed> {
     let options = Options::of(uri).map_err(Error::new)?;
+    let limit = Duration::from_millis(options.timeout_ms);
+    let late = |_| Error::new(format!("no answer within {} ms", options.timeout_ms));
+    let Some(tenant) = tenant else {
+        let connect = async { Greeted::connect(uri, tls).await?.log_in(uri, &options, name).await };
+        return timeout(limit, connect).await.map_err(late)?;
+    };
+    // Only an administrator can have named a file.
+    if options.mechanisms.contains(&"EXTERNAL") && uri.option("certfile").is_none() {
+        return Err(Error::new("only an administrator's bridge may log in with the node's certificate"));
+    }
+    let deadline = Instant::now() + TENANT_GREETING;
     let connect = async {
+        let greeted = timeout_at(deadline, Greeted::connect(uri, tls)).await.map_err(Error::from).flatten();
+        let greeted = greeted.map_err(|error| {
+            tracing::debug!(bridge = name, uri = uri.shown, reason = error.text, "a tenant's bridge finds no broker");
+            Error::new("no AMQP 0-9-1 broker answers; only an administrator's bridge shows why")
+        })?;
+        if greeted.is_this_machine {
+            tenant.check_local_login(uri)?;
+        }
+        timeout(limit, greeted.log_in(uri, &options, name)).await.map_err(late)?
+    };
+    let dialed = connect.await;
+    if dialed.is_err() {
+        sleep_until(deadline).await;
+    }
+    dialed
+}
+
+/// A connection whose peer has sent `connection.start`.
+struct Greeted {
+    dialed: Dialed,
+    mechanisms: Bytes,
+    /// By the socket's addresses, so that no spelling of the host matters.
+    is_this_machine: bool,
+}
+
+impl Greeted {
+    async fn connect(uri: &Uri, tls: &Settings) -> Result<Self> {
         let socket = TcpStream::connect((uri.host.as_str(), uri.port)).await?;
         socket.set_nodelay(true)?;
+        let (own, peer) = (socket.local_addr()?.ip().to_canonical(), socket.peer_addr()?.ip().to_canonical());
         let mut dialed = Dialed {
             stream: match uri.is_tls {
                 true => Box::new(tls::connect(uri, tls, socket).await?),
@@ -80,21 +147,22 @@ pub(super) async fn dial(uri: &Uri, tls: &Settings, name: &str) -> Result<Dialed
             frame_max: FRAME_MAX,
             heartbeat: Duration::MAX,
         };
-        dialed.shake_hands(uri, &options, name).await?;
-        Ok(dialed)
-    };
-    let dialed = timeout(Duration::from_millis(options.timeout_ms), connect).await;
-    dialed.map_err(|_| Error::new(format!("no answer within {} ms", options.timeout_ms)))?
+        dialed.stream.write_all(&PROTOCOL_HEADER).await?;
+        let Method::ConnectionStart { server_properties, mechanisms, .. } = dialed.answer().await? else {
+            return Err(Error::new("the peer has not sent connection.start"));
+        };
+        dialed.server_properties = server_properties.detach();
+        Ok(Self { dialed, mechanisms, is_this_machine: own.is_loopback() || own == peer })
+    }
+
+    async fn log_in(mut self, uri: &Uri, options: &Options, name: &str) -> Result<Dialed> {
+        self.dialed.shake_hands(uri, options, name, &String::from_utf8_lossy(&self.mechanisms)).await?;
+        Ok(self.dialed)
+    }
 }
 
 impl Dialed {
-    async fn shake_hands(&mut self, uri: &Uri, options: &Options, name: &str) -> Result<()> {
-        self.stream.write_all(&PROTOCOL_HEADER).await?;
-        let Method::ConnectionStart { server_properties, mechanisms, .. } = self.answer().await? else {
-            return Err(Error::new("the peer has not sent connection.start"));
-        };
-        self.server_properties = server_properties.detach();
-        let offered = String::from_utf8_lossy(&mechanisms);
+    async fn shake_hands(&mut self, uri: &Uri, options: &Options, name: &str, offered: &str) -> Result<()> {
         let mechanism = options.mechanisms.iter().find(|own| offered.split(' ').any(|name| name == **own));
         let mechanism =
             *mechanism.ok_or_else(|| Error::new(format!("the peer only offers the mechanisms {offered:.255}")))?;

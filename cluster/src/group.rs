@@ -183,8 +183,6 @@ pub struct GroupCore<M: Machine> {
     freed: Vec<u64>,
     /// Whether `freed` is from an earlier poll, so that no pending effect reads those entries.
     may_remove_freed: bool,
-    /// Whether freed entries stay in the log for now.
-    keeps_freed: bool,
     /// The state for recovering from the loss of this replica's log or a peer's: see [`log_loss`].
     log_loss: log_loss::LogLoss,
     /// A forced recovery has changed the members or the recovery epoch, and the next poll must persist that.

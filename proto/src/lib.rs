@@ -50,4 +50,17 @@ pub mod node {
 pub mod backup {
     #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
     include!(concat!(env!("OUT_DIR"), "/warren.backup.rs"));
+
+    /// Names the queue for the operator.
+    impl std::fmt::Display for Queue {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            let what = match self.role() {
+                Role::Stream => "stream",
+                Role::Queue => "queue",
+                Role::Delays => "delayed exchange",
+                Role::History => "history exchange",
+            };
+            write!(f, "{what} '{}' in vhost '{}'", self.name, self.vhost)
+        }
+    }
 }

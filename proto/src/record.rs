@@ -113,6 +113,7 @@ const KIND_ENTRIES_LOST: u8 = 26;
 const KIND_LEASE: u8 = 27;
 const KIND_END_HANDOVER: u8 = 28;
 const KIND_MESSAGES_LOST: u8 = 29;
+const KIND_CHANGE_CUT: u8 = 30;
 
 /// How a consumer's session settles messages that were delivered to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -473,6 +474,8 @@ pub enum Command<'a> {
     EntriesLost(Vec<NumberRange>),
     /// Tells a stream, which does not track single messages, how many it has lost (system command).
     MessagesLost(queue::MessagesLost),
+    /// Opens, closes or releases the cut of a backup (system command).
+    ChangeCut(queue::ChangeCut),
     /// Changes the queue's settings (system command).
     Configure(queue::Configure),
     /// Changes what the leader may deliver early (system command).
@@ -650,6 +653,7 @@ impl<'a> Commands<'a> {
             KIND_CLAIMS => Command::Claims(queue::Claims::decode(payload).map_err(invalid("claims"))?),
             KIND_FENCED => Command::Fenced(queue::Fenced::decode(payload).map_err(invalid("fenced"))?),
             KIND_MESSAGES_LOST => Command::MessagesLost(queue::MessagesLost::decode(payload).map_err(invalid("loss"))?),
+            KIND_CHANGE_CUT => Command::ChangeCut(queue::ChangeCut::decode(payload).map_err(invalid("cut"))?),
             KIND_LEASE => Command::Lease(queue::Lease::decode(payload).map_err(invalid("lease"))?),
             KIND_END_HANDOVER => Command::EndHandover,
             KIND_TICK => Command::Tick,

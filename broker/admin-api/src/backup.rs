@@ -1,13 +1,23 @@
 //! What the tool and a node agree on for a backup and a restore.
+//!
+//! The node begins with a row that lists the addresses of all nodes. Then it answers each binary item of the tool with
+//! one of its own: a line of JSON, which a record of `backup.proto` may follow. It keeps nothing between items, so the tool
+//! can repeat any of them at another node.
 
 use serde::{Deserialize, Serialize};
+use warren_core::backup::Ask;
 
-/// Ends the text of a backup's failure if another attempt can succeed at once.
-pub const BACKUP_AGAIN: &str = "start the backup again";
+/// An item of a backup, as JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackupCall {
+    /// The answer is the groups of the durable queues, and a header that lists the same queues.
+    List,
+    /// The answer is a [`Reply`](warren_core::backup::Reply), and its part.
+    Ask(Ask),
+}
 
-/// What to restore. The records of the backup follow the call as binary items, except those of queues that are not
-/// selected. The node answers each with an empty row when it is ready for the next, and the end mark with a
-/// [`RestoredRow`].
+/// What to restore. The items are the backup's header, which is answered with a [`PreparedRow`], and parts, which are
+/// answered with `null` once they are committed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestoreCall {
@@ -19,6 +29,10 @@ pub struct RestoreCall {
     pub new_name: Option<String>,
     /// Whether each message's time to live starts again.
     pub keeps_expired: bool,
+    /// Identifies the restore, so that a queue takes each of its messages once.
+    pub id: u64,
+    /// Whether an earlier command has begun this restore, so that the queues need not be empty.
+    pub resumes: bool,
 }
 
 impl RestoreCall {
@@ -29,12 +43,12 @@ impl RestoreCall {
     }
 }
 
-/// The result of a restore.
+/// Says that the definitions are imported.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RestoredRow {
-    pub queues: u64,
-    pub messages: u64,
+pub struct PreparedRow {
+    /// For each queue of the header, the group that takes its messages, unless it is left out.
+    pub groups: Vec<Option<u64>>,
     /// What was left out or has no effect.
     pub notes: Vec<String>,
 }

@@ -46,7 +46,7 @@
 //! | `close_connections` | one [`ClosedRow`] for all reachable nodes |
 //! | `export_definitions` | pieces of one document, in order |
 //! | `import_definitions` | one [`ImportedRow`]; [`status::DATA`] names the invalid entry, and nothing is changed |
-//! | `backup` | no rows, but the records of `backup.proto` as binary items |
+//! | `backup` | see [`BackupCall`] |
 //! | `restore` | see [`RestoreCall`] |
 //!
 //! Any verb may fail with [`status::UNAVAILABLE`] (no majority, or the queue's leader is unreachable). Fields have the
@@ -78,7 +78,7 @@ mod settings;
 mod tests;
 
 pub use self::actions::{Action, ActionCall};
-pub use self::backup::{BACKUP_AGAIN, RestoreCall, RestoredRow};
+pub use self::backup::{BackupCall, PreparedRow, RestoreCall};
 pub use self::bridges::{BridgeCall, LINK_COLUMNS, SHOVEL_COLUMNS, bridge_columns};
 pub use self::checks::{CheckCall, ThreadRow};
 pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow, LinkRow, SessionRow};

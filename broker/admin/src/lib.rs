@@ -565,7 +565,7 @@ impl AdminHandler for Admin {
         self.inner.arbiter.spawn(async move {
             let performed: BoxFuture<'_, Rows> = match request {
                 // These two exchange data with the tool while they run.
-                Request::Backup { vhost } => Box::pin(inner.backup(vhost, &answer)),
+                Request::Backup { vhost } => Box::pin(inner.backup(vhost, &mut answer)),
                 Request::Restore(call) => Box::pin(inner.restore(call, &mut answer)),
                 request => inner.perform(request),
             };

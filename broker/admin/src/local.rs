@@ -6,10 +6,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use warren_admin_api::{Arguments, ChannelRow, ConnectionRow, ReplayRow, Scan};
+use warren_core::backup::Ask;
 use warren_core::metadata::GROUP;
 use warren_core::queue::machine::Losses;
 use warren_proto::record::SessionId;
-use warren_runtime::directory::{BackupStep, Description, Inbound};
+use warren_runtime::directory::{Description, Inbound};
 use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::session::Certificate;
 use warren_runtime::session::describe::{Description as Connection, TlsInfo};
@@ -65,8 +66,8 @@ pub(super) enum Question {
     RestartBridge { key: String },
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
     Browse { group: u64, scan: Scan, projection: Projection },
-    /// Asks those of these queues that the node leads to perform a step of the backup `id`: one row for each.
-    Backup { id: u64, step: BackupStep, groups: Vec<u64> },
+    /// Asks those of these queues that the node leads to perform a step of a backup: one row for each.
+    Backup(Ask),
     /// Asks for the part of the node's statistics that [`StatsQuery`] selects.
     Statistics(StatsQuery),
     /// Asks for the node's histogram of published message sizes: one row with the count of each bucket.
@@ -285,7 +286,7 @@ impl Inner {
     /// The rows that answer a question, and the record that a backup has asked for.
     pub(super) async fn answer_with_data(&self, question: &Question) -> (Vec<String>, Bytes) {
         match question {
-            Question::Backup { id, step, groups } => self.back_up_here(*id, *step, groups).await,
+            Question::Backup(ask) => self.back_up_here(ask).await,
             _ => (self.answer_locally(question).await, Bytes::new()),
         }
     }
@@ -332,7 +333,7 @@ impl Inner {
                 Vec::new()
             }
             Question::Browse { group, scan, projection } => self.browse_here(*group, scan, *projection).await,
-            Question::Backup { id, step, groups } => self.back_up_here(*id, *step, groups).await.0,
+            Question::Backup(ask) => self.back_up_here(ask).await.0,
             Question::ForgetLogins { node } => {
                 if *node == self.directory.node() {
                     self.directory.statistics().reset_login_counts();

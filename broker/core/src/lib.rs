@@ -6,6 +6,7 @@
 
 pub mod amqp10;
 pub mod auth;
+pub mod backup;
 pub mod exchange;
 mod like;
 pub mod message;

@@ -41,7 +41,7 @@ mod session_ends;
 
 pub use description::{ConsumerDescription, Crash, Description, Details};
 use inbound::Bounded;
-pub use inbound::{BACKUP_LEASE_MS, BackupAnswer, BackupStep, Inbound, MailboxPermit};
+pub use inbound::{Inbound, MailboxPermit};
 use session_ends::PendingEnds;
 
 /// Events for a connection's actor that do not come from its socket.

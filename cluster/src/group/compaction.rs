@@ -90,7 +90,7 @@ impl<M: Machine> GroupCore<M> {
         let mut writes = Vec::new();
         // One poll can apply several `Ready`s, and the shell submits all their writes before the machine's effects are
         // performed. Those effects may read the entries that this poll frees, so only the first `Ready` removes any.
-        if std::mem::take(&mut self.may_remove_freed) && !self.keeps_freed {
+        if std::mem::take(&mut self.may_remove_freed) {
             self.remove_freed(&mut writes, out);
         }
         self.machine.take_freed(&mut self.freed);
@@ -107,15 +107,10 @@ impl<M: Machine> GroupCore<M> {
         self.raw.store().state.retained_bytes + self.log_bytes_since_snapshot
     }
 
-    /// While this is set, entries that the machine frees stay readable. Snapshots go on, and remove other entries.
-    pub fn keep_freed_entries(&mut self, keeps: bool) {
-        self.keeps_freed = keeps;
-    }
-
     /// Whether compacted entries that are no longer live wait for the next applied entry to be removed.
     pub fn has_freed_entries(&self) -> bool {
         let compacted = self.raw.store().state.compacted_index;
-        !self.keeps_freed && self.freed.iter().any(|index| *index <= compacted)
+        self.freed.iter().any(|index| *index <= compacted)
     }
 
     /// Removes the freed entries without waiting for further entries. With `compacts`, also takes a snapshot and removes
@@ -132,7 +127,7 @@ impl<M: Machine> GroupCore<M> {
     }
 
     pub(super) fn poll_reclaim(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let Some(compacts) = self.reclaim.take().filter(|_| !self.keeps_freed) else {
+        let Some(compacts) = self.reclaim.take() else {
             return;
         };
         let mut writes = Vec::new();

@@ -133,7 +133,6 @@ impl<M: Machine> GroupCore<M> {
             failed: None,
             freed,
             may_remove_freed: false,
-            keeps_freed: false,
             log_loss: log_loss::LogLoss::default(),
             members_replaced: false,
             damage: None,

@@ -1,22 +1,22 @@
 //! Restores a backup: checks that its queues are empty, imports its definitions, and writes each message straight into
-//! its queue. The tool has verified the whole file before it sends the first record.
+//! its queue. The tool has verified the whole file before it sends the first record, and repeats a record that fails with
+//! [`status::UNAVAILABLE`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::Message as _;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
-use warren_admin_api::{RestoreCall, RestoredRow, status};
+use warren_admin_api::{PreparedRow, RestoreCall, status};
 use warren_cluster::transport::AdminAnswer;
-use warren_core::metadata::{Catalog, Queue};
+use warren_core::metadata::{Catalog, Change, Queue};
 use warren_core::queue::client::BATCH_BYTES_MAX;
 use warren_proto::backup::{self, Header, Part, Record, Role, record::Kind};
 use warren_proto::record::{BatchWriter, Command, SessionId};
 
-use super::{PAUSE, STEP_TIMEOUT, keep, keep_vhost, label, listed, role, tool_is_gone};
+use super::{STEP_TIMEOUT, keep, keep_vhost, listed, role, send};
 use crate::members::leader_of;
-use crate::{Failure, Inner, Rows, json, one_shot};
+use crate::{Failure, Inner, Rows, one_shot};
 
 /// The global parameter that names a cluster.
 const CLUSTER_NAME: &str = "cluster_name";
@@ -24,14 +24,22 @@ const CLUSTER_NAME: &str = "cluster_name";
 impl Inner {
     /// Restores what `call` selects from the records that the tool sends.
     pub(crate) async fn restore(&self, call: RestoreCall, tool: &mut AdminAnswer) -> Rows {
-        if !self.directory.is_up_to_date() {
-            return Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster"));
+        self.greet(tool).await?;
+        while let Some(record) = tool.receive_data().await {
+            match Record::decode(record).ok().and_then(|record| record.kind) {
+                Some(Kind::Header(header)) => send(tool, &self.prepare(header, &call).await?, &[]).await?,
+                Some(Kind::Part(part)) => send(tool, &self.write(part, &call).await?, &[]).await?,
+                _ => return Err(invalid()),
+            }
         }
-        let Kind::Header(header) = receive(tool).await? else {
-            return Err(invalid());
-        };
+        Ok(Vec::new())
+    }
+
+    /// Checks the queues, and imports the definitions.
+    async fn prepare(&self, header: Header, call: &RestoreCall) -> Result<PreparedRow, Failure> {
+        self.submit(Change::NoOp).await?;
         let catalog = self.view.catalog();
-        let mut definitions = select_definitions(&header, &call, &catalog)?;
+        let mut definitions = select_definitions(&header, call, &catalog)?;
         // A copy with the original's name would share the original's queues at its federation upstreams.
         let mut names = definitions["global_parameters"].as_array().into_iter().flatten();
         let name = names.find(|parameter| parameter["name"] == CLUSTER_NAME);
@@ -47,53 +55,35 @@ impl Inner {
             is_selected.then_some(backup::Queue { name, ..queue })
         });
         let selected: Vec<Option<backup::Queue>> = selected.collect();
-        self.check_targets(&catalog, selected.iter().flatten().collect()).await?;
+        self.check_targets(&catalog, selected.iter().flatten().collect(), call.resumes).await?;
 
-        let mut notes = self.import(None, &definitions.to_string(), None, true).await?.notes;
+        let imported = self.import(None, &definitions.to_string(), None, true).await;
+        let mut notes = imported
+            .map_err(|failure| match failure.is_retryable() {
+                true => Failure::new(status::UNAVAILABLE, failure.text),
+                false => failure,
+            })?
+            .notes;
         notes.extend(name_note);
 
         let catalog = self.view.catalog();
-        let mut row = RestoredRow { notes, ..RestoredRow::default() };
-        for queue in selected.iter().flatten() {
-            match find(&catalog, queue) {
-                Some(_) => row.queues += 1,
-                None if call.queue.is_some() => {
-                    let text = format!("{} cannot be declared: {}", label(queue), row.notes.join("; "));
-                    return Err(Failure::new(status::DATA, text));
-                }
-                None => row.notes.push(format!(
-                    "{} messages of {} left out: restore them with --queue and --as",
-                    queue.messages,
-                    label(queue)
-                )),
+        for queue in selected.iter().flatten().filter(|queue| find(&catalog, queue).is_none()) {
+            if call.queue.is_some() {
+                return Err(Failure::new(status::DATA, format!("{queue} cannot be declared: {}", notes.join("; "))));
             }
+            notes.push(format!("{} messages of {queue} left out: restore them with --queue and --as", queue.messages));
         }
-        let mut target = None;
-        ask_for_next(tool).await?;
-        loop {
-            let record = receive(tool).await?;
-            if !matches!(record, Kind::End(_)) {
-                ask_for_next(tool).await?;
-            }
-            match record {
-                Kind::Queue(position) => {
-                    let queue = selected.get(position as usize).ok_or_else(invalid)?;
-                    target = queue.as_ref().and_then(|queue| find(&catalog, queue));
-                }
-                Kind::Part(part) => {
-                    if let Some(queue) = target {
-                        row.messages += part.messages.len() as u64;
-                        self.write(queue, part, call.keeps_expired).await?;
-                    }
-                }
-                Kind::End(_) => return Ok(vec![json(&row)]),
-                Kind::Header(_) => return Err(invalid()),
-            }
-        }
+        let groups = selected.iter().map(|queue| Some(find(&catalog, queue.as_ref()?)?.group));
+        Ok(PreparedRow { groups: groups.collect(), notes })
     }
 
     /// Refuses those of the queues that exist already, unless they are empty and of the same kind.
-    async fn check_targets(&self, catalog: &Catalog, queues: Vec<&backup::Queue>) -> Result<(), Failure> {
+    async fn check_targets(
+        &self,
+        catalog: &Catalog,
+        queues: Vec<&backup::Queue>,
+        resumes: bool,
+    ) -> Result<(), Failure> {
         let mut existing = Vec::new();
         for queue in queues {
             let is_there = match queue.role() {
@@ -103,50 +93,47 @@ impl Inner {
             match find(catalog, queue) {
                 Some(found) => existing.push((found.group, queue)),
                 None if is_there => {
-                    let text = format!("{} exists with another type, or is not durable", label(queue));
-                    return Err(unchanged(status::DATA, &text));
+                    let text = format!("{queue} exists with another type, or is not durable");
+                    return Err(unchanged(&text));
                 }
                 None => {}
             }
         }
-        if existing.is_empty() {
+        if existing.is_empty() || resumes {
             return Ok(());
         }
         let replicas = self.replicas_of(existing.iter().map(|(group, _)| *group).collect()).await;
         for (group, queue) in existing {
             let Some(leader) = replicas.get(&group).and_then(|replicas| leader_of(replicas)) else {
-                return Err(unchanged(status::TEMPORARY, &format!("{} has no leader", label(queue))));
+                return Err(Failure::new(status::UNAVAILABLE, format!("{queue} has no leader")));
             };
             if leader.ready + leader.unacked + leader.resting + leader.dead > 0 {
-                return Err(unchanged(status::DATA, &format!("{} is not empty", label(queue))));
+                return Err(unchanged(&format!("{queue} is not empty")));
             }
         }
         Ok(())
     }
 
     /// Writes a part into its queue, and waits until it is committed.
-    async fn write(&self, queue: &Queue, part: Part, keeps_expired: bool) -> Result<(), Failure> {
-        let failed = |status, why: &str| {
-            let text = format!("{} {why}. The restore is incomplete", label(&listed(queue)));
-            Failure::new(status, text)
-        };
-        let deadline = Instant::now() + STEP_TIMEOUT;
-        while self.alarms.active().is_any() {
-            if Instant::now() >= deadline {
-                let why = format!("cannot be filled: a node is {}", self.alarms.active().reason());
-                return Err(failed(status::TEMPORARY, &why));
-            }
-            sleep(PAUSE).await;
+    async fn write(&self, part: Part, call: &RestoreCall) -> Result<(), Failure> {
+        self.deleted_among(vec![part.group]).await?;
+        let queue = self.view.queue_by_group(part.group);
+        let queue = &*queue.ok_or_else(|| Failure::new(status::DATA, "the queue that was being filled was deleted"))?;
+        let failed = |status, why: &str| Failure::new(status, format!("{} {why}", listed(queue)));
+        let alarms = self.alarms.active();
+        if alarms.is_any() {
+            return Err(failed(status::UNAVAILABLE, &format!("cannot be filled: a node is {}", alarms.reason())));
         }
         let (mut batches, mut batch) = (Vec::new(), BatchWriter::new(SessionId::SYSTEM, 1));
-        for message in &part.messages {
+        for (message, number) in part.messages.iter().zip(part.first..) {
             if batch.len() >= BATCH_BYTES_MAX {
                 let next = BatchWriter::new(SessionId::SYSTEM, batch.next_seq());
                 batches.push(std::mem::replace(&mut batch, next));
             }
             let mut state = message.state.unwrap_or_default();
             // A delayed message keeps its due time.
-            state.renews_expiry = keeps_expired && !queue.is_delay();
+            state.renews_expiry = call.keeps_expired && !queue.is_delay();
+            (state.source, state.number) = (call.id, number);
             let payload = &message.payload;
             batch.push(&Command::Restore { offset: 0, payload, state });
         }
@@ -154,10 +141,10 @@ impl Inner {
         match one_shot::apply(self.directory.clone(), queue.group, batches, STEP_TIMEOUT).await {
             Some(true) => Ok(()),
             Some(false) if role(queue) == Role::Stream => {
-                Err(failed(status::DATA, "has got other messages meanwhile, so the offsets cannot be kept"))
+                Err(failed(status::DATA, "has got other messages meanwhile, so the offsets cannot be kept: delete it"))
             }
             Some(false) => Err(failed(status::DATA, "has refused a message")),
-            None => Err(failed(status::TEMPORARY, "was deleted, or its leader does not answer")),
+            None => Err(failed(status::UNAVAILABLE, "has no leader that reaches its majority")),
         }
     }
 }
@@ -168,7 +155,7 @@ fn select_definitions(header: &Header, call: &RestoreCall, catalog: &Catalog) ->
     if let Some(vhost) = &call.vhost {
         keep_vhost(&mut definitions, vhost);
         if definitions["vhosts"][0].is_null() {
-            return Err(unchanged(status::DATA, &format!("the backup has no vhost '{vhost}'")));
+            return Err(unchanged(&format!("the backup has no vhost '{vhost}'")));
         }
     }
     if let (Some(vhost), Some(queue)) = (&call.vhost, &call.queue) {
@@ -182,7 +169,7 @@ fn select_definitions(header: &Header, call: &RestoreCall, catalog: &Catalog) ->
         });
         let Some(name) = definitions.pointer_mut("/queues/0/name") else {
             let text = format!("the backup has no durable queue '{queue}' in vhost '{vhost}'");
-            return Err(unchanged(status::DATA, &text));
+            return Err(unchanged(&text));
         };
         *name = call.new_name.as_ref().unwrap_or(queue).as_str().into();
     }
@@ -205,19 +192,10 @@ fn find<'a>(catalog: &'a Catalog, queue: &backup::Queue) -> Option<&'a Arc<Queue
     found.filter(|found| found.durable && role(found) == queue.role())
 }
 
-async fn receive(tool: &mut AdminAnswer) -> Result<Kind, Failure> {
-    let record = Record::decode(tool.receive_data().await.ok_or_else(tool_is_gone)?);
-    record.ok().and_then(|record| record.kind).ok_or_else(invalid)
-}
-
-async fn ask_for_next(tool: &AdminAnswer) -> Result<(), Failure> {
-    tool.row("{}".to_owned()).await.map_err(|_| tool_is_gone())
-}
-
 fn invalid() -> Failure {
     Failure::new(status::DATA, "the node cannot read the records of this backup")
 }
 
-fn unchanged(status: u8, why: &str) -> Failure {
-    Failure::new(status, format!("{why}. Nothing was changed"))
+fn unchanged(why: &str) -> Failure {
+    Failure::new(status::DATA, format!("{why}. Nothing was changed"))
 }

@@ -66,7 +66,8 @@ use warren_proto::record::{Batch, Batches, Command, NumberRange, SessionId, Stor
 use warren_proto::version;
 
 use self::attribute_index::AttributeIndex;
-pub use self::backup::Cut;
+use self::backup::Cut;
+pub use self::backup::CutReader;
 use self::block_map::BlockMap;
 pub use self::browse::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 use self::consumers::{ActiveConsumers, Consumers};
@@ -381,8 +382,10 @@ pub struct QueueMachine {
     local_totals: LocalTotals,
     /// For `local_totals`: the unacked messages that their sessions acknowledge in place of the clients.
     acked_by_sessions: BTreeSet<u64>,
-    /// The open cut of a backup. It is no part of the replicated state.
-    cut: Option<Box<Cut>>,
+    /// The cuts of the backups in progress, by their ids.
+    cuts: BTreeMap<u64, Cut>,
+    /// The changes of cuts that wait for the end of the entry that is being applied.
+    cut_changes: Vec<queue::ChangeCut>,
 }
 
 impl QueueMachine {
@@ -422,7 +425,8 @@ impl QueueMachine {
             initial_totals: Totals::default(),
             local_totals: LocalTotals::default(),
             acked_by_sessions: BTreeSet::new(),
-            cut: None,
+            cuts: BTreeMap::new(),
+            cut_changes: Vec::new(),
         }
     }
 
@@ -439,6 +443,9 @@ impl QueueMachine {
             let dropped = stream.close(payload, &self.config, self.now_ms);
             self.totals.expired += dropped.expired;
             self.totals.overflowed += dropped.over_limit;
+        }
+        if !self.cuts.is_empty() || !self.cut_changes.is_empty() {
+            self.change_cuts(meta.index);
         }
     }
 
@@ -627,6 +634,7 @@ impl QueueMachine {
             | Command::DeadLettersDelivered(_)
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
+            | Command::ChangeCut(_)
             | Command::Lease(_)
             | Command::Read(_)
             | Command::EndHandover
@@ -697,6 +705,7 @@ impl QueueMachine {
                 Some(Ok(Command::DeadLettersDelivered(ranges))) => self.remove_dead_letters(&ranges),
                 Some(Ok(Command::EntriesLost(entries))) => self.remove_lost(&entries, out),
                 Some(Ok(Command::MessagesLost(lost))) => self.count_lost(&lost),
+                Some(Ok(Command::ChangeCut(change))) => self.cut_changes.push(change),
                 Some(Ok(Command::Configure(configure))) => self.configure(&configure),
                 Some(Ok(Command::Lease(lease))) => self.set_lease(lease),
                 Some(Ok(Command::EndHandover)) => self.end_handover(out),
@@ -777,17 +786,30 @@ impl QueueMachine {
         Stamp { version: self.version, time_ms: self.now_ms }
     }
 
-    /// Whether the log entry at `index` holds a message that is still in the queue.
+    /// Whether the log entry at `index` holds a message that is still in the queue, or in a cut.
     #[inline]
     pub fn is_live(&self, index: u64) -> bool {
+        self.holds(index) || self.is_in_cut(index)
+    }
+
+    /// Whether the log entry at `index` holds a message that is still in the queue.
+    #[inline]
+    pub fn holds(&self, index: u64) -> bool {
         match &self.stream {
             None => self.live_entries.is_live(index),
             Some(stream) => stream.is_live(index),
         }
     }
 
-    /// The indexes of the log entries that hold a message of the queue, ascending.
+    /// The indexes of the log entries that hold a message of the queue or of a cut, ascending.
     pub fn live(&self) -> Vec<Range<u64>> {
+        let mut ranges = self.held();
+        ranges.extend(self.cuts.values().flat_map(|cut| cut.queue.held()));
+        ranges.sort_by_key(|range| range.start);
+        joined(ranges.into_iter())
+    }
+
+    fn held(&self) -> Vec<Range<u64>> {
         match &self.stream {
             None => joined(self.live_entries.live().map(|index| index..index + 1)),
             Some(stream) => joined(stream.live()),
@@ -800,6 +822,9 @@ impl QueueMachine {
         self.live_entries.take_freed(out);
         if let Some(stream) = &mut self.stream {
             stream.take_freed(out);
+        }
+        if !self.cuts.is_empty() {
+            out.retain(|index| !self.is_in_cut(*index));
         }
     }
 
@@ -822,12 +847,12 @@ fn forgotten(session: SessionId) -> Effect {
     Effect::Reply { session, seq: 0, reply: queue::Reply { kind: Some(ReplyKind::Forgotten(queue::Forgotten {})) } }
 }
 
-/// Merges adjacent ranges. `parts` must be ascending.
+/// Merges adjacent and overlapping ranges. `parts` must be ascending.
 fn joined(parts: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
     for part in parts {
         match ranges.last_mut() {
-            Some(range) if range.end == part.start => range.end = part.end,
+            Some(range) if range.end >= part.start => range.end = range.end.max(part.end),
             _ => ranges.push(part),
         }
     }

@@ -28,5 +28,8 @@ pub(crate) enum Backup {
         /// Starts each message's time to live again, so that none has expired
         #[arg(long = "keep-expired")]
         keep_expired: bool,
+        /// Goes on with the restore that has failed and named this number
+        #[arg(long, value_name = "NUMBER")]
+        resume: Option<u64>,
     },
 }

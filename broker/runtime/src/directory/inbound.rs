@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use actix::prelude::*;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use warren_cluster::NodeId;
 use warren_cluster::group::Event;
 use warren_cluster::log::writer::Persisted;
+use warren_core::backup;
 use warren_core::metadata::Queue;
 use warren_core::queue::machine::{BrowseFrom, BrowsedPart};
 use warren_proto::queue;
@@ -108,50 +108,15 @@ pub enum Inbound {
     Backup {
         /// Identifies the backup.
         id: u64,
-        step: BackupStep,
-        /// Receives the answer, and for [`BackupStep::Read`] the encoded record.
-        answer: oneshot::Sender<(BackupAnswer, Bytes)>,
+        step: backup::Step,
+        /// Receives the answer, and the encoded record of its part.
+        answer: oneshot::Sender<(backup::Answer, Bytes)>,
     },
     /// Stop; with `delete`, also delete all data.
     Stop {
         /// Whether the queue was deleted.
         delete: bool,
     },
-}
-
-/// A leader gives up a backup this long after its last step, because the node that makes it must have failed.
-pub const BACKUP_LEASE_MS: u64 = 30_000;
-
-/// What a backup asks of a queue's leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BackupStep {
-    /// The first round: open the cut.
-    Open,
-    /// The second round: close it.
-    Close,
-    /// Read the next part, or the last one again. Parts count from 0.
-    Read { part: u64 },
-    /// Only extend the lease.
-    Renew,
-    /// Drop the cut.
-    Release,
-}
-
-/// A leader's answer to a [`BackupStep`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BackupAnswer {
-    /// The step is done, and the closed cut has this many unread messages.
-    Done { messages_left: u64 },
-    /// The round is not complete yet: ask again.
-    Waiting,
-    /// The leader takes part in another backup.
-    Taken,
-    /// The leader has no cut for this backup.
-    Lost,
-    /// The log lacks a message of the cut.
-    Unreadable,
 }
 
 impl Inbound {

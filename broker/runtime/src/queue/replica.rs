@@ -5,6 +5,7 @@
 //!
 //! It uses no actor and no clock: its shell, `actor.rs`, passes in messages and the time.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -97,7 +98,8 @@ pub struct QueueReplica {
     /// The cached timestamp of the head message; `None` if statistics reports leave it out.
     head_timestamp: Option<HeadTimestamp>,
     tail: Tail,
-    backup: Option<Box<Backup>>,
+    /// The backups that this leader serves, by their ids.
+    backups: BTreeMap<u64, Backup>,
     /// The operators' questions that wait for the disk, each with the index of the entry that it needs.
     questions: Vec<(u64, Inbound)>,
 }
@@ -176,7 +178,7 @@ impl QueueReplica {
             reporter,
             head_timestamp: None,
             tail: Tail::default(),
-            backup: None,
+            backups: BTreeMap::new(),
             questions: Vec::new(),
         })
     }
@@ -343,7 +345,7 @@ impl QueueReplica {
                 .chain(self.placement.next_check_ms())
                 .chain(self.reporter.next_check_ms())
                 .chain(self.reclaim.due_ms())
-                .chain(self.backup.as_ref().map(|backup| backup.lease_end_ms))
+                .chain(self.backups.values().map(|backup| backup.lease_end_ms))
                 .min();
         let core = self.shell.core_mut();
         let deadline_ms = core.machine().next_deadline();
@@ -363,9 +365,7 @@ impl QueueReplica {
             self.session_checks_ms.retain(|at_ms| *at_ms > now_ms);
             self.check_sessions(None);
         }
-        if self.backup.as_ref().is_some_and(|backup| backup.lease_end_ms <= now_ms) {
-            self.end_backup();
-        }
+        self.end_backup_leases(now_ms);
         self.dead_letters.tick(now_ms);
         self.reclaim.wake(self.shell.core_mut(), now_ms);
         self.drive(now_ms)
@@ -432,6 +432,7 @@ impl QueueReplica {
         let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
         self.utilisation.note(has_waiting_messages, now_ms);
         if self.role == Role::Leader {
+            self.begin_backup_leases(now_ms);
             self.report(now_ms);
         }
         self.shell.start_read();
@@ -538,7 +539,7 @@ impl QueueReplica {
             self.credit = Credit::default();
             self.early = EarlyDeliveries::default();
             self.answers.clear();
-            self.end_backup();
+            self.backups.clear();
         }
         if role != Role::Leader {
             self.dead_letters.stop();
@@ -552,7 +553,7 @@ impl QueueReplica {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
                     self.propose_losses()?;
                     // Applying the log again repeats the deliveries of messages that are long gone.
-                    self.outbox.drop_unread(|_, _, at| !self.shell.core().machine().is_live(at.index));
+                    self.outbox.drop_unread(|_, _, at| !self.shell.core().machine().holds(at.index));
                     self.outbox.start_leading(self.leader_epoch(term));
                     self.placement.became_leader();
                     self.check_placement(TransferReason::Automatic, now_ms);

@@ -59,6 +59,7 @@ impl AttributeIndex {
     pub(super) fn lookup_copy(&self) -> Self {
         let mut copy = Self::new();
         (copy.all, copy.modified) = (self.all.clone(), self.modified.clone());
+        copy.modified_bytes = self.modified_bytes;
         copy
     }
 

@@ -1,31 +1,43 @@
 //! Which of a queue's messages belong to a backup, and how a queue takes them back.
 //!
 //! A [`Cut`] has the messages that the queue held when it was opened, and all that arrived until it was closed, even if
-//! they were settled meanwhile. Like the machine, it knows only where they are in the log. It exists on the leader alone
-//! and never affects the replicated state.
+//! they were settled meanwhile. Like the machine, it knows only where they are in the log. It is replicated state, and its
+//! log entries are live, so every later leader can read it.
 
 use std::collections::VecDeque;
 use std::task::Poll;
 
 use bytes::Bytes;
 use warren_proto::backup::{Message as Copied, Part};
-use warren_proto::queue::Restore;
-use warren_proto::record::{MessageTimes, Stored};
+use warren_proto::queue::{ChangeCut, Restore, change_cut::Change};
+use warren_proto::record::{MessageTimes, Origin, Stored};
 
 use super::attribute_index::{AttributeIndex, Attributes};
 use super::delayed::{DelayedMessage, DelayedMessages};
 use super::ready::{Message, Ready};
 use super::{DeadLetter, LogRef, Modified, QueueMachine, Reason, Stream};
+use crate::backup::{CutState, Position};
 use crate::message::deduplication_key;
 
-/// A part ends once it has this size, which is that of a full log entry.
-const PART_BYTES: usize = 1 << 20;
+/// Each cut can double a snapshot. A backup that follows an abandoned one, or overlaps another, should not have to wait.
+const CUTS_MAX: usize = 4;
 /// What a message counts in addition to its size, so that a part of tiny messages takes no longer to read.
 const MESSAGE_BYTES: usize = 128;
 
-/// The messages of a queue that a backup has yet to copy.
 #[derive(Clone, Debug)]
-pub struct Cut {
+pub(super) struct Cut {
+    /// The index of the entry that has opened it.
+    pub(super) opened: u64,
+    pub(super) is_closed: bool,
+    /// The messages, as a queue without sessions to which no entry is applied. Unacked messages are ready there.
+    pub(super) queue: Box<QueueMachine>,
+}
+
+/// The messages of a closed cut that a leader has yet to read.
+#[derive(Debug)]
+pub struct CutReader {
+    /// Where the unfinished part begins.
+    position: Position,
     dead_letters: VecDeque<DeadLetter>,
     /// The ready messages, with the unacked and delayed ones at their original positions.
     messages: Ready,
@@ -48,42 +60,132 @@ struct StreamCut {
 }
 
 impl QueueMachine {
-    /// Opens a cut. The caller must keep the log entries of removed messages from now on.
-    pub fn open_cut(&mut self) {
-        let mut messages = self.ready.clone();
-        for (seq, unacked) in self.stored_unacked() {
-            let message = Message {
-                log_ref: unacked.log_ref,
-                acquired: unacked.acquired.saturating_add(1),
-                failed: unacked.failed,
-            };
-            messages.requeue(seq, message);
+    /// The backups that have a cut.
+    pub fn backups(&self) -> impl Iterator<Item = u64> {
+        self.cuts.keys().copied()
+    }
+
+    pub fn cut(&self, backup: u64) -> Option<CutState> {
+        let Cut { opened, is_closed, queue } = self.cuts.get(&backup)?;
+        let messages = (queue.ready.len() + queue.delayed.len() + queue.dead_letters.len()) as u64;
+        Some(CutState { opened: *opened, messages: is_closed.then(|| queue.stream().map_or(messages, Stream::len)) })
+    }
+
+    /// Whether applying this would change anything.
+    pub fn is_changed_by(&self, change: ChangeCut) -> bool {
+        let cut = self.cuts.get(&change.backup);
+        match change.change() {
+            Change::Open => cut.is_none() && self.cuts.len() < CUTS_MAX && self.can_keep_cuts(),
+            Change::Close => cut.is_some_and(|cut| !cut.is_closed),
+            Change::Release => cut.is_some(),
         }
-        for (seq, delayed) in self.delayed.iter() {
+    }
+
+    /// After a salvage, a cut could have other messages than a backup has already seen in it.
+    fn can_keep_cuts(&self) -> bool {
+        !self.ended && self.salvage_since.is_none()
+    }
+
+    /// Applies the changes of the entry at `index`, once its messages are counted.
+    #[cold]
+    pub(super) fn change_cuts(&mut self, index: u64) {
+        if !self.can_keep_cuts() {
+            self.cut_changes = self.backups().map(release).collect();
+        }
+        for change in std::mem::take(&mut self.cut_changes) {
+            match (self.is_changed_by(change).then(|| change.change()), self.cuts.get_mut(&change.backup)) {
+                (Some(Change::Open), _) => self.open_cut(change.backup, index),
+                (Some(Change::Close), Some(cut)) => {
+                    // Messages leave a stream only by retention, so its present messages are the cut.
+                    (cut.is_closed, cut.queue.stream) = (true, self.stream.clone());
+                }
+                (Some(Change::Release), _) => self.release_cut(change.backup),
+                _ => {}
+            }
+        }
+    }
+
+    fn open_cut(&mut self, backup: u64, opened: u64) {
+        let mut queue = Box::new(Self {
+            ready: self.ready.clone(),
+            delayed: self.delayed.clone(),
+            dead_letters: self.dead_letters.clone(),
+            live_entries: self.live_entries.clone(),
+            attribute_index: self.attribute_index.lookup_copy(),
+            ..Self::new(self.declared.clone())
+        });
+        for (seq, unacked) in self.unacked.iter() {
+            let acquired = unacked.acquired.saturating_add(1);
+            match unacked.is_orphan() {
+                true => drop(queue.attribute_index.remove(seq)),
+                false => {
+                    queue.ready.requeue(seq, Message { log_ref: unacked.log_ref, acquired, failed: unacked.failed })
+                }
+            }
+        }
+        self.cuts.insert(backup, Cut { opened, is_closed: false, queue });
+    }
+
+    fn release_cut(&mut self, backup: u64) {
+        // The cut filters the freed entries one last time, so that none is freed twice.
+        let mut freed = Vec::new();
+        self.take_freed(&mut freed);
+        let kept = self.cuts.remove(&backup).into_iter().flat_map(|cut| cut.queue.held()).flatten();
+        freed.extend(kept.filter(|index| !self.is_live(*index)));
+        self.live_entries.free(freed);
+    }
+
+    /// Releases the cuts that need a lost entry, which fails their backups.
+    pub(super) fn release_cuts_with(&mut self, is_lost: impl Fn(u64) -> bool) {
+        let spoiled = self.cuts.iter().filter(|(_, cut)| cut.queue.held().into_iter().flatten().any(&is_lost));
+        self.cut_changes.extend(spoiled.map(|(backup, _)| release(*backup)));
+    }
+
+    pub(super) fn is_in_cut(&self, index: u64) -> bool {
+        self.cuts.values().any(|cut| cut.queue.holds(index))
+    }
+
+    /// Adds a message that has arrived in the queue to the open cuts.
+    #[cold]
+    pub(super) fn add_to_cuts(&mut self, log_ref: LogRef, priority: Option<u8>, expires_ms: u64) {
+        for Cut { queue, .. } in self.cuts.values_mut().filter(|cut| !cut.is_closed) {
+            let seq = queue.ready.push(log_ref, priority);
+            queue.attribute_index.add(seq, Attributes { expires_ms, ..Attributes::default() });
+            queue.live_entries.restore(log_ref.index, 1);
+        }
+    }
+
+    /// The same for a message that has become this dead letter on its arrival, unless it was dropped.
+    pub(super) fn add_dead_letter_to_cuts(&mut self, number: u64) {
+        let Some((_, letter)) = self.dead_letters.from(number).next() else { return };
+        for Cut { queue, .. } in self.cuts.values_mut().filter(|cut| !cut.is_closed) {
+            queue.dead_letters.push(letter.clone());
+            queue.live_entries.restore(letter.log_ref.index, 1);
+        }
+    }
+
+    /// A reader at the start of a cut, if that is closed.
+    pub fn read_cut(&self, backup: u64) -> Option<CutReader> {
+        let queue = &self.cuts.get(&backup).filter(|cut| cut.is_closed)?.queue;
+        let mut messages = queue.ready.clone();
+        for (seq, delayed) in queue.delayed.iter() {
             messages.requeue(seq, delayed.message);
         }
-        self.cut = Some(Box::new(Cut {
-            dead_letters: self.dead_letters.from(0).map(|(_, letter)| letter.clone()).collect(),
+        Some(CutReader {
+            position: Position::default(),
+            dead_letters: queue.dead_letters.from(0).map(|(_, letter)| letter.clone()).collect(),
             messages,
-            delayed: self.delayed.clone(),
-            attributes: self.attribute_index.lookup_copy(),
-            stream: None,
+            delayed: queue.delayed.clone(),
+            attributes: queue.attribute_index.lookup_copy(),
+            stream: queue.stream().map(|stream| StreamCut {
+                index: stream.entry_before(stream.first()).map(|(index, _)| index),
+                offset: stream.first(),
+                stream: stream.clone(),
+            }),
             part: Vec::new(),
             part_bytes: 0,
             awaited: None,
-        }));
-    }
-
-    /// Closes the open cut, if there is one.
-    pub fn close_cut(&mut self) -> Option<Box<Cut>> {
-        let mut cut = self.cut.take()?;
-        // Messages leave a stream only by retention, so its present messages are the cut.
-        cut.stream = self.stream().map(|stream| StreamCut {
-            index: stream.entry_before(stream.first()).map(|(index, _)| index),
-            offset: stream.first(),
-            stream: stream.clone(),
-        });
-        Some(cut)
+        })
     }
 
     /// Adds a message from a backup. Length limits do not refuse it, because the queue has accepted it before. Returns
@@ -96,10 +198,19 @@ impl QueueMachine {
         payload: &[u8],
         state: &Restore,
     ) -> bool {
-        if let Some(stream) = &mut self.stream {
-            let is_next = stream.append_restored(log_ref, state.offset, state.time_ms.min(self.now_ms));
-            self.totals.published += u64::from(is_next);
-            return is_next;
+        let origin = Origin { group: state.source, id: state.number, floor: state.number };
+        if self.received_origins.contains(&origin) {
+            return true;
+        }
+        if let Some(stream) = &mut self.stream
+            && !stream.append_restored(log_ref, state.offset, state.time_ms.min(self.now_ms))
+        {
+            return false;
+        }
+        self.received_origins.record(&origin, log_ref.index);
+        if self.stream.is_some() {
+            self.totals.published += 1;
+            return true;
         }
         if let Some(reason) = u8::try_from(state.reason).ok().and_then(Reason::decode) {
             self.live_entries.add();
@@ -147,43 +258,57 @@ impl QueueMachine {
             self.ready.requeue(seq, message);
             self.attribute_index.mark_ready(seq);
         }
-        if let Some(cut) = &mut self.cut {
-            cut.add(log_ref, priority, attributes);
-        }
+        self.add_to_cuts(log_ref, priority, attributes.expires_ms);
         true
     }
 }
 
-impl Cut {
-    /// Adds a message that has arrived in the queue.
-    #[cold]
-    pub(super) fn add(&mut self, log_ref: LogRef, priority: Option<u8>, attributes: Attributes) {
-        let seq = self.messages.push(log_ref, priority);
-        self.attributes.add(seq, attributes);
+fn release(backup: u64) -> ChangeCut {
+    ChangeCut { backup, change: Change::Release.into() }
+}
+
+impl CutReader {
+    /// Skips what other leaders have read. Returns false if the reader is beyond that position.
+    pub fn seek(&mut self, to: Position) -> bool {
+        if to.messages > self.position.messages {
+            let taken = self.position.messages + self.part.len() as u64 + u64::from(self.awaited.take().is_some());
+            (taken..to.messages).map_while(|_| self.pop()).for_each(drop);
+            if let Some(cut) = &mut self.stream {
+                (cut.index, cut.offset) = (Some(to.index), cut.stream.first() + to.messages);
+            }
+            (self.position, self.part, self.part_bytes) = (to, Vec::new(), 0);
+        }
+        self.position == to
     }
 
-    /// How many messages are left.
-    pub fn messages_left(&self) -> u64 {
-        let of_stream = self.stream.as_ref().filter(|cut| cut.index.is_some());
-        let of_stream = of_stream.map_or(0, |cut| cut.stream.next() - cut.offset);
-        of_stream
-            + (self.dead_letters.len() + self.messages.len() + self.part.len() + usize::from(self.awaited.is_some()))
-                as u64
-    }
-
-    /// Takes the next messages, in the order in which they would leave the queue. `entry` reads the time and the payload
-    /// of the log entry at an index. Returns `None` if the log lacks a message. If an entry is pending, the next call goes
-    /// on with the same part.
-    pub fn take_part(&mut self, entry: impl FnMut(u64) -> Poll<Option<(u64, Bytes)>>) -> Poll<Option<Part>> {
-        let Some(filled) = self.fill_part(entry) else { return Poll::Ready(None) };
+    /// Takes the next messages, in the order in which they would leave the queue, until they have `bytes`, which must be
+    /// the same for all readers of a cut. Returns them with the position of the next part, if there is one.
+    ///
+    /// `entry` reads the time and the payload of the log entry at an index. If it is pending, the next call goes on with
+    /// the same part. If the log lacks a message, the result is `None` and the reader must be dropped.
+    pub fn take_part(
+        &mut self,
+        bytes: usize,
+        entry: impl FnMut(u64) -> Poll<Option<(u64, Bytes)>>,
+    ) -> Poll<Option<(Part, Option<Position>)>> {
+        let Some(filled) = self.fill_part(bytes, entry) else { return Poll::Ready(None) };
         filled.map(|()| {
+            let index = self.stream.as_ref().and_then(|cut| cut.index);
+            let has_more = index.is_some() || !self.messages.is_empty() || !self.dead_letters.is_empty();
+            self.position =
+                Position { messages: self.position.messages + self.part.len() as u64, index: index.unwrap_or(0) };
             self.part_bytes = 0;
-            Some(Part { messages: std::mem::take(&mut self.part) })
+            let part = Part { messages: std::mem::take(&mut self.part), ..Part::default() };
+            Some((part, has_more.then_some(self.position)))
         })
     }
 
-    fn fill_part(&mut self, mut entry: impl FnMut(u64) -> Poll<Option<(u64, Bytes)>>) -> Option<Poll<()>> {
-        while self.part_bytes < PART_BYTES
+    fn fill_part(
+        &mut self,
+        bytes: usize,
+        mut entry: impl FnMut(u64) -> Poll<Option<(u64, Bytes)>>,
+    ) -> Option<Poll<()>> {
+        while self.part_bytes < bytes
             && let Some(cut) = &mut self.stream
             && let Some(index) = cut.index
         {
@@ -202,7 +327,7 @@ impl Cut {
         }
         // Messages that were published together share an entry.
         let mut last: Option<(u64, Bytes)> = None;
-        while self.part_bytes < PART_BYTES
+        while self.part_bytes < bytes
             && let Some((at, state, modified)) = self.awaited.take().or_else(|| self.pop())
         {
             if last.as_ref().is_none_or(|(index, _)| *index != at.index) {

@@ -351,6 +351,7 @@ impl QueueMachine {
             | Command::DeadLettersDelivered(_)
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
+            | Command::ChangeCut(_)
             | Command::Lease(_)
             | Command::Read(_)
             | Command::EndHandover

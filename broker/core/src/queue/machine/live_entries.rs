@@ -131,6 +131,11 @@ impl LiveEntries {
         self.counts.memory()
     }
 
+    /// Makes [`LiveEntries::take_freed`] return these entries too.
+    pub(super) fn free(&mut self, indexes: Vec<u64>) {
+        self.freed.extend(indexes);
+    }
+
     pub(super) fn take_freed(&mut self, out: &mut Vec<u64>) {
         out.append(&mut self.freed);
     }

@@ -109,7 +109,8 @@ impl QueueMachine {
             self.end_salvage(out);
             self.salvage_since = None;
         }
-        for index in self.live().into_iter().flatten().filter(|index| is_lost(*index)) {
+        self.release_cuts_with(is_lost);
+        for index in self.held().into_iter().flatten().filter(|index| is_lost(*index)) {
             self.losses.entries += u64::from(self.stream.as_mut().is_none_or(|stream| stream.mark_lost(index)));
         }
         // A session accepts deliveries only without gaps, so it must learn which ones it need not wait for.

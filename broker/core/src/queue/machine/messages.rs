@@ -103,7 +103,9 @@ impl QueueMachine {
             self.totals.refused += 1;
             if self.config.settings.overflow == Overflow::RejectPublishDlx && !message.is_moved {
                 self.live_entries.add();
+                let number = self.dead_letters.next();
                 self.remover().dead_letter_or_drop(log_ref, Reason::MaxLen, 0, None);
+                self.add_dead_letter_to_cuts(number);
             }
             return false;
         }
@@ -123,8 +125,8 @@ impl QueueMachine {
             self.attribute_index.add(seq, attributes);
             self.attribute_index.mark_ready(seq);
         }
-        if let Some(cut) = &mut self.cut {
-            cut.add(log_ref, priority, attributes);
+        if !self.cuts.is_empty() {
+            self.add_to_cuts(log_ref, priority, expires_ms);
         }
         true
     }

@@ -89,7 +89,7 @@ impl Preview {
     /// are proposed already.
     pub fn new(committed: &QueueMachine) -> Self {
         Self {
-            machine: QueueMachine { cut: None, ..committed.clone() },
+            machine: QueueMachine { cuts: Default::default(), ..committed.clone() },
             index: 0,
             entry_len: 0,
             batches: VecDeque::new(),
@@ -107,6 +107,7 @@ impl Preview {
     /// The machine treats an entry that has nothing but a tick specially, so that one must be passed here as a whole.
     pub fn open_entry(&mut self, meta: &Meta, batches: &Bytes) {
         self.machine.live_entries.close();
+        self.machine.cut_changes.clear();
         self.machine.take_freed(&mut Vec::new());
         (self.index, self.entry_len) = (meta.index, 0);
         self.machine.open_entry(meta, batches, &mut self.effects);

@@ -1,118 +1,120 @@
-//! A leader's share of a backup: it keeps the cut and the log entries that the cut refers to, and reads them in parts.
-//!
-//! Every step may be repeated. A round counts only once an entry is applied that was proposed after it: until then,
-//! another replica might be the leader and have newer messages.
+//! A leader's share of backups: it proposes the changes of their cuts, reads the cuts in parts, and releases those that
+//! nobody asks for any more. The next leader needs nothing that is kept here.
 
 use std::task::Poll;
 
 use bytes::Bytes;
 use prost::Message as _;
-use warren_cluster::group::Error;
-use warren_core::queue::machine::Cut;
+use warren_cluster::group::{Error, Role};
+use warren_core::backup::{Answer, LEASE_MS, Position, RENEW_MS, Step};
+use warren_core::queue::machine::CutReader;
 use warren_proto::backup::{Record, record::Kind};
+use warren_proto::queue::{ChangeCut, change_cut::Change};
 use warren_proto::record::{Command, system};
 
 use super::super::dead_letters::InFlight;
 use super::super::readers::StreamLog as _;
 use super::{Log, QueueReplica};
-use crate::directory::{BACKUP_LEASE_MS, BackupAnswer, BackupStep};
 
-/// The backup that this leader takes part in.
+/// What the leader keeps for a cut.
+#[derive(Default)]
 pub(super) struct Backup {
-    id: u64,
-    /// When the backup is given up, unless another step comes.
+    /// When the cut is released, unless another step comes.
     pub(super) lease_end_ms: u64,
-    /// The current round is complete once this log index is applied.
-    barrier: u64,
-    /// At-most-once dead letters that left the queue before the cut was opened. The first round waits for them, so that
-    /// they are in their targets' cuts.
+    /// The dead letters that were on their way when this leader first saw the cut.
     in_flight: InFlight,
-    /// `None` while the cut is open.
-    cut: Option<Box<Cut>>,
-    /// The number of parts that were read, and the last of them.
-    parts: u64,
-    last_part: Bytes,
+    reader: Option<Box<CutReader>>,
+    /// The last part, in case its answer is lost: its position, that of the next part, and its record.
+    last_part: Option<(Position, Option<Position>, Bytes)>,
 }
 
 /// How far a step has come.
-pub(super) enum Step {
-    /// The answer, and the encoded record of a part or no bytes.
-    Done(BackupAnswer, Bytes),
+pub(super) enum Served {
+    /// The answer, and the encoded record of its part.
+    Done(Answer, Bytes),
     /// The step must be repeated when the entry at this index is fetched.
     Awaits(u64),
 }
 
 impl QueueReplica {
-    /// Performs a step of the backup `id` on the leader.
-    pub(super) fn back_up(&mut self, id: u64, step: BackupStep, now_ms: u64) -> Result<Step, Error> {
-        if step == BackupStep::Open && self.backup.is_none() {
-            self.shell.core_mut().keep_freed_entries(true);
-            self.shell.core_mut().machine_mut().open_cut();
-            self.pending.push(system(&Command::Tick));
-            self.backup = Some(Box::new(Backup {
-                id,
-                lease_end_ms: 0,
-                barrier: self.shell.status().last_index + 1,
-                in_flight: self.dead_letters.in_flight(),
-                cut: None,
-                parts: 0,
-                last_part: Bytes::new(),
-            }));
-        }
-        let Some(backup) = self.backup.as_mut().filter(|backup| backup.id == id) else {
-            let answer = match step {
-                BackupStep::Open => BackupAnswer::Taken,
-                _ => BackupAnswer::Lost,
-            };
-            return Ok(Step::Done(answer, Bytes::new()));
-        };
-        backup.lease_end_ms = now_ms + BACKUP_LEASE_MS;
-        match step {
-            BackupStep::Close if backup.cut.is_none() => {
-                backup.cut = self.shell.core_mut().machine_mut().close_cut();
-                backup.barrier = self.shell.status().last_index + 1;
-                self.pending.push(system(&Command::Tick));
-            }
-            BackupStep::Read { part } if part == backup.parts => {
-                let mut log = Log::of(&mut self.shell);
-                let mut last = 0;
-                let entry = |index| {
-                    last = index;
-                    if log.fetch(index) { Poll::Ready(log.entry(index)) } else { Poll::Pending }
-                };
-                let part = backup.cut.as_mut().map_or(Poll::Ready(None), |cut| cut.take_part(entry));
-                log.end()?;
-                let Poll::Ready(part) = part else { return Ok(Step::Awaits(last)) };
-                let Some(part) = part else {
-                    self.end_backup();
-                    return Ok(Step::Done(BackupAnswer::Unreadable, Bytes::new()));
-                };
-                let kind = Some(Kind::Part(part));
-                backup.last_part = Record { kind }.encode_to_vec().into();
-                backup.parts += 1;
-            }
-            BackupStep::Release => {
-                self.end_backup();
-                return Ok(Step::Done(BackupAnswer::Done { messages_left: 0 }, Bytes::new()));
-            }
-            BackupStep::Open | BackupStep::Close | BackupStep::Read { .. } | BackupStep::Renew => {}
-        }
-        if self.shell.status().applied < backup.barrier || !self.dead_letters.have_arrived(&mut backup.in_flight) {
-            return Ok(Step::Done(BackupAnswer::Waiting, Bytes::new()));
-        }
-        let messages_left = backup.cut.as_ref().map_or(0, |cut| cut.messages_left());
-        let part = match step {
-            BackupStep::Read { .. } => backup.last_part.clone(),
-            _ => Bytes::new(),
-        };
-        Ok(Step::Done(BackupAnswer::Done { messages_left }, part))
+    /// A deleted queue does not answer: the backup learns of that from the metadata.
+    pub(super) fn serves_backups(&self) -> bool {
+        self.role == Role::Leader && self.losses_before.is_none() && !self.shell.core().machine().stats().ended
     }
 
-    /// Drops the cut, and lets compaction go on.
-    pub(super) fn end_backup(&mut self) {
-        if self.backup.take().is_some() {
-            self.shell.core_mut().machine_mut().close_cut();
-            self.shell.core_mut().keep_freed_entries(false);
+    /// Performs a step of the backup `id`. The answer shows a change only once it is applied, so the tool asks again.
+    pub(super) fn back_up(&mut self, id: u64, step: Step, now_ms: u64) -> Result<Served, Error> {
+        match step {
+            Step::Open => self.change_cut(id, Change::Open),
+            Step::Close => self.change_cut(id, Change::Close),
+            Step::Release => self.change_cut(id, Change::Release),
+            Step::Read { .. } | Step::Renew => {}
+        }
+        self.begin_backup_leases(now_ms);
+        let mut answer = Answer {
+            group: self.group(),
+            node: self.io.node,
+            applied: self.shell.status().applied,
+            cut: self.shell.core().machine().cut(id),
+            awaits_dead_letters: false,
+            has_part: false,
+            next: None,
+        };
+        let Some(backup) = self.backups.get_mut(&id) else { return Ok(Served::Done(answer, Bytes::new())) };
+        backup.lease_end_ms = now_ms + LEASE_MS;
+        answer.awaits_dead_letters = step == Step::Open && !self.dead_letters.have_arrived(&mut backup.in_flight);
+        let Step::Read { from, bytes } = step else { return Ok(Served::Done(answer, Bytes::new())) };
+        backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().read_cut(id).map(Box::new));
+        if let Some(reader) = &mut backup.reader
+            && reader.seek(from)
+        {
+            let (mut log, mut last) = (Log::of(&mut self.shell), 0);
+            let part = reader.take_part(bytes, |index| {
+                last = index;
+                if log.fetch(index) { Poll::Ready(log.entry(index)) } else { Poll::Pending }
+            });
+            match part {
+                Poll::Pending => return Ok(Served::Awaits(last)),
+                Poll::Ready(None) => backup.reader = None,
+                Poll::Ready(Some((part, next))) => {
+                    backup.last_part =
+                        Some((from, next, Record { kind: Some(Kind::Part(part)) }.encode_to_vec().into()));
+                }
+            }
+            log.end()?;
+        }
+        Ok(match backup.last_part.clone() {
+            Some((at, next, record)) if at == from => Served::Done(Answer { has_part: true, next, ..answer }, record),
+            _ => Served::Done(answer, Bytes::new()),
+        })
+    }
+
+    fn change_cut(&mut self, backup: u64, change: Change) {
+        let change = ChangeCut { backup, change: change.into() };
+        if self.shell.core().machine().is_changed_by(change) {
+            self.pending.push(system(&Command::ChangeCut(change)));
+        }
+    }
+
+    /// Gives each cut that is new to this leader a whole lease, and forgets the released ones.
+    pub(super) fn begin_backup_leases(&mut self, now_ms: u64) {
+        let machine = self.shell.core().machine();
+        self.backups.retain(|id, _| machine.cut(*id).is_some());
+        for id in machine.backups() {
+            self.backups.entry(id).or_insert_with(|| Backup {
+                lease_end_ms: now_ms + LEASE_MS,
+                in_flight: self.dead_letters.in_flight(),
+                ..Backup::default()
+            });
+        }
+    }
+
+    /// Releases the cuts of abandoned backups.
+    pub(super) fn end_backup_leases(&mut self, now_ms: u64) {
+        let ended: Vec<_> = self.backups.extract_if(.., |_, backup| backup.lease_end_ms <= now_ms).collect();
+        // A timer that is late shows that this node was frozen or its clock has jumped. Then the lease begins again.
+        for (id, _) in ended.iter().filter(|(_, backup)| now_ms < backup.lease_end_ms + RENEW_MS) {
+            self.change_cut(*id, Change::Release);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use warren_cluster::group::{Error, Role};
 
-use super::backup::Step;
+use super::backup::Served;
 use super::{Log, QueueReplica};
 use crate::directory::Inbound;
 use crate::queue::browse::{browse, first_entry};
@@ -43,12 +43,10 @@ impl QueueReplica {
                 log.end()?;
                 drop(answer.send(part));
             }
-            Inbound::Backup { id, step, answer } if self.role == Role::Leader => {
-                match self.back_up(id, step, now_ms)? {
-                    Step::Done(outcome, record) => drop(answer.send((outcome, record))),
-                    Step::Awaits(index) => self.put_aside(index, Inbound::Backup { id, step, answer }),
-                }
-            }
+            Inbound::Backup { id, step, answer } if self.serves_backups() => match self.back_up(id, step, now_ms)? {
+                Served::Done(outcome, record) => drop(answer.send((outcome, record))),
+                Served::Awaits(index) => self.put_aside(index, Inbound::Backup { id, step, answer }),
+            },
             _ => {}
         }
         Ok(())

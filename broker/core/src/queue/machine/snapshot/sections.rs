@@ -28,6 +28,8 @@
 //! modified       = 17 messages:u64 (seq:u64 len:u32 annotations)*                        ascending
 //! losses         = 18 entries:u64 messages:u64 may_be_truncated:u8 salvage_since:u64     0: no salvage
 //! missing        = 19 chunks:u32 (first_index:u64 messages:u64)*                         ascending
+//! cuts           = 20 cuts:u32 (backup:u64 opened:u64 is_closed:u8
+//!                               chunks:u32 (len:u32 bytes)*)*                            ascending; each is a snapshot
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -44,7 +46,7 @@ use crate::queue::machine::handover::Handover;
 use crate::queue::machine::ready::Message;
 use crate::queue::machine::received_origins::{RANGES_MAX, ReceivedFrom, SOURCES_MAX};
 use crate::queue::machine::stream::{Chunk, Stream};
-use crate::queue::machine::{DeadLetter, Losses, Modified, Reason, Totals};
+use crate::queue::machine::{Cut, DeadLetter, Losses, Modified, Reason, Totals};
 
 const TOTALS: u8 = 1;
 const LEVELS: u8 = 2;
@@ -65,6 +67,7 @@ const NODES_DOWN: u8 = 16;
 const MODIFIED: u8 = 17;
 const LOSSES: u8 = 18;
 const MISSING: u8 = 19;
+const CUTS: u8 = 20;
 
 impl Totals {
     fn later(&self) -> [u64; 5] {
@@ -259,6 +262,21 @@ impl QueueMachine {
                 out.u64(*messages);
             }
         }
+        if !self.cuts.is_empty() {
+            out.u8(CUTS);
+            out.count(self.cuts.len());
+            for (backup, cut) in &self.cuts {
+                out.u64(*backup);
+                out.u64(cut.opened);
+                out.u8(cut.is_closed.into());
+                let chunks = cut.queue.snapshot();
+                out.count(chunks.len());
+                for chunk in chunks {
+                    out.count(chunk.len());
+                    out.bytes(&chunk);
+                }
+            }
+        }
     }
 
     /// Reads all sections. Returns the slot of the single active consumer, if there is one.
@@ -297,6 +315,7 @@ impl QueueMachine {
                     }
                     self.totals.set_later(later);
                 }
+                CUTS => self.read_cuts(reader)?,
                 LEVELS => self.read_levels(reader)?,
                 ATTRIBUTES => self.read_attributes(reader)?,
                 DEAD_LETTERS => self.read_dead_letters(reader)?,
@@ -337,6 +356,16 @@ impl QueueMachine {
             }
         }
         Ok(active)
+    }
+
+    fn read_cuts(&mut self, reader: &mut Reader<'_>) -> Result<()> {
+        for _ in 0..reader.u32()? {
+            let (backup, opened, is_closed) = (reader.u64()?, reader.u64()?, reader.flag()?);
+            let chunks = (0..reader.u32()?).map(|_| Ok(reader.blob()?.into())).collect::<Result<Vec<_>>>()?;
+            let queue = Box::new(Self::restore(self.declared.clone(), &chunks)?);
+            self.cuts.insert(backup, Cut { opened, is_closed, queue });
+        }
+        Ok(())
     }
 
     fn read_handover(&mut self, reader: &mut Reader<'_>, sessions: &[u32]) -> Result<()> {

@@ -112,3 +112,7 @@ impl<R: Read> Reader<R> {
 pub(super) fn decode(record: &Bytes) -> Option<Kind> {
     Record::decode(record.clone()).ok()?.kind
 }
+
+pub(super) fn encode(kind: Kind) -> Bytes {
+    Record { kind: Some(kind) }.encode_to_vec().into()
+}

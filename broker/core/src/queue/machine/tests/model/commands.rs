@@ -163,6 +163,7 @@ impl Model {
             | Command::DeadLettersDelivered(_)
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
+            | Command::ChangeCut(_)
             | Command::Grant(_)
             | Command::Claims(_)
             | Command::Fenced(_)

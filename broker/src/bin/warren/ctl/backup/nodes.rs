@@ -1,0 +1,115 @@
+//! The tool's connection for a backup or a restore. It moves to another node when its own fails.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep, timeout};
+use warren_admin_api::{Request, status};
+use warren_cluster::transport::{AdminItem, AdminRows};
+use warren_core::backup::{PATIENCE_MS, RENEW_MS};
+use warren_ctl::{Failure, Invocation};
+
+use super::super::{connect, find_node, refused};
+use super::not_understood;
+
+/// How long a node has for its first attempt at an answer. A frozen one must not use up a lease.
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(2 * RENEW_MS);
+/// The pause before the next node is tried, about as long as an election.
+const PAUSE: Duration = Duration::from_millis(200);
+
+pub(super) struct Nodes<'a> {
+    invocation: &'a Invocation,
+    request: &'a Request,
+    /// The first is the one in use.
+    addresses: VecDeque<String>,
+    connection: Option<AdminRows>,
+    /// The time for an attempt. It doubles when it passes, for large messages on slow links, and shrinks with each answer.
+    limit: Duration,
+}
+
+impl<'a> Nodes<'a> {
+    /// Connects to the node that the command names.
+    pub(super) async fn open(invocation: &'a Invocation, request: &'a Request) -> Result<Self, Failure> {
+        let opened = async {
+            let addresses = [find_node(invocation).await?].into();
+            let mut nodes = Self { invocation, request, addresses, connection: None, limit: ANSWER_TIMEOUT };
+            nodes.connection = Some(nodes.connect().await?);
+            Ok(nodes)
+        };
+        timeout(invocation.timeout, opened).await.map_err(|_| Failure::TimedOut)?
+    }
+
+    /// Another connection to the same cluster.
+    pub(super) fn fork(&self) -> Self {
+        Self { addresses: self.addresses.clone(), connection: None, ..*self }
+    }
+
+    async fn connect(&mut self) -> Result<AdminRows, Failure> {
+        let mut connection = connect(self.invocation, &self.addresses[0], self.request).await?;
+        let AdminItem::Row(row) = receive(&mut connection).await? else { return Err(not_understood()) };
+        let mut others: Vec<String> = serde_json::from_str(&row).map_err(|_| not_understood())?;
+        others.retain(|address| !self.addresses.contains(address));
+        self.addresses.extend(others);
+        Ok(connection)
+    }
+
+    pub(super) fn move_on(&mut self) {
+        self.connection = None;
+        self.addresses.rotate_left(1);
+    }
+
+    /// Sends an item until a node answers or refuses it. Returns the answer, and the record that follows it.
+    pub(super) async fn call<T: DeserializeOwned>(&mut self, item: Bytes) -> Result<(T, Bytes), Failure> {
+        let deadline = Instant::now() + Duration::from_millis(PATIENCE_MS);
+        // A node's own reason says more than that another one is down.
+        let mut reason = None;
+        loop {
+            let failure = match timeout(self.limit.min(self.invocation.timeout), self.attempt(item.clone())).await {
+                Ok(Err(Failure::Refused { status: status::UNAVAILABLE, text })) => reason.insert(text).clone(),
+                Ok(Err(Failure::Unreachable(why))) => format!("no node can be reached: {why}"),
+                Ok(ended) => return ended,
+                Err(_) => {
+                    self.limit = self.limit.saturating_mul(2).min(self.invocation.timeout);
+                    "no node completes the step in time: the cluster or the queue may lack a majority".to_owned()
+                }
+            };
+            self.move_on();
+            if Instant::now() >= deadline {
+                return Err(Failure::Refused { status: status::TEMPORARY, text: reason.unwrap_or(failure) });
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// If this fails or is cancelled, the connection is dropped, so that no answer is taken for that of a later item.
+    async fn attempt<T: DeserializeOwned>(&mut self, item: Bytes) -> Result<(T, Bytes), Failure> {
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            // From here, an address may lead to something else than the node, which then refuses the call.
+            None => self.connect().await.map_err(|failure| Failure::Unreachable(describe(failure).1))?,
+        };
+        connection.send_data(item).await;
+        let AdminItem::Data(data) = receive(&mut connection).await? else { return Err(not_understood()) };
+        let end = data.iter().position(|byte| *byte == b'\n').ok_or_else(not_understood)?;
+        let answer = serde_json::from_slice(&data[..end]).map_err(|_| not_understood())?;
+        (self.connection, self.limit) = (Some(connection), ANSWER_TIMEOUT.max(self.limit - self.limit / 8));
+        Ok((answer, data.slice(end + 1..)))
+    }
+}
+
+async fn receive(connection: &mut AdminRows) -> Result<AdminItem, Failure> {
+    let item =
+        connection.next_item().await.ok_or_else(|| Failure::Unreachable("the node has ended the call".to_owned()))?;
+    item.map_err(|error| refused(&error))
+}
+
+/// A failure's exit status and text.
+pub(super) fn describe(failure: Failure) -> (u8, String) {
+    match failure {
+        Failure::Refused { status, text } => (status, text),
+        Failure::Unreachable(text) => (status::UNAVAILABLE, text),
+        Failure::TimedOut => (status::TEMPORARY, "the node does not answer".to_owned()),
+    }
+}

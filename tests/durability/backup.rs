@@ -407,8 +407,8 @@ impl Stalled {
 }
 
 #[test]
-fn a_slow_backup_keeps_what_is_settled_meanwhile_and_fails_if_a_leader_changes() {
-    let cluster = Cluster::start();
+fn a_slow_backup_keeps_what_is_settled_meanwhile_and_outlives_leaders_and_its_node() {
+    let mut cluster = Cluster::start();
     let file = cluster.path(0).join("backup");
     let mut client = connect(&cluster, 1);
     client.call(1, &with("large", "quorum", Table::default()));
@@ -419,32 +419,37 @@ fn a_slow_backup_keeps_what_is_settled_meanwhile_and_fails_if_a_leader_changes()
     cluster.lead(0, "large", 1);
 
     let backup = Stalled::start(&cluster);
-    assert_refused(&cluster, 2, &["backup", text(&file)], "another backup is copying queue 'large'");
-    cluster.lead(0, "large", 2);
-    let output = backup.finish();
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(75), "{error}");
-    assert!(error.contains("the leader of queue 'large' in vhost '/' changed"), "{error}");
-    assert!(!file.exists());
-
-    let backup = Stalled::start(&cluster);
+    ctl(&cluster, 2, &["backup", "/dev/null"]);
+    cluster.lead(0, "large", 0);
     // The second fill makes the leader compact its log.
     ctl(&cluster, 0, &["purge_queue", "large"]);
     fill(&mut client, "large", &bodies[..10]);
     ctl(&cluster, 0, &["purge_queue", "large"]);
+    cluster.kill(0);
     let output = backup.finish();
+    cluster.start_node(0);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     fs::write(&file, output.stdout).expect("the directory can be written");
-    let mut restore = tool(&cluster, 0, &["restore", "-"]);
-    let output = restore.stdin(File::open(&file).expect("it was written")).output().expect("it runs");
-    assert!(output.status.success(), "{output:?}");
-    assert!(drain(&mut client, 1, "large") == bodies);
 
     ctl(&cluster, 0, &["set_disk_free_limit", "1000000GB"]);
     await_some("a disk alarm fails a backup", PATIENCE, || match cluster.ctl(0, &["backup", "/dev/null"]) {
         Err(error) if error.contains("has a disk alarm") => Ok(()),
         other => Err(format!("{other:?}")),
     });
+    let failed = await_some("the alarm stops a restore after the definitions", PATIENCE, || {
+        let error = cluster.ctl_within(0, 1, &["restore", text(&file)]).expect_err("there is an alarm");
+        if error.contains("'large' in vhost '/': 0 of 13 messages restored") { Ok(error) } else { Err(error) }
+    });
+    ctl(&cluster, 0, &["set_disk_free_limit", "1MB"]);
+    let number = failed.split_whitespace().skip_while(|word| *word != "--resume").nth(1).expect("it says how to go on");
+    assert_refused(&cluster, 0, &["restore", text(&file), "--resume", "1"], "is not the number of a restore");
+    // The queue takes each message once, through whichever node it comes.
+    for node in [0, 2] {
+        let mut restore = tool(&cluster, node, &["restore", "-", "--resume", number]);
+        let output = restore.stdin(File::open(&file).expect("it was written")).output().expect("it runs");
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert!(drain(&mut client, 1, "large") == bodies);
     drop(client);
     cluster.finish();
 }

@@ -192,6 +192,12 @@ impl Checker {
         self.messages.iter().filter(|(_, message)| message.confirmed).filter(is_missing).count() as u64
     }
 
+    /// The confirmed messages, each with its publisher's connection and whether a client has settled it.
+    pub(crate) fn all_confirmed(&self) -> impl Iterator<Item = (MessageId, u64, bool)> {
+        let confirmed = self.messages.iter().filter(|(_, message)| message.confirmed);
+        confirmed.map(|(id, message)| (*id, message.connection, message.settled))
+    }
+
     pub(crate) fn confirmed(&mut self, id: MessageId) {
         self.say(|| format!("confirmed {id:?}"));
         if let Some(message) = self.messages.get_mut(&id) {

@@ -5,6 +5,7 @@
 //! SIMULATION_SEEDS=5000 cargo test --release --workspace --test simulation -- seeds --nocapture   # 5,000 seeds
 //! SIMULATION_SEED=17 cargo test --release --workspace --test simulation -- one_seed --nocapture   # one, verbose
 //! SIMULATION_SCENARIOS=1 SIMULATION_SEEDS=500 ...     # every seed runs a scenario
+//! SIMULATION_BACKUPS=1 SIMULATION_SEEDS=500 ...       # all seeds with random faults make backups
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEEDS=9000 cargo test ... -- every_injected_bug --nocapture   # one bug
@@ -112,6 +113,8 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.panics += summary.panics;
                             found.1.lost_disks += summary.lost_disks;
                             found.1.disk_reads += summary.disk_reads;
+                            found.1.backups += summary.backups;
+                            found.1.resumed_reads += summary.resumed_reads;
                             found.1.rots += summary.rots;
                             found.1.old_copies += summary.old_copies;
                             found.1.holes += summary.holes;
@@ -179,6 +182,8 @@ fn random_seeds_violate_no_invariant() {
         sum.resumes,
         sum.old_copies,
         sum.holes,
+        sum.backups,
+        sum.resumed_reads,
         sum.found_forgotten,
         sum.forgotten,
         sum.recoveries,

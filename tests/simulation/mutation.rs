@@ -85,6 +85,12 @@ pub(crate) enum Mutation {
     FillsHoles,
     /// The entries of messages that are gone stay on the disk.
     KeepsLog,
+    /// A backup closes each cut as soon as it is open.
+    ClosesEarly,
+    /// A new leader goes on reading a cut one message too far.
+    ResumesTooFar,
+    /// A backup does not renew its leases while its output is full.
+    NeverRenews,
     /// A restarted store does not know which entries hold its shared bodies.
     ForgetsHolders,
     /// A shared body is deleted with the first of its holders.
@@ -107,7 +113,7 @@ pub(crate) enum Mutation {
     ServesOutdated,
 }
 
-pub(crate) const ALL: [Mutation; 43] = [
+pub(crate) const ALL: [Mutation; 46] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -141,6 +147,9 @@ pub(crate) const ALL: [Mutation; 43] = [
     Mutation::KeepsOldCopy,
     Mutation::FillsHoles,
     Mutation::KeepsLog,
+    Mutation::ClosesEarly,
+    Mutation::ResumesTooFar,
+    Mutation::NeverRenews,
     Mutation::ForgetsHolders,
     Mutation::FreesBodyEarly,
     Mutation::TrustsDamagedBody,

@@ -68,7 +68,7 @@ impl World {
 
     /// Describes why the cluster is not quiescent yet; empty if it is.
     pub(super) fn unrest(&self) -> String {
-        let mut unrest = String::new();
+        let mut unrest = self.backup_unrest();
         if self.task != Task::Idle {
             unrest += &format!("an operator is at {:?}; ", self.task);
         }
@@ -264,6 +264,7 @@ impl World {
             }
         }
         self.checker.end(&self.options);
+        self.check_backups();
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
         let latest = processes.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied);
         let (_, catalog) = latest.expect("a quiescent cluster has running nodes");

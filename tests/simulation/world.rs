@@ -26,6 +26,7 @@ use super::random::Random;
 use super::routing::Coverage;
 use super::wire::PeerLink;
 
+mod backup;
 mod foreign;
 mod poison;
 mod reads;
@@ -93,6 +94,8 @@ pub(crate) enum Event {
     Scrub,
     /// The operator polls for work.
     Operate,
+    /// The backup tool acts.
+    Backup,
     /// The faults end.
     Heal,
 }
@@ -158,6 +161,9 @@ pub(crate) struct Summary {
     pub(crate) expelled: u64,
     /// Nodes that were started with a store of another cluster.
     pub(crate) foreign_stores: u64,
+    /// Whole backups, and how often one went on reading a queue from another leader.
+    pub(crate) backups: u64,
+    pub(crate) resumed_reads: u64,
     pub(crate) routing: Coverage,
     /// A digest of the order of events.
     pub(crate) trace: u64,
@@ -206,13 +212,14 @@ pub(crate) struct World {
     foreign: Option<(NodeId, std::sync::Arc<Store>)>,
     /// The node that is permanently down.
     pub(crate) gone: Option<NodeId>,
+    pub(crate) backups: Option<Box<backup::Backups>>,
     pub(crate) verbose: bool,
     pub(crate) summary: Summary,
 }
 
 impl World {
     pub(crate) fn new(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Self {
-        Self::with_options(Options::draw(seed, mutation), seed, mutation, verbose)
+        Self::with_options(Options::draw(seed, mutation), seed, mutation, verbose).with_backups(seed)
     }
 
     fn with_options(options: Options, seed: u64, mutation: Option<Mutation>, verbose: bool) -> Self {
@@ -246,6 +253,7 @@ impl World {
             copy: None,
             foreign: None,
             gone: None,
+            backups: None,
             verbose,
             summary: Summary::default(),
             founders: founders.clone(),
@@ -447,6 +455,7 @@ impl World {
             Event::Readable(store) => store.is_unreadable.store(false, Ordering::Relaxed),
             Event::Scrub => self.scrub_all(),
             Event::Operate => self.operate(),
+            Event::Backup => self.back_up(),
             Event::Heal => self.heal(),
         }
     }

@@ -1,6 +1,6 @@
 //! What the tool and a node agree on for a backup and a restore.
 //!
-//! The node begins with a row that lists the addresses of all nodes. Then it answers each binary item of the tool with
+//! The node begins with a row with the cluster's id and its addresses. Then it answers each binary item of the tool with
 //! one of its own: a line of JSON, which a record of `backup.proto` may follow. It keeps nothing between items, so the tool
 //! can repeat any of them at another node.
 

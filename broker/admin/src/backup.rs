@@ -45,8 +45,9 @@ impl Inner {
 
     /// Tells the tool where it can go on if this node fails.
     async fn greet(&self, tool: &AdminAnswer) -> Result<(), Failure> {
-        let addresses: Vec<String> = self.view.catalog().nodes().map(|(_, node)| node.address.clone()).collect();
-        tool.row(json(&addresses)).await.map_err(|_| tool_is_gone())?;
+        let catalog = self.view.catalog();
+        let addresses: Vec<String> = catalog.nodes().map(|(_, node)| node.address.clone()).collect();
+        tool.row(json(&(catalog.cluster_id(), addresses))).await.map_err(|_| tool_is_gone())?;
         match self.directory.is_up_to_date() {
             true => Ok(()),
             false => Err(Failure::new(status::UNAVAILABLE, "the node is waiting for its cluster")),

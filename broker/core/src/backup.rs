@@ -20,6 +20,8 @@ pub const LEASE_MS: u64 = 30_000;
 pub const RENEW_MS: u64 = LEASE_MS / 10;
 /// A backup or a restore fails after this time without progress. By then abandoned cuts have made room.
 pub const PATIENCE_MS: u64 = LEASE_MS + 3 * RENEW_MS;
+/// The most cuts of one queue. Each adds to its snapshots, but a backup should not wait for an abandoned one.
+pub const CUTS_MAX: usize = 4;
 /// Clients that keep declaring queues must not hold a backup up. To escape it, a message would have to pass through a new
 /// queue during each of these rounds.
 const LISTINGS_MAX: u32 = 4;

@@ -57,13 +57,7 @@ impl Inner {
         let selected: Vec<Option<backup::Queue>> = selected.collect();
         self.check_targets(&catalog, selected.iter().flatten().collect(), call.resumes).await?;
 
-        let imported = self.import(None, &definitions.to_string(), None, true).await;
-        let mut notes = imported
-            .map_err(|failure| match failure.is_retryable() {
-                true => Failure::new(status::UNAVAILABLE, failure.text),
-                false => failure,
-            })?
-            .notes;
+        let mut notes = self.import(None, &definitions.to_string(), None, true).await?.notes;
         notes.extend(name_note);
 
         let catalog = self.view.catalog();

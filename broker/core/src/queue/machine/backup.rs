@@ -16,11 +16,9 @@ use super::attribute_index::{AttributeIndex, Attributes};
 use super::delayed::{DelayedMessage, DelayedMessages};
 use super::ready::{Message, Ready};
 use super::{DeadLetter, LogRef, Modified, QueueMachine, Reason, Stream};
-use crate::backup::{CutState, Position};
+use crate::backup::{CUTS_MAX, CutState, Position};
 use crate::message::deduplication_key;
 
-/// Each cut can double a snapshot. A backup that follows an abandoned one, or overlaps another, should not have to wait.
-const CUTS_MAX: usize = 4;
 /// What a message counts in addition to its size, so that a part of tiny messages takes no longer to read.
 const MESSAGE_BYTES: usize = 128;
 

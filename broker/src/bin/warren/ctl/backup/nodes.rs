@@ -22,6 +22,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct Nodes<'a> {
     invocation: &'a Invocation,
     request: &'a Request,
+    /// Empty until a node has named it.
+    cluster_id: String,
     /// The first is the one in use.
     addresses: VecDeque<String>,
     connection: Option<AdminRows>,
@@ -34,7 +36,14 @@ impl<'a> Nodes<'a> {
     pub(super) async fn open(invocation: &'a Invocation, request: &'a Request) -> Result<Self, Failure> {
         let opened = async {
             let addresses = [find_node(invocation).await?].into();
-            let mut nodes = Self { invocation, request, addresses, connection: None, limit: ANSWER_TIMEOUT };
+            let mut nodes = Self {
+                invocation,
+                request,
+                cluster_id: String::new(),
+                addresses,
+                connection: None,
+                limit: ANSWER_TIMEOUT,
+            };
             nodes.connection = Some(nodes.connect().await?);
             Ok(nodes)
         };
@@ -43,13 +52,18 @@ impl<'a> Nodes<'a> {
 
     /// Another connection to the same cluster.
     pub(super) fn fork(&self) -> Self {
-        Self { addresses: self.addresses.clone(), connection: None, ..*self }
+        Self { cluster_id: self.cluster_id.clone(), addresses: self.addresses.clone(), connection: None, ..*self }
     }
 
     async fn connect(&mut self) -> Result<AdminRows, Failure> {
         let mut connection = connect(self.invocation, &self.addresses[0], self.request).await?;
         let AdminItem::Row(row) = receive(&mut connection).await? else { return Err(not_understood()) };
-        let mut others: Vec<String> = serde_json::from_str(&row).map_err(|_| not_understood())?;
+        let (cluster_id, mut others): (String, Vec<String>) =
+            serde_json::from_str(&row).map_err(|_| not_understood())?;
+        if !self.cluster_id.is_empty() && self.cluster_id != cluster_id {
+            return Err(Failure::Unreachable(format!("{} belongs to another cluster", self.addresses[0])));
+        }
+        self.cluster_id = cluster_id;
         others.retain(|address| !self.addresses.contains(address));
         self.addresses.extend(others);
         Ok(connection)
@@ -62,7 +76,7 @@ impl<'a> Nodes<'a> {
 
     /// Sends an item until a node answers or refuses it. Returns the answer, and the record that follows it.
     pub(super) async fn call<T: DeserializeOwned>(&mut self, item: Bytes) -> Result<(T, Bytes), Failure> {
-        let deadline = Instant::now() + Duration::from_millis(PATIENCE_MS);
+        let (began, patience) = (Instant::now(), Duration::from_millis(PATIENCE_MS));
         // A node's own reason says more than that another one is down.
         let mut reason = None;
         loop {
@@ -76,11 +90,19 @@ impl<'a> Nodes<'a> {
                 }
             };
             self.move_on();
-            if Instant::now() >= deadline {
+            if began.elapsed() >= self.invocation.timeout || reason.is_some() && began.elapsed() >= patience {
                 return Err(Failure::Refused { status: status::TEMPORARY, text: reason.unwrap_or(failure) });
             }
             sleep(PAUSE).await;
         }
+    }
+
+    /// Like [`Nodes::call`], for an item that may take long and should not run on two nodes at once.
+    pub(super) async fn call_slow<T: DeserializeOwned>(&mut self, item: Bytes) -> Result<(T, Bytes), Failure> {
+        self.limit = self.invocation.timeout;
+        let answer = self.call(item).await;
+        self.limit = ANSWER_TIMEOUT;
+        answer
     }
 
     /// If this fails or is cancelled, the connection is dropped, so that no answer is taken for that of a later item.

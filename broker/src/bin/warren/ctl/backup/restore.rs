@@ -42,7 +42,7 @@ impl Job<'_> {
         }
         let request = Request::Restore(RestoreCall { id, ..call.clone() });
         let mut nodes = Nodes::open(self.invocation, &request).await?;
-        let (row, _): (PreparedRow, _) = or_interrupted(nodes.call(record)).await.map_err(|(status, mut text)| {
+        let (row, _): (PreparedRow, _) = or_interrupted(nodes.call_slow(record)).await.map_err(|(status, mut text)| {
             if status != status::DATA {
                 text +=
                     ".\nThis command has restored no message, but may have imported definitions. To go on, repeat it";

@@ -176,6 +176,7 @@ impl Mutation {
             Self::SkipsCorrupt => 152,
             Self::KeepsOldCopy => 27,
             Self::IgnoresFence => 167,
+            Self::NeverRenews => 42,
             Self::HidesResend => 22,
             Self::ConfirmsItself => 126,
             _ => 1,

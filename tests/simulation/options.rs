@@ -321,6 +321,11 @@ impl Options {
             Some(Mutation::ConfirmsItself) => {
                 (options.nodes, options.getters, options.messages, options.faults.one_way) = (3, 4, 10, 100);
             }
+            Some(Mutation::ClosesEarly) => {
+                let letters = Some(Letters { ttl_ms: 300, at_least_once: true, length_max: 0 });
+                options.queues.fill(QueueOptions { quorum: true, deleted: false, letters });
+                (options.consumers, options.messages, options.prefetch) = (1, 500, vec![1]);
+            }
             Some(Mutation::SkipsCorrupt) => options.faults.rots = 20,
             _ => {}
         }

@@ -74,12 +74,15 @@ const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "Sys
 
 /// The pure modules outside `core`, which must not contain [`IMPURE`]: the root, the module, and those of its
 /// submodules that are exempt because they are shells or edges.
-const PURE: [(&str, &str, &str); 9] = [
+const PURE: [(&str, &str, &str); 12] = [
     ("amqp091/src", "channel", ""),
     ("amqp091/src", "connection", ""),
     ("amqp10/src", "channel", ""),
     ("amqp10/src", "connection", ""),
     ("amqp10/src", "management", ""),
+    ("bridge/src", "ownership", ""),
+    ("bridge/src", "port", ""),
+    ("bridge/src", "pump", ""),
     ("runtime/src", "replicas", "actor exchange metadata owner"),
     ("runtime/src", "session", "catch_up host"),
     (CLUSTER, "group", "shell"),

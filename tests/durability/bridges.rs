@@ -9,7 +9,7 @@ use std::time::Instant;
 use serde_json::{Value as Json, json};
 use warren_perf::check::history::{History, Receipt};
 use warren_tests::amqp::method::BasicConsume;
-use warren_tests::amqp::shorthand::{bind, consume, counts, drain, durable, exchange, fill, quorum, until_ready};
+use warren_tests::amqp::shorthand::{bind, consume, counts, drain, durable, exchange, fill, quorum, until_ready, with};
 use warren_tests::amqp::wire::{Properties, Value};
 use warren_tests::amqp::{Client, fallible};
 use warren_tests::certificates::{Authority, LEAF, P256};
@@ -214,12 +214,64 @@ fn a_shovel_that_moves_a_queue_once_also_moves_what_a_silent_node_had_prefetched
     cluster.lead(0, "source", 1);
     until_ready(&mut client, channel, "source", 0);
     cluster.signal(1, "STOP");
-    await_status(&cluster, "silent node");
-    // A kill alone goes unnoticed once the peer links to the silent node have timed out.
-    cluster.kill(1);
-    cluster.start_node(1);
     ctl(&cluster, 0, &["clear_policy", "full"]);
     until_ready(&mut client, channel, "target", 50);
+    await_status(&cluster, "[]");
+    cluster.kill(1);
+    cluster.start_node(1);
+    drop(client);
+    cluster.finish();
+}
+
+#[test]
+fn shovels_from_an_exchange_or_a_stream_or_with_a_count_go_on_through_a_rolling_restart() {
+    let mut cluster = Cluster::start();
+    let (mut client, channel) = connect(&cluster, 0);
+    let shovels = [
+        ("to.local", 30, json!({"src-uri": "amqp://", "src-exchange": "amq.fanout"})),
+        ("to.remote", 30, json!({"src-uri": uris(&cluster), "src-exchange": "amq.fanout", "ack-mode": "no-ack"})),
+        ("to.counted", 20, json!({"src-uri": "amqp://", "src-queue": "quorum", "src-delete-after": 20})),
+        ("to.read", 30, json!({"src-uri": "amqp://", "src-queue": "stream"})),
+    ];
+    for kind in ["quorum", "stream"] {
+        client.call(channel, &with(kind, kind, Default::default()));
+        client.call(channel, &bind(kind, "amq.fanout", ""));
+    }
+    ctl(&cluster, 0, &["set_policy", "full", "^to", r#"{"max-length": 10, "overflow": "reject-publish"}"#]);
+    for (queue, _, mut shovel) in shovels.clone() {
+        client.call(channel, &durable(queue));
+        (shovel["dest-uri"], shovel["dest-queue"]) = ("amqp://".into(), queue.into());
+        set(&cluster, "shovel", queue, &shovel);
+    }
+    let await_rows = |cluster: &Cluster, command: &str, text: &str, count: usize| {
+        await_some(text, PATIENCE, || {
+            let rows = cluster.rows(0, &[command])?;
+            let found = rows.iter().filter(|row| row.to_string().contains(text)).count();
+            (found == count).then_some(()).ok_or_else(|| format!("{rows:?}"))
+        });
+    };
+    await_rows(&cluster, "shovel_status", r#""state":"running""#, shovels.len());
+    let bodies: Vec<String> = (0..30).map(|number| number.to_string()).collect();
+    for body in &bodies {
+        client.publish(channel, "amq.fanout", "", &Properties::persistent(), body.as_bytes());
+    }
+    for node in 0..NODES {
+        await_rows(&cluster, "shovel_status", "the destination refuses", shovels.len());
+        cluster.stop(node);
+        cluster.start_node(node);
+    }
+    ctl(&cluster, 0, &["clear_policy", "full"]);
+    (client, _) = connect(&cluster, 0);
+    for (queue, count, _) in shovels {
+        until_ready(&mut client, channel, queue, count);
+        let moved = BTreeSet::from_iter(drain(&mut client, channel, queue));
+        assert_eq!(moved, bodies[..count as usize].iter().cloned().collect(), "{queue}");
+    }
+    await_rows(&cluster, "shovel_status", "to.counted", 0);
+    await_rows(&cluster, "list_queues", "shovel: ", 2);
+    ctl(&cluster, 0, &["delete_shovel", "to.local"]);
+    ctl(&cluster, 0, &["delete_shovel", "to.remote"]);
+    await_rows(&cluster, "list_queues", "shovel: ", 0);
     drop(client);
     cluster.finish();
 }

@@ -6,6 +6,7 @@
 //! SIMULATION_SEED=17 cargo test --release --workspace --test simulation -- one_seed --nocapture   # one, verbose
 //! SIMULATION_SCENARIOS=1 SIMULATION_SEEDS=500 ...     # every seed runs a scenario
 //! SIMULATION_BACKUPS=1 SIMULATION_SEEDS=500 ...       # all seeds with random faults make backups
+//! SIMULATION_BRIDGES=1 SIMULATION_SEEDS=500 ...       # every seed runs a bridge
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEEDS=9000 cargo test ... -- every_injected_bug --nocapture   # one bug
@@ -127,6 +128,7 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.forgotten += summary.forgotten;
                             found.1.recoveries += summary.recoveries;
                             found.1.foreign_stores += summary.foreign_stores;
+                            found.1.bridge_starts += summary.bridge_starts;
                             found.1.shrunk += summary.shrunk;
                             found.1.expelled += summary.expelled;
                             found.1.routing.include(&summary.routing);
@@ -165,7 +167,7 @@ fn random_seeds_violate_no_invariant() {
         violations[0].1.0,
         replay(violations[0].0)
     );
-    assert!(done > 0 && sum.confirmed > 0 && sum.delivered > 0, "nothing happened");
+    assert!(done > 0 && (sum.confirmed > 0 && sum.delivered > 0 || sum.bridge_starts > 0), "nothing happened");
     let each = [
         sum.letters,
         sum.transfers,
@@ -188,9 +190,10 @@ fn random_seeds_violate_no_invariant() {
         sum.forgotten,
         sum.recoveries,
         sum.shrunk,
+        sum.bridge_starts,
         sum.foreign_stores,
     ];
-    let is_partial = done < 100 || number("SIMULATION_SCENARIOS").is_some();
+    let is_partial = done < 100 || number("SIMULATION_SCENARIOS").is_some() || number("SIMULATION_BRIDGES").is_some();
     assert!(is_partial || !each.contains(&0), "half of it did not happen: {sum:?}");
     assert!(is_partial || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");
     let least = number("SIMULATION_MIN").unwrap_or(1);

@@ -69,6 +69,20 @@ pub(crate) enum Mutation {
     ForgetsRetained,
     /// A replica without a vote understates its log, so that the others go on without it.
     HidesLongerLog,
+    /// A bridge takes a publish for its confirm.
+    AcksUnconfirmed,
+    /// A bridge does not pass on that a message is redelivered.
+    HidesRepeats,
+    /// A bridge's consumer does not fence that of its earlier owner.
+    KeepsOldOwner,
+    /// A node takes a bridge although its owner can be reached.
+    SkipsHandover,
+    /// A shovel's new owner counts anew.
+    ForgetsCheckpoint,
+    /// A bridge sends a refused message to all its queues again.
+    RetriesAllQueues,
+    /// A federated queue asks for twice what its consumers can take.
+    OverstatesDemand,
     /// Exchanges ignore new bindings.
     IgnoresBind,
     /// Exchanges keep bindings that were removed.
@@ -113,7 +127,7 @@ pub(crate) enum Mutation {
     ServesOutdated,
 }
 
-pub(crate) const ALL: [Mutation; 46] = [
+pub(crate) const ALL: [Mutation; 53] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -139,6 +153,13 @@ pub(crate) const ALL: [Mutation; 46] = [
     Mutation::NeverGivesUp,
     Mutation::ForgetsRetained,
     Mutation::HidesLongerLog,
+    Mutation::AcksUnconfirmed,
+    Mutation::HidesRepeats,
+    Mutation::KeepsOldOwner,
+    Mutation::SkipsHandover,
+    Mutation::ForgetsCheckpoint,
+    Mutation::RetriesAllQueues,
+    Mutation::OverstatesDemand,
     Mutation::IgnoresBind,
     Mutation::IgnoresUnbind,
     Mutation::PurgesTransient,
@@ -186,6 +207,20 @@ impl Mutation {
     /// Whether this mutation only affects the routing workload. Other mutations run without that workload.
     pub(crate) fn needs_routing(self) -> bool {
         matches!(self, Self::IgnoresBind | Self::IgnoresUnbind | Self::PurgesTransient | Self::KeepsDeadSessions)
+    }
+
+    /// Whether this mutation only affects bridges.
+    pub(crate) fn needs_bridge(self) -> bool {
+        matches!(
+            self,
+            Self::AcksUnconfirmed
+                | Self::HidesRepeats
+                | Self::KeepsOldOwner
+                | Self::SkipsHandover
+                | Self::ForgetsCheckpoint
+                | Self::RetriesAllQueues
+                | Self::OverstatesDemand
+        )
     }
 
     /// Whether this mutation only affects early deliveries. Other mutations run without the workers that get many.

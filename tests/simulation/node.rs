@@ -26,6 +26,7 @@ use warren_runtime::alarms::Watermark;
 use warren_runtime::alarms::{Alarms, Bounds};
 use warren_runtime::budget::NodeMemory;
 use warren_runtime::directory::{Directory, Inbound, SessionEvent};
+use warren_runtime::internal::State;
 use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::metadata::client::MetadataClient;
 use warren_runtime::node::Forwarded;
@@ -172,7 +173,7 @@ pub(crate) struct NodeProcess {
     /// Queues whose next Raft tick is scheduled.
     pub(crate) ticking: std::collections::BTreeSet<GroupId>,
     alarms: BTreeMap<GroupId, Alarm>,
-    directory: Arc<Directory>,
+    pub(crate) directory: Arc<Directory>,
     pub(crate) client: MetadataClient,
     members: Vec<NodeId>,
     view: View,
@@ -588,6 +589,26 @@ impl NodeProcess {
 
     /// A client's socket was accepted.
     pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), is_amqp10: bool, now_us: u64) {
+        let offer = if is_amqp10 { warren_amqp10::OFFER } else { warren_amqp091::OFFER };
+        self.open_session(key, Some(client), offer.start, now_us);
+    }
+
+    /// Acts as the owner of an internal session, unless that has ended. A turn must follow if anything has changed.
+    pub(crate) fn internal(&mut self, key: u64, now_us: u64, act: impl FnOnce(&mut State)) -> Option<()> {
+        let session = self.sessions.get_mut(&key)?;
+        session.core.begin((now_us - session.begun_us) / 1_000 + 1);
+        act((&mut *session.core as &mut dyn std::any::Any).downcast_mut()?);
+        session.core.act(session::Session::end_turn);
+        Some(())
+    }
+
+    pub(crate) fn open_session(
+        &mut self,
+        key: u64,
+        client: Option<(usize, u64)>,
+        start: fn(session::Session) -> Box<dyn Protocol>,
+        now_us: u64,
+    ) {
         let id = self.directory.open_session(self.boxes.slot(Target::Session(key)));
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let origin = Origin { peer: address(40_000), local: address(5672), connected_at_ms: 0 };
@@ -603,8 +624,7 @@ impl NodeProcess {
         };
         let neighbours = Neighbours { replies: self.directory.replies().clone(), ..Neighbours::default() };
         let (view, rng) = (self.view.clone(), StdRng::seed_from_u64(key));
-        let offer = if is_amqp10 { warren_amqp10::OFFER } else { warren_amqp091::OFFER };
-        let core = (offer.start)(session::Session::new(Arc::new(limits), &neighbours, id, origin, view, rng, 1));
+        let core = start(session::Session::new(Arc::new(limits), &neighbours, id, origin, view, rng, 1));
         let session = Session {
             leaders: Leaders::new(self.directory.clone(), self.view.clone(), id),
             core,
@@ -612,7 +632,7 @@ impl NodeProcess {
             directory: self.directory.clone(),
             input: BytesMut::new(),
             outcomes: Vec::new(),
-            client: Some(client),
+            client,
             timer_us: None,
             begun_us: now_us,
         };

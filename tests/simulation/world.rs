@@ -27,6 +27,7 @@ use super::routing::Coverage;
 use super::wire::PeerLink;
 
 mod backup;
+mod bridges;
 mod foreign;
 mod poison;
 mod reads;
@@ -164,6 +165,8 @@ pub(crate) struct Summary {
     /// Whole backups, and how often one went on reading a queue from another leader.
     pub(crate) backups: u64,
     pub(crate) resumed_reads: u64,
+    /// The pumps that were started.
+    pub(crate) bridge_starts: u64,
     pub(crate) routing: Coverage,
     /// A digest of the order of events.
     pub(crate) trace: u64,

@@ -1,23 +1,20 @@
 //! One end of a bridge: a session of this node, or a connection to another broker. Both take AMQP 0-9-1's methods.
 
-use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
-use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
 use rand::seq::SliceRandom as _;
-use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr, Table, Value};
+use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
 use warren_codec::uri::Uri;
-use warren_core::metadata::{Destination, Kind, Queue, View};
-use warren_core::model::properties::with_replaced;
-use warren_core::model::{peek_properties, with_headers};
+use warren_core::metadata::{Destination, View};
 use warren_core::name::UserName;
-use warren_proto::record::{Origin, Outcome as Settlement};
-use warren_runtime::internal::{Client, Forwarded, Outgoing, Received};
+use warren_runtime::internal::{Client, Queues};
 use warren_runtime::session::topology::{NewExchange, NewQueue};
-use warren_runtime::session::{Answer, Confirm, Progress, Refusal, Tags};
+use warren_runtime::session::{Answer, Progress, Refusal};
 
+use crate::definition::Bridge;
+use crate::port::{Command, Consumer, Event, Local, Message, Port};
+pub(crate) use crate::port::{Error, Result};
 use crate::remote::{Connection, Tenant};
 use crate::supervisor::Context;
 
@@ -25,106 +22,6 @@ use crate::supervisor::Context;
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Marks a message that may be a repeat for another broker, whose publishers have no flag for that.
 const REPEAT_HEADER: &str = "x-shovel-redelivered";
-
-pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
-
-/// Why an end has failed.
-#[derive(Clone, Debug)]
-pub(crate) struct Error {
-    /// The broker's reply code; 0 if there is none.
-    code: u16,
-    pub(crate) text: String,
-}
-
-impl Error {
-    pub(crate) fn new(text: impl Into<String>) -> Self {
-        let text = text.into();
-        Self { code: 0, text }
-    }
-
-    pub(crate) fn of_peer(code: u16, text: &str) -> Self {
-        let text = format!("{code} {text}");
-        Self { code, text }
-    }
-
-    fn of_session(refusal: Refusal) -> Self {
-        let fault = Fault::from(refusal);
-        Self::of_peer(fault.code.code(), &fault.reply_text())
-    }
-
-    pub(crate) fn is(&self, code: ReplyCode) -> bool {
-        self.code == code.code()
-    }
-
-    fn at(self, place: &str) -> Self {
-        let text = format!("{place}: {}", self.text);
-        Self { text, ..self }
-    }
-}
-
-impl<E: std::error::Error> From<E> for Error {
-    fn from(error: E) -> Self {
-        Self::new(error.to_string())
-    }
-}
-
-/// A message on its way through a bridge.
-#[derive(Debug, Default)]
-pub(crate) struct Message {
-    /// Its delivery tag at the source. Later deliveries have greater tags.
-    pub(crate) tag: u64,
-    pub(crate) exchange: ShortStr,
-    pub(crate) routing_key: ShortStr,
-    /// If set, the message goes to this queue. A local destination still shows its exchange and routing key.
-    pub(crate) queue: Option<ShortStr>,
-    /// The encoded properties.
-    pub(crate) properties: Bytes,
-    pub(crate) body: Bytes,
-    /// The unedited message in AMQP 1.0's encoding, if it was published so in this cluster.
-    pub(crate) sections: Option<Bytes>,
-    pub(crate) is_repeat: bool,
-    /// Identifies a message of this cluster, so that its queues here take it only once.
-    pub(crate) origin: Option<Origin>,
-}
-
-impl Message {
-    pub(crate) fn len(&self) -> usize {
-        self.properties.len() + self.body.len()
-    }
-
-    pub(crate) fn edit_headers<T>(&mut self, edit: impl FnOnce(&mut Table) -> T) -> Result<T> {
-        let encoded = peek_properties(&self.properties)?.headers;
-        let mut headers = encoded.as_ref().map(Table::decode).transpose()?.unwrap_or_default();
-        let result = edit(&mut headers);
-        (self.properties, self.sections) = (with_headers(&self.properties, Some(&headers), true)?, None);
-        Ok(result)
-    }
-
-    /// See [`with_replaced`].
-    pub(crate) fn replace_properties(&mut self, replacements: &Bytes, keep_user_id: bool) -> Result<()> {
-        (self.properties, self.sections) = (with_replaced(&self.properties, replacements, keep_user_id)?, None);
-        Ok(())
-    }
-}
-
-/// Puts an entry first in the array that a header or argument has.
-pub(crate) fn prepend(table: &mut Table, name: &'static str, entry: Table) {
-    let earlier = table.get(name).and_then(Value::as_array).unwrap_or_default();
-    table.insert(name, [&[Value::Table(entry)], earlier].concat());
-}
-
-#[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each delivery")]
-pub(crate) enum Event {
-    Delivered(Message),
-    /// A delivery with a body of this size, which is more than this node accepts.
-    Oversized(u64),
-    /// A publish's sequence number, and whether all earlier ones are meant too.
-    Confirmed(u64, bool),
-    Refused(u64, bool),
-    /// No queue has taken one of the unconfirmed messages. This precedes its confirm.
-    Returned,
-}
 
 pub(crate) struct End {
     side: Side,
@@ -137,14 +34,12 @@ pub(crate) struct End {
 enum Side {
     Local {
         client: Client,
-        /// The queue that is consumed.
-        queue: Option<Arc<Queue>>,
-        has_return: bool,
+        local: Local,
     },
     Remote {
         connection: Connection,
-        has_consumed: bool,
-        is_no_ack: bool,
+        /// The consumer's tag, while there is one.
+        consumer: Option<ShortStr>,
     },
 }
 
@@ -154,13 +49,17 @@ pub(crate) struct Dial<'a> {
     pub(crate) context: &'a Rc<Context>,
     /// The bridge's vhost.
     pub(crate) vhost: &'a str,
-    /// See [`Bridge::user`](crate::definition::Bridge::user).
+    /// See [`Bridge::user`].
     pub(crate) user: Option<&'a UserName>,
     /// The name of connections to other brokers.
     pub(crate) name: &'a str,
 }
 
-impl Dial<'_> {
+impl<'a> Dial<'a> {
+    pub(crate) fn of(context: &'a Rc<Context>, bridge: &'a Bridge, name: &'a str) -> Self {
+        Self { context, vhost: &bridge.vhost, user: bridge.user.as_ref(), name }
+    }
+
     /// Tries the URIs in random order.
     pub(crate) async fn open(self, role: &str, uris: &[Uri]) -> Result<End> {
         let mut uris: Vec<&Uri> = uris.iter().collect();
@@ -194,8 +93,7 @@ impl Dial<'_> {
                     permit,
                 )
                 .await?,
-                has_consumed: false,
-                is_no_ack: false,
+                consumer: None,
             });
         }
         let mut user = self.user.cloned();
@@ -210,7 +108,7 @@ impl Dial<'_> {
             user = Some(uri.user.as_str().into());
         }
         let client = Client::open(shared, (user, LOOPBACK), &uri.vhost, None).await;
-        Ok(Side::Local { client: client.map_err(Error::of_session)?, queue: None, has_return: false })
+        Ok(Side::Local { client: client.map_err(Error::of_session)?, local: Local::default() })
     }
 }
 
@@ -235,6 +133,10 @@ pub(crate) fn flagged_declaration(
     }
 }
 
+pub(crate) fn queue_deletion(queue: ShortStr) -> Method {
+    Method::QueueDelete { queue, if_unused: false, if_empty: false, no_wait: false }
+}
+
 pub(crate) fn queue_binding(queue: &ShortStr, exchange: &ShortStr, routing_key: ShortStr) -> Method {
     Method::QueueBind {
         queue: queue.clone(),
@@ -248,11 +150,6 @@ pub(crate) fn queue_binding(queue: &ShortStr, exchange: &ShortStr, routing_key: 
 impl End {
     pub(crate) fn is_local(&self) -> bool {
         matches!(self.side, Side::Local { .. })
-    }
-
-    /// The metadata that a local end routes with.
-    pub(crate) fn view(&self) -> Option<&View> {
-        self.is_local().then(|| self.context.shared.metadata.view())
     }
 
     pub(crate) fn cluster_name(&self) -> String {
@@ -294,92 +191,17 @@ impl End {
         }
     }
 
-    pub(crate) async fn consume(
-        &mut self,
-        queue: &ShortStr,
-        tag: &ShortStr,
-        (prefetch, arguments): (u16, Table),
-        no_ack: bool,
-    ) -> Result<()> {
-        let result = match &mut self.side {
-            Side::Local { client, queue: consumed, .. } => {
-                let find = |context: &Context| context.catalog().queue(&self.uri.vhost, queue).cloned();
-                let before = find(&self.context);
-                let result = client.consume(queue, tag, (prefetch, arguments), false).await;
-                // If the queue was replaced meanwhile, it is not known whose numbers the messages have.
-                *consumed = before.filter(|before| {
-                    find(&self.context).is_some_and(|now| now.source_number() == before.source_number())
-                });
-                result.map_err(Error::of_session)
-            }
-            Side::Remote { connection, has_consumed, is_no_ack } => {
-                let qos = Method::BasicQos { prefetch_size: 0, prefetch_count: prefetch, global: false };
-                // An answer would wait behind the deliveries of the earlier consumer.
-                let no_wait = std::mem::replace(has_consumed, true);
-                *is_no_ack = no_ack;
-                let consume = Method::BasicConsume {
-                    queue: queue.clone(),
-                    consumer_tag: tag.clone(),
-                    no_local: false,
-                    no_ack,
-                    exclusive: false,
-                    no_wait,
-                    arguments,
-                };
-                match no_wait {
-                    true => {
-                        connection.send(&qos);
-                        connection.send(&consume);
-                        Ok(())
-                    }
-                    false => match connection.call(&qos).await {
-                        Ok(_) => connection.call(&consume).await.map(drop),
-                        Err(error) => Err(error),
-                    },
+    /// Makes calls in order, with one round trip to another broker for all. `method` is told whether to set `no_wait`.
+    pub(crate) async fn call_all<T>(&mut self, items: &[T], method: impl Fn(&T, bool) -> Method) -> Result<()> {
+        for (at, item) in items.iter().enumerate() {
+            match &self.side {
+                Side::Remote { connection, .. } if at + 1 < items.len() && connection.is_channel_open() => {
+                    connection.send(&method(item, true))
                 }
-            }
-        };
-        result.map_err(|error| error.at(&self.place))
-    }
-
-    /// Ends the consumer. What it was sent still arrives.
-    pub(crate) async fn cancel(&mut self, tag: &ShortStr) -> Result<()> {
-        match &mut self.side {
-            Side::Local { client, .. } => {
-                client.cancel().await.map_err(|refusal| Error::of_session(refusal).at(&self.place))
-            }
-            Side::Remote { connection, .. } => {
-                connection.send(&Method::BasicCancel { consumer_tag: tag.clone(), no_wait: true });
-                Ok(())
+                _ => drop(self.call(method(item, false)).await?),
             }
         }
-    }
-
-    /// Fails if the end has failed.
-    pub(crate) fn check(&self) -> Result<()> {
-        match &self.side {
-            Side::Local { client, .. } => client.check().map_err(Error::of_session),
-            Side::Remote { connection, .. } => connection.check(),
-        }
-        .map_err(|error| error.at(&self.place))
-    }
-
-    /// The next event that has arrived. Confirms can still be taken after a failure.
-    pub(crate) fn next_event(&mut self) -> Option<Event> {
-        match &mut self.side {
-            Side::Remote { connection, .. } => connection.next_event(),
-            Side::Local { has_return: has_return @ true, .. } => {
-                *has_return = false;
-                Some(Event::Returned)
-            }
-            Side::Local { client, queue, .. } => match client.try_delivery().ok()? {
-                Some(received) => Some(Event::Delivered(message_of(&received, queue.as_deref()))),
-                None => client.try_confirm().ok()?.map(|confirm| match confirm {
-                    Confirm::Ack { tag, multiple } => Event::Confirmed(tag, multiple),
-                    Confirm::Nack { tag, .. } => Event::Refused(tag, false),
-                }),
-            },
-        }
+        Ok(())
     }
 
     /// Waits until there may be new events, room or a failure.
@@ -387,26 +209,6 @@ impl End {
         match &self.side {
             Side::Local { client, .. } => client.turned().await,
             Side::Remote { connection, .. } => connection.changed().await,
-        }
-    }
-
-    /// Acknowledges a delivery, and with `multiple` all earlier ones. A failure shows in [`End::check`].
-    pub(crate) fn ack(&mut self, delivery_tag: u64, multiple: bool) {
-        match &mut self.side {
-            Side::Local { client, .. } => {
-                let tags = if multiple { Tags::Through(delivery_tag) } else { Tags::One(delivery_tag) };
-                drop(client.settle(tags, Settlement::Ack));
-            }
-            Side::Remote { is_no_ack: true, .. } => {}
-            Side::Remote { connection, .. } => connection.send(&Method::BasicAck { delivery_tag, multiple }),
-        }
-    }
-
-    /// Whether the message may be published now.
-    pub(crate) fn has_room(&self, message: &Message) -> bool {
-        match &self.side {
-            Side::Local { client, has_return, .. } => !has_return && client.has_room(message.len()) == Ok(true),
-            Side::Remote { connection, .. } => connection.has_room(),
         }
     }
 
@@ -418,27 +220,84 @@ impl End {
         }
     }
 
-    pub(crate) fn publish(&mut self, message: &mut Message) -> Result<()> {
+    /// Gives back the unacknowledged deliveries without using up their delivery limits. Returns once the broker has all
+    /// acknowledgements.
+    pub(crate) async fn close(self) -> Result<()> {
+        match self.side {
+            Side::Local { client, .. } => client.requeue_and_close().await.map_err(Error::of_session),
+            Side::Remote { connection, consumer } => {
+                if let Some(consumer_tag) = consumer {
+                    connection.send(&Method::BasicCancel { consumer_tag, no_wait: true });
+                }
+                connection.send(&Method::BasicNack { delivery_tag: 0, multiple: true, requeue: true });
+                connection.close().await
+            }
+        }
+        .map_err(|error| error.at(&self.place))
+    }
+}
+
+impl Port for End {
+    fn next_event(&mut self) -> Option<Event> {
         match &mut self.side {
-            Side::Local { client, has_return, .. } => {
+            Side::Local { client, local } => client.take(|state| local.next_event(state)),
+            Side::Remote { connection, .. } => connection.next_event(),
+        }
+    }
+
+    fn check(&self) -> Result<()> {
+        match &self.side {
+            Side::Local { client, local } => {
+                local.failure.clone().map_or_else(|| client.check(), Err).map_err(Error::of_session)
+            }
+            Side::Remote { connection, .. } => connection.check(),
+        }
+        .map_err(|error| error.at(&self.place))
+    }
+
+    fn send(&mut self, command: Command) {
+        match &mut self.side {
+            Side::Local { client, local } => {
+                if let Err(refusal) = client.update(|state| local.send(state, command)) {
+                    local.failure.get_or_insert(refusal);
+                }
+            }
+            Side::Remote { connection, consumer } => connection.send(&match command {
+                Command::Consume(Consumer { queue, tag, arguments, prefetch, .. }) => {
+                    connection.send(&Method::BasicQos { prefetch_size: 0, prefetch_count: prefetch, global: false });
+                    let consumer_tag = consumer.insert(tag).clone();
+                    let (no_local, no_ack, exclusive, no_wait) = Default::default();
+                    Method::BasicConsume { queue, consumer_tag, no_local, no_ack, exclusive, no_wait, arguments }
+                }
+                Command::Cancel(consumer_tag) => {
+                    *consumer = None;
+                    Method::BasicCancel { consumer_tag, no_wait: false }
+                }
+                Command::Count(queue) => declaration(&queue, None),
+                Command::Ack(delivery_tag, multiple) => Method::BasicAck { delivery_tag, multiple },
+                Command::GiveBack(delivery_tag) => Method::BasicNack { delivery_tag, multiple: true, requeue: true },
+            }),
+        }
+    }
+
+    fn has_room(&self, message: &Message) -> bool {
+        match &self.side {
+            Side::Local { client, .. } => client.has_room(message.len()) == Ok(true),
+            Side::Remote { connection, .. } => connection.has_room(),
+        }
+    }
+
+    fn publish(&mut self, message: &mut Message, queues: Queues) -> Result<()> {
+        match &mut self.side {
+            Side::Local { client, local } => {
                 // Consumers get the properties in one frame. Headers grow with each hop.
                 let (len, max) = (message.properties.len(), self.context.shared.limits.frame_max);
                 if message.sections.is_none() && len > max as usize {
                     let text = format!("a message's properties have {len} bytes, more than frame_max ({max})");
                     return Err(Error::new(text).at(&self.place));
                 }
-                let is_routed = client.publish_now(&Outgoing {
-                    exchange: message.exchange.clone(),
-                    routing_key: message.routing_key.clone(),
-                    properties: message.sections.is_none().then(|| message.properties.clone()),
-                    body: message.sections.as_ref().unwrap_or(&message.body).clone(),
-                    forwarded: Some(Forwarded {
-                        queue: message.queue.clone(),
-                        origin: message.origin,
-                        is_repeat: message.is_repeat,
-                    }),
-                });
-                *has_return = !is_routed.map_err(|refusal| Error::of_session(refusal).at(&self.place))?;
+                let published = client.update(|state| local.publish(state, message, queues));
+                published.map_err(|refusal| Error::of_session(refusal).at(&self.place))?;
             }
             Side::Remote { connection, .. } => {
                 if message.is_repeat {
@@ -454,55 +313,8 @@ impl End {
         Ok(())
     }
 
-    /// The ready messages of the queue that is consumed. For another broker, asks it and returns its previous answer.
-    pub(crate) async fn backlog(&self, name: &ShortStr) -> Option<u64> {
-        match &self.side {
-            Side::Local { queue, .. } => Some(self.context.describe(queue.as_ref()?.group).await?.stats.ready),
-            Side::Remote { connection, .. } => {
-                connection.send(&declaration(name, None));
-                connection.backlog()
-            }
-        }
-    }
-
-    /// Gives back the unacknowledged deliveries without using up their delivery limits. Returns once the broker has all
-    /// acknowledgements. The consumer must have been cancelled.
-    pub(crate) async fn close(self) -> Result<()> {
-        match self.side {
-            Side::Local { client, .. } => client.requeue_and_close().await.map_err(Error::of_session),
-            Side::Remote { connection, .. } => {
-                connection.send(&Method::BasicNack { delivery_tag: 0, multiple: true, requeue: true });
-                connection.close().await
-            }
-        }
-        .map_err(|error| error.at(&self.place))
-    }
-}
-
-fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
-    let (content, delivery) = (received.content(), &received.delivery);
-    let short = |name| ShortStr::try_from(delivery.payload.slice_ref(name)).unwrap_or_default();
-    let sections = || {
-        let mut sections = BytesMut::new();
-        let rest = content.amqp10(&mut sections);
-        sections.extend_from_slice(&rest);
-        sections.freeze()
-    };
-    // A stream may be read again on purpose.
-    let queue = queue.filter(|queue| queue.kind != Kind::Stream);
-    Message {
-        tag: received.delivery_tag,
-        exchange: short(content.exchange),
-        routing_key: short(content.routing_key),
-        queue: None,
-        properties: match content.properties() {
-            Cow::Borrowed(properties) => delivery.payload.slice_ref(properties),
-            Cow::Owned(properties) => properties.into(),
-        },
-        body: content.body(),
-        sections: content.is_amqp10().then(sections),
-        is_repeat: delivery.redelivered,
-        origin: queue.map(|queue| Origin::forwarded(queue.source_number(), delivery.seq)),
+    fn view(&self) -> Option<&View> {
+        self.is_local().then(|| self.context.shared.metadata.view())
     }
 }
 

@@ -8,23 +8,29 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
 use warren_codec::uri::Uri;
 use warren_core::exchange::{self, HopFilter, RECEIVED_FROM, Work};
+use warren_runtime::directory::Inbound;
 
-use crate::definition::Link;
-use crate::end::{Dial, End, Error, Message, Result, declaration, flagged_declaration, prepend, queue_binding};
-use crate::pump::{Consumer, Pump};
-use crate::run::Steps;
+use crate::definition::{DeleteAfter, Link};
+use crate::end::{Dial, End, declaration, flagged_declaration, queue_binding, queue_deletion};
+use crate::port::{Consumer, Error, Message, Result, prepend};
+use crate::pump::Plan;
+use crate::run::{Connected, Run};
 use crate::status::Report;
-use crate::supervisor::TICK;
 
 /// The argument that lists the brokers through which a binding has come, the latest first.
 const BOUND_FROM: &str = "x-bound-from";
+const ORIGINAL_EXCHANGE: &str = "x-original-exchange";
+const ORIGINAL_KEY: &str = "x-original-routing-key";
 const PURPOSE: &str = "x-internal-purpose";
 /// The name of a cluster whose operator has not given it one.
 const DEFAULT_CLUSTER_NAME: &str = "warren";
@@ -32,15 +38,15 @@ const DEFAULT_CLUSTER_NAME: &str = "warren";
 const CHECK_INTERVAL: Duration = Duration::from_secs(90);
 /// How long the connection that changes bindings is kept for further changes.
 const CONTROL_IDLE: Duration = Duration::from_secs(5);
-/// The shortest time in which a busy queue link looks whether consumers still wait.
-const DEMAND_INTERVAL_MIN: Duration = Duration::from_millis(5);
+/// So many changes of bindings share a round trip and its timeout.
+const BINDINGS_AT_ONCE: usize = 256;
 /// Encoded properties without any value.
 const NO_PROPERTIES: Bytes = Bytes::from_static(&[0, 0]);
 
 /// A routing key with arguments.
 type Binding = (ShortStr, Table);
 
-pub(crate) struct ExchangeLink<'a> {
+struct ExchangeLink<'a> {
     dial: Dial<'a>,
     link: &'a Link,
     cluster: String,
@@ -50,12 +56,8 @@ pub(crate) struct ExchangeLink<'a> {
     /// There are two names for the inner exchange, with the letters A and B. A link that starts binds the unused one and
     /// then deletes the other, so that stale bindings go and no message is missed.
     letter: char,
-    /// The bindings of the inner exchange, and the routing version from which they follow.
+    /// The bindings of the inner exchange.
     bound: BTreeSet<Binding>,
-    routing_version: u64,
-    /// A second connection, on which answers do not wait behind deliveries, and when it was last used.
-    control: Option<(End, Instant)>,
-    check_due: Instant,
 }
 
 impl<'a> ExchangeLink<'a> {
@@ -79,13 +81,11 @@ impl<'a> ExchangeLink<'a> {
             queue: ShortStr::cut(&queue),
             letter: 'B',
             bound: BTreeSet::new(),
-            routing_version: 0,
-            control: None,
-            check_due: Instant::now() + CHECK_INTERVAL,
         })
     }
 
-    pub(crate) async fn connect(dial: Dial<'a>, link: &'a Link, report: &Report) -> Result<(Pump, Self)> {
+    /// Also returns whether the inner exchange is still that of an earlier start.
+    async fn connect(dial: Dial<'a>, link: &'a Link, report: &Report) -> Result<(Connected, Self, bool)> {
         let (mut source, destination) = open_ends(dial, link).await?;
         let mut this = Self::new(dial, link, &source)?;
         report.status().warning = match &this.cluster {
@@ -103,25 +103,19 @@ impl<'a> ExchangeLink<'a> {
             let like_local = (local.kind.name(), (local.durable, local.auto_delete, false), local.arguments.unpack());
             source.call(exchange_declaration(&link.remote, Some(like_local))).await?;
         }
-        this.replace_inner(&mut source).await?;
-        let consumer = Consumer {
-            queue: this.queue.clone(),
-            tag: link.upstream.consumer_tag.clone(),
-            arguments: Table::new(),
-            flow: link.upstream.flow,
-        };
-        Ok((Pump::new(source, destination, consumer, report).await?, this))
+        // The bindings of an earlier start serve until they are replaced, so messages need not wait for that.
+        let is_outdated = this.find_inner(&mut source).await? != (false, false);
+        if !is_outdated {
+            this.replace_inner(&mut source).await?;
+        }
+        let plan = plan(link, &this.queue, Table::new());
+        Ok((Connected { source, destination, plan, demand: None }, this, is_outdated))
     }
 
-    /// Deletes what the link has declared at its upstream, with the messages that wait there.
-    pub(crate) async fn clean_up(dial: Dial<'a>, link: &'a Link) -> Result<()> {
-        let mut upstream = dial.open("upstream", &link.upstream.uris).await?;
-        let this = Self::new(dial, link, &upstream)?;
-        for letter in ['A', 'B'] {
-            upstream.call(exchange_deletion(this.inner(letter))).await?;
-        }
-        let deletion = Method::QueueDelete { queue: this.queue, if_unused: false, if_empty: false, no_wait: false };
-        upstream.call(deletion).await.map(drop)
+    /// Whether the inner exchanges A and B exist.
+    async fn find_inner(&self, upstream: &mut End) -> Result<(bool, bool)> {
+        let has_a = upstream.find(exchange_declaration(&self.inner('A'), None)).await?.is_some();
+        Ok((has_a, upstream.find(exchange_declaration(&self.inner('B'), None)).await?.is_some()))
     }
 
     fn inner(&self, letter: char) -> ShortStr {
@@ -148,8 +142,7 @@ impl<'a> ExchangeLink<'a> {
     }
 
     async fn replace_inner(&mut self, upstream: &mut End) -> Result<()> {
-        let has_a = upstream.find(exchange_declaration(&self.inner('A'), None)).await?.is_some();
-        let has_b = upstream.find(exchange_declaration(&self.inner('B'), None)).await?.is_some();
+        let (has_a, has_b) = self.find_inner(upstream).await?;
         if has_a && has_b {
             // A start was interrupted, and either may lack bindings. B gets them all, so that A can go.
             self.bind_inner(upstream).await?;
@@ -186,9 +179,8 @@ impl<'a> ExchangeLink<'a> {
     }
 
     /// The local exchange's bindings as the upstream gets them.
-    fn wanted_bindings(&mut self) -> BTreeSet<Binding> {
+    fn wanted_bindings(&self) -> BTreeSet<Binding> {
         let catalog = self.dial.context.catalog();
-        self.routing_version = catalog.routing_version();
         let bindings = catalog.bindings_from(self.dial.vhost, &self.link.local);
         bindings
             .filter_map(|binding| {
@@ -220,149 +212,152 @@ impl<'a> ExchangeLink<'a> {
 
     async fn rebind(&mut self, upstream: &mut End, wanted: BTreeSet<Binding>) -> Result<()> {
         let added = wanted.difference(&self.bound).map(|binding| (binding, true));
-        for (binding, is_added) in added.chain(self.bound.difference(&wanted).map(|binding| (binding, false))) {
+        let changes: Vec<_> = added.chain(self.bound.difference(&wanted).map(|binding| (binding, false))).collect();
+        let method = |&(binding, is_added): &(&Binding, bool), no_wait| {
             let (routing_key, arguments) = binding.clone();
-            let (destination, source, no_wait) = (self.inner(self.letter), self.link.remote.clone(), false);
-            let method = match is_added {
+            let (destination, source) = (self.inner(self.letter), self.link.remote.clone());
+            match is_added {
                 true => Method::ExchangeBind { destination, source, routing_key, no_wait, arguments },
                 false => Method::ExchangeUnbind { destination, source, routing_key, no_wait, arguments },
-            };
-            upstream.call(method).await?;
+            }
+        };
+        for changes in changes.chunks(BINDINGS_AT_ONCE) {
+            upstream.call_all(changes, method).await?;
         }
         self.bound = wanted;
         Ok(())
     }
 
-    async fn follow_bindings(&mut self) -> Result<()> {
-        let has_changed = self.routing_version != self.dial.context.catalog().routing_version();
-        let wanted = has_changed.then(|| self.wanted_bindings()).filter(|wanted| *wanted != self.bound);
-        self.control.take_if(|(_, used_at)| used_at.elapsed() > CONTROL_IDLE);
-        if wanted.is_none() && Instant::now() < self.check_due {
-            return Ok(());
+    /// Keeps the upstream's bindings like the local ones, on a second connection, so that messages go on meanwhile.
+    async fn follow_bindings(mut self, is_outdated: bool) -> Result<Infallible> {
+        if is_outdated {
+            let mut upstream = self.open_upstream().await?;
+            self.replace_inner(&mut upstream).await?;
         }
-        let mut control = match self.control.take() {
-            Some((control, _)) => control,
-            None => self.open_upstream().await?,
-        };
-        match wanted {
-            Some(wanted) => self.rebind(&mut control, wanted).await?,
-            None => {
-                self.check_due = Instant::now() + CHECK_INTERVAL;
-                control.call(exchange_declaration(&self.inner(self.letter), None)).await?;
+        let mut routing_version = self.dial.context.routing_version.subscribe();
+        let (mut control, mut used_at) = (None, Instant::now());
+        loop {
+            control.take_if(|_| used_at.elapsed() >= CONTROL_IDLE);
+            let wanted = self.wanted_bindings();
+            if wanted != self.bound || used_at.elapsed() >= CHECK_INTERVAL {
+                let upstream = match &mut control {
+                    Some(upstream) => upstream,
+                    None => control.insert(self.open_upstream().await?),
+                };
+                if wanted == self.bound {
+                    upstream.call(exchange_declaration(&self.inner(self.letter), None)).await?;
+                }
+                self.rebind(upstream, wanted).await?;
+                used_at = Instant::now();
             }
+            let due = used_at + if control.is_some() { CONTROL_IDLE } else { CHECK_INTERVAL };
+            drop(timeout_at(due, routing_version.changed()).await);
         }
-        self.control = Some((control, Instant::now()));
-        Ok(())
     }
 }
 
-impl Steps for ExchangeLink<'_> {
-    async fn step(&mut self, pump: &mut Pump) -> Result<bool> {
-        self.follow_bindings().await?;
-        pump.consume(true).await?;
-        // The upstream's exchange may be a fanout, which lets everything through.
-        let filter = HopFilter::of(&self.inner_arguments());
-        let edit = |message: &mut Message| {
-            let mut hop = Table::new();
-            hop.insert("uri", self.upstream_uri.shown.clone());
-            hop.insert("exchange", self.link.local.clone());
-            hop.insert("redelivered", message.is_repeat);
-            hop.insert("cluster-name", self.upstream_cluster.clone());
-            hop.insert("vhost", self.upstream_uri.vhost.clone());
-            message.exchange = self.link.local.clone();
-            drop_untrusted_user_id(message, self.link)?;
-            message.edit_headers(|headers| {
-                let is_admitted = filter.admits(Some(headers), &Work::default());
-                prepend(headers, RECEIVED_FROM, hop);
-                is_admitted
-            })
-        };
-        pump.turn(TICK, edit).await.map(|_| true)
+/// Deletes what an exchange link has declared at its upstream.
+pub(crate) async fn clean_up(dial: Dial<'_>, link: &Link) -> Result<()> {
+    let mut upstream = dial.open("upstream", &link.upstream.uris).await?;
+    let names = ExchangeLink::new(dial, link, &upstream)?;
+    for letter in ['A', 'B'] {
+        upstream.call(exchange_deletion(names.inner(letter))).await?;
     }
+    upstream.call(queue_deletion(names.queue)).await.map(drop)
 }
 
-pub(crate) struct QueueLink<'a> {
-    dial: Dial<'a>,
-    link: &'a Link,
-    /// The time until the next look at the local queue. It grows while nothing happens.
-    interval: Duration,
-}
-
-impl<'a> QueueLink<'a> {
-    pub(crate) async fn connect(dial: Dial<'a>, link: &'a Link, report: &Report) -> Result<(Pump, Self)> {
-        let (mut source, destination) = open_ends(dial, link).await?;
-        if !source.has_capability("consumer_priorities") {
-            return Err(Error::new("the upstream does not support consumer priorities"));
-        }
-        if source.find(declaration(&link.remote, None)).await?.is_none() {
-            let catalog = dial.context.catalog();
-            let local = catalog.expect_queue(dial.vhost, &link.local)?;
-            let flags = (local.declared_durable, false, local.auto_delete);
-            source.call(flagged_declaration(&link.remote, Some(&local.arguments.unpack()), flags)).await?;
-        }
-        let consumer = Consumer {
-            queue: link.remote.clone(),
-            tag: link.upstream.consumer_tag.clone(),
-            // The upstream's own consumers go first, and a link is no demand for another link.
-            arguments: Table(vec![("x-priority".into(), Value::I64(-1))]),
-            flow: link.upstream.flow,
-        };
-        let this = Self { dial, link, interval: DEMAND_INTERVAL_MIN };
-        Ok((Pump::new(source, destination, consumer, report).await?, this))
-    }
-
-    /// Whether the local queue is empty, and has a consumer that could take a message.
-    async fn has_demand(&self) -> Option<bool> {
-        let group = self.dial.context.catalog().queue(self.dial.vhost, &self.link.local)?.group;
-        let queue = self.dial.context.describe(group).await?;
-        let mut consumers = queue.consumers.iter();
-        Some(queue.stats.ready == 0 && consumers.any(|one| one.has_credit && one.is_active && one.attach.priority >= 0))
-    }
-
-    fn edit(&self, message: &mut Message, uri: &str) -> Result<bool> {
-        let (local, remote, is_repeat) = (&self.link.local, &self.link.remote, message.is_repeat);
-        let exchange = std::mem::take(&mut message.exchange);
-        let routing_key = std::mem::replace(&mut message.routing_key, local.clone());
-        message.queue = Some(local.clone());
-        drop_untrusted_user_id(message, self.link)?;
+pub(crate) async fn attempt_exchange(run: &Run, dial: Dial<'_>, link: &Link) -> Result<()> {
+    let (connected, bindings, is_outdated) = run.unless_stopped(ExchangeLink::connect(dial, link, &run.report)).await?;
+    let (upstream_uri, upstream_cluster) = (bindings.upstream_uri.clone(), bindings.upstream_cluster.clone());
+    // The upstream's exchange may be a fanout, which lets everything through.
+    let filter = HopFilter::of(&bindings.inner_arguments());
+    let edit = |message: &mut Message| {
+        let mut hop = Table::new();
+        hop.insert("uri", upstream_uri.shown.clone());
+        hop.insert("exchange", link.local.clone());
+        hop.insert("redelivered", message.is_repeat);
+        hop.insert("cluster-name", upstream_cluster.clone());
+        hop.insert("vhost", upstream_uri.vhost.clone());
+        message.exchange = link.local.clone();
+        drop_untrusted_user_id(message, link)?;
         message.edit_headers(|headers| {
-            if !headers.contains(RECEIVED_FROM) {
-                headers.insert("x-original-exchange", exchange);
-                headers.insert("x-original-routing-key", routing_key);
-            }
-            if let Some(keys) = headers.remove("CC") {
-                headers.insert("x-original-cc", keys);
-            }
-            let mut hops = headers.get(RECEIVED_FROM).and_then(Value::as_array).unwrap_or_default().to_vec();
-            let is_same = |hop: &mut Value| {
-                hop.as_table().is_some_and(|hop| has_text(hop, "uri", uri) && has_text(hop, "queue", remote))
-            };
-            let visits =
-                hops.extract_if(.., is_same).filter_map(|hop| hop.as_table()?.get("visit-count")?.as_i64()).max();
-            let mut hop = Table::new();
-            hop.insert("uri", uri.to_owned());
-            hop.insert("queue", remote.clone());
-            hop.insert("redelivered", is_repeat);
-            hop.insert("visit-count", visits.unwrap_or(0).saturating_add(1));
-            hops.insert(0, hop.into());
-            headers.insert(RECEIVED_FROM, hops);
-            true
+            let is_admitted = filter.admits(Some(headers), &Work::default());
+            prepend(headers, RECEIVED_FROM, hop);
+            is_admitted
         })
-    }
+    };
+    run.pump(connected, edit, bindings.follow_bindings(is_outdated)).await
 }
 
-impl Steps for QueueLink<'_> {
-    async fn step(&mut self, pump: &mut Pump) -> Result<bool> {
-        // If the local queue is gone, the link is about to be removed.
-        if std::mem::take(&mut pump.is_queue_missing) {
-            self.dial.context.catalog().expect_queue(self.dial.vhost, &self.link.local)?;
-        }
-        pump.consume(self.has_demand().await == Some(true)).await?;
-        let uri = pump.source.uri.shown.clone();
-        let has_moved = pump.turn(self.interval, |message| self.edit(message, &uri)).await?;
-        self.interval = if has_moved { DEMAND_INTERVAL_MIN } else { TICK.min(self.interval + self.interval / 4) };
-        Ok(true)
+pub(crate) async fn attempt_queue(run: &Run, dial: Dial<'_>, link: &Link) -> Result<()> {
+    let connected = run.unless_stopped(connect_queue(dial, link)).await?;
+    let uri = connected.source.uri.shown.clone();
+    run.pump(connected, |message| edit_for_queue(link, message, &uri), pending()).await
+}
+
+async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
+    let (mut source, destination) = open_ends(dial, link).await?;
+    if !source.has_capability("consumer_priorities") {
+        return Err(Error::new("the upstream does not support consumer priorities"));
     }
+    if source.find(declaration(&link.remote, None)).await?.is_none() {
+        let catalog = dial.context.catalog();
+        let local = catalog.expect_queue(dial.vhost, &link.local)?;
+        let flags = (local.declared_durable, false, local.auto_delete);
+        source.call(flagged_declaration(&link.remote, Some(&local.arguments.unpack()), flags)).await?;
+    }
+    let group = dial.context.catalog().expect_queue(dial.vhost, &link.local)?.group;
+    let (demand_tx, demand) = watch::channel(0);
+    dial.context.shared.directory.deliver_always(group, Inbound::WatchDemand(demand_tx));
+    // The upstream's own consumers go first, and a link is no demand for another link.
+    let plan = plan(link, &link.remote, Table(vec![("x-priority".into(), Value::I64(-1))]));
+    Ok(Connected { source, destination, plan, demand: Some(demand) })
+}
+
+fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<bool> {
+    let (local, remote, is_repeat) = (&link.local, &link.remote, message.is_repeat);
+    let (exchange, routing_key) = (message.exchange.clone(), message.routing_key.clone());
+    message.readdress(remote, local)?;
+    // An earlier link may have replaced the address. After a death, its headers may be outdated.
+    if message.note.is_none() && message.may_have(ORIGINAL_KEY) && !message.may_have("x-death") {
+        let headers = message.headers()?;
+        if let [Some(exchange), Some(key)] = [ORIGINAL_EXCHANGE, ORIGINAL_KEY].map(|name| headers.get(name)?.as_str())
+            && !exchange.is_empty()
+        {
+            message.note_address(exchange, key, headers.get("x-original-cc"));
+        }
+    }
+    message.note.get_or_insert_default().keeps_deaths = true;
+    message.queue = Some(local.clone());
+    drop_untrusted_user_id(message, link)?;
+    message.edit_headers(|headers| {
+        if !headers.contains(RECEIVED_FROM) {
+            headers.insert(ORIGINAL_EXCHANGE, exchange);
+            headers.insert(ORIGINAL_KEY, routing_key);
+        }
+        if let Some(keys) = headers.remove("CC") {
+            headers.insert("x-original-cc", keys);
+        }
+        let mut hops = headers.get(RECEIVED_FROM).and_then(Value::as_array).unwrap_or_default().to_vec();
+        let is_same = |hop: &mut Value| {
+            hop.as_table().is_some_and(|hop| has_text(hop, "uri", uri) && has_text(hop, "queue", remote))
+        };
+        let visits = hops.extract_if(.., is_same).filter_map(|hop| hop.as_table()?.get("visit-count")?.as_i64()).max();
+        let mut hop = Table::new();
+        hop.insert("uri", uri.to_owned());
+        hop.insert("queue", remote.clone());
+        hop.insert("redelivered", is_repeat);
+        hop.insert("visit-count", visits.unwrap_or(0).saturating_add(1));
+        hops.insert(0, hop.into());
+        headers.insert(RECEIVED_FROM, hops);
+        true
+    })
+}
+
+fn plan(link: &Link, queue: &ShortStr, arguments: Table) -> Plan {
+    let (tag, prefetch) = (link.upstream.consumer_tag.clone(), link.upstream.flow.prefetch);
+    let consumer = Consumer { queue: queue.clone(), tag, arguments, prefetch, owner: None };
+    Plan { consumer, delete_after: DeleteAfter::Never, is_stream: false }
 }
 
 /// The upstream and the downstream.

@@ -2,20 +2,25 @@
 //! each of which is in this cluster or in another broker.
 //!
 //! ```text
-//!  metadata ─▶ definition ─▶ supervisor ─▶ run ─▶ shovel, federation ─▶ pump ─▶ end ─┬▶ a session of this node
-//!              what exists   what runs     retries  what to declare,    confirms,    └▶ remote: an AMQP 0-9-1 client
-//!                            on this node           how to edit         then acks
+//!  metadata ─▶ definition ─▶ ownership ─▶ shovel, federation ─▶ pump ─▶ port ─┬▶ a session of this node
+//!              what exists   what runs    what to declare,      confirms,     └▶ remote: an AMQP 0-9-1 client
+//!                            on this node how to edit           then acks
 //! ```
 //!
+//! [`ownership`], [`pump`] and [`port`] are cores, which the simulation runs. Their shells are `supervisor`, `run` and `end`.
+//!
 //! Invariants:
-//! - Bridges follow from the metadata, and keep nothing on disk. Two nodes may run one for a moment, which loses nothing.
-//! - With `on-confirm`, a message is acknowledged only after the destination has confirmed it.
+//! - Bridges follow from the metadata, which also have their owners and checkpoints. Nothing lives only on one node.
+//! - A message is acknowledged only after the destination has confirmed it, whatever the `ack-mode` is.
+//! - A fenced owner can still publish what it holds until it finds out. Its successor's copies are marked as repeats.
 //! - No status, header or log line has a URI's user, password or query.
 
 pub mod definition;
 mod end;
 mod federation;
-mod pump;
+pub mod ownership;
+pub mod port;
+pub mod pump;
 mod remote;
 mod run;
 mod shovel;

@@ -1,279 +1,378 @@
-//! Moves messages from one end to the other.
+//! The core that moves messages from one end to the other. It has no clock, and waits for nothing.
 //!
 //! ```text
-//!  source ─ deliver ─▶ waiting ─ publish ─▶ unconfirmed ─ confirm ─▶ acknowledged at the source
-//!                         ▲                      │
-//!                         └─ after a pause ─ refused, or its queue is gone
+//!  source ─ deliver ─▶ waiting ─ publish ─▶ unconfirmed ─ confirm ─▶ done ─▶ acknowledged at the source
+//!                                              ▲    │
+//!                                after a pause └ lane ◀ refused, or its queue is gone
 //! ```
 //!
 //! A refused message stays here, so that its source counts no further delivery.
+//!
+//! AMQP 0-9-1 has no credit but the prefetch limit. So the pump of a federated queue asks for as many messages as the
+//! local consumers can take, and delays each acknowledgement until they can take one more.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
-use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout};
-use warren_codec::amqp091::{Method, ShortStr, Table};
-use warren_core::metadata::View;
-use warren_runtime::internal::Unconfirmed;
+use warren_codec::amqp091::ShortStr;
+use warren_core::metadata::Checkpoint;
 
-use crate::definition::{AckMode, Flow};
-use crate::end::{End, Error, Event, Message, Result};
-use crate::status::{Report, State};
+use self::sender::Sender;
+use crate::definition::DeleteAfter;
+use crate::port::{Command, Consumer, Error, Event, Message, Port, Result};
+use crate::status::Status;
 
-/// After so many messages, other bridges and this one's owner get a turn.
+mod sender;
+
+/// The consumer's argument and the message's header with a position in a stream.
+pub(crate) const STREAM_OFFSET: &str = "x-stream-offset";
+/// After so many messages, other bridges get a turn.
 const TURN_MESSAGES_MAX: usize = 256;
-/// The limits for unconfirmed messages, whatever the prefetch limit is.
-const UNCONFIRMED_MAX: usize = u16::MAX as usize;
-const UNCONFIRMED_BYTES_MAX: usize = 16 << 20;
-/// The pause after a refusal.
-const PAUSE: Duration = Duration::from_millis(250);
-const BACKLOG_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a pump that closes waits for its confirms, and then for its source.
-pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a federated queue's pump keeps its consumer, a message or an acknowledgement while there is no demand.
+const LINGER_MS: u64 = 500;
+/// The intervals for counting the source's messages: while a checkpoint lags, while anything changes, and otherwise.
+const CHECKPOINT_MS: u64 = 250;
+const BACKLOG_MS: u64 = 5_000;
+const IDLE_BACKLOG_MS: u64 = 60_000;
+/// A pump that stops goes on publishing what it has taken for this long, and then waits as long for the confirms.
+pub(crate) const STOP_MS: u64 = 1_500;
 
-/// The consumer of a pump.
-pub(crate) struct Consumer {
-    pub(crate) queue: ShortStr,
-    pub(crate) tag: ShortStr,
-    pub(crate) arguments: Table,
-    pub(crate) flow: Flow,
+/// What a pump is to do.
+pub struct Plan {
+    pub consumer: Consumer,
+    pub delete_after: DeleteAfter,
+    pub is_stream: bool,
 }
 
-pub(crate) struct Pump {
-    pub(crate) source: End,
-    destination: End,
-    consumer: Consumer,
-    report: Report,
-    /// The consumer's prefetch limit, while there is a consumer.
-    prefetch: Option<u16>,
-    /// A message has made an attempt fail, and nothing was confirmed since. So only one is prefetched: some brokers count
-    /// a delivery that is given back against the delivery limit.
-    pub(crate) is_cautious: bool,
-    /// The destination queue has to be declared again.
-    pub(crate) is_queue_missing: bool,
-    /// By delivery tag.
-    waiting: BTreeMap<u64, Pending>,
-    unconfirmed: Unconfirmed<Pending>,
-    unconfirmed_bytes: usize,
-    /// How many messages may be unconfirmed: one after a refusal, and one more for each confirm.
-    window: usize,
-    /// The last refusal and the end of its pause, until a message is confirmed.
-    refusal: Option<(&'static str, Instant)>,
-    backlog_due: Instant,
+/// What a pump leaves to the next one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Memory {
+    /// Never ahead of what the source knows to be acknowledged.
+    pub checkpoint: Checkpoint,
+    /// A message has made the destination fail, and nothing was confirmed since. So only one is prefetched: some brokers
+    /// count a delivery that is given back against the delivery limit.
+    pub is_cautious: bool,
 }
 
-struct Pending {
-    message: Message,
-    taken_at: Instant,
-    is_acked: bool,
-    /// The log index of the metadata that its routing needs: a binding may have been made just before it was published.
-    required: u64,
+/// What a pump needs to know in a turn, beside the events of its ends.
+pub struct Input<'a> {
+    pub now_ms: u64,
+    /// For a federated queue: reads how many more messages its consumers can take.
+    pub demand: Option<&'a dyn Fn() -> u64>,
+    /// The checkpoint that the metadata have.
+    pub recorded: Checkpoint,
+    pub is_stopping: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Next {
+    /// The next turn is due at this time, or when an end or the input changes.
+    Wake(u64),
+    /// The pump has stopped, or has moved all that it should. Close the source, and then call [`Pump::on_closed`].
+    Close,
+}
+
+pub struct Pump {
+    plan: Plan,
+    pub memory: Memory,
+    /// Like the checkpoint, with all acknowledgements that were sent.
+    progress: Checkpoint,
+    sender: Sender,
+    consumer: Option<Consuming>,
+    /// The command that the source has not answered.
+    request: Option<Request>,
+    /// When the messages were done that are not acknowledged yet, by delivery tag.
+    unacked: BTreeMap<u64, u64>,
+    last_tag: u64,
+    /// The offset after that of the last delivery from a stream.
+    next_offset: Option<u64>,
+    /// The source's ready messages, and when they were counted.
+    backlog: Option<(u64, u64)>,
+    /// Whether the last count was like the one before, and nothing was delivered since.
+    is_idle: bool,
+    /// The source seemed empty before the queue's length was moved. It is counted again without a consumer.
+    seems_drained: bool,
+    no_demand_since_ms: Option<u64>,
+    stopping_since_ms: Option<u64>,
+    forwarded: u64,
+}
+
+struct Consuming {
+    tag: ShortStr,
+    prefetch: u16,
+    /// Its deliveries have greater tags than this.
+    after: u64,
+}
+
+enum Request {
+    Consume,
+    Cancel,
+    Count { progress: Checkpoint, asked_ms: u64 },
 }
 
 impl Pump {
-    pub(crate) async fn new(source: End, mut destination: End, consumer: Consumer, report: &Report) -> Result<Self> {
-        // Every acknowledgement mode uses confirms: they bound the messages on their way, and say when all have arrived.
-        destination.call(Method::ConfirmSelect { no_wait: false }).await?;
-        let mut status = report.status();
-        (status.source_uri, status.destination_uri) = (source.uri.shown.clone(), destination.uri.shown.clone());
-        Ok(Self {
-            source,
-            destination,
-            consumer,
-            report: report.clone(),
-            prefetch: None,
-            is_cautious: false,
-            is_queue_missing: false,
-            waiting: BTreeMap::new(),
-            unconfirmed: Unconfirmed::default(),
-            unconfirmed_bytes: 0,
-            window: UNCONFIRMED_MAX,
-            refusal: None,
-            backlog_due: Instant::now(),
-        })
+    pub fn new(plan: Plan, mut memory: Memory) -> Self {
+        if let DeleteAfter::Count(count) = plan.delete_after {
+            memory.checkpoint.remaining.get_or_insert(count);
+        }
+        Self {
+            plan,
+            memory,
+            progress: memory.checkpoint,
+            sender: Sender::default(),
+            consumer: None,
+            request: None,
+            unacked: BTreeMap::new(),
+            last_tag: 0,
+            next_offset: memory.checkpoint.offset,
+            backlog: None,
+            is_idle: false,
+            seems_drained: false,
+            no_demand_since_ms: None,
+            stopping_since_ms: None,
+            forwarded: 0,
+        }
+    }
+
+    /// Does all that is due. `edit` gives each message its destination, or returns false to drop it. After an error, go on
+    /// as after [`Next::Close`].
+    pub fn turn(
+        &mut self,
+        (source, destination): (&mut impl Port, &mut impl Port),
+        input: &Input<'_>,
+        edit: impl FnMut(&mut Message) -> Result<bool>,
+    ) -> Result<Next> {
+        let result = self.advance((source, destination), input, edit);
+        if !matches!(result, Ok(Next::Wake(_))) {
+            self.memory.is_cautious |= result.is_err() && source.check().is_ok();
+            self.acknowledge(source, 0)?;
+        }
+        result
+    }
+
+    /// The source was closed in order, so it has all acknowledgements.
+    pub fn on_closed(&mut self) {
+        self.memory.checkpoint = self.progress;
+    }
+
+    fn advance(
+        &mut self,
+        (source, destination): (&mut impl Port, &mut impl Port),
+        input: &Input<'_>,
+        edit: impl FnMut(&mut Message) -> Result<bool>,
+    ) -> Result<Next> {
+        let now_ms = input.now_ms;
+        self.sender.receive(destination, now_ms);
+        let done = self.sender.done.len() as u64;
+        self.unacked.extend(self.sender.done.drain(..).map(|tag| (tag, now_ms)));
+        self.forwarded += done;
+        self.progress.remaining = self.progress.remaining.map(|remaining| remaining - done);
+        self.memory.is_cautious &= done == 0;
+        destination.check()?;
+        let has_more = self.take((source, destination), input, edit)?;
+        source.check()?;
+
+        // The demand is read after the confirms, so that it is not older than they are.
+        let demand = input.demand.map(|read| read());
+        self.no_demand_since_ms = self.no_demand_since_ms.or(Some(now_ms)).filter(|_| demand == Some(0));
+        self.stopping_since_ms = self.stopping_since_ms.or_else(|| input.is_stopping.then_some(now_ms));
+        let stop_ms = self.stopping_since_ms.map_or(u64::MAX, |since_ms| since_ms + STOP_MS);
+        if now_ms < stop_ms {
+            let limits = (demand.unwrap_or(u64::MAX), self.progress.remaining.unwrap_or(u64::MAX));
+            self.sender.send(destination, limits, now_ms)?;
+        }
+        let has_lingered = demand.is_some() && self.linger_end_ms().is_some_and(|end_ms| end_ms <= now_ms);
+        self.steer(source, input, demand, has_lingered);
+        let prefetch = self.consumer.as_ref().map_or(0, |consumer| u64::from(consumer.prefetch));
+        self.acknowledge(source, demand.map_or(0, |demand| prefetch.saturating_sub(demand)))?;
+        let is_quiet = self.consumer.is_none() && !self.sender.has_flights();
+        if is_quiet
+            && has_lingered
+            && let Some(last) = self.sender.clear()
+        {
+            source.send(Command::GiveBack(last));
+        }
+        if self.request.is_none() && !input.is_stopping && self.count_due_ms() <= now_ms {
+            self.request = Some(Request::Count { progress: self.progress, asked_ms: now_ms });
+            source.send(Command::Count(self.plan.consumer.queue.clone()));
+        }
+        source.check()?;
+
+        let is_flushed = is_quiet && self.request.is_none() && (self.sender.len() == 0 || self.sender.is_refused());
+        let close_ms = if self.sender.has_flights() { stop_ms.saturating_add(STOP_MS) } else { stop_ms };
+        if self.progress.remaining == Some(0) || (input.is_stopping && is_flushed) || close_ms <= now_ms {
+            return Ok(Next::Close);
+        }
+        if has_more && self.sender.has_room() {
+            return Ok(Next::Wake(now_ms));
+        }
+        // While messages are held, their age in the status has to be renewed.
+        let renewal_ms = now_ms + if self.sender.len() > 0 { LINGER_MS } else { IDLE_BACKLOG_MS };
+        let times = [Some(close_ms), Some(self.count_due_ms()), self.linger_end_ms(), self.sender.next_wake_ms(now_ms)];
+        Ok(Next::Wake(times.into_iter().flatten().filter(|at_ms| *at_ms > now_ms).fold(renewal_ms, u64::min)))
+    }
+
+    /// Handles the source's events. Returns whether some may be left.
+    fn take(
+        &mut self,
+        (source, destination): (&mut impl Port, &impl Port),
+        input: &Input<'_>,
+        mut edit: impl FnMut(&mut Message) -> Result<bool>,
+    ) -> Result<bool> {
+        for _ in 0..TURN_MESSAGES_MAX {
+            if !self.sender.has_room() {
+                break;
+            }
+            match source.next_event() {
+                Some(Event::Delivered(mut message)) if message.tag > self.last_tag => {
+                    (self.last_tag, self.is_idle) = (message.tag, false);
+                    if !edit(&mut message)? {
+                        self.unacked.insert(message.tag, input.now_ms);
+                        continue;
+                    }
+                    if input.demand.is_some() {
+                        message.note.get_or_insert_default().needs_consumer = true;
+                    }
+                    if self.plan.is_stream {
+                        self.next_offset = offset_of(&message)?.map(|offset| offset + 1);
+                    }
+                    self.sender.push(message, destination, input.now_ms);
+                }
+                Some(Event::Answered { ready, consumers }) => self.on_answer((ready, consumers), input.now_ms),
+                Some(Event::Oversized(size)) => {
+                    return Err(Error::new(format!("a message has {size} bytes, more than amqp.message_size_max")));
+                }
+                Some(_) => return Err(Error::new("the source has sent a confirm, or has repeated a delivery tag")),
+                None => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
+    fn on_answer(&mut self, (ready, consumers): (u64, u64), now_ms: u64) {
+        let Some(Request::Count { progress, asked_ms }) = self.request.take() else { return };
+        // A queue without a leader answers with zeros in the end.
+        if (ready, consumers) == (0, 0) && asked_ms + BACKLOG_MS < now_ms {
+            return;
+        }
+        self.is_idle = self.backlog.replace((ready, now_ms)).is_some_and(|(before, _)| before == ready);
+        self.memory.checkpoint = progress;
+        if self.plan.delete_after != DeleteAfter::QueueLength {
+            return;
+        }
+        // Messages may have expired, or an earlier owner has moved more than it has recorded. Another consumer may be
+        // that owner, and still hold some.
+        let is_drained = ready == 0 && self.sender.len() == 0 && consumers == u64::from(self.consumer.is_some());
+        if progress.remaining.is_none() || (is_drained && self.seems_drained && self.consumer.is_none()) {
+            self.progress.remaining = Some(ready);
+            self.memory.checkpoint = self.progress;
+        }
+        self.seems_drained = is_drained && self.consumer.is_some();
     }
 
     /// Starts or cancels the consumer, unless it is as wanted.
-    pub(crate) async fn consume(&mut self, is_wanted: bool) -> Result<()> {
-        let Consumer { queue, tag, arguments, flow } = &self.consumer;
-        let wanted = is_wanted.then_some(if self.is_cautious { 1 } else { flow.prefetch });
-        if self.prefetch == wanted {
-            return Ok(());
+    fn steer(&mut self, source: &mut impl Port, input: &Input<'_>, demand: Option<u64>, has_lingered: bool) {
+        if self.request.is_some() {
+            return;
         }
-        if self.prefetch.take().is_some() {
-            self.source.cancel(tag).await?;
-        }
-        if let Some(prefetch) = wanted {
-            let no_ack = flow.ack_mode == AckMode::NoAck;
-            self.source.consume(queue, tag, (prefetch, arguments.clone()), no_ack).await?;
-        }
-        self.prefetch = wanted;
-        Ok(())
-    }
-
-    /// Moves messages for one turn, of at most this duration. Returns whether it has taken any. `edit` gives each its
-    /// destination, or returns false to drop it.
-    pub(crate) async fn turn(
-        &mut self,
-        duration: Duration,
-        mut edit: impl FnMut(&mut Message) -> Result<bool>,
-    ) -> Result<bool> {
-        let now = Instant::now();
-        if self.backlog_due <= now {
-            self.backlog_due = now + BACKLOG_INTERVAL;
-            let backlog = self.source.backlog(&self.consumer.queue).await;
-            self.report.status().backlog = backlog;
-        }
-        let (mut over, mut taken) = (pin!(sleep_until(now + duration)), 0);
-        loop {
-            self.take_confirms().inspect_err(|_| self.is_cautious = true)?;
-            self.source.check()?;
-            self.send(&mut taken, &mut edit).inspect_err(|_| self.is_cautious = true)?;
-            self.update_status();
-            if taken >= TURN_MESSAGES_MAX || self.is_queue_missing {
-                tokio::task::yield_now().await;
-                return Ok(taken > 0);
-            }
-            tokio::select! {
-                biased;
-                () = &mut over => return Ok(taken > 0),
-                () = self.destination.changed() => {}
-                () = self.source.changed() => {}
-            }
-        }
-    }
-
-    /// Publishes until the source has nothing more, or a limit is reached.
-    fn send(&mut self, taken: &mut usize, edit: &mut impl FnMut(&mut Message) -> Result<bool>) -> Result<()> {
-        let (now, remaining) = (Instant::now(), self.report.status().remaining);
-        while *taken < TURN_MESSAGES_MAX
-            && self.refusal.is_none_or(|(_, until)| until <= now)
-            && self.unconfirmed.iter().len() < self.window
-            && self.unconfirmed_bytes < UNCONFIRMED_BYTES_MAX
+        // The next owner could not count what this one has taken.
+        let is_uncounted = self.plan.delete_after == DeleteAfter::QueueLength && input.recorded.remaining.is_none();
+        let is_paused = input.is_stopping || is_uncounted || self.seems_drained || has_lingered;
+        let limits = [
+            Some(u64::from(self.plan.consumer.prefetch)).filter(|prefetch| *prefetch > 0),
+            (self.memory.is_cautious && !self.plan.is_stream).then_some(1),
+            // What is prefetched and given back counts as redelivered.
+            self.progress.remaining,
+            demand,
+        ];
+        let limit = limits.into_iter().flatten().min();
+        if let Some(Consuming { tag, .. }) = self.consumer.take_if(|consumer| {
+            // A consumer's prefetch limit cannot change, but a new consumer has a new one.
+            let is_short = limit.is_none_or(|limit| limit.min(u16::MAX.into()) >= 2 * u64::from(consumer.prefetch))
+                || self.sender.is_crowded(consumer.after, usize::from(consumer.prefetch / 2));
+            is_paused || (is_short && consumer.prefetch > 0 && !self.plan.is_stream)
+        }) {
+            self.request = Some(Request::Cancel);
+            source.send(Command::Cancel(tag));
+        } else if self.consumer.is_none()
+            && !is_paused
+            && limit != Some(0)
+            && (demand.is_none() || self.sender.len() == 0)
         {
-            let reached = self.destination.view().map_or(0, View::reached);
-            let Some(next) = self.waiting.first_entry().filter(|next| next.get().required <= reached) else {
-                // On a node that lags, many messages wait for the metadata together.
-                let waiting_bytes: usize = self.waiting.values().map(|pending| pending.message.len()).sum();
-                let held = self.unconfirmed.iter().len() + self.waiting.len();
-                if self.waiting.len() >= TURN_MESSAGES_MAX
-                    || waiting_bytes >= UNCONFIRMED_BYTES_MAX
-                    || remaining.is_some_and(|remaining| remaining <= held as u64)
-                {
-                    break;
-                }
-                let mut message = match self.source.next_event() {
-                    Some(Event::Delivered(message)) => message,
-                    Some(Event::Oversized(size)) => {
-                        return Err(Error::new(format!("a message has {size} bytes, more than amqp.message_size_max")));
-                    }
-                    Some(_) => return Err(Error::new("the source has answered a publish that was not made")),
-                    None => break,
-                };
-                if edit(&mut message)? {
-                    let required = self.destination.view().map_or(0, View::required);
-                    self.waiting.insert(message.tag, Pending { message, taken_at: now, is_acked: false, required });
-                } else {
-                    self.source.ack(message.tag, false);
-                    *taken += 1;
-                }
-                continue;
-            };
-            if !self.destination.has_room(&next.get().message) {
-                break;
+            let prefetch = limit.map_or(0, |limit| u16::try_from(limit).unwrap_or(u16::MAX));
+            let mut consumer = Consumer { prefetch, ..self.plan.consumer.clone() };
+            if self.sender.is_refused() {
+                // RabbitMQ's quorum queues count what an earlier consumer with the same tag holds.
+                consumer.tag = ShortStr::cut(&format!("{}-{}", self.last_tag, consumer.tag));
             }
-            let mut pending = next.remove();
-            self.destination.publish(&mut pending.message)?;
-            if self.consumer.flow.ack_mode != AckMode::OnConfirm && !std::mem::replace(&mut pending.is_acked, true) {
-                self.source.ack(pending.message.tag, false);
+            if let Some(offset) = self.next_offset {
+                consumer.arguments.insert(STREAM_OFFSET, offset.cast_signed());
             }
-            self.unconfirmed_bytes += pending.message.len();
-            self.unconfirmed.push(pending);
-            *taken += 1;
+            self.consumer = Some(Consuming { tag: consumer.tag.clone(), prefetch, after: self.last_tag });
+            self.request = Some(Request::Consume);
+            source.send(Command::Consume(consumer));
+        }
+    }
+
+    /// Acknowledges the messages that are done, but for the last `kept`.
+    fn acknowledge(&mut self, source: &mut impl Port, kept: u64) -> Result<()> {
+        let (oldest, mut through) = (self.sender.oldest().map(|(oldest, _)| oldest), None);
+        while self.unacked.len() as u64 > kept
+            && let Some((tag, _)) = self.unacked.pop_first()
+        {
+            match oldest.is_some_and(|oldest| oldest.tag < tag) {
+                true => source.send(Command::Ack(tag, false)),
+                false => through = Some(tag),
+            }
+        }
+        through.into_iter().for_each(|tag| source.send(Command::Ack(tag, true)));
+        if self.plan.is_stream {
+            self.progress.offset = oldest.map_or(Ok(self.next_offset), offset_of)?;
         }
         Ok(())
     }
 
-    /// Handles the destination's events, and then its failure.
-    fn take_confirms(&mut self) -> Result<()> {
-        let (mut tags, mut confirmed, mut unroutable) = (Vec::new(), 0, 0);
-        while let Some(event) = self.destination.next_event() {
-            match event {
-                Event::Confirmed(number, multiple) => {
-                    for pending in self.unconfirmed.take(number, multiple) {
-                        tags.extend((!pending.is_acked).then_some(pending.message.tag));
-                        confirmed += 1;
-                        self.unconfirmed_bytes -= pending.message.len();
-                        self.window = UNCONFIRMED_MAX.min(self.window + 1);
-                        self.refusal.take_if(|(_, until)| *until <= Instant::now());
-                        self.is_cautious = false;
-                    }
-                }
-                Event::Refused(number, multiple) => {
-                    self.retry(number, multiple, "the destination refuses messages: a queue may be full")
-                }
-                // A return does not say which message it is about, so no confirm can be trusted.
-                Event::Returned
-                    if self.unconfirmed.iter().next().is_some_and(|first| first.message.queue.is_some()) =>
-                {
-                    self.retry(u64::MAX, true, "the destination queue does not exist");
-                    self.is_queue_missing = true;
-                }
-                Event::Returned => unroutable += u64::from(self.unconfirmed.iter().len() > 0),
-                Event::Delivered(_) | Event::Oversized(_) => {}
-            }
-        }
-        if let Some(&last) = tags.iter().max() {
-            let mut others = self.unconfirmed.iter().chain(self.waiting.values());
-            match others.all(|other| other.message.tag > last) {
-                true => self.source.ack(last, true),
-                false => tags.into_iter().for_each(|tag| self.source.ack(tag, false)),
-            }
-        }
-        let mut status = self.report.status();
-        status.forwarded += confirmed;
-        status.unroutable += unroutable;
-        status.remaining = status.remaining.map(|remaining| remaining.saturating_sub(confirmed));
-        self.destination.check()
+    fn linger_end_ms(&self) -> Option<u64> {
+        let stuck = self.sender.oldest().filter(|_| !self.sender.has_flights() && self.no_demand_since_ms.is_some());
+        let times =
+            [self.no_demand_since_ms, self.unacked.values().next().copied(), stuck.map(|(_, taken_ms)| taken_ms)];
+        times.into_iter().flatten().min().map(|since_ms| since_ms + LINGER_MS)
     }
 
-    fn retry(&mut self, number: u64, multiple: bool, reason: &'static str) {
-        for mut pending in self.unconfirmed.take(number, multiple) {
-            self.unconfirmed_bytes -= pending.message.len();
-            // One of several queues may have taken it, or one that has answered too late.
-            pending.message.is_repeat = true;
-            self.waiting.insert(pending.message.tag, pending);
-            (self.window, self.refusal) = (1, Some((reason, Instant::now() + PAUSE)));
-        }
-    }
-
-    fn update_status(&self) {
-        match (self.destination.blocked(), self.refusal) {
-            (Some(alarm), _) => self.report.enter(State::Blocked, &format!("the destination is blocked: {alarm}")),
-            (None, Some((reason, _))) => self.report.enter(State::Blocked, reason),
-            (None, None) => self.report.enter(State::Running, ""),
+    fn count_due_ms(&self) -> u64 {
+        let interval_ms = match self.progress {
+            _ if self.seems_drained => 0,
+            Checkpoint { remaining: Some(_), .. } if self.progress != self.memory.checkpoint => CHECKPOINT_MS,
+            Checkpoint { remaining: None, .. } if self.is_idle && self.sender.len() == 0 => IDLE_BACKLOG_MS,
+            _ => BACKLOG_MS,
         };
-        let firsts = self.unconfirmed.iter().next().into_iter().chain(self.waiting.values().next());
-        let oldest = firsts.map(|pending| pending.taken_at.elapsed()).max().unwrap_or_default();
-        let mut status = self.report.status();
-        status.unconfirmed = (self.unconfirmed.iter().len() + self.waiting.len()) as u64;
-        status.oldest_unconfirmed_ms = u64::try_from(oldest.as_millis()).unwrap_or(u64::MAX);
+        self.backlog.map_or(0, |(_, counted_ms)| counted_ms + interval_ms)
     }
 
-    /// Waits a moment for the confirms, so that few messages are repeated, and gives back the rest. Succeeds if the source
-    /// has taken all acknowledgements.
-    pub(crate) async fn close(mut self) -> Result<()> {
-        let drain = async {
-            drop(self.consume(false).await);
-            while self.take_confirms().is_ok() && self.unconfirmed.iter().len() > 0 {
-                self.destination.changed().await;
-            }
-        };
-        drop(timeout(CLOSE_TIMEOUT, drain).await);
-        self.report.status().unconfirmed = 0;
-        self.report.status().oldest_unconfirmed_ms = 0;
-        let closed = timeout(CLOSE_TIMEOUT, self.source.close()).await;
-        closed.map_err(|_| Error::new("the source does not answer"))?
+    /// Whether the destination queue has to be declared again.
+    pub(crate) fn take_missing_queue(&mut self) -> bool {
+        std::mem::take(&mut self.sender.is_queue_missing)
     }
+
+    /// Whether the source has accepted the consumer, or none is wanted.
+    pub(crate) fn has_started(&self) -> bool {
+        self.backlog.is_some() || self.last_tag > 0
+    }
+
+    pub fn is_refused(&self) -> bool {
+        self.sender.is_refused()
+    }
+
+    /// Adds what has happened since the last call.
+    pub(crate) fn report(&mut self, status: &mut Status, now_ms: u64) {
+        status.forwarded += std::mem::take(&mut self.forwarded);
+        status.unroutable += std::mem::take(&mut self.sender.unroutable);
+        status.dropped += std::mem::take(&mut self.sender.dropped);
+        status.unconfirmed = self.sender.len() as u64;
+        status.oldest_unconfirmed_ms = self.sender.oldest().map_or(0, |(_, taken_ms)| now_ms - taken_ms);
+        (status.backlog, status.remaining) = (self.backlog.map(|(ready, _)| ready), self.progress.remaining);
+    }
+}
+
+fn offset_of(message: &Message) -> Result<Option<u64>> {
+    Ok(message.headers()?.get(STREAM_OFFSET).and_then(|offset| offset.as_i64()?.try_into().ok()))
 }

@@ -19,7 +19,7 @@ use warren_proto::tls::Settings;
 
 use self::dial::Dialed;
 pub(crate) use self::dial::{Options, Tenant};
-use crate::end::{Error, Event, Message, Result};
+use crate::port::{Error, Event, Message, Result};
 use crate::supervisor::SocketPermit;
 
 mod dial;
@@ -64,7 +64,6 @@ struct State {
     is_closing: bool,
     failure: Option<Error>,
     blocked: Option<ShortStr>,
-    backlog: Option<u64>,
 }
 
 /// A message whose frames are arriving.
@@ -112,7 +111,7 @@ impl Connection {
     /// Sends a method and waits for its answer. A refusal closes the channel, and the next call opens it again. So calls
     /// must precede deliveries and publishes.
     pub(crate) async fn call(&self, method: &Method) -> Result<Method> {
-        if !self.shared.state.borrow().is_channel_open {
+        if !self.is_channel_open() {
             self.request(&Method::ChannelOpen {}).await?;
             self.shared.state.borrow_mut().is_channel_open = true;
         }
@@ -163,9 +162,8 @@ impl Connection {
         self.shared.state.borrow().blocked.clone().map(String::from)
     }
 
-    /// The message count in the last `queue.declare-ok`.
-    pub(crate) fn backlog(&self) -> Option<u64> {
-        self.shared.state.borrow().backlog
+    pub(crate) fn is_channel_open(&self) -> bool {
+        self.shared.state.borrow().is_channel_open
     }
 
     pub(crate) fn next_event(&self) -> Option<Event> {
@@ -310,9 +308,6 @@ impl State {
     }
 
     fn on_method(&mut self, method: Method) -> Result<()> {
-        if let Method::QueueDeclareOk { message_count, .. } = method {
-            self.backlog = Some(message_count.into());
-        }
         match method {
             Method::BasicAck { delivery_tag, multiple } => self.push(Event::Confirmed(delivery_tag, multiple)),
             Method::BasicNack { delivery_tag, multiple, .. } => self.push(Event::Refused(delivery_tag, multiple)),
@@ -334,6 +329,12 @@ impl State {
                 self.fail(Error::of_peer(reply_code, &reply_text));
             }
             _ if self.awaited == Some(method.id()) => (self.awaited, self.reply) = (None, Some(Ok(method))),
+            Method::QueueDeclareOk { message_count, consumer_count, .. } => {
+                self.push(Event::Answered { ready: message_count.into(), consumers: consumer_count.into() });
+            }
+            Method::BasicConsumeOk { .. } | Method::BasicCancelOk { .. } => {
+                self.push(Event::Answered { ready: 0, consumers: 0 })
+            }
             _ => {}
         }
         Ok(())

@@ -1,139 +1,257 @@
-//! The life of a bridge on the node that runs it: attempts, the pauses between them, and its end.
+//! The shell of a pump, and the life of a bridge on the node that runs it: attempts, the pauses between them, and its end.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use warren_codec::amqp091::{Method, ReplyCode};
+use warren_core::metadata::Checkpoint;
 use warren_runtime::contain::contain_future;
 
 use crate::definition::{Bridge, Job, Kind};
-use crate::end::{Dial, Error, Result};
-use crate::federation::{ExchangeLink, QueueLink};
-use crate::pump::Pump;
-use crate::shovel::RunningShovel;
+use crate::end::{Dial, End};
+use crate::ownership::{Assignment, Stop};
+use crate::port::{Error, Message, Result};
+use crate::pump::{Input, Memory, Next, Plan, Pump, STOP_MS};
 use crate::status::{Report, State};
-use crate::supervisor::{Context, TICK};
+use crate::supervisor::Context;
+use crate::{federation, shovel};
 
-/// How long a bridge that is stopped may take to finish its step.
-const STEP_GRACE: Duration = Duration::from_secs(1);
-/// How long a removed link tries to delete its queue at the upstream.
+/// How long a bridge that ends waits for its source, and then for its checkpoint.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(STOP_MS);
+/// How long a removed bridge tries to delete its queue at the source.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Why a bridge stops.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stop {
-    /// It goes on, on another node or with another definition.
-    Restart,
-    Removed,
-}
-
-/// What a kind of bridge does while it is connected.
-pub(crate) trait Steps {
-    /// One turn of the pump, and what is due between turns. Returns false once the bridge has done its work for good.
-    async fn step(&mut self, pump: &mut Pump) -> Result<bool>;
-}
+/// The least time between two attempts that no setting delays.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) struct Run {
     pub(crate) context: Rc<Context>,
-    pub(crate) bridge: Bridge,
+    pub(crate) assignment: Assignment,
     pub(crate) report: Report,
-    pub(crate) stop: watch::Receiver<Option<Stop>>,
+    stop: watch::Receiver<Option<Stop>>,
+    memory: watch::Sender<Memory>,
+    /// The checkpoint that the metadata have.
+    recorded: watch::Sender<Checkpoint>,
+    /// Is told when the destination queue has to be declared again.
+    pub(crate) missing_queue: Notify,
+}
+
+/// A bridge whose ends are ready.
+pub(crate) struct Connected {
+    pub(crate) source: End,
+    pub(crate) destination: End,
+    pub(crate) plan: Plan,
+    /// See [`Input::demand`].
+    pub(crate) demand: Option<watch::Receiver<u64>>,
 }
 
 impl Run {
+    pub(crate) fn new(context: Rc<Context>, assignment: Assignment, stop: watch::Receiver<Option<Stop>>) -> Self {
+        let (checkpoint, report) = (assignment.checkpoint(), Report::default());
+        report.status().key.clone_from(&assignment.bridge.key);
+        report.status().remaining = checkpoint.remaining;
+        let (memory, recorded) =
+            (watch::Sender::new(Memory { checkpoint, is_cautious: false }), watch::Sender::new(checkpoint));
+        Self { context, assignment, report, stop, memory, recorded, missing_queue: Notify::new() }
+    }
+
     pub(crate) async fn run(self) {
-        if let Some(reason) = &self.bridge.halt {
+        if let Some(reason) = &self.assignment.bridge.halt {
             self.report.enter(State::Failed, reason);
-            self.stopped().await;
-            return;
+            return self.stopped().await;
         }
-        let name = self.bridge.connection_name();
-        let dial =
-            Dial { context: &self.context, vhost: &self.bridge.vhost, user: self.bridge.user.as_ref(), name: &name };
         self.report.enter(State::Starting, "");
-        let mut is_cautious = false;
+        let attempts = async {
+            self.attempts().await;
+            let (last, mut recorded) = (self.memory.borrow().checkpoint, self.recorded.subscribe());
+            tokio::select! {
+                _ = recorded.wait_for(|recorded| *recorded == last) => {}
+                () = async { self.stopped().await; sleep(CLOSE_TIMEOUT).await } => {}
+            }
+        };
+        tokio::select! {
+            () = attempts => {}
+            () = self.record() => {}
+        }
+    }
+
+    /// Stores each new checkpoint.
+    async fn record(&self) {
+        let mut memory = self.memory.subscribe();
+        let is_new = |memory: &Memory| memory.checkpoint != *self.recorded.borrow();
+        while let Ok(checkpoint) = memory.wait_for(is_new).await.map(|memory| memory.checkpoint) {
+            if let Some(change) = self.assignment.record(checkpoint)
+                && self.context.shared.metadata.submit(change).await.is_err()
+            {
+                sleep(RETRY_PAUSE).await;
+            } else {
+                self.recorded.send_replace(checkpoint);
+            }
+        }
+    }
+
+    /// Returns once the bridge is stopped, or has done its work.
+    async fn attempts(&self) {
+        let (bridge, name) = (&self.assignment.bridge, self.assignment.bridge.connection_name());
+        let dial = Dial::of(&self.context, bridge, &name);
         loop {
-            let result = contain_future(Box::pin(self.attempt(dial, &mut is_cautious))).await;
-            let Err(error) = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}")))) else {
+            let began = Instant::now();
+            let attempt = async {
+                match &bridge.job {
+                    Job::Shovel(shovel) => shovel::attempt(self, dial, shovel).await,
+                    Job::Link(link) if link.kind == Kind::Exchange => {
+                        federation::attempt_exchange(self, dial, link).await
+                    }
+                    Job::Link(link) => federation::attempt_queue(self, dial, link).await,
+                }
+            };
+            let result = contain_future(Box::pin(attempt)).await;
+            let result = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
+            let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else { return };
+            let delay = Duration::from_millis(bridge.flow().reconnect_delay_ms);
+            // A node that drains or shuts down sends its clients to the others, which is no failure.
+            let is_sent_away = error.is(ReplyCode::ConnectionForced)
+                && self.report.status().state != State::Failed
+                && !delay.is_zero();
+            if is_sent_away {
+                self.report.enter(State::Starting, &error.text);
+            } else if self.report.enter(State::Failed, &error.text) {
+                tracing::warn!(vhost = %bridge.vhost, bridge = name, reason = error.text, "a bridge has failed");
+            }
+            let pause = if is_sent_away { RETRY_PAUSE.saturating_sub(began.elapsed()) } else { delay };
+            tokio::select! {
+                () = self.stopped() => return,
+                () = sleep(pause), if !delay.is_zero() => self.report.status().reconnects += 1,
+            }
+        }
+    }
+
+    /// Fails if the bridge is stopped first.
+    pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            biased;
+            () = self.stopped() => Err(Error::new("it was stopped")),
+            result = work => result,
+        }
+    }
+
+    /// Runs a pump to its end, and `beside` meanwhile. For `edit`, see [`Pump::turn`].
+    pub(crate) async fn pump(
+        &self,
+        connected: Connected,
+        mut edit: impl FnMut(&mut Message) -> Result<bool>,
+        beside: impl Future<Output = Result<Infallible>>,
+    ) -> Result<()> {
+        let Connected { mut source, mut destination, mut plan, mut demand } = connected;
+        self.unless_stopped(destination.call(Method::ConfirmSelect { no_wait: false })).await?;
+        // A queue that was just declared may have moved the bridge to another node.
+        self.context.next_decision().await;
+        self.report.status().source_uri.clone_from(&source.uri.shown);
+        self.report.status().destination_uri.clone_from(&destination.uri.shown);
+        plan.consumer.owner = Some(self.assignment.owner);
+        let lifetime_ms = match &self.assignment.bridge.job {
+            Job::Shovel(shovel) => shovel.lifetime_s.unwrap_or(u64::MAX).saturating_mul(1_000),
+            Job::Link(_) => u64::MAX,
+        };
+        let (mut pump, began) = (Pump::new(plan, *self.memory.borrow()), Instant::now());
+        let (mut stop, mut recorded, mut beside) = (self.stop.clone(), self.recorded.subscribe(), pin!(beside));
+        let (mut failure, mut is_expired) = (None, false);
+        while *stop.borrow() != Some(Stop::Fenced) {
+            let now_ms = began.elapsed().as_millis() as u64;
+            is_expired = lifetime_ms <= now_ms;
+            let read_demand = demand.as_ref().map(|demand| || *demand.borrow());
+            let input = Input {
+                now_ms,
+                demand: read_demand.as_ref().map(|read| read as _),
+                recorded: *recorded.borrow(),
+                is_stopping: stop.borrow().is_some() || is_expired || failure.is_some(),
+            };
+            let next = pump.turn((&mut source, &mut destination), &input, &mut edit);
+            self.note(&mut pump, &destination, now_ms);
+            let Ok(Next::Wake(wake_ms)) = next else {
+                failure = failure.or_else(|| next.err());
                 break;
             };
-            if self.report.enter(State::Failed, &error.text) {
-                tracing::warn!(vhost = %self.bridge.vhost, bridge = name, reason = error.text, "a bridge has failed");
-            }
-            let delay_ms = self.bridge.flow().reconnect_delay_ms;
+            let wake = began + Duration::from_millis(if is_expired { wake_ms } else { wake_ms.min(lifetime_ms) });
+            let demand_changed = async {
+                match &mut demand {
+                    Some(demand) => demand.changed().await,
+                    None => pending().await,
+                }
+            };
+            // The ends' tasks and the other bridges run first.
+            tokio::task::yield_now().await;
             tokio::select! {
                 biased;
-                () = self.stopped() => break,
-                () = sleep(Duration::from_millis(delay_ms)), if delay_ms > 0 => self.report.status().reconnects += 1,
+                Err(error) = &mut beside, if failure.is_none() => failure = Some(error),
+                () = async {}, if wake_ms <= now_ms => {}
+                () = destination.changed() => {}
+                () = source.changed() => {}
+                changed = demand_changed, if failure.is_none() => {
+                    failure = changed.err().map(|_| Error::of_peer(ReplyCode::ConnectionForced.code(), "the queue's replica has ended"));
+                }
+                Ok(()) = stop.changed() => {}
+                _ = recorded.changed() => {}
+                () = sleep_until(wake) => {}
             }
         }
-        if let Job::Link(link) = &self.bridge.job
-            && link.kind == Kind::Exchange
-            && link.upstream.cleans_up
-            && *self.stop.borrow() == Some(Stop::Removed)
-            && let cleaned = timeout(CLEAN_UP_TIMEOUT, Box::pin(ExchangeLink::clean_up(dial, link))).await
-            && let Err(error) = cleaned.unwrap_or_else(|elapsed| Err(elapsed.into()))
-        {
-            tracing::warn!(vhost = %self.bridge.vhost, bridge = name, reason = error.text, "a link's queue stays at its upstream");
+        self.report.status().unconfirmed = 0;
+        self.report.status().oldest_unconfirmed_ms = 0;
+        let closed = timeout(CLOSE_TIMEOUT, source.close()).await;
+        let closed = closed.unwrap_or_else(|_| Err(Error::new("the source does not answer")));
+        if closed.is_ok() {
+            pump.on_closed();
         }
+        if is_expired {
+            pump.memory.checkpoint.remaining = Some(0);
+        }
+        self.memory.send_replace(pump.memory);
+        failure.map_or(closed, Err)
     }
 
-    /// Returns `Ok` if the bridge is stopped, or has deleted itself.
-    async fn attempt(&self, dial: Dial<'_>, is_cautious: &mut bool) -> Result<()> {
-        let (bridge, report) = (&self.bridge, &self.report);
-        match &bridge.job {
-            Job::Shovel(shovel) => self.drive(RunningShovel::connect(dial, bridge, shovel, report), is_cautious).await,
-            Job::Link(link) if link.kind == Kind::Exchange => {
-                self.drive(ExchangeLink::connect(dial, link, report), is_cautious).await
-            }
-            Job::Link(link) => self.drive(QueueLink::connect(dial, link, report), is_cautious).await,
+    /// Passes on what a turn has changed.
+    fn note(&self, pump: &mut Pump, destination: &End, now_ms: u64) {
+        self.memory
+            .send_if_modified(|known| std::mem::replace(known, pump.memory).checkpoint != pump.memory.checkpoint);
+        if pump.take_missing_queue() {
+            self.missing_queue.notify_one();
         }
-    }
-
-    async fn drive<S: Steps>(
-        &self,
-        connect: impl Future<Output = Result<(Pump, S)>>,
-        is_cautious: &mut bool,
-    ) -> Result<()> {
-        let connect = async {
-            let connected = connect.await?;
-            // A queue that was just declared may have made another node the owner.
-            while !self.context.owns(&self.bridge) {
-                sleep(TICK).await;
+        let dropped = self.report.status().dropped;
+        pump.report(&mut self.report.status(), now_ms);
+        if let count @ 1.. = self.report.status().dropped - dropped {
+            tracing::warn!(bridge = self.assignment.bridge.key, count, "a queue that stays full misses messages");
+        }
+        match destination.blocked() {
+            Some(alarm) => self.report.enter(State::Blocked, &format!("the destination is blocked: {alarm}")),
+            None if pump.is_refused() => {
+                self.report.enter(State::Blocked, "the destination refuses messages: a queue may be full or missing")
             }
-            Ok::<_, Error>(connected)
+            None => pump.has_started() && self.report.enter(State::Running, ""),
         };
-        let (mut pump, mut steps) = tokio::select! {
-            connected = connect => connected?,
-            () = self.stopped() => return Ok(()),
-        };
-        pump.is_cautious = *is_cautious;
-        let mut overdue = pin!(async {
-            self.stopped().await;
-            sleep(STEP_GRACE).await;
-        });
-        let mut has_work = Ok(true);
-        while matches!(has_work, Ok(true)) && self.stop.borrow().is_none() {
-            tokio::select! {
-                result = steps.step(&mut pump) => has_work = result,
-                () = &mut overdue => {}
-            }
-        }
-        *is_cautious = pump.is_cautious;
-        let closed = pump.close().await;
-        match has_work? {
-            true => Ok(()),
-            false => {
-                closed?;
-                self.context.delete(&self.bridge).await
-            }
-        }
     }
 
     async fn stopped(&self) {
         // An error means that the supervisor has ended.
         drop(self.stop.clone().wait_for(Option::is_some).await);
+    }
+}
+
+/// Deletes what a bridge has declared for itself at its source, with the messages that wait there.
+pub(crate) async fn clean_up(context: Rc<Context>, bridge: Bridge) {
+    let name = bridge.connection_name();
+    let dial = Dial::of(&context, &bridge, &name);
+    let delete = async {
+        match &bridge.job {
+            Job::Shovel(shovel) => shovel::clean_up(dial, &bridge, shovel).await,
+            Job::Link(link) => federation::clean_up(dial, link).await,
+        }
+    };
+    if let Err(error) = timeout(CLEAN_UP_TIMEOUT, Box::pin(delete)).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
+    {
+        tracing::warn!(vhost = %bridge.vhost, bridge = name, reason = error.text, "a bridge's queue stays at its source");
     }
 }

@@ -35,10 +35,12 @@ pub struct Status {
     pub forwarded: u64,
     /// Messages that the destination's exchange has dropped.
     pub unroutable: u64,
+    /// Copies that a queue has missed because it stayed full, while other queues got the messages.
+    pub dropped: u64,
     /// Messages that were taken from the source and are not confirmed yet.
     pub unconfirmed: u64,
     pub oldest_unconfirmed_ms: u64,
-    /// The ready messages of the source queue, at most a few seconds ago.
+    /// The ready messages of the source queue, at most five seconds ago, or a minute while nothing changes.
     pub backlog: Option<u64>,
     pub reconnects: u64,
     /// The messages that a shovel still has to move before it deletes itself.

@@ -1,8 +1,4 @@
-//! Runs the bridges that belong to this node, on a thread of their own.
-//!
-//! A bridge with a queue of this cluster at one end belongs to that queue's leader, so that its messages cross the
-//! network less often. Any other belongs to one of the reachable nodes, by rendezvous hashing: when a node goes, only its
-//! own bridges move.
+//! The shell of [`Ownership`]: runs the bridges that belong to this node, on a thread of their own.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,26 +7,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use actix_rt::Arbiter;
-use actix_rt::task::JoinHandle;
-use sha2::{Digest as _, Sha256};
-use tokio::sync::{oneshot, watch};
-use tokio::time::{sleep, timeout};
-use warren_core::metadata::{Catalog, Change};
-use warren_proto::GroupId;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use warren_core::metadata::{Catalog, NodeIncarnation};
 use warren_runtime::clock;
-use warren_runtime::directory::{Description, Inbound};
+use warren_runtime::contain::contain_future;
 use warren_runtime::files::Sockets;
 use warren_runtime::session::host::Shared;
 
-use crate::definition::{self, Address, Bridge, Job, Kind};
-use crate::end::{Error, Result};
-use crate::run::{Run, Stop};
+use crate::ownership::{Effect, Facts, Ownership};
+use crate::port::{Error, Result};
+use crate::run::{self, Run};
 use crate::status::{Report, Status};
 
-/// How often the supervisor and its bridges look for changes in the metadata and the cluster.
-pub(crate) const TICK: Duration = Duration::from_millis(100);
-/// How long a queue's actor may take to describe itself.
-const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the supervisor looks for changes in the metadata and the cluster. The bridges themselves have no tick.
+const TICK: Duration = Duration::from_millis(100);
 
 /// The handle to a node's bridges. Clones share their state.
 #[derive(Clone, Default)]
@@ -39,10 +30,11 @@ pub struct Bridges(Arc<Mutex<Board>>);
 /// What the supervisor shares with other threads.
 #[derive(Default)]
 struct Board {
-    /// The bridges that run here, by key.
-    reports: BTreeMap<String, Report>,
+    /// The bridges that run here, by their numbers.
+    reports: BTreeMap<u64, Report>,
     restarts: BTreeSet<String>,
     is_stopping: bool,
+    has_claims: bool,
 }
 
 impl Bridges {
@@ -59,6 +51,9 @@ impl Bridges {
                 sockets: RefCell::default(),
                 sockets_max: Sockets::of_process().bridges,
                 is_predeclared,
+                wake: Notify::new(),
+                decided: Notify::new(),
+                routing_version: watch::Sender::new(0),
                 tls,
             });
             actix_rt::spawn(bridges.supervise(context));
@@ -74,6 +69,13 @@ impl Bridges {
             }
         };
         drop(timeout(within, stopped).await);
+        // Without a majority no claim can be released. The others take them anyway once this node is gone.
+        let released = async {
+            while self.board().has_claims {
+                sleep(TICK / 4).await;
+            }
+        };
+        drop(timeout(2 * TICK, released).await);
     }
 
     /// The statuses of the bridges that belong to this node.
@@ -84,63 +86,61 @@ impl Bridges {
     /// Restarts the bridge with this key, if it belongs to this node.
     pub fn restart(&self, key: &str) {
         let mut board = self.board();
-        if board.reports.contains_key(key) {
+        if board.reports.values().any(|report| report.status().key == key) {
             board.restarts.insert(key.to_owned());
         }
     }
 
     async fn supervise(self, context: Rc<Context>) {
-        let mut running: BTreeMap<String, Running> = BTreeMap::new();
-        let (mut catalog, mut defined) = (Arc::<Catalog>::default(), BTreeMap::new());
+        let Shared { directory, metadata, .. } = &*context.shared;
+        let mut ownership =
+            Ownership::new(NodeIncarnation { node: directory.node(), incarnation: directory.incarnation() });
+        let (mut stops, ended) = (BTreeMap::new(), Rc::new(RefCell::new(Vec::new())));
         loop {
-            let latest = context.catalog();
-            if !Arc::ptr_eq(&catalog, &latest) {
-                catalog = latest;
-                defined =
-                    definition::bridges(&catalog).into_iter().map(|bridge| (bridge.key.clone(), bridge)).collect();
+            let (began, now_ms) = (Instant::now(), clock::now_ms());
+            for number in ended.take() {
+                ownership.on_ended(number);
+                stops.remove(&number);
+                self.board().reports.remove(&number);
             }
-            self.reconcile(&context, &defined, &mut running);
-            sleep(TICK).await;
+            std::mem::take(&mut self.board().restarts).iter().for_each(|key| ownership.restart(key));
+            let is_retiring = self.board().is_stopping || metadata.is_stalled(now_ms);
+            let leads = &|group| directory.leads(group);
+            let facts =
+                Facts { now_ms, catalog: context.catalog(), reachable: directory.reachable(), leads, is_retiring };
+            for effect in ownership.decide(&facts) {
+                match effect {
+                    Effect::Submit(change) => context.spawn(metadata.ask(*change), || {}),
+                    Effect::Start(assignment) => {
+                        let (number, (stop, stop_rx), ended) =
+                            (assignment.owner.bridge, watch::channel(None), Rc::clone(&ended));
+                        let run = Run::new(Rc::clone(&context), *assignment, stop_rx);
+                        stops.insert(number, stop);
+                        self.board().reports.insert(number, run.report.clone());
+                        context.spawn(run.run(), move || ended.borrow_mut().push(number));
+                    }
+                    Effect::Stop(number, stop) => {
+                        if let Some(stop_tx) = stops.get(&number) {
+                            stop_tx.send_replace(Some(stop));
+                        }
+                    }
+                    Effect::CleanUp(number, bridge) => {
+                        let (clean_up, ended) = (run::clean_up(Rc::clone(&context), *bridge), Rc::clone(&ended));
+                        context.spawn(clean_up, move || ended.borrow_mut().push(number));
+                    }
+                }
+            }
+            self.board().has_claims = ownership.has_claims();
+            let version = facts.catalog.routing_version();
+            context.routing_version.send_if_modified(|known| std::mem::replace(known, version) != version);
+            context.decided.notify_waiters();
+            let busy = began.elapsed();
+            if timeout(TICK, context.wake.notified()).await.is_ok() {
+                // However many bridges start at once, most of the thread's time is left to them.
+                sleep(TICK.min(4 * busy)).await;
+            }
         }
     }
-
-    fn reconcile(
-        &self,
-        context: &Rc<Context>,
-        defined: &BTreeMap<String, Bridge>,
-        running: &mut BTreeMap<String, Running>,
-    ) {
-        let mut board = self.board();
-        running.retain(|_, run| !run.task.is_finished());
-        board.reports.retain(|key, _| running.contains_key(key));
-        let (restarts, is_stopping) = (std::mem::take(&mut board.restarts), board.is_stopping);
-        let is_wanted = |bridge| !is_stopping && context.owns(bridge);
-        for (key, run) in running.iter() {
-            let stop = match defined.get(key) {
-                None => Stop::Removed,
-                Some(bridge) if *bridge != run.bridge || restarts.contains(key) || !is_wanted(bridge) => Stop::Restart,
-                Some(_) => continue,
-            };
-            run.stop.send_replace(Some(stop));
-        }
-        for (key, bridge) in defined {
-            if running.contains_key(key) || !is_wanted(bridge) {
-                continue;
-            }
-            let (report, (stop, stop_rx)) = (Report::default(), watch::channel(None));
-            report.status().key.clone_from(key);
-            board.reports.insert(key.clone(), report.clone());
-            let run = Run { context: Rc::clone(context), bridge: bridge.clone(), report, stop: stop_rx };
-            let (bridge, task) = (bridge.clone(), actix_rt::spawn(run.run()));
-            running.insert(key.clone(), Running { bridge, stop, task });
-        }
-    }
-}
-
-struct Running {
-    bridge: Bridge,
-    stop: watch::Sender<Option<Stop>>,
-    task: JoinHandle<()>,
 }
 
 /// Held for each connection to another broker.
@@ -152,6 +152,11 @@ pub(crate) struct Context {
     /// The permits that each vhost holds.
     sockets: RefCell<BTreeMap<String, Weak<()>>>,
     sockets_max: usize,
+    /// Makes the supervisor decide before its next tick.
+    wake: Notify,
+    decided: Notify,
+    /// Changes when bindings may have changed.
+    pub(crate) routing_version: watch::Sender<u64>,
     pub(crate) is_predeclared: bool,
     /// For connections to other brokers, unless their URIs say otherwise.
     pub(crate) tls: warren_proto::tls::Settings,
@@ -181,62 +186,21 @@ impl Context {
         Ok(permit)
     }
 
-    /// Whether a member cannot be reached, but does not count as down yet. Its consumers still hold their messages.
-    pub(crate) fn has_silent_node(&self) -> bool {
-        let (catalog, reachable) = (self.catalog(), self.shared.directory.reachable());
-        let mut nodes = catalog.nodes();
-        nodes.any(|(id, node)| node.live && !reachable.contains(&id))
+    /// Waits until the supervisor has seen the present metadata.
+    pub(crate) async fn next_decision(&self) {
+        self.wake.notify_one();
+        self.decided.notified().await;
     }
 
-    /// Whether the bridge belongs to this node. A node without a majority has none.
-    pub(crate) fn owns(&self, bridge: &Bridge) -> bool {
-        let (catalog, directory) = (self.catalog(), &self.shared.directory);
-        if self.shared.metadata.is_stalled(clock::now_ms()) {
-            return false;
-        }
-        if let Some(group) = local_queue(&catalog, bridge) {
-            return directory.leads(group);
-        }
-        let candidates = directory.reachable().into_iter().filter_map(|id| {
-            let node = catalog.node(id).filter(|node| node.live)?;
-            let weight = Sha256::new().chain_update(&bridge.key).chain_update(id.to_le_bytes()).finalize();
-            Some((!node.draining, weight, id))
+    /// Runs a task, and then `after` and the supervisor.
+    fn spawn(self: &Rc<Self>, task: impl Future + 'static, after: impl FnOnce() + 'static) {
+        let (context, task) = (Rc::clone(self), Box::pin(task));
+        actix_rt::spawn(async move {
+            if let Err(panic) = contain_future(task).await {
+                tracing::error!(%panic, "a bridge's task has crashed");
+            }
+            after();
+            context.wake.notify_one();
         });
-        candidates.max().is_some_and(|(.., id)| id == directory.node())
     }
-
-    /// This node's replica of a queue; `None` if it has none, or that does not answer.
-    pub(crate) async fn describe(&self, group: GroupId) -> Option<Description> {
-        let (answer, description) = oneshot::channel();
-        let question = Inbound::Describe { in_detail: false, answer };
-        self.shared.directory.deliver(group, question);
-        timeout(DESCRIBE_TIMEOUT, description).await.ok()?.ok()
-    }
-
-    /// Deletes a shovel that has done its work, unless it was changed meanwhile.
-    pub(crate) async fn delete(&self, bridge: &Bridge) -> Result<()> {
-        if definition::bridges(&self.catalog()).contains(bridge) {
-            let change = Change::ClearParameter {
-                vhost: bridge.vhost.clone(),
-                component: bridge.component().to_owned(),
-                name: bridge.name.clone(),
-            };
-            self.shared.metadata.submit(change).await?;
-        }
-        Ok(())
-    }
-}
-
-/// The group of the queue of this cluster that a bridge takes from, or else puts into.
-fn local_queue(catalog: &Catalog, bridge: &Bridge) -> Option<GroupId> {
-    let of = |address: &Address| {
-        let uri = address.uris.first().filter(|uri| uri.host.is_empty())?;
-        catalog.queue(&uri.vhost, address.queue.as_ref()?)
-    };
-    let queue = match &bridge.job {
-        Job::Shovel(shovel) => of(&shovel.source).or_else(|| of(&shovel.destination)),
-        Job::Link(link) if link.kind == Kind::Queue => catalog.queue(&bridge.vhost, &link.local),
-        Job::Link(_) => None,
-    };
-    queue.map(|queue| queue.group)
 }

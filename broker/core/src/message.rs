@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
-use warren_proto::queue::Annotations;
+use warren_proto::queue::{Annotations, BridgeNote};
 use warren_proto::record::{self, Origin, Protocol, Stored, put_short_string};
 
 use self::annotations::DeliveryAnnotation;
@@ -47,10 +47,13 @@ impl<'a> Message<'a> {
     pub fn read(payload: &'a [u8]) -> record::Result<Self> {
         let mut stored = Stored::decode(payload)?;
         (stored.origin, stored.is_repeat) = (stored.origin.filter(Origin::is_dead_letter), false);
-        let annotations = match stored.annotations {
+        let mut annotations = match stored.annotations {
             [] => Annotations::default(),
             encoded => Annotations::decode(encoded).map_err(|_| record::Error::Invalid("annotation"))?,
         };
+        if annotations.note.take().is_some() && annotations == Annotations::default() {
+            stored.annotations = &[];
+        }
         Ok(Self { stored, annotations, sent_ms: None })
     }
 
@@ -146,6 +149,14 @@ impl<'a> Message<'a> {
     }
 }
 
+/// What a bridge has said to the queue that stores this message.
+pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
+    if stored.annotations.is_empty() || stored.origin.is_some_and(|origin| origin.is_dead_letter()) {
+        return None;
+    }
+    Annotations::decode(stored.annotations).ok()?.note
+}
+
 /// A body that was published in `protocol`, as plain bytes.
 #[inline]
 pub fn body_of(protocol: Protocol, published: Bytes) -> Bytes {
@@ -180,9 +191,10 @@ pub struct MessageAttributes {
     pub ttl_ms: Option<u64>,
     /// The routing keys from the CC and BCC headers, if there are any.
     pub copies: Option<Copies>,
-    /// Only shovels and federation links set these two: see [`record::Payload`].
+    /// Only shovels and federation links set these three: see [`record::Payload`].
     pub origin: Option<Origin>,
     pub is_repeat: bool,
+    pub note: Option<Box<BridgeNote>>,
 }
 
 impl MessageAttributes {

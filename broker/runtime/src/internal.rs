@@ -21,12 +21,12 @@ use warren_core::metadata::Kind;
 use warren_core::model::{ShortStr, Table};
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
+use warren_proto::queue::BridgeNote;
 use warren_proto::record::{Delivery, Origin, Outcome as Settlement, Publish};
 
-use self::state::{Reply, State};
+pub use self::state::{Reply, State};
 use self::task::Handle;
 use crate::alarms::Alarms;
-use crate::session::consume::Consume;
 use crate::session::content::Content;
 use crate::session::host::Shared;
 use crate::session::{Answer, Confirm, Progress, Reason, Refusal, Session, Tags};
@@ -79,6 +79,19 @@ pub struct Forwarded {
     /// See [`Publish`] for these two.
     pub origin: Option<Origin>,
     pub is_repeat: bool,
+    pub note: Option<Box<BridgeNote>>,
+    pub queues: Queues,
+}
+
+/// Which queues get a forwarded message, by their group ids.
+#[derive(Clone, Debug, Default)]
+pub enum Queues {
+    /// All that it is routed to.
+    #[default]
+    All,
+    /// These are left out, and reported as full.
+    Except(Vec<u64>),
+    Only(u64),
 }
 
 /// What a publisher keeps for each message until its confirm.
@@ -151,17 +164,12 @@ impl Client {
         }
     }
 
-    /// Waits until memory limits and alarms allow it, and calls [`Client::publish_now`].
+    /// Waits until memory limits and alarms allow it, publishes a message, and returns whether it was routed. The
+    /// message is only safe once [`Client::confirm`] has confirmed it. Sequence numbers start at 1.
     pub async fn publish(&mut self, message: &Outgoing) -> Result<bool, Refusal> {
         self.update(|state| state.session.check_body_size(message.body.len() as u64))?;
         self.wait_for_room(message.body.len()).await?;
-        self.publish_now(message)
-    }
-
-    /// Publishes a message for which the session [has room](Client::has_room), and returns whether it was routed. The
-    /// message is only safe once [`Client::confirm`] has confirmed it. Sequence numbers start at 1.
-    pub fn publish_now(&mut self, message: &Outgoing) -> Result<bool, Refusal> {
-        self.update(|state| state.publish(message))
+        self.update(|state| state.publish(message)).map(|(is_routed, _)| is_routed)
     }
 
     /// Like [`Client::publish`], but writes a message from another queue straight into `queue`.
@@ -221,29 +229,8 @@ impl Client {
         options: (u16, Table),
         is_mover: bool,
     ) -> Result<(), Refusal> {
-        let consume = Consume {
-            has_link_credit: false,
-            no_ack: false,
-            exclusive: false,
-            prefetch: options.0,
-            is_mover,
-            arguments: options.1,
-            expressions: Bytes::new(),
-        };
-        self.update(|state| state.consume(queue, tag, consume))?;
+        self.update(|state| state.consume(queue, tag, options, is_mover, None))?;
         self.wait(State::take_reply).await?.map(drop)
-    }
-
-    /// Ends the consumer. The deliveries that have arrived can still be taken and settled.
-    pub async fn cancel(&mut self) -> Result<(), Refusal> {
-        self.update(State::cancel)?;
-        self.wait(State::take_reply).await?.map(drop)
-    }
-
-    /// The consumer's next delivery, if it has arrived.
-    pub fn try_delivery(&mut self) -> Result<Option<Received>, Refusal> {
-        let received = self.handle.with(State::take_delivery)?;
-        Ok(received.inspect(|_| self.handle.wake_task.notify_one()))
     }
 
     /// Waits for the consumer's next delivery; `None` if none arrives in time.
@@ -273,8 +260,13 @@ impl Client {
         self.wait(|state| state.session.is_over().then_some(())).await
     }
 
+    /// Takes what has arrived in the session's [`State`], also after a failure.
+    pub fn take<T>(&self, take: impl FnOnce(&mut State) -> Option<T>) -> Option<T> {
+        self.handle.with(take).ok()?.inspect(|_| self.handle.wake_task.notify_one())
+    }
+
     /// Applies `change` to the session's [`State`] and wakes the background task. Fails if the session has failed.
-    fn update<T>(&self, change: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
+    pub fn update<T>(&self, change: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
         self.handle.wake_task.notify_one();
         self.handle.with(|state| {
             state.check_failure()?;

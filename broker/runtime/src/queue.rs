@@ -9,6 +9,7 @@ pub mod bodies;
 mod browse;
 mod credit;
 mod dead_letters;
+mod demand;
 mod outbox;
 mod pending;
 mod placement;

@@ -265,3 +265,67 @@ fn queues_that_federate_each_other_move_messages_only_to_where_the_consumer_is()
     }
     one.await_row(LINKS, &json!({"forwarded": 0}));
 }
+
+#[test]
+fn a_full_subscriber_holds_up_no_other_and_gets_its_messages_later() {
+    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    down.call(&exchange("fed", "fanout"));
+    down.bound("healthy", "fed", "");
+    let limit = Table::from([("x-max-length", Value::I64(15)), ("x-overflow", "reject-publish".into())]);
+    down.call(&with("away", "classic", limit));
+    down.call(&bind("away", "fed", ""));
+    down.upstream("u", &up.remote(), json!({"prefetch-count": 4}));
+    down.federate("federation-upstream", "u");
+    up.await_bound("");
+    for body in numbers(30) {
+        up.publish("fed", "", &Properties::persistent(), &body);
+    }
+    assert_eq!(texts(&down.take("healthy", 30)), numbers(30));
+    down.call(&consume("away", "back"));
+    for body in numbers(30) {
+        assert_eq!(down.client.delivery(down.channel).text(), body);
+    }
+    down.await_row(LINKS, &json!({"forwarded": 30, "dropped": 0, "reconnects": 0}));
+    down.await_ready("healthy", 0);
+}
+
+#[test]
+fn a_queue_link_leaves_at_the_upstream_what_its_consumers_cannot_take() {
+    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    up.filled("fed", 20);
+    down.call(&durable("fed"));
+    down.upstream("u", &up.remote(), json!({}));
+    down.federate("federation-upstream", "u");
+    down.call(&prefetch(3));
+    down.call(&consume("fed", "slow"));
+    let held = [(); 3].map(|()| down.client.delivery(down.channel));
+    up.await_row("queues", &json!({"name": "fed", "messages": 17, "consumers": 0}));
+    down.client.send(down.channel, &ack(held[0].tag));
+    assert_eq!(down.client.delivery(down.channel).text(), "3");
+    assert!(up.take("fed", 16).iter().all(|left| !left.redelivered));
+}
+
+#[test]
+fn a_moved_message_is_dead_lettered_with_the_key_that_it_had_at_its_source() {
+    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    down.upstream("u", &up.remote(), json!({}));
+    // If that key leads nowhere, the one that consumers see is used.
+    for (queue, key, bound) in [("fed", "one", "one"), ("shovelled", "two", "two"), ("other", "three", "other")] {
+        up.bound(queue, "amq.direct", key);
+        up.publish("amq.direct", key, &Properties::persistent(), key);
+        down.call(&with(queue, "quorum", Table::from([("x-dead-letter-exchange", "amq.topic")])));
+        down.bound("dead", "amq.topic", bound);
+        let shovel = json!({"src-uri": up.remote(), "src-queue": queue, "dest-uri": down.local(), "dest-queue": queue});
+        match queue {
+            "fed" => down.federate("federation-upstream", "u"),
+            _ => down.set("shovel", queue, &shovel),
+        }
+        down.call(&consume(queue, queue));
+        let moved = down.client.delivery(down.channel);
+        assert_eq!((&*moved.exchange, &*moved.routing_key), ("", queue));
+        down.client.send(down.channel, &BasicReject { delivery_tag: moved.tag, requeue: false });
+        let dead = down.take("dead", 1).remove(0);
+        assert_eq!(dead.routing_key, bound);
+        assert_texts(&entries(&dead, "x-death")[0], &[("exchange", "amq.direct")]);
+    }
+}

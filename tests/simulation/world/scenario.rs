@@ -30,6 +30,8 @@ pub(crate) enum Scenario {
     Loss,
     /// A node's writes take seconds. Declarations on other nodes must not wait for it, and its clients must see them.
     SickDisk,
+    /// A shovel or a federation link moves a backlog, while its owner changes.
+    Bridge,
 }
 
 impl Scenario {
@@ -39,6 +41,8 @@ impl Scenario {
         let odds = if crate::number("SIMULATION_SCENARIOS").is_some() { 5 } else { 40 };
         match (mutation, Random::new(seed, 70).below(odds)) {
             (None, _) if kept.contains(&seed) => None,
+            (Some(mutation), _) if mutation.needs_bridge() => Some(Self::Bridge),
+            (None, drawn) if drawn >= 36 || crate::number("SIMULATION_BRIDGES").is_some() => Some(Self::Bridge),
             (Some(Mutation::ForgetsRetained), _) | (None, 0) => Some(Self::Absence),
             (Some(Mutation::NeverGivesUp), _) | (None, 1..4) => Some(Self::Loss),
             (Some(Mutation::NeverDefers | Mutation::ServesOutdated), _) | (None, 4) => Some(Self::SickDisk),
@@ -59,6 +63,10 @@ impl Scenario {
         (options.body_max, options.snapshot_log_bytes) = (2_000, drawn.snapshot_log_bytes.min(10_000));
         // An AMQP 1.0 consumer needs a limit other than 0.
         options.prefetch.push(10);
+        if matches!(self, Self::Bridge) {
+            let mut world = World::with_options(Options { publishers: 0, ..options }, seed, mutation, verbose);
+            return world.run_bridge().map(|()| world.summary);
+        }
         let mut world = World::with_options(options, seed, mutation, verbose);
         world.options.stream = drawn.stream;
         world.say(|| format!("{self:?}: {:#?}", world.options));
@@ -67,6 +75,7 @@ impl Scenario {
         let (group, id) = (*world.faults.pick(&groups), world.faults.from(1, 3));
         match self {
             Self::Absence => world.return_under_load(group, id, &drawn),
+            Self::Bridge => unreachable!("it has no clients"),
             Self::Loss => world.lose_entry(group, id, &drawn),
             Self::SickDisk => world.declare_beside_sick_disk(id, &drawn),
         }?;
@@ -206,7 +215,7 @@ impl World {
     }
 
     /// Makes a change through a node, and waits for the answer.
-    fn change(&mut self, id: NodeId, change: Change) -> Result<(), Violation> {
+    pub(super) fn change(&mut self, id: NodeId, change: Change) -> Result<(), Violation> {
         let answer = self.nodes[&id].process.as_ref().expect("no node has failed").client.ask(change);
         self.after_step(id, Ok(()));
         self.wait_until("a change is answered", |_| !answer.is_empty())
@@ -230,7 +239,7 @@ impl World {
         self.nodes[&id].store.memory().state(group).expect("no state is damaged").unwrap_or_default()
     }
 
-    fn wait_until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), Violation> {
+    pub(super) fn wait_until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), Violation> {
         let until_us = self.now_us + STEP_US;
         while !is_done(self) {
             self.advance()?;

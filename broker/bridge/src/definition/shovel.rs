@@ -56,6 +56,13 @@ pub enum DeleteAfter {
 }
 
 impl Shovel {
+    /// Identifies what a shovel from an exchange collects in its queue. Hosts and logins may change without changing it.
+    pub(crate) fn subscription(&self) -> Option<String> {
+        let (Address { exchange, routing_key, .. }, uri) = (&self.source, self.source.uris.first()?);
+        let (exchange, routing_key) = (exchange.as_deref()?, routing_key.as_deref().unwrap_or_default());
+        Some(serde_json::json!([uri.host.is_empty(), uri.vhost, exchange, routing_key]).to_string())
+    }
+
     pub(super) fn read(fields: &mut Fields<'_>) -> Self {
         let expected = "a number greater than or equal to 0, \"never\" or \"queue-length\"";
         let delete_after = fields.read("src-delete-after delete-after", expected, |value| match value.as_str() {

@@ -56,6 +56,7 @@ impl<'a> Incoming<'a> {
         Ok(Self {
             sections,
             attributes: MessageAttributes {
+                note: None,
                 origin: None,
                 is_repeat: false,
                 persistent: header.durable,

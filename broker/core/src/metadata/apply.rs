@@ -12,7 +12,7 @@ use super::limits::Limits;
 use super::objects::{Node, NodeIncarnation, Placement, Resource, User, Vhost};
 use super::permission::Permission;
 use super::policy::Policy;
-use super::{Catalog, Effect, Kind, Outcome, Refusal, checks, codec, moves, nodes};
+use super::{Catalog, Effect, Kind, Outcome, Refusal, checks, claims, codec, moves, nodes};
 use crate::exchange;
 
 /// An id is the entry's index followed by a counter of this many bits.
@@ -252,11 +252,14 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
             edit.catalog.space(&vhost)?;
             edit.remove_topic_permission(user, vhost, exchange);
         }
-        Change::SetParameter(parameter) => {
+        Change::Claim { bridge, epoch, step } => claims::apply(&mut edit, bridge, epoch, step),
+        Change::SetParameter(mut parameter) => {
             edit.catalog.check_parameter(&parameter)?;
             if !(parameter.vhost.is_empty() && parameter.component.is_empty()) {
                 edit.catalog.space(&parameter.vhost)?;
             }
+            let same = edit.catalog.parameters.get(&parameter.key()).filter(|known| known.value == parameter.value);
+            parameter.checkpoint = same.and_then(|same| same.checkpoint);
             edit.catalog.parameters.insert(parameter.key(), parameter.into());
         }
         Change::ClearParameter { vhost, component, name } => {

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
+use super::claims::{Checkpoint, ClaimStep};
 use super::limits::Limits;
 use super::objects::{Destination, NodeIncarnation, Placement};
 use super::policy::SetPolicy;
@@ -165,13 +166,19 @@ pub enum Change {
         component: String,
         name: String,
     },
+    /// Does nothing unless the claim of the bridge with this number still has this epoch.
+    Claim {
+        bridge: u64,
+        epoch: u64,
+        step: ClaimStep,
+    },
     /// Changes nothing. Once it is applied on the proposer's node, that node has all changes that were committed before
     /// it was proposed.
     NoOp,
 }
 
 impl Change {
-    /// Whether this adds or removes queues, exchanges or bindings, as clients do in their daily work.
+    /// Whether this adds or removes queues, exchanges or bindings, as clients do in their daily work, or is a bridge's.
     pub fn is_topology(&self) -> bool {
         matches!(
             self,
@@ -181,6 +188,7 @@ impl Change {
                 | Self::DeleteQueue { .. }
                 | Self::Bind(_)
                 | Self::Unbind(_)
+                | Self::Claim { .. }
                 | Self::SessionEnded { .. }
         )
     }
@@ -228,6 +236,7 @@ impl Change {
             | Self::ClearTopicPermission { .. }
             | Self::SetParameter(_)
             | Self::ClearParameter { .. }
+            | Self::Claim { .. }
             | Self::NoOp => version::FIRST,
         }
     }
@@ -312,6 +321,9 @@ pub struct Parameter {
     /// For a shovel or an upstream: it comes from a backup, and does not run until it is restarted or set again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
+    /// For a shovel: how far it has come with this value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<Checkpoint>,
 }
 
 impl Parameter {

@@ -10,6 +10,7 @@ use warren_proto::machine::RestoreError;
 use warren_proto::{GroupId, NodeId, version};
 
 use super::change::{Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission};
+use super::claims::Claim;
 use super::edit::Edit;
 use super::objects::{Binding, Exchange, Forgotten, Node, Queue, User, Vhost};
 use super::permission::{Access, Permission};
@@ -50,6 +51,7 @@ enum Row {
     Permissions(SetPermissions),
     TopicPermission(SetTopicPermission),
     Parameter(Parameter),
+    Claim(u64, Claim),
     Policy(SetPolicy),
     Exchange {
         id: u64,
@@ -170,6 +172,9 @@ fn write_settings(catalog: &Catalog, out: &mut Writer) {
             }));
         }
     }
+    for (bridge, claim) in catalog.claims() {
+        out.push(Row::Claim(bridge, claim));
+    }
     for parameter in catalog.parameters.values() {
         out.push(Row::Parameter(Parameter::clone(parameter)));
     }
@@ -286,6 +291,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             edit.put_permission(set.user, set.vhost, permission);
         }
         Row::TopicPermission(set) => edit.put_topic_permission(set),
+        Row::Claim(bridge, claim) => drop(edit.catalog.claims.insert(bridge, claim)),
         Row::Parameter(parameter) => {
             edit.catalog.parameters.insert(parameter.key(), parameter.into());
         }

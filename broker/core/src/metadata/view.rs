@@ -20,7 +20,7 @@ use super::permission::{Permission, TopicPermissions};
 use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
 use super::requests::Requests;
-use super::{Effect, Parameter};
+use super::{Claim, Effect, Parameter};
 use crate::auth::LoginAttempt;
 use crate::exchange::{Matcher, RoutingInput, Target};
 use crate::model::{Table, Value};
@@ -175,6 +175,7 @@ pub struct Catalog {
     pub(super) topics: OrdMap<(UserName, VhostName), Arc<TopicPermissions>>,
     /// The runtime parameters, by vhost, component and name; global parameters have neither vhost nor component.
     pub(super) parameters: OrdMap<(VhostName, String, String), Arc<Parameter>>,
+    pub(super) claims: OrdMap<u64, Claim>,
     pub(super) vhosts: OrdMap<VhostName, VhostContents>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
     /// Exclusive queues by owner.

@@ -605,7 +605,7 @@ impl QueueMachine {
             // session learns from the metadata that the queue is gone.
             Command::Get(_) | Command::Purge | Command::Stat if self.ended => {}
             Command::Attach(attach) => {
-                let kind = self.attach(slot, attach);
+                let kind = self.attach(slot, attach, out);
                 self.reply(slot, seq, kind, out);
             }
             Command::Cancel(cancel) => {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use actix::prelude::*;
 use bytes::Bytes;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use warren_cluster::NodeId;
 use warren_cluster::group::Event;
 use warren_cluster::log::writer::Persisted;
@@ -104,6 +104,8 @@ pub enum Inbound {
         /// Receives the samples.
         answer: oneshot::Sender<BrowsedPart>,
     },
+    /// Keep a federation link told how many more messages the consumers can take. A follower says 0.
+    WatchDemand(watch::Sender<u64>),
     /// Perform a step of a backup. Only the leader answers.
     Backup {
         /// Identifies the backup.

@@ -1,6 +1,7 @@
 //! The internal client as a protocol without bytes: keeps the session's events until the owner takes them.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use crate::session::consume::Consume;
 use crate::session::describe::Details;
@@ -8,22 +9,27 @@ use crate::session::limits::{ADMISSION_POLL_MS, LARGE_MESSAGE_BYTES};
 use crate::session::publish::Message;
 use crate::session::replies::{no_reply_consumer, wants_reply};
 use crate::session::{
-    Answer, Buffered, Confirm, Event, Ledger, Name, Progress, Protocol, Reason, Refusal, Session, Tags,
+    Answer, Buffered, Confirm, Event, Ledger, NackCause, Name, Progress, Protocol, PublishOutcome, Reason, Refusal,
+    Session, Tags,
 };
 use crate::statistics::{ChannelGauges, ChannelReport, SessionQuota};
+use bytes::Bytes;
 use warren_core::amqp10::message::Incoming;
 use warren_core::message::{Invalid, MessageAttributes};
-use warren_core::model::peek_properties;
+use warren_core::metadata::Queue;
+use warren_core::model::{Table, peek_properties};
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
+use warren_proto::queue::BridgeOwner;
 use warren_proto::record::{self, Delivery, Outcome as Settlement, Publish};
 
-use super::{Outgoing, Received, unavailable};
+use super::{Outgoing, Queues, Received, unavailable};
 
 /// After publishing this many bytes, the owner waits for a flush, because the memory limits count only flushed bytes.
 const UNFLUSHED_BYTES_MAX: usize = 256 << 10;
 
-pub(super) struct State {
+/// A [`Client`](super::Client) without its IO.
+pub struct State {
     pub(super) session: Session,
     /// The session's only channel, while it is open.
     ledger: Option<Ledger>,
@@ -34,6 +40,10 @@ pub(super) struct State {
     reply: Option<Result<Reply, Refusal>>,
     /// Confirms that the owner has not taken: at most one for each publish that it still waits for.
     confirms: VecDeque<Confirm>,
+    /// The number of publishes so far, if they are forwarded ones.
+    forwarded: u64,
+    /// See [`State::take_miss`].
+    misses: VecDeque<(u64, NackCause)>,
     /// The consumer's id, if there is one.
     consumer: Option<u32>,
     /// Deliveries that the owner has not taken, and their size. They are not in the ledger yet.
@@ -48,7 +58,7 @@ pub(super) struct State {
 }
 
 /// The result of a successful request.
-pub(super) enum Reply {
+pub enum Reply {
     Answer(Answer),
     Message(Box<Received>),
 }
@@ -81,6 +91,10 @@ impl Protocol for State {
                 Err(refusal) => self.fail(refusal),
             },
             (Event::Answered(_, result), _) => self.on_answer(result),
+            (Event::Published(_, range, PublishOutcome::Refused(cause)), Some(ledger)) if self.forwarded > 0 => {
+                self.misses.extend(range.numbers().map(|number| (number, cause)));
+                ledger.on_publish_outcome(range, PublishOutcome::Stored);
+            }
             (Event::Published(_, range, outcome), Some(ledger)) => ledger.on_publish_outcome(range, outcome),
             (Event::Deliver(_, delivery), _) => {
                 self.set_untaken(self.untaken_bytes + delivery.payload.len());
@@ -148,7 +162,7 @@ impl Protocol for State {
 }
 
 impl State {
-    pub(super) fn new(mut session: Session, user: Option<UserName>) -> Self {
+    pub fn new(mut session: Session, user: Option<UserName>) -> Self {
         session.act_for(user);
         Self {
             session,
@@ -157,6 +171,8 @@ impl State {
             is_closed: false,
             reply: None,
             confirms: VecDeque::new(),
+            forwarded: 0,
+            misses: VecDeque::new(),
             consumer: None,
             deliveries: VecDeque::new(),
             untaken_bytes: 0,
@@ -167,7 +183,7 @@ impl State {
         }
     }
 
-    pub(super) fn check_failure(&self) -> Result<(), Refusal> {
+    pub fn check_failure(&self) -> Result<(), Refusal> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
@@ -177,7 +193,7 @@ impl State {
     }
 
     /// Starts a request. [`State::take_reply`] returns its result.
-    pub(super) fn start(
+    pub fn start(
         &mut self,
         request: impl FnOnce(&mut Session, ChannelId) -> Result<Progress, Refusal>,
     ) -> Result<(), Refusal> {
@@ -196,7 +212,7 @@ impl State {
         self.reply = Some(result.map(Reply::Answer));
     }
 
-    pub(super) fn take_reply(&mut self) -> Option<Result<Reply, Refusal>> {
+    pub fn take_reply(&mut self) -> Option<Result<Reply, Refusal>> {
         self.reply.take()
     }
 
@@ -218,8 +234,9 @@ impl State {
         self.session.wants_input() && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
     }
 
-    /// Publishes the message whose size was given to [`State::announce`]. Returns whether it was routed.
-    pub(super) fn publish(&mut self, outgoing: &Outgoing) -> Result<bool, Refusal> {
+    /// Publishes the message whose size was given to [`State::announce`]. Returns whether it was routed, and to how
+    /// many queues.
+    pub fn publish(&mut self, outgoing: &Outgoing) -> Result<(bool, u32), Refusal> {
         self.is_announced = false;
         self.session.check_body_size(outgoing.body.len() as u64)?;
         let (protocol, properties, body, mut attributes, mut summary) = match &outgoing.properties {
@@ -240,6 +257,7 @@ impl State {
         let mut address = (outgoing.exchange.as_str(), outgoing.routing_key.as_str());
         if let Some(forwarded) = &outgoing.forwarded {
             (attributes.origin, attributes.is_repeat) = (forwarded.origin, forwarded.is_repeat);
+            attributes.note.clone_from(&forwarded.note);
             summary.user_id = None;
             if let Some(queue) = &forwarded.queue {
                 (address, attributes.copies) = (("", queue.as_str()), None);
@@ -254,10 +272,26 @@ impl State {
             attributes: &attributes,
             body: &[body],
         };
-        let targets = self.session.route(&message, &summary)?;
+        let mut targets = self.session.route(&message, &summary)?;
+        let queue_count = targets.queue_count();
+        if let Some(forwarded) = &outgoing.forwarded {
+            self.forwarded += 1;
+            match &forwarded.queues {
+                Queues::All => {}
+                Queues::Except(full) => {
+                    let (missed, others): (Vec<u64>, _) = targets.groups.iter().partition(|group| full.contains(group));
+                    self.misses.extend(missed.into_iter().map(|group| (self.forwarded, NackCause::Full(group))));
+                    targets.groups = others.into();
+                }
+                Queues::Only(group) => {
+                    (targets.groups, targets.requesters) = ([*group].into(), Vec::new());
+                    self.session.drop_deleted(&mut targets);
+                }
+            }
+        }
         (message.exchange, message.routing_key) = (&outgoing.exchange, &outgoing.routing_key);
         let (ledger, session) = self.channel()?;
-        Ok(ledger.publish(session, &message, &targets, true, None).is_routed)
+        Ok((ledger.publish(session, &message, &targets, true, None).is_routed, queue_count))
     }
 
     /// Writes the message whose size was given to [`State::announce`] straight into a queue.
@@ -268,18 +302,44 @@ impl State {
         ledger.put(session, queue, message)
     }
 
-    pub(super) fn take_confirm(&mut self) -> Option<Confirm> {
+    /// The sequence number of a forwarded message that one of its queues has not taken. Such a message is still confirmed
+    /// once all its queues have answered, so misses must be taken before confirms.
+    pub fn take_miss(&mut self) -> Option<(u64, NackCause)> {
+        self.misses.pop_front()
+    }
+
+    pub fn take_confirm(&mut self) -> Option<Confirm> {
         self.confirms.pop_front()
     }
 
-    pub(super) fn consume(&mut self, queue: &str, tag: &str, consume: Consume) -> Result<(), Refusal> {
+    /// Starts the consumer, and returns its queue.
+    pub fn consume(
+        &mut self,
+        queue: &str,
+        tag: &str,
+        options: (u16, Table),
+        is_mover: bool,
+        owner: Option<BridgeOwner>,
+    ) -> Result<Arc<Queue>, Refusal> {
+        let consume = Consume {
+            has_link_credit: false,
+            no_ack: false,
+            exclusive: false,
+            prefetch: options.0,
+            is_mover,
+            arguments: options.1,
+            expressions: Bytes::new(),
+        };
         let channel = self.channel()?.0.channel();
-        let consumer = self.session.check_consumer(channel, queue, consume)?;
+        let mut consumer = self.session.check_consumer(channel, queue, consume)?;
+        consumer.owner = owner;
         (self.consumer, self.is_cancelling) = (Some(consumer.id), false);
-        self.start(|session, channel| Ok(session.attach(channel, tag, consumer, None)))
+        let queue = Arc::clone(&consumer.queue);
+        self.start(|session, channel| Ok(session.attach(channel, tag, consumer, None))).map(|()| queue)
     }
 
-    pub(super) fn cancel(&mut self) -> Result<(), Refusal> {
+    /// Ends the consumer. The deliveries that have arrived can still be taken and settled.
+    pub fn cancel(&mut self) -> Result<(), Refusal> {
         self.is_cancelling = true;
         self.record_if_cancelling();
         let consumer = self.consumer.unwrap_or_default();
@@ -295,7 +355,7 @@ impl State {
         }
     }
 
-    pub(super) fn take_delivery(&mut self) -> Option<Received> {
+    pub fn take_delivery(&mut self) -> Option<Received> {
         self.recorded.pop_front().or_else(|| self.record_next())
     }
 
@@ -311,13 +371,13 @@ impl State {
         }
     }
 
-    pub(super) fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
+    pub fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
         let (ledger, session) = self.channel()?;
         ledger.settle(session, tags, outcome, |_| {})
     }
 
     /// Ends the consumer, and requeues its messages with unchanged delivery counts.
-    pub(super) fn requeue_all(&mut self) -> Result<(), Refusal> {
+    pub fn requeue_all(&mut self) -> Result<(), Refusal> {
         self.drop_deliveries();
         let consumer = self.consumer.take();
         let (ledger, session) = self.channel()?;
@@ -326,7 +386,7 @@ impl State {
     }
 
     /// Starts closing the session. The queues requeue its unsettled messages when they learn that it has ended.
-    pub(super) fn close(&mut self) {
+    pub fn close(&mut self) {
         self.is_closed = true;
         self.session.hang_up();
     }
@@ -352,13 +412,10 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use crate::budget::NodeMemory;
     use crate::directory::{NotSent, SessionEvent};
     use crate::session::life::LINGER_MS;
     use crate::session::{BatchSender, Drive as _, Effect, Limits, Neighbours, Origin};
-    use bytes::Bytes;
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
     use warren_core::metadata::{AddUser, Bootstrap, Change, MetadataMachine, Request, View};

@@ -291,13 +291,13 @@ impl DeadLetterPublisher {
             true => OutgoingMessage::from_delayed(payload),
             false => OutgoingMessage::from_dead_letter(&queue, dead_letter, payload),
         });
-        let (Some(payload), Some(outgoing)) = (&payload, outgoing) else {
+        let (Some(payload), Some(mut outgoing)) = (&payload, outgoing) else {
             tracing::error!(queue = %queue.name, id, "a dead letter cannot be read");
             return session.delivered.push(id);
         };
         let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
         let catalog = self.view.catalog();
-        let arrival = RoutingInput {
+        let mut arrival = RoutingInput {
             routing_keys: &keys,
             headers: Some(&outgoing.headers),
             properties: &outgoing.message.published(payload),
@@ -305,7 +305,14 @@ impl DeadLetterPublisher {
             work: Work::default(),
             node: self.directory.node(),
         };
-        let mut targets = match catalog.route(&queue.vhost, exchange, &arrival) {
+        let mut found = catalog.route(&queue.vhost, exchange, &arrival);
+        let fallback = outgoing.fallback_keys.take().filter(|_| found.as_ref().is_ok_and(Vec::is_empty));
+        let fallback_keys: Vec<&str> = fallback.iter().flatten().map(String::as_str).collect();
+        if fallback.is_some() {
+            arrival.routing_keys = &fallback_keys;
+            found = catalog.route(&queue.vhost, exchange, &arrival);
+        }
+        let mut targets = match found {
             Ok(targets) => targets,
             Err(Unroutable::NoExchange) => Vec::new(),
             Err(Unroutable::ExchangeFailed) if at_least_once => {
@@ -354,6 +361,7 @@ impl DeadLetterPublisher {
             true => outgoing.message.stored.exchange,
             false => exchange.as_bytes(),
         };
+        outgoing.routing_keys = fallback.unwrap_or(outgoing.routing_keys);
         let message = outgoing.to_publish(exchange, payload);
         session.fanout = Some(DeadLetterFanout {
             origin: Origin { group: queue.source_number(), id, floor },

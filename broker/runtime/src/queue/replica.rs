@@ -27,6 +27,7 @@ use self::reclaim::Reclaim;
 use super::Deadline;
 use super::credit::Credit;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
+use super::demand::DemandWatchers;
 use super::outbox::Outbox;
 use super::pending::PendingBatches;
 use super::placement::{PlacementPlan, TransferReason};
@@ -100,6 +101,7 @@ pub struct QueueReplica {
     tail: Tail,
     /// The backups that this leader serves, by their ids.
     backups: BTreeMap<u64, Backup>,
+    demand: DemandWatchers,
     /// The operators' questions that wait for the disk, each with the index of the entry that it needs.
     questions: Vec<(u64, Inbound)>,
 }
@@ -179,6 +181,7 @@ impl QueueReplica {
             head_timestamp: None,
             tail: Tail::default(),
             backups: BTreeMap::new(),
+            demand: DemandWatchers::default(),
             questions: Vec::new(),
         })
     }
@@ -272,6 +275,7 @@ impl QueueReplica {
                 self.propose_settings();
             }
             Inbound::Describe { .. } | Inbound::Browse { .. } | Inbound::Backup { .. } => self.ask(message, now_ms)?,
+            Inbound::WatchDemand(watcher) => self.demand.add(watcher),
             Inbound::Tail { from, answer } => {
                 if self.role == Role::Leader {
                     drop(answer.send(self.tail.read(from, now_ms)));
@@ -469,6 +473,7 @@ impl QueueReplica {
                 let has_request = self.deliver_early(now_ms)?;
                 self.send_answers()?;
                 self.serve_readers(now_ms)?;
+                self.demand.tell(|| if self.role == Role::Leader { self.shell.core().machine().demand() } else { 0 });
                 let gone = self.outbox.flush();
                 if gone.is_empty() && !has_request {
                     if self.outbox.take_queue_ended() {

@@ -23,6 +23,7 @@ use self::entries::{Entries, payload_at};
 pub use self::pool::Pool;
 use super::browse::browse;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
+use super::demand::DemandWatchers;
 use super::outbox::Outbox;
 use super::readers::StreamLog;
 use super::report::{HeadTimestamp, ReplicaStats, report};
@@ -64,6 +65,7 @@ pub struct TransientQueue {
     reporter: Reporter,
     head_timestamp: HeadTimestamp,
     tail: Tail,
+    demand: DemandWatchers,
 }
 
 impl TransientQueue {
@@ -99,6 +101,7 @@ impl TransientQueue {
             reporter,
             head_timestamp: HeadTimestamp::default(),
             tail: Tail::default(),
+            demand: DemandWatchers::default(),
         }
     }
 
@@ -150,6 +153,7 @@ impl TransientQueue {
                 self.entries.end_round();
                 return;
             }
+            Inbound::WatchDemand(watcher) => self.demand.add(watcher),
             Inbound::Tail { from, answer } => drop(answer.send(self.tail.read(from, now_ms))),
             Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail, now_ms))),
             Inbound::Stop { .. } => {
@@ -266,6 +270,7 @@ impl TransientQueue {
             self.outbox.send_deferred(|at| entries.poll(at));
         }
         loop {
+            self.demand.tell(|| self.machine.demand());
             let gone = self.outbox.flush();
             if gone.is_empty() {
                 break;

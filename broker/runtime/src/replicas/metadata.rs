@@ -718,6 +718,7 @@ impl MetadataReplica {
             Inbound::Stop { .. }
             | Inbound::Browse { .. }
             | Inbound::Tail { .. }
+            | Inbound::WatchDemand(_)
             | Inbound::Backup { .. }
             | Inbound::Resync(_)
             | Inbound::IncarnationEnded { .. }

@@ -37,6 +37,8 @@ pub struct NewConsumer {
     /// Consumer id, which the session assigns.
     pub id: u32,
     pub queue: Arc<Queue>,
+    /// Set for the consumer of a bridge.
+    pub(crate) owner: Option<queue::BridgeOwner>,
     consume: Consume,
     stream: StreamOptions,
     priority: i64,
@@ -81,12 +83,12 @@ impl Session {
         let timeout_ms = self.consumer_timeout_ms(&queue, &consume)?;
         let id = self.next_consumer;
         self.next_consumer = self.next_consumer.wrapping_add(1).max(1);
-        Ok(NewConsumer { id, queue, consume, stream, priority, timeout_ms })
+        Ok(NewConsumer { id, queue, owner: None, consume, stream, priority, timeout_ms })
     }
 
     /// Asks the queue to start the consumer. `allowance` is its share of the channel-wide limit, if there is one.
     pub fn attach(&mut self, channel: ChannelId, tag: &str, consumer: NewConsumer, allowance: Option<u32>) -> Progress {
-        let NewConsumer { id, queue, consume, stream, priority, timeout_ms } = consumer;
+        let NewConsumer { id, queue, owner, consume, stream, priority, timeout_ms } = consumer;
         let attach = queue::Attach {
             consumer: id,
             channel: u32::from(channel.number),
@@ -105,6 +107,7 @@ impl Session {
             allowance,
             upto: consume.has_link_credit.then_some(0),
             is_mover: consume.is_mover,
+            owner,
             speculates: self.queues.speculates,
             ..queue::Attach::default()
         };

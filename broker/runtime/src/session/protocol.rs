@@ -26,7 +26,7 @@ pub struct Name {
 }
 
 /// A pure translation between a client's bytes and its [`Session`], which it holds.
-pub trait Protocol {
+pub trait Protocol: std::any::Any {
     fn name(&self) -> &'static Name;
 
     fn session(&self) -> &Session;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use warren_core::amqp10::convert::to_properties;
 use warren_core::amqp10::sections::Sections;
 use warren_core::exchange::{RoutingInput, Work};
@@ -10,6 +11,7 @@ use warren_core::message::{MessageAttributes, body_of};
 use warren_core::metadata::{self, Access, Queue, Resource, Unroutable};
 use warren_core::model::{Properties, PropertySummary, Table};
 use warren_core::queue::client::ChannelId;
+use warren_proto::queue::Annotations;
 use warren_proto::record::{Protocol, Publish};
 
 use super::deferred::{DeferredPublish, HiddenQueueTtls, OwnedPublish};
@@ -252,7 +254,11 @@ impl Session {
             self.trace_message(channel, message, targets);
         }
         let attributes = message.attributes;
-        let annotations = self.limits.interceptors.incoming(self.limits.wall_ms, &self.limits.node_name);
+        let mut annotations = self.limits.interceptors.incoming(self.limits.wall_ms, &self.limits.node_name);
+        if let Some(note) = attributes.note.as_deref() {
+            // Encoded messages that follow each other are decoded as one.
+            annotations.extend(Annotations { note: Some(note.clone()), ..Annotations::default() }.encode_to_vec());
+        }
         let mut publish = Publish {
             protocol: message.protocol,
             persistent: attributes.persistent,

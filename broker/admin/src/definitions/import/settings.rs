@@ -104,6 +104,7 @@ impl Importer<'_> {
                     user: entry.fields.get("set_by").and_then(Value::as_str).map(Into::into),
                     // A copy's shovels and links must not take the messages that are meant for the original.
                     is_stopped: self.target.is_restore,
+                    checkpoint: None,
                 };
                 self.component_parameter(entry, parameter);
             }

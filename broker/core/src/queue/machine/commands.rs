@@ -44,7 +44,7 @@ impl QueueMachine {
         self.end_handover_if_answered(out);
     }
 
-    /// Cancels the consumers of unreachable sessions and requeues their unacked messages; these deliveries do not count
+    /// Cancels the consumers of unreachable or fenced sessions and requeues their unacked messages; these deliveries do not count
     /// as failed. The sessions themselves stay, because they may come back. They then learn that their consumers ended,
     /// and their late settlements have no effect.
     pub(super) fn disconnect(&mut self, mut slots: Vec<u32>, out: &mut Vec<Effect>) {
@@ -74,7 +74,7 @@ impl QueueMachine {
         }
     }
 
-    pub(super) fn attach(&mut self, slot: u32, mut attach: queue::Attach) -> ReplyKind {
+    pub(super) fn attach(&mut self, slot: u32, mut attach: queue::Attach, out: &mut Vec<Effect>) -> ReplyKind {
         let known = self.sessions[slot].consumers.get(&attach.consumer);
         if let Some(known) = known.map(|known| self.consumers.get(*known)).filter(|known| !known.cancelled) {
             return ReplyKind::Attached(attached(&known.attach));
@@ -84,7 +84,10 @@ impl QueueMachine {
         if self.ended || attach.consumer == 0 || known.is_some() {
             return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: false });
         }
-        if !self.consumers.admits(attach.exclusive) {
+        let owner = attach.owner.unwrap_or_default();
+        let mut rivals = attach.owner.map(|_| self.consumers.of_bridge(owner.bridge)).unwrap_or_default();
+        rivals.remove(&slot);
+        if !self.consumers.admits(attach.exclusive) || rivals.values().any(|epoch| *epoch > owner.epoch) {
             return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: true });
         }
         if !attach.is_mover {
@@ -100,7 +103,15 @@ impl QueueMachine {
         let reply = attached(&attach);
         let consumer = self.consumers.attach(slot, attach);
         self.sessions[slot].consumers.insert(number, consumer);
+        if !rivals.is_empty() {
+            self.disconnect(rivals.into_keys().collect(), out);
+        }
         ReplyKind::Attached(reply)
+    }
+
+    /// How many more messages the consumers could take at once.
+    pub fn demand(&self) -> u64 {
+        self.consumers.demand().saturating_sub(self.ready.len() as u64)
     }
 
     /// Whether this is the last consumer of an auto-delete queue.

@@ -78,6 +78,18 @@ impl Consumer {
         self.has_link_credit() && self.has_prefetch_credit()
     }
 
+    /// How many more messages the consumer could take.
+    fn demand(&self) -> u64 {
+        let Attach { no_ack, prefetch, allowance, upto, .. } = self.attach;
+        if !self.has_credit() {
+            // A channel gives a consumer a share of its prefetch limit only once a message waits.
+            return u64::from(allowance == Some(0) && self.unsettled == 0 && !self.is_standby && !self.is_link());
+        }
+        let limits = [(!no_ack && prefetch > 0).then_some(prefetch), allowance].into_iter().flatten();
+        let left = limits.map(|limit| u64::from(limit) - self.unsettled).chain(upto.map(|upto| upto - self.last_id));
+        left.min().unwrap_or(UNWRITTEN_MAX).min(UNWRITTEN_MAX)
+    }
+
     fn has_link_credit(&self) -> bool {
         self.attach.upto.is_none_or(|upto| self.last_id < upto)
     }
@@ -482,6 +494,18 @@ impl Consumers {
         }
         self.join_rotation(slot);
         true
+    }
+
+    /// The free credit of the consumers. Those with a negative priority, such as federation links, do not count.
+    pub(super) fn demand(&self) -> u64 {
+        let all = self.all.iter().map(|(_, consumer)| consumer);
+        all.filter(|consumer| consumer.is_counted() && consumer.attach.priority >= 0).map(Consumer::demand).sum()
+    }
+
+    /// The epochs of a bridge's consumers, by the slots of their sessions.
+    pub(super) fn of_bridge(&self, bridge: u64) -> BTreeMap<u32, u64> {
+        let owners = self.all.iter().filter_map(|(_, consumer)| Some((consumer.session, consumer.attach.owner?)));
+        owners.filter(|(_, owner)| owner.bridge == bridge).map(|(session, owner)| (session, owner.epoch)).collect()
     }
 
     /// Whether any consumer has credit.

@@ -98,10 +98,15 @@ impl QueueMachine {
             }
             return true;
         }
+        let note = || message::bridge_note(message).unwrap_or_default();
+        if self.consumers.len() == 0 && !is_salvaged && !message.is_moved && note().needs_consumer {
+            self.totals.refused += 1;
+            return false;
+        }
         let size = self.size(payload);
         if !is_salvaged && self.exceeds_limit(size, origin.is_some_and(|origin| origin.is_dead_letter())) {
             self.totals.refused += 1;
-            if self.config.settings.overflow == Overflow::RejectPublishDlx && !message.is_moved {
+            if self.config.settings.overflow == Overflow::RejectPublishDlx && !message.is_moved && !note().is_retry {
                 self.live_entries.add();
                 let number = self.dead_letters.next();
                 self.remover().dead_letter_or_drop(log_ref, Reason::MaxLen, 0, None);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message as _;
 use warren_core::exchange::delay_of;
-use warren_core::message::{Message, annotations, expiration_ms};
+use warren_core::message::{Message, annotations, bridge_note, expiration_ms};
 use warren_core::metadata::Queue;
 use warren_core::model::{ShortStr, Table, Value};
 use warren_core::queue::machine::{DeadLetter, Reason};
@@ -31,6 +31,8 @@ pub(super) struct OutgoingMessage<'a> {
     pub(super) message: Message<'a>,
     /// All routing keys. Consumers see only the first.
     pub(super) routing_keys: Vec<String>,
+    /// The keys that a bridge has given the message. They are used if those from its source queue lead nowhere.
+    pub(super) fallback_keys: Option<Vec<String>>,
     /// The number of the message's own routing keys, even if `x-dead-letter-routing-key` replaces them.
     keys_len: usize,
     /// The headers to route by, which include the new annotations.
@@ -45,8 +47,15 @@ impl<'a> OutgoingMessage<'a> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties()?;
         let mut headers = properties.headers.unwrap_or_default();
-        let keys = Keys::of(&message.stored, &headers);
-        let mut deaths = earlier_deaths(&message, &headers);
+        let note = bridge_note(&Stored::decode(payload).ok()?).unwrap_or_default();
+        let (mut exchange, mut keys) = (text(message.stored.exchange), Keys::of(&message.stored, &headers));
+        let mut fallback_keys = None;
+        if !note.routing_keys.is_empty() {
+            fallback_keys = Some(keys.all).filter(|_| queue.settings.dead_letter_routing_key.is_none());
+            (exchange, keys) = (note.exchange, Keys { all: note.routing_keys.clone(), visible: note.routing_keys });
+        }
+        let mut deaths =
+            if note.keeps_deaths { annotations::deaths_in(&headers) } else { earlier_deaths(&message, &headers) };
         let is_same = |death: &Death| death.queue == *queue.name && death.reason == dead.reason.name();
         let mut death = match deaths.iter().position(is_same) {
             Some(at) => deaths.remove(at),
@@ -54,7 +63,7 @@ impl<'a> OutgoingMessage<'a> {
                 queue: queue.name.to_string(),
                 reason: dead.reason.name().to_owned(),
                 time_ms: dead.time_ms,
-                exchange: text(message.stored.exchange),
+                exchange: exchange.clone(),
                 routing_keys: keys.visible,
                 expiration: properties.expiration.map(|text| text.to_string()),
                 ..Death::default()
@@ -62,7 +71,7 @@ impl<'a> OutgoingMessage<'a> {
         };
         death.count = death.count.saturating_add(1);
         death.is_first |= !deaths.iter().any(|other| other.is_first);
-        (death.last_time_ms, death.last_exchange) = (dead.time_ms, text(message.stored.exchange));
+        (death.last_time_ms, death.last_exchange) = (dead.time_ms, exchange);
         deaths.insert(0, death);
         message.annotations.deaths = deaths;
         message.annotations.is_expiration_removed = true;
@@ -74,6 +83,7 @@ impl<'a> OutgoingMessage<'a> {
         Some(Self {
             message,
             keys_len: keys.all.len(),
+            fallback_keys,
             routing_keys: match &queue.settings.dead_letter_routing_key {
                 Some(key) => vec![key.to_string()],
                 None => keys.all,
@@ -95,6 +105,7 @@ impl<'a> OutgoingMessage<'a> {
         Some(Self {
             message,
             keys_len: routing_keys.len(),
+            fallback_keys: None,
             routing_keys,
             headers,
             ttl_ms: properties.expiration.and_then(|text| expiration_ms(&text).ok()),

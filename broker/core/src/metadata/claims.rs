@@ -1,0 +1,60 @@
+//! Which node runs each bridge, and how far a shovel has come. The nodes decide; the machine only orders their claims.
+
+use serde::{Deserialize, Serialize};
+
+use super::edit::Edit;
+use super::{Catalog, NodeIncarnation, Parameter};
+
+/// The right to run a bridge.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// Grows with each change of the owner. 0: the bridge has no claim.
+    pub epoch: u64,
+    pub owner: Option<NodeIncarnation>,
+}
+
+/// What a shovel's next owner goes on from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The messages to move before the shovel deletes itself.
+    pub remaining: Option<u64>,
+    /// The next offset to read, if the source is a stream.
+    pub offset: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClaimStep {
+    Take(NodeIncarnation),
+    Release,
+    /// The bridge is removed, and nothing is left to clean up.
+    Forget,
+    /// Stores the parameter's checkpoint, unless its value has changed. Deletes it if no message remains.
+    Record(Parameter),
+}
+
+impl Catalog {
+    /// The claims by the numbers of their bridges.
+    pub fn claims(&self) -> impl Iterator<Item = (u64, Claim)> {
+        self.claims.iter().map(|(bridge, claim)| (*bridge, *claim))
+    }
+}
+
+pub(super) fn apply(edit: &mut Edit<'_>, bridge: u64, epoch: u64, step: ClaimStep) {
+    let Catalog { claims, parameters, .. } = edit.catalog;
+    if claims.get(&bridge).map_or(0, |claim| claim.epoch) != epoch {
+        return;
+    }
+    match step {
+        ClaimStep::Take(owner) => drop(claims.insert(bridge, Claim { epoch: edit.id, owner: Some(owner) })),
+        ClaimStep::Release => drop(claims.insert(bridge, Claim { epoch: edit.id, owner: None })),
+        ClaimStep::Forget => drop(claims.remove(&bridge)),
+        ClaimStep::Record(new) => {
+            let Some(known) = parameters.get(&new.key()).filter(|known| known.value == new.value) else { return };
+            let updated = Parameter { checkpoint: new.checkpoint, ..Parameter::clone(known) };
+            match new.checkpoint.and_then(|checkpoint| checkpoint.remaining) {
+                Some(0) => parameters.remove(&new.key()),
+                _ => parameters.insert(new.key(), updated.into()),
+            };
+        }
+    }
+}

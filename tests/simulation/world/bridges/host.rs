@@ -1,0 +1,219 @@
+//! Stands in for the shells of a node's bridges: performs the effects of the real [`Ownership`], and turns the real [`Pump`].
+
+use tokio::sync::{oneshot, watch};
+use warren_bridge::definition::{DeleteAfter, Job};
+use warren_bridge::ownership::{Assignment, Effect, Facts, Ownership, Stop};
+use warren_bridge::port::{Consumer, Message};
+use warren_bridge::pump::{Input, Memory, Next, Plan, Pump};
+use warren_cluster::NodeId;
+use warren_core::metadata::{Checkpoint, NodeIncarnation, Outcome};
+use warren_runtime::directory::Inbound;
+
+use super::end::End;
+use super::{EXCHANGE, Kind, Life, SOURCE, STEADY_NODE, Setup, TARGET, World};
+use crate::mutation::Mutation;
+use crate::node::NodeProcess;
+
+const TICK_MS: u64 = 100;
+const RECONNECT_MS: u64 = 300;
+const CLOSE_MS: u64 = 1_500;
+const HEARTBEATS_MS: u64 = 3_000;
+
+pub(super) struct Host {
+    pub(super) own: NodeIncarnation,
+    pub(super) ownership: Ownership,
+    pub(super) is_retiring: bool,
+    tick_ms: u64,
+    run: Option<Run>,
+}
+
+/// What the hosts have in common.
+#[derive(Default)]
+pub(super) struct Shared {
+    /// Ends without an owner, whose brokers have not noticed that yet.
+    pub(super) orphans: Vec<End>,
+    pub(super) attempts: u64,
+}
+
+struct Run {
+    assignment: Assignment,
+    stop: Option<Stop>,
+    memory: Memory,
+    recorded: Checkpoint,
+    recording: Option<(Checkpoint, oneshot::Receiver<Outcome>)>,
+    attempt: Option<Attempt>,
+    /// When the next turn or attempt is due.
+    wake_ms: u64,
+}
+
+struct Attempt {
+    pump: Pump,
+    source: End,
+    destination: End,
+    demand: Option<watch::Receiver<u64>>,
+    /// Set while the source is being closed.
+    deadline_ms: Option<u64>,
+}
+
+fn process(world: &World, node: NodeId) -> &NodeProcess {
+    world.nodes[&node].process.as_ref().expect("a host ends with its process")
+}
+
+impl Host {
+    pub(super) fn new(own: NodeIncarnation) -> Self {
+        Self { own, ownership: Ownership::new(own), is_retiring: false, tick_ms: 0, run: None }
+    }
+
+    pub(super) fn is_pumping(&self) -> bool {
+        self.run.as_ref().is_some_and(|run| run.attempt.is_some())
+    }
+
+    pub(super) fn crash(self, shared: &mut Shared) {
+        let ends = self.run.and_then(|run| run.attempt).map(|attempt| [attempt.source, attempt.destination]);
+        shared.orphans.extend(ends.into_iter().flatten().map(|end| end.break_after(HEARTBEATS_MS)));
+    }
+
+    pub(super) fn step(&mut self, world: &mut World, setup: &Setup, shared: &mut Shared) {
+        let node = self.own.node;
+        if self.tick_ms <= world.now_ms() {
+            self.tick_ms = world.now_ms() + TICK_MS;
+            self.decide(world);
+            world.after_step(node, Ok(()));
+        }
+        if let Some(run) = self.run.take_if(|run| !run.step(world, node, setup, shared)) {
+            self.ownership.on_ended(run.assignment.owner.bridge);
+        }
+    }
+
+    fn decide(&mut self, world: &World) {
+        let (node, process) = (self.own.node, process(world, self.own.node));
+        let mut reachable = process.directory.reachable();
+        let is_retiring = self.is_retiring || reachable.len() < 2;
+        reachable.retain(|other| *other == node || world.mutation != Some(Mutation::SkipsHandover));
+        let leads = &|group| process.directory.leads(group);
+        let facts = Facts { now_ms: world.now_ms(), catalog: process.catalog(), reachable, leads, is_retiring };
+        for effect in self.ownership.decide(&facts) {
+            world.say(|| format!("the bridges of node {node}: {:.150}", format!("{effect:?}")));
+            match effect {
+                Effect::Submit(change) => process.ask(*change),
+                Effect::Start(assignment) => {
+                    assert_eq!(assignment.bridge.halt, None);
+                    let forgets = world.mutation == Some(Mutation::ForgetsCheckpoint);
+                    let recorded = if forgets { Checkpoint::default() } else { assignment.checkpoint() };
+                    let (assignment, memory) = (*assignment, Memory { checkpoint: recorded, is_cautious: false });
+                    self.run = Some(Run {
+                        assignment,
+                        stop: None,
+                        memory,
+                        recorded,
+                        recording: None,
+                        attempt: None,
+                        wake_ms: 0,
+                    });
+                }
+                Effect::Stop(_, stop) => self.run.iter_mut().for_each(|run| (run.stop, run.wake_ms) = (Some(stop), 0)),
+                Effect::CleanUp(number, _) => self.ownership.on_ended(number),
+            }
+        }
+    }
+}
+
+impl Run {
+    /// Returns false once the run has ended.
+    fn step(&mut self, world: &mut World, node: NodeId, setup: &Setup, shared: &mut Shared) -> bool {
+        let now_ms = world.now_ms();
+        self.record(world, node);
+        let Some(Attempt { pump, source, destination, demand, deadline_ms }) = &mut self.attempt else {
+            if self.stop.is_some() || self.memory.checkpoint.remaining == Some(0) {
+                return self.recording.is_some();
+            } else if self.wake_ms <= now_ms {
+                shared.attempts += 1;
+                self.attempt = Some(self.connect(world, node, setup));
+            }
+            return true;
+        };
+        source.carry(world);
+        destination.carry(world);
+        let has_new_demand = demand.as_mut().is_some_and(|demand| demand.borrow_and_update().has_changed());
+        if deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms || source.is_over()) {
+            if source.is_closed {
+                pump.on_closed();
+            }
+            (self.memory, self.wake_ms) = (pump.memory, now_ms + RECONNECT_MS);
+            shared.orphans.extend([source, destination].map(|end| std::mem::take(end).break_after(0)));
+            self.attempt = None;
+        } else if deadline_ms.is_none()
+            && (self.wake_ms <= now_ms || has_new_demand || source.has_news() || destination.has_news())
+        {
+            let factor = if world.mutation == Some(Mutation::OverstatesDemand) { 2 } else { 1 };
+            let read = demand.as_ref().map(|demand| move || *demand.borrow() * factor);
+            let demand = read.as_ref().map(|read| read as _);
+            let input = Input { now_ms, demand, recorded: self.recorded, is_stopping: self.stop.is_some() };
+            let edit = |message: &mut Message| {
+                (message.exchange, message.queue) =
+                    (EXCHANGE.into(), (setup.kind != Kind::Fanout).then(|| TARGET.into()));
+                Ok(true)
+            };
+            let next = match self.stop {
+                Some(Stop::Fenced) => Ok(Next::Close),
+                _ => pump.turn((source, destination), &input, edit),
+            };
+            self.memory = pump.memory;
+            match next {
+                Ok(Next::Wake(wake_ms)) => self.wake_ms = wake_ms,
+                Err(error) if setup.life == Life::Ordinary => {
+                    world.checker.fail(format!("a bridge has failed: {}", error.text))
+                }
+                _ => {
+                    world.say(|| format!("the pump of node {node} ends: {next:?}, {:?}", self.memory));
+                    source.close();
+                    *deadline_ms = Some(now_ms + CLOSE_MS);
+                }
+            }
+        }
+        true
+    }
+
+    fn record(&mut self, world: &mut World, node: NodeId) {
+        if let Some((checkpoint, mut answer)) = self.recording.take() {
+            match answer.try_recv() {
+                Ok(_) => (self.recorded, self.wake_ms) = (checkpoint, 0),
+                Err(oneshot::error::TryRecvError::Empty) => self.recording = Some((checkpoint, answer)),
+                Err(oneshot::error::TryRecvError::Closed) => {}
+            }
+        }
+        if self.recording.is_none() && self.memory.checkpoint != self.recorded {
+            let change = self.assignment.record(self.memory.checkpoint).expect("only shovels have checkpoints");
+            self.recording = Some((self.memory.checkpoint, process(world, node).client.ask(change)));
+            world.after_step(node, Ok(()));
+        }
+    }
+
+    fn connect(&self, world: &mut World, node: NodeId, setup: &Setup) -> Attempt {
+        let (delete_after, demand) = match &self.assignment.bridge.job {
+            Job::Shovel(shovel) => (shovel.delete_after, None),
+            Job::Link(_) => {
+                let (demand_tx, demand) = watch::channel(0);
+                let group = world.catalog_of(node).queue("/", TARGET).expect("it is federated").group;
+                process(world, node).directory.deliver_always(group, Inbound::WatchDemand(demand_tx));
+                (DeleteAfter::Never, Some(demand))
+            }
+        };
+        let mut open = |is_remote, delay_ms| {
+            End::open(world, if is_remote { STEADY_NODE } else { node }, is_remote, delay_ms).with_bug(world.mutation)
+        };
+        let owner = Some(self.assignment.owner);
+        let consumer = Consumer { queue: SOURCE.into(), prefetch: setup.prefetch, owner, ..Consumer::default() };
+        Attempt {
+            pump: Pump::new(Plan { consumer, delete_after, is_stream: false }, self.memory),
+            // A local source is delayed too, so that the faults come while messages move.
+            source: open(setup.is_source_remote, setup.delay_ms),
+            destination: open(
+                setup.is_destination_remote,
+                if setup.is_destination_remote { setup.delay_ms } else { 0 },
+            ),
+            demand,
+            deadline_ms: None,
+        }
+    }
+}

@@ -200,6 +200,8 @@ impl Mutation {
             Self::NeverRenews => 42,
             Self::HidesResend => 22,
             Self::ConfirmsItself => 126,
+            Self::KeepsOldOwner => 17,
+            Self::RetriesAllQueues => 18,
             _ => 1,
         }
     }

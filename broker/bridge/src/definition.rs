@@ -56,7 +56,7 @@ pub struct Flow {
     pub reconnect_delay_ms: u64,
 }
 
-/// When the source forgets a message.
+/// When RabbitMQ lets the source forget a message. A pump always waits for the confirm, or a handover would lose messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckMode {
     NoAck,

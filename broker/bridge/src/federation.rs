@@ -96,6 +96,9 @@ impl<'a> ExchangeLink<'a> {
             ),
             _ => String::new(),
         };
+        // The bindings of an earlier start serve until they are replaced, so messages need not wait for that.
+        let is_outdated = this.find_inner(&mut source).await? != (false, false);
+        // This also opens the channel again, which a passive declaration may have closed.
         source.call(declaration(&this.queue, Some(&this.queue_arguments()))).await?;
         if source.find(exchange_declaration(&link.remote, None)).await?.is_none() {
             let catalog = dial.context.catalog();
@@ -103,8 +106,6 @@ impl<'a> ExchangeLink<'a> {
             let like_local = (local.kind.name(), (local.durable, local.auto_delete, false), local.arguments.unpack());
             source.call(exchange_declaration(&link.remote, Some(like_local))).await?;
         }
-        // The bindings of an earlier start serve until they are replaced, so messages need not wait for that.
-        let is_outdated = this.find_inner(&mut source).await? != (false, false);
         if !is_outdated {
             this.replace_inner(&mut source).await?;
         }

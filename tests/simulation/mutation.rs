@@ -197,6 +197,7 @@ impl Mutation {
             Self::SkipsCorrupt => 152,
             Self::KeepsOldCopy => 27,
             Self::IgnoresFence => 167,
+            Self::ClosesEarly => 40,
             Self::NeverRenews => 42,
             Self::HidesResend => 22,
             Self::ConfirmsItself => 126,

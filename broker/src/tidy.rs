@@ -48,8 +48,9 @@ const CORES: [&str; 4] = ["amqp10/filter", "amqp10/message", "queue/client", "qu
 /// Pairs of a module and the only other modules that it may use.
 const MAY_USE: &[(&str, &str)] = &[
     ("alarms", "files"),
+    ("backup", ""),
     ("budget", "metrics"),
-    ("directory", "budget direct_reply mailbox metadata metrics name queue/client queue/machine statistics"),
+    ("directory", "backup budget direct_reply mailbox metadata metrics name queue/client queue/machine statistics"),
     ("exchange", "like message model name"),
     ("contain", ""),
     ("fatal", "contain files reset stage"),
@@ -60,7 +61,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("model", ""),
     ("node", "alarms clock directory fatal mailbox replicas"),
     ("queue/client", "message queue/machine"),
-    ("queue/machine", "amqp10 amqp10/message message queue_settings"),
+    ("queue/machine", "amqp10 amqp10/message backup message queue_settings"),
     ("queue_settings", "name"),
     ("recovery", "cluster_port metadata name replicas"),
     ("replicas", "clock contain directory exchange fatal mailbox metadata queue"),

@@ -109,8 +109,9 @@ impl World {
             // Late and lost steps leave cuts behind, whose leases begin again with each leader.
             let is_full = |group| self.replicas(group).any(|it| it.core().machine().backups().count() == CUTS_MAX);
             let is_crowded_out = matches!(error, Error::Stalled(group) if is_full(group));
-            // Only the loss of a majority can take a cut or a queue away.
-            if !self.options.recovers && !self.options.shrinks && !is_crowded_out {
+            let is_spoiled = self.checker.destroyed.as_ref().is_some_and(|entry| error == Error::CutLost(entry.group));
+            // Otherwise only the loss of a majority can take a cut or a queue away.
+            if !self.options.recovers && !self.options.shrinks && !is_crowded_out && !is_spoiled {
                 self.checker.fail(format!("a backup has failed: {error:?}"));
             }
             return None;
@@ -269,12 +270,16 @@ impl World {
         }
         let mut dropped = self.checker.dropped.clone();
         for id in file.confirmed.keys().filter(|id| !self.checker.is_pardoned(**id)) {
-            if self.options.stream && !streamed.contains(id) {
+            if self.options.stream && !streamed.contains(id) && !self.checker.is_destroyed(id, true) {
                 return Err(format!("lacks {id:?} of the stream"));
             }
             let queue = &self.options.queues[id.queue];
             let may_vanish = queue.deleted || queue.letters.is_some_and(|it| it.ttl_ms > 0 && !it.at_least_once);
-            if !may_vanish && !queued.contains(id) && !file.settled.contains(id) {
+            if !may_vanish
+                && !queued.contains(id)
+                && !file.settled.contains(id)
+                && !self.checker.is_destroyed(id, false)
+            {
                 let allowed = dropped.entry(id.queue).or_default();
                 *allowed = allowed.checked_sub(1).ok_or_else(|| format!("lacks {id:?}"))?;
             }

@@ -69,6 +69,9 @@ impl Scenario {
         }
         let mut world = World::with_options(options, seed, mutation, verbose);
         world.options.stream = drawn.stream;
+        if matches!(self, Self::Loss) {
+            world = world.with_backups(seed);
+        }
         world.say(|| format!("{self:?}: {:#?}", world.options));
         world.wait_until("a backlog exists", |world| world.checker.confirmed >= 50 && world.is_whole())?;
         let groups = Vec::from_iter(world.catalog_of(1).all_queues().map(|queue| queue.group));

@@ -93,6 +93,8 @@ pub struct Pump {
     seems_drained: bool,
     no_demand_since_ms: Option<u64>,
     stopping_since_ms: Option<u64>,
+    /// Why a message cannot be passed on. The pump fails once those before it are confirmed.
+    failure: Option<Error>,
     forwarded: u64,
 }
 
@@ -129,6 +131,7 @@ impl Pump {
             seems_drained: false,
             no_demand_since_ms: None,
             stopping_since_ms: None,
+            failure: None,
             forwarded: 0,
         }
     }
@@ -168,7 +171,8 @@ impl Pump {
         self.progress.remaining = self.progress.remaining.map(|remaining| remaining - done);
         self.memory.is_cautious &= done == 0;
         destination.check()?;
-        let has_more = self.take((source, destination), input, edit)?;
+        let has_more = self.failure.is_none()
+            && self.take((source, destination), input, edit).map_err(|error| self.failure = Some(error)) == Ok(true);
         source.check()?;
 
         // The demand is read after the confirms, so that it is not older than they are.
@@ -178,7 +182,12 @@ impl Pump {
         let stop_ms = self.stopping_since_ms.map_or(u64::MAX, |since_ms| since_ms + STOP_MS);
         if now_ms < stop_ms {
             let limits = (demand.unwrap_or(u64::MAX), self.progress.remaining.unwrap_or(u64::MAX));
-            self.sender.send(destination, limits, now_ms)?;
+            if let Err(error) = self.sender.send(destination, limits, now_ms) {
+                self.failure.get_or_insert(error);
+            }
+        }
+        if let Some(failure) = self.failure.take_if(|_| !self.sender.has_flights()) {
+            return Err(failure);
         }
         let has_lingered = demand.is_some() && self.linger_end_ms().is_some_and(|end_ms| end_ms <= now_ms);
         self.steer(source, input, demand, has_lingered);

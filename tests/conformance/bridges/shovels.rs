@@ -388,3 +388,17 @@ fn a_shovel_is_restarted_changed_and_deleted() {
     let (status, text) = attempt_ctl(&format!("restart_shovel -p {} s", from.name));
     assert!(status == 69 && text.contains("Shovel with the given name was not found"), "{text}");
 }
+
+#[test]
+fn a_message_that_cannot_be_published_does_not_repeat_those_before_it() {
+    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    from.filled("q", 10);
+    from.call(&exchange("only.here", "fanout"));
+    from.bound("q", "only.here", "");
+    from.publish("only.here", "", &Properties::persistent(), "stuck");
+    to.call(&durable("q"));
+    from.shovel("s", &to, json!({"src-uri": from.remote(), "src-queue": "q", "dest-uri": to.local()}));
+    assert_eq!(from.await_reason("s", "NOT_FOUND")["forwarded"], 10);
+    from.await_row("queues", &json!({"name": "q", "messages": 1}));
+    assert_eq!(texts(&to.take("q", 10)), numbers(10));
+}

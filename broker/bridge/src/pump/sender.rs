@@ -118,12 +118,15 @@ impl Sender {
             let full: Vec<u64> = self.lanes.keys().flatten().copied().collect();
             let result = destination
                 .publish(&mut held.message, if full.is_empty() { Queues::All } else { Queues::Except(full) });
+            if result.is_err() {
+                self.waiting.push_front(held);
+                return result;
+            }
             self.waiting_bytes -= held.bytes;
             self.started_bytes += held.bytes;
             self.published += 1;
             self.flights.insert(self.published, Flight { tag: held.message.tag, lane: None, is_missed: false });
             self.started.insert(held.message.tag, held);
-            result?;
         }
         self.lags = self.waiting.front().is_some_and(|next| next.required > reached);
         Ok(())

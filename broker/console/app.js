@@ -38,6 +38,7 @@ const SHORTCUTS = [
   ["Add virtual hosts and set limits", ["admin", "vhosts"], {}, isAdministrator],
   ["Set a policy", ["admin", "policies"], {}, isPolicymaker],
   ["Shovels and federation", ["admin", "bridges"], {}, isPolicymaker],
+  ["Migration from RabbitMQ", ["admin", "migration"], {}, isAdministrator],
   ["Export or import definitions", ["admin", "definitions"], {}, isAdministrator],
   ["Enable feature flags", ["admin", "features"], {}, isAdministrator],
 ];

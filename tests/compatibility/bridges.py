@@ -1,6 +1,5 @@
 #!/usr/bin/env python3
-"""Links a RabbitMQ and a Warren with each kind of shovel and federation link, run by either of them, and then plays
-the move of deploy/guide/coming-from-rabbitmq.md under load.
+"""Links a RabbitMQ and a Warren with each kind of shovel and federation link, run by either of them.
 
 RabbitMQ needs the plugins rabbitmq_shovel_management and rabbitmq_federation_management, and this program needs pika.
 Each broker must reach both AMQP addresses as they are given here.
@@ -18,7 +17,6 @@ import os
 import secrets
 import subprocess
 import sys
-import threading
 import time
 from urllib.parse import quote
 
@@ -65,7 +63,9 @@ class Vhost:
 
     def __exit__(self, kind, error, _):
         if isinstance(error, Failed):
-            print("  %s: %s %s" % (self.broker.name, self.api("GET", "shovels"), self.api("GET", "federation-links")))
+            # A RabbitMQ without the plugins has no such lists.
+            with contextlib.suppress(Failed):
+                print("  %s: %s %s" % (self.broker.name, self.api("GET", "shovels"), self.api("GET", "federation-links")))
         with contextlib.suppress(pika.exceptions.AMQPError):
             self.channel.connection.close()
         self.api("DELETE", "vhosts")
@@ -217,97 +217,6 @@ def a_queue_is_federated(runner, peer):
         expect("headers", (headers["x-original-routing-key"], headers["x-received-from"][0]["queue"]), (queue, queue))
 
 
-class Application(threading.Thread):
-    """Repeats `step` with a channel of its own until it is stopped, as a publisher or a consumer."""
-
-    def __init__(self, vhost, step, start=lambda channel: None):
-        super().__init__(daemon=True)
-        self.channel, self.step, self.runs, self.error = vhost.connect(), step, True, None
-        start(self.channel)
-        self.start()
-
-    def run(self):
-        try:
-            while self.runs:
-                self.step(self.channel)
-            self.channel.connection.close()
-        except pika.exceptions.AMQPError as error:
-            self.error = error
-
-    def stop(self):
-        self.runs = False
-        self.join()
-        expect("an application's error", self.error, None)
-
-
-def the_guides_move(new, old):
-    """The comments have the numbers of the guide's steps."""
-    worked = {"orders": QUORUM, "mails": {"x-queue-type": "classic"}}
-    old.channel.exchange_declare("shop", "fanout", durable=True)
-    for queue, arguments in {**worked, "archive": QUORUM}.items():
-        old.declare(queue, arguments, "shop", "")
-    confirmed, received = [], {queue: collections.Counter() for queue in (*worked, "archive")}
-    unmarked_repeats = []
-
-    def publish(channel):
-        body = b"%d" % len(confirmed)
-        channel.basic_publish("shop", "", body, pika.BasicProperties(delivery_mode=2), mandatory=True)
-        confirmed.append(body)
-
-    def consumer(vhost, queues):
-        def receive(channel, method, properties, body):
-            queue = method.consumer_tag
-            if received[queue][body] and not method.redelivered:
-                unmarked_repeats.append((queue, body))
-            received[queue][body] += 1
-            channel.basic_ack(method.delivery_tag)
-
-        def subscribe(channel):
-            channel.basic_qos(prefetch_count=20)
-            for queue in queues:
-                channel.basic_consume(queue, receive, consumer_tag=queue)
-
-        return Application(vhost, lambda channel: channel.connection.process_data_events(0.05), subscribe)
-
-    def goes_on(what, queues):
-        goal = len(confirmed) + MESSAGES
-        until(what, lambda: len(confirmed) >= goal and all(len(received[queue]) >= goal for queue in queues))
-
-    publisher, old_consumer = Application(old, publish), consumer(old, worked)
-    goes_on("the applications work with RabbitMQ", worked)
-    # 1 to 3
-    new.api("POST", "definitions", body=old.api("GET", "definitions"))
-    # 4
-    new.federate(old, "queues", ".*")
-    until("the links run", lambda: [row["status"] for row in new.api("GET", "federation-links")] == ["running"] * 3)
-    # 5, with a backlog
-    old_consumer.stop()
-    goes_on("a backlog grows", [])
-    new_consumer = consumer(new, worked)
-    goes_on("Warren's consumers get what is published to RabbitMQ", worked)
-    # 6
-    publisher.stop()
-    publisher = Application(new, publish)
-    goes_on("the applications work with Warren", worked)
-    # 7
-    new.shovel(old, new, {"src-queue": "archive", "dest-queue": "archive", "src-delete-after": "queue-length"})
-    until("the shovel is done", lambda: not new.api("GET", "parameters/shovel"))
-    # 8
-    until("RabbitMQ is empty", lambda: all(row.get("messages") == 0 for row in old.api("GET", "queues")))
-    new.api("DELETE", "policies", "federate")
-    new.api("DELETE", "parameters/federation-upstream", "old")
-    until("the links are gone", lambda: not new.api("GET", "federation-links"))
-    goes_on("the applications work without RabbitMQ", worked)
-    publisher.stop()
-    archivist = consumer(new, ["archive"])
-    until("every confirmed message arrives", lambda: all(set(got) == set(confirmed) for got in received.values()))
-    new_consumer.stop()
-    archivist.stop()
-    expect("repeats without the flag", unmarked_repeats, [])
-    repeats = sum(got.total() - len(got) for got in received.values())
-    print("  %d messages to each of 3 queues, none lost, %d marked repeats" % (len(confirmed), repeats))
-
-
 def measure(perf, source, destination, count):
     """Returns the messages per second of a direct consumer and of a shovel, each on a backlog of 1 KiB messages."""
     def load(*arguments):
@@ -364,7 +273,7 @@ def main():
         a_queue_is_federated,
     )
     cases = [(kind, *brokers) for kind in kinds for brokers in ((warren, rabbitmq), (rabbitmq, warren))]
-    cases += [(kind, warren, rabbitmq) for kind in (two_exchanges_federate_each_other_without_a_loop, the_guides_move)]
+    cases.append((two_exchanges_federate_each_other_without_a_loop, warren, rabbitmq))
     passed = failed = 0
     for case, runner, peer in cases:
         name = "%s: %s" % (runner.name, case.__name__.replace("_", " "))

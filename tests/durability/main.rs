@@ -25,6 +25,7 @@ mod http_rules;
 mod kills;
 mod liveness;
 mod members;
+mod migration;
 mod minority;
 mod nodes;
 mod operators;

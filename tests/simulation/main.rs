@@ -21,6 +21,7 @@ mod damage;
 mod disk;
 mod early;
 mod faults;
+mod migration;
 mod mutation;
 mod node;
 mod operator;

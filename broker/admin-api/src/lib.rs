@@ -70,6 +70,7 @@ mod deprecated;
 mod inspect;
 mod join;
 pub mod json;
+mod migration;
 pub mod naming;
 mod node;
 mod queues;
@@ -88,6 +89,7 @@ pub use self::inspect::{
     OverruledRow, ReplayRow, ReplayState, ResourceRow, RouteRow, Scan, SettingRow, Severity,
 };
 pub use self::join::NoAddress;
+pub use self::migration::{MigrateCall, MigrationRow, MovedRow};
 pub use self::node::{NodeCall, ProcessRow, ReportPart, UnresponsiveRow};
 pub use self::queues::{QueueRow, Which};
 pub use self::settings::{ImportedRow, ParameterRow, PolicyRow, TopicPermissionRow, UserLimitsRow, VhostLimitsRow};
@@ -122,6 +124,10 @@ pub enum Request {
     Inspect(InspectCall),
     Act(Box<ActionCall>),
     Bridge(BridgeCall),
+    Migrate {
+        vhost: Option<String>,
+        call: MigrateCall,
+    },
     ClusterStatus,
     ListCertificates,
     ListFeatureFlags,

@@ -95,7 +95,7 @@ impl Inner {
         }
     }
 
-    async fn read_all<T: for<'a> Deserialize<'a>>(&self, question: Question) -> Vec<T> {
+    pub(super) async fn read_all<T: for<'a> Deserialize<'a>>(&self, question: Question) -> Vec<T> {
         let rows = self.rows_of_all(question).await;
         rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok()).collect()
     }

@@ -219,7 +219,7 @@ impl Inner {
         Ok(())
     }
 
-    async fn list_bridges(&self) -> Vec<Listed> {
+    pub(super) async fn list_bridges(&self) -> Vec<Listed> {
         let bridges = bridges(&self.view.catalog());
         let mut reports = Vec::new();
         if !bridges.is_empty() {

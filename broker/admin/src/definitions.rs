@@ -17,9 +17,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::join_all;
 use sha2::{Digest as _, Sha256};
 use warren_admin_api::{ImportedRow, status};
-use warren_core::metadata::{Change, NodeIncarnation, Outcome, Parameter, Refusal};
+use warren_core::metadata::{Catalog, Change, NodeIncarnation, Outcome, Parameter, Refusal};
 use warren_runtime::contain::contain;
-use warren_runtime::metadata::client::MetadataClient;
 
 use super::{Admin, Failure, Inner, Rows, Rules, json};
 
@@ -28,12 +27,13 @@ mod document;
 mod entry;
 pub(super) mod export;
 mod import;
+mod mirror;
 #[cfg(test)]
 mod tests;
 
 pub use document::confine_to_vhost;
 pub use import::DefaultAccount;
-use import::Target;
+use import::{Plan, Purpose, Target};
 
 /// An exported document is sent in chunks of this many characters, one per row.
 const CHUNK_LEN: usize = 1 << 18;
@@ -119,15 +119,32 @@ impl Inner {
         first: Option<&DefaultAccount>,
         is_restore: bool,
     ) -> Result<ImportedRow, Failure> {
+        let purpose = if is_restore { Purpose::Restore } else { Purpose::Import };
+        let plan =
+            self.plan_import(Catalog::clone(&self.view.catalog()), vhost, text.to_owned(), first, purpose).await?;
+        for changes in plan.phases.values() {
+            self.make(changes).await?;
+        }
+        Ok(ImportedRow { changed: plan.phases.values().flatten().count() as u64, notes: plan.notes })
+    }
+
+    /// The changes that a document asks for, if `catalog` would take them all.
+    async fn plan_import(
+        &self,
+        catalog: Catalog,
+        vhost: Option<&str>,
+        text: String,
+        first: Option<&DefaultAccount>,
+        purpose: Purpose,
+    ) -> Result<Plan, Failure> {
         let refused = |text: String| Failure::new(status::DATA, text);
-        let (metadata, view) = (&self.metadata, self.view.clone());
-        let (vhost, text, first) = (vhost.map(str::to_owned), text.to_owned(), first.cloned());
+        let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
         let home = NodeIncarnation { node: self.directory.node(), incarnation: self.directory.incarnation() };
         let members: Vec<_> = self.names().into_keys().collect();
         let (group_size, default_queue_type) = (self.info.group_size, self.info.default_queue_type);
         let password_hashing = self.info.password_hashing;
         // A backup is restored as it was: a default length limit, for example, would drop its messages.
-        let rules = if is_restore { Rules::default() } else { self.info.rules.clone() };
+        let rules = if purpose == Purpose::Restore { Rules::default() } else { self.info.rules.clone() };
         let plan = move || {
             let document =
                 document::read(&text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
@@ -140,34 +157,29 @@ impl Inner {
                 password_hashing,
                 rules: &rules,
                 first: first.as_ref(),
-                is_restore,
+                purpose,
             };
-            let plan = import::plan(&view.catalog(), &document, &target).map_err(refused)?;
-            dry_run(&view.catalog(), &plan.phases).map(|()| plan)
+            let plan = import::plan(&catalog, &document, &target).map_err(refused)?;
+            dry_run(&catalog, &plan.phases).map(|()| plan)
         };
         // A large document, or one with plaintext passwords to hash, would block the metadata's thread for too long.
         let planning = tokio::task::spawn_blocking(move || contain(plan));
-        let plan = planning.await.map_err(|_| Failure::unavailable())?.map_err(|panic| {
+        planning.await.map_err(|_| Failure::unavailable())?.map_err(|panic| {
             tracing::error!(%panic, "an import of definitions has crashed");
             Failure::new(status::SOFTWARE, format!("the import has crashed: {panic}"))
-        })??;
-        let mut changed = 0;
-        for changes in plan.phases.values().flat_map(|phase| phase.chunks(CONCURRENT_CHANGES_MAX)) {
-            self.make(metadata, changes).await?;
-            changed += changes.len() as u64;
-        }
-        let notes = plan.notes;
-        Ok(ImportedRow { changed, notes })
+        })?
     }
 
     /// Submits independent changes concurrently.
-    async fn make(&self, metadata: &MetadataClient, changes: &[PlannedChange]) -> Result<(), Failure> {
-        let asked = changes.iter().map(|planned| metadata.submit(planned.change.clone()));
-        for (planned, outcome) in changes.iter().zip(join_all(asked).await) {
-            match outcome {
-                Ok(Outcome::Done | Outcome::Queue(_)) => {}
-                Ok(Outcome::Refused(refusal)) => planned.refused(refusal)?,
-                Err(_) => return Err(Failure::unavailable()),
+    async fn make(&self, changes: &[PlannedChange]) -> Result<(), Failure> {
+        for changes in changes.chunks(CONCURRENT_CHANGES_MAX) {
+            let asked = changes.iter().map(|planned| self.metadata.submit(planned.change.clone()));
+            for (planned, outcome) in changes.iter().zip(join_all(asked).await) {
+                match outcome {
+                    Ok(Outcome::Done | Outcome::Queue(_)) => {}
+                    Ok(Outcome::Refused(refusal)) => planned.refused(refusal)?,
+                    Err(_) => return Err(Failure::unavailable()),
+                }
             }
         }
         Ok(())
@@ -175,10 +187,7 @@ impl Inner {
 }
 
 /// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial import.
-fn dry_run(
-    catalog: &warren_core::metadata::Catalog,
-    phases: &BTreeMap<Phase, Vec<PlannedChange>>,
-) -> Result<(), Failure> {
+fn dry_run(catalog: &Catalog, phases: &BTreeMap<Phase, Vec<PlannedChange>>) -> Result<(), Failure> {
     let mut changes: Vec<&PlannedChange> = phases.values().flatten().collect();
     while let Err(refused) = catalog.dry_run(changes.iter().map(|planned| &planned.change)) {
         let (at, refusal) = *refused;
@@ -193,10 +202,11 @@ impl PlannedChange {
         match refusal {
             // A retried request gets `Repeated` instead of the original refusal, so it is unknown whether the original
             // refusal was harmless.
-            Refusal::NotYet { .. } | Refusal::Repeated { .. } => {
+            Refusal::NotYet { .. } | Refusal::Repeated { .. } | Refusal::MigrationChanged(_) => {
                 Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry)))
             }
             Refusal::QueueLimit { .. }
+            | Refusal::Migrating(_)
             | Refusal::NameTooLong(_)
             | Refusal::TooLarge { .. }
             | Refusal::TooMuchMatching { .. } => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),

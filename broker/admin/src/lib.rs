@@ -57,6 +57,7 @@ pub mod local;
 pub mod log_level;
 pub mod log_line;
 mod members;
+mod migration;
 mod node;
 mod nodes;
 mod one_shot;
@@ -222,6 +223,7 @@ struct Inner {
     events: events::Events,
     replays: replays::Replays,
     bridges: warren_bridge::Bridges,
+    migrations: migration::Migrations,
     scan_worker: browse::Worker,
     actions_tx: actions::Sender,
     /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
@@ -262,6 +264,7 @@ impl Admin {
             inner: Arc::new(Inner {
                 directory,
                 view: metadata.view().clone(),
+                migrations: migration::Migrations::new(metadata.view().clone(), config.bridge.tls.clone()),
                 metadata,
                 transport,
                 arbiter: Arbiter::current(),
@@ -473,6 +476,7 @@ impl Inner {
             Request::Check(call) => self.check(call).await,
             Request::Inspect(call) => self.inspect(call).await,
             Request::Act(call) => self.act(*call).await,
+            Request::Migrate { vhost, call } => self.migrate(vhost, call).await,
             Request::Bridge(call) => self.answer_bridge(call).await,
             Request::AwaitStartup if self.started.load(Ordering::Acquire) => Ok(Vec::new()),
             Request::AwaitStartup => Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster")),

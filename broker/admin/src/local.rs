@@ -64,6 +64,8 @@ pub(super) enum Question {
     Bridges,
     /// Tells the node to restart this shovel or federation link, if it runs it. The answer has no rows.
     RestartBridge { key: String },
+    /// Asks for the progress of this vhost's migration: one row, which is null unless the node drives it.
+    Migration { vhost: String },
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
     Browse { group: u64, scan: Scan, projection: Projection },
     /// Asks those of these queues that the node leads to perform a step of a backup: one row for each.
@@ -122,6 +124,8 @@ pub struct Replica {
     pub offsets: Option<(u64, u64)>,
     /// Messages enqueued since the queue was created.
     pub published: u64,
+    /// Those of them that a migration has brought.
+    pub migrated: u64,
     /// Log entries that were read from disk.
     pub reads: u64,
     pub utilisation: f64,
@@ -262,6 +266,7 @@ impl From<Description> for Replica {
             unacked_bytes: stats.unacked_bytes,
             offsets: stats.offsets,
             published: stats.totals.published,
+            migrated: stats.totals.migrated,
             reads,
             utilisation,
             consumer_count: stats.consumers,
@@ -327,6 +332,7 @@ impl Inner {
                 self.replays.stop(*id);
                 Vec::new()
             }
+            Question::Migration { vhost } => vec![json(&self.migrations.progress().get(vhost))],
             Question::Bridges => self.bridges.statuses().iter().map(json).collect(),
             Question::RestartBridge { key } => {
                 self.bridges.restart(key);

@@ -93,6 +93,11 @@ impl Bridge {
         }
     }
 
+    /// Whether it is a shovel that a migration runs.
+    pub fn is_mover(&self) -> bool {
+        self.key.starts_with(crate::migration::MOVER)
+    }
+
     /// The name under which other brokers list the bridge's connections.
     pub fn connection_name(&self) -> String {
         match &self.job {
@@ -118,8 +123,10 @@ impl Bridge {
 /// All bridges of the cluster, by vhost, shovels first.
 pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
     let mut bridges = Vec::new();
-    for vhost in catalog.vhosts() {
-        for parameter in catalog.parameters_of(&vhost.name, SHOVEL) {
+    // Until a vhost has moved here, its bridges run on the broker that it comes from.
+    for vhost in catalog.vhosts().filter(|vhost| catalog.stage(&vhost.name).has_moved()) {
+        let movers = crate::migration::movers(catalog, &vhost.name);
+        for parameter in catalog.parameters_of(&vhost.name, SHOVEL).map(|set| &**set).chain(&movers) {
             let mut fields = Fields::of(parameter);
             let job = Job::Shovel(Box::new(Shovel::read(&mut fields)));
             bridges.push(Bridge::new(parameter, &fields.finish(), job));

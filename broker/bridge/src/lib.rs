@@ -18,6 +18,7 @@
 pub mod definition;
 mod end;
 mod federation;
+pub mod migration;
 pub mod ownership;
 pub mod port;
 pub mod pump;

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_codec::amqp091::ShortStr;
+use warren_codec::amqp091::{ReplyCode, ShortStr};
 use warren_core::metadata::Checkpoint;
 
 use self::sender::Sender;
@@ -248,7 +248,8 @@ impl Pump {
                 }
                 Some(Event::Answered { ready, consumers }) => self.on_answer((ready, consumers), input.now_ms),
                 Some(Event::Oversized(size)) => {
-                    return Err(Error::new(format!("a message has {size} bytes, more than amqp.message_size_max")));
+                    let text = format!("a message has {size} bytes, more than amqp.message_size_max");
+                    return Err(Error::of_peer(ReplyCode::ContentTooLarge.code(), &text));
                 }
                 Some(_) => return Err(Error::new("the source has sent a confirm, or has repeated a delivery tag")),
                 None => return Ok(false),
@@ -382,6 +383,6 @@ impl Pump {
     }
 }
 
-fn offset_of(message: &Message) -> Result<Option<u64>> {
+pub(crate) fn offset_of(message: &Message) -> Result<Option<u64>> {
     Ok(message.headers()?.get(STREAM_OFFSET).and_then(|offset| offset.as_i64()?.try_into().ok()))
 }

@@ -17,8 +17,8 @@ use warren_codec::amqp091::{Header, Method, ShortStr, Table, put_content, put_me
 use warren_codec::uri::Uri;
 use warren_proto::tls::Settings;
 
-use self::dial::Dialed;
-pub(crate) use self::dial::{Options, Tenant};
+pub use self::dial::connect;
+pub(crate) use self::dial::{Dialed, FRAME_MAX, Options, Tenant, client_properties, dial_as};
 use crate::port::{Error, Event, Message, Result};
 use crate::supervisor::SocketPermit;
 
@@ -85,7 +85,7 @@ impl Connection {
         body_bytes_max: u64,
         permit: SocketPermit,
     ) -> Result<Self> {
-        let Dialed { stream, input, server_properties, frame_max, heartbeat } =
+        let Dialed { stream, input, server_properties, frame_max, heartbeat, .. } =
             dial::dial(uri, tls, name, tenant).await?;
         let (shared, (linger_tx, linger_rx)) = (Rc::<Shared>::default(), oneshot::channel());
         let own = Rc::clone(&shared);

@@ -112,7 +112,9 @@ impl Run {
             let result = contain_future(Box::pin(attempt)).await;
             let result = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
             let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else { return };
-            let delay = Duration::from_millis(bridge.flow().reconnect_delay_ms);
+            // Older versions of RabbitMQ count each attempt against the message's delivery limit.
+            let is_hopeless = bridge.is_mover() && error.is(ReplyCode::ContentTooLarge);
+            let delay = Duration::from_millis(if is_hopeless { 0 } else { bridge.flow().reconnect_delay_ms });
             // A node that drains or shuts down sends its clients to the others, which is no failure.
             let is_sent_away = error.is(ReplyCode::ConnectionForced)
                 && self.report.status().state != State::Failed

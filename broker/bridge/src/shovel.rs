@@ -25,7 +25,14 @@ pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Resul
             open_destination(dial, &shovel.destination).await?;
         }
     };
-    run.pump(connected, |message| edit(shovel, &trace, message), declare_again).await
+    let (is_mover, is_stream) = (run.assignment.bridge.is_mover(), connected.plan.is_stream);
+    let edit = |message: &mut Message| {
+        if is_mover {
+            crate::migration::mark(message, is_stream)?;
+        }
+        edit(shovel, &trace, message)
+    };
+    run.pump(connected, edit, declare_again).await
 }
 
 pub(crate) async fn clean_up(dial: Dial<'_>, bridge: &Bridge, shovel: &Shovel) -> Result<()> {

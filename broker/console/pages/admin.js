@@ -1,10 +1,11 @@
-// Administration: virtual hosts, users, policies, shovels and federation, definitions, features.
+// Administration: virtual hosts, users, policies, shovels and federation, definitions, migration, features.
 import { html } from "../lib.js";
 import { to } from "../route.js";
 import { isAdministrator, isPolicymaker } from "../sign_in.js";
 import { Page } from "../ui.js";
 import { Bridges } from "./bridges.js";
 import { Definitions, Features } from "./definitions.js";
+import { Migration } from "./migration.js";
 import { Policies } from "./policies.js";
 import { User, Users, Vhosts } from "./users.js";
 
@@ -14,6 +15,7 @@ const PARTS = {
   policies: ["Policies", Policies, isPolicymaker],
   bridges: ["Shovels and federation", Bridges, isPolicymaker],
   definitions: ["Definitions", Definitions, isAdministrator],
+  migration: ["Migration", Migration, isAdministrator],
   features: ["Feature flags", Features, isAdministrator],
 };
 

@@ -150,6 +150,7 @@ impl<'a> Message<'a> {
 }
 
 /// What a bridge has said to the queue that stores this message.
+#[inline]
 pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
     if stored.annotations.is_empty() || stored.origin.is_some_and(|origin| origin.is_dead_letter()) {
         return None;

@@ -59,6 +59,7 @@ mod codec;
 mod edit;
 mod limits;
 mod memory;
+pub mod migration;
 mod moves;
 mod nodes;
 mod objects;

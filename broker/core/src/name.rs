@@ -134,3 +134,10 @@ pub fn percent_decode(text: &str) -> Option<String> {
     let decoded = percent_encoding::percent_decode_str(text).decode_utf8().ok()?;
     text.split('%').skip(1).all(is_escape).then(|| decoded.into_owned())
 }
+
+/// Encodes a name for a URI: all but the unreserved characters of RFC 3986.
+pub fn percent_encode(name: &str) -> impl std::fmt::Display {
+    const ENCODED: &percent_encoding::AsciiSet =
+        &percent_encoding::NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    percent_encoding::utf8_percent_encode(name, ENCODED)
+}

@@ -27,6 +27,7 @@ mod checks;
 mod expressions;
 mod format;
 mod line;
+mod migration;
 mod plan;
 mod plugins;
 mod report;
@@ -370,6 +371,7 @@ impl Invocation {
         }
         if let Request::AddUser { password, .. }
         | Request::ChangePassword { password, .. }
+        | Request::Migrate { call: warren_admin_api::MigrateCall::Start { password, .. }, .. }
         | Request::AuthenticateUser { password, .. } = &mut self.plan.request
         {
             *password = Secret::new(text.trim_end_matches(['\r', '\n']));
@@ -532,6 +534,7 @@ impl Invocation {
                 });
                 self.style.result(&lines.join("\n"), &json)
             }
+            Show::Migrations => self.style.report(&rows.into(), |_, _| migration::report(rows, self.style)),
             Show::Lines => rows.iter().filter_map(Value::as_str).map(|line| format!("{line}\n")).collect(),
             Show::Diagnostic(check) => return Next::Exit(self.check_exit(checks::judge(check, &status_row(first())))),
             Show::Plugins(command) => {

@@ -377,6 +377,9 @@ pub(super) enum Command {
     ClientAction(ClientAction),
     #[command(flatten)]
     Backup(Backup),
+    /// Moves all virtual hosts, or with -p one, in from a running RabbitMQ
+    #[command(subcommand)]
+    Migrate(crate::migration::Migrate),
     #[command(flatten)]
     Membership(Membership),
     #[command(flatten)]

@@ -84,6 +84,7 @@ pub(super) enum Show {
     },
     /// The tool writes or reads a backup file.
     Backup(BackupFile),
+    Migrations,
     /// Prints how many entries an import changed, and its notes.
     Imported,
     /// Succeeds once this many nodes are running.
@@ -231,6 +232,13 @@ pub(super) fn plan(command: Command, named: Option<String>) -> Result<Plan, Exit
         }
         Command::Bridge(command) => bridges::plan(command, vhost),
         Command::Inspection(command) => inspect::plan(command, vhost)?,
+        Command::Migrate(command) => Plan {
+            asks_password: command.lacks_password(),
+            show: Show::Migrations,
+            // The node limits its own waits.
+            timeout_s: 2 * crate::migration::PAUSE_S_MAX,
+            ..Plan::done(Request::Migrate { vhost: named, call: command.call() }, "")
+        },
         Command::Backup(command) => backup::plan(command, named),
         Command::ClientAction(command) => actions::plan(command, vhost)?,
         Command::Membership(command) => members::plan(command, vhost)?,

@@ -69,6 +69,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "pages/exchanges.js"
         "pages/forms.js"
         "pages/messages.js"
+        "pages/migration.js"
         "pages/nodes.js"
         "pages/overview.js"
         "pages/policies.js"

@@ -221,6 +221,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/warren/nodes/{node}/loss" Monitoring inspect::node_loss "What would become of the queues if a node died";
     small PUT "/warren/nodes/{node}/drain" Administrator inspect::drain "Drain a node for maintenance";
     small DELETE "/warren/nodes/{node}/drain" Administrator inspect::revive "Let it take part again";
+    heavy GET "/warren/migrations" Administrator inspect::migrations "The progress of virtual hosts that move in from RabbitMQ";
     small GET "/warren/rights" Management inspect::rights "What the user may do in each virtual host";
     small GET "/warren/search" Management search::search "Anything with a name that contains a text";
     small GET "/warren/replays" Management replay::list "Replays that are under way, or ended lately";

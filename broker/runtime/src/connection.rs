@@ -31,6 +31,7 @@ use crate::session::{Drive as _, Offer, Origin, Phase, Protocol, Refusal, Sessio
 
 mod linger;
 pub mod registry;
+pub mod relay;
 mod socket;
 mod tls;
 
@@ -50,6 +51,7 @@ pub(crate) struct Port {
     /// Not empty.
     pub(crate) protocols: &'static [Offer],
     pub(crate) registry: Registry,
+    pub(crate) relay: Arc<dyn relay::Relay>,
     /// The node's certificate for clients; `None`: without TLS.
     pub(crate) tls: Option<Credentials>,
     /// Limits the sockets that stay open after their connections have closed.
@@ -105,6 +107,7 @@ struct ConnectionActor {
     awaits_writable: bool,
     /// Whether an [`EndTurn`] message is already in the mailbox.
     is_end_scheduled: bool,
+    relay: relay::State,
 }
 
 /// Starts the actor of an accepted connection on this thread.
@@ -151,6 +154,7 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
             ticket: Some(ticket),
             awaits_writable: false,
             is_end_scheduled: false,
+            relay: relay::State::None,
         }
     });
     Ok(())
@@ -197,6 +201,7 @@ impl ConnectionActor {
             self.act(context, |session| session.on_event(SessionEvent::QueueGone { group }));
         }
         self.host.report(&mut *self.core);
+        self.follow_relay(context);
         let session = self.core.session();
         self.ticket.take_if(|_| session.has_logged_in());
         let (phase, is_over) = (session.phase(), session.is_over());

@@ -14,6 +14,7 @@ use warren_cluster::admission::Admission;
 use warren_cluster::tls::Credentials;
 
 use crate::connection::registry::Registry;
+use crate::connection::relay::Relay;
 use crate::connection::{self, Accepted, Port};
 use crate::files::Sockets;
 use crate::session::host::Shared;
@@ -34,6 +35,7 @@ pub struct Service {
     /// The limit for the node's concurrent connections.
     pub connections_max: usize,
     pub connections: Registry,
+    pub relay: Arc<dyn Relay>,
     /// Admission control for connections that have not authenticated yet.
     pub admission: Admission,
     /// One permit for each socket that may stay open after its connection has closed.
@@ -127,6 +129,7 @@ impl Listener {
             shared: Arc::clone(&service.shared),
             protocols,
             registry: service.connections.clone(),
+            relay: Arc::clone(&service.relay),
             tls,
             lingering: Arc::clone(&service.lingering),
         });
@@ -273,7 +276,7 @@ impl Accepting {
             Ok(stream) => stream,
             Err(error) => return tracing::warn!(%peer, %error, "an accepted connection was lost"),
         };
-        let (count, max) = (self.service.connections.len(), self.service.connections_max);
+        let (count, max) = (self.service.connections.sockets(), self.service.connections_max);
         if count >= max + self.refused_max {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;

@@ -73,6 +73,7 @@ mod ledger;
 pub mod life;
 pub mod limits;
 mod memory;
+mod migration;
 mod opening;
 mod operation;
 pub mod outflow;
@@ -258,6 +259,8 @@ pub struct Session {
     deadline_ms: Option<u64>,
     ending: life::Ending,
     login: opening::Login,
+    /// Why the shell has to end the relay, in [`Phase::Relayed`].
+    pub(crate) relay_end: Option<String>,
     user: UserName,
     vhost: VhostName,
     io: io::Io,
@@ -345,6 +348,7 @@ impl Session {
             phase: Phase::Starting,
             ending: life::Ending::No,
             login: opening::Login::default(),
+            relay_end: None,
             user: UserName::default(),
             vhost: VhostName::default(),
             io: io::Io::default(),

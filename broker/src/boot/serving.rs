@@ -84,6 +84,7 @@ impl Member {
                     config.shovel.predeclared,
                     config.bridge.tls.clone(),
                 );
+                admin.start_migrations(&management.handle());
                 startup::complete(config);
             }
             let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), service.connections.clone()));
@@ -188,6 +189,7 @@ impl Member {
             admission: Admission::new(unauthenticated_max(connections_max)),
             lingering: Arc::new(Semaphore::new(sockets.lingering)),
             connections: shared.admin.registry(),
+            relay: Arc::new(shared.admin.relays()),
             shared: Arc::new(host::Shared {
                 directory: shared.directory.clone(),
                 metadata: shared.metadata.clone(),

@@ -48,7 +48,7 @@ export default {
       "#/", "#/queues", `#/queues/${of}/${long}`, `#/queues/${of}/${long}/messages`, "#/dead-letters", "#/exchanges",
       `#/exchanges/${of}/${long}`, `#/topology?vhost=${of}`, "#/connections", `#/connections/${encodeURIComponent(connection)}`,
       "#/channels", "#/consumers", "#/nodes", "#/nodes/restart", "#/admin/users", `#/admin/users/${markup}`, "#/admin/vhosts",
-      "#/admin/policies", "#/admin/bridges", "#/admin/definitions", "#/admin/features",
+      "#/admin/policies", "#/admin/bridges", "#/admin/definitions", "#/admin/migration", "#/admin/features",
     ];
     await page.getByRole("heading", { name: "Queues" }).waitFor();
     for (const place of places) {

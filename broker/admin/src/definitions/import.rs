@@ -34,8 +34,16 @@ pub(crate) struct Target<'a> {
     pub(super) rules: &'a Rules,
     /// The default user and vhost, if this import may be a new cluster's first change.
     pub(super) first: Option<&'a DefaultAccount>,
+    pub(super) purpose: Purpose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Import,
     /// The document comes from a backup: see [`for_backup`](super::export::for_backup).
-    pub(super) is_restore: bool,
+    Restore,
+    /// The document lists what a running broker has, and its messages will follow.
+    Migration,
 }
 
 /// A new cluster's default user and vhost, which the definitions imported at boot replace. Until that import, the user
@@ -134,6 +142,17 @@ impl<'a> Importer<'a> {
             for (at, entry) in entries.iter().enumerate() {
                 // RabbitMQ skips entries that are not objects.
                 if let Value::Object(fields) = entry {
+                    // A node must start, although its file has entries for a vhost that takes no changes now.
+                    if let Some(vhost) = entry["vhost"].as_str()
+                        && self.target.first.is_some()
+                        && !self.catalog.stage(vhost).has_moved()
+                    {
+                        self.note(format!(
+                            "{} left out: its vhost is being migrated",
+                            Entry { section, at, fields }.label()
+                        ));
+                        continue;
+                    }
                     take(self, &Entry { section, at, fields })?;
                 }
             }

@@ -80,7 +80,7 @@ impl World {
             password_hashing: Algorithm::Sha512,
             rules: &Rules::default(),
             first,
-            is_restore: false,
+            purpose: Purpose::Import,
         };
         let plan = import::plan(self.catalog(), document, &target)?;
         dry_run(self.catalog(), &plan.phases).map_err(|failure| failure.text)?;

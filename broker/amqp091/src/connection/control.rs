@@ -83,13 +83,10 @@ impl Connection {
     }
 
     pub(super) fn on_logged_in(&mut self) {
-        let limits = self.client.session.limits();
-        self.client.frame_max = limits.frame_max;
-        let tune = Method::ConnectionTune {
-            channel_max: limits.channel_max,
-            frame_max: limits.frame_max,
-            heartbeat: limits.heartbeat_s,
-        };
+        let (channel_max, frame_max) = self.client.session.offered_limits();
+        self.client.frame_max = frame_max;
+        let tune =
+            Method::ConnectionTune { channel_max, frame_max, heartbeat: self.client.session.limits().heartbeat_s };
         self.client.reply(0, &tune);
     }
 

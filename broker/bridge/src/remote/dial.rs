@@ -16,7 +16,7 @@ use super::tls;
 use crate::end::{Error, Result};
 
 /// The largest frames that are accepted, whatever the peer and the URI allow.
-const FRAME_MAX: u32 = 8 << 20;
+pub(crate) const FRAME_MAX: u32 = 8 << 20;
 
 /// How long a tenant's peer has to greet: the name, TCP, TLS and AMQP take five round trips, of 300 ms around the world,
 /// and a lost packet takes a second. No failure is reported sooner, or its time would tell an open port from a closed one.
@@ -77,30 +77,49 @@ impl Options {
             mechanisms: if named.is_empty() { vec!["PLAIN", "AMQPLAIN"] } else { named },
         })
     }
+
+    async fn in_time(&self, dialed: impl Future<Output = Result<Dialed>>) -> Result<Dialed> {
+        let late = |_| Error::new(format!("no answer within {} ms", self.timeout_ms));
+        timeout(Duration::from_millis(self.timeout_ms), dialed).await.map_err(late)?
+    }
 }
 
-pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
 
 /// A connection whose vhost is open.
-pub(super) struct Dialed {
-    pub(super) stream: Box<dyn Stream>,
+pub(crate) struct Dialed {
+    pub(crate) stream: Box<dyn Stream>,
     /// What was read beyond the handshake.
-    pub(super) input: BytesMut,
-    pub(super) server_properties: Table,
-    pub(super) frame_max: u32,
+    pub(crate) input: BytesMut,
+    pub(crate) server_properties: Table,
+    pub(crate) frame_max: u32,
+    /// 0: no limit.
+    pub(crate) channel_max: u16,
     /// The largest duration if there are no heartbeats.
-    pub(super) heartbeat: Duration,
+    pub(crate) heartbeat: Duration,
+}
+
+/// Opens a socket to the URI's host, with TLS if the URI asks for it.
+pub async fn connect(uri: &Uri, tls: &Settings) -> Result<impl AsyncRead + AsyncWrite + Unpin + use<>, String> {
+    let connected = async { secure(uri, tls, TcpStream::connect((uri.host.as_str(), uri.port)).await?).await };
+    connected.await.map_err(|error| error.text)
+}
+
+async fn secure(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn Stream>> {
+    socket.set_nodelay(true)?;
+    Ok(if uri.is_tls { Box::new(tls::connect(uri, tls, socket).await?) } else { Box::new(socket) })
+}
+
+/// Logs in with these client properties, at an address that an administrator has chosen.
+pub(crate) async fn dial_as(uri: &Uri, tls: &Settings, properties: Table) -> Result<Dialed> {
+    let options = Options::of(uri).map_err(Error::new)?;
+    options.in_time(async { Greeted::connect(uri, tls).await?.log_in(uri, &options, properties).await }).await
 }
 
 pub(super) async fn dial(uri: &Uri, tls: &Settings, name: &str, tenant: Option<Tenant<'_>>) -> Result<Dialed> {
+    let Some(tenant) = tenant else { return dial_as(uri, tls, client_properties(name)).await };
     let options = Options::of(uri).map_err(Error::new)?;
-    let limit = Duration::from_millis(options.timeout_ms);
-    let late = |_| Error::new(format!("no answer within {} ms", options.timeout_ms));
-    let Some(tenant) = tenant else {
-        let connect = async { Greeted::connect(uri, tls).await?.log_in(uri, &options, name).await };
-        return timeout(limit, connect).await.map_err(late)?;
-    };
     // Only an administrator can have named a file.
     if options.mechanisms.contains(&"EXTERNAL") && uri.option("certfile").is_none() {
         return Err(Error::new("only an administrator's bridge may log in with the node's certificate"));
@@ -115,7 +134,7 @@ pub(super) async fn dial(uri: &Uri, tls: &Settings, name: &str, tenant: Option<T
         if greeted.is_this_machine {
             tenant.check_local_login(uri)?;
         }
-        timeout(limit, greeted.log_in(uri, &options, name)).await.map_err(late)?
+        options.in_time(greeted.log_in(uri, &options, client_properties(name))).await
     };
     let dialed = connect.await;
     if dialed.is_err() {
@@ -135,16 +154,13 @@ struct Greeted {
 impl Greeted {
     async fn connect(uri: &Uri, tls: &Settings) -> Result<Self> {
         let socket = TcpStream::connect((uri.host.as_str(), uri.port)).await?;
-        socket.set_nodelay(true)?;
         let (own, peer) = (socket.local_addr()?.ip().to_canonical(), socket.peer_addr()?.ip().to_canonical());
         let mut dialed = Dialed {
-            stream: match uri.is_tls {
-                true => Box::new(tls::connect(uri, tls, socket).await?),
-                false => Box::new(socket),
-            },
+            stream: secure(uri, tls, socket).await?,
             input: BytesMut::new(),
             server_properties: Table::new(),
             frame_max: FRAME_MAX,
+            channel_max: 0,
             heartbeat: Duration::MAX,
         };
         dialed.stream.write_all(&PROTOCOL_HEADER).await?;
@@ -155,23 +171,32 @@ impl Greeted {
         Ok(Self { dialed, mechanisms, is_this_machine: own.is_loopback() || own == peer })
     }
 
-    async fn log_in(mut self, uri: &Uri, options: &Options, name: &str) -> Result<Dialed> {
-        self.dialed.shake_hands(uri, options, name, &String::from_utf8_lossy(&self.mechanisms)).await?;
+    async fn log_in(mut self, uri: &Uri, options: &Options, client_properties: Table) -> Result<Dialed> {
+        self.dialed.shake_hands(uri, options, client_properties, &String::from_utf8_lossy(&self.mechanisms)).await?;
         Ok(self.dialed)
     }
 }
 
 impl Dialed {
-    async fn shake_hands(&mut self, uri: &Uri, options: &Options, name: &str, offered: &str) -> Result<()> {
+    async fn shake_hands(
+        &mut self,
+        uri: &Uri,
+        options: &Options,
+        client_properties: Table,
+        offered: &str,
+    ) -> Result<()> {
         let mechanism = options.mechanisms.iter().find(|own| offered.split(' ').any(|name| name == **own));
         let mechanism =
             *mechanism.ok_or_else(|| Error::new(format!("the peer only offers the mechanisms {offered:.255}")))?;
-        self.send(&Method::ConnectionStartOk {
-            client_properties: client_properties(name),
-            mechanism: mechanism.into(),
-            response: response(mechanism, uri),
-            locale: "en_US".into(),
-        })
+        self.send(
+            0,
+            &Method::ConnectionStartOk {
+                client_properties,
+                mechanism: mechanism.into(),
+                response: response(mechanism, uri),
+                locale: "en_US".into(),
+            },
+        )
         .await?;
         let Method::ConnectionTune { channel_max, frame_max, .. } = self.answer().await? else {
             return Err(Error::new("the peer has not sent connection.tune"));
@@ -179,28 +204,31 @@ impl Dialed {
         // 0 means no limit.
         let frame_limits = [frame_max, options.frame_max].into_iter().filter(|max| *max > 0);
         self.frame_max = frame_limits.fold(FRAME_MAX, u32::min).max(FRAME_MIN_SIZE);
-        let channel_limits = [channel_max, options.channel_max].into_iter().filter(|max| *max > 0);
+        self.channel_max = [channel_max, options.channel_max].into_iter().filter(|max| *max > 0).min().unwrap_or(0);
         if options.heartbeat_s > 0 {
             self.heartbeat = Duration::from_secs(options.heartbeat_s.into());
         }
-        self.send(&Method::ConnectionTuneOk {
-            channel_max: channel_limits.min().unwrap_or(0),
-            frame_max: self.frame_max,
-            heartbeat: options.heartbeat_s,
-        })
+        self.send(
+            0,
+            &Method::ConnectionTuneOk {
+                channel_max: self.channel_max,
+                frame_max: self.frame_max,
+                heartbeat: options.heartbeat_s,
+            },
+        )
         .await?;
         let virtual_host = ShortStr::new(&uri.vhost)?;
-        self.send(&Method::ConnectionOpen { virtual_host }).await?;
+        self.send(0, &Method::ConnectionOpen { virtual_host }).await?;
         self.answer().await.map(drop)
     }
 
-    async fn send(&mut self, method: &Method) -> Result<()> {
+    pub(crate) async fn send(&mut self, channel: u16, method: &Method) -> Result<()> {
         let mut frame = BytesMut::new();
-        put_method(&mut frame, 0, method);
+        put_method(&mut frame, channel, method);
         Ok(self.stream.write_all(&frame).await?)
     }
 
-    async fn answer(&mut self) -> Result<Method> {
+    pub(crate) async fn answer(&mut self) -> Result<Method> {
         self.stream.flush().await?;
         loop {
             let frame = frame::decode(&mut self.input, FRAME_MAX);
@@ -221,7 +249,7 @@ impl Dialed {
     }
 }
 
-fn client_properties(name: &str) -> Table {
+pub(crate) fn client_properties(name: &str) -> Table {
     let capabilities = ["authentication_failure_close", "basic.nack", "connection.blocked", "consumer_cancel_notify"];
     let capabilities: Table = capabilities.into_iter().map(|name| (name.into(), true.into())).collect();
     let mut properties = Table::new();

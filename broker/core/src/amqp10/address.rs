@@ -1,15 +1,10 @@
 //! RabbitMQ's addresses (version 2): `/queues/NAME`, `/exchanges/NAME` and `/exchanges/NAME/KEY`.
 
 use std::borrow::Cow;
-use std::fmt::Display;
-
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::model::short_str::LEN_MAX;
 use crate::name::percent_decode;
-
-/// All but the unreserved characters of RFC 3986.
-const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+pub use crate::name::percent_encode as encode;
 
 /// The exchange and the routing key that a target address stands for. A queue is reached by the default exchange.
 pub fn target(address: &str) -> Option<(Cow<'_, str>, Cow<'_, str>)> {
@@ -29,11 +24,6 @@ pub fn queue(address: &str) -> Option<Cow<'_, str>> {
 /// The address of a queue.
 pub fn of_queue(name: &str) -> String {
     format!("/queues/{}", encode(name))
-}
-
-/// Percent-encodes a name or key.
-pub fn encode(name: &str) -> impl Display {
-    utf8_percent_encode(name, ENCODED)
 }
 
 /// Decodes a name or key. `None` if a segment of a URI's path cannot be like that, or the result has over 255 bytes.

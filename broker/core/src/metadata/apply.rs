@@ -26,7 +26,7 @@ pub(super) fn apply(catalog: &mut Catalog, meta: &Meta, payload: &[u8], out: &mu
     for (request, change) in codec::commands(payload) {
         let id = (meta.index << ID_BITS) | used;
         used += match change {
-            Ok(Change::Bootstrap(_) | Change::AddVhost(_)) => VHOST_IDS,
+            Ok(Change::Bootstrap(_) | Change::AddVhost(_) | Change::SetMigration { .. }) => VHOST_IDS,
             _ => 1,
         };
         let outcome = if catalog.requests.first_time(request) {
@@ -88,8 +88,27 @@ fn repeated(catalog: &Catalog, change: &Change) -> Result<Outcome, Refusal> {
 }
 
 /// Checks one change and applies it to the catalog. Nothing is modified until all checks have passed.
-fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
+fn perform(edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
+    edit.catalog.check_not_migrating(&change)?;
+    perform_allowed(edit, change)
+}
+
+fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
     match change {
+        Change::SetMigration { vhost, mut migration } => {
+            edit.catalog.check_revision(&vhost, migration.revision)?;
+            if edit.catalog.vhost(&vhost).is_none() {
+                add_vhost(&mut edit, DescribeVhost { name: vhost.clone(), ..DescribeVhost::default() });
+            }
+            migration.revision = edit.id;
+            let space = edit.catalog.vhosts.get_mut(&*vhost).expect("it was just added");
+            Arc::make_mut(&mut space.vhost).migration = Some(migration);
+        }
+        Change::Migrate { vhost, revision, mut change } => {
+            edit.catalog.check_revision(&vhost, revision)?;
+            nodes::omit_forgotten(edit.catalog, &mut change);
+            return perform_allowed(edit, *change);
+        }
         Change::Bootstrap(bootstrap) => self::bootstrap(edit, bootstrap),
         Change::AddVhost(describe) => {
             if edit.catalog.vhost(&describe.name).is_some() {
@@ -99,8 +118,8 @@ fn perform(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         }
         Change::SetVhost(describe) => match edit.catalog.vhosts.get_mut(&*describe.name) {
             Some(space) => {
-                let limits = space.vhost.limits.clone();
-                space.vhost = Arc::new(Vhost { limits, ..vhost(describe) });
+                let Vhost { limits, migration, .. } = Vhost::clone(&space.vhost);
+                space.vhost = Arc::new(Vhost { limits, migration, ..vhost(describe) });
             }
             None => return Err(Refusal::NoVhost(describe.name)),
         },
@@ -288,7 +307,7 @@ fn add_vhost(edit: &mut Edit<'_>, mut describe: DescribeVhost) {
 
 fn vhost(describe: DescribeVhost) -> Vhost {
     let DescribeVhost { name, description, tags, default_queue_type, is_protected, .. } = describe;
-    Vhost { name, description, tags, default_queue_type, is_protected, limits: Limits::default() }
+    Vhost { name, description, tags, default_queue_type, is_protected, ..Vhost::default() }
 }
 
 fn user(add: AddUser, password_epoch: u64) -> User {

@@ -62,6 +62,10 @@ impl Change {
             name(&parameter.component)?;
             name(&parameter.name)?;
             size("the value", parameter.value.len(), VALUE_BYTES_MAX)
+        } else if let Self::Migrate { change, .. } = self {
+            change.check_size()
+        } else if let Self::SetMigration { vhost, .. } = self {
+            name(vhost)
         } else {
             Ok(())
         }

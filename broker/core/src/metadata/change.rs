@@ -6,6 +6,7 @@ use warren_proto::{GroupId, NodeId, version};
 
 use super::claims::{Checkpoint, ClaimStep};
 use super::limits::Limits;
+use super::migration::Migration;
 use super::objects::{Destination, NodeIncarnation, Placement};
 use super::policy::SetPolicy;
 use crate::auth::PasswordHash;
@@ -172,6 +173,18 @@ pub enum Change {
         epoch: u64,
         step: ClaimStep,
     },
+    /// Replaces the record of the same revision (0: there is none). Creates the vhost if it is missing, so that no client
+    /// finds it without the record.
+    SetMigration {
+        vhost: VhostName,
+        migration: Box<Migration>,
+    },
+    /// A change that the vhost's migration makes. Refused unless the record still has this revision.
+    Migrate {
+        vhost: VhostName,
+        revision: u64,
+        change: Box<Change>,
+    },
     /// Changes nothing. Once it is applied on the proposer's node, that node has all changes that were committed before
     /// it was proposed.
     NoOp,
@@ -237,7 +250,9 @@ impl Change {
             | Self::SetParameter(_)
             | Self::ClearParameter { .. }
             | Self::Claim { .. }
+            | Self::SetMigration { .. }
             | Self::NoOp => version::FIRST,
+            Self::Migrate { change, .. } => change.since(),
         }
     }
 }

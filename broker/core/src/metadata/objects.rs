@@ -12,6 +12,7 @@ use warren_proto::{GroupId, NodeId};
 
 use super::arguments::{Arguments, DeadLetterStrategy, Kind, Overflow};
 use super::limits::Limits;
+use super::migration::Migration;
 use super::policy::EffectivePolicies;
 use super::refusal::Refusal;
 use crate::auth::PasswordHash;
@@ -447,6 +448,9 @@ pub struct Vhost {
     /// Whether the vhost is protected from deletion.
     pub is_protected: bool,
     pub limits: Limits,
+    /// Set if the vhost moves in from another broker, or has done so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Box<Migration>>,
 }
 
 /// A user account.

@@ -49,6 +49,10 @@ pub enum Refusal {
          metadata"
     )]
     VhostProtected,
+    #[error("vhost '{0}' has not moved to this cluster yet: see `warrenctl migrate status`")]
+    Migrating(VhostName),
+    #[error("the migration of vhost '{0}' has changed meanwhile")]
+    MigrationChanged(VhostName),
     #[error("no {0}")]
     NoExchange(Resource),
     #[error("no {0}")]
@@ -205,6 +209,8 @@ impl Refusal {
             | Self::NodeInUse { .. } => Reason::InternalError,
             Self::VhostExists(_)
             | Self::VhostProtected
+            | Self::Migrating(_)
+            | Self::MigrationChanged(_)
             | Self::UserExists(_)
             | Self::ExchangeInUse(_)
             | Self::UnknownExchangeType(_)

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::json;
-use warren_admin_api::{InspectCall, Request};
+use warren_admin_api::{InspectCall, MigrateCall, Request};
 use warren_core::metadata::{Access, Change, Vhost};
 
 use crate::access::user_of;
@@ -19,6 +19,11 @@ async fn ask(api: &Api, call: InspectCall) -> Answered {
 
 pub(crate) async fn events(api: Rc<Api>, _: Call) -> Answered {
     ask(&api, InspectCall::Events).await
+}
+
+pub(crate) async fn migrations(api: Rc<Api>, _: Call) -> Answered {
+    let rows = api.admin.perform(Request::Migrate { vhost: None, call: MigrateCall::Status }).await?;
+    Ok(Answer::json(&rows.into()))
 }
 
 /// The virtual host and name of the queue in the path, or 404.

@@ -1,6 +1,6 @@
 //! The client connections of this node, for listings, closing and notifications.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use actix::prelude::*;
@@ -25,6 +25,8 @@ const CLOSE_POLL: Duration = Duration::from_millis(20);
 #[derive(Clone, Default)]
 pub struct Registry {
     connections: Arc<Mutex<FxHashMap<u64, Addr<ConnectionActor>>>>,
+    /// Has a weak reference for each socket that a relayed connection has besides its client's.
+    relayed: Arc<()>,
 }
 
 impl Registry {
@@ -43,6 +45,16 @@ impl Registry {
     /// The number of connections, including those that are closing.
     pub fn len(&self) -> usize {
         self.connections().len()
+    }
+
+    /// The number of sockets that the connections have.
+    pub(crate) fn sockets(&self) -> usize {
+        self.len() + Arc::weak_count(&self.relayed)
+    }
+
+    /// Counts one more socket until the result is dropped.
+    pub(super) fn count_socket(&self) -> Weak<()> {
+        Arc::downgrade(&self.relayed)
     }
 
     /// Whether there are no connections.

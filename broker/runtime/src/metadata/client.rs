@@ -1,7 +1,7 @@
 //! The handle through which all other parts of this node submit metadata changes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use actix::prelude::*;
@@ -45,6 +45,7 @@ pub struct MetadataClient {
     next: Arc<AtomicU64>,
     /// When the replica last had a leader and was not waiting in vain for a change, by [`crate::clock::now_ms`].
     advanced_ms: Arc<AtomicU64>,
+    leads: Arc<AtomicBool>,
 }
 
 impl MetadataClient {
@@ -56,6 +57,7 @@ impl MetadataClient {
             actor: Arc::new(actor),
             next: Arc::new(AtomicU64::new(1)),
             advanced_ms: Arc::default(),
+            leads: Arc::default(),
         }
     }
 
@@ -67,6 +69,15 @@ impl MetadataClient {
     /// Records that the replica advances.
     pub(crate) fn note_advance(&self, now_ms: u64) {
         self.advanced_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_leads(&self, leads: bool) {
+        self.leads.store(leads, Ordering::Relaxed);
+    }
+
+    /// Whether this node led the metadata's group at its last tick. Two nodes may say so for a while.
+    pub fn leads(&self) -> bool {
+        self.leads.load(Ordering::Relaxed)
     }
 
     /// Whether changes cannot be made through this node. Does not need the replica's thread, which may be stuck.

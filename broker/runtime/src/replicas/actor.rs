@@ -264,6 +264,7 @@ impl Actor for ReplicasActor {
         self.directory.register(GROUP, Arc::new(ctx.address().recipient()));
         ctx.run_interval(TICK, |actor, ctx| {
             actor.metadata.tick();
+            actor.client.set_leads(actor.metadata.core().leader() == Some(actor.directory.node()));
             if actor.metadata.advances() {
                 actor.client.note_advance(now_ms());
             }

@@ -81,10 +81,7 @@ impl Session {
     /// Input waits for a large message that was not sent to all its queues, so that a close cannot overtake it.
     #[inline]
     fn must_input_wait(&self) -> bool {
-        matches!(self.phase, Phase::CheckingPassword | Phase::CheckingLimits)
-            || self.has_deferred_publishes()
-            || self.is_blocked()
-            || self.awaits_metadata()
+        self.phase.holds_input() || self.has_deferred_publishes() || self.is_blocked() || self.awaits_metadata()
     }
 
     /// A handshake does not wait: it would time out.
@@ -109,7 +106,7 @@ impl Session {
 
     /// Whether the shell should read the socket.
     pub fn wants_input(&self) -> bool {
-        !matches!(self.phase, Phase::Lost | Phase::CheckingPassword | Phase::CheckingLimits) && self.hold().is_none()
+        self.phase != Phase::Lost && !self.phase.holds_input() && self.hold().is_none()
     }
 
     /// Why the socket of an open connection must not be read.

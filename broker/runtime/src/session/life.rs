@@ -33,6 +33,12 @@ pub enum Phase {
     Opening,
     /// Waits for the other nodes' connection counts, because a limit applies. Further input waits.
     CheckingLimits,
+    /// The vhost is being switched to this cluster. Further input waits.
+    Switching,
+    /// The shell logs the client in to the broker that still has its vhost. Further input waits.
+    Dialing,
+    /// The shell passes everything on to that broker.
+    Relayed,
     Running,
     /// The client was told that the broker closes the connection, and has to answer.
     Closing,
@@ -49,12 +55,19 @@ pub enum Phase {
 }
 
 impl Phase {
+    /// Whether the protocol must leave the client's input alone.
+    #[inline]
+    pub(super) fn holds_input(self) -> bool {
+        matches!(self, Self::CheckingPassword | Self::CheckingLimits | Self::Switching | Self::Dialing | Self::Relayed)
+    }
+
     /// The state in listings.
     pub fn name(self) -> &'static str {
         match self {
             Self::Starting | Self::CheckingPassword => "starting",
             Self::Tuning => "tuning",
-            Self::Opening | Self::CheckingLimits => "opening",
+            Self::Opening | Self::CheckingLimits | Self::Switching | Self::Dialing => "opening",
+            Self::Relayed => "relayed",
             Self::Running => "running",
             Self::Closing | Self::Refused | Self::Answering => "closing",
             Self::Closed { .. } | Self::Lost => "closed",
@@ -88,11 +101,21 @@ impl Session {
     pub fn close(&mut self) -> bool {
         match self.phase {
             Phase::Starting | Phase::CheckingPassword => self.refuse(),
-            Phase::Tuning | Phase::Opening | Phase::CheckingLimits | Phase::Running => {
+            Phase::Tuning
+            | Phase::Opening
+            | Phase::CheckingLimits
+            | Phase::Switching
+            | Phase::Dialing
+            | Phase::Running => {
                 self.end(Phase::Closing, Some(CLOSE_MS));
                 return true;
             }
-            Phase::Closing | Phase::Refused | Phase::Answering | Phase::Closed { .. } | Phase::Lost => {}
+            Phase::Relayed
+            | Phase::Closing
+            | Phase::Refused
+            | Phase::Answering
+            | Phase::Closed { .. }
+            | Phase::Lost => {}
         }
         false
     }
@@ -101,6 +124,7 @@ impl Session {
     pub(super) fn fail(&mut self, refusal: Refusal) {
         match self.phase {
             Phase::Starting | Phase::CheckingPassword => self.close_now(),
+            Phase::Relayed => self.relay_end = Some(refusal.text),
             _ => self.events.push_back(Event::Close(refusal)),
         }
     }
@@ -218,6 +242,8 @@ impl Session {
                 tracing::warn!(%peer, state = self.phase.name(), "handshake timed out");
             }
             self.hang_up();
+        } else if self.phase == Phase::Switching {
+            self.try_open(&self.vhost.clone());
         } else if self.phase == Phase::Running {
             // A blocked client that has hung up with data still unsent is only noticed when it is written to.
             let pause_ms = if self.is_blocked() { HANG_UP_POLL_MS } else { u64::MAX };
@@ -252,7 +278,7 @@ impl Session {
             heartbeat(self.io.heartbeat_ms),
             heartbeat(self.io.client_heartbeat_ms),
             after(self.is_blocked(), HANG_UP_POLL_MS),
-            after(self.awaits_metadata(), LAG_POLL_MS),
+            after(self.awaits_metadata() || self.phase == Phase::Switching, LAG_POLL_MS),
             // Other connections change the node's use of memory without telling this one.
             after(self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(), TICK_MS),
             self.tally.pace.next_check_ms(),

@@ -20,13 +20,17 @@ const LOGGED_NAME_MAX: usize = 255;
 const CHANNEL_OPEN_STEPS: usize = 200;
 
 /// What a client has shown to log in.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Login {
     /// The result of the TLS handshake; `None` without TLS and before the handshake is complete.
     pub(super) tls: Option<TlsInfo>,
     pub(super) client_properties: PackedTable,
     /// Who the client claims to be, while its password is being checked.
     claim: Option<(String, Mechanism)>,
+    /// Kept until the vhost is open, because the client may have to be relayed.
+    pub(super) password: Option<Bytes>,
+    /// The user's [`password_epoch`](warren_core::metadata::User) at the login.
+    pub(super) password_epoch: u64,
     /// The SASL mechanism of the login; empty until it has succeeded.
     pub(super) mechanism: &'static str,
     /// The answer to [`Session::open`], if the socket was accepted only to give it.
@@ -127,6 +131,7 @@ impl Session {
             None => Credentials::parse(mechanism, response).map_err(|error| error.to_string())?,
         };
         let attempt = self.catalog().login_attempt(self.origin.peer.ip(), &user, &password);
+        self.login.password = Some(password);
         if self.limits.passwords.is_known(&attempt) {
             self.admit(&user, mechanism, true);
         } else {
@@ -160,7 +165,7 @@ impl Session {
             return self.refuse_login(mechanism, &format!("user '{name}' can only connect via localhost"));
         }
         self.tally.logins.1 += 1;
-        self.login.mechanism = mechanism.name();
+        (self.login.mechanism, self.login.password_epoch) = (mechanism.name(), user.password_epoch);
         self.user = user.name.clone();
         self.phase = Phase::Tuning;
         self.events.push_back(Event::LoggedIn);
@@ -194,10 +199,22 @@ impl Session {
         self.phase = Phase::Opening;
     }
 
-    /// Opens a virtual host. [`Event::Opened`] follows. Panics unless the phase is [`Phase::Opening`].
+    /// Opens a virtual host. [`Event::Opened`] follows, unless the client is relayed. Panics unless the phase is
+    /// [`Phase::Opening`].
     pub fn open(&mut self, vhost: &str) {
         assert_eq!(self.phase, Phase::Opening);
-        match self.enter(vhost) {
+        match self.login.refusal.take() {
+            Some(refusal) => self.on_opened(Err(refusal)),
+            None => self.try_open(vhost),
+        }
+    }
+
+    pub(super) fn try_open(&mut self, vhost: &str) {
+        let awaits = self.awaits_migration(vhost);
+        if awaits == Ok(true) {
+            return;
+        }
+        match awaits.and_then(|_| self.enter(vhost)) {
             Ok(()) if self.connections_max() != (None, None) => {
                 self.phase = Phase::CheckingLimits;
                 self.effects.push(Effect::CountConnections(None));
@@ -207,7 +224,6 @@ impl Session {
     }
 
     fn enter(&mut self, vhost: &str) -> Result<(), Refusal> {
-        self.login.refusal.take().map_or(Ok(()), Err)?;
         self.vhost = self.check_vhost(vhost)?;
         let counted = self.counts.add(self.vhost.clone(), self.user.clone());
         self.check_connection_limits(counted.count())?;
@@ -215,7 +231,8 @@ impl Session {
         Ok(())
     }
 
-    fn on_opened(&mut self, result: Result<(), Refusal>) {
+    pub(super) fn on_opened(&mut self, result: Result<(), Refusal>) {
+        self.login.password = None;
         if result.is_ok() {
             (self.phase, self.deadline_ms) = (Phase::Running, None);
             if !self.login.is_internal {

@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 use warren_bridge::definition::faults;
 use warren_core::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
-use super::{Checked, Entry, Importer, Phase};
+use super::{Checked, Entry, Importer, Phase, Purpose};
 use crate::definitions::HASH;
 
 impl Importer<'_> {
@@ -103,7 +103,7 @@ impl Importer<'_> {
                     value: value.to_string(),
                     user: entry.fields.get("set_by").and_then(Value::as_str).map(Into::into),
                     // A copy's shovels and links must not take the messages that are meant for the original.
-                    is_stopped: self.target.is_restore,
+                    is_stopped: self.target.purpose == Purpose::Restore,
                     checkpoint: None,
                 };
                 self.component_parameter(entry, parameter);

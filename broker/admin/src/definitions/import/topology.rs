@@ -8,12 +8,12 @@ use warren_core::metadata::{
 };
 use warren_core::model::{Table, Value};
 
-use super::{Checked, Entry, Importer, Phase, Target};
+use super::{Checked, Entry, Importer, Phase, Purpose, Target};
 use crate::definitions::entry::NAME_LEN_MAX;
 
 impl Importer<'_> {
     fn arguments(&self, entry: &Entry<'_>) -> Checked<Table> {
-        if !self.target.is_restore {
+        if self.target.purpose != Purpose::Restore {
             return entry.table();
         }
         let encoded = BASE64_STANDARD.decode(entry.text("arguments")?);
@@ -28,7 +28,9 @@ impl Importer<'_> {
         kind: &str,
         arguments: &Table,
     ) -> Checked<()> {
-        if self.target.is_restore && (entry.text("type")? != kind || self.arguments(entry)? != *arguments) {
+        if self.target.purpose == Purpose::Restore
+            && (entry.text("type")? != kind || self.arguments(entry)? != *arguments)
+        {
             self.note(format!("{resource} exists with another type or other arguments, and keeps them"));
         }
         Ok(())
@@ -47,7 +49,7 @@ impl Importer<'_> {
         }
         let kind = entry.text("type")?;
         // Skip the exchanges that federation links declare for themselves, which some exports include.
-        if kind == "x-federation-upstream" {
+        if kind == "x-federation-upstream" && self.target.purpose != Purpose::Migration {
             self.note(format!("exchange '{name}' in vhost '{vhost}' left out: its federation link declares it again"));
             return Ok(());
         }
@@ -85,7 +87,7 @@ impl Importer<'_> {
         if self.queues.contains_key(&key) {
             return Ok(());
         }
-        if name.is_empty() || name.starts_with("amq.") {
+        if name.is_empty() || (name.starts_with("amq.") && self.target.purpose != Purpose::Migration) {
             self.note(format!("queue '{name}' in vhost '{vhost}' left out: only the broker gives such names"));
             return Ok(());
         }
@@ -102,9 +104,9 @@ impl Importer<'_> {
         if matches!(declare.arguments.get("x-queue-type"), Some(Value::LongStr(kind)) if kind == "undefined") {
             declare.arguments.remove("x-queue-type");
         }
-        // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides. A restored queue
-        // without that argument was classic, whatever the defaults are now.
-        if !self.target.is_restore {
+        // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides. A restored or
+        // migrated queue without that argument was classic, whatever the defaults are now.
+        if self.target.purpose == Purpose::Import {
             let default = self.vhosts.get(&vhost).map_or("", String::as_str);
             fill_in_type(default, self.target.default_queue_type, &mut declare);
         }

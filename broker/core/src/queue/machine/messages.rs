@@ -75,12 +75,16 @@ impl QueueMachine {
         {
             return true;
         }
+        let note = message::bridge_note(message).filter(|_| !message.is_moved);
+        let (needs_consumer, is_retry, is_migrated) =
+            note.map(|note| (note.needs_consumer, note.is_retry, note.is_migrated)).unwrap_or_default();
         if let Some(stream) = &mut self.stream {
             if let Some(origin) = &origin {
                 self.received_origins.record(origin, log_ref.index);
             }
             stream.append(log_ref);
             self.totals.published += 1;
+            self.totals.migrated += u64::from(is_migrated);
             return true;
         }
         // During a salvage, settled messages are still here. They must not keep out one that was confirmed.
@@ -98,15 +102,16 @@ impl QueueMachine {
             }
             return true;
         }
-        let note = || message::bridge_note(message).unwrap_or_default();
-        if self.consumers.len() == 0 && !is_salvaged && !message.is_moved && note().needs_consumer {
+        if self.consumers.len() == 0 && !is_salvaged && needs_consumer {
             self.totals.refused += 1;
             return false;
         }
         let size = self.size(payload);
         if !is_salvaged && self.exceeds_limit(size, origin.is_some_and(|origin| origin.is_dead_letter())) {
             self.totals.refused += 1;
-            if self.config.settings.overflow == Overflow::RejectPublishDlx && !message.is_moved && !note().is_retry {
+            if self.config.settings.overflow == Overflow::RejectPublishDlx
+                && !(message.is_moved || is_retry || is_migrated)
+            {
                 self.live_entries.add();
                 let number = self.dead_letters.next();
                 self.remover().dead_letter_or_drop(log_ref, Reason::MaxLen, 0, None);
@@ -124,6 +129,7 @@ impl QueueMachine {
         };
         self.live_entries.add();
         self.totals.published += 1;
+        self.totals.migrated += u64::from(is_migrated);
         let expires_ms = self.expires_ms(message);
         let attributes = Attributes { expires_ms, size, key };
         if size > 0 || expires_ms > 0 || key > 0 {

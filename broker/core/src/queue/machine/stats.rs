@@ -46,6 +46,8 @@ impl Stats {
 pub struct Totals {
     /// Messages that the queue has accepted.
     pub published: u64,
+    /// Those of them that a migration has brought.
+    pub migrated: u64,
     /// Deliveries to consumers.
     pub delivered: u64,
     /// Messages that basic.get has returned.

@@ -70,12 +70,13 @@ const MISSING: u8 = 19;
 const CUTS: u8 = 20;
 
 impl Totals {
-    fn later(&self) -> [u64; 5] {
-        [self.expired, self.overflowed, self.refused, self.dead_lettered, self.dead_letters_removed]
+    fn later(&self) -> [u64; 6] {
+        [self.expired, self.overflowed, self.refused, self.dead_lettered, self.dead_letters_removed, self.migrated]
     }
 
-    fn set_later(&mut self, later: [u64; 5]) {
-        [self.expired, self.overflowed, self.refused, self.dead_lettered, self.dead_letters_removed] = later;
+    fn set_later(&mut self, later: [u64; 6]) {
+        [self.expired, self.overflowed, self.refused, self.dead_lettered, self.dead_letters_removed, self.migrated] =
+            later;
     }
 }
 
@@ -86,7 +87,7 @@ impl QueueMachine {
         session_at: &BTreeMap<u32, u32>,
         consumer_at: &BTreeMap<u32, u32>,
     ) {
-        if self.totals.later() != [0; 5] {
+        if self.totals.later() != [0; 6] {
             out.u8(TOTALS);
             self.totals.later().into_iter().for_each(|total| out.u64(total));
         }
@@ -309,7 +310,7 @@ impl QueueMachine {
                     }
                 }
                 TOTALS => {
-                    let mut later = [0; 5];
+                    let mut later = [0; 6];
                     for total in &mut later {
                         *total = reader.u64()?;
                     }

@@ -1,0 +1,69 @@
+//! Requests about moving in from another broker, the source. Each answers with a [`MigrationRow`] for each vhost.
+
+use serde::{Deserialize, Serialize};
+use warren_config::Secret;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MigrateCall {
+    Start {
+        /// The source's HTTP API, with an administrator.
+        url: Secret,
+        /// For a URL without one.
+        password: Secret,
+        /// The source's AMQP addresses; empty: those that it reports.
+        amqp: Vec<String>,
+        /// Whether to check and report only.
+        is_plan: bool,
+    },
+    Status,
+    Switch {
+        force: bool,
+        pause_ms_max: u64,
+    },
+    Finish {
+        now: bool,
+        force: bool,
+    },
+    Abort,
+}
+
+impl MigrateCall {
+    /// Leaves a client a second of five to connect again.
+    pub const PAUSE_MS_DEFAULT: u64 = 4_000;
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationRow {
+    pub vhost: String,
+    /// `planned`, `copying`, `relaying`, `switching`, `unlocking`, `aborted`, `draining` or `done`.
+    pub state: String,
+    /// The source's URL, without secrets.
+    pub source: String,
+    /// How long clients have waited at the switch. In a plan, an estimate.
+    pub pause_ms: Option<u64>,
+    /// The number of connections that this cluster relays.
+    pub relayed: u64,
+    /// The clients that connect to the source directly.
+    pub direct: Vec<String>,
+    /// The clients that were connected before the switch, and are not now.
+    pub missing: Vec<String>,
+    /// A plan's findings, what has failed, and what the migration waits for.
+    pub notes: Vec<String>,
+    pub queues: Vec<MovedRow>,
+    /// What the operator does next.
+    pub next: String,
+}
+
+/// The account of one queue, in messages.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedRow {
+    pub queue: String,
+    /// At the source when it was locked.
+    pub found: u64,
+    /// Taken by the queue here, with repeats, and with what retry queues have passed on at the source.
+    pub moved: u64,
+    /// At the source now.
+    pub left: u64,
+    pub remark: String,
+}

@@ -1,0 +1,228 @@
+//! Makes a vhost's definitions equal to those of the broker that it moves in from: an import that also deletes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+use warren_core::metadata::migration::{Migration, Stage};
+use warren_core::metadata::{Bind, Catalog, Change, DeleteExchange, Limits};
+use warren_core::model::Table;
+use warren_core::name::VhostName;
+use warren_proto::record::SessionId;
+
+use super::arguments::to_json;
+use super::{HASH, PlannedChange, Purpose};
+use crate::migration::refused;
+use crate::migration::source::{items, text};
+use crate::migration::survey::{Listing, setting};
+use crate::{Failure, Inner};
+
+/// The global parameters that describe the source itself.
+const OF_SOURCE: [&str; 4] = ["cluster_name", "cluster_tags", "internal_cluster_id", HASH];
+
+impl Inner {
+    /// Copies the vhost's part of the source's `export`, as a step of the migration that has the record's revision. Notes
+    /// the users in the record. Returns what is left out or replaced. With `is_trial`, changes nothing in the metadata.
+    pub(crate) async fn copy_definitions(
+        &self,
+        (vhost, record): (&VhostName, &mut Migration),
+        export: &Value,
+        listing: &Listing,
+        is_trial: bool,
+    ) -> Result<Vec<String>, Failure> {
+        let document = document(vhost, record, export, listing, is_trial || record.stage.has_moved());
+        // The plan is made for a vhost that exists and takes changes.
+        let latest = self.view.catalog();
+        let revision = latest.migration(vhost).map_or(0, |known| known.revision);
+        let open = Migration { revision, stage: Stage::Done, ..Migration::default() };
+        let mut deletions = deletions(&latest, vhost, record, &document);
+        let before = std::iter::once(open.store(vhost)).chain(deletions.iter().map(|planned| planned.change.clone()));
+        let catalog =
+            latest.dry_run(before.collect::<Vec<_>>().iter()).map_err(|refusal| refused(refusal.1.to_string()))?;
+        let mut plan = self.plan_import(catalog, None, document.to_string(), None, Purpose::Migration).await?;
+        record.users = items(&document["users"]).iter().map(|user| text(user, "name").to_owned()).collect();
+        let mut notes = plan.notes;
+        notes.extend(
+            deletions.iter().map(|planned| format!("{} is deleted here: the source has none like it", planned.entry)),
+        );
+        for planned in plan.phases.values().flatten() {
+            if let Change::ChangePassword { name, .. } | Change::SetTags { name, .. } = &planned.change {
+                notes.push(format!(
+                    "user '{name}' exists here, and gets the password and the tags that it has at the source"
+                ));
+            }
+        }
+        notes.dedup();
+        if is_trial {
+            return Ok(notes);
+        }
+        // A node that lagged at the start may have let a client in.
+        let deleted = deletions.iter().filter_map(|planned| match planned.change {
+            Change::DeleteQueue { group } => Some(group),
+            _ => None,
+        });
+        self.check_empty(deleted.collect()).await?;
+        for phase in std::iter::once(&mut deletions).chain(plan.phases.values_mut()) {
+            phase.iter_mut().for_each(|planned| planned.change = record.fence(vhost, planned.change.clone()));
+            self.make(phase).await?;
+        }
+        Ok(notes)
+    }
+}
+
+/// The definitions of one vhost, with its users. Queues that go away by themselves are only in the last copy.
+fn document(vhost: &str, record: &Migration, export: &Value, listing: &Listing, is_last: bool) -> Value {
+    let select = |list: &Value, is_wanted: &dyn Fn(&Value) -> bool| -> Vec<Value> {
+        items(list).iter().filter(|entry| is_wanted(entry)).cloned().collect()
+    };
+    let own = |section: &str| select(&export[section], &|entry| entry["vhost"] == vhost);
+    let mut permissions = own("permissions");
+    permissions.extend(record.switch.permissions.values().filter(|_| record.stage.is_locked()).map(|set| json!(set)));
+    let names =
+        |entries: &[Value], field| entries.iter().map(|entry| text(entry, field).to_owned()).collect::<BTreeSet<_>>();
+    let (here, anywhere) = (names(&permissions, "user"), names(items(&export["permissions"]), "user"));
+    // Such a user only uses the HTTP API.
+    let is_operator =
+        |user: &Value| !anywhere.contains(text(user, "name")) && user["tags"] != json!([]) && user["tags"] != "";
+    let users =
+        select(&export["users"], &|user| here.contains(text(user, "name")) || (record.is_whole && is_operator(user)));
+    let (known, mut topic_permissions) = (names(&users, "name"), own("topic_permissions"));
+    for entries in [&mut permissions, &mut topic_permissions] {
+        entries.retain(|entry| known.contains(text(entry, "user")));
+    }
+    let lasts =
+        |queue: &Value| queue["durable"] == true && queue["auto_delete"] != true && setting(queue, "expires").is_none();
+    let mut queues: Vec<Value> = listing.shared_queues().filter(|queue| is_last || lasts(queue)).cloned().collect();
+    for queue in queues.iter_mut().filter(|queue| matches!(text(queue, "type"), "quorum" | "stream")) {
+        if let (kind, Some(arguments)) = (queue["type"].clone(), queue["arguments"].as_object_mut()) {
+            arguments.insert("x-queue-type".to_owned(), kind);
+        }
+    }
+    let (queue_names, mut bindings) = (names(&queues, "name"), own("bindings"));
+    bindings
+        .retain(|binding| binding["destination_type"] != "queue" || queue_names.contains(text(binding, "destination")));
+    json!({
+        "rabbit_version": export["rabbit_version"],
+        "vhosts": select(&export["vhosts"], &|entry| entry["name"] == vhost),
+        "users": users,
+        "permissions": permissions,
+        "topic_permissions": topic_permissions,
+        "global_parameters": select(&export["global_parameters"], &|entry| record.is_whole && !OF_SOURCE.contains(&text(entry, "name"))),
+        "policies": own("policies"),
+        "parameters": own("parameters"),
+        // An export leaves out internal exchanges.
+        "exchanges": listing.exchanges,
+        "queues": queues,
+        "bindings": bindings,
+    })
+}
+
+/// The changes that delete what the document lacks, or has in a form that an import cannot give it.
+fn deletions(catalog: &Catalog, vhost: &VhostName, record: &Migration, document: &Value) -> Vec<PlannedChange> {
+    let mut deletions = Vec::new();
+    let mut delete = |entry: String, change| deletions.push(PlannedChange { change, entry, may_exist: true });
+    // A section's entries by the texts of these fields.
+    let index = |section: &str, fields: &[&str]| {
+        let mut index = BTreeMap::<Vec<&str>, Vec<&Value>>::new();
+        for entry in items(&document[section]) {
+            index.entry(fields.iter().map(|field| text(entry, field)).collect()).or_default().push(entry);
+        }
+        index
+    };
+    let has = |entries: Option<&Vec<&Value>>, arguments: Table, flags: &[(&str, bool)]| {
+        let arguments = to_json(&arguments);
+        let is_same = |entry: &&Value| {
+            entry["arguments"] == arguments && flags.iter().all(|(flag, is_set)| entry[flag] == *is_set)
+        };
+        entries.is_some_and(|entries| entries.iter().any(is_same))
+    };
+    let bindings = index("bindings", &["source", "destination_type", "destination", "routing_key"]);
+    for binding in catalog.bindings(vhost) {
+        let (source, destination, routing_key) =
+            (binding.source.clone(), binding.destination.clone(), binding.routing_key.clone());
+        let (key, arguments) = (
+            [&*binding.source, binding.destination.kind(), binding.destination.name(), &binding.routing_key],
+            binding.arguments.unpack(),
+        );
+        if !has(bindings.get(&key[..]), arguments.clone(), &[]) {
+            let bind =
+                Bind { vhost: vhost.clone(), source, destination, routing_key, arguments, session: SessionId::SYSTEM };
+            delete(format!("a binding from '{}' to '{}'", key[0], key[2]), Change::Unbind(bind));
+        }
+    }
+    let queues = index("queues", &["name"]);
+    for queue in catalog.queues(vhost) {
+        let flags = [("durable", queue.declared_durable), ("auto_delete", queue.auto_delete)];
+        // The time of a queue that expires must begin at the switch.
+        if !has(queues.get(&[&*queue.name][..]), queue.arguments.unpack(), &flags)
+            || queue.settings.expires_ms.is_some()
+        {
+            delete(format!("queue '{}'", queue.name), Change::DeleteQueue { group: queue.group });
+        }
+    }
+    let exchanges = index("exchanges", &["name", "type"]);
+    for exchange in
+        catalog.exchanges(vhost).filter(|exchange| !exchange.name.is_empty() && !exchange.name.starts_with("amq."))
+    {
+        let flags =
+            [("durable", exchange.durable), ("auto_delete", exchange.auto_delete), ("internal", exchange.internal)];
+        if !has(exchanges.get(&[&exchange.name, exchange.kind.name()][..]), exchange.arguments.unpack(), &flags) {
+            let (vhost, name) = (vhost.clone(), exchange.name.clone());
+            delete(
+                format!("exchange '{name}'"),
+                Change::DeleteExchange(DeleteExchange { vhost, name, if_unused: false }),
+            );
+        }
+    }
+    let (policies, parameters) = (index("policies", &["name"]), index("parameters", &["component", "name"]));
+    for policy in catalog.policies(vhost, false).chain(catalog.policies(vhost, true)) {
+        let (name, operator) = (policy.set.name.as_str(), policy.set.operator);
+        if !if operator {
+            parameters.contains_key(&["operator_policy", name][..])
+        } else {
+            policies.contains_key(&[name][..])
+        } {
+            delete(
+                format!("policy '{name}'"),
+                Change::ClearPolicy { vhost: vhost.clone(), name: name.to_owned(), operator },
+            );
+        }
+    }
+    for (_, component, name, _) in catalog.parameters().filter(|(of, ..)| *of == vhost) {
+        if !parameters.contains_key(&[component, name][..]) {
+            let (vhost, component, name) = (vhost.clone(), component.to_owned(), name.to_owned());
+            delete(format!("{component} '{name}'"), Change::ClearParameter { vhost, component, name });
+        }
+    }
+    if catalog.vhost(vhost).is_some_and(|known| !known.limits.0.is_empty())
+        && !parameters.contains_key(&["vhost-limits", "limits"][..])
+    {
+        delete(
+            "a limit of the vhost".to_owned(),
+            Change::SetVhostLimits { vhost: vhost.clone(), limits: Limits::default() },
+        );
+    }
+    // Users that never came from the source keep their permissions.
+    let (users, permissions) = (index("users", &["name"]), index("permissions", &["user"]));
+    let topics = index("topic_permissions", &["user", "exchange"]);
+    for name in record.users.iter().filter_map(|name| catalog.user(name)).map(|user| &user.name) {
+        let is_needed =
+            || catalog.vhosts().any(|other| other.name != *vhost && catalog.permission(name, &other.name).is_some());
+        let (user, vhost) = (|| name.clone(), || vhost.clone());
+        for (exchange, _) in catalog.topic_permissions(name, &vhost()).into_iter().flat_map(|topics| topics.iter()) {
+            if !topics.contains_key(&[name.as_str(), exchange][..]) {
+                let clear =
+                    Change::ClearTopicPermission { user: user(), vhost: vhost(), exchange: Some(exchange.clone()) };
+                delete(format!("a topic permission of user '{name}'"), clear);
+            }
+        }
+        if !users.contains_key(&[name.as_str()][..]) && !is_needed() {
+            delete(format!("user '{name}'"), Change::DeleteUser { name: user() });
+        } else if catalog.permission(name, &vhost()).is_some() && !permissions.contains_key(&[name.as_str()][..]) {
+            delete(
+                format!("the permission of user '{name}'"),
+                Change::ClearPermissions { user: user(), vhost: vhost() },
+            );
+        }
+    }
+    deletions
+}

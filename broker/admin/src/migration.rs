@@ -1,0 +1,495 @@
+//! `warrenctl migrate`: moves vhosts in from a running RabbitMQ, the source.
+//!
+//! ```text
+//!  command ─ checks ─▶ record in the metadata ◀─ steps ─ shell ◀─▶ Driver
+//!                        │                                 ▲
+//!                        ▼                                 └─ survey ◀─ source (HTTP), Probe (AMQP), this cluster
+//!                 relays, waiting clients, movers
+//! ```
+//!
+//! A command only checks, changes the record and waits. So the migration goes on if its node or its tool dies, and the
+//! command can be repeated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use actix::ArbiterHandle;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+use warren_admin_api::{ConnectionRow, MigrateCall, MigrationRow, MovedRow, status};
+use warren_bridge::migration::{Probe, Relays};
+use warren_core::metadata::migration::{Account, Migration, Stage, Switch};
+use warren_core::metadata::{Access, Permission, View};
+use warren_core::name::VhostName;
+use warren_proto::tls::Settings;
+use warren_runtime::clock;
+
+use self::source::{Api, items, shown, text};
+use self::survey::{Listing, describe_own, setting};
+use super::local::Question;
+use super::{Admin, Failure, Inner, NodeFacts, Rows, json};
+
+mod findings;
+mod shell;
+pub(super) mod source;
+pub(super) mod survey;
+
+/// How often the record and the source are looked at while somebody waits.
+const TICK: Duration = Duration::from_millis(50);
+/// How long a command waits for the next stage, besides the pause that it allows. A switch is undone sooner.
+const WAIT: Duration = Duration::from_secs(45);
+
+/// A node's part in migrations.
+pub(super) struct Migrations {
+    relays: Relays,
+    tls: Settings,
+    /// Where they run, once the node has started.
+    thread: OnceLock<(ArbiterHandle, Weak<Inner>)>,
+    /// Those that this node drives, by vhost.
+    progress: Mutex<BTreeMap<String, Progress>>,
+}
+
+/// What a driver knows beyond the record.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Progress {
+    stage: Stage,
+    accounts: BTreeMap<String, Account>,
+    notes: Vec<String>,
+}
+
+impl Migrations {
+    pub(super) fn new(view: View, tls: Settings) -> Self {
+        Self { relays: Relays::new(view, tls.clone()), tls, thread: OnceLock::new(), progress: Mutex::default() }
+    }
+
+    pub(super) fn progress(&self) -> MutexGuard<'_, BTreeMap<String, Progress>> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Admin {
+    pub fn relays(&self) -> Relays {
+        self.inner.migrations.relays.clone()
+    }
+
+    /// Lets migrations go on, on this thread.
+    pub fn start_migrations(&self, thread: &ArbiterHandle) {
+        let node = Arc::clone(&self.inner);
+        node.migrations.thread.get_or_init(|| (thread.clone(), Arc::downgrade(&node)));
+        thread.spawn_fn(|| drop(actix_rt::spawn(shell::supervise(node))));
+    }
+}
+
+pub(super) fn refused(text: impl Into<String>) -> Failure {
+    Failure::new(status::DATA, text)
+}
+
+async fn open_probe(api: &Api, vhost: &str, record: &Migration) -> Result<Probe, Failure> {
+    Probe::open(record, vhost, &api.tls).await.map_err(|reason| Failure::new(status::UNAVAILABLE, reason))
+}
+
+/// Makes a listing's figures exact, as far as that changes nothing.
+async fn count(api: &Api, (vhost, record): (&str, &Migration), listing: &mut Listing) -> Result<(), Failure> {
+    let mut probe = open_probe(api, vhost, record).await?;
+    listing.count(&mut probe, |queue| setting(queue, "expires").is_none()).await?;
+    drop(timeout(source::TIMEOUT, probe.close()).await);
+    Ok(())
+}
+
+/// Refuses unless the migration's administrator may read all queues of the vhost.
+fn check_rights(export: &Value, vhost: &str, user: &str) -> Result<(), Failure> {
+    let own = |section: &str| items(&export[section]).iter().filter(move |entry| entry["vhost"] == vhost);
+    let read = own("permissions").find(|set| set["user"] == user).map(|set| Permission::new("", "", text(set, "read")));
+    if read.is_some_and(|read| own("queues").all(|queue| read.allows(Access::Read, text(queue, "name")))) {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "user '{user}' lacks permissions in vhost '{vhost}' of the source: rabbitmqctl set_permissions -p '{vhost}' '{user}' '.*' '.*' '.*'"
+    )))
+}
+
+impl Inner {
+    /// Without a `vhost`, the call is about all of them.
+    pub(super) async fn migrate(&self, vhost: Option<String>, call: MigrateCall) -> Rows {
+        let started = self.migrations.thread.get().and_then(|(thread, node)| Some((thread, node.upgrade()?)));
+        let (thread, node) = started.ok_or_else(|| Failure::new(status::TEMPORARY, "the node has not started yet"))?;
+        let (rows_tx, rows_rx) = oneshot::channel();
+        thread
+            .spawn_fn(|| drop(actix_rt::spawn(async move { rows_tx.send(Box::pin(node.command(vhost, call)).await) })));
+        let rows = rows_rx.await.map_err(|_| Failure::new(status::SOFTWARE, "the request has crashed"))??;
+        Ok(rows.iter().map(json).collect())
+    }
+
+    async fn command(&self, named: Option<String>, call: MigrateCall) -> Result<Vec<MigrationRow>, Failure> {
+        // The named vhost, or all whose stage the command is for.
+        let select = |suits: fn(Stage) -> bool, otherwise: &str| {
+            let catalog = self.view.catalog();
+            let all =
+                catalog.migrations().filter(|(vhost, _)| named.as_deref().is_none_or(|named| named == vhost.as_str()));
+            let (chosen, others): (Vec<_>, Vec<_>) = all.partition(|(_, record)| suits(record.stage));
+            match (chosen.is_empty(), others.first(), &named) {
+                (false, ..) => Ok(chosen.into_iter().map(|(vhost, record)| (vhost.clone(), record.clone())).collect()),
+                (_, Some((vhost, record)), _) => {
+                    Err(refused(format!("the migration of vhost '{vhost}' is {}: {otherwise}", record.stage.name())))
+                }
+                (_, _, Some(named)) => Err(refused(format!("vhost '{named}' is not being migrated"))),
+                _ if otherwise.is_empty() => Ok(Vec::new()),
+                _ => Err(refused("no vhost is being migrated")),
+            }
+        };
+        let chosen = match call {
+            MigrateCall::Start { url, password, amqp, is_plan } => {
+                let api = Api::log_in(url.reveal(), password.reveal(), &self.migrations.tls).await?;
+                return self.start(api, &amqp, named, is_plan).await;
+            }
+            MigrateCall::Status => select(|_| true, "")?,
+            MigrateCall::Switch { force, pause_ms_max } => {
+                let suits = |stage| !matches!(stage, Stage::Aborted | Stage::Unlocking { is_aborted: true });
+                let chosen = select(suits, "`migrate start` begins it again")?;
+                self.switch(&chosen, force, pause_ms_max).await?;
+                chosen
+            }
+            MigrateCall::Finish { force: true, .. } if named.is_none() => {
+                return Err(Failure::new(status::USAGE, "--force leaves messages behind, so it needs -p VHOST"));
+            }
+            MigrateCall::Finish { now, force } => {
+                let chosen = select(if force { |_| true } else { Stage::has_moved }, "`migrate switch` comes first")?;
+                for (vhost, _) in &chosen {
+                    self.update(vhost, |record| {
+                        let mut next = record.at(if force { Stage::Done } else { record.stage });
+                        next.switch.is_hurried |= now;
+                        Ok(next)
+                    })
+                    .await?;
+                }
+                self.await_stage(&chosen, |stage| stage == Stage::Done, WAIT / 2).await?;
+                chosen
+            }
+            MigrateCall::Abort => {
+                let too_late = "messages have moved, so it cannot be aborted";
+                let chosen = select(|stage| !stage.has_moved(), too_late)?;
+                for (vhost, _) in &chosen {
+                    self.update(vhost, |record| match record.stage {
+                        stage if stage.has_moved() => Err(refused(format!("vhost '{vhost}': {too_late}"))),
+                        stage if stage.is_relayed() => Ok(record.at(Stage::Aborted)),
+                        _ => Ok(record.at(Stage::Unlocking { is_aborted: true })),
+                    })
+                    .await?;
+                }
+                self.await_stage(&chosen, |stage| stage == Stage::Aborted, WAIT).await?;
+                chosen
+            }
+        };
+        Ok(self.migration_rows(&chosen).await)
+    }
+
+    async fn start(
+        &self,
+        mut api: Api,
+        amqp: &[String],
+        named: Option<String>,
+        is_plan: bool,
+    ) -> Result<Vec<MigrationRow>, Failure> {
+        let (catalog, began) = (self.view.catalog(), Instant::now());
+        if api.source.cluster_id.ends_with(catalog.cluster_id()) {
+            return Err(refused(format!("{} is this cluster itself", shown(&api.source))));
+        }
+        let (export, export_ms) = (api.get("definitions").await?, began.elapsed().as_millis() as u64);
+        let all = items(&export["vhosts"]).iter().map(|vhost| text(vhost, "name"));
+        let is_over = |vhost| catalog.migration(vhost).is_some_and(|record| record.stage == Stage::Done);
+        let vhosts: Vec<&str> =
+            all.filter(|vhost| named.as_deref().map_or_else(|| !is_over(vhost), |named| named == *vhost)).collect();
+        let Some(first) = vhosts.first() else {
+            let which = named.map_or_else(|| "that has not moved".to_owned(), |named| format!("'{named}'"));
+            return Err(refused(format!("{} has no vhost {which}", shown(&api.source))));
+        };
+        vhosts.iter().try_for_each(|vhost| check_rights(&export, vhost, &api.source.user))?;
+        api.discover(amqp, first).await?;
+        let (mut chosen, mut rows, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for vhost in vhosts.into_iter().map(VhostName::from) {
+            let (known, clients) = (catalog.migration(&vhost), self.clients_of(&vhost).await);
+            let mut record = known.cloned().unwrap_or_default();
+            if known.is_none() {
+                if let Some(client) = clients.first() {
+                    return Err(refused(format!("vhost '{vhost}' is in use here, by {}", describe_own(client))));
+                }
+                self.check_empty(
+                    catalog.all_queues().filter(|queue| queue.vhost == vhost).map(|queue| queue.group).collect(),
+                )
+                .await?;
+            }
+            if known.is_some_and(|known| known.stage == Stage::Done) {
+                return Err(refused(format!("vhost '{vhost}' has moved here already")));
+            } else if known.is_some_and(|known| known.source.cluster_id != api.source.cluster_id) {
+                return Err(refused(format!(
+                    "vhost '{vhost}' moves in from another cluster, {}",
+                    shown(&record.source)
+                )));
+            }
+            // In later stages, the command only renews the source's addresses and password.
+            record.source = api.source.clone();
+            if record.stage.is_relayed() {
+                (record.stage, record.is_whole, record.switch) = (Stage::Copying, named.is_none(), Switch::default());
+                let mut listing = Listing::of(&api, &vhost, &record).await?;
+                count(&api, (&vhost, &record), &mut listing).await?;
+                let (pause_ms, mut notes) = findings::of(&vhost, &listing, (&export, export_ms), &api.source.user);
+                notes.extend(self.copy_definitions((&vhost, &mut record.clone()), &export, &listing, true).await?);
+                bytes += findings::bytes(&listing);
+                let mut row = row_of(&vhost, &record.at(Stage::Relaying), &clients);
+                (row.notes, row.direct, row.queues) = (notes, listing.direct_clients(&clients), backlogs(&listing));
+                if is_plan {
+                    (row.state, row.pause_ms) = ("planned".to_owned(), Some(pause_ms));
+                    "Nothing was changed. Next: `warrenctl migrate start`.".clone_into(&mut row.next);
+                }
+                rows.push(row);
+            } else {
+                rows.push(row_of(&vhost, &record, &clients));
+            }
+            chosen.push((vhost, record));
+        }
+        self.check_disks(bytes).await?;
+        if !is_plan {
+            for (vhost, record) in &chosen {
+                self.store_migration(vhost, record.clone()).await?;
+                // A client may have come in since the check.
+                if catalog.migration(vhost).is_none() {
+                    self.close_connections(Some(vhost.to_string()), None, "a migration begins".to_owned(), None)
+                        .await?;
+                }
+            }
+            self.await_stage(&chosen, |stage| stage != Stage::Copying, WAIT).await?;
+        }
+        Ok(rows)
+    }
+
+    async fn switch(&self, chosen: &[(VhostName, Migration)], force: bool, pause_ms_max: u64) -> Result<(), Failure> {
+        self.await_stage(chosen, |stage| !matches!(stage, Stage::Copying | Stage::Unlocking { .. }), WAIT).await?;
+        let (mut prepared, mut bytes) = (Vec::new(), 0);
+        for (vhost, _) in chosen {
+            if let Some(mut record) = self.migration(vhost).filter(|record| record.stage == Stage::Relaying) {
+                bytes += self.prepare_switch(vhost, &mut record, force).await?;
+                prepared.push((vhost, record));
+            }
+        }
+        self.check_disks(bytes).await?;
+        for (vhost, mut record) in prepared {
+            (record.switch.began_ms, record.switch.pause_ms_max) = (clock::now_ms(), pause_ms_max);
+            self.store_migration(vhost, record.at(Stage::Locking)).await?;
+        }
+        let has_ended = |stage| !matches!(stage, Stage::Locking | Stage::Moving);
+        self.await_stage(chosen, has_ended, WAIT + Duration::from_millis(pause_ms_max)).await?;
+        self.await_stage(chosen, Stage::is_open, Duration::ZERO).await
+    }
+
+    /// Does all that can be done before the pause, and notes in the record what the pause destroys: who is connected, and
+    /// which queues have consumers. Returns the size of the backlog.
+    async fn prepare_switch(&self, vhost: &VhostName, record: &mut Migration, force: bool) -> Result<u64, Failure> {
+        let api = Api::new(record.source.clone(), &self.migrations.tls);
+        let mut tries = 0..5;
+        // A client that connects between the two lists looks like a direct one.
+        let (mut listing, relayed, direct) = loop {
+            let (listing, relayed) = (Listing::of(&api, vhost, record).await?, self.clients_of(vhost).await);
+            match listing.direct_clients(&relayed) {
+                direct if force || direct.is_empty() => break (listing, relayed, direct),
+                _ if tries.next().is_some() => sleep(TICK).await,
+                direct => {
+                    return Err(refused(format!(
+                        "clients of vhost '{vhost}' still connect to the source directly; --force locks them out:\n  {}",
+                        direct.join("\n  ")
+                    )));
+                }
+            }
+        };
+        let export = api.get("definitions").await?;
+        check_rights(&export, vhost, &api.source.user)?;
+        self.copy_definitions((vhost, &mut record.clone()), &export, &listing, true).await?;
+        self.copy_definitions((vhost, record), &export, &listing, false).await?;
+        count(&api, (vhost, record), &mut listing).await?;
+        record.switch =
+            Switch { clients: relayed.iter().map(describe_own).chain(direct).collect(), ..Switch::default() };
+        for queue in listing.shared_queues() {
+            let name = text(queue, "name");
+            let may_look = findings::messages(queue) > 0
+                && !findings::is_below(queue, "delivery-limit", findings::DELIVERY_LIMIT_MIN);
+            let is_timed = findings::may_be_timed(queue)
+                && (setting(queue, "message-ttl").is_some() || (may_look && api.does_head_expire(vhost, name).await?));
+            let account = Account { had_consumers: findings::is_consumed(queue), is_timed, ..Account::default() };
+            record.switch.queues.extend((account != Account::default()).then(|| (name.to_owned(), account)));
+        }
+        Ok(findings::bytes(&listing))
+    }
+
+    /// Refuses if one of these queues has messages, or does not say.
+    pub(super) async fn check_empty(&self, groups: Vec<u64>) -> Result<(), Failure> {
+        if groups.is_empty() {
+            return Ok(());
+        }
+        let (catalog, replicas) = (self.view.catalog(), self.replicas_of(groups.clone()).await);
+        for queue in groups.iter().filter_map(|group| catalog.queue_by_group(*group)) {
+            let counts = replicas
+                .get(&queue.group)
+                .into_iter()
+                .flatten()
+                .map(|one| one.ready + one.unacked + one.resting + one.dead);
+            match counts.max() {
+                Some(0) => {}
+                Some(count) => {
+                    return Err(refused(format!("{} is in use here: it has {count} messages", queue.resource())));
+                }
+                None => return Err(Failure::new(status::TEMPORARY, format!("{} does not answer", queue.resource()))),
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses unless each node has room for its share of a backlog of this size.
+    async fn check_disks(&self, bytes: u64) -> Result<(), Failure> {
+        let nodes = self.names().len();
+        // A message is in the write-ahead log and in a table for a while.
+        let needed = 2 * bytes * self.info.group_size.min(nodes) as u64 / nodes as u64;
+        for NodeFacts { name, disk_free, disk_free_min, disk_alarm, memory_alarm, .. } in
+            self.read_all(Question::Node).await
+        {
+            let room = disk_free.saturating_sub(disk_free_min);
+            if room < needed || disk_alarm {
+                let (room, needed) = (room >> 20, needed.div_ceil(1 << 20));
+                return Err(refused(format!(
+                    "node {name} has too little disk space: {room} MiB above its limit, and the messages need {needed} MiB"
+                )));
+            } else if memory_alarm {
+                return Err(refused(format!("node {name} has a memory alarm, and would take no messages")));
+            }
+        }
+        Ok(())
+    }
+
+    fn migration(&self, vhost: &str) -> Option<Migration> {
+        self.view.catalog().migration(vhost).cloned()
+    }
+
+    async fn store_migration(&self, vhost: &VhostName, record: Migration) -> Result<(), Failure> {
+        let (before, stage) = (self.view.catalog().stage(vhost), record.stage);
+        self.submit(record.store(vhost)).await?;
+        if stage != before {
+            tracing::info!(%vhost, ?stage, "a migration has entered a stage");
+        }
+        Ok(())
+    }
+
+    /// Changes the record, whatever its driver stores meanwhile.
+    async fn update(
+        &self,
+        vhost: &VhostName,
+        edit: impl Fn(&Migration) -> Result<Migration, Failure>,
+    ) -> Result<(), Failure> {
+        while let Some(record) = self.migration(vhost) {
+            let stored = self.store_migration(vhost, edit(&record)?).await;
+            if stored.is_ok() || self.migration(vhost) == Some(record) {
+                return stored;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails with what holds a migration up, unless all reach such a stage in time.
+    async fn await_stage(
+        &self,
+        chosen: &[(VhostName, Migration)],
+        is_reached: fn(Stage) -> bool,
+        within: Duration,
+    ) -> Result<(), Failure> {
+        let began = Instant::now();
+        while let Some(late) = chosen.iter().find(|(vhost, _)| !is_reached(self.view.catalog().stage(vhost))) {
+            if began.elapsed() >= within
+                && let Some(MigrationRow { vhost, state, notes, .. }) =
+                    self.migration_rows(std::slice::from_ref(late)).await.pop()
+            {
+                let lines = [vec![format!("the migration of vhost '{vhost}' is {state}")], notes].concat();
+                return Err(Failure::new(status::TEMPORARY, lines.join("\n  ")));
+            } else if self.migration(&late.0).is_none() {
+                return Err(refused(format!("vhost '{}' was deleted", late.0)));
+            }
+            sleep(TICK).await;
+        }
+        Ok(())
+    }
+
+    async fn clients_of(&self, vhost: &str) -> Vec<ConnectionRow> {
+        let mut rows: Vec<ConnectionRow> = self.read_all(Question::Connections).await;
+        rows.retain(|row| row.vhost == vhost && !["closing", "closed"].contains(&row.state.as_str()));
+        rows
+    }
+
+    async fn migration_rows(&self, chosen: &[(VhostName, Migration)]) -> Vec<MigrationRow> {
+        let mut rows = Vec::new();
+        for (vhost, _) in chosen {
+            let progress: Vec<Option<Progress>> = self.read_all(Question::Migration { vhost: vhost.to_string() }).await;
+            let (Some(mut record), clients) = (self.migration(vhost), self.clients_of(vhost).await) else { continue };
+            let mut notes = Vec::new();
+            if let Some(progress) = progress.into_iter().flatten().find(|progress| progress.stage == record.stage) {
+                (record.switch.queues, notes) = (progress.accounts, progress.notes);
+            }
+            if record.stage.is_open() {
+                for queue in self.view.catalog().queues(vhost).filter(|queue| queue.exclusive_owner.is_none()) {
+                    record.switch.queues.entry(queue.name.to_string()).or_default();
+                }
+            }
+            let mut row = row_of(vhost, &record, &clients);
+            row.notes.extend(notes);
+            if record.stage == Stage::Relaying {
+                match Listing::of(&Api::new(record.source.clone(), &self.migrations.tls), vhost, &record).await {
+                    Ok(listing) => (row.direct, row.queues) = (listing.direct_clients(&clients), backlogs(&listing)),
+                    Err(failure) => row.notes.push(failure.text),
+                }
+            }
+            rows.push(row);
+        }
+        rows
+    }
+}
+
+fn backlogs(listing: &Listing) -> Vec<MovedRow> {
+    let row = |queue| MovedRow {
+        queue: text(queue, "name").to_owned(),
+        left: findings::messages(queue),
+        ..MovedRow::default()
+    };
+    listing.shared_queues().map(row).collect()
+}
+
+/// What the record says, and this cluster's `clients` of the vhost.
+fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionRow]) -> MigrationRow {
+    let (switch, stage) = (&record.switch, record.stage);
+    let back: BTreeSet<String> = clients.iter().map(describe_own).collect();
+    let queue = |(name, account): (&String, &Account)| {
+        let remark = match account {
+            Account { is_timed: true, moved: 0, .. } => "its messages expire at the source, and move on from there",
+            Account { is_overtaken: true, .. } if stage.is_open() => "new messages may have overtaken old ones",
+            _ => "",
+        };
+        let Account { found, moved, left, .. } = *account;
+        MovedRow { queue: name.clone(), found, moved, left, remark: remark.to_owned() }
+    };
+    let next = match stage {
+        Stage::Relaying => "Next: point the applications at this cluster, and then run `warrenctl migrate switch`.",
+        Stage::Copying | Stage::Locking | Stage::Unlocking { .. } | Stage::Moving => "This step ends by itself.",
+        Stage::Aborted => "Clients are still relayed. Point them at the source, and then delete the virtual host here.",
+        Stage::Draining => "This cluster serves the virtual host. Keep the source running until the state is `done`.",
+        Stage::Done => "The migration has ended. The source is no longer used.",
+    };
+    MigrationRow {
+        vhost: vhost.to_owned(),
+        state: stage.name().to_owned(),
+        source: shown(&record.source).to_owned(),
+        pause_ms: switch.pause_ms,
+        relayed: clients.iter().filter(|client| client.state == "relayed").count() as u64,
+        direct: Vec::new(),
+        missing: switch.clients.difference(&back).filter(|_| stage.is_open()).cloned().collect(),
+        notes: Some(&switch.failure).filter(|failure| !failure.is_empty()).into_iter().cloned().collect(),
+        queues: switch.queues.iter().filter(|_| stage.has_moved()).map(queue).collect(),
+        next: next.to_owned(),
+    }
+}

@@ -1,0 +1,65 @@
+//! A client of a vhost that moves in from another broker is relayed to that broker, or waits for the switch to end.
+
+use bytes::Bytes;
+use warren_core::metadata;
+
+use super::{Phase, Reason, Refusal, Session};
+
+/// How long a client may wait. A switch that cannot go on is undone in half of this time.
+const WAIT_MS_MAX: u64 = 60_000;
+
+impl Session {
+    /// The `channel_max` and `frame_max` to offer. The client has not named its vhost yet, so every broker that it may be
+    /// relayed to must accept them.
+    pub fn offered_limits(&mut self) -> (u16, u32) {
+        fn lower<T: Ord + Default>(one: T, other: T) -> T {
+            [one, other].into_iter().filter(|limit| *limit != T::default()).min().unwrap_or_default()
+        }
+        let catalog = self.catalog();
+        let pending = catalog.migrations().filter(|(_, migration)| !migration.stage.has_moved());
+        pending.fold((self.limits.channel_max, self.limits.frame_max), |(channels, frame), (_, migration)| {
+            (lower(channels, migration.source.channel_max), lower(frame, migration.source.frame_max))
+        })
+    }
+
+    /// Returns whether the vhost's migration keeps the session from opening it now.
+    pub(super) fn awaits_migration(&mut self, vhost: &str) -> Result<bool, Refusal> {
+        let catalog = self.catalog();
+        let stage = catalog.stage(vhost);
+        if self.login.is_internal {
+            return if stage.has_moved() { Ok(false) } else { Err(metadata::Refusal::Migrating(vhost.into()).into()) };
+        }
+        // The switch copies the users again.
+        if catalog.user(&self.user).is_some_and(|user| user.password_epoch != self.login.password_epoch)
+            && self.phase != Phase::Opening
+        {
+            return Err(Refusal::new(Reason::Forced, format!("the password of user '{}' has changed", self.user)));
+        }
+        if !stage.is_open() {
+            if self.phase == Phase::Opening {
+                (self.vhost, self.deadline_ms) = (vhost.into(), Some(self.now_ms + WAIT_MS_MAX));
+            }
+            self.phase = if stage.is_relayed() { Phase::Dialing } else { Phase::Switching };
+        }
+        Ok(!stage.is_open())
+    }
+
+    /// The password that the client has logged in with; `None` after a login by certificate.
+    pub(crate) fn password(&self) -> Option<Bytes> {
+        self.login.password.clone()
+    }
+
+    /// Ends [`Phase::Dialing`].
+    pub(crate) fn on_dialed(&mut self, result: Result<(), Refusal>) {
+        match result {
+            _ if self.phase != Phase::Dialing => {}
+            // The client must not learn of the lock: many give up for good when they are refused.
+            _ if !self.catalog().stage(&self.vhost).is_relayed() => self.phase = Phase::Switching,
+            Ok(()) => {
+                tracing::info!(peer = %self.origin.peer, user = %self.user, vhost = %self.vhost, "connection relayed");
+                (self.phase, self.deadline_ms, self.login.password) = (Phase::Relayed, None, None);
+            }
+            refused => self.on_opened(refused),
+        }
+    }
+}

@@ -61,7 +61,6 @@ impl Listed {
             ("timestamp", json!(timestamp)),
             ("forwarded", json!(status.forwarded)),
             ("unroutable", json!(status.unroutable)),
-            ("dropped", json!(status.dropped)),
             ("unconfirmed", json!(status.unconfirmed)),
             ("oldest_unconfirmed_ms", json!(status.oldest_unconfirmed_ms)),
             ("backlog", json!(status.backlog)),

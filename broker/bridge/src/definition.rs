@@ -37,6 +37,8 @@ pub struct Bridge {
     pub user: Option<UserName>,
     /// Why the bridge does not run at all.
     pub halt: Option<String>,
+    /// See [`Parameter::substitute`].
+    pub(crate) substitute: Option<Box<(String, String)>>,
     pub job: Job,
 }
 
@@ -81,6 +83,7 @@ impl Bridge {
                 [] => parameter.is_stopped.then(restored),
                 _ => Some(format!("its definition is invalid: {}", faults.join("; "))),
             },
+            substitute: parameter.substitute.clone(),
             job,
         }
     }

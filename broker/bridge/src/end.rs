@@ -265,9 +265,19 @@ impl Port for End {
             Side::Remote { connection, consumer } => connection.send(&match command {
                 Command::Consume(Consumer { queue, tag, arguments, prefetch, .. }) => {
                     connection.send(&Method::BasicQos { prefetch_size: 0, prefetch_count: prefetch, global: false });
-                    let consumer_tag = consumer.insert(tag).clone();
+                    let (replaced, consumer_tag) = (consumer.replace(tag.clone()), tag);
                     let (no_local, no_ack, exclusive, no_wait) = Default::default();
-                    Method::BasicConsume { queue, consumer_tag, no_local, no_ack, exclusive, no_wait, arguments }
+                    connection.send(&Method::BasicConsume {
+                        queue,
+                        consumer_tag,
+                        no_local,
+                        no_ack,
+                        exclusive,
+                        no_wait,
+                        arguments,
+                    });
+                    let Some(consumer_tag) = replaced else { return };
+                    Method::BasicCancel { consumer_tag, no_wait: true }
                 }
                 Command::Cancel(consumer_tag) => {
                     *consumer = None;
@@ -278,6 +288,10 @@ impl Port for End {
                 Command::GiveBack(delivery_tag) => Method::BasicNack { delivery_tag, multiple: true, requeue: true },
             }),
         }
+    }
+
+    fn replaces_consumer(&self) -> bool {
+        !self.is_local()
     }
 
     fn has_room(&self, message: &Message) -> bool {
@@ -327,8 +341,16 @@ async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr,
             let new = NewQueue { name: queue, durable, exclusive, auto_delete, arguments };
             session.declare_queue(channel, &new, true)
         }
-        Method::QueueBind { queue, exchange, routing_key, arguments, .. } => {
-            session.bind(channel, exchange, Destination::Queue(queue.as_str().into()), (routing_key, arguments), true)
+        Method::QueueBind { queue, exchange, routing_key, arguments, .. }
+        | Method::QueueUnbind { queue, exchange, routing_key, arguments } => {
+            let is_bound = matches!(method, Method::QueueBind { .. });
+            session.bind(
+                channel,
+                exchange,
+                Destination::Queue(queue.as_str().into()),
+                (routing_key, arguments),
+                is_bound,
+            )
         }
         Method::QueueDelete { queue, .. } => session.delete_queue(channel, queue, Default::default()),
         Method::ExchangeDeclare { exchange, passive: true, .. } => {

@@ -99,7 +99,13 @@ impl<'a> ExchangeLink<'a> {
         // The bindings of an earlier start serve until they are replaced, so messages need not wait for that.
         let is_outdated = this.find_inner(&mut source).await? != (false, false);
         // This also opens the channel again, which a passive declaration may have closed.
-        source.call(declaration(&this.queue, Some(&this.queue_arguments()))).await?;
+        match source.call(declaration(&this.queue, Some(&this.queue_arguments()))).await {
+            // The upstream was edited. Only a deletion, with the messages, could change the queue.
+            Err(error) if error.is(ReplyCode::PreconditionFailed) && error.text.contains("inequivalent") => {
+                report.status().warning = format!("its queue keeps its earlier arguments: {}", error.text);
+            }
+            declared => drop(declared?),
+        }
         if source.find(exchange_declaration(&link.remote, None)).await?.is_none() {
             let catalog = dial.context.catalog();
             let local = catalog.expect_exchange(dial.vhost, &link.local)?;

@@ -2,7 +2,7 @@
 //!
 //! A bridge with a queue of this cluster at one end belongs on that queue's leader, so that its messages cross the
 //! network less often. Any other belongs on one of the reachable nodes, by rendezvous hashing: when a node goes, only its
-//! own bridges move.
+//! own bridges move. A shovel from another broker's queue moves only when it must.
 //!
 //! A node runs a bridge only while it has the [`Claim`] in the metadata. An owner hands a bridge over by stopping it and
 //! releasing the claim, so order is kept and nothing is repeated. An owner that cannot be reached is not waited for: its
@@ -44,8 +44,9 @@ pub enum Effect {
     Start(Box<Assignment>),
     /// Stop the bridge with this number.
     Stop(u64, Stop),
-    /// Delete the queue at the source that this former definition has declared. [`Ownership::on_ended`] must follow.
-    CleanUp(u64, Box<Bridge>),
+    /// Delete what this former definition has declared at the source, unless the present one uses it.
+    /// [`Ownership::on_ended`] must follow.
+    CleanUp(u64, Box<Bridge>, Option<Box<Bridge>>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,7 +74,16 @@ impl Assignment {
 
     /// The change that stores a checkpoint, unless this owner is fenced by then. `None` if the bridge keeps none.
     pub fn record(&self, checkpoint: Checkpoint) -> Option<Change> {
-        let parameter = Parameter { checkpoint: Some(checkpoint), ..self.parameter.as_deref()?.clone() };
+        self.store(Some(checkpoint), None)
+    }
+
+    /// See [`ClaimStep::Record`].
+    pub(crate) fn store(
+        &self,
+        checkpoint: Option<Checkpoint>,
+        substitute: Option<Box<(String, String)>>,
+    ) -> Option<Change> {
+        let parameter = Parameter { checkpoint, substitute, ..self.parameter.as_deref()?.clone() };
         Some(Change::Claim { bridge: self.owner.bridge, epoch: self.owner.epoch, step: ClaimStep::Record(parameter) })
     }
 }
@@ -144,8 +154,11 @@ impl Ownership {
         for (&number, entry) in &mut self.entries {
             let rank = |(process, drains): &&(NodeIncarnation, bool)| (!drains, weight(number, process.node));
             let is_chosen = || nodes.iter().max_by_key(rank).is_some_and(|(process, _)| *process == own);
-            let belongs_here = !facts.is_retiring && entry.group.map_or_else(is_chosen, facts.leads);
             let is_owner = entry.claim.owner == Some(own);
+            let stays = entry.bridge.as_ref().is_some_and(is_sticky)
+                && entry.claim.owner.is_some_and(|owner| nodes.contains(&(owner, false)));
+            let belongs_here =
+                !facts.is_retiring && if stays { is_owner } else { entry.group.map_or_else(is_chosen, facts.leads) };
             entry.wanted_since_ms = entry.wanted_since_ms.or(Some(now_ms)).filter(|_| belongs_here);
             let step = if let Some(task) = &mut entry.task {
                 let stop = match is_owner {
@@ -224,7 +237,7 @@ impl Entry {
             return Some(step.clone());
         }
         out.push(match (self.obsolete.take(), &self.bridge) {
-            (Some(obsolete), _) => Effect::CleanUp(number, Box::new(obsolete)),
+            (Some(obsolete), next) => Effect::CleanUp(number, Box::new(obsolete), next.clone().map(Box::new)),
             (None, None) => return Some(ClaimStep::Forget),
             (None, Some(_)) if !belongs_here => return Some(ClaimStep::Release),
             (None, Some(bridge)) => Effect::Start(Box::new(Assignment {
@@ -252,7 +265,15 @@ fn weight(number: u64, node: NodeId) -> u64 {
     mix(mix(number ^ mix(node)))
 }
 
-/// Whether `former` has a queue of its own at its source, which its successor does not use.
+/// Whether a bridge stays with its owner until that drains or goes. Another broker's queue may be auto-delete, which a
+/// passive declaration does not show, and would then go with the shovel's consumer.
+fn is_sticky(bridge: &Bridge) -> bool {
+    let is_remote_queue =
+        |source: &Address| source.queue.is_some() && source.uris.iter().any(|uri| !uri.host.is_empty());
+    !bridge.is_mover() && matches!(&bridge.job, Job::Shovel(shovel) if is_remote_queue(&shovel.source))
+}
+
+/// Whether `former` has a queue or a binding of its own at its source, which its successor does not use.
 fn leaves_queue(former: &Bridge, successor: Option<&Bridge>) -> bool {
     former.halt.is_none()
         && match (&former.job, successor.map(|successor| &successor.job)) {

@@ -25,6 +25,12 @@ pub trait Port {
     /// A failure shows in [`Port::check`].
     fn send(&mut self, command: Command);
 
+    /// Whether [`Command::Consume`] with a new tag also ends the present consumer, once the new one has started. Another
+    /// broker would delete an auto-delete queue between a cancel and the next consumer.
+    fn replaces_consumer(&self) -> bool {
+        false
+    }
+
     /// Whether the message may be published now.
     fn has_room(&self, message: &Message) -> bool;
 
@@ -75,10 +81,8 @@ pub enum Event {
     Confirmed(u64, bool),
     /// It is not known which queues have these publishes.
     Refused(u64, bool),
-    /// No queue has taken one of the unconfirmed messages. This and the next two precede the confirm.
+    /// No queue has taken one of the unconfirmed messages. This and the next one precede the confirm.
     Returned,
-    /// The publish with this sequence number is routed to so many local queues, more than one.
-    Shared(u64, u32),
     /// A local queue has not taken the publish with this sequence number.
     Missed(u64, NackCause),
 }

@@ -242,7 +242,9 @@ impl Pump {
                         message.note.get_or_insert_default().needs_consumer = true;
                     }
                     if self.plan.is_stream {
-                        self.next_offset = offset_of(&message)?.map(|offset| offset + 1);
+                        let offset = offset_of(&message)?;
+                        self.next_offset = offset.map(|offset| offset + 1);
+                        self.memory.checkpoint.offset = self.memory.checkpoint.offset.or(offset);
                     }
                     self.sender.push(message, destination, input.now_ms);
                 }
@@ -265,7 +267,7 @@ impl Pump {
             return;
         }
         self.is_idle = self.backlog.replace((ready, now_ms)).is_some_and(|(before, _)| before == ready);
-        self.memory.checkpoint = progress;
+        self.memory.checkpoint = Checkpoint { offset: progress.offset.or(self.memory.checkpoint.offset), ..progress };
         if self.plan.delete_after != DeleteAfter::QueueLength {
             return;
         }
@@ -295,12 +297,14 @@ impl Pump {
             demand,
         ];
         let limit = limits.into_iter().flatten().min();
-        if let Some(Consuming { tag, .. }) = self.consumer.take_if(|consumer| {
+        let ended = self.consumer.take_if(|consumer| {
             // A consumer's prefetch limit cannot change, but a new consumer has a new one.
             let is_short = limit.is_none_or(|limit| limit.min(u16::MAX.into()) >= 2 * u64::from(consumer.prefetch))
                 || self.sender.is_crowded(consumer.after, usize::from(consumer.prefetch / 2));
             is_paused || (is_short && consumer.prefetch > 0 && !self.plan.is_stream)
-        }) {
+        });
+        let may_replace = !is_paused && demand.is_none() && self.sender.is_refused() && source.replaces_consumer();
+        if let Some(Consuming { tag, .. }) = ended.filter(|ended| !may_replace || ended.after == self.last_tag) {
             self.request = Some(Request::Cancel);
             source.send(Command::Cancel(tag));
         } else if self.consumer.is_none()
@@ -376,7 +380,6 @@ impl Pump {
     pub(crate) fn report(&mut self, status: &mut Status, now_ms: u64) {
         status.forwarded += std::mem::take(&mut self.forwarded);
         status.unroutable += std::mem::take(&mut self.sender.unroutable);
-        status.dropped += std::mem::take(&mut self.sender.dropped);
         status.unconfirmed = self.sender.len() as u64;
         status.oldest_unconfirmed_ms = self.sender.oldest().map_or(0, |(_, taken_ms)| now_ms - taken_ms);
         (status.backlog, status.remaining) = (self.backlog.map(|(ready, _)| ready), self.progress.remaining);

@@ -33,7 +33,7 @@ pub(crate) struct Run {
     pub(crate) assignment: Assignment,
     pub(crate) report: Report,
     stop: watch::Receiver<Option<Stop>>,
-    memory: watch::Sender<Memory>,
+    pub(crate) memory: watch::Sender<Memory>,
     /// The checkpoint that the metadata have.
     recorded: watch::Sender<Checkpoint>,
     /// Is told when the destination queue has to be declared again.
@@ -222,11 +222,7 @@ impl Run {
         if pump.take_missing_queue() {
             self.missing_queue.notify_one();
         }
-        let dropped = self.report.status().dropped;
         pump.report(&mut self.report.status(), now_ms);
-        if let count @ 1.. = self.report.status().dropped - dropped {
-            tracing::warn!(bridge = self.assignment.bridge.key, count, "a queue that stays full misses messages");
-        }
         match destination.blocked() {
             Some(alarm) => self.report.enter(State::Blocked, &format!("the destination is blocked: {alarm}")),
             None if pump.is_refused() => {
@@ -242,18 +238,18 @@ impl Run {
     }
 }
 
-/// Deletes what a bridge has declared for itself at its source, with the messages that wait there.
-pub(crate) async fn clean_up(context: Rc<Context>, bridge: Bridge) {
+/// Deletes what a bridge has declared for itself at its source, unless its `successor` uses it.
+pub(crate) async fn clean_up(context: Rc<Context>, bridge: Bridge, successor: Option<Box<Bridge>>) {
     let name = bridge.connection_name();
     let dial = Dial::of(&context, &bridge, &name);
     let delete = async {
         match &bridge.job {
-            Job::Shovel(shovel) => shovel::clean_up(dial, &bridge, shovel).await,
+            Job::Shovel(shovel) => shovel::clean_up(dial, &bridge, shovel, successor.as_deref()).await,
             Job::Link(link) => federation::clean_up(dial, link).await,
         }
     };
     if let Err(error) = timeout(CLEAN_UP_TIMEOUT, Box::pin(delete)).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
     {
-        tracing::warn!(vhost = %bridge.vhost, bridge = name, reason = error.text, "a bridge's queue stays at its source");
+        tracing::warn!(vhost = %bridge.vhost, bridge = name, reason = error.text, "a bridge's queue or binding stays at its source");
     }
 }

@@ -1,13 +1,14 @@
 //! What a shovel declares, and how it changes its messages.
 
-use warren_codec::amqp091::{ReplyCode, ShortStr, Table};
-use warren_core::metadata::Kind;
+use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
+use warren_core::metadata::arguments::age_ms;
+use warren_core::metadata::{Checkpoint, Kind, StreamStart};
 use warren_runtime::clock;
 
-use crate::definition::{Address, Bridge, Shovel};
-use crate::end::{Dial, End, declaration, flagged_declaration, queue_binding, queue_deletion};
+use crate::definition::{Address, Bridge, Job, Shovel};
+use crate::end::{Dial, End, declaration, queue_binding, queue_deletion};
 use crate::ownership::number_of;
-use crate::port::{Consumer, Message, Port as _, Result, prepend};
+use crate::port::{Consumer, Error, Message, Port as _, Result, prepend};
 use crate::pump::{Plan, STREAM_OFFSET};
 use crate::run::{Connected, Run};
 
@@ -35,28 +36,61 @@ pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Resul
     run.pump(connected, edit, declare_again).await
 }
 
-pub(crate) async fn clean_up(dial: Dial<'_>, bridge: &Bridge, shovel: &Shovel) -> Result<()> {
-    let mut source = dial.open("source", &shovel.source.uris).await?;
-    source.call(queue_deletion(own_queue(dial, bridge, shovel, &source))).await.map(drop)
+/// Deletes a former definition's queue, or only its binding if the `successor` goes on with the queue.
+pub(crate) async fn clean_up(
+    dial: Dial<'_>,
+    bridge: &Bridge,
+    shovel: &Shovel,
+    successor: Option<&Bridge>,
+) -> Result<()> {
+    let (next, dial) = match successor {
+        Some(Bridge { job: Job::Shovel(next), user, .. }) if next.queue_place() == shovel.queue_place() => {
+            (Some(&**next), Dial { user: user.as_ref(), ..dial })
+        }
+        _ => (None, dial),
+    };
+    let mut source = dial.open("source", &next.unwrap_or(shovel).source.uris).await?;
+    let name = own_queue(dial, bridge, shovel, &source);
+    let queue = substitute(bridge, &name).unwrap_or(name);
+    let Some(((_, exchange, routing_key), (_, next_exchange, next_key))) =
+        shovel.subscription().zip(next.and_then(Shovel::subscription))
+    else {
+        return source.call(queue_deletion(queue)).await.map(drop);
+    };
+    // What both bindings match must not fall between them. The successor binds again, and reports a failure.
+    drop(source.call(queue_binding(&queue, &next_exchange, next_key)).await);
+    source.find(Method::QueueUnbind { queue, exchange, routing_key, arguments: Table::new() }).await.map(drop)
 }
 
 async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected> {
-    // The destination comes first, so that no message is taken in vain.
-    let destination = open_destination(dial, &shovel.destination).await?;
+    // The source comes first, so that the shovel's own queue does not expire while the destination is down.
     let mut source = dial.open("source", &shovel.source.uris).await?;
     let queue = match &shovel.source.queue {
         Some(queue) => declare(dial, &mut source, queue, &shovel.source).await?.0,
         None => subscribe(run, dial, shovel, &mut source).await?,
     };
+    let destination = open_destination(dial, &shovel.destination).await?;
     let is_stream = match source.view() {
         Some(view) => view.queue(&source.uri.vhost, &queue).is_some_and(|queue| queue.kind == Kind::Stream),
-        None => shovel.consumer_arguments.contains(STREAM_OFFSET),
+        None => {
+            shovel.consumer_arguments.contains(STREAM_OFFSET)
+                || Kind::of(&shovel.source.queue_arguments) == Kind::Stream
+        }
     };
+    let mut arguments = shovel.consumer_arguments.clone();
+    if is_stream {
+        // A shovel that is about to move has not started to read.
+        dial.context.next_decision().await;
+        let group = source.view().and_then(|view| Some(view.queue(&source.uri.vhost, &queue)?.group));
+        run.memory.send_modify(|memory| resume(shovel, (&queue, group), &mut memory.checkpoint, &mut arguments));
+    } else {
+        run.memory.send_modify(|memory| (memory.checkpoint.stream, memory.checkpoint.offset) = (None, None));
+    }
     let default_tag = || ShortStr::cut(&format!("shovel-{}", run.assignment.bridge.name));
     let consumer = Consumer {
         queue,
         tag: shovel.consumer_tag.clone().unwrap_or_else(default_tag),
-        arguments: shovel.consumer_arguments.clone(),
+        arguments,
         prefetch: shovel.flow.prefetch,
         owner: None,
     };
@@ -64,12 +98,40 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
     Ok(Connected { source, destination, plan, demand: None })
 }
 
+/// Makes a stream's consumer start where the shovel's first one did. The pump prefers the checkpoint's offset, if any.
+fn resume(shovel: &Shovel, (stream, group): (&str, Option<u64>), checkpoint: &mut Checkpoint, arguments: &mut Table) {
+    let places = Vec::from_iter(shovel.source.uris.iter().map(|uri| &uri.shown));
+    let source = number_of(&serde_json::json!([places, stream, *arguments.to_bytes()]).to_string());
+    let Some(start) = checkpoint.stream.as_mut().filter(|start| start.source == source) else {
+        (checkpoint.stream, checkpoint.offset) =
+            (Some(StreamStart { source, group, time_s: clock::wall_ms() / 1_000 }), None);
+        return;
+    };
+    // The stream was deleted and declared again, so all its messages are new.
+    if std::mem::replace(&mut start.group, group) != group {
+        checkpoint.offset = Some(0);
+    }
+    let back_ms = match arguments.get(STREAM_OFFSET).map_or(Some("next"), Value::as_str) {
+        // Without an offset, the first consumer has found no last message.
+        Some("next" | "last") => Some(0),
+        other => other.and_then(age_ms),
+    };
+    if let Some(back_ms) = back_ms {
+        arguments.insert(STREAM_OFFSET, Value::Timestamp(start.time_s.saturating_sub(back_ms / 1_000)));
+    }
+}
+
+/// The server-named queue that a shovel uses in place of its own queue `name`.
+fn substitute(bridge: &Bridge, name: &str) -> Option<ShortStr> {
+    bridge.substitute.as_deref().filter(|(replaced, _)| replaced == name).map(|(_, queue)| ShortStr::cut(queue))
+}
+
 /// The name of the queue in which a shovel collects an exchange's messages. It is the same for every owner.
 fn own_queue(dial: Dial<'_>, bridge: &Bridge, shovel: &Shovel, source: &End) -> ShortStr {
     // Other clusters may have the same shovel. A forced recovery only appends to the cluster's id.
     let catalog = dial.context.catalog();
     let cluster = catalog.cluster_id().split('.').next().filter(|_| !source.is_local()).unwrap_or_default();
-    let number = number_of(&format!("{cluster} {} {}", bridge.key, shovel.subscription().unwrap_or_default()));
+    let number = number_of(&format!("{cluster} {} {}", bridge.key, shovel.queue_place().unwrap_or_default()));
     ShortStr::cut(&format!("shovel: {:.50} {number:016x}", bridge.name))
 }
 
@@ -80,16 +142,33 @@ async fn subscribe(run: &Run, dial: Dial<'_>, shovel: &Shovel, source: &mut End)
     if !arguments.contains("x-expires") {
         arguments.insert("x-expires", QUEUE_EXPIRES_MS);
     }
-    let address = Address { queue_arguments: arguments, is_predeclared: Some(false), ..shovel.source.clone() };
+    let mut address = Address { queue_arguments: arguments, is_predeclared: Some(false), ..shovel.source.clone() };
     let name = own_queue(dial, &run.assignment.bridge, shovel, source);
-    let (queue, _) = match declare(dial, source, &name, &address).await {
-        // RabbitMQ's shovel only needs permissions for server-named queues.
-        Err(error) if error.is(ReplyCode::AccessRefused) => {
-            run.report.status().warning =
-                format!("it loses messages when it moves or reconnects, because its user may not declare '{name}'");
-            source.call(flagged_declaration(&ShortStr::empty(), Some(&Table::new()), (false, true, false))).await?
+    let declared = match substitute(&run.assignment.bridge, &name) {
+        Some(queue) => match source.call(declaration(&queue, None)).await {
+            // RabbitMQ has the same code, with another text, for a queue whose node is down.
+            Err(error) if error.is(ReplyCode::NotFound) && error.text.contains("no queue") => None,
+            found => Some(found?),
+        },
+        None => match declare(dial, source, &name, &address).await {
+            // RabbitMQ's shovel only needs permissions for server-named queues.
+            Err(error) if error.is(ReplyCode::AccessRefused) => None,
+            declared => Some(declared?),
+        },
+    };
+    let Some((queue, _)) = declared else {
+        address.queue_arguments.insert("x-queue-type", "classic");
+        let (queue, _) = source.call(declaration(&ShortStr::empty(), Some(&address.queue_arguments))).await?;
+        if let Some(change) = run.assignment.store(None, Some(Box::new((name.to_string(), queue.to_string())))) {
+            dial.context
+                .shared
+                .metadata
+                .submit(change)
+                .await
+                .map_err(|_| Error::new("its queue's name cannot be stored"))?;
         }
-        declared => declared?,
+        // The stored name changes the bridge's definition, which restarts it.
+        return std::future::pending().await;
     };
     source.call(queue_binding(&queue, &exchange.unwrap_or_default(), routing_key.unwrap_or_default())).await?;
     Ok(queue)

@@ -35,8 +35,6 @@ pub struct Status {
     pub forwarded: u64,
     /// Messages that the destination's exchange has dropped.
     pub unroutable: u64,
-    /// Copies that a queue has missed because it stayed full, while other queues got the messages.
-    pub dropped: u64,
     /// Messages that were taken from the source and are not confirmed yet.
     pub unconfirmed: u64,
     pub oldest_unconfirmed_ms: u64,

@@ -124,8 +124,9 @@ impl Bridges {
                             stop_tx.send_replace(Some(stop));
                         }
                     }
-                    Effect::CleanUp(number, bridge) => {
-                        let (clean_up, ended) = (run::clean_up(Rc::clone(&context), *bridge), Rc::clone(&ended));
+                    Effect::CleanUp(number, bridge, successor) => {
+                        let (clean_up, ended) =
+                            (run::clean_up(Rc::clone(&context), *bridge, successor), Rc::clone(&ended));
                         context.spawn(clean_up, move || ended.borrow_mut().push(number));
                     }
                 }

@@ -34,7 +34,7 @@ pub use self::checks::{
     check_exchange_declare, check_exchange_name, check_new_queue, check_queue_declare, check_queue_name,
     check_server_named, fill_in_type,
 };
-pub use self::claims::{Checkpoint, Claim, ClaimStep};
+pub use self::claims::{Checkpoint, Claim, ClaimStep, StreamStart};
 pub use self::edit::predeclared;
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};

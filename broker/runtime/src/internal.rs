@@ -169,7 +169,7 @@ impl Client {
     pub async fn publish(&mut self, message: &Outgoing) -> Result<bool, Refusal> {
         self.update(|state| state.session.check_body_size(message.body.len() as u64))?;
         self.wait_for_room(message.body.len()).await?;
-        self.update(|state| state.publish(message)).map(|(is_routed, _)| is_routed)
+        self.update(|state| state.publish(message))
     }
 
     /// Like [`Client::publish`], but writes a message from another queue straight into `queue`.

@@ -285,7 +285,7 @@ fn a_full_subscriber_holds_up_no_other_and_gets_its_messages_later() {
     for body in numbers(30) {
         assert_eq!(down.client.delivery(down.channel).text(), body);
     }
-    down.await_row(LINKS, &json!({"forwarded": 30, "dropped": 0, "reconnects": 0}));
+    down.await_row(LINKS, &json!({"forwarded": 30, "reconnects": 0}));
     down.await_ready("healthy", 0);
 }
 

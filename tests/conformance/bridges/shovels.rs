@@ -402,3 +402,82 @@ fn a_message_that_cannot_be_published_does_not_repeat_those_before_it() {
     from.await_row("queues", &json!({"name": "q", "messages": 1}));
     assert_eq!(texts(&to.take("q", 10)), numbers(10));
 }
+
+#[test]
+fn a_shovel_whose_key_is_changed_still_moves_what_it_has_collected() {
+    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    for key in ["old", "new"] {
+        let keys =
+            json!({"src-exchange": "amq.direct", "src-exchange-key": key, "dest-queue": "q", "dest-predeclared": true});
+        from.shovel("s", &to, keys);
+        from.await_row("bindings", &json!({"routing_key": key}));
+        from.publish("amq.direct", key, &Properties::persistent(), key);
+    }
+    from.await_no_row("bindings", &json!({"routing_key": "old"}));
+    to.call(&durable("q"));
+    assert_eq!(texts(&to.take("q", 2)), ["old", "new"]);
+}
+
+#[test]
+fn a_subscriber_that_stays_full_blocks_the_shovel_and_misses_nothing() {
+    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let limit = Table::from([("x-max-length", Value::I64(4)), ("x-overflow", "reject-publish".into())]);
+    to.call(&with("away", "classic", limit));
+    to.call(&bind("away", "amq.fanout", ""));
+    to.bound("healthy", "amq.fanout", "");
+    // The shovel replaces its consumer several times to get past the full queue.
+    from.call(&QueueDeclare { auto_delete: true, ..durable("q") });
+    (0..24).for_each(|_| from.publish("", "q", &Properties::persistent(), &"x".repeat(1 << 20)));
+    let keys = json!({"src-queue": "q", "dest-exchange": "amq.fanout", "src-prefetch-count": 4});
+    from.shovel("s", &to, merged(keys, json!({"src-uri": from.remote(), "dest-uri": to.local()})));
+    to.await_ready("healthy", 4 + 16);
+    await_rows(&format!("/shovels/{}", from.name), "it has waited", |rows| {
+        (rows[0]["oldest_unconfirmed_ms"].as_u64() > Some(6_000)).then_some(())
+    });
+    from.await_reason("s", "the destination refuses");
+    to.call(&consume("away", "back"));
+    (0..24).for_each(|_| drop(to.client.delivery(to.channel)));
+    to.await_ready("healthy", 24);
+}
+
+#[test]
+fn what_is_published_while_a_shovel_is_down_waits_in_each_kind_of_source() {
+    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    add_user(&from.name, "");
+    permit(&from.name, &from.name, ["^amq"; 3]);
+    let limited = from.remote_as(&format!("{}:secret@", from.name));
+    from.call(&QueueDeclare { auto_delete: true, ..durable("auto") });
+    from.call(&with("stream", "stream", Table::default()));
+    for queue in ["auto", "stream"] {
+        from.call(&bind(queue, "amq.fanout", ""));
+    }
+    let next = json!({"x-stream-offset": "next"});
+    let shovels = [
+        ("auto", json!({"src-queue": "auto"})),
+        ("stream", json!({"src-queue": "stream"})),
+        ("far", json!({"src-uri": from.remote(), "src-queue": "stream", "src-consumer-args": next})),
+        ("limited", json!({"src-uri": limited, "src-exchange": "amq.fanout"})),
+    ];
+    let set_all = |from: &Vhost, to: &Vhost, uri: &str, state: &str| {
+        for (name, keys) in &shovels {
+            from.shovel(name, to, merged(keys.clone(), json!({"dest-uri": uri, "dest-queue": name})));
+            from.await_shovel(name, json!({"state": state}));
+        }
+    };
+    set_all(&from, &to, &to.remote(), "running");
+    for body in ["before the first message", "after it"] {
+        set_all(&from, &to, &to.remote_as("nobody:wrong@"), "terminated");
+        from.publish("amq.fanout", "", &Properties::persistent(), body);
+        set_all(&from, &to, &to.remote(), "running");
+        shovels.iter().for_each(|(name, _)| assert_eq!(texts(&to.take(name, 1)), [body]));
+    }
+
+    api("DELETE", &format!("/queues/{}/stream", from.name), &Json::Null);
+    from.call(&with("stream", "stream", Table::default()));
+    from.fill("stream", 1);
+    to.take("stream", 1);
+
+    api("DELETE", &from.parameter("shovel", "limited"), &Json::Null);
+    await_rows(&format!("/queues/{}", from.name), "its queue is deleted", |rows| (rows.len() == 2).then_some(()));
+    api("DELETE", &format!("/users/{}", from.name), &Json::Null);
+}

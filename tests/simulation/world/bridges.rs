@@ -138,22 +138,17 @@ impl Bridging<'_> {
         let kind = self.setup.kind;
         for name in [SOURCE, TARGET, AWAY] {
             let mut arguments = Table::new();
-            arguments.insert("x-queue-type", *self.world.work.pick(&["classic", "quorum"]));
+            let queue_type = *self.world.work.pick(&["classic", "quorum"]);
+            arguments.insert("x-queue-type", queue_type);
+            let auto_delete = (name, queue_type) == (SOURCE, "classic") && !self.setup.is_source_remote;
             if name == AWAY || (name, kind) == (TARGET, Kind::Overflow) {
                 arguments.insert("x-max-length", 5_i64);
                 arguments.insert("x-overflow", "reject-publish");
             }
             let placement = Placement::on(vec![1, 2, 3], self.world.work.from(1, 3));
             let (vhost, name) = ("/".into(), name.into());
-            let declare = DeclareQueue {
-                vhost,
-                name,
-                durable: true,
-                auto_delete: false,
-                exclusive_owner: None,
-                arguments,
-                placement,
-            };
+            let declare =
+                DeclareQueue { vhost, name, durable: true, auto_delete, exclusive_owner: None, arguments, placement };
             self.world.change(1, Change::DeclareQueue(declare))?;
         }
         for name in [TARGET, AWAY] {

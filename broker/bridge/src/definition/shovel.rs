@@ -56,11 +56,15 @@ pub enum DeleteAfter {
 }
 
 impl Shovel {
-    /// Identifies what a shovel from an exchange collects in its queue. Hosts and logins may change without changing it.
-    pub(crate) fn subscription(&self) -> Option<String> {
-        let (Address { exchange, routing_key, .. }, uri) = (&self.source, self.source.uris.first()?);
-        let (exchange, routing_key) = (exchange.as_deref()?, routing_key.as_deref().unwrap_or_default());
-        Some(serde_json::json!([uri.host.is_empty(), uri.vhost, exchange, routing_key]).to_string())
+    /// Identifies where a shovel from an exchange has its own queue. Hosts and logins may change without changing it.
+    pub(crate) fn queue_place(&self) -> Option<String> {
+        let uri = self.source.uris.first().filter(|_| self.source.exchange.is_some())?;
+        Some(format!("{} {}", uri.host.is_empty(), uri.vhost))
+    }
+
+    /// That place, and the exchange and key of the queue's binding.
+    pub(crate) fn subscription(&self) -> Option<(String, ShortStr, ShortStr)> {
+        Some((self.queue_place()?, self.source.exchange.clone()?, self.source.routing_key.clone().unwrap_or_default()))
     }
 
     pub(super) fn read(fields: &mut Fields<'_>) -> Self {

@@ -1,7 +1,6 @@
 //! Translates between a pump and a session of this node.
 
 use std::borrow::Cow;
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::BytesMut;
@@ -18,17 +17,17 @@ use super::{Command, Consumer, Event, Message};
 pub struct Local {
     /// The queue that is consumed.
     queue: Option<Arc<Queue>>,
-    published: u64,
-    /// How the latest publishes were routed.
-    routed: VecDeque<Event>,
+    /// The number of unroutable publishes that were not reported yet.
+    returned: u64,
     /// Why a command has failed.
     pub failure: Option<Refusal>,
 }
 
 impl Local {
     pub fn next_event(&mut self, state: &mut State) -> Option<Event> {
-        if let Some(event) = self.routed.pop_front() {
-            return Some(event);
+        if self.returned > 0 {
+            self.returned -= 1;
+            return Some(Event::Returned);
         }
         if let Some((number, cause)) = state.take_miss() {
             return Some(Event::Missed(number, cause));
@@ -64,7 +63,7 @@ impl Local {
 
     pub fn publish(&mut self, state: &mut State, message: &Message, queues: Queues) -> Result<(), Refusal> {
         let is_retry = matches!(queues, Queues::Only(_));
-        let (is_routed, queue_count) = state.publish(&Outgoing {
+        let is_routed = state.publish(&Outgoing {
             exchange: message.exchange.clone(),
             routing_key: message.routing_key.clone(),
             properties: message.sections.is_none().then(|| message.properties.clone()),
@@ -77,11 +76,7 @@ impl Local {
                 queues,
             }),
         })?;
-        self.published += 1;
-        if !is_retry {
-            self.routed.extend((!is_routed).then_some(Event::Returned));
-            self.routed.extend((queue_count > 1).then_some(Event::Shared(self.published, queue_count)));
-        }
+        self.returned += u64::from(!is_routed && !is_retry);
         Ok(())
     }
 }

@@ -20,8 +20,6 @@ const PAUSE_MS: u64 = 250;
 /// Another broker does not say which queue has refused, so each attempt may repeat a message for the others. The pause
 /// then doubles up to this.
 const PAUSE_MS_MAX: u64 = 30_000;
-/// A full queue that takes nothing for this long counts as abandoned, and not as slow.
-const ABANDONED_MS: u64 = 5_000;
 /// How often a message checks whether its lagging node has the metadata that it needs.
 const LAG_POLL_MS: u64 = 50;
 
@@ -42,7 +40,6 @@ pub(super) struct Sender {
     /// The delivery tags of the messages that are done. The pump takes them.
     pub(super) done: Vec<u64>,
     pub(super) unroutable: u64,
-    pub(super) dropped: u64,
     pub(super) is_queue_missing: bool,
     lags: bool,
 }
@@ -53,8 +50,6 @@ struct Held {
     taken_ms: u64,
     /// The log index of the metadata that its routing needs: a binding may have been made just before it was published.
     required: u64,
-    /// The number of its queues, as far as that is known.
-    queues: u32,
     /// The number of its flights and of the lanes that it waits in.
     open: u32,
 }
@@ -74,15 +69,13 @@ struct Lane {
     window: usize,
     pause_ms: u64,
     due_ms: u64,
-    /// Since when the queue says that it is full, and has taken nothing.
-    full_since_ms: Option<u64>,
 }
 
 impl Sender {
     pub(super) fn push(&mut self, message: Message, destination: &impl Port, now_ms: u64) {
         let (bytes, required) = (size_of::<Held>() + message.len(), destination.view().map_or(0, View::required));
         self.waiting_bytes += bytes;
-        self.waiting.push_back(Held { message, bytes, taken_ms: now_ms, required, queues: 1, open: 1 });
+        self.waiting.push_back(Held { message, bytes, taken_ms: now_ms, required, open: 1 });
     }
 
     /// Publishes what is due, up to these numbers of unanswered publishes and of started messages.
@@ -144,17 +137,9 @@ impl Sender {
                     self.is_queue_missing = true;
                 }
                 Event::Returned => self.unroutable += 1,
-                Event::Shared(number, queues) => {
-                    if let Some(held) = self.flights.get(&number).and_then(|flight| self.started.get_mut(&flight.tag)) {
-                        held.queues = queues;
-                    }
-                }
                 Event::Missed(number, cause) => self.miss(number, Some(cause), now_ms),
                 Event::Delivered(_) | Event::Oversized(_) | Event::Answered { .. } => {}
             }
-        }
-        if self.is_full() {
-            self.drop_abandoned(now_ms);
         }
         self.lanes.retain(|_, lane| lane.flights > 0 || !lane.tags.is_empty());
     }
@@ -177,7 +162,6 @@ impl Sender {
             let pause_ms_max = if to_exchange && id.is_none() { PAUSE_MS_MAX } else { PAUSE_MS };
             lane.pause_ms = (2 * lane.pause_ms).clamp(PAUSE_MS, pause_ms_max);
             (lane.window, lane.due_ms) = (1, now_ms + lane.pause_ms);
-            lane.full_since_ms = lane.full_since_ms.or(Some(now_ms)).filter(|_| is_full);
         }
     }
 
@@ -191,7 +175,7 @@ impl Sender {
             if let Some(lane) = flight.lane.and_then(|id| self.lanes.get_mut(&id)) {
                 lane.flights -= 1;
                 if !flight.is_missed {
-                    (lane.window, lane.pause_ms, lane.full_since_ms) = (lane.window + 1, 0, None);
+                    (lane.window, lane.pause_ms) = (lane.window + 1, 0);
                 }
             }
             self.close_one(flight.tag);
@@ -206,23 +190,6 @@ impl Sender {
             self.started.remove(&tag);
             self.done.push(tag);
         }
-    }
-
-    /// Makes room at the cost of abandoned queues. They miss the messages that another queue has, as they would with a
-    /// local publisher.
-    fn drop_abandoned(&mut self, now_ms: u64) {
-        // Only without first attempts does `open` count the queues that lack a message.
-        if self.flights.values().any(|flight| flight.lane.is_none()) {
-            return;
-        }
-        let mut dropped = Vec::new();
-        for lane in self.lanes.values_mut() {
-            if lane.full_since_ms.is_some_and(|since_ms| since_ms + ABANDONED_MS <= now_ms) {
-                dropped.extend(lane.tags.extract_if(.., |tag| self.started[tag].queues > self.started[tag].open));
-            }
-        }
-        self.dropped += dropped.len() as u64;
-        dropped.into_iter().for_each(|tag| self.close_one(tag));
     }
 
     /// Forgets all messages, and returns the last one's tag. There must be no flights.

@@ -277,8 +277,10 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
             if !(parameter.vhost.is_empty() && parameter.component.is_empty()) {
                 edit.catalog.space(&parameter.vhost)?;
             }
-            let same = edit.catalog.parameters.get(&parameter.key()).filter(|known| known.value == parameter.value);
-            parameter.checkpoint = same.and_then(|same| same.checkpoint);
+            if let Some(known) = edit.catalog.parameters.get(&parameter.key()) {
+                parameter.checkpoint = known.checkpoint_for(&parameter.value);
+                parameter.substitute.clone_from(&known.substitute);
+            }
             edit.catalog.parameters.insert(parameter.key(), parameter.into());
         }
         Change::ClearParameter { vhost, component, name } => {

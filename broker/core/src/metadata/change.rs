@@ -336,9 +336,12 @@ pub struct Parameter {
     /// For a shovel or an upstream: it comes from a backup, and does not run until it is restarted or set again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
-    /// For a shovel: how far it has come with this value.
+    /// For a shovel: how far it has come.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<Checkpoint>,
+    /// For a shovel whose user may not declare its own queue: that queue's name, and the server-named one in its place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub substitute: Option<Box<(String, String)>>,
 }
 
 impl Parameter {

@@ -20,6 +20,18 @@ pub struct Checkpoint {
     pub remaining: Option<u64>,
     /// The next offset to read, if the source is a stream.
     pub offset: Option<u64>,
+    pub stream: Option<StreamStart>,
+}
+
+/// Which stream a shovel reads, and since when.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamStart {
+    /// A hash of the stream's address and the consumer's arguments.
+    pub source: u64,
+    /// The group id of a local stream.
+    pub group: Option<u64>,
+    /// Seconds since 1970.
+    pub time_s: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,8 +40,15 @@ pub enum ClaimStep {
     Release,
     /// The bridge is removed, and nothing is left to clean up.
     Forget,
-    /// Stores the parameter's checkpoint, unless its value has changed. Deletes it if no message remains.
+    /// Stores the parameter's checkpoint and its substitute, if it has them, and deletes it if no message remains.
     Record(Parameter),
+}
+
+impl Parameter {
+    /// The checkpoint with which the shovel goes on when it has this value. After an edit it counts anew.
+    pub(super) fn checkpoint_for(&self, value: &str) -> Option<Checkpoint> {
+        self.checkpoint.map(|known| Checkpoint { remaining: known.remaining.filter(|_| self.value == value), ..known })
+    }
 }
 
 impl Catalog {
@@ -49,9 +68,11 @@ pub(super) fn apply(edit: &mut Edit<'_>, bridge: u64, epoch: u64, step: ClaimSte
         ClaimStep::Release => drop(claims.insert(bridge, Claim { epoch: edit.id, owner: None })),
         ClaimStep::Forget => drop(claims.remove(&bridge)),
         ClaimStep::Record(new) => {
-            let Some(known) = parameters.get(&new.key()).filter(|known| known.value == new.value) else { return };
-            let updated = Parameter { checkpoint: new.checkpoint, ..Parameter::clone(known) };
-            match new.checkpoint.and_then(|checkpoint| checkpoint.remaining) {
+            let Some(known) = parameters.get(&new.key()) else { return };
+            let mut updated = Parameter::clone(known);
+            updated.substitute = new.substitute.clone().or(updated.substitute);
+            updated.checkpoint = new.checkpoint_for(&known.value).or(known.checkpoint);
+            match updated.checkpoint.and_then(|checkpoint| checkpoint.remaining) {
                 Some(0) => parameters.remove(&new.key()),
                 _ => parameters.insert(new.key(), updated.into()),
             };

@@ -13,11 +13,10 @@ type Figure = (&'static str, &'static str, fn(&Status) -> u64);
 const OLDEST: &str = "oldest_unconfirmed_seconds";
 
 #[rustfmt::skip]
-const FIGURES: [Figure; 8] = [
+const FIGURES: [Figure; 7] = [
     ("up", "Bridges that are connected and not blocked", |status| (status.state == State::Running).into()),
     ("forwarded_total", "Messages that the destination has confirmed", |status| status.forwarded),
     ("unroutable_total", "Those that its exchange has dropped", |status| status.unroutable),
-    ("dropped_total", "Copies that a queue has missed because it stayed full", |status| status.dropped),
     ("reconnects_total", "Attempts after a failure", |status| status.reconnects),
     ("backlog_messages", "Ready messages at the source", |status| status.backlog.unwrap_or(0)),
     ("unconfirmed_messages", "Messages on their way", |status| status.unconfirmed),

@@ -234,9 +234,8 @@ impl State {
         self.session.wants_input() && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
     }
 
-    /// Publishes the message whose size was given to [`State::announce`]. Returns whether it was routed, and to how
-    /// many queues.
-    pub fn publish(&mut self, outgoing: &Outgoing) -> Result<(bool, u32), Refusal> {
+    /// Publishes the message whose size was given to [`State::announce`]. Returns whether it was routed.
+    pub fn publish(&mut self, outgoing: &Outgoing) -> Result<bool, Refusal> {
         self.is_announced = false;
         self.session.check_body_size(outgoing.body.len() as u64)?;
         let (protocol, properties, body, mut attributes, mut summary) = match &outgoing.properties {
@@ -273,7 +272,6 @@ impl State {
             body: &[body],
         };
         let mut targets = self.session.route(&message, &summary)?;
-        let queue_count = targets.queue_count();
         if let Some(forwarded) = &outgoing.forwarded {
             self.forwarded += 1;
             match &forwarded.queues {
@@ -291,7 +289,7 @@ impl State {
         }
         (message.exchange, message.routing_key) = (&outgoing.exchange, &outgoing.routing_key);
         let (ledger, session) = self.channel()?;
-        Ok((ledger.publish(session, &message, &targets, true, None).is_routed, queue_count))
+        Ok(ledger.publish(session, &message, &targets, true, None).is_routed)
     }
 
     /// Writes the message whose size was given to [`State::announce`] straight into a queue.

@@ -112,7 +112,7 @@ impl Host {
                     });
                 }
                 Effect::Stop(_, stop) => self.run.iter_mut().for_each(|run| (run.stop, run.wake_ms) = (Some(stop), 0)),
-                Effect::CleanUp(number, _) => self.ownership.on_ended(number),
+                Effect::CleanUp(number, ..) => self.ownership.on_ended(number),
             }
         }
     }

@@ -105,6 +105,7 @@ impl Importer<'_> {
                     // A copy's shovels and links must not take the messages that are meant for the original.
                     is_stopped: self.target.purpose == Purpose::Restore,
                     checkpoint: None,
+                    substitute: None,
                 };
                 self.component_parameter(entry, parameter);
             }

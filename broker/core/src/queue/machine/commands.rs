@@ -16,7 +16,7 @@ impl QueueMachine {
     /// Removes sessions and their consumers, and requeues their unacked messages. Each of these deliveries counts as
     /// failed.
     pub(super) fn end_sessions(&mut self, slots: &[u32], out: &mut Vec<Effect>) {
-        let attached = self.consumers.len();
+        let (attached, may_end) = (self.consumers.len(), self.may_auto_delete());
         let sessions = || slots.iter().map(|slot| (*slot, &self.sessions[*slot]));
         let consumers: Vec<u32> = sessions().flat_map(|(_, session)| session.consumers.values().copied()).collect();
         let holders = sessions().filter(|(_, session)| session.unacked > 0).map(|(slot, _)| slot);
@@ -39,7 +39,7 @@ impl QueueMachine {
             }
         }
         if self.consumers.len() < attached {
-            self.consumers_ended(out);
+            self.consumers_ended(may_end, out);
         }
         self.end_handover_if_answered(out);
     }
@@ -51,7 +51,7 @@ impl QueueMachine {
         if self.ended {
             return;
         }
-        let attached = self.consumers.len();
+        let (attached, may_end) = (self.consumers.len(), self.may_auto_delete());
         self.report_ended_consumers(&slots, out);
         let consumers: Vec<u32> =
             slots.iter().flat_map(|slot| std::mem::take(&mut self.sessions[*slot].consumers).into_values()).collect();
@@ -60,7 +60,7 @@ impl QueueMachine {
         let is_unreachable = |unacked: &Unacked| slots.binary_search(&unacked.session).is_ok();
         self.settle_matching(0, u64::MAX, is_unreachable, Outcome::Release);
         if self.consumers.len() < attached {
-            self.consumers_ended(out);
+            self.consumers_ended(may_end, out);
         }
     }
 
@@ -114,10 +114,15 @@ impl QueueMachine {
         self.consumers.demand().saturating_sub(self.ready.len() as u64)
     }
 
+    /// Whether the queue goes if its present consumers end. A bridge's consumer ends whenever the bridge moves.
+    pub(super) fn may_auto_delete(&self) -> bool {
+        self.config.auto_delete && self.consumers.has_client()
+    }
+
     /// Whether this is the last consumer of an auto-delete queue.
     pub(super) fn ends_with(&self, slot: u32, consumer: u32) -> bool {
         let known = self.sessions[slot].consumers.get(&consumer);
-        self.config.auto_delete
+        self.may_auto_delete()
             && self.consumers.len() == 1
             && known.is_some_and(|at| self.consumers.get(*at).is_counted())
     }
@@ -126,14 +131,14 @@ impl QueueMachine {
         let Some(&consumer) = self.sessions[slot].consumers.get(&cancel.consumer) else {
             return;
         };
-        let attached = self.consumers.len();
+        let (attached, may_end) = (self.consumers.len(), self.may_auto_delete());
         if self.consumers.cancel(&[consumer]) {
             self.sessions[slot].consumers.remove(&cancel.consumer);
         } else if cancel.requeue {
             self.settle_matching(0, u64::MAX, |unacked| unacked.consumer == consumer, Outcome::Release);
         }
         if self.consumers.len() < attached {
-            self.consumers_ended(out);
+            self.consumers_ended(may_end, out);
         }
     }
 
@@ -265,10 +270,11 @@ impl QueueMachine {
     }
 
     /// Must be called after consumers have ended. Deletes an auto-delete queue that has lost its last consumer.
-    pub(super) fn consumers_ended(&mut self, out: &mut Vec<Effect>) {
+    /// `may_end` is what [`Self::may_auto_delete`] was before.
+    pub(super) fn consumers_ended(&mut self, may_end: bool, out: &mut Vec<Effect>) {
         self.record_use();
         // A salvage does not know all consumers, and ends the others against their will.
-        if self.config.auto_delete && !self.ended && self.consumers.len() == 0 && self.salvage_since.is_none() {
+        if may_end && !self.ended && self.consumers.len() == 0 && self.salvage_since.is_none() {
             self.end(out);
         }
     }

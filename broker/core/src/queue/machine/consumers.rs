@@ -508,6 +508,11 @@ impl Consumers {
         owners.filter(|(_, owner)| owner.bridge == bridge).map(|(session, owner)| (session, owner.epoch)).collect()
     }
 
+    /// Whether any counted consumer is not a bridge's.
+    pub(super) fn has_client(&self) -> bool {
+        self.all.iter().any(|(_, consumer)| consumer.is_counted() && consumer.attach.owner.is_none())
+    }
+
     /// Whether any consumer has credit.
     pub(super) fn any_credit(&self) -> bool {
         self.in_rotation > 0

@@ -62,12 +62,12 @@ impl QueueMachine {
                 consumer: consumer.attach.consumer,
             });
         }
-        let attached = self.consumers.len();
+        let (attached, may_end) = (self.consumers.len(), self.may_auto_delete());
         self.consumers.cancel(&[slot]);
         let is_timed_out = |unacked: &Unacked| unacked.consumer == slot && unacked.delivered_ms <= latest_ms;
         self.settle_matching(0, u64::MAX, is_timed_out, Outcome::Release);
         if self.consumers.len() < attached {
-            self.consumers_ended(out);
+            self.consumers_ended(may_end, out);
         }
     }
 

@@ -14,6 +14,8 @@ pub use self::local::Local;
 
 mod local;
 
+const CANCELLED: &str = "the consumer was cancelled: its queue may be deleted";
+
 /// The buffers of one end. No method waits, and the end's broker gets commands and publishes in their order.
 pub trait Port {
     /// The next event that has arrived. Confirms can still be taken after a failure.
@@ -115,6 +117,15 @@ impl Error {
 
     pub(crate) fn is(&self, code: ReplyCode) -> bool {
         self.code == code.code()
+    }
+
+    pub(crate) fn cancelled() -> Self {
+        Self::new(CANCELLED)
+    }
+
+    /// Whether a queue seems to be deleted. RabbitMQ has the same code, with another text, if the queue's node is down.
+    pub(crate) fn is_queue_gone(&self) -> bool {
+        self.text.ends_with(CANCELLED) || (self.is(ReplyCode::NotFound) && self.text.contains("no queue"))
     }
 
     pub(crate) fn at(self, place: &str) -> Self {

@@ -313,7 +313,7 @@ impl State {
             Method::BasicNack { delivery_tag, multiple, .. } => self.push(Event::Refused(delivery_tag, multiple)),
             Method::ConnectionBlocked { reason } => self.blocked = Some(reason.detach()),
             Method::ConnectionUnblocked {} => self.blocked = None,
-            Method::BasicCancel { .. } => self.fail(Error::new("the consumer was cancelled: its queue may be deleted")),
+            Method::BasicCancel { .. } => self.fail(Error::cancelled()),
             Method::ChannelClose { reply_code, reply_text, .. } if self.failure.is_none() => {
                 if !std::mem::take(&mut self.is_channel_open) {
                     return Err(Error::of_peer(reply_code, &reply_text));

@@ -14,6 +14,8 @@ use crate::run::{Connected, Run};
 
 /// A shovel's own queue goes by itself after a day without use, in case its source is down when the shovel is removed.
 const QUEUE_EXPIRES_MS: i64 = 24 * 3_600_000;
+/// The role with which the source's errors begin.
+const SOURCE: &str = "source";
 
 pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<()> {
     let connected = run.unless_stopped(connect(run, dial, shovel)).await?;
@@ -33,7 +35,7 @@ pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Resul
         }
         edit(shovel, &trace, message)
     };
-    run.pump(connected, edit, declare_again).await
+    run.pump(connected, edit, declare_again).await.inspect_err(|error| rewind_if_gone(run, error))
 }
 
 /// Deletes a former definition's queue, or only its binding if the `successor` goes on with the queue.
@@ -49,7 +51,7 @@ pub(crate) async fn clean_up(
         }
         _ => (None, dial),
     };
-    let mut source = dial.open("source", &next.unwrap_or(shovel).source.uris).await?;
+    let mut source = dial.open(SOURCE, &next.unwrap_or(shovel).source.uris).await?;
     let name = own_queue(dial, bridge, shovel, &source);
     let queue = substitute(bridge, &name).unwrap_or(name);
     let Some(((_, exchange, routing_key), (_, next_exchange, next_key))) =
@@ -64,9 +66,20 @@ pub(crate) async fn clean_up(
 
 async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected> {
     // The source comes first, so that the shovel's own queue does not expire while the destination is down.
-    let mut source = dial.open("source", &shovel.source.uris).await?;
+    let mut source = dial.open(SOURCE, &shovel.source.uris).await?;
     let queue = match &shovel.source.queue {
-        Some(queue) => declare(dial, &mut source, queue, &shovel.source).await?.0,
+        Some(queue) => {
+            if run.memory.borrow().checkpoint.stream.is_some_and(|start| start.source == source_number(shovel))
+                && let Err(error) = source.call(declaration(queue, None)).await
+            {
+                rewind_if_gone(run, &error);
+                // A queue of another type would keep the stream from being declared again or restored.
+                if Kind::of(&shovel.source.queue_arguments) != Kind::Stream {
+                    return Err(error);
+                }
+            }
+            declare(dial, &mut source, queue, &shovel.source).await?.0
+        }
         None => subscribe(run, dial, shovel, &mut source).await?,
     };
     let destination = open_destination(dial, &shovel.destination).await?;
@@ -82,7 +95,7 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
         // A shovel that is about to move has not started to read.
         dial.context.next_decision().await;
         let group = source.view().and_then(|view| Some(view.queue(&source.uri.vhost, &queue)?.group));
-        run.memory.send_modify(|memory| resume(shovel, (&queue, group), &mut memory.checkpoint, &mut arguments));
+        run.memory.send_modify(|memory| resume(shovel, group, &mut memory.checkpoint, &mut arguments));
     } else {
         run.memory.send_modify(|memory| (memory.checkpoint.stream, memory.checkpoint.offset) = (None, None));
     }
@@ -98,10 +111,24 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
     Ok(Connected { source, destination, plan, demand: None })
 }
 
+/// See [`StreamStart::source`].
+fn source_number(shovel: &Shovel) -> u64 {
+    let (places, stream) =
+        (Vec::from_iter(shovel.source.uris.iter().map(|uri| &uri.shown)), shovel.source.queue.as_deref());
+    number_of(&serde_json::json!([places, stream, *shovel.consumer_arguments.to_bytes()]).to_string())
+}
+
+/// Forgets the offset in a remote stream that was deleted, because a new one of that name counts from 0 again.
+fn rewind_if_gone(run: &Run, error: &Error) {
+    let is_remote = run.memory.borrow().checkpoint.stream.is_some_and(|start| start.group.is_none());
+    if is_remote && error.is_queue_gone() && error.text.starts_with(SOURCE) && !run.assignment.bridge.is_mover() {
+        run.memory.send_modify(|memory| memory.checkpoint.offset = None);
+    }
+}
+
 /// Makes a stream's consumer start where the shovel's first one did. The pump prefers the checkpoint's offset, if any.
-fn resume(shovel: &Shovel, (stream, group): (&str, Option<u64>), checkpoint: &mut Checkpoint, arguments: &mut Table) {
-    let places = Vec::from_iter(shovel.source.uris.iter().map(|uri| &uri.shown));
-    let source = number_of(&serde_json::json!([places, stream, *arguments.to_bytes()]).to_string());
+fn resume(shovel: &Shovel, group: Option<u64>, checkpoint: &mut Checkpoint, arguments: &mut Table) {
+    let source = source_number(shovel);
     let Some(start) = checkpoint.stream.as_mut().filter(|start| start.source == source) else {
         (checkpoint.stream, checkpoint.offset) =
             (Some(StreamStart { source, group, time_s: clock::wall_ms() / 1_000 }), None);
@@ -146,8 +173,7 @@ async fn subscribe(run: &Run, dial: Dial<'_>, shovel: &Shovel, source: &mut End)
     let name = own_queue(dial, &run.assignment.bridge, shovel, source);
     let declared = match substitute(&run.assignment.bridge, &name) {
         Some(queue) => match source.call(declaration(&queue, None)).await {
-            // RabbitMQ has the same code, with another text, for a queue whose node is down.
-            Err(error) if error.is(ReplyCode::NotFound) && error.text.contains("no queue") => None,
+            Err(error) if error.is_queue_gone() => None,
             found => Some(found?),
         },
         None => match declare(dial, source, &name, &address).await {

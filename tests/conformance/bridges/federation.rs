@@ -329,3 +329,19 @@ fn a_moved_message_is_dead_lettered_with_the_key_that_it_had_at_its_source() {
         assert_texts(&entries(&dead, "x-death")[0], &[("exchange", "amq.direct")]);
     }
 }
+
+#[test]
+fn a_link_goes_on_with_its_queue_when_the_upstream_gets_other_queue_arguments() {
+    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    down.call(&exchange("fed", "fanout"));
+    down.bound("q", "fed", "");
+    down.upstream("u", &up.remote(), json!({}));
+    down.federate("federation-upstream", "u");
+    up.await_bound("");
+    down.upstream("u", &up.remote(), json!({"expires": 3_600_000}));
+    await_rows(&format!("/{LINKS}/{}", down.name), "a warning", |rows| {
+        rows.first()?["warning"].as_str()?.contains("earlier arguments").then_some(())
+    });
+    up.publish("fed", "", &Properties::persistent(), "after the edit");
+    down.take("q", 1);
+}

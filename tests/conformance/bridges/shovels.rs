@@ -473,9 +473,11 @@ fn what_is_published_while_a_shovel_is_down_waits_in_each_kind_of_source() {
     }
 
     api("DELETE", &format!("/queues/{}/stream", from.name), &Json::Null);
+    from.await_reason("stream", "no queue");
     from.call(&with("stream", "stream", Table::default()));
     from.fill("stream", 1);
     to.take("stream", 1);
+    to.take("far", 1);
 
     api("DELETE", &from.parameter("shovel", "limited"), &Json::Null);
     await_rows(&format!("/queues/{}", from.name), "its queue is deleted", |rows| (rows.len() == 2).then_some(()));

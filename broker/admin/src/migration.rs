@@ -42,6 +42,9 @@ const TICK: Duration = Duration::from_millis(50);
 /// How long a command waits for the next stage, besides the pause that it allows. A switch is undone sooner.
 const WAIT: Duration = Duration::from_secs(45);
 
+const FORCED: &str = "it was ended before the switch: all messages stay at the source, which may not be locked, and \
+    queues that expire, delete themselves or are transient were not copied";
+
 /// A node's part in migrations.
 pub(super) struct Migrations {
     relays: Relays,
@@ -161,6 +164,10 @@ impl Inner {
                     self.update(vhost, |record| {
                         let mut next = record.at(if force { Stage::Done } else { record.stage });
                         next.switch.is_hurried |= now;
+                        if force && !record.stage.has_moved() {
+                            next.switch.queues.clear();
+                            next.switch.failure = FORCED.to_owned();
+                        }
                         Ok(next)
                     })
                     .await?;
@@ -432,7 +439,18 @@ impl Inner {
             if let Some(progress) = progress.into_iter().flatten().find(|progress| progress.stage == record.stage) {
                 (record.switch.queues, notes) = (progress.accounts, progress.notes);
             }
-            if record.stage.is_open() {
+            if matches!(record.stage, Stage::Unlocking { .. }) {
+                notes.extend(record.switch.permissions.values().map(|set| format!("is being put back: {}", json(set))));
+            }
+            if record.switch.pause_ms.is_some() {
+                let failed = self
+                    .list_bridges()
+                    .await
+                    .into_iter()
+                    .filter(|one| one.bridge.vhost == *vhost && one.is_down() && !one.bridge.is_mover());
+                notes.extend(failed.map(|one| {
+                    format!("{} '{}' fails here: {}", one.bridge.component(), one.bridge.name, one.status.reason)
+                }));
                 for queue in self.view.catalog().queues(vhost).filter(|queue| queue.exclusive_owner.is_none()) {
                     record.switch.queues.entry(queue.name.to_string()).or_default();
                 }
@@ -467,6 +485,9 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionRow]) -> Migrati
     let queue = |(name, account): (&String, &Account)| {
         let remark = match account {
             Account { is_timed: true, moved: 0, .. } => "its messages expire at the source, and move on from there",
+            Account { found, moved, left, .. } if stage == Stage::Done && moved + left < *found => {
+                "the missing messages have expired, or were taken or dropped at the source"
+            }
             Account { is_overtaken: true, .. } if stage.is_open() => "new messages may have overtaken old ones",
             _ => "",
         };

@@ -293,7 +293,7 @@ pub(crate) async fn attempt_exchange(run: &Run, dial: Dial<'_>, link: &Link) -> 
             is_admitted
         })
     };
-    run.pump(connected, edit, bindings.follow_bindings(is_outdated)).await
+    Box::pin(run.pump(connected, edit, bindings.follow_bindings(is_outdated))).await
 }
 
 pub(crate) async fn attempt_queue(run: &Run, dial: Dial<'_>, link: &Link) -> Result<()> {

@@ -27,6 +27,28 @@ pub(crate) const MOVER: &str = "migration";
 /// How long one of the source's nodes has to accept a connection, before the next is tried.
 const CONNECT_MS: u64 = 3_000;
 
+/// A mover's recent failures. Each may count against the delivery limit of all that it has prefetched, so it prefetches
+/// less and less, and gives up long before the default limit of 20 destroys a message.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Strikes(u8);
+
+impl Strikes {
+    const MAX: u8 = 6;
+
+    pub(crate) fn prefetch(self, usual: u16) -> u16 {
+        (usual >> (2 * self.0)).max(1)
+    }
+
+    /// After a failed attempt that has `moved` so many messages with this `prefetch`.
+    pub(crate) fn after(self, moved: u64, prefetch: u16) -> Self {
+        Self(if moved < prefetch.into() { self.0 + 1 } else { self.0.saturating_sub(1) })
+    }
+
+    pub(crate) fn is_out(self) -> bool {
+        self.0 >= Self::MAX
+    }
+}
+
 /// The name of the shovel that moves this queue.
 pub fn mover_name(queue: &str) -> String {
     format!("migrate:{queue}")

@@ -1,5 +1,6 @@
 //! The shell of a pump, and the life of a bridge on the node that runs it: attempts, the pauses between them, and its end.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
@@ -14,6 +15,7 @@ use warren_runtime::contain::contain_future;
 
 use crate::definition::{Bridge, Job, Kind};
 use crate::end::{Dial, End};
+use crate::migration::Strikes;
 use crate::ownership::{Assignment, Stop};
 use crate::port::{Error, Message, Result};
 use crate::pump::{Input, Memory, Next, Plan, Pump, STOP_MS};
@@ -38,6 +40,7 @@ pub(crate) struct Run {
     recorded: watch::Sender<Checkpoint>,
     /// Is told when the destination queue has to be declared again.
     pub(crate) missing_queue: Notify,
+    strikes: Cell<Strikes>,
 }
 
 /// A bridge whose ends are ready.
@@ -56,7 +59,16 @@ impl Run {
         report.status().remaining = checkpoint.remaining;
         let (memory, recorded) =
             (watch::Sender::new(Memory { checkpoint, is_cautious: false }), watch::Sender::new(checkpoint));
-        Self { context, assignment, report, stop, memory, recorded, missing_queue: Notify::new() }
+        Self {
+            context,
+            assignment,
+            report,
+            stop,
+            memory,
+            recorded,
+            missing_queue: Notify::new(),
+            strikes: Cell::default(),
+        }
     }
 
     pub(crate) async fn run(self) {
@@ -112,9 +124,16 @@ impl Run {
             let result = contain_future(Box::pin(attempt)).await;
             let result = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
             let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else { return };
-            // Older versions of RabbitMQ count each attempt against the message's delivery limit.
-            let is_hopeless = bridge.is_mover() && error.is(ReplyCode::ContentTooLarge);
-            let delay = Duration::from_millis(if is_hopeless { 0 } else { bridge.flow().reconnect_delay_ms });
+            if self.strikes.get().is_out() || (bridge.is_mover() && error.is(ReplyCode::ContentTooLarge)) {
+                let reason = format!(
+                    "{}; it waits for `warrenctl restart_shovel -p '{}' '{}'`",
+                    error.text, bridge.vhost, bridge.name
+                );
+                tracing::warn!(vhost = %bridge.vhost, bridge = name, reason, "a bridge has failed");
+                self.report.enter(State::Failed, &reason);
+                return self.stopped().await;
+            }
+            let delay = Duration::from_millis(bridge.flow().reconnect_delay_ms);
             // A node that drains or shuts down sends its clients to the others, which is no failure.
             let is_sent_away = error.is(ReplyCode::ConnectionForced)
                 && self.report.status().state != State::Failed
@@ -155,6 +174,10 @@ impl Run {
         self.report.status().source_uri.clone_from(&source.uri.shown);
         self.report.status().destination_uri.clone_from(&destination.uri.shown);
         plan.consumer.owner = Some(self.assignment.owner);
+        if self.assignment.bridge.is_mover() {
+            plan.consumer.prefetch = self.strikes.get().prefetch(plan.consumer.prefetch);
+        }
+        let (prefetch, forwarded) = (plan.consumer.prefetch, self.report.status().forwarded);
         let lifetime_ms = match &self.assignment.bridge.job {
             Job::Shovel(shovel) => shovel.lifetime_s.unwrap_or(u64::MAX).saturating_mul(1_000),
             Job::Link(_) => u64::MAX,
@@ -212,6 +235,9 @@ impl Run {
             pump.memory.checkpoint.remaining = Some(0);
         }
         self.memory.send_replace(pump.memory);
+        if self.assignment.bridge.is_mover() {
+            self.strikes.update(|strikes| strikes.after(self.report.status().forwarded - forwarded, prefetch));
+        }
         failure.map_or(closed, Err)
     }
 

@@ -29,18 +29,31 @@ impl Inner {
         listing: &Listing,
         is_trial: bool,
     ) -> Result<Vec<String>, Failure> {
-        let document = document(vhost, record, export, listing, is_trial || record.stage.has_moved());
+        let mut document = document(vhost, record, export, listing, is_trial || record.stage.has_moved());
         // The plan is made for a vhost that exists and takes changes.
         let latest = self.view.catalog();
         let revision = latest.migration(vhost).map_or(0, |known| known.revision);
         let open = Migration { revision, stage: Stage::Done, ..Migration::default() };
-        let mut deletions = deletions(&latest, vhost, record, &document);
+        let mut deletions = deletions(&latest, vhost, record, (&document, export));
+        let mut notes = Vec::new();
+        record.users.extend(items(&document["users"]).iter().map(|user| text(user, "name").to_owned()));
+        document["users"].as_array_mut().expect("it is a list").retain(|user| {
+            let Some(known) = latest.user(text(user, "name")).filter(|known| has_moved(&latest, &known.name)) else {
+                return true;
+            };
+            if known.password.as_ref().is_some_and(|hash| hash.to_base64() != text(user, "password_hash")) {
+                notes.push(format!(
+                    "user '{}' has moved with another vhost, and keeps the password that it has here",
+                    known.name
+                ));
+            }
+            false
+        });
         let before = std::iter::once(open.store(vhost)).chain(deletions.iter().map(|planned| planned.change.clone()));
         let catalog =
             latest.dry_run(before.collect::<Vec<_>>().iter()).map_err(|refusal| refused(refusal.1.to_string()))?;
         let mut plan = self.plan_import(catalog, None, document.to_string(), None, Purpose::Migration).await?;
-        record.users = items(&document["users"]).iter().map(|user| text(user, "name").to_owned()).collect();
-        let mut notes = plan.notes;
+        notes.append(&mut plan.notes);
         notes.extend(
             deletions.iter().map(|planned| format!("{} is deleted here: the source has none like it", planned.entry)),
         );
@@ -67,6 +80,11 @@ impl Inner {
         }
         Ok(notes)
     }
+}
+
+/// Whether the user has come with a vhost that this cluster serves by now. The source no longer decides about it.
+fn has_moved(catalog: &Catalog, user: &str) -> bool {
+    catalog.migrations().any(|(_, record)| record.stage.has_moved() && record.users.contains(user))
 }
 
 /// The definitions of one vhost, with its users. Queues that go away by themselves are only in the last copy.
@@ -100,6 +118,9 @@ fn document(vhost: &str, record: &Migration, export: &Value, listing: &Listing, 
     let (queue_names, mut bindings) = (names(&queues, "name"), own("bindings"));
     bindings
         .retain(|binding| binding["destination_type"] != "queue" || queue_names.contains(text(binding, "destination")));
+    // That is how RabbitMQ exports a void argument, which matches any value of its header.
+    let arguments = bindings.iter_mut().filter_map(|binding| binding["arguments"].as_object_mut()).flatten();
+    arguments.filter(|(_, value)| **value == "undefined").for_each(|(_, value)| *value = Value::Null);
     json!({
         "rabbit_version": export["rabbit_version"],
         "vhosts": select(&export["vhosts"], &|entry| entry["name"] == vhost),
@@ -117,7 +138,12 @@ fn document(vhost: &str, record: &Migration, export: &Value, listing: &Listing, 
 }
 
 /// The changes that delete what the document lacks, or has in a form that an import cannot give it.
-fn deletions(catalog: &Catalog, vhost: &VhostName, record: &Migration, document: &Value) -> Vec<PlannedChange> {
+fn deletions(
+    catalog: &Catalog,
+    vhost: &VhostName,
+    record: &Migration,
+    (document, export): (&Value, &Value),
+) -> Vec<PlannedChange> {
     let mut deletions = Vec::new();
     let mut delete = |entry: String, change| deletions.push(PlannedChange { change, entry, may_exist: true });
     // A section's entries by the texts of these fields.
@@ -202,11 +228,14 @@ fn deletions(catalog: &Catalog, vhost: &VhostName, record: &Migration, document:
         );
     }
     // Users that never came from the source keep their permissions.
-    let (users, permissions) = (index("users", &["name"]), index("permissions", &["user"]));
+    let users: BTreeMap<&str, &Value> = items(&export["users"]).iter().map(|user| (text(user, "name"), user)).collect();
+    let permissions = index("permissions", &["user"]);
     let topics = index("topic_permissions", &["user", "exchange"]);
-    for name in record.users.iter().filter_map(|name| catalog.user(name)).map(|user| &user.name) {
-        let is_needed =
-            || catalog.vhosts().any(|other| other.name != *vhost && catalog.permission(name, &other.name).is_some());
+    for known in record.users.iter().filter_map(|name| catalog.user(name)) {
+        let name = &known.name;
+        let mut served =
+            catalog.vhosts().filter(|other| other.name != *vhost && catalog.stage(&other.name).has_moved());
+        let is_needed = has_moved(catalog, name) || served.any(|other| catalog.permission(name, &other.name).is_some());
         let (user, vhost) = (|| name.clone(), || vhost.clone());
         for (exchange, _) in catalog.topic_permissions(name, &vhost()).into_iter().flat_map(|topics| topics.iter()) {
             if !topics.contains_key(&[name.as_str(), exchange][..]) {
@@ -215,7 +244,14 @@ fn deletions(catalog: &Catalog, vhost: &VhostName, record: &Migration, document:
                 delete(format!("a topic permission of user '{name}'"), clear);
             }
         }
-        if !users.contains_key(&[name.as_str()][..]) && !is_needed() {
+        let at_source = users.get(name.as_str());
+        if !known.limits.0.is_empty() && !is_needed && at_source.is_some_and(|user| user["limits"] == json!({})) {
+            delete(
+                format!("a limit of user '{name}'"),
+                Change::SetUserLimits { user: user(), limits: Limits::default() },
+            );
+        }
+        if at_source.is_none() && !is_needed {
             delete(format!("user '{name}'"), Change::DeleteUser { name: user() });
         } else if catalog.permission(name, &vhost()).is_some() && !permissions.contains_key(&[name.as_str()][..]) {
             delete(

@@ -11,6 +11,7 @@ use super::survey::{Listing, number, setting};
 pub(super) const DELIVERY_LIMIT_MIN: u64 = 5;
 /// What the estimate assumes. `tests/compatibility/migration.py` has measured these with both brokers on one machine of two cores.
 const SWITCH_MS: u64 = 700;
+const QUEUE_MS: u64 = 15;
 const MESSAGES_PER_MS: u64 = 30;
 const BYTES_PER_MS: u64 = 30_000;
 /// What a stored message takes besides its body, with usual properties.
@@ -35,7 +36,10 @@ pub(super) fn bytes(listing: &Listing) -> u64 {
 pub(super) fn is_consumed(queue: &Value) -> bool {
     let gets =
         ["get", "get_no_ack", "get_empty"].map(|kind| &queue["message_stats"][format!("{kind}_details")]["rate"]);
-    number(queue, "consumers") > 0 || gets.iter().any(|rate| rate.as_f64() > Some(0.0))
+    // Only a worker that polls finds the queue empty.
+    number(queue, "consumers") > 0
+        || number(&queue["message_stats"], "get_empty") > 0
+        || gets.iter().any(|rate| rate.as_f64() > Some(0.0))
 }
 
 pub(super) fn is_below(queue: &Value, name: &str, min: u64) -> bool {
@@ -155,11 +159,22 @@ pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u
         &listing.parameters,
         "name",
         &|one| ["shovel", "federation-upstream"].contains(&text(one, "component")),
-        "shovels and upstreams start here at the switch, and are removed at the source; check that their URIs work from here",
+        "shovels and upstreams start here at the switch, and are removed at the source; a URI that names the source must be changed then",
+    );
+    let is_nested = |binding: &Value| {
+        let mut values = binding["arguments"].as_object().into_iter().flatten().map(|(_, value)| value);
+        binding["vhost"] == vhost && values.any(|value| value.is_array() || value.is_object())
+    };
+    find(
+        items(&export["bindings"]),
+        "destination",
+        &is_nested,
+        "an export loses the types within a binding's arrays and tables, so applications must bind these again",
     );
     let count: u64 = listing.shared_queues().filter(|queue| !is_retry(queue)).map(messages).sum();
     let lock_ms = SWITCH_MS + export_ms;
-    let move_ms = lock_ms + (count / MESSAGES_PER_MS).max(bytes(listing) / BYTES_PER_MS);
+    let filled = listing.shared_queues().filter(|queue| messages(queue) > 0).count() as u64;
+    let move_ms = lock_ms + filled * QUEUE_MS + (count / MESSAGES_PER_MS).max(bytes(listing) / BYTES_PER_MS);
     if move_ms > PAUSE_MS_MAX {
         let seconds = move_ms.div_ceil(1_000);
         notes.push(format!("moving {count} messages takes about {seconds} s; unless --max-pause is as long, new messages overtake old ones"));

@@ -70,7 +70,8 @@ impl Shell {
                 _ => Ok(vec![driver.on_deadline(&record, clock::now_ms())]),
             };
             // Surveys take at most half of the time, however large the vhost is.
-            let mut pause = began.elapsed().max(if record.stage.is_open() { SLOW_TICK } else { TICK });
+            let mut pause =
+                began.elapsed().max(if record.stage.is_open() && !driver.has_waiting { SLOW_TICK } else { TICK });
             match async { self.perform_all(&record, steps?).await }.await {
                 Ok(()) => driver.failure.clear(),
                 Err(failure) => {

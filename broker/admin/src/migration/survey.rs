@@ -161,6 +161,8 @@ impl Inner {
         let statuses: BTreeMap<&str, &Status> =
             bridges.iter().filter(|one| one.bridge.is_mover()).map(|one| (&*one.bridge.name, &one.status)).collect();
         let mut survey = Survey { permissions: listing.permissions.clone(), ..Survey::default() };
+        survey.has_starting_bridge =
+            bridges.iter().any(|one| one.is_shovel() && !one.bridge.is_mover() && one.status.state == State::Starting);
         for queue in listing.shared_queues() {
             let (name, is_stream) = (text(queue, "name"), queue["type"] == "stream");
             let here = catalog.queue(vhost, name);
@@ -168,14 +170,17 @@ impl Inner {
             let moved = replicas.iter().map(|replica| replica.migrated).max().unwrap_or_default();
             // Reading a stream takes nothing out of it.
             let copied = if is_stream { moved } else { 0 };
+            let status = statuses.get(&*mover_name(name));
             let surveyed = QueueSurvey {
                 ready: queue["ready"].as_u64().map(|ready| ready.saturating_sub(copied)),
                 total: (number(queue, "messages") + number(queue, "messages_dlx")).saturating_sub(copied),
                 consumers: number(queue, "consumers"),
+                is_stream,
+                held: status.filter(|_| !is_stream).map_or(0, |status| status.unconfirmed),
                 is_here: here.is_some(),
                 is_consumed_here: replicas.iter().any(|replica| replica.consumer_count > 0),
                 moved,
-                mover: match statuses.get(&*mover_name(name)) {
+                mover: match status {
                     Some(Status { state: State::Running, unconfirmed: 0, forwarded, .. }) => {
                         Mover::Confirmed(*forwarded)
                     }

@@ -16,8 +16,10 @@ const LOCK_MS_MAX: u64 = 30_000;
 const QUIET_MS: u64 = 6_000;
 /// A mover is idle once it has got nothing for this time: a few round trips of a long link.
 const IDLE_MS: u64 = 1_000;
+/// However long the lock has taken, the vhost's own shovels get this time to subscribe before clients publish.
+const START_MS: u64 = 500;
 /// Each mover has a connection, and holds its prefetched messages in memory.
-const MOVERS_MAX: usize = 32;
+const MOVERS_MAX: usize = 64;
 
 /// What was seen of a vhost. The connections were listed before the messages were counted.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +32,8 @@ pub struct Survey {
     pub own: Vec<String>,
     /// The source's shovels and federation upstreams.
     pub bridges: Vec<SourceBridge>,
+    /// Whether one of their copies here has not made its first attempt.
+    pub has_starting_bridge: bool,
     /// What else may still put messages into the source's queues, in words.
     pub feeders: Vec<String>,
     /// The source's queues by name, but for the exclusive ones.
@@ -51,6 +55,10 @@ pub struct QueueSurvey {
     /// All messages by the source's statistics, which are late, but include unacknowledged and delayed ones.
     pub total: u64,
     pub consumers: u64,
+    /// A stream's `ready` is late too.
+    pub is_stream: bool,
+    /// The messages that the mover has taken, and the queue here has not.
+    pub held: u64,
     /// Whether this cluster has the queue, and a consumer of it.
     pub is_here: bool,
     pub is_consumed_here: bool,
@@ -97,6 +105,8 @@ pub struct Driver {
     movers: BTreeMap<String, (Mover, u64)>,
     /// The record's accounts, with the figures of the latest survey.
     pub accounts: BTreeMap<String, Account>,
+    /// Whether a queue has just waited for a mover, so that the next survey should follow soon.
+    pub has_waiting: bool,
     /// What keeps the migration from ending, in words.
     pub obstacles: Vec<String>,
     /// Why the latest survey or step has failed; empty if it has not.
@@ -118,7 +128,13 @@ impl Driver {
         match record.stage {
             Stage::Locking => Some(self.entered_ms + LOCK_MS_MAX),
             // The clock of the node that began the switch may be ahead.
-            Stage::Moving => Some(switch.began_ms.min(self.entered_ms).saturating_add(switch.pause_ms_max)),
+            Stage::Moving => Some(
+                switch
+                    .began_ms
+                    .min(self.entered_ms)
+                    .saturating_add(switch.pause_ms_max)
+                    .max(self.entered_ms + START_MS),
+            ),
             _ => None,
         }
     }
@@ -194,7 +210,7 @@ impl Driver {
         let mut next = record.clone();
         next.switch.queues.clone_from(&self.accounts);
         let mut steps = Vec::new();
-        if record.stage == Stage::Moving && !is_awaited {
+        if record.stage == Stage::Moving && !is_awaited && !survey.has_starting_bridge {
             steps.push(self.open(record, now_ms));
         } else if self.is_quiet(record.stage == Stage::Draining && self.obstacles.is_empty(), QUIET_MS, now_ms) {
             steps.push(Step::Store(next.at(Stage::Done).into()));
@@ -219,10 +235,10 @@ impl Driver {
     /// Takes the survey's figures, and chooses the queues that have a mover. Returns whether a backlog is on its way that
     /// the clients should wait for.
     fn update_accounts(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> bool {
-        for (name, _) in survey.queues.iter().filter(|(_, queue)| queue.ready != Some(0) || queue.total > 0) {
-            // Messages that turn up after the opening come behind new ones.
-            let is_overtaken = record.stage.is_open();
-            self.accounts.entry(name.clone()).or_insert_with(|| Account { is_overtaken, ..Account::default() });
+        // A consumer that has not answered its close still holds its messages.
+        let may_have_messages = |queue: &QueueSurvey| queue.ready != Some(0) || queue.consumers > 0 || queue.is_stream;
+        for (name, _) in survey.queues.iter().filter(|(_, queue)| may_have_messages(queue) || queue.total > 0) {
+            self.accounts.entry(name.clone()).or_default();
         }
         let gone = QueueSurvey { ready: Some(0), ..QueueSurvey::default() };
         let (mut waiting, mut idle, mut busy) = (Vec::new(), Vec::new(), 0);
@@ -230,35 +246,51 @@ impl Driver {
         let (mut awaited, mut has_stuck, mut has_left) = ([false; 2], false, false);
         for (name, account) in &mut self.accounts {
             let queue = survey.queues.get(name).unwrap_or(&gone);
-            (account.moved, account.left) = (account.moved.max(queue.moved), queue.ready.unwrap_or(account.left));
+            account.is_overtaken |= record.stage.is_open() && queue.moved > account.moved;
+            account.moved = account.moved.max(queue.moved);
+            account.left = queue.ready.map_or(account.left, |ready| ready + queue.held);
             let (mover, since_ms) = self.movers.entry(name.clone()).or_default();
             if *mover != queue.mover {
                 (*mover, *since_ms) = (queue.mover.clone(), now_ms);
             }
-            let (is_empty, is_stuck) = (queue.ready == Some(0), matches!(mover, Mover::Stuck(_)));
-            let is_confirmed = matches!(mover, Mover::Confirmed(_));
-            let is_idle = is_empty && *mover != Mover::Busy && now_ms >= *since_ms + IDLE_MS;
+            let (is_confirmed, is_stuck) = (matches!(mover, Mover::Confirmed(_)), matches!(mover, Mover::Stuck(_)));
+            let (has_lasted, is_uncounted) =
+                (now_ms >= *since_ms + IDLE_MS, queue.is_stream && !record.stage.is_open());
+            let is_empty = match is_uncounted {
+                true => (is_confirmed && has_lasted) || (record.stage == Stage::Moving && !account.is_overtaken),
+                false => queue.ready == Some(0) && queue.held == 0,
+            };
+            // Any other consumer is a client or an earlier mover, whose messages have yet to come back.
+            let has_arrived = is_empty
+                && match account.has_mover && !is_stuck {
+                    true => is_confirmed && queue.consumers <= 1 && (account.moved >= account.found || has_lasted),
+                    false => queue.consumers == 0,
+                };
             let may_move = (queue.is_here || record.stage == Stage::Locking) && !stays(record, account, queue);
             account.has_mover &= may_move;
             if record.stage == Stage::Locking {
-                (account.found, account.is_overtaken) = (account.left, !is_empty && may_move);
+                (account.found, account.is_overtaken) = (account.left, may_have_messages(queue) && may_move);
             } else if record.stage == Stage::Moving {
-                // A second consumer is an earlier mover, whose messages have yet to come back.
-                let has_arrived = is_confirmed && queue.consumers <= 1 && (account.moved >= account.found || is_idle);
                 account.is_overtaken |= may_move && !is_empty && !account.has_mover;
-                account.is_overtaken &= !(is_empty && (has_arrived || (!account.has_mover && queue.consumers == 0)));
+                account.is_overtaken &= !has_arrived;
             }
-            awaited[usize::from(account.had_consumers)] |= account.is_overtaken && may_move && !is_stuck;
+            if queue.is_stream && has_arrived {
+                (account.found, account.left) = (account.moved, 0);
+            }
+            // A full queue takes no more until its consumers are back.
+            let is_full = is_stuck && queue.held > 0;
+            awaited[usize::from(account.had_consumers)] |= account.is_overtaken && may_move && !is_full;
             (has_stuck, has_left) = (has_stuck || is_stuck, has_left || !is_empty);
             match account.has_mover {
-                true if is_idle => idle.push(account),
+                true if has_arrived => idle.push(account),
                 true => busy += usize::from(!is_stuck),
-                false if may_move && queue.ready > Some(0) => waiting.push(account),
+                false if may_move && !is_empty && queue.ready.is_some() => waiting.push(account),
                 false => {}
             }
         }
         waiting.retain(|account| account.had_consumers || !awaited[1] || record.stage.is_open());
         waiting.sort_by_key(|account| !account.had_consumers);
+        self.has_waiting = !waiting.is_empty();
         // An idle mover stays for what retry queues pass on, unless another mover may need its connection.
         let is_over = !has_left && survey.feeders.is_empty() && record.stage.is_open();
         if is_over || has_stuck || busy + idle.len() + waiting.len() > MOVERS_MAX {
@@ -275,7 +307,7 @@ impl Driver {
                 _ if queue.ready.is_none() => "is down at the source".to_owned(),
                 (_, Mover::Stuck(reason)) => format!("does not move: {reason}"),
                 _ if queue.ready == Some(0) => continue,
-                _ if !queue.is_here => "has messages at the source, and does not exist here".to_owned(),
+                _ if !queue.is_here => "has messages at the source, which move once it is declared here".to_owned(),
                 (Some(account), _) if stays(record, account, queue) => {
                     "has messages that wait to expire at the source; `finish --now` moves them".to_owned()
                 }

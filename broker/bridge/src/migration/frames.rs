@@ -22,6 +22,9 @@ const PUBLISH: (u16, u16) = (60, 40);
 const ACK: (u16, u16) = (60, 80);
 const NACK: (u16, u16) = (60, 120);
 const SELECT: (u16, u16) = (85, 10);
+const TX_SELECT: (u16, u16) = (90, 10);
+const COMMIT: (u16, u16) = (90, 20);
+const COMMIT_OK: (u16, u16) = (90, 21);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
@@ -49,6 +52,8 @@ pub(super) struct Frames {
     pub(super) output: [BytesMut; 2],
     /// For each channel with confirms: its publishes, and the greatest number that was confirmed.
     confirms: BTreeMap<u16, (u64, u64)>,
+    /// For each channel with transactions: whether a commit waits for its answer.
+    commits: BTreeMap<u16, bool>,
     /// The channel of a publish whose content has not arrived in full, with the missing bytes once they are known.
     unfinished: Option<(u16, u64)>,
     publishes_blindly: bool,
@@ -99,9 +104,15 @@ impl Frames {
             || frame.payload.get(4..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
         match (from, method, counts) {
             (_, Some(CLOSE), _) => self.has_close = true,
-            (_, Some(CHANNEL_CLOSE), _) => drop(self.confirms.remove(&frame.channel)),
+            (_, Some(CHANNEL_CLOSE), _) => {
+                self.confirms.remove(&frame.channel);
+                self.commits.remove(&frame.channel);
+            }
+            (_, Some(id @ (TX_SELECT | COMMIT | COMMIT_OK)), _) => {
+                _ = self.commits.insert(frame.channel, id == COMMIT)
+            }
             (End::Client, Some(SELECT), None) => drop(self.confirms.insert(frame.channel, (0, 0))),
-            (End::Client, Some(PUBLISH), None) => self.publishes_blindly = true,
+            (End::Client, Some(PUBLISH), None) => self.publishes_blindly |= !self.commits.contains_key(&frame.channel),
             (End::Client, Some(PUBLISH), Some((published, _))) => {
                 (*published, self.unfinished) = (*published + 1, Some((frame.channel, u64::MAX)));
             }
@@ -127,7 +138,10 @@ impl Frames {
     }
 
     fn advance_if_confirmed(&mut self) {
-        let is_confirmed = || self.confirms.values().all(|(published, confirmed)| published <= confirmed);
+        let is_confirmed = || {
+            self.confirms.values().all(|(published, confirmed)| published <= confirmed)
+                && self.commits.values().all(|waits| !waits)
+        };
         if self.phase == Phase::Confirming && (self.publishes_blindly || is_confirmed()) {
             self.advance();
         }

@@ -7,9 +7,10 @@ use bytes::{Bytes, BytesMut};
 use rand::seq::SliceRandom as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use warren_codec::amqp091::{Method, ReplyCode, Table, Value};
 use warren_core::metadata::View;
+use warren_core::metadata::migration::Stage;
 use warren_core::output::Output;
 use warren_proto::tls::Settings;
 use warren_runtime::connection::relay::{self, Relay, Socket};
@@ -27,6 +28,9 @@ const READ_BYTES: usize = 4 << 10;
 /// How long an end may take to read the rest of its output.
 const LINGER: Duration = Duration::from_secs(10);
 
+/// The pause between the attempts for a client whose permission is being put back.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
 /// The relayed connections of a node. Clones share them.
 #[derive(Clone)]
 pub struct Relays {
@@ -43,14 +47,17 @@ impl Relay for Relays {
     ) -> Pin<Box<dyn Future<Output = Result<relay::Dialed, Refusal>>>> {
         let relays = self.clone();
         Box::pin(async move {
-            let source = relays.log_in(&client, password).await?;
-            let vhost = client.vhost;
+            let source = relays.log_in(&client, password).await;
+            if source.is_err() && matches!(relays.view.catalog().stage(&client.vhost), Stage::Unlocking { .. }) {
+                sleep(RETRY_PAUSE).await;
+            }
+            let (source, vhost) = (source?, client.vhost);
             let start: relay::Dialed = Box::new(move |socket, input, stop_rx| {
                 let stop = async move {
                     let mut stages = relays.stages_tx.subscribe();
                     tokio::select! {
                         reason = stop_rx => reason.unwrap_or_default(),
-                        _ = stages.wait_for(|()| !relays.view.catalog().stage(&vhost).is_relayed()) => {
+                        _ = stages.wait_for(|()| relays.view.catalog().stage(&vhost).is_locked()) => {
                             format!("vhost '{vhost}' moves to another broker: connect again")
                         }
                     }
@@ -116,12 +123,12 @@ impl Relays {
                 Err(error) => tracing::warn!(uri = uri.shown, reason = error.text, "a client cannot be relayed"),
             }
         }
-        Err(refusal(Reason::Forced, "which does not answer"))
+        Err(refusal(Reason::Forced, "which does not answer, or breaks off this client's handshake"))
     }
 }
 
 async fn run(client: Socket, mut from_client: BytesMut, source: Dialed, stop: impl Future<Output = String>) {
-    let Dialed { stream, input: mut from_source, frame_max, .. } = source;
+    let Dialed { stream, input: mut from_source, frame_max, heartbeat, .. } = source;
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (mut frames, mut stop) = (Frames::default(), pin!(stop));
     // What is being written. TLS must be given the same bytes until it has taken them.
@@ -144,6 +151,10 @@ async fn run(client: Socket, mut from_client: BytesMut, source: Dialed, stop: im
         if std::mem::replace(&mut phase, frames.phase) != phase {
             let is_last = matches!(phase, Phase::ClosingLast(_));
             due = Instant::now() + if is_last { LINGER } else { Duration::from_millis(CLOSE_STEP_MS) };
+            // The source requeues what the client holds only when its socket is closed.
+            if phase == Phase::ClosingLast(End::Client) {
+                (reader, writer) = tokio::io::split(Box::new(tokio::io::empty()) as _);
+            }
         }
         // The end that is left reads the end of its input. Closing its socket could discard what it has not read.
         match phase {
@@ -168,6 +179,8 @@ async fn run(client: Socket, mut from_client: BytesMut, source: Dialed, stop: im
                 has_source = reads_source;
             },
             reason = &mut stop, if phase == Phase::Open => frames.stop(reason),
+            // A client that neither reads nor writes hides that the source has given it up.
+            () = sleep(heartbeat.saturating_mul(2)), if !reads_source => return,
             () = sleep_until(due), if phase != Phase::Open => frames.advance(),
         }
         for (end, _) in [(End::Client, has_client), (End::Source, has_source)].into_iter().filter(|(_, has)| !has) {

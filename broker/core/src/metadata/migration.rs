@@ -42,7 +42,7 @@ pub enum Stage {
     Relaying,
     /// Clients wait. They lose their permissions and connections at the source, and the definitions are copied again.
     Locking,
-    /// Clients wait while their permissions are put back.
+    /// The permissions are put back. A client waits until the source admits it.
     Unlocking {
         is_aborted: bool,
     },
@@ -79,7 +79,7 @@ pub struct Switch {
     pub pause_ms_max: u64,
     /// How long clients have waited, once the vhost is open.
     pub pause_ms: Option<u64>,
-    /// Why the attempt was undone; empty if it was not.
+    /// Why the attempt was undone or cut short; empty if it was not.
     pub failure: String,
     /// The permissions that are taken away at the source, by user.
     pub permissions: BTreeMap<String, SetPermissions>,

@@ -39,7 +39,7 @@ impl Session {
             if self.phase == Phase::Opening {
                 (self.vhost, self.deadline_ms) = (vhost.into(), Some(self.now_ms + WAIT_MS_MAX));
             }
-            self.phase = if stage.is_relayed() { Phase::Dialing } else { Phase::Switching };
+            self.phase = if stage.is_locked() { Phase::Switching } else { Phase::Dialing };
         }
         Ok(!stage.is_open())
     }
@@ -51,10 +51,11 @@ impl Session {
 
     /// Ends [`Phase::Dialing`].
     pub(crate) fn on_dialed(&mut self, result: Result<(), Refusal>) {
+        let stage = self.catalog().stage(&self.vhost);
         match result {
             _ if self.phase != Phase::Dialing => {}
             // The client must not learn of the lock: many give up for good when they are refused.
-            _ if !self.catalog().stage(&self.vhost).is_relayed() => self.phase = Phase::Switching,
+            _ if stage.is_locked() || (result.is_err() && !stage.is_relayed()) => self.phase = Phase::Switching,
             Ok(()) => {
                 tracing::info!(peer = %self.origin.peer, user = %self.user, vhost = %self.vhost, "connection relayed");
                 (self.phase, self.deadline_ms, self.login.password) = (Phase::Relayed, None, None);

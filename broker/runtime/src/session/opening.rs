@@ -215,7 +215,7 @@ impl Session {
             return;
         }
         match awaits.and_then(|_| self.enter(vhost)) {
-            Ok(()) if self.connections_max() != (None, None) => {
+            Ok(()) if self.counted.is_some() && self.connections_max() != (None, None) => {
                 self.phase = Phase::CheckingLimits;
                 self.effects.push(Effect::CountConnections(None));
             }
@@ -225,6 +225,10 @@ impl Session {
 
     fn enter(&mut self, vhost: &str) -> Result<(), Refusal> {
         self.vhost = self.check_vhost(vhost)?;
+        // The broker's own work must not take the connections that clients are allowed.
+        if self.login.is_unrestricted {
+            return Ok(());
+        }
         let counted = self.counts.add(self.vhost.clone(), self.user.clone());
         self.check_connection_limits(counted.count())?;
         self.counted = Some(counted);

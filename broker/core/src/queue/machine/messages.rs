@@ -107,7 +107,10 @@ impl QueueMachine {
             return false;
         }
         let size = self.size(payload);
-        if !is_salvaged && self.exceeds_limit(size, origin.is_some_and(|origin| origin.is_dead_letter())) {
+        // A migrated message is older than those of clients, so it must not push one of them out.
+        let may_refuse = self.refuses_when_full() || (is_migrated && self.totals.published > self.totals.migrated);
+        if !is_salvaged && may_refuse && self.exceeds_limit(size, origin.is_some_and(|origin| origin.is_dead_letter()))
+        {
             self.totals.refused += 1;
             if self.config.settings.overflow == Overflow::RejectPublishDlx
                 && !(message.is_moved || is_retry || is_migrated)
@@ -186,9 +189,6 @@ impl QueueMachine {
     /// queue's own that is routed back here, and would then block its own delivery forever.
     fn exceeds_limit(&self, size: u32, is_dead_letter: bool) -> bool {
         let Arguments { len_max, bytes_max, .. } = self.config.settings;
-        if !self.refuses_when_full() {
-            return false;
-        }
         // The message would go to a consumer at once, so the length limits do not apply.
         if self.consumers.any_credit() && self.handover.is_none() {
             return false;

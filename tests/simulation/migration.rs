@@ -32,9 +32,9 @@ enum Bug {
     Unfenced,
     /// A driver that was frozen leaves its late step at the source as it is.
     NeverAmends,
-    /// The connections of movers are not listed.
+    /// Once the vhost is open, frozen movers are listed neither as connections nor as consumers.
     HidesMovers,
-    /// A frozen mover is not counted as a consumer.
+    /// The same from the switch on.
     HidesConsumers,
     /// Clients keep their connections when they lose their permissions.
     NeverCloses,
@@ -151,11 +151,12 @@ impl World {
 
     /// The source has no statistics, so only its connections tell of unacknowledged messages.
     fn survey(&self) -> Survey {
-        let consumers = |queue: &Queue| queue.frozen.len() + usize::from(queue.mover.is_some());
-        let movers = if self.bug == Some(Bug::HidesMovers) { 0 } else { self.queues.iter().map(consumers).sum() };
+        let hides = self.bug == Some(Bug::HidesConsumers) || (self.bug == Some(Bug::HidesMovers) && self.record().stage.is_open());
+        let consumers = |queue: &Queue| usize::from(queue.mover.is_some()) + if hides { 0 } else { queue.frozen.len() };
+        let movers: usize = self.queues.iter().map(consumers).sum();
         let queue = |queue: &Queue| QueueSurvey {
             ready: Some(queue.ready.len() as u64),
-            consumers: if self.bug == Some(Bug::HidesConsumers) { 1 } else { consumers(queue) as u64 },
+            consumers: consumers(queue) as u64,
             is_here: true,
             moved: queue.here.len() as u64,
             mover: queue

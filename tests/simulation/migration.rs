@@ -151,7 +151,8 @@ impl World {
 
     /// The source has no statistics, so only its connections tell of unacknowledged messages.
     fn survey(&self) -> Survey {
-        let hides = self.bug == Some(Bug::HidesConsumers) || (self.bug == Some(Bug::HidesMovers) && self.record().stage.is_open());
+        let hides = self.bug == Some(Bug::HidesConsumers)
+            || (self.bug == Some(Bug::HidesMovers) && self.record().stage.is_open());
         let consumers = |queue: &Queue| usize::from(queue.mover.is_some()) + if hides { 0 } else { queue.frozen.len() };
         let movers: usize = self.queues.iter().map(consumers).sum();
         let queue = |queue: &Queue| QueueSurvey {

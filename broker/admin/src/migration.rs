@@ -506,7 +506,7 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionRow]) -> Migrati
         state: stage.name().to_owned(),
         source: shown(&record.source).to_owned(),
         pause_ms: switch.pause_ms,
-        relayed: clients.iter().filter(|client| client.state == "relayed").count() as u64,
+        relayed: clients.iter().filter(|client| client.state == "relayed" && !stage.is_locked()).count() as u64,
         direct: Vec::new(),
         missing: switch.clients.difference(&back).filter(|_| stage.is_open()).cloned().collect(),
         notes: Some(&switch.failure).filter(|failure| !failure.is_empty()).into_iter().cloned().collect(),

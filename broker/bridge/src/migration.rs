@@ -103,3 +103,22 @@ fn uris(migration: &Migration, vhost: &str) -> Vec<String> {
 fn parsed_uris(migration: &Migration, vhost: &str) -> Vec<Uri> {
     uris(migration, vhost).iter().filter_map(|uri| Uri::parse(uri, "").ok()).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mover_that_always_fails_uses_up_no_default_delivery_limit() {
+        for moves in [0, 1, 10, 100, 999] {
+            let (mut strikes, mut failures) = (Strikes::default(), vec![0; 3_000]);
+            while !strikes.is_out() && !failures.is_empty() {
+                let prefetch = strikes.prefetch(1_000);
+                failures.drain(..moves.min(failures.len()));
+                failures.iter_mut().take(prefetch.into()).for_each(|count| *count += 1);
+                assert!(failures.iter().all(|count| *count < 10), "with {moves} messages for each attempt");
+                strikes = strikes.after(moves as u64, prefetch);
+            }
+        }
+    }
+}

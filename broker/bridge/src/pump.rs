@@ -48,7 +48,7 @@ pub struct Plan {
 pub struct Memory {
     /// Never ahead of what the source knows to be acknowledged.
     pub checkpoint: Checkpoint,
-    /// A message has made the destination fail, and nothing was confirmed since. So only one is prefetched: some brokers
+    /// A message has made an end fail, and nothing was confirmed since. So only one is prefetched: some brokers
     /// count a delivery that is given back against the delivery limit.
     pub is_cautious: bool,
 }
@@ -146,7 +146,10 @@ impl Pump {
     ) -> Result<Next> {
         let result = self.advance((source, destination), input, edit);
         if !matches!(result, Ok(Next::Wake(_))) {
-            self.memory.is_cautious |= result.is_err() && source.check().is_ok();
+            // A delivery that cannot be decoded ends a connection, which counts against all that was prefetched.
+            let may_be_undecodable =
+                source.view().is_none() && self.backlog.is_none_or(|(ready, _)| ready > 0) && self.last_tag == 0;
+            self.memory.is_cautious |= result.is_err() && (source.check().is_ok() || may_be_undecodable);
             self.acknowledge(source, 0)?;
         }
         result

@@ -108,9 +108,7 @@ impl Frames {
                 self.confirms.remove(&frame.channel);
                 self.commits.remove(&frame.channel);
             }
-            (_, Some(id @ (TX_SELECT | COMMIT | COMMIT_OK)), _) => {
-                _ = self.commits.insert(frame.channel, id == COMMIT)
-            }
+            (_, Some(id @ (TX_SELECT | COMMIT | COMMIT_OK)), _) => _ = self.commits.insert(frame.channel, id == COMMIT),
             (End::Client, Some(SELECT), None) => drop(self.confirms.insert(frame.channel, (0, 0))),
             (End::Client, Some(PUBLISH), None) => self.publishes_blindly |= !self.commits.contains_key(&frame.channel),
             (End::Client, Some(PUBLISH), Some((published, _))) => {

@@ -440,11 +440,11 @@ fn a_later_format_is_refused() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     let mut record = encode_identity(&identity("rabbits", "a"));
-    record[0] = 9;
+    record[0] = 99;
     record.extend_from_slice(b"something new");
     store.db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record)).expect("a write");
     drop(store);
-    let expected = Error::NewerFormat { path: directory.0.clone(), found: 9, supported: FORMAT_VERSION };
+    let expected = Error::NewerFormat { path: directory.0.clone(), found: 99, supported: FORMAT_VERSION };
     assert_eq!(refusal(&directory), expected);
 }
 

@@ -205,7 +205,10 @@ fn malformed_hellos_are_refused() {
         let refusal = Callee::new(&n2, Purpose::PeerLink, hello, &Three).expect_err(text);
         assert_eq!(refusal.to_string(), text);
     };
-    check(changed(&good, |hello| hello.protocol = 1), "\"n1\" speaks version 1 of the protocol, not 6");
+    check(
+        changed(&good, |hello| hello.protocol = 1),
+        &format!("\"n1\" speaks version 1 of the protocol, not {PROTOCOL}"),
+    );
     check(
         changed(&good, |hello| hello.challenge = Bytes::from_static(b"short")),
         "\"n1\" broke the handshake: a challenge of the wrong length",

@@ -9,7 +9,7 @@ use super::survey::{Listing, number, setting};
 
 /// The switch and each failure of a mover may count as a delivery. A lower limit than this leaves little room for them.
 pub(super) const DELIVERY_LIMIT_MIN: u64 = 5;
-/// What the estimate assumes. `tests/compatibility/migration.py` has measured these with both brokers on one machine of two cores.
+/// What the estimate assumes: rough figures for both brokers on one machine of two cores.
 const SWITCH_MS: u64 = 700;
 const QUEUE_MS: u64 = 15;
 const MESSAGES_PER_MS: u64 = 30;

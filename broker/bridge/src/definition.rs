@@ -51,19 +51,12 @@ pub enum Job {
 /// The settings that shovels and upstreams have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
-    pub ack_mode: AckMode,
+    /// Only for validation: every `ack-mode` works as `on-confirm`.
+    pub is_no_ack: bool,
     /// 0: no limit.
     pub prefetch: u16,
     /// The pause after a failure; 0: no further attempt.
     pub reconnect_delay_ms: u64,
-}
-
-/// When RabbitMQ lets the source forget a message. A pump always waits for the confirm, or a handover would lose messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AckMode {
-    NoAck,
-    OnPublish,
-    OnConfirm,
 }
 
 impl Bridge {

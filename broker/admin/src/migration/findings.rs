@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use warren_bridge::definition::{SHOVEL, UPSTREAM};
 
 use super::source::{items, text};
 use super::survey::{Listing, number, setting};
@@ -158,7 +159,7 @@ pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u
     find(
         &listing.parameters,
         "name",
-        &|one| ["shovel", "federation-upstream"].contains(&text(one, "component")),
+        &|one| [SHOVEL, UPSTREAM].contains(&text(one, "component")),
         "shovels and upstreams start here at the switch, and are removed at the source; a URI that names the source must be changed then",
     );
     let is_nested = |binding: &Value| {

@@ -98,8 +98,9 @@ impl Shell {
     async fn survey(&mut self, record: &Migration) -> Result<Survey, Failure> {
         let (probe, listing) = (self.probe.take(), self.listing.take());
         if !record.stage.is_locked() {
-            let permissions = Listing::of(&self.api, &self.vhost, record).await?.permissions;
-            return Ok(Survey { permissions, ..Survey::default() });
+            let (listing, _) =
+                self.listing.insert((Listing::of(&self.api, &self.vhost, record).await?, Instant::now()));
+            return Ok(Survey { permissions: listing.permissions.clone(), ..Survey::default() });
         }
         let mut probe = match probe {
             Some(probe) => probe,
@@ -152,10 +153,7 @@ impl Shell {
             Step::Store(next) => node.store_migration(vhost, Migration::clone(next)).await,
             Step::Copy(next) => {
                 let export = api.get("definitions").await?;
-                let listing = match &self.listing {
-                    Some((listing, _)) => listing,
-                    None => &Listing::of(api, vhost, record).await?,
-                };
+                let (listing, _) = self.listing.as_ref().expect("a copy follows its survey");
                 let mut next = Migration::clone(next);
                 node.copy_definitions((vhost, &mut next), &export, listing, false).await?;
                 node.store_migration(vhost, next).await

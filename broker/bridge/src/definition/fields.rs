@@ -6,7 +6,7 @@ use warren_codec::uri::{Uri, without_secrets};
 use warren_core::metadata::Parameter;
 use warren_core::model::{ShortStr, Table, from_json};
 
-use super::{AckMode, Flow};
+use super::Flow;
 use crate::remote::Options;
 
 const PREFETCH_DEFAULT: u16 = 1_000;
@@ -139,11 +139,7 @@ impl<'a> Fields<'a> {
         let delay = delay.map(|seconds| if seconds > 0.0 { seconds.max(RECONNECT_DELAY_S_MIN) } else { 0.0 });
         let prefetch = self.number(prefetch_keys);
         Flow {
-            ack_mode: match self.choice("ack-mode", &["no-ack", "on-publish", "on-confirm"]) {
-                Some("no-ack") => AckMode::NoAck,
-                Some("on-publish") => AckMode::OnPublish,
-                _ => AckMode::OnConfirm,
-            },
+            is_no_ack: self.choice("ack-mode", &["no-ack", "on-publish", "on-confirm"]) == Some("no-ack"),
             prefetch: prefetch.map_or(PREFETCH_DEFAULT, |count| count.try_into().unwrap_or(u16::MAX)),
             reconnect_delay_ms: delay.map_or(RECONNECT_DELAY_MS_DEFAULT, |seconds| (seconds * 1e3).ceil() as u64),
         }

@@ -6,8 +6,8 @@ use warren_codec::uri::Uri;
 use warren_core::metadata::{Kind, Refusal, validate};
 use warren_core::model::{Properties, ShortStr, Table};
 
+use super::Flow;
 use super::fields::Fields;
-use super::{AckMode, Flow};
 
 /// A shorter `src-delete-after-duration` is raised to this.
 const LIFETIME_S_MIN: u64 = 60;
@@ -91,7 +91,7 @@ impl Shovel {
         if shovel.source.queue.is_none() && shovel.source.exchange.is_none() {
             fields.faults.push("Must specify 'src-exchange' or 'src-queue'".to_owned());
         }
-        if shovel.flow.ack_mode == AckMode::NoAck && matches!(shovel.delete_after, DeleteAfter::Count(_)) {
+        if shovel.flow.is_no_ack && matches!(shovel.delete_after, DeleteAfter::Count(_)) {
             fields.faults.push("Cannot specify 'no-ack' and numerical 'delete-after'".to_owned());
         }
         shovel

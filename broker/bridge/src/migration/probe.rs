@@ -1,10 +1,11 @@
 //! Counts the messages of the source's queues by passive declarations, which are exact where its HTTP API is late.
 
-use warren_codec::amqp091::{Method, ShortStr, Table, Value};
+use warren_codec::amqp091::{Method, ShortStr, Value};
 use warren_core::metadata::migration::Migration;
 use warren_proto::tls::Settings;
 
 use super::{RELAYED, parsed_uris};
+use crate::end::declaration;
 use crate::port::{Error, Result};
 use crate::remote::{Dialed, client_properties, dial_as};
 
@@ -62,16 +63,7 @@ impl Probe {
             connection.answer().await?;
         }
         for queue in queues {
-            let declaration = Method::QueueDeclare {
-                queue: ShortStr::cut(queue),
-                passive: true,
-                durable: false,
-                exclusive: false,
-                auto_delete: false,
-                no_wait: false,
-                arguments: Table::new(),
-            };
-            connection.send(CHANNEL, &declaration).await?;
+            connection.send(CHANNEL, &declaration(&ShortStr::cut(queue), None)).await?;
         }
         for _ in queues {
             match connection.answer().await? {

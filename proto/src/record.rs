@@ -7,7 +7,7 @@
 //!                        command*                                                                     (len bytes)
 //! speculation          = 0, or else 4 * term + 2 * is_resent + 1
 //! command              = kind:u8 len:u32 payload                                                      (len bytes)
-//! publish payload      = protocol:u8 flags:u8 [priority:u8 if FLAG_PRIORITY] [ttl_ms:u64 if FLAG_TTL]
+//! publish payload      = format:u8 flags:u8 [priority:u8 if FLAG_PRIORITY] [ttl_ms:u64 if FLAG_TTL]
 //!                        [group:u64 id:u64 floor:u64 if FLAG_ORIGIN] [len:u32 shortstr* if FLAG_BCC]
 //!                        [len:u32 queue.Annotations if FLAG_ANNOTATIONS]
 //!                        exchange:shortstr routing_key:shortstr properties_len:u32 properties body
@@ -208,10 +208,10 @@ impl Origin {
     }
 }
 
-/// The protocol in which a message was published. It determines the encoding of the message's properties and body.
+/// How a message's properties and body are encoded: as in the protocol in which it was published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Protocol {
+pub enum Format {
     /// AMQP 0-9-1, and the HTTP API. The properties are the flags and values of the content header frame, without
     /// class, weight and body size.
     #[default]
@@ -228,8 +228,8 @@ pub type Stored<'a> = Payload<'a, &'a [u8]>;
 /// The fields of a publish payload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Payload<'a, Body> {
-    /// The protocol in which the message was published.
-    pub protocol: Protocol,
+    /// The encoding of the properties and the body.
+    pub format: Format,
     /// Whether the delivery-mode property is 2.
     pub persistent: bool,
     /// The priority property.
@@ -285,7 +285,7 @@ impl Publish<'_> {
             | flag(self.is_moved, FLAG_MOVED)
             | flag(self.is_repeat, FLAG_REPEAT)
             | flag(!self.annotations.is_empty(), FLAG_ANNOTATIONS);
-        out.put_u8(self.protocol as u8);
+        out.put_u8(self.format as u8);
         out.put_u8(flags);
         if let Some(priority) = self.priority {
             out.put_u8(priority);
@@ -317,19 +317,19 @@ impl Publish<'_> {
 }
 
 impl<'a> Stored<'a> {
-    /// Decodes a publish payload. Fails if it has a protocol that this build does not know.
+    /// Decodes a publish payload. Fails if it has a format that this build does not know.
     pub fn decode(payload: &'a [u8]) -> Result<Self> {
         let rest = &mut &*payload;
-        let protocol = match take_u8(rest, "protocol")? {
-            0 => Protocol::Amqp091,
-            1 => Protocol::Amqp10,
-            _ => return Err(Error::Invalid("protocol")),
+        let format = match take_u8(rest, "format")? {
+            0 => Format::Amqp091,
+            1 => Format::Amqp10,
+            _ => return Err(Error::Invalid("format")),
         };
         let flags = take_u8(rest, "publish flags")?;
         let has = |flag: u8| flags & flag != 0;
         let optional = |flag, rest: &mut &'a [u8], what| if has(flag) { take_long(rest, what) } else { Ok(&[][..]) };
         Ok(Self {
-            protocol,
+            format,
             persistent: has(FLAG_PERSISTENT),
             is_moved: has(FLAG_MOVED),
             is_repeat: has(FLAG_REPEAT),
@@ -361,7 +361,7 @@ impl<'a> Stored<'a> {
     /// The same message with this body, to send it to another queue.
     pub fn with_body(&self, body: &'a [Bytes]) -> Publish<'a> {
         Publish {
-            protocol: self.protocol,
+            format: self.format,
             persistent: self.persistent,
             priority: self.priority,
             ttl_ms: self.ttl_ms,

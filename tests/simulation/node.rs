@@ -40,7 +40,7 @@ use warren_runtime::replicas::metadata::{ExchangeStep, MetadataReplica, Recovery
 use warren_runtime::replicas::owner::{Owner, Start};
 use warren_runtime::session::counts::LimitUsage;
 use warren_runtime::session::leaders::Leaders;
-use warren_runtime::session::{self, Completion, Drive as _, Effect, Limits, Neighbours, Origin, Phase, Protocol};
+use warren_runtime::session::{self, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Phase, Protocol};
 
 use super::boxes::{Boxes, Letter, Target};
 use super::disk::{Disk, Store};
@@ -611,7 +611,7 @@ impl NodeProcess {
     ) {
         let id = self.directory.open_session(self.boxes.slot(Target::Session(key)));
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let origin = Origin { peer: address(40_000), local: address(5672), connected_at_ms: 0 };
+        let endpoints = Endpoints { peer: address(40_000), local: address(5672), connected_at_ms: 0 };
         let limits = Limits {
             unapplied_bytes_max: 100_000,
             unapplied_commands_max: 1_000,
@@ -624,7 +624,7 @@ impl NodeProcess {
         };
         let neighbours = Neighbours { replies: self.directory.replies().clone(), ..Neighbours::default() };
         let (view, rng) = (self.view.clone(), StdRng::seed_from_u64(key));
-        let core = start(session::Session::new(Arc::new(limits), &neighbours, id, origin, view, rng, 1));
+        let core = start(session::Session::new(Arc::new(limits), &neighbours, id, endpoints, view, rng, 1));
         let session = Session {
             leaders: Leaders::new(self.directory.clone(), self.view.clone(), id),
             core,

@@ -16,7 +16,7 @@ use warren_admin_api::{BrowsedRow, DeadLetterGroup, DeadLettersRow, MessageRow, 
 use warren_core::message::Message;
 use warren_core::model::{Properties, Table, Value};
 use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
-use warren_proto::record::{Protocol, Stored};
+use warren_proto::record::{Format, Stored};
 use warren_runtime::contain::contain;
 use warren_runtime::directory::Inbound;
 
@@ -59,7 +59,7 @@ impl Contents<'_> {
     /// The encoded sections before an AMQP 1.0 message's body. They have more than `properties`, such as the subject.
     fn sections(&self) -> &[u8] {
         match Stored::decode(self.stored) {
-            Ok(stored) if stored.protocol == Protocol::Amqp10 => stored.properties,
+            Ok(stored) if stored.format == Format::Amqp10 => stored.properties,
             _ => &[],
         }
     }

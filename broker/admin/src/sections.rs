@@ -10,7 +10,7 @@ use warren_core::amqp10::sections::{
 };
 use warren_core::amqp10::{Value, Writer};
 use warren_core::model::short_str::cut_to;
-use warren_proto::record::{Protocol, Stored};
+use warren_proto::record::{Format, Stored};
 
 /// How many bytes, and how many values, of a body are decoded. As JSON, they take many times as much memory.
 const DECODED_MAX: usize = 64 << 10;
@@ -18,7 +18,7 @@ const DECODED_MAX: usize = 64 << 10;
 /// The sections of a publish payload as they were published; `None` for a message of another protocol. `value` has a
 /// body that is not data. Of one with more than `len_max` bytes, only the start of a string is shown.
 pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
-    let stored = Stored::decode(payload).ok().filter(|stored| stored.protocol == Protocol::Amqp10)?;
+    let stored = Stored::decode(payload).ok().filter(|stored| stored.format == Format::Amqp10)?;
     let sections = Sections::of(stored.properties, stored.body);
     let (header, body, len_max) = (sections.header(), sections.body, len_max.min(DECODED_MAX));
     let mut left = DECODED_MAX;
@@ -182,7 +182,7 @@ mod tests {
         let message = encode(&sections).expect("valid sections");
         let Incoming { properties, body, .. } = Incoming::read(&message).expect("a message");
         let mut payload = BytesMut::new();
-        Publish { protocol: Protocol::Amqp10, properties: &properties, body: &[body], ..Publish::default() }
+        Publish { format: Format::Amqp10, properties: &properties, body: &[body], ..Publish::default() }
             .encode(&mut payload);
         sections["value"] = "grö".into();
         assert_eq!(to_json(&payload, 5), Some(sections));

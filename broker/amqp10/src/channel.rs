@@ -284,7 +284,7 @@ impl Channel {
 
     /// Sends end. Unsettled deliveries return to their queues and count as failed.
     pub(crate) fn end(&mut self, client: &mut Client, fault: Option<&Fault>) {
-        tracing::debug!(peer = %client.session.origin().peer, channel = self.id().number, ?fault, "session ended");
+        tracing::debug!(peer = %client.session.endpoints().peer, channel = self.id().number, ?fault, "session ended");
         self.send_outcomes(client);
         let consumers = self.consumers.keys().copied();
         self.ledger.close(&mut client.session, consumers, Outcome::Reject);

@@ -364,7 +364,7 @@ impl Connection {
             return self.client.session.close_now();
         }
         if self.client.session.close() {
-            tracing::warn!(peer = %self.client.session.origin().peer, %fault, "connection closed");
+            tracing::warn!(peer = %self.client.session.endpoints().peer, %fault, "connection closed");
             if self.stage == Stage::Open {
                 // A close may only follow an open, which clients take for success: they would reconnect for ever.
                 return self.client.session.refuse();

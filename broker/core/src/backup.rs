@@ -69,7 +69,7 @@ pub struct Ask {
 
 /// A leader's answer to a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct StepResult {
     pub group: u64,
     pub node: u64,
     /// The index of the last entry that it has applied.
@@ -85,7 +85,7 @@ pub struct Answer {
 /// What came back for an [`Ask`]. It may be nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
-    pub answers: Vec<Answer>,
+    pub answers: Vec<StepResult>,
     /// The groups whose queues are certainly deleted.
     pub deleted: Vec<u64>,
 }
@@ -261,7 +261,7 @@ impl Backup {
         }
     }
 
-    fn answered(&mut self, answer: &Answer) -> Result<Option<Outcome>, Error> {
+    fn answered(&mut self, answer: &StepResult) -> Result<Option<Outcome>, Error> {
         let group = answer.group;
         let queue = self.queues.get_mut(&group).filter(|queue| answer.applied >= queue.applied);
         let Some(queue) = queue.filter(|_| !answer.awaits_dead_letters) else { return Ok(None) };

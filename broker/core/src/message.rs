@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use warren_proto::queue::{Annotations, BridgeNote};
-use warren_proto::record::{self, Origin, Protocol, Stored, put_short_string};
+use warren_proto::record::{self, Format, Origin, Stored, put_short_string};
 
 use self::annotations::DeliveryAnnotation;
 use crate::amqp10::convert::to_properties;
@@ -59,7 +59,7 @@ impl<'a> Message<'a> {
 
     /// The sections of an AMQP 1.0 message.
     fn sections(&self) -> Option<Sections<'a>> {
-        (self.stored.protocol == Protocol::Amqp10).then(|| Sections::of(self.stored.properties, self.stored.body))
+        (self.stored.format == Format::Amqp10).then(|| Sections::of(self.stored.properties, self.stored.body))
     }
 
     /// The publisher's properties, encoded: without the annotations. The message was read from `payload`.
@@ -73,7 +73,7 @@ impl<'a> Message<'a> {
     /// The body, if possible as a slice of `payload`, from which the message was read.
     #[inline]
     pub fn body(&self, payload: &Bytes) -> Bytes {
-        body_of(self.stored.protocol, payload.slice_ref(self.stored.body))
+        body_of(self.stored.format, payload.slice_ref(self.stored.body))
     }
 
     /// The properties, with the annotations as headers. `None` if they are malformed, which publishers cannot cause.
@@ -111,7 +111,7 @@ impl<'a> Message<'a> {
     pub fn encoded_properties(&self, delivery: Option<DeliveryAnnotation>) -> Cow<'a, [u8]> {
         let stored = &self.stored;
         let is_plain = stored.annotations.is_empty() && delivery.is_none() && self.sent_ms.is_none();
-        if stored.protocol == Protocol::Amqp091 && is_plain {
+        if stored.format == Format::Amqp091 && is_plain {
             return Cow::Borrowed(stored.properties);
         }
         self.encode(delivery).map_or(Cow::Borrowed(stored.properties), |encoded| Cow::Owned(encoded.into()))
@@ -119,7 +119,7 @@ impl<'a> Message<'a> {
 
     fn encode(&self, delivery: Option<DeliveryAnnotation>) -> Option<Bytes> {
         let mut properties = self.delivered_properties(delivery)?;
-        let is_converted = self.stored.protocol != Protocol::Amqp091;
+        let is_converted = self.stored.format != Format::Amqp091;
         if is_converted || !self.annotations.modified.is_empty() {
             properties.shrink_to(CONVERTED_LEN_MAX);
         }
@@ -137,9 +137,9 @@ impl<'a> Message<'a> {
 
     /// The size of the properties and annotations, for length limits.
     pub(crate) fn properties_len(&self) -> usize {
-        match self.stored.protocol {
-            Protocol::Amqp091 => self.encoded_properties(None).len(),
-            Protocol::Amqp10 => self.stored.properties.len() + self.stored.annotations.len(),
+        match self.stored.format {
+            Format::Amqp091 => self.encoded_properties(None).len(),
+            Format::Amqp10 => self.stored.properties.len() + self.stored.annotations.len(),
         }
     }
 
@@ -160,8 +160,8 @@ pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
 
 /// A body that was published in `protocol`, as plain bytes.
 #[inline]
-pub fn body_of(protocol: Protocol, published: Bytes) -> Bytes {
-    if protocol == Protocol::Amqp091 {
+pub fn body_of(format: Format, published: Bytes) -> Bytes {
+    if format == Format::Amqp091 {
         return published;
     }
     match Body(&published).bytes() {

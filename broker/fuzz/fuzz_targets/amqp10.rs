@@ -14,7 +14,7 @@ use warren_core::amqp10::message::{Attempt, Incoming, Sections, merge_annotation
 use warren_core::amqp10::{Value, Writer, address, convert};
 use warren_core::message::Message;
 use warren_core::model::{Table, peek_properties};
-use warren_proto::record::{Protocol, Publish};
+use warren_proto::record::{Format, Publish};
 
 /// The message for filters: it has the subject `ab`, and the application property `n` = 5.
 const FILTERED: &[u8] = b"\0\x53\x73\xc0\x08\x04\x40\x40\x40\xa1\x02ab\0\x53\x74\xc1\x06\x02\xa1\x01n\x54\x05";
@@ -35,7 +35,7 @@ fuzz_target!(|data: &[u8]| {
         filters(&[b"\0\xa3\x0famqp:sql-filter", &sql[..]].concat());
     }
     if peek_properties(&bytes).is_ok() {
-        let delivered = deliver(Protocol::Amqp091, data, bytes.clone());
+        let delivered = deliver(Format::Amqp091, data, bytes.clone());
         Sections::read(&delivered).expect("a converted message is well-formed");
     }
 });
@@ -65,7 +65,7 @@ fn message(bytes: &Bytes) {
     let Ok(incoming) = Incoming::read(bytes) else { return };
     let sent = incoming.sections;
     sent.body.truncate(3);
-    let delivered = deliver(Protocol::Amqp10, &incoming.properties, incoming.body);
+    let delivered = deliver(Format::Amqp10, &incoming.properties, incoming.body);
     let head = delivered.strip_suffix(sent.body.0).expect("the body is unchanged");
     let received = Sections::of(head, &[]);
     assert_eq!(received.properties, sent.properties);
@@ -73,9 +73,9 @@ fn message(bytes: &Bytes) {
 }
 
 /// Stores a message, checks what an AMQP 0-9-1 consumer gets, and returns what an AMQP 1.0 consumer gets.
-fn deliver(protocol: Protocol, properties: &[u8], body: Bytes) -> BytesMut {
+fn deliver(format: Format, properties: &[u8], body: Bytes) -> BytesMut {
     let mut payload = BytesMut::new();
-    Publish { protocol, properties, body: &[body], ..Publish::default() }.encode(&mut payload);
+    Publish { format, properties, body: &[body], ..Publish::default() }.encode(&mut payload);
     let message = Message::read(&payload).expect("a stored message is well-formed");
     peek_properties(&message.encoded_properties(None).to_vec().into()).expect("properties are well-formed");
     let mut delivered = BytesMut::new();

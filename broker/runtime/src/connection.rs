@@ -27,7 +27,7 @@ use crate::contain::contain;
 use crate::directory::SessionEvent;
 use crate::session::describe::Description;
 use crate::session::host::{Host, Shared};
-use crate::session::{Drive as _, Offer, Origin, Phase, Protocol, Refusal, Session};
+use crate::session::{Drive as _, Endpoints, Offer, Phase, Protocol, Refusal, Session};
 
 mod linger;
 pub mod registry;
@@ -61,7 +61,7 @@ pub(crate) struct Port {
 /// A socket that a listener has accepted.
 pub(crate) struct Accepted {
     pub(crate) stream: std::net::TcpStream,
-    pub(crate) origin: Origin,
+    pub(crate) endpoints: Endpoints,
     /// The answer to the client once it has logged in, if the node has no room for it.
     pub(crate) refusal: Option<Refusal>,
     /// Its slot among the connections that have not logged in.
@@ -112,17 +112,17 @@ struct ConnectionActor {
 
 /// Starts the actor of an accepted connection on this thread.
 pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
-    let Accepted { stream, origin, refusal, admitted: (ticket, eviction) } = accepted;
+    let Accepted { stream, endpoints, refusal, admitted: (ticket, eviction) } = accepted;
     let socket = Rc::new(TcpStream::from_std(stream)?);
     if let Err(error) = socket2::SockRef::from(&*socket).set_keepalive(port.shared.limits.keepalive) {
-        tracing::debug!(peer = %origin.peer, %error, "SO_KEEPALIVE cannot be set");
+        tracing::debug!(peer = %endpoints.peer, %error, "SO_KEEPALIVE cannot be set");
     }
     if let Err(error) = socket.set_nodelay(true) {
-        tracing::debug!(peer = %origin.peer, %error, "TCP_NODELAY cannot be set");
+        tracing::debug!(peer = %endpoints.peer, %error, "TCP_NODELAY cannot be set");
     }
     let tls = port.tls.as_ref().map(Tls::new).transpose()?.map(Box::new);
     ConnectionActor::create(|context| {
-        let host = Host::open(Arc::clone(&port.shared), context.address().recipient(), origin);
+        let host = Host::open(Arc::clone(&port.shared), context.address().recipient(), endpoints);
         port.registry.insert(host.id(), context.address());
         let mut session = host.session();
         // The connection is in the registry already, so it hears of all later changes of the alarms.
@@ -279,7 +279,7 @@ impl ConnectionActor {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    tracing::warn!(peer = %self.core.session().origin().peer, %error, "a client's TLS failed");
+                    tracing::warn!(peer = %self.core.session().endpoints().peer, %error, "a client's TLS failed");
                     is_lost = true;
                     break;
                 }

@@ -18,7 +18,7 @@ use crate::connection::relay::Relay;
 use crate::connection::{self, Accepted, Port};
 use crate::files::Sockets;
 use crate::session::host::Shared;
-use crate::session::{Offer, Origin, Reason, Refusal};
+use crate::session::{Endpoints, Offer, Reason, Refusal};
 use crate::{clock, proxy};
 
 /// How long the HTTP API waits for a session while all are in use.
@@ -288,8 +288,8 @@ impl Accepting {
             Refusal::new(Reason::NotAllowed, text)
         });
         let (port, connected_at_ms) = (Arc::clone(&self.port), clock::wall_ms());
-        let origin = Origin { peer, local, connected_at_ms };
-        let accepted = Accepted { stream, origin, refusal, admitted };
+        let endpoints = Endpoints { peer, local, connected_at_ms };
+        let accepted = Accepted { stream, endpoints, refusal, admitted };
         let start = move || {
             if let Err(error) = connection::start(port, accepted) {
                 tracing::warn!(%peer, %error, "an accepted connection was lost");

@@ -94,7 +94,7 @@ const KEPT_SLOTS: usize = 64;
 
 /// Where and when a client has connected.
 #[derive(Clone, Copy, Debug)]
-pub struct Origin {
+pub struct Endpoints {
     /// The client's address.
     pub peer: SocketAddr,
     /// This node's address.
@@ -104,7 +104,7 @@ pub struct Origin {
 }
 
 /// The connection's name: `peer -> local`.
-impl std::fmt::Display for Origin {
+impl std::fmt::Display for Endpoints {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "{} -> {}", self.peer, self.local)
     }
@@ -252,7 +252,7 @@ impl Consumers {
 pub struct Session {
     limits: Arc<Limits>,
     id: SessionId,
-    origin: Origin,
+    endpoints: Endpoints,
     now_ms: u64,
     phase: Phase,
     /// When the socket is closed if the handshake or the close has not finished.
@@ -331,7 +331,7 @@ impl Session {
         limits: Arc<Limits>,
         neighbours: &Neighbours,
         id: SessionId,
-        origin: Origin,
+        endpoints: Endpoints,
         view: View,
         rng: StdRng,
         now_ms: u64,
@@ -343,7 +343,7 @@ impl Session {
             memory: memory::Memory::new(&limits),
             limits,
             id,
-            origin,
+            endpoints,
             now_ms,
             phase: Phase::Starting,
             ending: life::Ending::No,
@@ -398,8 +398,8 @@ impl Session {
         &self.vhost
     }
 
-    pub fn origin(&self) -> Origin {
-        self.origin
+    pub fn endpoints(&self) -> Endpoints {
+        self.endpoints
     }
 
     #[inline]

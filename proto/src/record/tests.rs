@@ -11,7 +11,7 @@ fn message(body: &[Bytes]) -> Publish<'_> {
         origin: Some(Origin { group: 3, id: 2, floor: 1 }),
         is_moved: true,
         is_repeat: true,
-        protocol: Protocol::Amqp091,
+        format: Format::Amqp091,
         annotations: &[0x10, 1],
         bcc: b"\x01k",
         ttl_ms: Some(60_000),
@@ -61,9 +61,9 @@ fn a_publish_payload_has_a_fixed_encoding() {
 
 #[test]
 fn an_unknown_protocol_is_an_error() {
-    let decode = |protocol, flags| Stored::decode(&[protocol, flags, 0, 0, 0, 0, 0, 0]).err();
+    let decode = |format, flags| Stored::decode(&[format, flags, 0, 0, 0, 0, 0, 0]).err();
     assert_eq!(decode(0, 0), None);
-    assert_eq!(decode(2, 0), Some(Error::Invalid("protocol")));
+    assert_eq!(decode(2, 0), Some(Error::Invalid("format")));
 }
 
 #[test]

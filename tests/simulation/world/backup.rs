@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::backup::{Action, Answer, Ask, Backup, CUTS_MAX, Error, LEASE_MS, Outcome, RENEW_MS, Reply, Step};
+use warren_core::backup::{Action, Ask, Backup, CUTS_MAX, Error, LEASE_MS, Outcome, RENEW_MS, Reply, Step, StepResult};
 use warren_core::{message, metadata};
 use warren_proto::backup::{Message, Record, record::Kind};
 use warren_runtime::directory::Inbound;
@@ -41,7 +41,7 @@ struct Tool {
 }
 
 enum Wait {
-    Answers(Ask, Vec<Receiver<(Answer, Bytes)>>),
+    Answers(Ask, Vec<Receiver<(StepResult, Bytes)>>),
     /// For a node's metadata to be current: to find the deleted queues of a step, or else for a listing.
     Metadata(NodeId, Receiver<metadata::Outcome>, Option<Ask>),
 }
@@ -208,7 +208,7 @@ impl World {
         self.nodes[&id].frozen_until_us <= self.now_us && !self.is_foreign(id)
     }
 
-    fn send_step(&mut self, ask: &Ask, random: &mut Random) -> Vec<Receiver<(Answer, Bytes)>> {
+    fn send_step(&mut self, ask: &Ask, random: &mut Random) -> Vec<Receiver<(StepResult, Bytes)>> {
         let mut answers = Vec::new();
         for id in ask.node.map_or_else(|| self.members.clone(), |id| vec![id]) {
             let Some(process) = self.nodes[&id].process.as_ref().filter(|_| self.serves_tool(id)) else { continue };

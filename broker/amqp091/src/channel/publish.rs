@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use warren_codec::amqp091::{Fault, ReplyCode, output};
 use warren_core::message::MessageAttributes;
 use warren_core::model::peek_properties;
-use warren_proto::record::Protocol;
+use warren_proto::record::Format;
 
 use super::client::Client;
 use super::{Address, Channel, Message};
@@ -83,7 +83,7 @@ impl Channel {
 impl Message {
     fn as_published<'a>(&'a self, attributes: &'a MessageAttributes) -> publish::Message<'a> {
         publish::Message {
-            protocol: Protocol::Amqp091,
+            format: Format::Amqp091,
             exchange: &self.address.exchange,
             routing_key: &self.address.routing_key,
             properties: &self.properties,

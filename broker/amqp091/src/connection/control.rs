@@ -106,7 +106,7 @@ impl Connection {
 
     /// Closes the channel or the connection because of a fault. Every fault goes through this function.
     pub(super) fn fault(&mut self, number: u16, fault: Fault) {
-        let peer = self.client.session.origin().peer;
+        let peer = self.client.session.endpoints().peer;
         if number == 0 || fault.code.is_hard() {
             if self.client.session.close() {
                 tracing::warn!(%peer, channel = number, %fault, "connection closed");

@@ -16,7 +16,7 @@ use warren_runtime::session::{Answer, Progress, Reason, Refusal, Session};
 
 use super::address_v1::AddressV1;
 use super::incoming::{IncomingLink, To};
-use super::outgoing::{Origin, OutgoingLink};
+use super::outgoing::{Feed, OutgoingLink};
 use super::{Channel, Client, Failure, REQUEST_STEPS, Waiting, queue_deleted, source};
 use crate::management;
 
@@ -196,9 +196,9 @@ impl Channel {
                 Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)) => Some(name.as_str()),
                 Some(AddressV1::Exchange(..)) | None => link.temporary.as_deref(),
             };
-            let (origin, progress) = source::open(session, id, attach, queue, &mut link.address)?;
-            let consumer = origin.consumer();
-            link.role = Role::Outgoing(OutgoingLink::new(attach, origin));
+            let (feed, progress) = source::open(session, id, attach, queue, &mut link.address)?;
+            let consumer = feed.consumer();
+            link.role = Role::Outgoing(OutgoingLink::new(attach, feed));
             self.consumers.extend(consumer.map(|consumer| (consumer, attach.handle)));
             return Ok(progress);
         }
@@ -298,7 +298,7 @@ impl Channel {
     }
 
     pub(super) fn detach_with(&mut self, client: &mut Client, handle: u32, fault: &Fault, info: Value<'_>) {
-        tracing::debug!(peer = %client.session.origin().peer, handle, %fault, "link detached");
+        tracing::debug!(peer = %client.session.endpoints().peer, handle, %fault, "link detached");
         self.stop_link(client, handle);
         let (closed, error) = (true, Some(Error { info, ..fault.error() }));
         client.send(self.id().number, &Detach { handle, closed, error });
@@ -316,7 +316,7 @@ impl Channel {
             }
             Role::Outgoing(link) => {
                 self.transfers.discard(&mut client.session, |of| of == handle);
-                if let Some(consumer) = link.origin.consumer() {
+                if let Some(consumer) = link.feed.consumer() {
                     self.consumers.remove(&consumer);
                     self.ledger.detach(&mut client.session, consumer);
                 }
@@ -345,7 +345,7 @@ impl Channel {
                 return Err(refusal);
             }
             if let Role::Outgoing(link) = &link.role
-                && let Origin::Queue { name, .. } = &link.origin
+                && let Feed::Queue { name, .. } = &link.feed
             {
                 session.allow(Access::Read, "queue", name)?;
             }

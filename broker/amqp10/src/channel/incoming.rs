@@ -15,7 +15,7 @@ use warren_codec::amqp10::performative::{
 use warren_core::amqp10::message::{Incoming, Malformed, Property};
 use warren_core::amqp10::{Value, Writer, address};
 use warren_core::model::short_str::LEN_MAX;
-use warren_proto::record::Protocol;
+use warren_proto::record::Format;
 use warren_runtime::session::describe::LinkInfo;
 use warren_runtime::session::outflow::Outflow;
 use warren_runtime::session::publish::Message;
@@ -301,7 +301,7 @@ impl IncomingLink {
             },
         };
         let message = Message {
-            protocol: Protocol::Amqp10,
+            format: Format::Amqp10,
             exchange: &exchange,
             routing_key: &routing_key,
             properties: &incoming.properties,

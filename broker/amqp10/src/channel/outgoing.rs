@@ -29,7 +29,7 @@ use super::window::{Windows, ahead};
 use super::{BYTES_PER_STEP, Channel, Client};
 
 /// Where a link's messages come from.
-pub(super) enum Origin {
+pub(super) enum Feed {
     /// `filter` is the encoded map of the filters in force, or empty.
     Queue {
         consumer: u32,
@@ -41,7 +41,7 @@ pub(super) enum Origin {
     Management,
 }
 
-impl Origin {
+impl Feed {
     pub(super) fn consumer(&self) -> Option<u32> {
         if let Self::Queue { consumer, .. } = self { Some(*consumer) } else { None }
     }
@@ -49,7 +49,7 @@ impl Origin {
 
 pub(super) struct OutgoingLink {
     handle: u32,
-    pub(super) origin: Origin,
+    pub(super) feed: Feed,
     pub(super) is_settled: bool,
     size_max: Option<u64>,
     delivery_count: u32,
@@ -132,11 +132,11 @@ impl Transfers {
 }
 
 impl OutgoingLink {
-    pub(super) fn new(attach: &Attach<'_>, origin: Origin) -> Self {
+    pub(super) fn new(attach: &Attach<'_>, feed: Feed) -> Self {
         Self {
             handle: attach.handle,
-            is_settled: attach.snd_settle_mode == Some(SETTLED) || origin.consumer().is_none(),
-            origin,
+            is_settled: attach.snd_settle_mode == Some(SETTLED) || feed.consumer().is_none(),
+            feed,
             size_max: attach.max_message_size.filter(|max| *max > 0),
             delivery_count: 0,
             credit: 0,
@@ -198,7 +198,7 @@ impl OutgoingLink {
             let left = i64::from(credit) - ahead(self.delivery_count, flow.delivery_count);
             self.credit = left.clamp(0, u32::MAX.into()) as u32;
         }
-        let (drain, consumer) = (flow.drain, self.origin.consumer());
+        let (drain, consumer) = (flow.drain, self.feed.consumer());
         if let Some(consumer) = consumer {
             session.grant(consumer, self.taken + u64::from(self.credit), drain, flow.echo);
         }
@@ -270,10 +270,10 @@ impl OutgoingLink {
     }
 
     pub(super) fn describe(&self, session: &Session) -> LinkInfo {
-        let (queue, filter) = match &self.origin {
-            Origin::Queue { name, filter, .. } => (Some(name.clone()), filter.clone()),
-            Origin::Replies(registration) => (Some(registration.token.name().into()), Bytes::new()),
-            Origin::Management => (None, Bytes::new()),
+        let (queue, filter) = match &self.feed {
+            Feed::Queue { name, filter, .. } => (Some(name.clone()), filter.clone()),
+            Feed::Replies(registration) => (Some(registration.token.name().into()), Bytes::new()),
+            Feed::Management => (None, Bytes::new()),
         };
         LinkInfo {
             handle: self.handle,
@@ -284,7 +284,7 @@ impl OutgoingLink {
             queue,
             filter,
             has_timed_out: self
-                .origin
+                .feed
                 .consumer()
                 .and_then(|id| session.consumer(id))
                 .is_some_and(|consumer| consumer.timed_out > 0),
@@ -385,10 +385,10 @@ impl Channel {
         }
     }
 
-    /// The outgoing link with credit that `is_wanted` selects by its name and origin.
-    fn find_with_credit(&self, is_wanted: impl Fn(&str, &Origin) -> bool) -> Option<&OutgoingLink> {
+    /// The outgoing link with credit that `is_wanted` selects by its name and feed.
+    fn find_with_credit(&self, is_wanted: impl Fn(&str, &Feed) -> bool) -> Option<&OutgoingLink> {
         self.links.values().find_map(|link| match &link.role {
-            Role::Outgoing(outgoing) if outgoing.has_credit() && is_wanted(&link.name, &outgoing.origin) => {
+            Role::Outgoing(outgoing) if outgoing.has_credit() && is_wanted(&link.name, &outgoing.feed) => {
                 Some(outgoing)
             }
             _ => None,
@@ -397,9 +397,7 @@ impl Channel {
 
     /// Sends a direct reply. Without credit, it is dropped.
     pub(super) fn on_reply(&mut self, client: &mut Client, accepted: Box<AcceptedReply>) -> Result<(), Fault> {
-        match self
-            .find_with_credit(|_, origin| matches!(origin, Origin::Replies(own) if own.token == accepted.reply.token))
-        {
+        match self.find_with_credit(|_, feed| matches!(feed, Feed::Replies(own) if own.token == accepted.reply.token)) {
             Some(link) => self.send(client, link.handle, Unsent::Reply(accepted)),
             None => Ok(()),
         }
@@ -412,7 +410,7 @@ impl Channel {
         if !self.windows.may_send() && client.session.is_untaken_full() {
             return Err(Fault::new(RESOURCE_LIMIT_EXCEEDED, "too much waits for the client's incoming window"));
         }
-        let pair = self.find_with_credit(|name, origin| matches!(origin, Origin::Management) && name == own);
+        let pair = self.find_with_credit(|name, feed| matches!(feed, Feed::Management) && name == own);
         let missing = || Fault::new(PRECONDITION_FAILED, format!("link pair '{own}' has no credit for an answer"));
         pair.map(|link| link.handle).ok_or_else(missing)
     }

@@ -13,7 +13,7 @@ use warren_runtime::session::consume::Consume;
 use warren_runtime::session::{Progress, Session};
 
 use super::attach::{bad_address, has_capability};
-use super::outgoing::{Origin, OutgoingLink};
+use super::outgoing::{Feed, OutgoingLink};
 use super::{Client, Failure};
 use crate::management;
 
@@ -33,7 +33,7 @@ pub(super) fn open(
     attach: &Attach<'_>,
     queue: Option<&str>,
     address: &mut Option<String>,
-) -> Result<(Origin, Option<Progress>), Failure> {
+) -> Result<(Feed, Option<Progress>), Failure> {
     let source = attach.source.unwrap_or_default();
     let mut outcomes = source.outcomes.multiple().filter_map(Value::as_str);
     if let Some(unknown) = outcomes.find(|outcome| !OUTCOMES.contains(outcome)) {
@@ -42,11 +42,11 @@ pub(super) fn open(
     if wants_replies(attach) {
         let registration = session.consume_replies(channel);
         *address = Some(address::of_queue(&registration.token.name()));
-        return Ok((Origin::Replies(registration), None));
+        return Ok((Feed::Replies(registration), None));
     }
     let address = address.as_deref();
     if address == Some(management::ADDRESS) {
-        return Ok((Origin::Management, None));
+        return Ok((Feed::Management, None));
     }
     let Some(name) = queue.map(Into::into).or_else(|| address.and_then(address::queue)) else {
         return bad_address(address);
@@ -77,10 +77,9 @@ pub(super) fn open(
         _ => Writer::collect(|out| out.map(|_| {})),
     };
     let consumer = session.check_consumer(channel, &name, consume)?;
-    let origin =
-        Origin::Queue { consumer: consumer.id, name: consumer.queue.name.clone(), kind, filter: filter.freeze() };
+    let feed = Feed::Queue { consumer: consumer.id, name: consumer.queue.name.clone(), kind, filter: filter.freeze() };
     let progress = session.attach(channel, &attach.handle.to_string(), consumer, None);
-    Ok((origin, Some(progress)))
+    Ok((feed, Some(progress)))
 }
 
 /// Adds a stream's filters to `consume`, and writes those that are in force. A client notices which are left out.
@@ -127,7 +126,7 @@ pub(super) fn send_attach(client: &mut Client, channel: u16, link: &OutgoingLink
     let outcomes = Writer::collect(|out| out.symbols(OUTCOMES));
     let filters = Writer::collect(|out| out.symbols(["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"]));
     let mut reply = Attach { snd_settle_mode: Some(if link.is_settled { SETTLED } else { UNSETTLED }), ..reply };
-    if let (Some(source), Origin::Queue { kind, filter, .. }) = (&mut reply.source, &link.origin) {
+    if let (Some(source), Feed::Queue { kind, filter, .. }) = (&mut reply.source, &link.feed) {
         source.distribution_mode = Some(Symbol(if *kind == Kind::Stream { "copy" } else { "move" }));
         source.filter = Value::of(filter);
         source.default_outcome = Some(State::RELEASED);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use warren_proto::queue::Death;
-use warren_proto::record::{Protocol, Stored};
+use warren_proto::record::{Format, Stored};
 
 use super::convert;
 use super::sections::{HEADER, MESSAGE_ANNOTATIONS};
@@ -119,9 +119,9 @@ pub fn put_head(head: &mut BytesMut, message: &Message<'_>, attempt: Attempt) ->
             .map(|map| put_annotations(map, message, attempt.annotation, sections.annotations));
         sections.bare_at
     };
-    match stored.protocol {
-        Protocol::Amqp10 => stored.properties.len() - annotate(stored.properties) + stored.body.len(),
-        Protocol::Amqp091 => {
+    match stored.format {
+        Format::Amqp10 => stored.properties.len() - annotate(stored.properties) + stored.body.len(),
+        Format::Amqp091 => {
             let (converted, rest) = convert::to_sections(stored.properties, stored.body);
             let bare_at = annotate(&converted);
             head.extend_from_slice(&converted[bare_at..]);
@@ -207,9 +207,9 @@ fn put_death(map: &mut Writer<'_>, death: &Death) {
 pub fn with_sections<T>(payload: &[u8], read: impl FnOnce(&Sections<'_>, Option<u8>) -> T) -> Option<T> {
     let stored = Stored::decode(payload).ok()?;
     let read = |head: &[u8]| read(&Sections::of(head, &[]), stored.priority);
-    Some(match stored.protocol {
-        Protocol::Amqp10 => read(stored.properties),
-        Protocol::Amqp091 => read(&convert::to_sections(stored.properties, stored.body).0),
+    Some(match stored.format {
+        Format::Amqp10 => read(stored.properties),
+        Format::Amqp091 => read(&convert::to_sections(stored.properties, stored.body).0),
     })
 }
 

@@ -112,7 +112,7 @@ pub enum Inbound {
         id: u64,
         step: backup::Step,
         /// Receives the answer, and the encoded record of its part.
-        answer: oneshot::Sender<(backup::Answer, Bytes)>,
+        answer: oneshot::Sender<(backup::StepResult, Bytes)>,
     },
     /// Stop; with `delete`, also delete all data.
     Stop {

@@ -238,19 +238,19 @@ impl State {
     pub fn publish(&mut self, outgoing: &Outgoing) -> Result<bool, Refusal> {
         self.is_announced = false;
         self.session.check_body_size(outgoing.body.len() as u64)?;
-        let (protocol, properties, body, mut attributes, mut summary) = match &outgoing.properties {
+        let (format, properties, body, mut attributes, mut summary) = match &outgoing.properties {
             Some(properties) => {
                 let summary = peek_properties(properties).map_err(Invalid::from)?;
                 if wants_reply(&summary) {
                     return Err(no_reply_consumer());
                 }
                 let (attributes, body) = (MessageAttributes::read(properties, &summary)?, outgoing.body.clone());
-                (record::Protocol::Amqp091, properties.clone(), body, attributes, summary)
+                (record::Format::Amqp091, properties.clone(), body, attributes, summary)
             }
             None => {
                 let read = Incoming::read(&outgoing.body);
                 let read = read.map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
-                (record::Protocol::Amqp10, read.properties, read.body, read.attributes, read.summary)
+                (record::Format::Amqp10, read.properties, read.body, read.attributes, read.summary)
             }
         };
         let mut address = (outgoing.exchange.as_str(), outgoing.routing_key.as_str());
@@ -264,7 +264,7 @@ impl State {
         }
         self.unflushed_bytes += properties.len() + body.len();
         let mut message = Message {
-            protocol,
+            format,
             exchange: address.0,
             routing_key: address.1,
             properties: &properties,
@@ -413,7 +413,7 @@ mod tests {
     use crate::budget::NodeMemory;
     use crate::directory::{NotSent, SessionEvent};
     use crate::session::life::LINGER_MS;
-    use crate::session::{BatchSender, Drive as _, Effect, Limits, Neighbours, Origin};
+    use crate::session::{BatchSender, Drive as _, Effect, Endpoints, Limits, Neighbours};
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
     use warren_core::metadata::{AddUser, Bootstrap, Change, MetadataMachine, Request, View};
@@ -453,10 +453,10 @@ mod tests {
         view.publish(metadata.catalog().clone());
         let id = SessionId { node: 1, incarnation: 1, id: 1 };
         let address = ([127, 0, 0, 1], 0).into();
-        let origin = Origin { peer: address, local: address, connected_at_ms: 0 };
+        let endpoints = Endpoints { peer: address, local: address, connected_at_ms: 0 };
         let (limits, rng) = (Arc::new(limits.clone()), StdRng::seed_from_u64(0));
         let mut state =
-            State::new(Session::new(limits, &Neighbours::default(), id, origin, view, rng, 1), Some("u".into()));
+            State::new(Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1), Some("u".into()));
         state.act(|session| session.open("v"));
         assert!(matches!(state.take_reply(), Some(Ok(_))));
         state

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::contain::contain;
 use crate::directory::SessionEvent;
 use crate::session::host::{Host, Shared};
-use crate::session::{Drive as _, Origin, Refusal, Session};
+use crate::session::{Drive as _, Endpoints, Refusal, Session};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
@@ -36,12 +36,12 @@ impl Handle {
         // The mailbox needs no bound of its own: credit bounds deliveries, and the unapplied commands bound the rest.
         let (events_tx, events_rx) = mpsc::unbounded_channel();
         // Statistics and the firehose name a client by two socket addresses, of which only this much exists.
-        let origin = Origin {
+        let endpoints = Endpoints {
             peer: SocketAddr::new(peer, 0),
             local: SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0),
             connected_at_ms: 0,
         };
-        let host = Host::open(Arc::clone(shared), events_tx, origin);
+        let host = Host::open(Arc::clone(shared), events_tx, endpoints);
         let handle = Rc::new(Self {
             parts: RefCell::new((Some(State::new(host.session(), user)), host)),
             wake_task: Notify::new(),

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use warren_core::amqp10::sections::Body;
 use warren_core::queue::machine::{BrowsedMessage, BrowsedPart, MessageState};
-use warren_proto::record::{Protocol, Stored, publishes};
+use warren_proto::record::{Format, Stored, publishes};
 
 const LEASE_MS: u64 = 30_000;
 const SAMPLES_PER_SECOND: usize = 20;
@@ -63,7 +63,7 @@ impl Sampler {
         // The body is the last part of the payload.
         let head = &payload[..payload.len() - stored.body.len()];
         let (body, truncated_bytes) = match stored.body.split_at(stored.body.len().min(BODY_BYTES_MAX)) {
-            (_, [_, ..]) if stored.protocol == Protocol::Amqp10 => Body(stored.body).truncate(BODY_BYTES_MAX),
+            (_, [_, ..]) if stored.format == Format::Amqp10 => Body(stored.body).truncate(BODY_BYTES_MAX),
             (kept, rest) => (kept.into(), rest.len()),
         };
         if self.samples.len() == SAMPLES_MAX {
@@ -97,7 +97,7 @@ mod tests {
             origin: None,
             is_moved: false,
             is_repeat: false,
-            protocol: warren_proto::record::Protocol::Amqp091,
+            format: warren_proto::record::Format::Amqp091,
             annotations: &[],
             bcc: &[],
             exchange: b"",

@@ -8,7 +8,7 @@ use warren_core::message::Message;
 use warren_core::message::annotations::DeliveryAnnotation;
 use warren_core::metadata::Kind;
 use warren_core::model::Properties;
-use warren_proto::record::{Delivery, Protocol};
+use warren_proto::record::{Delivery, Format};
 
 /// A stored message with its annotations, and with those that its queue's type adds: delivery counts for quorum queues,
 /// the offset for streams.
@@ -68,7 +68,7 @@ impl<'a> Content<'a> {
 
     /// Whether the message was published with AMQP 1.0.
     pub fn is_amqp10(&self) -> bool {
-        self.message.stored.protocol == Protocol::Amqp10
+        self.message.stored.format == Format::Amqp10
     }
 
     /// The message as AMQP 1.0 sections: appends its start to `head`, and returns the rest without copying it.

@@ -168,12 +168,12 @@ impl Session {
         let (traffic, memory) = (self.io.traffic, &self.memory);
         let connection = ConnectionInfo {
             session: self.id,
-            name: self.origin.to_string(),
+            name: self.endpoints.to_string(),
             node: self.limits.node_name.clone(),
             user: self.user.clone(),
             vhost: self.vhost.clone(),
-            peer: self.origin.peer,
-            local: self.origin.local,
+            peer: self.endpoints.peer,
+            local: self.endpoints.local,
             state: if self.is_blocked() { "blocked" } else { self.phase.name() },
             channels: details.channels.len() as u32,
             protocol,
@@ -193,7 +193,7 @@ impl Session {
             unapplied_commands: self.queues.unapplied_commands(),
             memory: (memory.buffers.bytes() + memory.unread.bytes() + memory.declared.bytes()) as u64,
             hold: self.io.holding.get(),
-            connected_at_ms: self.origin.connected_at_ms,
+            connected_at_ms: self.endpoints.connected_at_ms,
         };
         let channels = details.channels;
         Description { connection, channels }

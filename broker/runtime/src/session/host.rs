@@ -14,7 +14,7 @@ use warren_proto::record::SessionId;
 
 use super::counts::OtherNodes;
 use super::leaders::Leaders;
-use super::{Completion, Drive as _, Effect, Limits, Neighbours, Origin, Protocol, Session, catch_up};
+use super::{Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol, Session, catch_up};
 use crate::alarms::Alarms;
 use crate::directory::{Directory, SessionEvent};
 use crate::mailbox::Mailbox;
@@ -36,21 +36,21 @@ pub struct Shared {
 pub struct Host {
     shared: Arc<Shared>,
     id: SessionId,
-    origin: Origin,
+    endpoints: Endpoints,
     started: Instant,
     pub leaders: Leaders,
 }
 
 impl Host {
     /// Registers a session, whose events go to `mailbox`. [`Host::close`] must follow.
-    pub fn open(shared: Arc<Shared>, mailbox: impl Mailbox<SessionEvent> + 'static, origin: Origin) -> Self {
+    pub fn open(shared: Arc<Shared>, mailbox: impl Mailbox<SessionEvent> + 'static, endpoints: Endpoints) -> Self {
         let id = shared.directory.open_session(mailbox);
-        shared.directory.statistics().connection_opened(id, origin.to_string());
+        shared.directory.statistics().connection_opened(id, endpoints.to_string());
         Self {
             leaders: Leaders::new(Arc::clone(&shared.directory), shared.metadata.view().clone(), id),
             shared,
             id,
-            origin,
+            endpoints,
             started: Instant::now(),
         }
     }
@@ -63,7 +63,7 @@ impl Host {
     pub fn session(&self) -> Session {
         let Shared { limits, neighbours, metadata, .. } = &*self.shared;
         let (view, rng) = (metadata.view().clone(), StdRng::from_os_rng());
-        Session::new(Arc::clone(limits), neighbours, self.id, self.origin, view, rng, self.now_ms())
+        Session::new(Arc::clone(limits), neighbours, self.id, self.endpoints, view, rng, self.now_ms())
     }
 
     /// The session's time. It starts at 1, so that 0 can mean never.

@@ -131,7 +131,7 @@ impl Session {
 
     /// The client closes the connection. [`Event::CloseAnswerDue`] follows.
     pub fn on_client_close(&mut self, text: &str) {
-        let (peer, user, vhost) = (self.origin.peer, &self.user, &self.vhost);
+        let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
         tracing::info!(%peer, %user, %vhost, reply_text = %text, "connection closed by its client");
         self.end(Phase::Answering, None);
     }
@@ -154,7 +154,7 @@ impl Session {
     /// The client has closed the socket, or it failed.
     pub fn on_lost(&mut self) {
         if self.phase == Phase::Running {
-            let (peer, user, vhost) = (self.origin.peer, &self.user, &self.vhost);
+            let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
             tracing::warn!(%peer, %user, %vhost, "connection lost: its client did not close it");
         }
         self.hang_up();
@@ -197,7 +197,7 @@ impl Session {
 
     fn leave_queues(&mut self) {
         if !self.is_drained() {
-            tracing::warn!(peer = %self.origin.peer, "a connection ended before its queues had applied everything");
+            tracing::warn!(peer = %self.endpoints.peer, "a connection ended before its queues had applied everything");
         }
         self.history_rounds.clear();
         let mut groups: Vec<u64> = self.queues.groups().collect();
@@ -230,7 +230,7 @@ impl Session {
 
     /// Handles timeouts and heartbeats, and sends lost batches again.
     pub fn on_tick(&mut self) {
-        let (now_ms, peer) = (self.now_ms, self.origin.peer);
+        let (now_ms, peer) = (self.now_ms, self.endpoints.peer);
         self.notify(|session, out| {
             session.queues.tick(now_ms, session.limits.publish_timeout_ms, out);
             session.time_out_history_rounds(out);

@@ -160,7 +160,7 @@ impl Session {
         // deliveries, they cannot be skipped and read from the queue's log later.
         let is_urgent = bytes > 0 && memory.unread.is_node_above(2) && memory.unread.exceeded_limit().is_some();
         if is_urgent || memory.unread.share().is_some_and(|share| stalled >= share) {
-            let (peer, limit) = (self.origin.peer, "limits.client_memory_max");
+            let (peer, limit) = (self.endpoints.peer, "limits.client_memory_max");
             tracing::warn!(%peer, bytes, limit, "connection closed: its client does not read, and the node needs the memory");
             memory.unread.set(0);
             self.hang_up();

@@ -57,7 +57,7 @@ impl Session {
             // The client must not learn of the lock: many give up for good when they are refused.
             _ if stage.is_locked() || (result.is_err() && !stage.is_relayed()) => self.phase = Phase::Switching,
             Ok(()) => {
-                tracing::info!(peer = %self.origin.peer, user = %self.user, vhost = %self.vhost, "connection relayed");
+                tracing::info!(peer = %self.endpoints.peer, user = %self.user, vhost = %self.vhost, "connection relayed");
                 (self.phase, self.deadline_ms, self.login.password) = (Phase::Relayed, None, None);
             }
             refused => self.on_opened(refused),

@@ -109,7 +109,7 @@ impl Session {
     /// malformed. The reasons go to the log and not to the client.
     pub fn log_in(&mut self, client_properties: &Table, mechanism: &str, response: &Bytes) {
         if let Err(reason) = self.identify(client_properties, mechanism, response) {
-            tracing::warn!(peer = %self.origin.peer, %reason, "a handshake was refused");
+            tracing::warn!(peer = %self.endpoints.peer, %reason, "a handshake was refused");
             self.refuse();
         }
     }
@@ -130,7 +130,7 @@ impl Session {
             Some(anonymous) => anonymous,
             None => Credentials::parse(mechanism, response).map_err(|error| error.to_string())?,
         };
-        let attempt = self.catalog().login_attempt(self.origin.peer.ip(), &user, &password);
+        let attempt = self.catalog().login_attempt(self.endpoints.peer.ip(), &user, &password);
         self.login.password = Some(password);
         if self.limits.passwords.is_known(&attempt) {
             self.admit(&user, mechanism, true);
@@ -161,7 +161,7 @@ impl Session {
             };
             return self.refuse_login(mechanism, &format!("user '{shown}' - {why}"));
         };
-        if !may_connect_from(&user.name, self.origin.peer.ip(), &self.limits.loopback_users) {
+        if !may_connect_from(&user.name, self.endpoints.peer.ip(), &self.limits.loopback_users) {
             return self.refuse_login(mechanism, &format!("user '{name}' can only connect via localhost"));
         }
         self.tally.logins.1 += 1;
@@ -173,7 +173,7 @@ impl Session {
 
     fn refuse_login(&mut self, mechanism: Mechanism, reason: &str) {
         self.tally.logins.0 += 1;
-        tracing::warn!(peer = %self.origin.peer, %reason, "a login was refused");
+        tracing::warn!(peer = %self.endpoints.peer, %reason, "a login was refused");
         self.refuse();
         let text = format!(
             "Login was refused using authentication mechanism {}. For details see the broker logfile.",
@@ -240,7 +240,7 @@ impl Session {
         if result.is_ok() {
             (self.phase, self.deadline_ms) = (Phase::Running, None);
             if !self.login.is_internal {
-                tracing::info!(peer = %self.origin.peer, user = %self.user, vhost = %self.vhost, "connection opened");
+                tracing::info!(peer = %self.endpoints.peer, user = %self.user, vhost = %self.vhost, "connection opened");
             }
         }
         self.events.push_back(Event::Opened(result));

@@ -12,7 +12,7 @@ use warren_core::metadata::{self, Access, Queue, Resource, Unroutable};
 use warren_core::model::{Properties, PropertySummary, Table};
 use warren_core::queue::client::ChannelId;
 use warren_proto::queue::Annotations;
-use warren_proto::record::{Protocol, Publish};
+use warren_proto::record::{Format, Publish};
 
 use super::deferred::{DeferredPublish, HiddenQueueTtls, OwnedPublish};
 use super::replies::Requester;
@@ -23,7 +23,7 @@ use crate::direct_reply::Token;
 #[derive(Clone, Copy)]
 pub struct Message<'a> {
     /// Says how the properties and the body are encoded. An AMQP 1.0 body is in one part.
-    pub protocol: Protocol,
+    pub format: Format,
     pub exchange: &'a str,
     pub routing_key: &'a str,
     pub properties: &'a Bytes,
@@ -42,11 +42,9 @@ impl Message<'_> {
     }
 
     fn decoded_properties(&self) -> Properties {
-        match self.protocol {
-            Protocol::Amqp091 => Properties::decode(self.stored_properties()).unwrap_or_default(),
-            Protocol::Amqp10 => {
-                to_properties(&Sections::of(self.properties, self.body.first().map_or(&[], |body| body)))
-            }
+        match self.format {
+            Format::Amqp091 => Properties::decode(self.stored_properties()).unwrap_or_default(),
+            Format::Amqp10 => to_properties(&Sections::of(self.properties, self.body.first().map_or(&[], |body| body))),
         }
     }
 }
@@ -195,7 +193,7 @@ impl Session {
             return Err(Refusal::new(Reason::Forbidden, text));
         }
         let converted;
-        let (properties, headers) = if message.protocol == Protocol::Amqp091 || summary.is_none() {
+        let (properties, headers) = if message.format == Format::Amqp091 || summary.is_none() {
             // Malformed headers were refused when the properties were read.
             let headers = summary.and_then(|summary| Table::decode(summary.headers.as_ref()?).ok());
             (message.properties, headers)
@@ -260,7 +258,7 @@ impl Session {
             annotations.extend(Annotations { note: Some(note.clone()), ..Annotations::default() }.encode_to_vec());
         }
         let mut publish = Publish {
-            protocol: message.protocol,
+            format: message.format,
             persistent: attributes.persistent,
             priority: attributes.priority,
             ttl_ms: attributes.ttl_ms,
@@ -356,7 +354,7 @@ impl Session {
         let mut keys = vec![message.routing_key];
         keys.extend(copies.iter().flat_map(|copies| &copies.routing_keys).map(String::as_str));
         let to = (message.exchange, keys.as_slice());
-        let body: Vec<Bytes> = message.body.iter().map(|part| body_of(message.protocol, part.clone())).collect();
+        let body: Vec<Bytes> = message.body.iter().map(|part| body_of(message.format, part.clone())).collect();
         self.trace_publish(channel, to, message.decoded_properties(), &body, &targets.groups);
     }
 }

@@ -124,7 +124,7 @@ impl Session {
         headers.insert("properties", Value::Table(as_table(&traced.properties)));
         headers.insert("node", text(&self.limits.node_name));
         headers.insert("vhost", text(&self.vhost));
-        headers.insert("connection", text(&self.origin.to_string()));
+        headers.insert("connection", text(&self.endpoints.to_string()));
         headers.insert("channel", Value::I32(i32::from(channel.number)));
         headers.insert("user", text(&self.user));
         headers.insert(name, value);

@@ -31,7 +31,7 @@ use warren_runtime::queue;
 use warren_runtime::session::catch_up::PublishCounts;
 use warren_runtime::session::counts::{ConnectionCounts, LimitUsage};
 use warren_runtime::session::{
-    BatchSender, Completion, Drive as _, Effect, Limits, Neighbours, Origin, Protocol as _, Session,
+    BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol as _, Session,
 };
 
 /// A queue's state machine and the log entries that still hold a message.
@@ -296,7 +296,7 @@ impl Broker {
         let at = self.clients.len();
         let id = SessionId { node: PROCESS.node, incarnation: PROCESS.incarnation, id: at as u64 + 1 };
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let origin = Origin { peer: address(40_000 + at as u16), local: address(5672), connected_at_ms: 0 };
+        let endpoints = Endpoints { peer: address(40_000 + at as u16), local: address(5672), connected_at_ms: 0 };
         let rng = StdRng::seed_from_u64(at as u64);
         let neighbours = Neighbours {
             counts: Arc::clone(&self.counts),
@@ -304,7 +304,7 @@ impl Broker {
             publish_counts: Arc::clone(&self.publish_counts),
         };
         let (limits, view) = (Arc::new(self.limits.clone()), self.view.clone());
-        let core = Connection::new(Session::new(limits, &neighbours, id, origin, view, rng, self.now_ms));
+        let core = Connection::new(Session::new(limits, &neighbours, id, endpoints, view, rng, self.now_ms));
         self.clients.push(Client {
             core,
             read: BytesMut::new(),

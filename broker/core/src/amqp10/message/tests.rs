@@ -37,7 +37,7 @@ fn store(sections: &[&[u8]], added: &Annotations) -> Bytes {
     let message = Bytes::from(sections.concat());
     let incoming = Incoming::read(&message).expect("a message");
     encode(Publish {
-        protocol: Protocol::Amqp10,
+        format: Format::Amqp10,
         persistent: incoming.attributes.persistent,
         priority: incoming.attributes.priority,
         ttl_ms: incoming.attributes.ttl_ms,

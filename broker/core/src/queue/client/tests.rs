@@ -19,7 +19,7 @@ fn publish(client: &mut QueueClient, tag: u64, body: &'static [u8], now_ms: u64)
         origin: None,
         is_moved: false,
         is_repeat: false,
-        protocol: warren_proto::record::Protocol::Amqp091,
+        format: warren_proto::record::Format::Amqp091,
         annotations: &[],
         bcc: &[],
         exchange: b"",

@@ -20,7 +20,7 @@ fn publish(id: u64, first_seq: u64) -> Bytes {
         origin: None,
         is_moved: false,
         is_repeat: false,
-        protocol: warren_proto::record::Protocol::Amqp091,
+        format: warren_proto::record::Format::Amqp091,
         annotations: &[],
         bcc: &[],
         exchange: b"",

@@ -6,7 +6,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::group::{Error, Role};
-use warren_core::backup::{Answer, LEASE_MS, Position, RENEW_MS, Step};
+use warren_core::backup::{LEASE_MS, Position, RENEW_MS, Step, StepResult};
 use warren_core::queue::machine::CutReader;
 use warren_proto::backup::{Record, record::Kind};
 use warren_proto::queue::{ChangeCut, change_cut::Change};
@@ -31,7 +31,7 @@ pub(super) struct Backup {
 /// How far a step has come.
 pub(super) enum Served {
     /// The answer, and the encoded record of its part.
-    Done(Answer, Bytes),
+    Done(StepResult, Bytes),
     /// The step must be repeated when the entry at this index is fetched.
     Awaits(u64),
 }
@@ -51,7 +51,7 @@ impl QueueReplica {
             Step::Read { .. } | Step::Renew => {}
         }
         self.begin_backup_leases(now_ms);
-        let mut answer = Answer {
+        let mut answer = StepResult {
             group: self.group(),
             node: self.io.node,
             applied: self.shell.status().applied,
@@ -84,7 +84,9 @@ impl QueueReplica {
             log.end()?;
         }
         Ok(match backup.last_part.clone() {
-            Some((at, next, record)) if at == from => Served::Done(Answer { has_part: true, next, ..answer }, record),
+            Some((at, next, record)) if at == from => {
+                Served::Done(StepResult { has_part: true, next, ..answer }, record)
+            }
             _ => Served::Done(answer, Bytes::new()),
         })
     }

@@ -430,7 +430,7 @@ const MESSAGE: Publish<'static> = Publish {
     origin: None,
     is_moved: false,
     is_repeat: false,
-    protocol: warren_proto::record::Protocol::Amqp091,
+    format: warren_proto::record::Format::Amqp091,
     annotations: &[],
     bcc: &[],
     exchange: b"",

@@ -287,9 +287,9 @@ fn a_delayed_amqp10_message_keeps_its_sections_its_ttl_and_its_keys() {
     // A header with a TTL of 9 ms, and the annotation x-cc.
     let properties = b"\0\x53\x70\xc0\x05\x03\x40\x40\x52\x09\0\x53\x72\xc1\x0d\x02\xa3\x04x-cc\xc0\x04\x01\xa1\x01c";
     let body = Bytes::from_static(b"\0\x53\x77\x41");
-    let protocol = warren_proto::record::Protocol::Amqp10;
+    let format = warren_proto::record::Format::Amqp10;
     let payload = encode(&Publish {
-        protocol,
+        format,
         routing_key: b"k",
         properties,
         body: std::slice::from_ref(&body),
@@ -300,5 +300,5 @@ fn a_delayed_amqp10_message_keeps_its_sections_its_ttl_and_its_keys() {
     assert_eq!(due.routing_keys, ["k", "c"]);
     let replayed = Revived::new(&sent(&due, "x", &payload), "q").expect("a message");
     let copy = replayed.as_publish();
-    assert_eq!((copy.protocol, copy.properties, copy.body), (protocol, &properties[..], &[body][..]));
+    assert_eq!((copy.format, copy.properties, copy.body), (format, &properties[..], &[body][..]));
 }

@@ -33,7 +33,7 @@ const MAY_DEPEND_ON: &[(&str, &str)] = &[
     ("host", "anyhow rustix serde serde_json"),
     (
         "core",
-        "warren-proto arc-swap argon2 base64 bytes imbl md-5 pcre2 percent-encoding prost rustc-hash serde serde_json sha2 subtle thiserror",
+        "warren-proto arc-swap argon2 base64 bytes imbl md-5 pcre2 percent-encoding postcard prost rustc-hash serde serde_json sha2 subtle thiserror",
     ),
     ("codec", "warren-core warren-proto bytes thiserror"),
     // Without actix and tokio, a protocol stays a pure translation.

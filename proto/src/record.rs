@@ -155,7 +155,7 @@ impl Outcome {
 }
 
 /// A range of consecutive numbers: `first`, `first + 1` and so on, `len` of them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct NumberRange {
     /// The lowest number.
     pub first: u64,

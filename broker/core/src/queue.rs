@@ -27,10 +27,7 @@ impl Machine for QueueMachine {
     }
 
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
-        *self = QueueMachine::restore(self.declared().clone(), chunks).map_err(|error| match error {
-            machine::RestoreError::Version(version) => RestoreError::Version(version),
-            error => RestoreError::Damaged(error.to_string()),
-        })?;
+        *self = QueueMachine::restore(self.declared().clone(), chunks)?;
         Ok(())
     }
 

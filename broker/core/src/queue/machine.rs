@@ -84,7 +84,6 @@ pub use self::preview::{Early, Preview};
 use self::ready::{Message, Ready};
 use self::received_origins::ReceivedOrigins;
 use self::slab::Slab;
-pub use self::snapshot::Error as RestoreError;
 pub use self::stats::{ConsumerRow, LocalTotals, Stats, Totals};
 pub use self::stream::Stream;
 pub use crate::queue_settings::{Arguments, DelayedRetry, Kind, Overflow};
@@ -160,7 +159,7 @@ impl Config {
 
 /// A reference to a message in the log: its publish payload is at `offset..offset + len` in the payload of the log
 /// entry at `index`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LogRef {
     /// The log index of the entry.
     pub index: u64,
@@ -254,7 +253,7 @@ pub enum Effect {
 }
 
 /// A message that was delivered and is not settled.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct Unacked {
     log_ref: LogRef,
     /// The number of the delivery to the consumer; for [`Unacked::GET`] the sequence number of the basic.get.
@@ -295,36 +294,24 @@ impl Unacked {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Session {
     id: SessionId,
     /// The sequence number of the session's last applied command.
     last_seq: u64,
     /// The number of messages that were delivered to the session and are not settled.
+    #[serde(skip)]
     unacked: u64,
     /// Sequence numbers of refused publishes, ascending. An entry is removed once the session has received the refusal.
     refused: Vec<NumberRange>,
     /// The slots of the session's consumers, by the session's number for them. Includes cancelled consumers that still
     /// have unsettled deliveries.
+    #[serde(skip)]
     consumers: BTreeMap<u32, u32>,
     /// Whether the session has started a consumer or sent a basic.get, so that it may be sent early deliveries.
     is_receiver: bool,
     /// The term of the handover that the session has not answered; 0 if there is none.
     unfenced_term: u64,
-}
-
-impl Session {
-    const fn new(id: SessionId) -> Self {
-        Self {
-            id,
-            last_seq: 0,
-            unacked: 0,
-            refused: Vec::new(),
-            consumers: BTreeMap::new(),
-            is_receiver: false,
-            unfenced_term: 0,
-        }
-    }
 }
 
 /// The state of one queue.
@@ -401,15 +388,15 @@ impl QueueMachine {
             ended: false,
             unacked: BlockMap::new(),
             unacked_bytes: 0,
-            delayed: DelayedMessages::new(),
+            delayed: DelayedMessages::default(),
             sessions: Slab::new(),
             session_slots: BTreeMap::new(),
-            live_entries: LiveEntries::new(),
+            live_entries: LiveEntries::default(),
             ended_sessions: VecDeque::new(),
             ended_with_node: BTreeMap::new(),
-            attribute_index: AttributeIndex::new(),
+            attribute_index: AttributeIndex::default(),
             dead_letters: DeadLetters::new(),
-            received_origins: ReceivedOrigins::new(),
+            received_origins: ReceivedOrigins::default(),
             last_used_ms: 0,
             term: 0,
             lease: queue::Lease::default(),
@@ -512,7 +499,7 @@ impl QueueMachine {
             return;
         }
         let slot = known.unwrap_or_else(|| {
-            let slot = self.sessions.insert(Session::new(session));
+            let slot = self.sessions.insert(Session { id: session, ..Session::default() });
             self.session_slots.insert(session, slot);
             slot
         });

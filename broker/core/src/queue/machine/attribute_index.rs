@@ -10,7 +10,7 @@ use super::details::TREE_ENTRY;
 use super::disposal::dispose;
 
 /// The attributes of one message.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Attributes {
     /// When the message expires, in milliseconds since 1970; 0: never.
     pub(super) expires_ms: u64,
@@ -21,7 +21,7 @@ pub(super) struct Attributes {
     pub(super) key: u128,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct AttributeIndex {
     /// The attributes by message number, for ready, delayed and unacked messages.
     all: BlockMap<Attributes>,
@@ -38,26 +38,15 @@ pub(super) struct AttributeIndex {
 
 impl Drop for AttributeIndex {
     fn drop(&mut self) {
-        let all = std::mem::replace(&mut self.all, BlockMap::new());
+        let all = take(&mut self.all);
         dispose(all.len(), (all, take(&mut self.due), take(&mut self.keys)));
     }
 }
 
 impl AttributeIndex {
-    pub(super) const fn new() -> Self {
-        Self {
-            all: BlockMap::new(),
-            due: BTreeSet::new(),
-            ready_size: 0,
-            keys: BTreeSet::new(),
-            modified: BTreeMap::new(),
-            modified_bytes: 0,
-        }
-    }
-
     /// A copy that only answers for single messages. It shares their attributes with this index.
     pub(super) fn lookup_copy(&self) -> Self {
-        let mut copy = Self::new();
+        let mut copy = Self::default();
         (copy.all, copy.modified) = (self.all.clone(), self.modified.clone());
         copy.modified_bytes = self.modified_bytes;
         copy
@@ -135,7 +124,7 @@ impl AttributeIndex {
         if self.all.is_empty() && self.modified.is_empty() {
             return;
         }
-        let before = std::mem::replace(self, Self::new());
+        let before = take(self);
         for seq in unacked {
             self.add(seq, before.get(seq));
             if let Some(modified) = before.modified(seq) {
@@ -196,15 +185,9 @@ impl AttributeIndex {
     }
 
     /// The number of messages that have a deduplication key.
+    #[cfg(test)]
     pub(super) fn keys_len(&self) -> usize {
         self.keys.len()
-    }
-
-    /// Restores the deduplication key of a message. Returns false if the key is 0 or another message has it.
-    pub(super) fn restore_key(&mut self, seq: u64, key: u128) -> bool {
-        let attributes = Attributes { key, ..self.get(seq) };
-        self.all.insert(seq, attributes);
-        key > 0 && self.keys.insert(key)
     }
 
     /// Approximate memory use in bytes.

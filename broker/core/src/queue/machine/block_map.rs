@@ -12,7 +12,7 @@ use super::details::TREE_ENTRY;
 
 const BLOCK_LEN: u64 = 32;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct BlockMap<T> {
     /// The blocks, keyed by record number / 32. No block is empty.
     blocks: BTreeMap<u64, Arc<Block<T>>>,

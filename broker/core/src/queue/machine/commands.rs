@@ -291,7 +291,7 @@ impl QueueMachine {
         if let Some(stream) = &mut self.stream {
             stream.clear();
         }
-        self.attribute_index = AttributeIndex::new();
+        self.attribute_index = AttributeIndex::default();
         self.next_timeout_ms = 0;
         self.ready.clear();
         self.unacked = BlockMap::new();

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use super::snapshot::NUMBER_MAX;
 use super::{LogRef, Modified};
 
 /// Why a message became a dead letter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[repr(u8)]
 pub enum Reason {
     /// A consumer rejected it without requeue.
@@ -40,7 +41,7 @@ impl Reason {
 }
 
 /// A dead letter that was not delivered to all its target queues yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DeadLetter {
     /// Where the message is in the log.
     pub log_ref: LogRef,
@@ -61,17 +62,18 @@ impl DeadLetter {
 }
 
 /// The dead letters in the order in which they were added.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct DeadLetters {
     by_number: BTreeMap<u64, DeadLetter>,
     /// The number of the next dead letter; the first has number 1.
     next: u64,
+    #[serde(skip)]
     modified_bytes: usize,
 }
 
 impl DeadLetters {
     pub(super) const fn new() -> Self {
-        Self::with_next(1)
+        Self { by_number: BTreeMap::new(), next: 1, modified_bytes: 0 }
     }
 
     pub(super) fn push(&mut self, dead_letter: DeadLetter) {
@@ -97,7 +99,7 @@ impl DeadLetters {
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self::with_next(self.next);
+        *self = Self { next: self.next, ..Self::new() };
     }
 
     /// The memory that consumers' annotations take.
@@ -118,15 +120,9 @@ impl DeadLetters {
         self.by_number.range(first..).map(|(id, dead_letter)| (*id, dead_letter))
     }
 
-    /// Creates an empty collection whose next dead letter has the number `next`. [`DeadLetters::restore`] then adds the
-    /// dead letters from the snapshot.
-    pub(super) const fn with_next(next: u64) -> Self {
-        Self { by_number: BTreeMap::new(), next, modified_bytes: 0 }
-    }
-
-    /// Restores a dead letter from a snapshot. Returns false if its number is 0, not below the next number, or taken.
-    pub(super) fn restore(&mut self, id: u64, dead_letter: DeadLetter) -> bool {
-        self.modified_bytes += dead_letter.modified_bytes();
-        (1..self.next).contains(&id) && self.by_number.insert(id, dead_letter).is_none()
+    /// Counts the memory of dead letters from a snapshot. Returns false if a number is 0 or not below the next number.
+    pub(super) fn finish_restore(&mut self) -> bool {
+        self.modified_bytes = self.by_number.values().map(DeadLetter::modified_bytes).sum();
+        self.next <= NUMBER_MAX && self.by_number.keys().all(|id| (1..self.next).contains(id))
     }
 }

@@ -19,7 +19,7 @@ impl DelayedRetry {
 }
 
 /// A requeued message that is not ready yet.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct DelayedMessage {
     /// When the message becomes ready, in milliseconds since 1970.
     pub(super) until_ms: u64,
@@ -35,10 +35,6 @@ pub(super) struct DelayedMessages {
 }
 
 impl DelayedMessages {
-    pub(super) const fn new() -> Self {
-        Self { by_seq: BTreeMap::new(), due: BTreeSet::new() }
-    }
-
     /// Adds a message. Returns false if it was delayed already.
     pub(super) fn insert(&mut self, seq: u64, delayed: DelayedMessage) -> bool {
         self.due.insert((delayed.until_ms, seq));

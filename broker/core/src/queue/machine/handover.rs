@@ -35,7 +35,7 @@ use super::{Effect, LogRef, QueueMachine, Unacked};
 /// that nobody has got.
 pub(super) const LEASE_MAX: u32 = 8_192;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(super) struct Handover {
     /// The sessions that have neither answered nor ended.
     pub(super) awaited: BTreeSet<SessionId>,

@@ -4,10 +4,7 @@
 
 use super::block_map::BlockMap;
 
-/// Stands for no entry, since log indexes start at 1.
-const NONE: u64 = 0;
-
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct LiveEntries {
     /// The number of messages by entry index. An entry without messages has no record. The entry that is being applied
     /// is added when it is closed.
@@ -20,25 +17,26 @@ pub(super) struct LiveEntries {
     freed: Vec<u64>,
 }
 
-#[derive(Clone, Copy, Debug)]
+/// The default stands for no entry, since log indexes start at 1.
+#[derive(Clone, Copy, Debug, Default)]
 struct EntryCount {
     index: u64,
     messages: u32,
 }
 
-impl EntryCount {
-    const NONE: Self = Self { index: NONE, messages: 0 };
-}
-
 impl LiveEntries {
-    pub(super) const fn new() -> Self {
-        Self {
-            counts: BlockMap::new(),
-            open: EntryCount::NONE,
-            had_messages: false,
-            removed: EntryCount::NONE,
-            freed: Vec::new(),
+    /// Counts messages, given the log index of each.
+    pub(super) fn count(indexes: impl Iterator<Item = u64>) -> Self {
+        let mut entries = Self::default();
+        for index in indexes {
+            if index != entries.open.index {
+                entries.close();
+                entries.open(index);
+            }
+            entries.add();
         }
+        entries.close();
+        entries
     }
 
     /// Starts an entry. Messages that are added until [`LiveEntries::close`] belong to it.
@@ -67,7 +65,7 @@ impl LiveEntries {
     /// on the kept messages and on the entries, but not on the removed messages.
     pub(super) fn keep_only(&mut self, kept: impl Iterator<Item = u64>) {
         self.flush();
-        let before = std::mem::replace(&mut self.counts, BlockMap::new());
+        let before = std::mem::take(&mut self.counts);
         self.open.messages = 0;
         for index in kept {
             if index == self.open.index {
@@ -81,7 +79,7 @@ impl LiveEntries {
     }
 
     fn flush(&mut self) {
-        let EntryCount { index, messages } = std::mem::replace(&mut self.removed, EntryCount::NONE);
+        let EntryCount { index, messages } = std::mem::take(&mut self.removed);
         if messages == 0 {
             return;
         }
@@ -102,7 +100,7 @@ impl LiveEntries {
     /// this call.
     pub(super) fn close(&mut self) {
         self.flush();
-        let EntryCount { index, messages } = std::mem::replace(&mut self.open, EntryCount::NONE);
+        let EntryCount { index, messages } = std::mem::take(&mut self.open);
         if messages > 0 {
             self.restore(index, messages);
         } else if self.had_messages {

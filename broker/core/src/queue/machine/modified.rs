@@ -25,6 +25,18 @@ const DELAY_MS_MAX: u64 = 315_360_000_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Modified(pub(super) Arc<[u8]>);
 
+impl serde::Serialize for Modified {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0)
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Modified {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(|annotations| Self(annotations.into()))
+    }
+}
+
 impl Modified {
     /// The size limit for the annotations that consumers add to one message.
     pub const BYTES_MAX: usize = 16 << 10;

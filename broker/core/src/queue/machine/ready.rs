@@ -28,7 +28,7 @@ mod dense;
 const PRIORITY_SHIFT: u32 = 56;
 
 /// A message in the queue: where it is in the log, and how often it was delivered.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Message {
     pub(super) log_ref: LogRef,
     /// How often the message was delivered.
@@ -133,11 +133,6 @@ impl Level {
         self.next_seq - self.dense.span() as u64
     }
 
-    /// The length of the dense (never delivered) part, including tombstones.
-    pub(super) fn dense_span(&self) -> usize {
-        self.dense.span()
-    }
-
     /// The dense part: consecutive messages from number [`Level::dense_first`] on, `None` for a tombstone.
     pub(super) fn dense(&self) -> impl Iterator<Item = Option<&LogRef>> {
         self.dense.positions()
@@ -146,10 +141,6 @@ impl Level {
     /// The sparse part (mostly requeued messages), ascending by number.
     pub(super) fn sparse(&self) -> impl Iterator<Item = (u64, &Message)> {
         self.sparse.iter()
-    }
-
-    pub(super) fn sparse_len(&self) -> usize {
-        self.sparse.len()
     }
 
     /// The messages with this number or a higher one, ascending.
@@ -380,7 +371,7 @@ impl Ready {
 
     /// Starts to restore the ready messages of one priority from a snapshot. `dense_first` is the number at which its
     /// dense part starts: the consecutively numbered messages that were never delivered. Returns false if this number
-    /// does not belong to the priority, or if a priority other than the default one exists already.
+    /// does not belong to the priority, if the default priority does not come first, or if another one exists already.
     pub(super) fn restore_level(&mut self, priority: u8, dense_first: u64) -> bool {
         let priority_byte = self.priority_byte(priority);
         if dense_first <= priority_byte || dense_first - priority_byte >= 1 << (PRIORITY_SHIFT - 1) {
@@ -389,7 +380,7 @@ impl Ready {
         let level = Level::new(dense_first);
         if priority == self.default_priority {
             self.base = level;
-            return true;
+            return self.is_empty();
         }
         self.others.insert(priority, level).is_none()
     }

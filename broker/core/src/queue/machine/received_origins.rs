@@ -6,31 +6,27 @@ use std::collections::BTreeMap;
 use warren_proto::record::Origin;
 
 /// The number of source queues to remember. If there are more, the least recently active one is forgotten.
-pub(super) const SOURCES_MAX: usize = 1_024;
+const SOURCES_MAX: usize = 1_024;
 /// The number of ranges to remember for each source queue. A queue never has more dead letters in flight.
-pub(super) const RANGES_MAX: usize = 4_096;
+const RANGES_MAX: usize = 4_096;
 
 /// The messages that were received from one queue.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ReceivedFrom {
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+struct ReceivedFrom {
     /// Messages with lower numbers will not be sent again.
-    pub(super) floor: u64,
+    floor: u64,
     /// The received numbers, as the first and the last of each range.
-    pub(super) ranges: BTreeMap<u64, u64>,
+    ranges: BTreeMap<u64, u64>,
     /// The index of the log entry with the latest message from this source queue.
-    pub(super) index: u64,
+    index: u64,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(super) struct ReceivedOrigins {
     queues: BTreeMap<u64, ReceivedFrom>,
 }
 
 impl ReceivedOrigins {
-    pub(super) const fn new() -> Self {
-        Self { queues: BTreeMap::new() }
-    }
-
     pub(super) fn contains(&self, origin: &Origin) -> bool {
         self.queues.get(&origin.group).is_some_and(|received| {
             let range = received.ranges.range(..=origin.id).next_back();
@@ -59,16 +55,7 @@ impl ReceivedOrigins {
         }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.queues.len()
-    }
-
-    /// All source queues, ascending by group.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &ReceivedFrom)> {
-        self.queues.iter().map(|(group, received)| (*group, received))
-    }
-
-    pub(super) fn restore(&mut self, group: u64, received: ReceivedFrom) {
-        self.queues.insert(group, received);
+    pub(super) fn is_within_limits(&self) -> bool {
+        self.queues.len() <= SOURCES_MAX && self.queues.values().all(|received| received.ranges.len() <= RANGES_MAX)
     }
 }

@@ -42,7 +42,7 @@ impl Stats {
 }
 
 /// Event counts since a queue was created.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Totals {
     /// Messages that the queue has accepted.
     pub published: u64,

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use warren_proto::queue::{MessagesLost, StreamFrom, stream_from::At};
 use warren_proto::record::{NumberRange, publishes};
 
+use super::snapshot::{NUMBER_MAX, are_ascending};
 use super::{Config, LogRef};
 
 /// The number of log indexes that a chunk can span, since it has one bit for each.
@@ -34,7 +35,7 @@ const SEGMENT_BYTES: u64 = 500_000_000;
 const LOST: [NumberRange; 1] = [NumberRange { first: 0, len: u32::MAX }];
 
 /// The index record for consecutive messages of a stream. Retention drops whole chunks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Chunk {
     /// The index of the log entry with the chunk's first message.
     pub(super) first_index: u64,
@@ -103,10 +104,10 @@ struct CurrentEntry {
 }
 
 /// A stream's index: which log entries hold its messages, and at which stream offsets.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Stream {
     /// The retained chunks, ascending by offset.
-    chunks: VecDeque<Chunk>,
+    pub(super) chunks: VecDeque<Chunk>,
     /// The offset that the next message gets.
     next: u64,
     /// Total size of all messages' publish payloads, in bytes.
@@ -119,8 +120,10 @@ pub struct Stream {
     /// publishes in the order of [`publishes`], counted from 0.
     skipped: BTreeMap<u64, Vec<NumberRange>>,
     /// The number of lost messages in each chunk that has any, by its first index.
-    pub(super) missing: BTreeMap<u64, u64>,
+    missing: BTreeMap<u64, u64>,
+    #[serde(skip)]
     current: CurrentEntry,
+    #[serde(skip)]
     freed: Vec<u64>,
 }
 
@@ -409,33 +412,22 @@ impl Stream {
         spans.map(|(span, _)| span).collect()
     }
 
-    /// The state for a snapshot: first offset and size of the current segment, the chunks, the skipped publishes.
-    pub(super) fn parts(&self) -> (u64, u64, &VecDeque<Chunk>, &BTreeMap<u64, Vec<NumberRange>>) {
-        (self.segment_start, self.segment_bytes, &self.chunks, &self.skipped)
-    }
-
-    /// Restores a stream from [`Stream::parts`]. Returns `None` if the parts contradict each other. Chunk times are not
-    /// checked: the clock may have been set back.
-    pub(super) fn restore(
-        next: u64,
-        (segment_start, segment_bytes): (u64, u64),
-        chunks: VecDeque<Chunk>,
-        skipped: BTreeMap<u64, Vec<NumberRange>>,
-    ) -> Option<Self> {
-        let ascends = |(one, other): (&Chunk, &Chunk)| {
-            one.end_index() <= other.first_index && one.first_offset < other.first_offset
+    /// Whether the parts of a stream from a snapshot agree. Chunk times are not checked: the clock may have been set back.
+    pub(super) fn is_valid(&self) -> bool {
+        let chunks = || self.chunks.iter();
+        let ascends =
+            |one: &&Chunk, next: &&Chunk| one.end_index() <= next.first_index && one.first_offset < next.first_offset;
+        let can_be_missing = |(index, messages): (&u64, &u64)| {
+            let at = self.chunks.binary_search_by_key(index, |chunk| chunk.first_index);
+            at.is_ok_and(|at| (1..=self.chunk_len(at)).contains(messages))
         };
-        let starts = chunks
-            .iter()
-            .all(|chunk| chunk.entries & 1 == 1 && chunk.first_index > 0 && chunk.first_index < u64::MAX / 2);
-        let is_valid = starts
-            && chunks.iter().zip(chunks.iter().skip(1)).all(ascends)
-            && chunks.back().is_none_or(|last| last.first_offset < next)
-            && segment_start <= next;
-        let bytes = chunks.iter().try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes))?;
-        let stream = Self { chunks, next, bytes, segment_start, segment_bytes, skipped, ..Self::default() };
-        let known = stream.skipped.keys().all(|index| stream.is_live(*index));
-        let countable = bytes.max(segment_bytes) < u64::MAX / 2;
-        (is_valid && known && countable).then_some(stream)
+        self.next.max(self.bytes).max(self.segment_bytes) <= NUMBER_MAX
+            && self.segment_start <= self.next
+            && chunks().all(|chunk| chunk.entries & 1 == 1 && (1..NUMBER_MAX).contains(&chunk.first_index))
+            && chunks().is_sorted_by(ascends)
+            && chunks().all(|chunk| chunk.first_offset < self.next)
+            && chunks().try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes)) == Some(self.bytes)
+            && self.skipped.iter().all(|(index, ranges)| self.is_live(*index) && are_ascending(ranges))
+            && self.missing.iter().all(can_be_missing)
     }
 }

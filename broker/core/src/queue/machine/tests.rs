@@ -42,7 +42,31 @@ fn a_snapshot_of_a_newer_build_reports_its_version() {
     // A section that this build does not know.
     chunks.push(Bytes::from_static(&[200]));
     let error = QueueMachine::restore(Config::default(), &chunks).err();
-    assert_eq!(error, Some(RestoreError::Version(version::NEXT)));
+    assert!(matches!(error, Some(warren_proto::machine::RestoreError::Version(version::NEXT))));
+}
+
+/// Snapshots have no field names, so a field that is added to one of these types, or moved, changes their format.
+#[test]
+fn the_types_in_snapshots_keep_their_layout() {
+    /// The value that the bytes decode to, with the names of its fields. All bytes must be used.
+    fn read<T: serde::Serialize + serde::de::DeserializeOwned>(bytes: &[u8]) -> String {
+        let (value, rest) = postcard::take_from_bytes::<T>(bytes).expect("a whole value");
+        assert!(rest.is_empty());
+        serde_json::to_string(&value).expect("JSON").replace('"', "") + "\n"
+    }
+    let layouts = [
+        read::<Totals>(&[1; 16]),
+        read::<Losses>(&[1; 3]),
+        read::<Session>(&[1; 9]),
+        read::<Unacked>(&[1; 9]),
+        read::<Handover>(&[1; 12]),
+        read::<ReceivedOrigins>(&[1; 7]),
+        read::<DeadLetters>(&[1; 12]),
+        read::<Stream>(&[1; 18]),
+        read::<delayed::DelayedMessage>(&[1; 6]),
+        read::<attribute_index::Attributes>(&[1; 3]),
+    ];
+    assert_eq!(layouts.concat(), include_str!("tests/snapshot.layout"));
 }
 
 /// Checks the result of `QueueMachine::details` against a scan of all ready and unacked messages.

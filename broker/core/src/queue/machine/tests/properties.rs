@@ -460,11 +460,7 @@ proptest! {
         let mut world = machine_after(config.clone(), &steps);
         let whole = world.machine.snapshot().concat();
         let cut = cut % whole.len();
-        // A snapshot that is cut off between two sections looks complete. That is acceptable, because its storage
-        // records its length.
-        if let Ok(shorter) = QueueMachine::restore(config.clone(), &[Bytes::copy_from_slice(&whole[..cut])]) {
-            prop_assert_eq!(shorter.snapshot().concat(), &whole[..cut]);
-        }
+        prop_assert!(QueueMachine::restore(config.clone(), &[Bytes::copy_from_slice(&whole[..cut])]).is_err());
         let longer = [Bytes::from(whole.clone()), Bytes::from_static(&[0])];
         prop_assert!(QueueMachine::restore(config.clone(), &longer).is_err());
         let pieces: Vec<Bytes> = whole.chunks(1 + cut % 7).map(Bytes::copy_from_slice).collect();
@@ -490,15 +486,15 @@ fn a_snapshot_of_another_format_is_refused() {
     let mut chunk = QueueMachine::new(Config::default()).snapshot().concat();
     chunk[0] = 200;
     let result = QueueMachine::restore(Config::default(), &[Bytes::from(chunk)]);
-    assert_eq!(result.err(), Some(RestoreError::Format(200)));
-    assert_eq!(QueueMachine::restore(Config::default(), &[]).err(), Some(RestoreError::Truncated));
+    assert!(result.is_err_and(|error| error.to_string().ends_with("unknown format 200")));
+    assert!(QueueMachine::restore(Config::default(), &[]).is_err());
 }
 
 #[test]
 fn a_large_snapshot_comes_in_chunks() {
     let mut machine = QueueMachine::new(Config::default());
     let session = SessionId { node: 1, incarnation: 1, id: 1 };
-    for index in 1..=300 {
+    for index in 1..=500 {
         let mut batch = BatchWriter::new(session, (index - 1) * 500 + 1);
         for _ in 0..500 {
             batch.publish(&Publish {

@@ -439,12 +439,7 @@ proptest! {
         let declared = world.machine.declared().clone();
         let whole = world.machine.snapshot().concat();
         let cut = cut % whole.len();
-        if let Ok(shorter) = QueueMachine::restore(declared.clone(), &[Bytes::copy_from_slice(&whole[..cut])]) {
-            // A snapshot that is cut off between two sections looks complete. Only the term section (13 bytes: a tag and
-            // two numbers) follows the stream section.
-            let lacks_term = whole.len() - cut == 13;
-            prop_assert!(lacks_term || shorter.stream().is_some_and(Stream::is_empty));
-        }
+        prop_assert!(QueueMachine::restore(declared.clone(), &[Bytes::copy_from_slice(&whole[..cut])]).is_err());
         let mut damaged = whole;
         for (at, with) in flips {
             let at = at % damaged.len();
@@ -522,7 +517,7 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
         let meta = Meta { time_ms, ..meta(index) };
         machine.apply(&meta, &batch.finish(), &mut Vec::new());
     }
-    let times: Vec<u64> = machine.stream().expect("a stream").parts().2.iter().map(|chunk| chunk.last_ms).collect();
+    let times: Vec<u64> = machine.stream().expect("a stream").chunks.iter().map(|chunk| chunk.last_ms).collect();
     assert_eq!(times, [90_000, 90_000, 90_000]);
     let restored = QueueMachine::restore(config, &machine.snapshot()).expect("a machine can restore its own snapshot");
     assert_eq!(restored.snapshot(), machine.snapshot());

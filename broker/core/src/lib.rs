@@ -7,8 +7,8 @@
 pub mod amqp10;
 pub mod auth;
 pub mod backup;
+mod condition;
 pub mod exchange;
-mod like;
 pub mod message;
 pub mod metadata;
 pub mod model;

@@ -10,11 +10,10 @@
 //! operand     = ( condition ) | UTC ( ) | literal | name
 //! ```
 
-use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-use super::{Expression, Operator, Scalar, property_named};
-use crate::like::{Dialect, Like};
+use super::{Expression, Field, property_named};
+use crate::condition::{Dialect, ORDERINGS, Operator, Scalar, like::Like};
 
 /// RabbitMQ's limits. The number of tokens also bounds the depth of recursion.
 const CHARACTERS_MAX: usize = 4_096;
@@ -29,7 +28,7 @@ const RESERVED: &str =
 enum Token<'a> {
     /// A sign or a reserved word.
     Keyword(&'a str),
-    Name(Expression),
+    Name(Field),
     String(String),
     Literal(Scalar<'static>),
 }
@@ -59,7 +58,7 @@ fn take_token<'a>(rest: &mut &'a str) -> Option<Token<'a>> {
         quote @ ('\'' | '"') => Token::String(take_delimited(rest, quote, quote)?),
         '[' => {
             let name = take_delimited(rest, '[', ']').filter(|name| is_printable(name))?;
-            Token::Name(Expression::ApplicationProperty(name))
+            Token::Name(Field::ApplicationProperty(name))
         }
         '0'..='9' => Token::Literal(take_literal(rest)?),
         'a'..='z' | 'A'..='Z' => take_name(rest)?,
@@ -112,7 +111,7 @@ fn take_literal(rest: &mut &str) -> Option<Scalar<'static>> {
     let number = &start[..start.len() - rest.len()];
     match number.parse() {
         Ok(integer) => Some(Scalar::Integer(integer)),
-        Err(_) => Scalar::float(number.parse().ok()?),
+        Err(_) => Scalar::finite(number.parse().ok()?),
     }
 }
 
@@ -124,9 +123,9 @@ fn take_name<'a>(rest: &mut &'a str) -> Option<Token<'a>> {
     }
     let qualified = if skip(rest, ".") { (word, take_word(rest)?) } else { ("a", word) };
     Some(Token::Name(match qualified {
-        ("a" | "application_properties", name) => Expression::ApplicationProperty(name.to_owned()),
-        ("p" | "properties", name) => Expression::Property(property_named(name)?),
-        ("h" | "header", "priority") => Expression::Priority,
+        ("a" | "application_properties", name) => Field::ApplicationProperty(name.to_owned()),
+        ("p" | "properties", name) => Field::Property(property_named(name)?),
+        ("h" | "header", "priority") => Field::Priority,
         _ => return None,
     }))
 }
@@ -197,12 +196,7 @@ impl Parser<'_> {
         if let Some(is_negated) = self.choose(&[("=", false), ("<>", true), ("!=", true)]) {
             return Some(negated_if(is_negated, Expression::Equal(Box::new([left, self.sum()?]))));
         }
-        if let Some(holds) = self.choose::<fn(Ordering) -> bool>(&[
-            ("<", Ordering::is_lt),
-            ("<=", Ordering::is_le),
-            (">", Ordering::is_gt),
-            (">=", Ordering::is_ge),
-        ]) {
+        if let Some(holds) = self.choose(&ORDERINGS) {
             return Some(Expression::Ordered(holds, Box::new([left, self.sum()?])));
         }
         let is_negated = self.skip("NOT");
@@ -262,10 +256,10 @@ impl Parser<'_> {
     fn operand(&mut self) -> Option<Expression> {
         match self.0.pop_front()? {
             Token::Keyword("(") => self.condition().filter(|_| self.skip(")")),
-            Token::Keyword("UTC") => (self.skip("(") && self.skip(")")).then_some(Expression::Now),
+            Token::Keyword("UTC") => (self.skip("(") && self.skip(")")).then_some(Expression::Field(Field::Now)),
             Token::Keyword(word @ ("TRUE" | "FALSE")) => Some(Expression::Constant(Scalar::Bool(word == "TRUE"))),
             Token::Keyword(_) => None,
-            Token::Name(field) => Some(field),
+            Token::Name(field) => Some(Expression::Field(field)),
             Token::String(text) => Some(Expression::Constant(Scalar::Text(text.into_bytes().into()))),
             Token::Literal(literal) => Some(Expression::Constant(literal)),
         }

@@ -43,6 +43,12 @@ fn selectors_have_their_jms_meaning() {
         (r#"{'and',{'ident',<<"yes">>},{'>',{'+',{'ident',<<"weight">>},1},2501}}"#, true),
         (r#"{'or',{'ident',<<"no">>},{'=',{'-',{'ident',<<"weight">>}},-2501}}"#, true),
         (r#"{'=',{'/',{'ident',<<"weight">>},{'*',2,{'-',3,1}}},625.25}"#, true),
+        // These rules differ from those of SQL filters.
+        (r#"{'and',{'<',1,false},{'and',{'<',false,true},{'<',true,<<"a">>}}}"#, true),
+        (r#"{'>',{'/',1,0},{'ident',<<"weight">>}}"#, true),
+        (r#"{'<>',{'/',0,0},{'/',0,0}}"#, true),
+        (r#"{'not_like',{'ident',<<"weight">>},<<"%">>,no_escape}"#, true),
+        (r#"{'not_between',1,2,{'ident',<<"none">>}}"#, false),
         // A comparison with a missing header is unknown.
         (r#"{'=',{'ident',<<"none">>},1}"#, false),
         (r#"{'not',{'=',{'ident',<<"none">>},1}}"#, false),

@@ -1,21 +1,13 @@
 //! The patterns of LIKE: `_` matches one character, `%` any number of characters.
 
+use super::Dialect;
+
 /// A match asks whether it may go on after this many steps.
 pub(crate) const STEPS: usize = 16;
 
 /// A parsed pattern.
 #[derive(Debug)]
 pub(crate) struct Like(Box<[Token]>, Dialect);
-
-/// What wildcards take for a character.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dialect {
-    /// Any byte but a line feed, because RabbitMQ translates a selector's wildcards to `.` and `.*` of a regular
-    /// expression.
-    Jms,
-    /// Any character of UTF-8.
-    Sql,
-}
 
 #[derive(Clone, Copy, Debug)]
 enum Token {

@@ -14,26 +14,23 @@ use bytes::Bytes;
 use warren_proto::{GroupId, NodeId};
 
 pub use self::direct::Direct;
-pub use self::fanout::Fanout;
 pub use self::federation::{HopFilter, RECEIVED_FROM};
-pub use self::hashed::{ConsistentHash, ModulusHash};
+pub use self::hashed::ConsistentHash;
 pub use self::headers::Headers;
 pub use self::jms_topic::JmsTopic;
-pub use self::random::Random;
 pub use self::targets::Targets;
 pub use self::topic::Topic;
+pub use self::weighted_targets::WeightedTargets;
 pub use self::work::{TURN_STEPS_MAX, Work};
 use crate::message::DELAY;
 use crate::model::{Table, Value};
 use crate::name::ExchangeName;
 
 mod direct;
-mod fanout;
 mod federation;
 mod hashed;
 mod headers;
 mod jms_topic;
-mod random;
 mod selector;
 mod targets;
 pub mod term;
@@ -216,16 +213,19 @@ impl<'a> RoutingInput<'a> {
 #[derive(Clone, Debug)]
 pub enum Matcher {
     Direct(Direct),
-    Fanout(Fanout),
+    /// Every binding matches.
+    Fanout(Targets),
     Topic(Topic),
     Headers(Headers),
     ConsistentHash(ConsistentHash),
-    ModulusHash(ModulusHash),
-    Random(Random),
+    ModulusHash(WeightedTargets),
+    /// Chooses one target by the random number that comes with the message. All targets have the same probability, even
+    /// if several bindings lead to one of them.
+    Random(WeightedTargets),
     /// Matches all bound targets. The caller chooses one, because only it knows where the queues' leaders are.
-    LocalRandom(Fanout),
+    LocalRandom(Targets),
     JmsTopic(JmsTopic),
-    FederationUpstream(Fanout, HopFilter),
+    FederationUpstream(Targets, HopFilter),
     /// Stands in for a matcher that could not be built. Messages that reach it must be refused.
     Failed,
 }
@@ -235,15 +235,15 @@ impl Matcher {
     pub fn new(kind: Kind, arguments: &Table) -> Self {
         match kind.matching(arguments) {
             Kind::Direct | Kind::Delayed => Self::Direct(Direct::default()),
-            Kind::Fanout | Kind::RecentHistory => Self::Fanout(Fanout::default()),
+            Kind::Fanout | Kind::RecentHistory => Self::Fanout(Targets::default()),
             Kind::Topic => Self::Topic(Topic::default()),
             Kind::Headers => Self::Headers(Headers::default()),
             Kind::ConsistentHash => Self::ConsistentHash(ConsistentHash::new(arguments)),
-            Kind::ModulusHash => Self::ModulusHash(ModulusHash::default()),
-            Kind::Random => Self::Random(Random::default()),
-            Kind::LocalRandom => Self::LocalRandom(Fanout::default()),
+            Kind::ModulusHash => Self::ModulusHash(WeightedTargets::default()),
+            Kind::Random => Self::Random(WeightedTargets::default()),
+            Kind::LocalRandom => Self::LocalRandom(Targets::default()),
             Kind::JmsTopic => Self::JmsTopic(JmsTopic::default()),
-            Kind::FederationUpstream => Self::FederationUpstream(Fanout::default(), HopFilter::of(arguments)),
+            Kind::FederationUpstream => Self::FederationUpstream(Targets::default(), HopFilter::of(arguments)),
         }
     }
 
@@ -251,14 +251,11 @@ impl Matcher {
     pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target) {
         match self {
             Self::Direct(direct) => direct.bind(routing_key, target),
-            Self::Fanout(fanout) | Self::LocalRandom(fanout) | Self::FederationUpstream(fanout, _) => {
-                fanout.bind(target)
-            }
+            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => all.add(target),
             Self::Topic(topic) => topic.bind(routing_key, target),
             Self::Headers(headers) => headers.bind(arguments, target),
             Self::ConsistentHash(hash) => hash.bind(routing_key, target),
-            Self::ModulusHash(hash) => hash.bind(target),
-            Self::Random(random) => random.bind(target),
+            Self::ModulusHash(targets) | Self::Random(targets) => targets.add(target, 1),
             Self::JmsTopic(topic) => topic.bind(arguments, target),
             Self::Failed => {}
         }
@@ -268,14 +265,11 @@ impl Matcher {
     pub fn unbind(&mut self, routing_key: &str, arguments: &Table, target: &Target) {
         match self {
             Self::Direct(direct) => direct.unbind(routing_key, target),
-            Self::Fanout(fanout) | Self::LocalRandom(fanout) | Self::FederationUpstream(fanout, _) => {
-                fanout.unbind(target)
-            }
+            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => all.remove(target),
             Self::Topic(topic) => topic.unbind(routing_key, target),
             Self::Headers(headers) => headers.unbind(arguments, target),
             Self::ConsistentHash(hash) => hash.unbind(routing_key, target),
-            Self::ModulusHash(hash) => hash.unbind(target),
-            Self::Random(random) => random.unbind(target),
+            Self::ModulusHash(targets) | Self::Random(targets) => targets.remove(target, 1),
             Self::JmsTopic(topic) => topic.unbind(arguments, target),
             Self::Failed => {}
         }
@@ -286,16 +280,14 @@ impl Matcher {
     pub fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
         match self {
             Self::Direct(direct) => by_each_key(arrival, out, |key, out| direct.matches(key, out)),
-            Self::Fanout(fanout) | Self::LocalRandom(fanout) => fanout.matches(out),
+            Self::Fanout(all) | Self::LocalRandom(all) => all.extend(out),
             Self::Topic(topic) => by_each_key(arrival, out, |key, out| topic.matches(key, &arrival.work, out)),
             Self::Headers(rules) => rules.matches(arrival.headers, &arrival.work, out),
             Self::ConsistentHash(hash) => hash.matches(arrival, out),
-            Self::ModulusHash(hash) => hash.matches(arrival, out),
-            Self::Random(random) => random.matches(arrival, out),
+            Self::ModulusHash(targets) => out.extend(hashed::by_modulus(targets, arrival)),
+            Self::Random(targets) => out.extend(targets.by_modulus(arrival.draw).cloned()),
             Self::JmsTopic(topic) => topic.matches(arrival.headers, &arrival.work, out),
-            Self::FederationUpstream(fanout, filter) if filter.admits(arrival.headers, &arrival.work) => {
-                fanout.matches(out)
-            }
+            Self::FederationUpstream(all, filter) if filter.admits(arrival.headers, &arrival.work) => all.extend(out),
             Self::FederationUpstream(..) | Self::Failed => {}
         }
     }

@@ -14,14 +14,7 @@ pub struct Direct {
 
 impl Direct {
     pub(super) fn bind(&mut self, routing_key: &str, target: &Target) {
-        match self.keys.get_mut(routing_key) {
-            Some(targets) => targets.add(target),
-            None => {
-                let mut targets = Targets::default();
-                targets.add(target);
-                self.keys.insert(routing_key.into(), targets);
-            }
-        }
+        self.keys.entry(routing_key.into()).or_default().add(target);
     }
 
     pub(super) fn unbind(&mut self, routing_key: &str, target: &Target) {

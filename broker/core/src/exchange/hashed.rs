@@ -18,12 +18,6 @@ pub struct ConsistentHash {
     weighted_targets: WeightedTargets,
 }
 
-/// `x-modulus-hash`: the hash modulo the number of targets.
-#[derive(Clone, Debug, Default)]
-pub struct ModulusHash {
-    weighted_targets: WeightedTargets,
-}
-
 /// The part of a message that is hashed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum HashOn {
@@ -130,22 +124,9 @@ impl ConsistentHash {
     }
 }
 
-impl ModulusHash {
-    pub(super) fn bind(&mut self, target: &Target) {
-        self.weighted_targets.add(target, 1);
-    }
-
-    pub(super) fn unbind(&mut self, target: &Target) {
-        self.weighted_targets.remove(target, 1);
-    }
-
-    pub(super) fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
-        let count = self.weighted_targets.count();
-        if count > 0 {
-            let number = HashOn::RoutingKey.hash(arrival) % count;
-            out.extend(self.weighted_targets.nth(number).cloned());
-        }
-    }
+/// `x-modulus-hash`: the hash modulo the number of targets.
+pub(super) fn by_modulus(targets: &WeightedTargets, arrival: &RoutingInput<'_>) -> Option<Target> {
+    targets.by_modulus(HashOn::RoutingKey.hash(arrival)).cloned()
 }
 
 impl HashOn {

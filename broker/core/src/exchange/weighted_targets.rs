@@ -11,7 +11,7 @@ use super::Target;
 
 /// Binding targets that are selected in proportion to their weights. Clones share their data.
 #[derive(Clone, Debug, Default)]
-pub(super) struct WeightedTargets {
+pub struct WeightedTargets {
     /// The targets with their ranges, sorted by target. Every change copies the whole list; a lookup is a binary
     /// search.
     targets: Arc<[WeightedTarget]>,
@@ -77,14 +77,8 @@ impl WeightedTargets {
         self.targets.get(at).map(|weighted| &weighted.target)
     }
 
-    /// The number of targets.
-    pub(super) fn count(&self) -> u64 {
-        self.targets.len() as u64
-    }
-
-    /// The target at this position, regardless of weights.
-    pub(super) fn nth(&self, number: u64) -> Option<&Target> {
-        let weighted = self.targets.get(usize::try_from(number).ok()?);
-        weighted.map(|weighted| &weighted.target)
+    /// The target at this position modulo the number of targets, regardless of weights.
+    pub(super) fn by_modulus(&self, number: u64) -> Option<&Target> {
+        Some(&self.targets[number.checked_rem(self.targets.len() as u64)? as usize].target)
     }
 }

@@ -350,7 +350,7 @@ impl Parameter {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DeclareExchange {
     pub vhost: VhostName,
     pub name: ExchangeName,

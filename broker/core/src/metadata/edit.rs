@@ -14,7 +14,7 @@ use super::view::{BindingKey, Catalog, Load, VhostContents};
 use super::{Effect, memory};
 use crate::exchange::{self, Target};
 use crate::model::table::PackedTable;
-use crate::name::{ExchangeName, QueueName, UserName, VhostName};
+use crate::name::{ExchangeName, UserName, VhostName};
 
 /// The predeclared exchanges of every vhost: name, type, internal.
 const PREDECLARED: [(&str, exchange::Kind, bool); 7] = [
@@ -54,16 +54,9 @@ impl Edit<'_> {
         let name = vhost.name.clone();
         let mut space = VhostContents::new(Arc::new(vhost));
         for (id, (exchange, kind, internal)) in (self.id..).zip(PREDECLARED) {
-            let exchange = Arc::new(Exchange::new(
-                id,
-                name.clone(),
-                exchange.into(),
-                kind,
-                true,
-                false,
-                internal,
-                crate::model::Table::new(),
-            ));
+            let (vhost, name) = (name.clone(), exchange.into());
+            let declare = DeclareExchange { vhost, name, durable: true, internal, ..DeclareExchange::default() };
+            let exchange = Arc::new(Exchange::new(id, kind, declare));
             space.exchanges.insert(exchange.name.clone(), exchange.clone());
             self.out.push(Effect::ExchangeDeclared(exchange));
         }
@@ -199,17 +192,16 @@ impl Edit<'_> {
 
     /// Adds an exchange. The caller has checked that an exchange with a hidden queue has a placement.
     pub(super) fn add_exchange(&mut self, kind: exchange::Kind, declare: DeclareExchange) {
-        let DeclareExchange { vhost, name, kind: _, durable, auto_delete, internal, arguments, delays } = declare;
+        let (vhost, name, delays) = (declare.vhost.clone(), declare.name.clone(), declare.delays.clone());
         let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
             return;
         };
-        let exchange =
-            Exchange::new(self.id, vhost.clone(), name.clone(), kind, durable, auto_delete, internal, arguments);
+        let exchange = Exchange::new(self.id, kind, declare);
         let policies = space.policies_of_exchange(&name);
         let exchange = Arc::new(if policies.is_none() { exchange } else { exchange.with_policies(policies) });
         space.memory += memory::of_exchange(&exchange);
         space.exchanges.insert(name.clone(), exchange.clone());
-        if !durable {
+        if !exchange.durable {
             self.catalog.transient_exchanges.insert((vhost, name));
         }
         self.out.push(Effect::ExchangeDeclared(exchange.clone()));
@@ -483,15 +475,7 @@ impl Catalog {
 
 impl VhostContents {
     pub(super) fn new(vhost: Arc<Vhost>) -> Self {
-        Self {
-            vhost,
-            policies: imbl::OrdMap::new(),
-            exchanges: imbl::OrdMap::<ExchangeName, _>::new(),
-            queues: imbl::OrdMap::<QueueName, _>::new(),
-            bindings: imbl::OrdMap::new(),
-            incoming: imbl::OrdMap::new(),
-            memory: 0,
-        }
+        Self { vhost, ..Self::default() }
     }
 
     pub(super) fn insert_binding(&mut self, binding: Arc<Binding>) {

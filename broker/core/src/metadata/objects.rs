@@ -11,13 +11,13 @@ use warren_proto::record::{Origin, SessionId};
 use warren_proto::{GroupId, NodeId};
 
 use super::arguments::{Arguments, DeadLetterStrategy, Kind, Overflow};
+use super::change::{Bind, DeclareExchange};
 use super::limits::Limits;
 use super::migration::Migration;
 use super::policy::EffectivePolicies;
 use super::refusal::Refusal;
 use crate::auth::PasswordHash;
 use crate::exchange::{self, Matcher, Target};
-use crate::model::Table;
 use crate::model::table::PackedTable;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
@@ -282,6 +282,7 @@ impl Queue {
 }
 
 /// An exchange as declared, with the routes that this node's exchange actor has published for it.
+#[derive(Clone)]
 pub struct Exchange {
     /// The exchange's unique id. Never reused: a redeclared exchange gets a new one.
     pub id: u64,
@@ -301,50 +302,18 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    #[expect(clippy::too_many_arguments, reason = "one argument for each declared fact")]
-    pub(super) fn new(
-        id: u64,
-        vhost: VhostName,
-        name: ExchangeName,
-        kind: exchange::Kind,
-        durable: bool,
-        auto_delete: bool,
-        internal: bool,
-        arguments: Table,
-    ) -> Self {
+    pub(super) fn new(id: u64, kind: exchange::Kind, declare: DeclareExchange) -> Self {
+        let DeclareExchange { vhost, name, durable, auto_delete, internal, arguments, .. } = declare;
         let alternate = super::arguments::alternate_exchange(&arguments);
         let routes = Arc::new(ArcSwap::from_pointee(Matcher::new(kind, &arguments)));
-        Self {
-            id,
-            vhost,
-            name,
-            kind,
-            durable,
-            auto_delete,
-            internal,
-            arguments: PackedTable::from(&arguments),
-            policies: EffectivePolicies::default(),
-            alternate,
-            routes,
-        }
+        let (arguments, policies) = (PackedTable::from(&arguments), EffectivePolicies::default());
+        Self { id, vhost, name, kind, durable, auto_delete, internal, arguments, policies, alternate, routes }
     }
 
     /// A copy of the exchange with its policies replaced by `policies`.
     pub(super) fn with_policies(&self, policies: EffectivePolicies) -> Self {
         let own = super::arguments::alternate_exchange(&self.arguments.unpack());
-        Self {
-            id: self.id,
-            vhost: self.vhost.clone(),
-            name: self.name.clone(),
-            kind: self.kind,
-            durable: self.durable,
-            auto_delete: self.auto_delete,
-            internal: self.internal,
-            arguments: self.arguments.clone(),
-            alternate: own.or_else(|| policies.alternate_exchange()),
-            policies,
-            routes: self.routes.clone(),
-        }
+        Self { alternate: own.or_else(|| policies.alternate_exchange()), policies, ..self.clone() }
     }
 
     /// The current routes. They may become stale while the caller holds them, but stay consistent.
@@ -435,6 +404,14 @@ pub struct Binding {
     pub arguments: PackedTable,
     /// The binding's estimated memory use in bytes: see `memory.rs`.
     pub(super) memory: usize,
+}
+
+impl Binding {
+    /// What a change needs to create or to delete this binding.
+    pub fn to_bind(&self) -> Bind {
+        let Self { vhost, source, destination, routing_key, arguments, .. } = self.clone();
+        Bind { vhost, source, destination, routing_key, arguments: arguments.unpack(), session: SessionId::SYSTEM }
+    }
 }
 
 /// A vhost's own attributes. The view lists its contents.

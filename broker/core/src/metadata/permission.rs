@@ -51,6 +51,10 @@ impl Expression {
         Self { text: text.to_owned(), pattern: Pattern::new(source).ok() }
     }
 
+    fn check(&self) -> Result<(), Refusal> {
+        if self.pattern.is_some() { Ok(()) } else { Err(Refusal::InvalidPattern(self.text.clone())) }
+    }
+
     fn matches(&self, name: &str) -> bool {
         self.pattern.as_ref().is_some_and(|pattern| pattern.matches(name))
     }
@@ -65,12 +69,7 @@ impl Permission {
 
     /// Checks that all three regular expressions are valid. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
-        for expression in [&self.configure, &self.write, &self.read] {
-            if expression.pattern.is_none() {
-                return Err(Refusal::InvalidPattern(expression.text.clone()));
-            }
-        }
-        Ok(())
+        self.configure.check().and(self.write.check()).and(self.read.check())
     }
 
     /// Whether `access` to the queue or exchange `name` is granted. The default exchange is checked under the name
@@ -96,51 +95,37 @@ impl Permission {
 /// The routing keys that a user may use when publishing or binding to one topic exchange.
 #[derive(Clone, Debug)]
 pub struct TopicPermission {
-    write: Topic,
-    read: Topic,
-}
-
-/// An expression in which `{username}` and `{vhost}` stand for the user's and the vhost's name.
-#[derive(Clone, Debug)]
-struct Topic {
-    text: String,
-    filled: Expression,
-}
-
-impl Topic {
-    fn new(text: &str, user: &str, vhost: &str) -> Self {
-        // AMQP clients have no `client_id`, so that variable is not expanded.
-        let filled = text.replace("{username}", &pattern::escape(user)).replace("{vhost}", &pattern::escape(vhost));
-        Self { text: text.to_owned(), filled: Expression::new(&filled) }
-    }
+    write: Expression,
+    read: Expression,
 }
 
 impl TopicPermission {
-    /// Compiles the write and read expressions. Accepts invalid ones; [`TopicPermission::check`] reports them.
+    /// Compiles the write and read expressions, in which `{username}` and `{vhost}` stand for the user's and the vhost's
+    /// name. Accepts invalid ones; [`TopicPermission::check`] reports them.
     pub fn new(user: &str, vhost: &str, write: &str, read: &str) -> Self {
-        Self { write: Topic::new(write, user, vhost), read: Topic::new(read, user, vhost) }
+        let [write, read] = [write, read].map(|text| {
+            // AMQP clients have no `client_id`, so that variable is not expanded.
+            let filled = text.replace("{username}", &pattern::escape(user)).replace("{vhost}", &pattern::escape(vhost));
+            Expression { text: text.to_owned(), ..Expression::new(&filled) }
+        });
+        Self { write, read }
     }
 
     /// Checks that both regular expressions are valid. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
-        for topic in [&self.write, &self.read] {
-            if topic.filled.pattern.is_none() {
-                return Err(Refusal::InvalidPattern(topic.text.clone()));
-            }
-        }
-        Ok(())
+        self.write.check().and(self.read.check())
     }
 
     /// The expression's original text, with its variables unexpanded.
     pub fn text(&self, access: Access) -> &str {
-        &self.topic(access).text
+        &self.expression(access).text
     }
 
     fn allows(&self, access: Access, routing_key: &str) -> bool {
-        self.topic(access).filled.matches(routing_key)
+        self.expression(access).matches(routing_key)
     }
 
-    fn topic(&self, access: Access) -> &Topic {
+    fn expression(&self, access: Access) -> &Expression {
         match access {
             Access::Read => &self.read,
             Access::Write | Access::Configure => &self.write,

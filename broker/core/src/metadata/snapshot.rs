@@ -12,7 +12,7 @@ use warren_proto::{GroupId, NodeId, version};
 use super::change::{Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission};
 use super::claims::Claim;
 use super::edit::Edit;
-use super::objects::{Binding, Exchange, Forgotten, Node, Queue, User, Vhost};
+use super::objects::{Exchange, Forgotten, Node, Queue, User, Vhost};
 use super::permission::{Access, Permission};
 use super::policy::{Policy, SetPolicy};
 use super::refusal::{Reason, Refusal};
@@ -152,7 +152,7 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
         });
     }
     for binding in catalog.vhosts.values().flat_map(|space| space.bindings.values()) {
-        out.push(Row::Binding(bound(binding)));
+        out.push(Row::Binding(binding.to_bind()));
     }
     out.push(Row::End(out.rows));
     out.chunks.push(out.chunk.into());
@@ -206,17 +206,6 @@ fn declared_queue(queue: &Queue) -> DeclareQueue {
         exclusive_owner: queue.exclusive_owner,
         arguments: queue.arguments.unpack(),
         placement: queue.placement.clone(),
-    }
-}
-
-fn bound(binding: &Binding) -> Bind {
-    Bind {
-        vhost: binding.vhost.clone(),
-        source: binding.source.clone(),
-        destination: binding.destination.clone(),
-        routing_key: binding.routing_key.clone(),
-        arguments: binding.arguments.unpack(),
-        session: warren_proto::record::SessionId::SYSTEM,
     }
 }
 

@@ -197,7 +197,7 @@ pub struct Load {
 }
 
 /// What one vhost holds.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct VhostContents {
     pub(super) vhost: Arc<Vhost>,
     /// The vhost's policies, keyed by (is an operator policy, name).

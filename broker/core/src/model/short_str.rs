@@ -1,7 +1,6 @@
 //! Short strings: UTF-8 of at most 255 bytes, stored as a slice of the buffer that they were read from.
 
 use std::borrow::Borrow;
-use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::ops::Deref;
@@ -16,7 +15,9 @@ pub const LEN_MAX: usize = 255;
 ///
 /// Reading it as `str` validates the UTF-8 again (safe Rust has no way to remember that it was checked), so code
 /// that runs per message compares and copies [`ShortStr::as_bytes`].
-#[derive(Clone, Default)]
+///
+/// It compares bytewise, which for UTF-8 is also the order of `str`.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShortStr(Bytes);
 
 /// Why the input is not a valid short string.
@@ -87,11 +88,7 @@ impl ShortStr {
 
 /// The longest prefix of `text` that has at most `len_max` bytes and ends between characters.
 pub fn cut_to(text: &str, len_max: usize) -> &str {
-    let mut end = text.len().min(len_max);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
+    &text[..text.floor_char_boundary(len_max)]
 }
 
 fn check_len(len: usize) -> Result<(), Error> {
@@ -170,15 +167,6 @@ impl From<ShortStr> for Bytes {
     }
 }
 
-impl PartialEq for ShortStr {
-    #[inline]
-    fn eq(&self, other: &Self) -> bool {
-        self.0 == other.0
-    }
-}
-
-impl Eq for ShortStr {}
-
 impl PartialEq<str> for ShortStr {
     #[inline]
     fn eq(&self, other: &str) -> bool {
@@ -190,19 +178,6 @@ impl PartialEq<&str> for ShortStr {
     #[inline]
     fn eq(&self, other: &&str) -> bool {
         self.0 == other.as_bytes()
-    }
-}
-
-impl PartialOrd for ShortStr {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-/// Compares bytewise, which for UTF-8 is also the order of `str`.
-impl Ord for ShortStr {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.0.cmp(&other.0)
     }
 }
 

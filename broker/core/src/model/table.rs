@@ -1,7 +1,6 @@
 //! Field tables: ordered names with typed values, nested at most [`DEPTH_MAX`] deep.
 
 use std::cmp::Ordering;
-use std::hash::{Hash, Hasher};
 
 use bytes::{Bytes, BytesMut};
 use warren_proto::buffer::Append;
@@ -431,12 +430,6 @@ impl Ord for Table {
     }
 }
 
-impl Hash for Table {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.sorted().hash(state);
-    }
-}
-
 impl PartialEq for Value {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
@@ -477,30 +470,6 @@ impl Ord for Value {
             (Self::Timestamp(one), Self::Timestamp(other)) => one.cmp(other),
             (Self::Table(one), Self::Table(other)) => one.cmp(other),
             _ => self.tag().cmp(&other.tag()),
-        }
-    }
-}
-
-impl Hash for Value {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.tag().hash(state);
-        match self {
-            Self::Bool(value) => value.hash(state),
-            Self::I8(value) => value.hash(state),
-            Self::U8(value) => value.hash(state),
-            Self::I16(value) => value.hash(state),
-            Self::U16(value) => value.hash(state),
-            Self::I32(value) => value.hash(state),
-            Self::U32(value) => value.hash(state),
-            Self::I64(value) => value.hash(state),
-            Self::F32(value) => value.to_bits().hash(state),
-            Self::F64(value) => value.to_bits().hash(state),
-            Self::Decimal { scale, value } => (scale, value).hash(state),
-            Self::LongStr(bytes) | Self::ByteArray(bytes) => bytes.hash(state),
-            Self::Array(values) => values.hash(state),
-            Self::Timestamp(seconds) => seconds.hash(state),
-            Self::Table(table) => table.hash(state),
-            Self::Void => {}
         }
     }
 }

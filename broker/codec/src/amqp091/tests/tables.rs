@@ -196,7 +196,6 @@ proptest! {
         shuffled.0.sort_by_cached_key(|(name, _)| state.hash_one((seed, name)));
         prop_assert_eq!(&table, &shuffled);
         prop_assert!(table.cmp(&shuffled).is_eq());
-        prop_assert_eq!(state.hash_one(&table), state.hash_one(&shuffled));
         prop_assert_eq!(table == other, table.cmp(&other).is_eq());
         prop_assert_eq!(table.cmp(&other), other.cmp(&table).reverse());
     }

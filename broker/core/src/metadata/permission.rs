@@ -69,7 +69,7 @@ impl Permission {
 
     /// Checks that all three regular expressions are valid. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
-        self.configure.check().and(self.write.check()).and(self.read.check())
+        [&self.configure, &self.write, &self.read].into_iter().try_for_each(Expression::check)
     }
 
     /// Whether `access` to the queue or exchange `name` is granted. The default exchange is checked under the name
@@ -113,7 +113,7 @@ impl TopicPermission {
 
     /// Checks that both regular expressions are valid. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
-        self.write.check().and(self.read.check())
+        [&self.write, &self.read].into_iter().try_for_each(Expression::check)
     }
 
     /// The expression's original text, with its variables unexpanded.

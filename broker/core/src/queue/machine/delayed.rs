@@ -82,10 +82,6 @@ impl DelayedMessages {
         self.by_seq.len()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_seq.is_empty()
-    }
-
     pub(super) fn clear(&mut self) {
         dispose(self.len(), std::mem::take(self));
     }

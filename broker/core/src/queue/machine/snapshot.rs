@@ -111,7 +111,7 @@ impl QueueMachine {
     /// had not returned yet are not part of a snapshot.
     pub fn restore(config: Config, chunks: &[Bytes]) -> Result<Self, RestoreError> {
         let mut machine = Self::new(config);
-        match machine.read(Reader(postcard::Deserializer::from_bytes(&chunks.concat()))) {
+        match machine.read_snapshot(Reader(postcard::Deserializer::from_bytes(&chunks.concat()))) {
             Ok(()) => Ok(machine),
             // A snapshot from a newer build may have parts that this one cannot parse: report the version, not
             // corruption. If the state can be read, the group checks its version.
@@ -120,7 +120,7 @@ impl QueueMachine {
         }
     }
 
-    fn read(&mut self, mut input: Reader<'_>) -> Result<(), Error> {
+    fn read_snapshot(&mut self, mut input: Reader<'_>) -> Result<(), Error> {
         match input.take()? {
             FORMAT => self.read_state(&mut input)?,
             other => return Err(Error::Format(other)),

@@ -1,6 +1,6 @@
 //! How nodes and the command line authenticate on a cluster port, and send requests to it.
 
-use warren_admin_api::Request;
+use warren_admin_api::{Cause, Failure, Request};
 use warren_cluster::tls::{self, Credentials};
 use warren_cluster::transport::{AdminError, AdminRows, Secret, admin_call};
 use warren_config::Cluster;
@@ -21,6 +21,17 @@ pub async fn call(
     address: &str,
     tls: Option<Credentials>,
     request: &Request,
-) -> Result<AdminRows, AdminError> {
-    admin_call(address, &cluster.name, secret(cluster), tls, request.encode()).await
+) -> Result<AdminRows, Failure> {
+    admin_call(address, &cluster.name, secret(cluster), tls, request.encode()).await.map_err(|error| {
+        match failure(error) {
+            Failure { kind: Cause::Unavailable, text } => Failure::new(Cause::Unreachable, text),
+            other => other,
+        }
+    })
+}
+
+/// Why a call that the node has accepted has failed.
+pub fn failure(error: AdminError) -> Failure {
+    // A call can reach a process that is about to restart. Commands that wait for the restart repeat it.
+    Failure::new(if error.is_broken { Cause::Unreachable } else { Cause::from_code(error.status) }, error.text)
 }

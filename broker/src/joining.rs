@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use warren_admin_api::{JoinedRow, MemberRow, NoAddress, Request, status};
+use warren_admin_api::{Cause, Failure, JoinedRow, MemberRow, NoAddress, Request};
 use warren_cluster::tls::Credentials;
-use warren_cluster::transport::{AdminError, Peer};
+use warren_cluster::transport::Peer;
 use warren_config::Config;
 use warren_core::metadata::Catalog;
 use warren_core::name::node_id;
@@ -123,7 +123,7 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
                     write(data_dir, &joined)?;
                     return Ok(Some(joined));
                 }
-                Err(error) if is_retryable(&error) || (discovers && !config.cluster.join) => {
+                Err(error) if error.is_retryable() || (discovers && !config.cluster.join) => {
                     if error.text != *said {
                         tracing::warn!(reason = error.text, "cannot join the cluster yet");
                         *said = error.text;
@@ -162,22 +162,16 @@ fn advise(name: &str, discovers: bool) {
     }
 }
 
-fn is_retryable(error: &AdminError) -> bool {
-    [status::UNAVAILABLE, status::TEMPORARY].map(u32::from).contains(&error.status)
-}
-
 /// Sends this node's join request to the cluster member at the given address.
 pub(crate) async fn ask(
     config: &Config,
     address: &str,
     tls: Option<Credentials>,
     request: &Request,
-) -> Result<JoinedRow, AdminError> {
+) -> Result<JoinedRow, Failure> {
     let rows = call(config, address, tls, request, JOIN_TIMEOUT).await?;
     let row = rows.first().and_then(|row| serde_json::from_str(row).ok());
-    row.ok_or_else(|| {
-        AdminError::new(status::SOFTWARE, format!("the node at {address} does not support join requests"))
-    })
+    row.ok_or_else(|| Failure::new(Cause::Failed, format!("the node at {address} does not support join requests")))
 }
 
 /// Calls another node of the cluster as the operator's tool does.
@@ -187,20 +181,20 @@ pub(crate) async fn call(
     tls: Option<Credentials>,
     request: &Request,
     within: Duration,
-) -> Result<Vec<String>, AdminError> {
+) -> Result<Vec<String>, Failure> {
     let asked = async {
         let rows = crate::cluster_port::call(&config.cluster, address, tls, request).await?;
-        rows.collect().await
+        rows.collect().await.map_err(crate::cluster_port::failure)
     };
     tokio::time::timeout(within, asked)
         .await
-        .map_err(|_elapsed| AdminError::new(status::TEMPORARY, format!("the node at {address} takes too long")))?
+        .map_err(|_elapsed| Failure::new(Cause::Temporary, format!("the node at {address} takes too long")))?
 }
 
 /// Asks another node to remove this one from the cluster. This node then deletes its data at its next start.
 pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, catalog: &Catalog) -> anyhow::Result<()> {
     let own = &config.node.name;
-    let request = Request::ForgetClusterNode { node: own.clone(), leaves: true };
+    let request = Request::new("forget_cluster_node").with("node", own.as_str()).with("leaves", true);
     let mut reason = "none of the others runs".to_owned();
     let others = catalog.nodes().filter(|(_, known)| known.live && known.name != *own);
     for (_, other) in others {

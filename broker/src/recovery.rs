@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use warren_admin_api::{Request, status};
+use warren_admin_api::{Cause, Request};
 use warren_cluster::offline::OfflineStore;
 use warren_cluster::{GroupId, NodeId};
 use warren_config::Config;
@@ -124,10 +124,11 @@ impl Plan {
     /// on would be lost. Must not be called within a tokio runtime.
     fn answering(&self, config: &Config) -> anyhow::Result<Vec<String>> {
         let tls = cluster_port::credentials(&config.cluster)?;
+        let ping = Request::new("ping");
         let ask = async |address: &str| {
-            let asked = cluster_port::call(&config.cluster, address, tls.clone(), &Request::Ping);
+            let asked = cluster_port::call(&config.cluster, address, tls.clone(), &ping);
             match tokio::time::timeout(PING_TIMEOUT, asked).await {
-                Ok(Err(error)) if error.status == u32::from(status::UNAVAILABLE) => None,
+                Ok(Err(error)) if error.kind == Cause::Unreachable => None,
                 // The peer refused the call. It may belong to another cluster, or this node's configuration may be
                 // wrong.
                 Ok(Err(error)) => Some(format!("{address} answers: {}", error.text)),

@@ -1,10 +1,13 @@
 //! Answers the operator's tool while the node is stopped (`stop_app`). Nothing else uses the node's data, so it can be
 //! reset here, and the node can join another cluster.
 
+use std::ops::ControlFlow;
+
+use serde_json::json;
 use tokio::sync::mpsc;
-use warren_admin::environment;
+use warren_admin::{environment, send_rows};
 use warren_admin_api::naming;
-use warren_admin_api::{MemberRow, NodeCall, ProcessRow, Request, StatusRow, status};
+use warren_admin_api::{Cause, Failure, MemberRow, ProcessRow, Request, Rows};
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::AdminAnswer;
 use warren_config::Config;
@@ -18,20 +21,8 @@ use crate::joining::{self, Joined};
 use crate::process::terminated;
 use crate::recovery::OpenReplicas;
 
-/// The exit status and error message of a failed operator command.
-type Failure = (u8, String);
-
-/// The answer to a call. If `next` is set, [`StoppedNode::serve`] sends the answer and then returns that value.
-struct Answer {
-    rows: Result<Vec<String>, Failure>,
-    next: Option<Option<Stage>>,
-}
-
-impl From<Result<Vec<String>, Failure>> for Answer {
-    fn from(rows: Result<Vec<String>, Failure>) -> Self {
-        Self { rows, next: None }
-    }
-}
+/// Whether the stopped stage ends once a call is answered, and the process's next stage if it has one.
+type Ending = ControlFlow<Option<Stage>>;
 
 pub(crate) struct StoppedNode {
     pub(crate) config: Config,
@@ -56,9 +47,9 @@ impl StoppedNode {
                 signal = &mut terminated => { signal?; break None }
                 Some(call) = calls_rx.recv() => call,
             };
-            let Answer { rows, next } = self.answer(&call).await;
-            send(rows, answer).await;
-            if let Some(next) = next {
+            let mut ending = Ending::Continue(());
+            send_rows(self.answer(&call, &mut ending).await, answer).await;
+            if let Ending::Break(next) = ending {
                 break next;
             }
         };
@@ -67,111 +58,66 @@ impl StoppedNode {
 
     /// Answers for a node that no cluster has admitted yet.
     pub(crate) async fn answer_while_joining(&self, call: &str, answer: AdminAnswer) {
-        let rows = match Request::decode(call) {
-            Ok(Request::Ping) => Ok(Vec::new()),
-            Ok(Request::FindNode { name }) => self.find_node(&name),
-            _ => Err((
-                status::UNAVAILABLE,
-                format!("{} is waiting to join a cluster: see its log", self.config.node.name),
-            )),
-        };
-        send(rows, answer).await;
+        let waits = format!("{} is waiting to join a cluster: see its log", self.config.node.name);
+        let rows = Request::decode(call).and_then(|request| match request.verb.as_str() {
+            "ping" => Ok(Vec::new()),
+            "find_node" => self.find_node(request.name("name")),
+            _ => Err(Failure::new(Cause::Unavailable, waits)),
+        });
+        send_rows(rows, answer).await;
     }
 
-    async fn answer(&mut self, call: &str) -> Answer {
-        let request = match Request::decode(call) {
-            Ok(request) => request,
-            Err(error) => {
-                return Err((status::USAGE, format!("the node does not understand the call: {error}"))).into();
+    async fn answer(&mut self, call: &str, ending: &mut Ending) -> Rows {
+        let (request, node) = (Request::decode(call)?, &self.config.node);
+        let row = |row: serde_json::Value| Ok(vec![row.to_string()]);
+        match request.verb.as_str() {
+            "ping" | "stop_app" | "force_boot" => Ok(Vec::new()),
+            "find_node" => self.find_node(request.name("name")),
+            "status" => row(json!({
+                "node": node.name,
+                "rabbitmq_version": warren_core::RABBITMQ_VERSION,
+                "pid": std::process::id(),
+                "data_directory": node.data_dir.display().to_string(),
+            })),
+            "await_startup" | "admit_node" => Err(Failure::new(Cause::Temporary, "the node is stopped")),
+            "process" => row(json!(ProcessRow::own(&node.name))),
+            "stop" => {
+                *ending = Ending::Break(None);
+                row(json!(ProcessRow::own(&node.name)))
             }
-        };
-        let done = || Ok(Vec::new()).into();
-        let Request::Node(call) = request else {
-            return match request {
-                Request::Ping => done(),
-                Request::FindNode { name } => self.find_node(&name).into(),
-                Request::Status => Ok(vec![row(&self.status())]).into(),
-                Request::AwaitStartup | Request::JoinCluster { .. } => {
-                    Err((status::TEMPORARY, "the node is stopped".to_owned())).into()
-                }
-                _ => Err((status::USAGE, NOT_RUNNING.to_owned())).into(),
-            };
-        };
-        match call {
-            NodeCall::Process => Ok(vec![row(&ProcessRow::own(&self.config.node.name))]).into(),
-            NodeCall::Stop => {
-                Answer { rows: Ok(vec![row(&ProcessRow::own(&self.config.node.name))]), next: Some(None) }
-            }
-            NodeCall::Environment => Ok(vec![environment::of(&self.config).to_string()]).into(),
-            NodeCall::StopApp | NodeCall::ForceBoot => done(),
-            NodeCall::StartApp => self.order("the node is about to start", Stage::Serves),
-            NodeCall::Reset { force } => match others(&self.config, self.open_replicas) {
-                Ok(others) if !force && !others.is_empty() => {
-                    self.order("the node is about to leave its cluster", Stage::Leaves)
-                }
-                Err(error) if !force => failure(&error).into(),
-                Ok(_) | Err(_) => match reset::empty(&self.config.node.data_dir) {
-                    Ok(()) => {
-                        tracing::warn!(force, "an operator has reset the node: its data was deleted");
-                        done()
-                    }
-                    Err(error) => failure(&error).into(),
-                },
-            },
-            NodeCall::Join { address } => match self.join(&address).await {
-                Ok(()) => done(),
-                Err(error) => failure(&error).into(),
-            },
-            NodeCall::Report
-            | NodeCall::SetLogLevel { .. }
-            | NodeCall::ClearPassword { .. }
-            | NodeCall::SetMemoryPart { .. }
-            | NodeCall::SetMemoryBytes { .. }
-            | NodeCall::ForceAlarm { .. }
-            | NodeCall::SetDiskFreeLimit { .. }
-            | NodeCall::SetDiskFreePart { .. }
-            | NodeCall::SetConsumerTimeout { .. }
-            | NodeCall::SuspendListeners
-            | NodeCall::ResumeListeners
-            | NodeCall::Trace { .. }
-            | NodeCall::ListUnresponsiveQueues { .. } => Err((status::USAGE, NOT_RUNNING.to_owned())).into(),
+            "environment" => row(environment::of(&self.config)),
+            "start_app" => self.order("the node is about to start", Stage::Serves, ending),
+            "reset" => self.reset(request.is_set("force"), ending),
+            "join_cluster" => self.join(request.name("address")).await.map(|()| Vec::new()).map_err(failure),
+            _ => Err(Failure::not_running()),
         }
     }
 
-    fn status(&self) -> StatusRow {
-        StatusRow {
-            node: self.config.node.name.clone(),
-            rabbitmq_version: warren_core::RABBITMQ_VERSION.to_owned(),
-            pid: u64::from(std::process::id()),
-            data_directory: self.config.node.data_dir.display().to_string(),
-            ..StatusRow::default()
+    /// Leaves the cluster and deletes the node's data. With `force`, the cluster is not told.
+    fn reset(&mut self, force: bool, ending: &mut Ending) -> Rows {
+        if !force && !others(&self.config, self.open_replicas).map_err(failure)?.is_empty() {
+            return self.order("the node is about to leave its cluster", Stage::Leaves, ending);
         }
+        reset::empty(&self.config.node.data_dir).map_err(failure)?;
+        tracing::warn!(force, "an operator has reset the node: its data was deleted");
+        Ok(Vec::new())
     }
 
     /// Resolves a node's name to its address, for the command-line tool.
-    fn find_node(&self, wanted: &str) -> Result<Vec<String>, Failure> {
-        let own = self.config.node.name.as_str();
-        let others = others(&self.config, self.open_replicas).unwrap_or_default();
-        let known: Vec<naming::Known<'_>> =
-            others.iter().map(|other| naming::Known::new(&other.name, &other.address)).collect();
-        let host = warren_host::process::host_name();
-        let here = naming::Here { host: &host, node: Some(own) };
-        let found = naming::find(wanted, here, &known);
-        let name = found.ok_or_else(|| (status::UNAVAILABLE, format!("{wanted} is not a node that {own} knows")))?;
-        let address = others.iter().find(|other| other.name == name);
-        Ok(vec![row(&MemberRow {
-            name: name.to_owned(),
-            address: address.map(|other| other.address.clone()).unwrap_or_default(),
-        })])
+    fn find_node(&self, wanted: &str) -> Rows {
+        let (own, others) = (&self.config.node.name, others(&self.config, self.open_replicas).unwrap_or_default());
+        let unknown = || Failure::new(Cause::Unavailable, format!("{wanted} is not a node that {own} knows"));
+        Ok(vec![json!(naming::find_member(wanted, own, &others).ok_or_else(unknown)?).to_string()])
     }
 
     /// Restarts the process in `stage` and tells the tool to retry. If the previous attempt failed, the retry gets the
     /// reason instead.
-    fn order(&mut self, text: &str, stage: Stage) -> Answer {
-        match self.failed.take() {
-            Some(reason) => Err((status::UNAVAILABLE, reason)).into(),
-            None => Answer { rows: Err((status::TEMPORARY, text.to_owned())), next: Some(Some(stage)) },
+    fn order(&mut self, text: &str, stage: Stage, ending: &mut Ending) -> Rows {
+        if let Some(reason) = self.failed.take() {
+            return Err(Failure::refused(reason));
         }
+        *ending = Ending::Break(Some(stage));
+        Err(Failure::new(Cause::Temporary, text))
     }
 
     /// Joins the cluster of the node at `address`. As in RabbitMQ, this deletes this node's data, but only after the
@@ -206,28 +152,8 @@ impl StoppedNode {
     }
 }
 
-const NOT_RUNNING: &str = "this command requires the 'rabbit' app to be running on the target node. \
-    Start it with 'rabbitmqctl start_app'.";
-
-async fn send(rows: Result<Vec<String>, Failure>, answer: AdminAnswer) {
-    match rows {
-        Ok(rows) => {
-            for row in rows {
-                // The caller may have disconnected.
-                let _gone = answer.row(row).await;
-            }
-            answer.finish();
-        }
-        Err((status, text)) => answer.fail(u32::from(status), text),
-    }
-}
-
-fn failure(error: &anyhow::Error) -> Result<Vec<String>, Failure> {
-    Err((status::SOFTWARE, format!("{error:#}")))
-}
-
-fn row(row: &impl serde::Serialize) -> String {
-    serde_json::to_string(row).expect("rows are structs of text and numbers")
+fn failure(error: anyhow::Error) -> Failure {
+    Failure::new(Cause::Failed, format!("{error:#}"))
 }
 
 /// The other members of this node's cluster, according to its data directory.
@@ -236,14 +162,8 @@ fn others(config: &Config, open_replicas: OpenReplicas) -> anyhow::Result<Vec<Me
     let mut members = joining::read(data_dir)?.map(|joined| joined.answer.members).unwrap_or_default();
     if let Some(replicas) = open_replicas(config)? {
         let mut machine = MetadataMachine::new();
-        if replicas.replay(GROUP, &mut machine)? {
-            let catalog = machine.catalog();
-            if !catalog.cluster_id().is_empty() {
-                let known = catalog
-                    .nodes()
-                    .map(|(_, known)| MemberRow { name: known.name.clone(), address: known.address.clone() });
-                members = known.collect();
-            }
+        if replicas.replay(GROUP, &mut machine)? && !machine.catalog().cluster_id().is_empty() {
+            members = MemberRow::all(machine.catalog());
         }
     }
     members.retain(|member| member.name != config.node.name);

@@ -52,3 +52,13 @@ pub struct PreparedRow {
     /// What was left out or has no effect.
     pub notes: Vec<String>,
 }
+
+/// The result of an import of definitions.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImportedRow {
+    /// The number of changes submitted.
+    pub changed: u64,
+    /// Notes about entries that were skipped or have no effect.
+    pub notes: Vec<String>,
+}

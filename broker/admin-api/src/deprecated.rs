@@ -10,7 +10,7 @@ const DEPRECATED: [(&str, &str); 6] = [
     ("transient_nonexcl_queues", "denied_by_default"),
 ];
 
-/// Whether a node permits a deprecated feature, by its answer to [`NodeCall::Environment`](crate::NodeCall::Environment).
+/// Whether a node permits a deprecated feature, by its answer to `environment`.
 pub fn is_permitted(environment: &serde_json::Value, feature: &str) -> bool {
     environment["rabbit"]["permit_deprecated_features"][feature] == true
 }

@@ -1,45 +1,7 @@
-//! Diagnostic requests that RabbitMQ's tools do not have, and their rows. The console uses them too.
-
-use std::collections::BTreeMap;
+//! The rows of diagnostic requests that RabbitMQ's tools do not have. The console uses them too.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-
-/// A diagnostic request that RabbitMQ's tools do not have.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum InspectCall {
-    /// An [`EventRow`] for each recent cluster event, oldest first.
-    Events,
-    /// A [`SessionRow`](crate::SessionRow) for each AMQP 1.0 session.
-    Sessions,
-    /// A [`LinkRow`](crate::LinkRow) for each AMQP 1.0 link.
-    Links,
-    /// [`FindingRow`]s that explain why messages are or are not being delivered, the most serious first.
-    Queue { vhost: String, queue: String },
-    /// A [`SettingRow`] for each of the queue's effective settings.
-    Settings { vhost: String, queue: String },
-    /// One [`BrowsedRow`] with messages of the queue. The queue is not changed.
-    Browse {
-        vhost: String,
-        queue: String,
-        scan: Scan,
-        /// Maximum number of messages to return.
-        count: u64,
-        /// Maximum number of bytes to return of each body.
-        body_max: u64,
-    },
-    /// One [`DeadLettersRow`]: the queue's dead letters, grouped by origin.
-    DeadLetters { vhost: String, queue: String, scan: Scan },
-    /// One [`NodeLossRow`]: how losing `node` would affect the queues.
-    NodeLoss { node: String },
-    /// A [`RouteRow`] for each queue that a message with this key and these headers would go to. Nothing is published.
-    Route { vhost: String, exchange: String, routing_key: String, headers: Map<String, Value> },
-    /// A [`ReplayRow`] for each running or recently finished replay.
-    Replays,
-    /// Stops a replay after its current message. The answer has no rows.
-    StopReplay { id: u32 },
-}
 
 /// Selects the messages to scan. A scan stops after a second and returns the position to continue from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,43 +80,6 @@ pub struct DeadLettersRow {
     pub groups: Vec<DeadLetterGroup>,
     pub scanned: u64,
     pub next: Option<u64>,
-}
-
-/// How losing a node would affect the queues. Each list names at most a hundred queues.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NodeLossRow {
-    /// Queues that would not notice, because their leaders are elsewhere.
-    pub unaffected: u64,
-    /// Queues that would elect another leader at once.
-    pub moving: u64,
-    /// The nodes that could take over the queues counted in `moving`, each with the number of queues it could lead.
-    pub successors: BTreeMap<String, u64>,
-    /// Queues that would be unavailable until a majority of their replicas is back.
-    pub stopping: u64,
-    pub stopping_queues: Vec<ResourceRow>,
-    /// Queues that would be lost, because they are not durable and exist only on the lost node.
-    pub lost: u64,
-    pub lost_queues: Vec<ResourceRow>,
-    /// Client connections that would have to connect elsewhere.
-    pub connections: u64,
-}
-
-/// The name of a queue.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ResourceRow {
-    pub vhost: String,
-    pub name: String,
-}
-
-/// Where a message would go.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RouteRow {
-    pub queue: String,
-    /// `delayed` or `history` if an exchange would keep the message in its hidden queue; otherwise empty.
-    pub through: String,
 }
 
 /// The state of a replay.

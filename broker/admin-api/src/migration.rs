@@ -1,37 +1,9 @@
 //! Requests about moving in from another broker, the source. Each answers with a [`MigrationRow`] for each vhost.
 
 use serde::{Deserialize, Serialize};
-use warren_config::Secret;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum MigrateCall {
-    Start {
-        /// The source's HTTP API, with an administrator.
-        url: Secret,
-        /// For a URL without one.
-        password: Secret,
-        /// The source's AMQP addresses; empty: those that it reports.
-        amqp: Vec<String>,
-        /// Whether to check and report only.
-        is_plan: bool,
-    },
-    Status,
-    Switch {
-        force: bool,
-        pause_ms_max: u64,
-    },
-    Finish {
-        now: bool,
-        force: bool,
-    },
-    Abort,
-}
-
-impl MigrateCall {
-    /// Leaves a client a second of five to connect again.
-    pub const PAUSE_MS_DEFAULT: u64 = 4_000;
-}
+/// The default for the longest pause of a switch. It leaves a client a second of five to connect again.
+pub const PAUSE_MS_DEFAULT: u64 = 4_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationRow {

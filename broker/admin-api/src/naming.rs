@@ -5,6 +5,8 @@
 //! `rabbit@HOST`. A name that matches no node or several nodes is an error: a command such as `purge_queue` must never
 //! reach a node other than the one that was named.
 
+use super::MemberRow;
+
 /// RabbitMQ's default for the part of a node's name before the `@`.
 const DEFAULT_NAME: &str = "rabbit";
 
@@ -30,6 +32,15 @@ pub struct Here<'a> {
     pub host: &'a str,
     /// The name of the local node, if known.
     pub node: Option<&'a str>,
+}
+
+/// The member that `wanted` refers to on the node `own`. The address is empty for that node itself.
+pub fn find_member(wanted: &str, own: &str, others: &[MemberRow]) -> Option<MemberRow> {
+    let known: Vec<Known<'_>> = others.iter().map(|other| Known::new(&other.name, &other.address)).collect();
+    let host = warren_host::process::host_name();
+    let name = find(wanted, Here { host: &host, node: Some(own) }, &known)?;
+    let other = others.iter().find(|other| other.name == name).cloned();
+    other.or_else(|| Some(MemberRow { name: name.to_owned(), address: String::new() }))
 }
 
 /// The name of the node that `wanted` refers to.

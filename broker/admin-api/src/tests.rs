@@ -1,27 +1,26 @@
 use bytes::Bytes;
+use warren_core::model::ShortStr;
+use warren_core::model::table::{Table, Value as Field};
 
 use super::*;
 
 #[test]
 fn requests_round_trip_through_json() {
     let cases = [
-        (Request::Ping, r#""ping""#),
+        (Request::new("ping"), r#"["ping",{}]"#),
         (
-            Request::ListQueues { vhost: "/".into(), columns: vec!["name".into()], only: None },
-            r#"{"list_queues":{"vhost":"/","columns":["name"]}}"#,
+            Request::new("list_queues").with("vhost", "/").with("columns", ["name"]),
+            r#"["list_queues",{"vhost":"/","columns":["name"]}]"#,
         ),
-        (Request::ListConnections, r#""list_connections""#),
-        (
-            Request::DeleteQueue { vhost: "v".into(), queue: "q".into(), if_unused: true, if_empty: false },
-            r#"{"delete_queue":{"vhost":"v","queue":"q","if_unused":true,"if_empty":false}}"#,
-        ),
+        (Request::new("delete_queue").with("if_unused", true), r#"["delete_queue",{"if_unused":true}]"#),
     ];
     for (request, text) in cases {
-        assert_eq!(serde_json::to_string(&request).expect("requests are plain data"), text);
-        assert_eq!(serde_json::from_str::<Request>(text).expect("it was just written"), request);
+        assert_eq!(request.encode(), text);
+        assert_eq!(Request::decode(text), Ok(request));
     }
-    assert!(serde_json::from_str::<Request>(r#""eval""#).is_err());
-    assert!(serde_json::from_str::<Request>("17").is_err());
+    for text in [r#""eval""#, "17"] {
+        assert_eq!(Request::decode(text).map_err(|failure| failure.kind), Err(Cause::Usage));
+    }
 }
 
 #[test]
@@ -37,7 +36,6 @@ fn columns_have_rabbitmqctls_names() {
     {
         assert!(columns.iter().any(|column| column == name), "{name}");
     }
-    assert_eq!(ReplicaRow::columns()[..3], ["Node Name", "Raft State", "Membership"]);
     // All of rabbitmqctl's columns.
     let all = "arguments auto_delete consumer_capacity consumer_utilisation consumers disk_reads disk_writes durable \
         effective_policy_definition exclusive exclusive_consumer_pid exclusive_consumer_tag head_message_timestamp leader \

@@ -8,12 +8,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use warren_admin_api::{ChannelRow, ConnectionRow, Listener, MemoryPart, Request, SessionRow};
+use warren_admin_api::{ChannelRow, ConnectionRow, Listener, MemoryPart, SessionRow};
 use warren_cluster::NodeId;
 use warren_cluster::metrics::METRICS;
 use warren_core::metadata::{Catalog, Change, GROUP, Queue, View};
-use warren_core::name::VhostName;
 use warren_host::resources;
 use warren_runtime::budget::Budget;
 use warren_runtime::statistics::Statistics;
@@ -147,13 +145,6 @@ impl Admin {
         self.inner.metadata.catch_up().await;
     }
 
-    /// Performs a request as if it came from the command-line tools.
-    pub async fn perform(&self, request: Request) -> Result<Vec<Value>, Failure> {
-        let rows = self.inner.perform(request).await?;
-        let read = |row: &String| warren_admin_api::json::read(row).ok();
-        Ok(rows.iter().filter_map(read).collect())
-    }
-
     pub fn view(&self) -> &View {
         &self.inner.view
     }
@@ -278,11 +269,6 @@ impl Admin {
     /// Submits a change to the metadata.
     pub async fn submit(&self, change: Change) -> Result<(), Failure> {
         self.inner.submit(change).await.map(drop)
-    }
-
-    /// Whether messages of clients in that virtual host are traced, as far as this node knows.
-    pub fn is_traced(&self, vhost: &VhostName) -> bool {
-        self.inner.info.traces.contains(vhost)
     }
 
     /// Starts or stops tracing of a virtual host on every running node.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
-use warren_admin_api::{BackupCall, status};
+use warren_admin_api::{BackupCall, Cause};
 use warren_cluster::NodeId;
 use warren_cluster::transport::AdminAnswer;
 use warren_core::backup::{Ask, PATIENCE_MS, Reply, Step};
@@ -35,7 +35,7 @@ impl Inner {
     pub(super) async fn backup(&self, vhost: Option<String>, tool: &mut AdminAnswer) -> Rows {
         self.greet(tool).await?;
         while let Some(call) = tool.receive_data().await {
-            match serde_json::from_slice(&call).map_err(|error| Failure::new(status::USAGE, error.to_string()))? {
+            match serde_json::from_slice(&call).map_err(|error| Failure::new(Cause::Usage, error.to_string()))? {
                 BackupCall::List => self.list_for_backup(vhost.as_deref(), tool).await?,
                 BackupCall::Ask(ask) => self.ask_leaders(ask, tool).await?,
             }
@@ -50,7 +50,7 @@ impl Inner {
         tool.row(json(&(catalog.cluster_id(), addresses))).await.map_err(|_| tool_is_gone())?;
         match self.directory.is_up_to_date() {
             true => Ok(()),
-            false => Err(Failure::new(status::UNAVAILABLE, "the node is waiting for its cluster")),
+            false => Err(Failure::new(Cause::Unavailable, "the node is waiting for its cluster")),
         }
     }
 
@@ -76,7 +76,7 @@ impl Inner {
         if ask.step != Step::Release
             && let Some((node, _)) = self.alarms.nodes().iter().find(|(_, alarms)| alarms.disk)
         {
-            return Err(Failure::new(status::TEMPORARY, format!("node {} has a disk alarm", self.name_of(*node))));
+            return Err(Failure::new(Cause::Temporary, format!("node {} has a disk alarm", self.name_of(*node))));
         }
         let question = Question::Backup(ask.clone());
         let (rows, record) = match ask.node {
@@ -141,7 +141,7 @@ async fn send(tool: &AdminAnswer, answer: &(impl Serialize + Sync), record: &[u8
 }
 
 fn tool_is_gone() -> Failure {
-    Failure::new(status::UNAVAILABLE, "the tool has disconnected")
+    Failure::new(Cause::Unavailable, "the tool has disconnected")
 }
 
 fn role(queue: &Queue) -> Role {

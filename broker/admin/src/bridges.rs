@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value, json};
-use warren_admin_api::{BridgeCall, LINK_COLUMNS, SHOVEL_COLUMNS, bridge_columns, status};
+use serde_json::{Value, json};
+use warren_admin_api::{Cause, Front, Request};
 use warren_bridge::definition::{Bridge, DeleteAfter, Job, Kind, Link, SHOVEL, Shovel, bridges};
 use warren_bridge::{Bridges, State, Status};
 use warren_core::metadata::{Change, Parameter};
@@ -17,6 +17,17 @@ use super::{Admin, Failure, Inner, Rows, utc};
 
 const NO_SHOVEL: &str = "Shovel with the given name was not found on the target node and/or virtual host";
 const NO_LINK: &str = "Link with the given ID was not found";
+
+/// The columns of `shovel_status`, separated by spaces. After a `=` comes the HTTP API's name for the field, if it differs.
+const SHOVEL_COLUMNS: &str = "name vhost type state source=src_uri destination=dest_uri \
+    source_protocol=src_protocol destination_protocol=dest_protocol last_changed=timestamp termination_reason=reason \
+    source_queue=src_queue source_exchange=src_exchange source_exchange_key=src_exchange_key \
+    destination_queue=dest_queue destination_exchange=dest_exchange destination_exchange_key=dest_exchange_key \
+    remaining remaining_unacked pending forwarded unroutable backlog warning node";
+
+/// The columns of `federation_status`, in the same form.
+const LINK_COLUMNS: &str = "vhost upstream id type status exchange upstream_exchange queue upstream_queue \
+    consumer_tag uri local_connection last_changed=timestamp error forwarded unconfirmed backlog warning node";
 
 /// A bridge with its status.
 pub struct Listed {
@@ -143,7 +154,8 @@ impl Listed {
         let row = self.row();
         let cell =
             |(column, field): (&str, &str)| (column.to_owned(), row.get(field).cloned().unwrap_or_else(|| "".into()));
-        Value::Object(bridge_columns(columns).map(cell).collect::<Map<_, _>>()).to_string()
+        let columns = columns.split(' ').map(|name| name.split_once('=').unwrap_or((name, name)));
+        columns.map(cell).collect::<Value>().to_string()
     }
 }
 
@@ -173,38 +185,37 @@ fn join(bridges: Vec<Bridge>, mut reports: Vec<(String, Status)>) -> Vec<Listed>
 }
 
 impl Inner {
-    pub(super) async fn answer_bridge(&self, call: BridgeCall) -> Rows {
-        let find = |is_wanted: &dyn Fn(&Bridge) -> bool, missing: &str| {
-            let found = bridges(&self.view.catalog()).into_iter().find(is_wanted);
-            found.ok_or_else(|| Failure::new(status::UNAVAILABLE, missing))
+    /// Lists the shovels, or else the federation links.
+    pub(super) async fn bridge_status(&self, request: &Request, of_shovels: bool) -> Rows {
+        let mut listed = self.list_bridges().await;
+        listed.retain(|one| one.is_shovel() == of_shovels && request.selects("vhost", &one.bridge.vhost));
+        listed.retain(|one| one.is_down() || !request.is_set("only_down"));
+        let row = |one: &Listed| match request.front {
+            Front::Tool => one.line(if of_shovels { SHOVEL_COLUMNS } else { LINK_COLUMNS }),
+            Front::Http => one.row().to_string(),
         };
-        match call {
-            BridgeCall::Shovels => {
-                let shovels = self.list_bridges().await.into_iter().filter(Listed::is_shovel);
-                Ok(shovels.map(|shovel| shovel.line(SHOVEL_COLUMNS)).collect())
-            }
-            BridgeCall::Links { only_down } => {
-                let all = self.list_bridges().await.into_iter();
-                let links = all.filter(|listed| !listed.is_shovel() && (listed.is_down() || !only_down));
-                Ok(links.map(|link| link.line(LINK_COLUMNS)).collect())
-            }
-            BridgeCall::RestartShovel { vhost, name } => {
-                let shovel = find(&|bridge| is_shovel_named(bridge, &vhost, &name), NO_SHOVEL)?;
-                self.restart_bridge(&shovel).await
-            }
-            BridgeCall::RestartLink { id } => {
-                let link = find(&|bridge| is_link_with_id(bridge, &id), NO_LINK)?;
-                self.restart_bridge(&link).await
-            }
-            BridgeCall::DeleteShovel { vhost, name, force } => {
-                find(&|bridge| is_shovel_named(bridge, &vhost, &name), NO_SHOVEL)?;
-                if !force {
-                    self.check_not_internal(&vhost, &name)?;
-                }
-                let (vhost, component) = (vhost.into(), SHOVEL.to_owned());
-                self.submit(Change::ClearParameter { vhost, component, name }).await
-            }
+        Ok(listed.iter().map(row).collect())
+    }
+
+    /// The shovel that the request names, or else the federation link with its `id`.
+    pub(super) fn bridge(&self, request: &Request) -> Result<Bridge, Failure> {
+        let shovel = request.optional("shovel");
+        let is_named = |bridge: &Bridge| match shovel {
+            Some(name) => bridge.component() == SHOVEL && bridge.name == name,
+            None => bridge.component() != SHOVEL && bridge.id() == request.name("id"),
+        };
+        let mut all = bridges(&self.view.catalog()).into_iter();
+        let found = all.find(|bridge| request.selects("vhost", &bridge.vhost) && is_named(bridge));
+        found.ok_or_else(|| Failure::new(Cause::NotFound, if shovel.is_some() { NO_SHOVEL } else { NO_LINK }))
+    }
+
+    /// With `force`, an internal shovel is deleted too.
+    pub(super) fn delete_shovel(&self, request: &Request) -> Result<Change, Failure> {
+        let Bridge { vhost, name, .. } = self.bridge(request)?;
+        if !request.is_set("force") {
+            self.check_not_internal(&vhost, &name)?;
         }
+        Ok(Change::ClearParameter { vhost, component: SHOVEL.to_owned(), name })
     }
 
     /// Refuses the deletion of a shovel that is marked as internal.
@@ -213,7 +224,7 @@ impl Inner {
         let value = catalog.parameter(vhost, SHOVEL, name).map_or("", |set| &set.value);
         if serde_json::from_str::<Value>(value).is_ok_and(|value| value["internal"] == true) {
             let text = format!("shovel '{name}' is internal: only delete_shovel --force deletes it");
-            return Err(Failure::new(status::UNAVAILABLE, text));
+            return Err(Failure::refused(text));
         }
         Ok(())
     }
@@ -231,8 +242,9 @@ impl Inner {
         join(bridges, reports)
     }
 
-    async fn restart_bridge(&self, bridge: &Bridge) -> Rows {
-        let catalog = self.view.catalog();
+    /// Restarts a bridge, or starts it if it comes from a backup.
+    pub(super) async fn restart_bridge(&self, request: &Request) -> Rows {
+        let (bridge, catalog) = (self.bridge(request)?, self.view.catalog());
         match catalog.parameter(&bridge.vhost, bridge.component(), &bridge.name) {
             Some(parameter) if parameter.is_stopped => {
                 let mut parameter = Parameter::clone(parameter);
@@ -245,14 +257,6 @@ impl Inner {
             }
         }
     }
-}
-
-pub fn is_shovel_named(bridge: &Bridge, vhost: &str, name: &str) -> bool {
-    bridge.component() == SHOVEL && bridge.vhost.as_str() == vhost && bridge.name == name
-}
-
-pub fn is_link_with_id(bridge: &Bridge, id: &str) -> bool {
-    bridge.component() != SHOVEL && bridge.id() == id
 }
 
 impl Admin {
@@ -276,10 +280,5 @@ impl Admin {
         let mut listed = join(bridges(&self.catalog()), reports.collect());
         listed.retain(|listed| !listed.node.is_empty());
         listed
-    }
-
-    /// Restarts a bridge, or starts it if it comes from a backup.
-    pub async fn restart_bridge(&self, bridge: &Bridge) -> Result<(), Failure> {
-        self.inner.restart_bridge(bridge).await.map(drop)
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, oneshot};
-use warren_admin_api::{BrowsedRow, DeadLetterGroup, DeadLettersRow, MessageRow, Origin, Scan, status};
+use warren_admin_api::{BrowsedRow, Cause, DeadLetterGroup, DeadLettersRow, MessageRow, Origin, Scan};
 use warren_core::message::Message;
 use warren_core::model::{Properties, Table, Value};
 use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
@@ -133,7 +133,7 @@ pub fn words(scan: &Scan) -> Vec<String> {
 /// Refuses a search with too many terms.
 pub fn check_search(search: &str) -> Result<&str, Failure> {
     if search.split_whitespace().count() > WORDS_MAX {
-        return Err(Failure::new(status::DATA, format!("a search may have {WORDS_MAX} words")));
+        return Err(Failure::new(Cause::Invalid, format!("a search may have {WORDS_MAX} words")));
     }
     Ok(search)
 }
@@ -310,10 +310,10 @@ impl Worker {
 impl Inner {
     /// Scans a queue's messages. Queries all nodes; only the node of the queue's leader returns a row.
     pub(super) async fn browse(&self, vhost: &str, queue: &str, scan: Scan, projection: Projection) -> Rows {
-        let group = self.queue(vhost, queue, status::DATA)?.group;
+        let group = self.queue(vhost, queue, Cause::Invalid)?.group;
         let rows = self.rows_of_all(Question::Browse { group, scan, projection }).await;
         if rows.is_empty() {
-            return Err(Failure::new(status::TEMPORARY, "the queue's leader did not answer in time"));
+            return Err(Failure::new(Cause::Temporary, "the queue's leader did not answer in time"));
         }
         Ok(rows)
     }

@@ -1,16 +1,13 @@
 //! Health checks that need more than the node's status, and the lookup of a node by its name.
 
 use std::fs;
+use std::sync::Arc;
 
-use warren_admin_api::naming;
-use warren_admin_api::{CheckCall, MemberRow, ThreadRow, status};
-use warren_core::metadata::GROUP;
-use warren_core::metadata::Kind;
-use warren_core::pattern::Pattern;
+use warren_admin_api::{Cause, MemberRow, Request, naming};
+use warren_core::metadata::{Kind, Queue};
 
-use super::members::leader_of;
-use super::{Failure, Inner, Rows, diagnostics, json};
-use crate::log_line::{recent, since};
+use super::members::{leader_of, pattern};
+use super::{Failure, Inner, Rows, json};
 
 /// Maximum number of queues that a failed check lists by name.
 const NAMED_MAX: usize = 20;
@@ -18,91 +15,42 @@ const NAMED_MAX: usize = 20;
 const TICKS_PER_S: u64 = 100;
 
 impl Inner {
-    pub(super) async fn check(&self, call: CheckCall) -> Rows {
-        match call {
-            CheckCall::Leaders { vhost, pattern } => self.check_leaders(vhost.as_deref(), &pattern).await,
-            CheckCall::Synced => self.check_synced().await,
-            CheckCall::Metadata => {
-                let nodes = self.names().into_keys().collect();
-                Ok(self.replica_rows(GROUP, nodes).await)
-            }
-            CheckCall::Stream { vhost, queue } => self.stream_status(&vhost, &queue).await,
-            CheckCall::Log { lines } => {
-                let lines = usize::try_from(lines).unwrap_or(usize::MAX);
-                Ok(recent(lines).iter().map(json).collect())
-            }
-            CheckCall::Threads => Ok(list_threads()),
-            CheckCall::LogSince { position } => Ok(vec![json(&since(position))]),
-            CheckCall::Variables => Ok(vec![json(&diagnostics::variables(warren_config::process_env()))]),
-            CheckCall::Resolve { hostname, ipv6 } => {
-                Ok(diagnostics::resolve(&hostname, ipv6).await.iter().map(json).collect())
-            }
-            CheckCall::Logins { by_source } => Ok(self.login_attempts(by_source)),
-            CheckCall::ResetLogins => {
-                self.directory.statistics().reset_login_counts();
-                Ok(Vec::new())
-            }
-            CheckCall::MessageSizes => Ok(self.message_sizes().await),
-            CheckCall::MatchingPolicies { vhost, name, is_exchange } => {
-                self.matching_policies(&vhost, &name, is_exchange)
-            }
-        }
-    }
-
     /// Finds a cluster member by name; [`naming`] has the matching rules. The address is empty for this node.
-    pub(super) fn find_member(&self, wanted: &str) -> Option<MemberRow> {
-        let catalog = self.view.catalog();
-        let own = self.info.name.as_str();
-        let members: Vec<(&str, &str)> = catalog
-            .nodes()
-            .map(|(_, node)| (node.name.as_str(), node.address.as_str()))
-            .filter(|(name, _)| *name != own)
-            .collect();
-        let known: Vec<naming::Known<'_>> =
-            members.iter().map(|(name, address)| naming::Known::new(name, address)).collect();
-        let host = warren_host::process::host_name();
-        let here = naming::Here { host: &host, node: Some(own) };
-        let name = naming::find(wanted, here, &known)?;
-        let address = members.iter().find(|(member, _)| *member == name);
-        Some(MemberRow {
-            name: name.to_owned(),
-            address: address.map(|(_, address)| (*address).to_owned()).unwrap_or_default(),
+    pub(super) fn find_node(&self, wanted: &str) -> Result<MemberRow, Failure> {
+        let mut others = MemberRow::all(&self.view.catalog());
+        others.retain(|member| member.name != self.info.name);
+        naming::find_member(wanted, &self.info.name, &others).ok_or_else(|| {
+            let all: Vec<String> = self.names().into_values().collect();
+            Failure::new(Cause::Unavailable, format!("{wanted} is not a node of the cluster of {}", all.join(", ")))
         })
     }
 
-    /// Looks up a member by name, and answers with its name and address in one [`MemberRow`].
-    pub(super) fn find_node(&self, wanted: &str) -> Rows {
-        match self.find_member(wanted) {
-            Some(member) => Ok(vec![json(&member)]),
-            None => {
-                let all: Vec<String> = self.names().into_values().collect();
-                let text = format!("{wanted} is not a node of the cluster of {}", all.join(", "));
-                Err(Failure::new(status::UNAVAILABLE, text))
-            }
-        }
+    /// Fails if a queue would lose its quorum without this node.
+    pub(super) async fn check_quorum(&self) -> Rows {
+        self.fail_if_any(&self.critical_queues().await, "is critical:", "queue(s) would lose their quorum without it")
     }
 
     /// Fails if a quorum queue with a matching name has no leader.
-    async fn check_leaders(&self, vhost: Option<&str>, pattern: &str) -> Rows {
-        let pattern =
-            Pattern::new(pattern).map_err(|error| Failure::new(status::DATA, format!("not a pattern: {error}")))?;
+    pub(super) async fn check_leaders(&self, request: &Request) -> Rows {
+        let pattern = pattern(request.name("pattern"))?;
         let catalog = self.view.catalog();
         let chosen = catalog.all_queues().filter(|queue| {
-            queue.kind == Kind::Quorum
-                && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
-                && pattern.matches(&queue.name)
+            queue.kind == Kind::Quorum && request.selects("vhost", &queue.vhost) && pattern.matches(&queue.name)
         });
         let replicas = self.replicas_of(Vec::new()).await;
         let leaderless = chosen.filter(|queue| {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             leader_of(found).is_none()
         });
-        let names = leaderless.map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost));
-        self.fail_if_any(names.collect(), "quorum queue(s) without an elected leader")
+        self.fail_if_any(
+            &leaderless.cloned().collect::<Vec<_>>(),
+            "reported",
+            "quorum queue(s) without an elected leader",
+        )
     }
 
     /// Fails if a replica on this node is still catching up.
-    async fn check_synced(&self) -> Rows {
+    pub(super) async fn check_synced(&self) -> Rows {
         let own = self.directory.node();
         let replicas = self.replicas_of(Vec::new()).await;
         let catalog = self.view.catalog();
@@ -111,23 +59,32 @@ impl Inner {
             let learns = leader_of(found).is_some_and(|leader| leader.learners.contains(&own));
             learns || found.iter().any(|replica| replica.node == own && replica.may_have_lost_log)
         });
-        let names = late.map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost));
-        self.fail_if_any(names.collect(), "queue(s) whose replica on this node is still catching up")
+        self.fail_if_any(
+            &late.cloned().collect::<Vec<_>>(),
+            "reported",
+            "queue(s) whose replica on this node is still catching up",
+        )
     }
 
-    fn fail_if_any(&self, names: Vec<String>, what: &str) -> Rows {
-        if names.is_empty() {
-            return Ok(Vec::new());
-        }
-        let (node, count) = (&self.info.name, names.len());
-        let some: Vec<&str> = names.iter().take(NAMED_MAX).map(String::as_str).collect();
-        let text = format!("Node {node} reported {count} {what}: {}", some.join(", "));
-        Err(Failure::new(status::UNAVAILABLE, text))
+    fn fail_if_any(&self, queues: &[Arc<Queue>], verb: &str, what: &str) -> Rows {
+        let named = |queue: &Arc<Queue>| format!("{} in vhost '{}'", queue.name, queue.vhost);
+        let some: Vec<String> = queues.iter().take(NAMED_MAX).map(named).collect();
+        let text = format!("Node {} {verb} {} {what}: {}", self.info.name, queues.len(), some.join(", "));
+        if queues.is_empty() { Ok(Vec::new()) } else { Err(Failure::new(Cause::Unavailable, text)) }
     }
 }
 
+/// A thread of the node's process. Times are CPU time since it started.
+#[derive(Debug, PartialEq, serde::Serialize)]
+struct ThreadRow {
+    name: String,
+    id: u64,
+    user_ms: u64,
+    system_ms: u64,
+}
+
 /// The threads of this process.
-fn list_threads() -> Vec<String> {
+pub(super) fn list_threads() -> Vec<String> {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let mut rows: Vec<ThreadRow> =
         tasks.filter_map(|task| thread(&fs::read_to_string(task.path().join("stat")).ok()?)).collect();

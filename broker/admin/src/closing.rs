@@ -1,10 +1,10 @@
 //! Closes connections on any node at an operator's request.
 
 use serde::{Deserialize, Serialize};
-use warren_admin_api::{ClosedRow, status};
+use warren_admin_api::Request;
 
 use super::local::Question;
-use super::{Failure, Inner, Rows, json};
+use super::{Failure, Inner, Rows};
 
 /// Selects the connections to close. A field that is `None` matches all.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -19,32 +19,19 @@ pub(super) struct ConnectionFilter {
 }
 
 impl Inner {
-    pub(super) async fn close_connection(&self, pid: &str, reason: &str) -> Rows {
-        let meant = ConnectionFilter { pid: Some(pid.to_owned()), ..ConnectionFilter::default() };
-        let reason = reason.to_owned();
-        let closed = self.rows_of_all(Question::Close { meant, reason }).await;
-        if closed.is_empty() {
-            return Err(Failure::new(status::DATA, format!("connection {pid} does not exist")));
-        }
-        Ok(Vec::new())
-    }
-
     /// Closes the matching connections: with a limit only on this node, as rabbitmqctl does; otherwise on all nodes.
-    pub(super) async fn close_connections(
-        &self,
-        vhost: Option<String>,
-        user: Option<String>,
-        reason: String,
-        limit: Option<u64>,
-    ) -> Rows {
-        let pid = None;
-        let meant = ConnectionFilter { pid, vhost, user, limit };
+    pub(super) async fn close_connections(&self, request: &Request) -> Rows {
+        let [pid, vhost, user] = ["pid", "vhost", "user"].map(|key| request.optional(key).map(str::to_owned));
+        let limit = request.parse::<Option<u64>>("limit")?.filter(|limit| *limit > 0);
+        let (meant, reason) = (ConnectionFilter { pid, vhost, user, limit }, request.name("reason").to_owned());
         let closed = match limit {
             Some(_) => self.close_here(&meant, &reason).await,
             None => self.rows_of_all(Question::Close { meant, reason }).await,
         };
-        let connections = closed.len() as u64;
-        Ok(vec![json(&ClosedRow { connections })])
+        match request.optional("pid") {
+            Some(pid) if closed.is_empty() => Err(Failure::invalid(format!("connection {pid} does not exist"))),
+            _ => Ok(vec![serde_json::json!({"connections": closed.len()}).to_string()]),
+        }
     }
 
     /// Closes the matching connections of this node, and returns a row for each.

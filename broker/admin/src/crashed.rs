@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use warren_admin_api::status;
+use warren_admin_api::Cause;
 use warren_core::metadata::{Change, Queue};
 
 use super::local::Question;
-use super::members::{POLL_INTERVAL, leader_of};
+use super::members::{Polling, leader_of};
 use super::{Failure, Inner, Rows};
 
 /// How long to wait for the leader of a resumed queue.
@@ -27,22 +27,19 @@ impl Inner {
                 self.rows_of_all(Question::Resume { group }).await;
             }
         }
-        let until = tokio::time::Instant::now() + RESUME_TIMEOUT;
+        let polling = Polling::within(RESUME_TIMEOUT);
         loop {
             let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
             // A leader reports voters only once it has applied its whole log. Until then an entry can still crash it.
             if leader_of(&replicas).is_some_and(|leader| !leader.caught_up_voters.is_empty()) {
                 return Ok(Vec::new());
             }
-            if tokio::time::Instant::now() > until {
-                let crash = replicas.iter().find_map(|replica| replica.crash.as_ref());
-                let text = crash.map_or_else(
-                    || format!("{} has no leader yet", queue.resource()),
-                    |crash| format!("{} has crashed again: {crash}", queue.resource()),
-                );
-                return Err(Failure::new(status::TEMPORARY, text));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let crash = replicas.iter().find_map(|replica| replica.crash.as_ref());
+            let text = crash.map_or_else(
+                || format!("{} has no leader yet", queue.resource()),
+                |crash| format!("{} has crashed again: {crash}", queue.resource()),
+            );
+            polling.pause(&text).await?;
         }
     }
 
@@ -70,11 +67,11 @@ impl Inner {
                 queue.resource(),
                 self.name_of(*node),
             );
-            return Err(Failure::new(status::DATA, text));
+            return Err(Failure::new(Cause::Invalid, text));
         }
         if !is_crash {
             let text = format!("no replica of {} has crashed on entry {entry}", queue.resource());
-            return Err(Failure::new(status::DATA, text));
+            return Err(Failure::new(Cause::Invalid, text));
         }
         Ok(())
     }

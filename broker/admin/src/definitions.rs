@@ -16,13 +16,14 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::join_all;
 use sha2::{Digest as _, Sha256};
-use warren_admin_api::{ImportedRow, status};
+use warren_admin_api::{Cause, ImportedRow};
 use warren_core::metadata::{Catalog, Change, NodeIncarnation, Outcome, Parameter, Refusal};
 use warren_runtime::contain::contain;
 
 use super::{Admin, Failure, Inner, Rows, Rules, json};
 
-pub mod arguments;
+pub use warren_admin_api::arguments;
+
 mod document;
 mod entry;
 pub(super) mod export;
@@ -85,7 +86,7 @@ impl Inner {
             && catalog.vhost(vhost).is_none()
         {
             let text = format!("Virtual host '{vhost}' does not exist");
-            return Err(Failure::new(status::DATA, text));
+            return Err(Failure::new(Cause::Invalid, text));
         }
         let document = match vhost {
             Some(vhost) => export::vhost(&catalog, vhost),
@@ -100,7 +101,7 @@ impl Inner {
     pub(super) async fn import_definitions(&self, vhost: Option<&str>, text: &str) -> Rows {
         // Refuse empty input, as rabbitmqctl does. Only at boot does an empty file count as an empty document.
         if text.is_empty() {
-            return Err(Failure::new(status::DATA, "the definitions are empty"));
+            return Err(Failure::new(Cause::Invalid, "the definitions are empty"));
         }
         let row = self.import(vhost, text, None, false).await?;
         // Log the import's notes, because the HTTP API's response has no body to carry them.
@@ -137,7 +138,7 @@ impl Inner {
         first: Option<&DefaultAccount>,
         purpose: Purpose,
     ) -> Result<Plan, Failure> {
-        let refused = |text: String| Failure::new(status::DATA, text);
+        let refused = |text: String| Failure::new(Cause::Invalid, text);
         let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
         let home = NodeIncarnation { node: self.directory.node(), incarnation: self.directory.incarnation() };
         let members: Vec<_> = self.names().into_keys().collect();
@@ -166,7 +167,7 @@ impl Inner {
         let planning = tokio::task::spawn_blocking(move || contain(plan));
         planning.await.map_err(|_| Failure::unavailable())?.map_err(|panic| {
             tracing::error!(%panic, "an import of definitions has crashed");
-            Failure::new(status::SOFTWARE, format!("the import has crashed: {panic}"))
+            Failure::new(Cause::Failed, format!("the import has crashed: {panic}"))
         })?
     }
 
@@ -203,16 +204,18 @@ impl PlannedChange {
             // A retried request gets `Repeated` instead of the original refusal, so it is unknown whether the original
             // refusal was harmless.
             Refusal::NotYet { .. } | Refusal::Repeated { .. } | Refusal::MigrationChanged(_) => {
-                Err(Failure::new(status::TEMPORARY, format!("{}: {refusal}", self.entry)))
+                Err(Failure::new(Cause::Temporary, format!("{}: {refusal}", self.entry)))
             }
             Refusal::QueueLimit { .. }
             | Refusal::Migrating(_)
             | Refusal::NameTooLong(_)
             | Refusal::TooLarge { .. }
-            | Refusal::TooMuchMatching { .. } => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
+            | Refusal::TooMuchMatching { .. } => {
+                Err(Failure::new(Cause::Invalid, format!("{}: {refusal}", self.entry)))
+            }
             // The object was created concurrently; keep it.
             _ if self.may_exist => Ok(()),
-            _ => Err(Failure::new(status::DATA, format!("{}: {refusal}", self.entry))),
+            _ => Err(Failure::new(Cause::Invalid, format!("{}: {refusal}", self.entry))),
         }
     }
 }
@@ -272,7 +275,7 @@ async fn retry<T, F: Future<Output = Result<T, Failure>>>(path: &Path, step: imp
     loop {
         match step().await {
             Ok(done) => return Ok(done),
-            Err(failure) if matches!(failure.status, status::UNAVAILABLE | status::TEMPORARY) => {
+            Err(failure) if failure.is_retryable() => {
                 tracing::warn!(path = %path.display(), reason = failure.text, "definitions not imported yet");
                 tokio::time::sleep(RETRY).await;
             }

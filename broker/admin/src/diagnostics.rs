@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
+use warren_admin_api::{Request, Rows};
 use warren_runtime::statistics::SIZES;
 
 use super::Inner;
@@ -21,10 +22,12 @@ pub(super) fn variables(env: impl Iterator<Item = (String, String)>) -> BTreeMap
         .collect()
 }
 
-/// The host's addresses of one family; empty if it does not resolve.
-pub async fn resolve(hostname: &str, ipv6: bool) -> BTreeSet<String> {
-    let found = tokio::net::lookup_host((hostname, 0_u16)).await.into_iter().flatten();
-    found.filter(|address| address.is_ipv6() == ipv6).map(|address| address.ip().to_string()).collect()
+/// The host's addresses of one family, as strings; no rows if it does not resolve.
+pub async fn resolve(request: &Request) -> Rows {
+    let is_ipv6 = request.name("address_family").eq_ignore_ascii_case("ipv6");
+    let found = tokio::net::lookup_host((request.name("hostname"), 0_u16)).await.into_iter().flatten();
+    let found = found.filter(|address| address.is_ipv6() == is_ipv6).map(|address| address.ip().to_string());
+    Ok(found.collect::<BTreeSet<_>>().iter().map(super::json).collect())
 }
 
 impl Inner {

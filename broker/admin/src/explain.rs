@@ -1,14 +1,13 @@
 //! Explains why a queue's messages are or are not being delivered, and which settings are in effect.
 
 use serde_json::Value;
-use warren_admin_api::{ConnectionRow, FindingRow, InspectCall, OverruledRow, SettingRow, Severity, status};
+use warren_admin_api::{Cause, ConnectionRow, FindingRow, OverruledRow, SettingRow, Severity};
 use warren_core::metadata::arguments::{Arguments, Overflow};
 use warren_core::metadata::{Kind, Queue};
 use warren_core::queue::machine::Losses;
 use warren_proto::record::SessionId;
 use warren_runtime::statistics::{Figures as _, Messages, QueueRow, RowKind, Spans, StatsQuery};
 
-use super::browse::Projection;
 use super::definitions::arguments::to_json;
 use super::local::{Question, Replica};
 use super::members::leader_of;
@@ -334,33 +333,13 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
 }
 
 impl Inner {
-    pub(super) async fn inspect(&self, call: InspectCall) -> Rows {
-        match call {
-            InspectCall::Events => self.list_events().await,
-            InspectCall::Sessions => Ok(self.rows_of_all(Question::Sessions { pid: None }).await),
-            InspectCall::Links => Ok(self.rows_of_all(Question::Links).await),
-            InspectCall::Queue { vhost, queue } => {
-                let queue = self.queue(&vhost, &queue, status::DATA)?;
-                let diagnostics = self.diagnostics_of(&queue).await;
-                Ok(findings(&diagnostics).iter().map(json).collect())
-            }
-            InspectCall::Settings { vhost, queue } => {
-                let queue = self.queue(&vhost, &queue, status::DATA)?;
-                Ok(settings(&queue).iter().map(json).collect())
-            }
-            InspectCall::Browse { vhost, queue, scan, count, body_max } => {
-                self.browse(&vhost, &queue, scan, Projection::Messages { count, body_max }).await
-            }
-            InspectCall::NodeLoss { node } => self.node_loss(&node).await,
-            InspectCall::Route { vhost, exchange, routing_key, headers } => {
-                self.route(&vhost, &exchange, &routing_key, &headers)
-            }
-            InspectCall::Replays => self.list_replays().await,
-            InspectCall::StopReplay { id } => self.stop_replay(id).await,
-            InspectCall::DeadLetters { vhost, queue, scan } => {
-                self.browse(&vhost, &queue, scan, Projection::Origins).await
-            }
-        }
+    pub(super) async fn explain_queue(&self, vhost: &str, name: &str) -> Rows {
+        let queue = self.queue(vhost, name, Cause::Invalid)?;
+        Ok(findings(&self.diagnostics_of(&queue).await).iter().map(json).collect())
+    }
+
+    pub(super) fn list_queue_settings(&self, vhost: &str, name: &str) -> Rows {
+        Ok(settings(&*self.queue(vhost, name, Cause::Invalid)?).iter().map(json).collect())
     }
 
     async fn diagnostics_of(&self, queue: &Queue) -> QueueDiagnostics {

@@ -1,6 +1,6 @@
 //! Feature flags: one for each log entry version, plus the RabbitMQ flags whose features Warren implements.
 
-use warren_admin_api::{FeatureFlag, status};
+use warren_admin_api::{Cause, FeatureFlag};
 use warren_cluster::version;
 
 use super::{Failure, Inner, Rows};
@@ -88,7 +88,7 @@ impl Inner {
         if wanted.peek().is_none() {
             let own = &self.info.name;
             let text = format!("This feature flag is not supported by node {own}");
-            return Err(Failure::new(status::USAGE, text));
+            return Err(Failure::new(Cause::Usage, text));
         }
         let Some(disabled) = wanted.find(|flag| flag.state != "enabled") else {
             return Ok(Vec::new());
@@ -102,6 +102,6 @@ impl Inner {
             disabled.name,
             behind.join(", ")
         );
-        Err(Failure::new(status::TEMPORARY, text))
+        Err(Failure::new(Cause::Temporary, text))
     }
 }

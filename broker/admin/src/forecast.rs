@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value};
-use warren_admin_api::{ConnectionRow, NodeLossRow, ResourceRow, RouteRow, status};
+use serde_json::{Value, json};
+use warren_admin_api::{ConnectionRow, Request};
 use warren_core::exchange::{RoutingInput, Work};
 use warren_core::metadata::{Purpose, Queue, Unroutable};
 use warren_core::model::Properties;
@@ -15,9 +15,28 @@ use super::{Failure, Inner, Rows, json};
 /// Maximum number of queue names in a list.
 const NAMED_MAX: usize = 100;
 
-fn name(queue: &Queue, names: &mut Vec<ResourceRow>) {
+/// How losing a node would affect the queues. Each list names at most a hundred queues.
+#[derive(Default, serde::Serialize)]
+struct NodeLossRow {
+    /// Queues that would not notice, because their leaders are elsewhere.
+    unaffected: u64,
+    /// Queues that would elect another leader at once.
+    moving: u64,
+    /// The nodes that could take over the queues counted in `moving`, each with the number of queues it could lead.
+    successors: BTreeMap<String, u64>,
+    /// Queues that would be unavailable until a majority of their replicas is back.
+    stopping: u64,
+    stopping_queues: Vec<Value>,
+    /// Queues that would be lost, because they are not durable and exist only on the lost node.
+    lost: u64,
+    lost_queues: Vec<Value>,
+    /// Client connections that would have to connect elsewhere.
+    connections: u64,
+}
+
+fn name(queue: &Queue, names: &mut Vec<Value>) {
     if names.len() < NAMED_MAX {
-        names.push(ResourceRow { vhost: queue.vhost.to_string(), name: queue.name.to_string() });
+        names.push(json!({"vhost": queue.vhost.as_str(), "name": queue.name.as_str()}));
     }
 }
 
@@ -63,11 +82,12 @@ impl Inner {
         Ok(vec![json(&row)])
     }
 
-    pub(super) fn route(&self, vhost: &str, exchange: &str, routing_key: &str, headers: &Map<String, Value>) -> Rows {
-        let wrong = |text: String| Failure::new(status::DATA, text);
-        let headers = from_json(headers).map_err(wrong)?;
+    /// A row for each queue that a message with this routing key and these headers would go to.
+    pub(super) fn route(&self, request: &Request) -> Rows {
+        let (vhost, exchange, wrong) = (request.name("vhost"), request.name("exchange"), Failure::invalid);
+        let keys = [request.text("routing_key")?];
+        let headers = from_json(&request.object("headers")?).map_err(wrong)?;
         let properties = Properties { headers: Some(headers.clone()), ..Properties::default() };
-        let keys = [routing_key];
         let arrival = RoutingInput {
             routing_keys: &keys,
             headers: Some(&headers),
@@ -81,15 +101,12 @@ impl Inner {
             Unroutable::NoExchange => wrong(format!("exchange '{exchange}' in vhost '{vhost}' does not exist")),
             Unroutable::TooMuchWork | Unroutable::ExchangeFailed => wrong(error.to_string()),
         })?;
-        let rows = queues.iter().map(|queue| RouteRow {
-            queue: queue.name.to_string(),
-            through: match queue.purpose {
-                Purpose::Clients => "",
-                Purpose::Delays => "delayed",
-                Purpose::History => "history",
-            }
-            .to_owned(),
-        });
-        Ok(rows.map(|row| json(&row)).collect())
+        // An exchange may keep the message in its hidden queue.
+        let through = |queue: &Queue| match queue.purpose {
+            Purpose::Clients => "",
+            Purpose::Delays => "delayed",
+            Purpose::History => "history",
+        };
+        Ok(queues.iter().map(|queue| json(&json!({"queue": queue.name.as_str(), "through": through(queue)}))).collect())
     }
 }

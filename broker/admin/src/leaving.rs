@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use warren_admin_api::status;
+use warren_admin_api::Cause;
 use warren_cluster::NodeId;
 use warren_core::metadata::GROUP;
 use warren_core::metadata::{Catalog, Change};
@@ -43,7 +43,7 @@ impl Inner {
             let now = tokio::time::Instant::now();
             if now > until {
                 let text = "the node still has a vote on the metadata: more of the others must run";
-                return Err(Failure::new(status::TEMPORARY, text));
+                return Err(Failure::new(Cause::Temporary, text));
             }
             if reminded.is_none_or(|at| now > at + REMINDER_INTERVAL) {
                 reminded = Some(now);

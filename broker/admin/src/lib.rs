@@ -1,4 +1,4 @@
-//! Answers the requests of the command-line tools. [`warren_admin_api`] defines the requests and answers.
+//! Answers operators' requests, from the command line and from the HTTP API. `dispatch` has the handler of each verb.
 //!
 //! State that only one node has (a queue leader's, a connection's) is collected by querying all nodes in parallel. A
 //! node that does not answer in time is left out of the tools' listings; for the HTTP API, see `last_seen`.
@@ -11,13 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use futures_util::future::{BoxFuture, LocalBoxFuture};
+use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
-use warren_admin_api::{Listener, Request, status};
+use warren_admin_api::{Failure, Listener, Rows};
 use warren_cluster::NodeId;
 use warren_cluster::tls::Credentials;
-use warren_cluster::transport::{AdminAnswer, AdminHandler, Transport};
+use warren_cluster::transport::Transport;
 use warren_config::Config;
 use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::metadata::View;
@@ -34,6 +34,7 @@ use warren_runtime::passwords::Passwords;
 use warren_runtime::session::counts::{ConnectionCounts, LimitUsage, OtherNodes};
 use warren_runtime::session::trace::Traces;
 
+mod accounts;
 pub mod actions;
 mod api;
 mod backup;
@@ -45,6 +46,7 @@ mod closing;
 mod crashed;
 pub mod definitions;
 pub mod diagnostics;
+mod dispatch;
 pub mod environment;
 mod events;
 mod explain;
@@ -76,8 +78,10 @@ mod time;
 mod votes;
 
 pub use api::NodeFacts;
+pub use dispatch::send_rows;
 pub use partitions::Partitions;
 pub use rules::Rules;
+pub use settings::policy_row;
 pub use time::utc;
 pub use votes::Votes;
 
@@ -94,34 +98,6 @@ tokio::task_local! {
 pub async fn with_one_timeout<T>(request: impl Future<Output = T>) -> T {
     TIMED_OUT.scope(RefCell::default(), request).await
 }
-
-/// The error text for calls that need a majority and do not get one.
-const NO_MAJORITY: &str = "no majority of the cluster answered in time";
-
-/// Why a call has failed.
-#[derive(Debug)]
-pub struct Failure {
-    /// An exit status from [`status`].
-    pub status: u8,
-    pub text: String,
-}
-
-impl Failure {
-    fn new(status: u8, text: impl Into<String>) -> Self {
-        Self { status, text: text.into() }
-    }
-
-    fn unavailable() -> Self {
-        Self::new(status::UNAVAILABLE, NO_MAJORITY)
-    }
-
-    /// Whether the failure is transient: a retry may succeed later, or once a majority is back.
-    pub fn is_retryable(&self) -> bool {
-        self.status == status::TEMPORARY || self.text == NO_MAJORITY
-    }
-}
-
-type Rows = Result<Vec<String>, Failure>;
 
 /// Where to send the nodes' answers, by request id.
 type Rounds = BTreeMap<u64, mpsc::UnboundedSender<(NodeId, AdminRows)>>;
@@ -451,145 +427,8 @@ impl Inner {
         gathered
     }
 
-    fn perform(&self, request: Request) -> BoxFuture<'_, Rows> {
-        // Every caller of an `async fn` compiles it again, and this one includes all handlers.
-        Box::pin(self.dispatch(request))
-    }
-
-    async fn dispatch(&self, request: Request) -> Rows {
-        // Probes must not wait for a node that lags.
-        if !matches!(
-            request,
-            Request::Ping
-                | Request::Status
-                | Request::FindNode { .. }
-                | Request::Check(_)
-                | Request::AwaitStartup
-                | Request::ClusterStatus
-        ) {
-            self.metadata.catch_up().await;
-        }
-        match request {
-            Request::Ping => Ok(Vec::new()),
-            Request::Status => self.status(),
-            Request::FindNode { name } => self.find_node(&name),
-            Request::Check(call) => self.check(call).await,
-            Request::Inspect(call) => self.inspect(call).await,
-            Request::Act(call) => self.act(*call).await,
-            Request::Migrate { vhost, call } => self.migrate(vhost, call).await,
-            Request::Bridge(call) => self.answer_bridge(call).await,
-            Request::AwaitStartup if self.started.load(Ordering::Acquire) => Ok(Vec::new()),
-            Request::AwaitStartup => Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster")),
-            Request::ClusterStatus => self.cluster_status().await,
-            Request::ListCertificates => Ok(self.list_certificates()),
-            Request::QuorumStatus { vhost, queue } => self.quorum_status(&vhost, &queue).await,
-            Request::AddMember { vhost, queue, node } => self.add_member(&vhost, &queue, &node).await,
-            Request::DeleteMember { vhost, queue, node } => self.delete_member(&vhost, &queue, &node).await,
-            Request::TransferLeadership { vhost, queue, node } => self.transfer_leadership(&vhost, &queue, &node).await,
-            Request::Grow { node, growth, vhost_pattern, queue_pattern, errors_only } => {
-                self.grow(&node, growth, &vhost_pattern, &queue_pattern, errors_only).await
-            }
-            Request::GrowToCount { count, growth, vhost_pattern, queue_pattern, errors_only } => {
-                self.grow_to_count(count.into(), growth, &vhost_pattern, &queue_pattern, errors_only).await
-            }
-            Request::Shrink { node, errors_only } => self.shrink(&node, errors_only).await,
-            Request::Rebalance { kind, vhost_pattern, queue_pattern } => {
-                self.rebalance(kind, &vhost_pattern, &queue_pattern).await
-            }
-            Request::Drain => self.drain(true).await,
-            Request::Revive => self.drain(false).await,
-            Request::CheckQuorum => self.check_quorum().await,
-            Request::JoinCluster { name, address, data_dir_id, seeds } => {
-                self.join(name, address, data_dir_id, &seeds).await
-            }
-            Request::ForgetClusterNode { node, leaves } => self.forget(&node, leaves).await,
-            Request::Peek { vhost, queue, position } => self.peek(&vhost, &queue, position).await,
-            Request::ResumeQueue { vhost, queue, skipped_entry } => {
-                self.resume_queue(&vhost, &queue, skipped_entry).await
-            }
-            Request::ForceShrink { vhost, queue } => self.force_shrink(&vhost, &queue).await,
-            Request::ListQueues { vhost, columns, only } => self.list_queues(&vhost, &columns, only).await,
-            Request::Node(call) => self.answer_node(call).await,
-            Request::ListExchanges { vhost, columns } => Ok(self.list_exchanges(&vhost, &columns).await),
-            Request::ListBindings { vhost } => Ok(self.list_bindings(&vhost)),
-            Request::ListConsumers { vhost } => self.list_consumers(&vhost).await,
-            Request::ListConnections => Ok(self.rows_of_all(local::Question::Connections).await),
-            Request::ListChannels => Ok(self.rows_of_all(local::Question::Channels).await),
-            Request::ListUsers => Ok(self.list_users()),
-            Request::ListFeatureFlags => Ok(self.feature_flags().iter().map(json).collect()),
-            Request::EnableFeatureFlag { name } => self.enable_feature_flag(&name),
-            Request::ListVhosts => Ok(self.list_vhosts()),
-            Request::ListPermissions { vhost } => {
-                self.known_vhost(&vhost)?;
-                Ok(self.list_permissions(|_, of| of == vhost))
-            }
-            Request::ListUserPermissions { user } => {
-                self.known_user(&user)?;
-                Ok(self.list_permissions(|of, _| of == user))
-            }
-            Request::ListPolicies { vhost, operator } => self.list_policies(&vhost, operator),
-            Request::ListVhostLimits { vhost } => self.list_vhost_limits(vhost.as_deref()),
-            Request::ListUserLimits { user } => self.list_user_limits(user.as_deref()),
-            Request::ListTopicPermissions { vhost } => {
-                self.known_vhost(&vhost)?;
-                Ok(self.list_topic_permissions(|_, of| of == vhost))
-            }
-            Request::ListUserTopicPermissions { user } => {
-                self.known_user(&user)?;
-                Ok(self.list_topic_permissions(|of, _| of == user))
-            }
-            Request::ListParameters { vhost } => self.list_parameters(&vhost),
-            Request::CloseConnection { pid, reason } => self.close_connection(&pid, &reason).await,
-            Request::CloseConnections { vhost, user, reason, limit } => {
-                self.close_connections(vhost, user, reason, limit).await
-            }
-            Request::ExportDefinitions { vhost } => self.export_definitions(vhost.as_deref()),
-            Request::ImportDefinitions { vhost, definitions } => {
-                self.import_definitions(vhost.as_deref(), &definitions).await
-            }
-            change => self.change(change).await,
-        }
-    }
-
     async fn rows_of_all(&self, question: local::Question) -> Vec<String> {
         self.ask_all(question).await.into_iter().flat_map(|(_, rows)| rows).collect()
-    }
-}
-
-impl AdminHandler for Admin {
-    fn call(&self, call: String, mut answer: AdminAnswer) {
-        let request = match Request::decode(&call) {
-            Ok(request) => request,
-            Err(error) => {
-                answer.fail(u32::from(status::USAGE), format!("the node does not understand the call: {error}"));
-                return;
-            }
-        };
-        let inner = self.inner.clone();
-        self.inner.arbiter.spawn(async move {
-            let performed: BoxFuture<'_, Rows> = match request {
-                // These two exchange data with the tool while they run.
-                Request::Backup { vhost } => Box::pin(inner.backup(vhost, &mut answer)),
-                Request::Restore(call) => Box::pin(inner.restore(call, &mut answer)),
-                request => inner.perform(request),
-            };
-            let rows = contain_future(performed).await.unwrap_or_else(|panic| {
-                tracing::error!(%panic, "an operator's request has crashed");
-                let text = format!("the request has crashed: {panic}");
-                Err(Failure::new(status::SOFTWARE, text))
-            });
-            match rows {
-                Ok(rows) => {
-                    for row in rows {
-                        if answer.row(row).await.is_err() {
-                            return;
-                        }
-                    }
-                    answer.finish();
-                }
-                Err(failure) => answer.fail(u32::from(failure.status), failure.text),
-            }
-        });
     }
 }
 

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use warren_admin_api::{
-    Arguments, BindingRow, CertificateRow, ClusterStatusRow, ConsumerRow, ExchangeRow, Memory, MemoryTotal,
-    PermissionRow, Processes, ReplicaRow, StatusRow, Totals, UserRow, Version, VhostMetadata, VhostRow, status,
-};
+use serde_json::{Value, json};
+use warren_admin_api::topology::{BINDINGS, Bound, EXCHANGES, ListedExchange, ListedVhost, VHOSTS};
+use warren_admin_api::{Arguments, Cause, ConsumerRow, Front, Request};
 use warren_config::plugins::BUILT_IN;
-use warren_core::metadata::{Access, Kind, Policy, Queue};
+use warren_core::metadata::{Kind, Policy, Queue, Vhost};
 use warren_core::model::Table;
 use warren_host::resources::Watermark;
 use warren_host::resources::{self, resident_bytes};
@@ -18,7 +17,8 @@ use warren_runtime::clock;
 use warren_runtime::session::Certificate;
 
 use super::local::{Question, Replica};
-use super::{Failure, Inner, Rows, json};
+use super::members::leader_of;
+use super::{Admin, Failure, Inner, Rows, json};
 
 /// The product name in status rows.
 const PRODUCT: &str = "Warren";
@@ -29,8 +29,8 @@ pub(super) fn name_of(policy: &Option<Arc<Policy>>) -> String {
 }
 
 impl Inner {
-    pub(super) fn queue(&self, vhost: &str, name: &str, code: u8) -> Result<Arc<Queue>, Failure> {
-        let missing = || Failure::new(code, format!("queue '{name}' in vhost '{vhost}' does not exist"));
+    pub(super) fn queue(&self, vhost: &str, name: &str, cause: Cause) -> Result<Arc<Queue>, Failure> {
+        let missing = || Failure::new(cause, format!("queue '{name}' in vhost '{vhost}' does not exist"));
         self.view.queue(vhost, name).ok_or_else(missing)
     }
 
@@ -51,16 +51,16 @@ impl Inner {
         found
     }
 
-    fn queue_for_status(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
+    pub(super) fn queue_for_status(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
         let missing = || format!("queue '{name}' was not found in virtual host '{vhost}'");
-        self.view.queue(vhost, name).ok_or_else(|| Failure::new(status::DATA, missing()))
+        self.view.queue(vhost, name).ok_or_else(|| Failure::invalid(missing()))
     }
 
     /// A replica whose node does not answer has no numbers.
     pub(super) async fn stream_status(&self, vhost: &str, name: &str) -> Rows {
         let queue = self.queue_for_status(vhost, name)?;
         if queue.kind != Kind::Stream {
-            return Err(Failure::new(status::DATA, format!("{} is not a stream", queue.resource())));
+            return Err(Failure::invalid(format!("{} is not a stream", queue.resource())));
         }
         let replicas = self.replicas_of(vec![queue.group]).await.remove(&queue.group).unwrap_or_default();
         let rows = queue.replicas().iter().map(|&node| {
@@ -69,7 +69,7 @@ impl Inner {
             let (first, next) = found.and_then(|replica| replica.offsets).unzip();
             // A message gets its offset only when it is committed.
             let last = next.map(|next| next.cast_signed() - 1);
-            serde_json::json!({
+            json!({
                 "role": if is_leader { "writer" } else { "replica" },
                 "node": self.name_of(node),
                 "epoch": found.and_then(|replica| replica.term),
@@ -84,19 +84,20 @@ impl Inner {
         Ok(rows.map(|row| json(&row)).collect())
     }
 
-    pub(super) async fn quorum_status(&self, vhost: &str, name: &str) -> Rows {
-        let queue = self.queue_for_status(vhost, name)?;
+    pub(super) async fn quorum_status(&self, request: &Request) -> Rows {
+        let queue = self.queue_for_status(request.name("vhost"), request.name("queue"))?;
         let nodes: Vec<u64> = match queue.home() {
             Some(process) => vec![process.node],
             None => queue.replicas().to_vec(),
         };
-        Ok(self.replica_rows(queue.group, nodes).await)
+        self.replica_rows(queue.group, nodes, request).await
     }
 
-    /// A status row for each of `nodes`, on which the group's replicas are placed.
-    pub(super) async fn replica_rows(&self, group: u64, nodes: Vec<u64>) -> Vec<String> {
+    /// A status row for each of `nodes`, on which the group's replicas are placed, with rabbitmq-queues' headings.
+    /// A replica whose node does not answer has no numbers: the HTTP API has empty strings in their place.
+    pub(super) async fn replica_rows(&self, group: u64, nodes: Vec<u64>, request: &Request) -> Rows {
         let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
-        let leader = replicas.iter().filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term);
+        let leader = leader_of(&replicas);
         // Without a leader, only the placement is known, not the actual membership.
         let membership = |node| {
             let may_have_lost_log = replicas.iter().any(|replica| replica.node == node && replica.may_have_lost_log);
@@ -111,28 +112,27 @@ impl Inner {
         let agreed = self.view.catalog().version();
         let rows = nodes.into_iter().map(|node| {
             let found = replicas.iter().find(|replica| replica.node == node);
-            let of = |read: fn(&Replica) -> Option<u64>| found.and_then(read);
-            ReplicaRow {
-                node: self.name_of(node),
-                state: match found {
+            let unknown = || if request.front == Front::Http { "".into() } else { Value::Null };
+            let of = |read: &dyn Fn(&Replica) -> Option<u64>| found.and_then(read).map_or_else(unknown, Value::from);
+            let snapshot = of(&|replica| replica.snapshot_index);
+            json!({
+                "Node Name": self.name_of(node),
+                "Raft State": match found {
                     None => "noproc".to_owned(),
                     Some(Replica { crash: Some(crash), .. }) => format!("crashed: {crash}"),
                     Some(replica) => replica.role.clone(),
                 },
-                membership: membership(node).to_owned(),
-                last_log: of(|replica| replica.last_index),
-                last_written: of(|replica| replica.last_index),
-                last_applied: of(|replica| replica.applied),
-                commit: of(|replica| replica.commit),
-                snapshot: of(|replica| replica.snapshot_index).map(|index| match index {
-                    0 => -1,
-                    index => i64::try_from(index).unwrap_or(i64::MAX),
-                }),
-                term: of(|replica| replica.term),
-                version: found.map(|_| u64::from(agreed)),
-            }
+                "Membership": membership(node),
+                "Last Log Index": of(&|replica| replica.last_index),
+                "Last Written": of(&|replica| replica.last_index),
+                "Last Applied": of(&|replica| replica.applied),
+                "Commit Index": of(&|replica| replica.commit),
+                "Snapshot Index": if snapshot == 0 { json!(-1) } else { snapshot },
+                "Term": of(&|replica| replica.term),
+                "Machine Version": of(&|_| Some(agreed.into())),
+            })
         });
-        rows.map(|row| json(&row)).collect()
+        Ok(rows.map(|row| json(&row)).collect())
     }
 
     pub(super) async fn list_consumers(&self, vhost: &str) -> Rows {
@@ -163,111 +163,51 @@ impl Inner {
         Ok(rows)
     }
 
-    pub(super) async fn list_exchanges(&self, vhost: &str, columns: &[String]) -> Vec<String> {
-        let catalog = self.view.catalog();
+    /// Only the column `messages_delayed` needs a query to other nodes.
+    pub(super) async fn list_exchanges(&self, request: &Request) -> Rows {
+        let (vhost, catalog) = (request.name("vhost"), self.view.catalog());
         let delayed: Vec<u64> = catalog.exchanges(vhost).filter_map(|exchange| exchange.delay_group()).collect();
-        let replicas = if delayed.is_empty() || !columns.iter().any(|column| column == "messages_delayed") {
-            BTreeMap::new()
-        } else {
-            self.replicas_of(delayed).await
-        };
-        let held = |group| {
-            let found = replicas.get(&group).into_iter().flatten();
-            let leader = found.filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term);
-            leader.map_or(0, |leader| leader.ready + leader.dead)
-        };
-        let rows = catalog.exchanges(vhost).map(|exchange| ExchangeRow {
-            name: exchange.name.to_string(),
-            r#type: exchange.kind.name().to_owned(),
-            durable: exchange.durable,
-            auto_delete: exchange.auto_delete,
-            internal: exchange.internal,
-            arguments: Arguments::from(&exchange.arguments.unpack()),
-            policy: name_of(&exchange.policies.user),
-            messages_delayed: exchange.delay_group().map(held),
-        });
-        rows.map(|row| json(&row)).collect()
+        let asks = !delayed.is_empty() && request.names("columns").iter().any(|column| column == "messages_delayed");
+        let replicas = if asks { self.replicas_of(delayed).await } else { BTreeMap::new() };
+        let leader = |group| leader_of(replicas.get(&group)?);
+        let held = |group| leader(group).map_or(0, |leader| leader.ready + leader.dead);
+        let all = catalog.exchanges(vhost).cloned();
+        let listed =
+            all.map(|exchange| ListedExchange { messages_delayed: exchange.delay_group().map(held), exchange });
+        Ok(listed.map(|exchange| json(&request.front.row(EXCHANGES, &exchange))).collect())
     }
 
     pub(super) fn list_bindings(&self, vhost: &str) -> Vec<String> {
-        let catalog = self.view.catalog();
-        let implied = catalog.queues(vhost).map(|queue| BindingRow {
-            source_kind: "exchange".to_owned(),
-            destination_name: queue.name.to_string(),
-            destination_kind: "queue".to_owned(),
-            routing_key: queue.name.to_string(),
-            ..BindingRow::default()
-        });
-        let declared = catalog.bindings(vhost).map(|binding| BindingRow {
-            source_name: binding.source.to_string(),
-            source_kind: "exchange".to_owned(),
-            destination_name: binding.destination.name().to_owned(),
-            destination_kind: binding.destination.kind().to_owned(),
-            routing_key: binding.routing_key.to_string(),
-            arguments: Arguments::from(&binding.arguments.unpack()),
-        });
-        implied.chain(declared).map(|row| json(&row)).collect()
+        Bound::all(&self.view.catalog(), vhost).iter().map(|bound| json(&Front::Tool.row(BINDINGS, bound))).collect()
     }
 
+    pub(super) fn list_vhosts(&self) -> Vec<String> {
+        self.view.catalog().vhosts().map(|vhost| json(&Front::Tool.row(VHOSTS, &self.listed_vhost(vhost)))).collect()
+    }
+
+    fn listed_vhost(&self, vhost: &Arc<Vhost>) -> ListedVhost {
+        let own_type = Some(vhost.default_queue_type.as_str()).filter(|name| !name.is_empty());
+        ListedVhost {
+            vhost: vhost.clone(),
+            default_queue_type: own_type.unwrap_or_else(|| self.info.default_queue_type.name()).to_owned(),
+            is_traced: self.info.traces.contains(&vhost.name),
+            nodes: self.names().into_values().collect(),
+            running: self.running().into_iter().map(|node| self.name_of(node)).collect(),
+        }
+    }
+
+    /// The certificates that the node shows clients or other nodes. `expires_in` is in seconds, and negative afterwards.
     pub(super) fn list_certificates(&self) -> Vec<String> {
         let now_s = clock::wall_ms().cast_signed() / 1_000;
         let rows = self.certificates.iter().filter_map(|credentials| {
             let read = Certificate::parse(&credentials.certificate())?;
             let until = i64::try_from(read.valid_until).unwrap_or(i64::MAX);
-            Some(CertificateRow {
-                file: credentials.cert_file().display().to_string(),
-                subject: read.subject,
-                validity: read.validity,
-                expires_in: until.saturating_sub(now_s),
-            })
-        });
-        rows.map(|row| json(&row)).collect()
-    }
-
-    pub(super) fn list_users(&self) -> Vec<String> {
-        let catalog = self.view.catalog();
-        catalog.users().map(|user| json(&UserRow { user: user.name.to_string(), tags: user.tags.clone() })).collect()
-    }
-
-    pub(super) fn list_vhosts(&self) -> Vec<String> {
-        let catalog = self.view.catalog();
-        let running = self.running();
-        let runs = |node: &u64| (self.name_of(*node), "running".to_owned());
-        let cluster_state: Vec<(String, String)> = running.iter().map(runs).collect();
-        let rows = catalog.vhosts().map(|vhost| {
-            let default_queue_type = match vhost.default_queue_type.as_str() {
-                "" => self.info.default_queue_type.name(),
-                named => named,
-            };
-            let metadata = VhostMetadata {
-                description: vhost.description.clone(),
-                tags: vhost.tags.clone(),
-                default_queue_type: default_queue_type.to_owned(),
-            };
-            VhostRow {
-                name: vhost.name.to_string(),
-                description: metadata.description.clone(),
-                tags: metadata.tags.clone(),
-                default_queue_type: metadata.default_queue_type.clone(),
-                protected_from_deletion: vhost.is_protected,
-                tracing: self.info.traces.contains(&vhost.name),
-                cluster_state: cluster_state.clone(),
-                metadata,
-            }
-        });
-        rows.map(|row| json(&row)).collect()
-    }
-
-    /// Lists the permissions whose user and vhost pass the filter `wanted`.
-    pub(super) fn list_permissions(&self, wanted: impl Fn(&str, &str) -> bool) -> Vec<String> {
-        let catalog = self.view.catalog();
-        let rows = catalog.permissions().filter(|(user, vhost, _)| wanted(user, vhost));
-        let rows = rows.map(|(user, vhost, permission)| PermissionRow {
-            user: user.to_string(),
-            vhost: vhost.to_string(),
-            configure: permission.text(Access::Configure).to_owned(),
-            write: permission.text(Access::Write).to_owned(),
-            read: permission.text(Access::Read).to_owned(),
+            Some(json!({
+                "file": credentials.cert_file().display().to_string(),
+                "subject": read.subject,
+                "validity": read.validity,
+                "expires_in": until.saturating_sub(now_s),
+            }))
         });
         rows.map(|row| json(&row)).collect()
     }
@@ -286,7 +226,8 @@ impl Inner {
         lines
     }
 
-    pub(super) fn status(&self) -> Rows {
+    /// Sizes are in bytes, times in seconds.
+    pub(super) fn status(&self) -> Value {
         let catalog = self.view.catalog();
         let (usage, disk_free_limit) = self.alarms.usage();
         let memory_used = usage.memory.or_else(resident_bytes).unwrap_or(0);
@@ -295,59 +236,49 @@ impl Inner {
         let own = catalog.node(self.directory.node());
         let load = resources::load();
         let is_running = self.started.load(Ordering::Acquire);
-        Ok(vec![json(&StatusRow {
-            node: self.info.name.clone(),
-            product_name: PRODUCT.to_owned(),
-            product_version: env!("CARGO_PKG_VERSION").to_owned(),
-            rabbitmq_version: warren_core::RABBITMQ_VERSION.to_owned(),
-            pid: u64::from(std::process::id()),
-            os: resources::system(),
-            is_running,
-            is_booting: !is_running,
-            is_under_maintenance: own.is_some_and(|node| node.draining),
-            erlang_version: "none".to_owned(),
-            net_ticktime: self.info.silence_s,
-            tags: Vec::new(),
-            away: away.map(|(_, name)| name).collect(),
-            processes: Processes { used: load.threads, limit: load.threads_max },
-            run_queue: load.run_queue,
-            active_plugins: BUILT_IN.iter().map(|(name, _)| (*name).to_owned()).collect(),
-            enabled_plugin_file: String::new(),
-            log_files: vec!["<stderr>".to_owned()],
-            memory: Memory {
-                total: MemoryTotal { erlang: memory_used, rss: memory_used, allocated: memory_used },
-                strategy: "rss".to_owned(),
+        json!({
+            "node": self.info.name,
+            "product_name": PRODUCT,
+            "product_version": env!("CARGO_PKG_VERSION"),
+            "rabbitmq_version": warren_core::RABBITMQ_VERSION,
+            "pid": std::process::id(),
+            "os": resources::system(),
+            "uptime": self.info.started.elapsed().as_secs(),
+            "is_running": is_running,
+            "is_booting": !is_running,
+            "is_under_maintenance": own.is_some_and(|node| node.draining),
+            "erlang_version": "none",
+            "net_ticktime": self.info.silence_s,
+            "tags": [],
+            "away": away.map(|(_, name)| name).collect::<Value>(),
+            // In RabbitMQ these are Erlang processes.
+            "processes": {"used": load.threads, "limit": load.threads_max},
+            "run_queue": load.run_queue,
+            "active_plugins": BUILT_IN.iter().map(|(name, _)| *name).collect::<Value>(),
+            "enabled_plugin_file": "",
+            "data_directory": self.info.data_dir,
+            "log_files": ["<stderr>"],
+            "alarms": self.alarm_lines(),
+            "listeners": self.listeners(),
+            // RabbitMQ measures memory in three ways; here all three are the resident memory.
+            "memory": {"total": {"erlang": memory_used, "rss": memory_used, "allocated": memory_used}, "strategy": "rss"},
+            "memory_used": memory_used,
+            "memory_parts": super::api::memory_parts(memory_used),
+            "vm_memory_high_watermark_setting": match self.alarms.memory_watermark() {
+                Watermark::Part(thousandths) => json!({"relative": f64::from(thousandths) / 1_000.0}),
+                Watermark::Bytes(bytes) => json!({"absolute": bytes}),
             },
-            uptime: self.info.started.elapsed().as_secs(),
-            data_directory: self.info.data_dir.clone(),
-            listeners: self.listeners(),
-            alarms: self.alarm_lines(),
-            memory_used,
-            memory_parts: super::api::memory_parts(memory_used),
-            vm_memory_calculation_strategy: "rss".to_owned(),
-            vm_memory_high_watermark_setting: match self.alarms.memory_watermark() {
-                Watermark::Part(thousandths) => serde_json::json!({"relative": f64::from(thousandths) / 1_000.0}),
-                Watermark::Bytes(bytes) => serde_json::json!({"absolute": bytes}),
+            "vm_memory_calculation_strategy": "rss",
+            "vm_memory_high_watermark_limit": usage.memory_max.unwrap_or(0),
+            "disk_free": usage.disk_free.unwrap_or(0),
+            "disk_free_limit": disk_free_limit,
+            // Connections of this node; queues and vhosts of the cluster.
+            "totals": {
+                "connection_count": self.registry.len(),
+                "queue_count": catalog.all_queues().filter(|queue| !queue.is_hidden()).count(),
+                "virtual_host_count": catalog.vhosts().count(),
             },
-            vm_memory_high_watermark_limit: usage.memory_max.unwrap_or(0),
-            disk_free: usage.disk_free.unwrap_or(0),
-            disk_free_limit,
-            totals: Totals {
-                connection_count: self.registry.len() as u64,
-                queue_count: catalog.all_queues().filter(|queue| !queue.is_hidden()).count() as u64,
-                virtual_host_count: catalog.vhosts().count() as u64,
-            },
-        })])
-    }
-
-    fn maintenance(&self) -> BTreeMap<String, String> {
-        let catalog = self.view.catalog();
-        let text = |draining| {
-            if draining { "marked for maintenance" } else { "not under maintenance" }
-        };
-        let row =
-            |(id, node): (u64, &Arc<warren_core::metadata::Node>)| (self.name_of(id), text(node.draining).to_owned());
-        catalog.nodes().map(row).collect()
+        })
     }
 
     pub(super) async fn cluster_status(&self) -> Rows {
@@ -356,28 +287,36 @@ impl Inner {
         let mut members: Vec<String> = self.names().into_values().collect();
         members.sort();
         let unheard: Vec<String> = members.iter().filter(|name| !running.contains(name)).cloned().collect();
-        let name = self.info.name.clone();
-        let version = Version {
-            product_name: PRODUCT.to_owned(),
-            product_version: env!("CARGO_PKG_VERSION").to_owned(),
-            rabbitmq_name: "RabbitMQ".to_owned(),
-            rabbitmq_version: warren_core::RABBITMQ_VERSION.to_owned(),
-        };
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Ok(vec![json(&ClusterStatusRow {
-            node: name.clone(),
-            cluster_name: self.cluster_name(),
-            cluster_tags: self.cluster_tags(),
-            disk_nodes: members,
-            running_nodes: running,
-            maintenance_status: self.maintenance(),
-            quorum_loss,
-            alarms: self.alarm_lines(),
-            partitions: if unheard.is_empty() { BTreeMap::new() } else { BTreeMap::from([(name.clone(), unheard)]) },
-            listeners: BTreeMap::from([(name.clone(), self.listeners())]),
-            versions: BTreeMap::from([(name.clone(), version)]),
-            cpu_cores: BTreeMap::from([(name, cores as u64)]),
-            feature_flags: self.feature_flags(),
-        })])
+        let (name, catalog) = (&self.info.name, self.view.catalog());
+        let state = |draining| if draining { "marked for maintenance" } else { "not under maintenance" };
+        let maintenance = catalog.nodes().map(|(_, node)| (&node.name, state(node.draining)));
+        Ok(vec![json(&json!({
+            "node": name,
+            "cluster_name": self.cluster_name(),
+            // Every node keeps its data on disk.
+            "disk_nodes": members,
+            "running_nodes": running,
+            "quorum_loss": quorum_loss,
+            "alarms": self.alarm_lines(),
+            "cluster_tags": self.cluster_tags(),
+            "partitions": if unheard.is_empty() { json!({}) } else { json!({name: unheard}) },
+            "maintenance_status": maintenance.collect::<BTreeMap<_, _>>(),
+            "listeners": {name: self.listeners()},
+            "versions": {name: {
+                "product_name": PRODUCT,
+                "product_version": env!("CARGO_PKG_VERSION"),
+                // Scripts look for this name.
+                "rabbitmq_name": "RabbitMQ",
+                "rabbitmq_version": warren_core::RABBITMQ_VERSION,
+            }},
+            "cpu_cores": {name: std::thread::available_parallelism().map_or(1, usize::from)},
+            "feature_flags": self.feature_flags(),
+        }))])
+    }
+}
+
+impl Admin {
+    pub fn listed_vhost(&self, vhost: &Arc<Vhost>) -> ListedVhost {
+        self.inner.listed_vhost(vhost)
     }
 }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use warren_admin_api::{BalanceRow, Growth, MoveRow, QueueKind, status};
+use serde_json::json;
+use tokio::time::Instant;
+use warren_admin_api::{Cause, Request};
 use warren_cluster::NodeId;
 use warren_core::metadata::{Change, Kind, Queue};
 use warren_core::pattern::Pattern;
@@ -21,7 +23,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The error text for an attempt to remove a queue's only replica.
 const LAST_NODE: &str = "the last node cannot be removed";
 /// Maximum number of concurrent metadata changes per call.
-pub(super) const BATCH: usize = 256;
+const BATCH: usize = 256;
 
 /// Clears the flag of a running rebalance on drop, even if the call is cancelled.
 struct RebalanceGuard<'a>(&'a AtomicBool);
@@ -39,15 +41,37 @@ struct Selection {
 }
 
 impl Selection {
-    fn new(vhost: &str, queue: &str) -> Result<Self, Failure> {
-        let compile = |pattern: &str| {
-            Pattern::new(pattern).map_err(|error| Failure::new(status::DATA, format!("not a pattern: {error}")))
-        };
-        Ok(Self { vhost: compile(vhost)?, queue: compile(queue)? })
+    /// An absent pattern matches every name.
+    fn of(request: &Request) -> Result<Self, Failure> {
+        Ok(Self { vhost: pattern(request.text("vhost_pattern")?)?, queue: pattern(request.text("queue_pattern")?)? })
     }
 
     fn holds(&self, queue: &Queue) -> bool {
         !queue.is_transient() && self.vhost.matches(&queue.vhost) && self.queue.matches(&queue.name)
+    }
+}
+
+pub(super) fn pattern(text: &str) -> Result<Pattern, Failure> {
+    Pattern::new(text).map_err(|error| Failure::invalid(format!("not a pattern: {error}")))
+}
+
+/// Paces a loop that waits for something to happen.
+pub(super) struct Polling {
+    until: Instant,
+}
+
+impl Polling {
+    pub(super) fn within(timeout: Duration) -> Self {
+        Self { until: Instant::now() + timeout }
+    }
+
+    /// Waits for the next check. Fails with the text `late` if the time is up.
+    pub(super) async fn pause(&self, late: &str) -> Result<(), Failure> {
+        if Instant::now() > self.until {
+            return Err(Failure::new(Cause::Temporary, late));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        Ok(())
     }
 }
 
@@ -62,16 +86,9 @@ impl Inner {
     /// Resolves a name to a cluster member. Also accepts `rabbit@HOST`.
     pub(super) fn node_named(&self, name: &str) -> Result<NodeId, Failure> {
         let names = self.names();
-        let found = || self.find_member(name).map(|member| member.name);
-        let name = if names.values().any(|own| own == name) {
-            name.to_owned()
-        } else {
-            found().unwrap_or_else(|| name.to_owned())
-        };
-        let known = names.into_iter().find(|(_, own)| *own == name);
-        known
-            .map(|(node, _)| node)
-            .ok_or_else(|| Failure::new(status::USAGE, format!("node {name} is not a member of the cluster")))
+        let named = |name: &str| names.iter().find(|(_, own)| *own == name).map(|(node, _)| *node);
+        let found = named(name).or_else(|| named(&self.find_node(name).ok()?.name));
+        found.ok_or_else(|| Failure::new(Cause::Usage, format!("node {name} is not a member of the cluster")))
     }
 
     fn running_node(&self, name: &str) -> Result<NodeId, Failure> {
@@ -79,16 +96,14 @@ impl Inner {
         if self.running().contains(&node) {
             return Ok(node);
         }
-        Err(Failure::new(status::UNAVAILABLE, format!("node '{name}' is not running")))
+        Err(Failure::refused(format!("node '{name}' is not running")))
     }
 
     pub(super) fn replicated(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
-        let missing = || format!("queue '{name}' was not found in virtual host '{vhost}'");
-        let queue = self.view.queue(vhost, name);
-        let queue = queue.ok_or_else(|| Failure::new(status::DATA, missing()))?;
+        let queue = self.queue_for_status(vhost, name)?;
         if queue.is_transient() {
             let text = format!("queue '{name}' in vhost '{vhost}' is transient: it has no replicas");
-            return Err(Failure::new(status::DATA, text));
+            return Err(Failure::invalid(text));
         }
         Ok(queue)
     }
@@ -97,7 +112,7 @@ impl Inner {
         let queue = self.replicated(vhost, name)?;
         let node = self.running_node(node)?;
         match grown(&queue, node) {
-            Some(change) => self.place(change, false).await,
+            Some(change) => self.place(&change, false).await,
             None => Ok(Vec::new()),
         }
     }
@@ -110,8 +125,8 @@ impl Inner {
             return Ok(Vec::new());
         };
         match shrunk(&queue, node) {
-            Some(change) => self.place(change, true).await,
-            None => Err(Failure::new(status::UNAVAILABLE, LAST_NODE)),
+            Some(change) => self.place(&change, true).await,
+            None => Err(Failure::refused(LAST_NODE)),
         }
     }
 
@@ -120,65 +135,47 @@ impl Inner {
         let node = self.running_node(node)?;
         if !queue.wanted().contains(&node) {
             let text = format!("queue '{name}' in vhost '{vhost}': the node has no replica of it");
-            return Err(Failure::new(status::DATA, text));
+            return Err(Failure::invalid(text));
         }
         if self.directory.is_skewed(node) {
             let text = "the node's clock is far from those of the other nodes: set it, and restart the node";
-            return Err(Failure::new(status::UNAVAILABLE, text));
+            return Err(Failure::refused(text));
         }
         let wanted = queue.wanted().to_vec();
         let group = queue.group;
-        self.place(Move { queue, wanted, leader: node }, false).await?;
-        let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
+        self.place(&Move { queue, wanted, leader: node }, false).await?;
+        let polling = Polling::within(MOVE_TIMEOUT);
         loop {
             let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
             if leader_of(&replicas).is_some_and(|leader| leader.node == node) {
                 return Ok(Vec::new());
             }
-            if tokio::time::Instant::now() > until {
-                let text = "the node does not lead the queue yet; it will once it has caught up";
-                return Err(Failure::new(status::TEMPORARY, text));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            polling.pause("the node does not lead the queue yet; it will once it has caught up").await?;
         }
     }
 
-    pub(super) async fn grow(&self, node: &str, growth: Growth, vhost: &str, queue: &str, errors_only: bool) -> Rows {
-        let node = self.running_node(node)?;
-        self.grow_selected(Selection::new(vhost, queue)?, growth, errors_only, |queue| grown(queue, node)).await
-    }
-
-    pub(super) async fn grow_to_count(
-        &self,
-        count: usize,
-        growth: Growth,
-        vhost: &str,
-        queue: &str,
-        errors_only: bool,
-    ) -> Rows {
-        let selection = Selection::new(vhost, queue)?;
-        let mut load = self.replica_counts(&self.view.catalog());
-        self.grow_selected(selection, growth, errors_only, |queue| grown_to(queue, count, &mut load)).await
-    }
-
-    async fn grow_selected(
-        &self,
-        selection: Selection,
-        growth: Growth,
-        errors_only: bool,
-        plan: impl FnMut(&Arc<Queue>) -> Option<Move>,
-    ) -> Rows {
-        let fits = |queue: &Queue| growth == Growth::All || queue.wanted().len().is_multiple_of(2);
-        let catalog = self.view.catalog();
+    /// Adds a replica of each selected queue on `node`, or replicas on running nodes until each has `count`.
+    pub(super) async fn grow(&self, request: &Request) -> Rows {
+        let only_even = match request.text("strategy")? {
+            "" | "all" => false,
+            "even" => true,
+            other => return Err(Failure::invalid(format!("strategy must be all or even, not {other}"))),
+        };
+        let node = request.optional("node").map(|node| self.running_node(node)).transpose()?;
+        let count = request.parse::<Option<usize>>("count")?.unwrap_or(0);
+        let (selection, catalog) = (Selection::of(request)?, self.view.catalog());
+        let mut load = self.replica_counts(&catalog);
+        let fits = |queue: &Queue| !only_even || queue.wanted().len().is_multiple_of(2);
         let chosen = catalog.all_queues().filter(|queue| selection.holds(queue) && fits(queue));
-        let moves = chosen.filter_map(plan).collect();
-        let placed = self.place_all(moves, false).await.into_iter();
-        let shown = placed.filter(|(is_done, _)| !(errors_only && *is_done));
-        Ok(shown.map(|(_, row)| row).collect())
+        let moves = chosen.filter_map(|queue| match node {
+            Some(node) => grown(queue, node),
+            None => grown_to(queue, count, &mut load),
+        });
+        Ok(move_rows(&self.place_all(moves.collect(), false).await, request.is_set("errors_only")))
     }
 
     pub(super) async fn shrink(&self, node: &str, errors_only: bool) -> Rows {
-        let unknown = |failure: Failure| Failure::new(status::UNAVAILABLE, failure.text);
+        let unknown = |failure: Failure| Failure::refused(failure.text);
         let node = self.node_named(node).map_err(unknown)?;
         let catalog = self.view.catalog();
         let there = |queue: &&Arc<Queue>| queue.wanted().contains(&node);
@@ -187,27 +184,26 @@ impl Inner {
         for queue in catalog.all_queues().filter(there) {
             match shrunk(queue, node) {
                 Some(change) => moves.push(change),
-                None => rows.push(json(&row(queue, 1, &format!("error: {LAST_NODE}")))),
+                None => rows.push(move_row(queue, 1, Some(LAST_NODE))),
             }
         }
-        let placed = self.place_all(moves, true).await;
-        rows.extend(placed.into_iter().filter(|(is_done, _)| !(errors_only && *is_done)).map(|(_, row)| row));
+        rows.extend(move_rows(&self.place_all(moves, true).await, errors_only));
         Ok(rows)
     }
 
     /// Spreads leaders evenly: while a node leads more than its share, its queue with the shortest log is transferred
     /// to the replica whose node leads the fewest.
-    pub(super) async fn rebalance(&self, kind: QueueKind, vhost: &str, queue: &str) -> Rows {
+    pub(super) async fn rebalance(&self, request: &Request) -> Rows {
         if self.balancing.swap(true, Ordering::Acquire) {
-            return Err(Failure::new(status::TEMPORARY, "a rebalance is in progress"));
+            return Err(Failure::new(Cause::Temporary, "a rebalance is in progress"));
         }
         let _guard = RebalanceGuard(&self.balancing);
-        let selection = Selection::new(vhost, queue)?;
+        let (selection, kind) = (Selection::of(request)?, Kind::from_name(request.name("kind")));
         let catalog = self.view.catalog();
         let running = self.running();
         let nodes: Vec<NodeId> = running.into_iter().filter(|node| self.may_lead(*node)).collect();
         let replicas = self.replicas_of(Vec::new()).await;
-        let chosen = |queue: &&Arc<Queue>| selection.holds(queue) && kind.holds(queue.kind);
+        let chosen = |queue: &&Arc<Queue>| selection.holds(queue) && kind.is_none_or(|kind| kind == queue.kind);
         let mut led: Vec<LeaderAssignment> = Vec::new();
         for queue in catalog.all_queues().filter(chosen) {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
@@ -231,11 +227,13 @@ impl Inner {
             let of = |led: &&LeaderAssignment| led.leader == node && led.queue.kind == kind;
             led.iter().filter(of).count() as u64
         };
-        let rows = nodes.iter().map(|node| BalanceRow {
-            node: self.name_of(*node),
-            quorum: count(*node, Kind::Quorum),
-            classic: count(*node, Kind::Classic),
-            stream: count(*node, Kind::Stream),
+        let rows = nodes.iter().map(|node| {
+            json!({
+                "Node name": self.name_of(*node),
+                "Number of quorum queues": count(*node, Kind::Quorum),
+                "Number of replicated classic queues": count(*node, Kind::Classic),
+                "Number of streams": count(*node, Kind::Stream),
+            })
         });
         Ok(rows.map(|row| json(&row)).collect())
     }
@@ -246,13 +244,13 @@ impl Inner {
         if !draining {
             return Ok(Vec::new());
         }
-        let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
+        let until = Instant::now() + MOVE_TIMEOUT;
         loop {
             let led = self.led_here().await;
             if led == 0 {
                 return Ok(Vec::new());
             }
-            if tokio::time::Instant::now() > until {
+            if Instant::now() > until {
                 // The node keeps leading the queues that no other node can take over.
                 tracing::warn!(led, "this node is draining, but still leads queues that no other node can lead");
                 return Ok(Vec::new());
@@ -292,66 +290,36 @@ impl Inner {
         critical
     }
 
-    /// Fails if a queue would lose its quorum without this node.
-    pub(super) async fn check_quorum(&self) -> Rows {
-        let critical = self.critical_queues().await;
-        if critical.is_empty() {
-            return Ok(Vec::new());
-        }
-        let named = critical.iter().take(20);
-        let named = named.map(|queue| format!("{} in vhost '{}'", queue.name, queue.vhost));
-        let text = format!(
-            "Node {} is critical: {} queue(s) would lose their quorum without it: {}",
-            self.info.name,
-            critical.len(),
-            named.collect::<Vec<_>>().join(", ")
-        );
-        Err(Failure::new(status::UNAVAILABLE, text))
-    }
-
-    async fn place(&self, change: Move, waits: bool) -> Rows {
-        match self.place_one(&change, waits).await {
-            Ok(()) => Ok(Vec::new()),
-            Err(failure) => Err(failure),
-        }
-    }
-
-    pub(super) async fn place_one(&self, change: &Move, waits: bool) -> Result<(), Failure> {
+    async fn place(&self, change: &Move, waits: bool) -> Rows {
         let group = change.queue.group;
         self.submit(Change::PlaceQueue { group, replicas: change.wanted.clone(), leader: change.leader }).await?;
-        let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
+        let polling = Polling::within(MOVE_TIMEOUT);
         while waits && self.view.queue_by_group(group).is_some_and(|queue| queue.moves().is_some()) {
-            if tokio::time::Instant::now() > until {
-                let text = "the queue has not moved yet; it will once its replicas can be reached";
-                return Err(Failure::new(status::TEMPORARY, text));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            polling.pause("the queue has not moved yet; it will once its replicas can be reached").await?;
         }
-        Ok(())
+        Ok(Vec::new())
     }
 
-    /// Changes the placement of several queues. Returns, for each move, whether it succeeded and its row.
-    async fn place_all(&self, moves: Vec<Move>, waits: bool) -> Vec<(bool, String)> {
-        let mut rows = Vec::new();
+    /// Changes the placement of several queues. Returns each move, with its failure if it has failed.
+    pub(super) async fn place_all(&self, moves: Vec<Move>, waits: bool) -> Vec<(Move, Option<Failure>)> {
+        let mut results = Vec::new();
         for batch in moves.chunks(BATCH) {
-            let placed = futures_util::future::join_all(batch.iter().map(|change| self.place_one(change, waits))).await;
-            for (change, result) in batch.iter().zip(placed) {
-                let is_done = result.is_ok();
-                let result = result.map_or_else(|failure| format!("error: {}", failure.text), |()| "ok".to_owned());
-                rows.push((is_done, json(&row(&change.queue, change.wanted.len(), &result))));
-            }
+            results.extend(futures_util::future::join_all(batch.iter().map(|change| self.place(change, waits))).await);
         }
-        rows
+        moves.into_iter().zip(results.into_iter().map(Result::err)).collect()
     }
 }
 
-pub(super) fn row(queue: &Queue, size: usize, result: &str) -> MoveRow {
-    MoveRow {
-        vhost: queue.vhost.to_string(),
-        name: queue.name.to_string(),
-        size: size as u64,
-        result: result.to_owned(),
-    }
+pub(super) fn move_rows(placed: &[(Move, Option<Failure>)], errors_only: bool) -> Vec<String> {
+    let results = placed.iter().map(|(change, failure)| (change, failure.as_ref().map(|failure| &*failure.text)));
+    let shown = results.filter(|(_, error)| error.is_some() || !errors_only);
+    shown.map(|(change, error)| move_row(&change.queue, change.wanted.len(), error)).collect()
+}
+
+/// The result of changing one queue's replicas. `size` is the target number of replicas.
+fn move_row(queue: &Queue, size: usize, error: Option<&str>) -> String {
+    let result = error.map_or_else(|| "ok".to_owned(), |error| format!("error: {error}"));
+    json(&json!({"vhost": queue.vhost.as_str(), "name": queue.name.as_str(), "size": size, "result": result}))
 }
 
 fn grown(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use warren_admin_api::{ConnectionRow, MigrateCall, MigrationRow, MovedRow, status};
+use warren_admin_api::{Cause, ConnectionRow, MigrationRow, MovedRow, Request};
 use warren_bridge::migration::{Probe, Relays};
 use warren_core::metadata::migration::{Account, Migration, Stage, Switch};
 use warren_core::metadata::{Access, Permission, View};
@@ -87,11 +87,11 @@ impl Admin {
 }
 
 pub(super) fn refused(text: impl Into<String>) -> Failure {
-    Failure::new(status::DATA, text)
+    Failure::new(Cause::Invalid, text)
 }
 
 async fn open_probe(api: &Api, vhost: &str, record: &Migration) -> Result<Probe, Failure> {
-    Probe::open(record, vhost, &api.tls).await.map_err(|reason| Failure::new(status::UNAVAILABLE, reason))
+    Probe::open(record, vhost, &api.tls).await.map_err(|reason| Failure::new(Cause::Unavailable, reason))
 }
 
 /// Makes a listing's figures exact, as far as that changes nothing.
@@ -116,17 +116,17 @@ fn check_rights(export: &Value, vhost: &str, user: &str) -> Result<(), Failure> 
 
 impl Inner {
     /// Without a `vhost`, the call is about all of them.
-    pub(super) async fn migrate(&self, vhost: Option<String>, call: MigrateCall) -> Rows {
+    pub(super) async fn migrate(&self, request: Request) -> Rows {
         let started = self.migrations.thread.get().and_then(|(thread, node)| Some((thread, node.upgrade()?)));
-        let (thread, node) = started.ok_or_else(|| Failure::new(status::TEMPORARY, "the node has not started yet"))?;
+        let (thread, node) = started.ok_or_else(|| Failure::new(Cause::Temporary, "the node has not started yet"))?;
         let (rows_tx, rows_rx) = oneshot::channel();
-        thread
-            .spawn_fn(|| drop(actix_rt::spawn(async move { rows_tx.send(Box::pin(node.command(vhost, call)).await) })));
-        let rows = rows_rx.await.map_err(|_| Failure::new(status::SOFTWARE, "the request has crashed"))??;
+        thread.spawn_fn(|| drop(actix_rt::spawn(async move { rows_tx.send(Box::pin(node.command(&request)).await) })));
+        let rows = rows_rx.await.map_err(|_| Failure::new(Cause::Failed, "the request has crashed"))??;
         Ok(rows.iter().map(json).collect())
     }
 
-    async fn command(&self, named: Option<String>, call: MigrateCall) -> Result<Vec<MigrationRow>, Failure> {
+    async fn command(&self, request: &Request) -> Result<Vec<MigrationRow>, Failure> {
+        let (named, force) = (request.optional("vhost").map(str::to_owned), request.is_set("force"));
         // The named vhost, or all whose stage the command is for.
         let select = |suits: fn(Stage) -> bool, otherwise: &str| {
             let catalog = self.view.catalog();
@@ -143,27 +143,26 @@ impl Inner {
                 _ => Err(refused("no vhost is being migrated")),
             }
         };
-        let chosen = match call {
-            MigrateCall::Start { url, password, amqp, is_plan } => {
-                let api = Api::log_in(url.reveal(), password.reveal(), &self.migrations.tls).await?;
-                return self.start(api, &amqp, named, is_plan).await;
+        let chosen = match request.name("step") {
+            step @ ("plan" | "start") => {
+                let api = Api::log_in(request.name("url"), request.name("password"), &self.migrations.tls).await?;
+                return self.start(api, &request.names("amqp"), named, step == "plan").await;
             }
-            MigrateCall::Status => select(|_| true, "")?,
-            MigrateCall::Switch { force, pause_ms_max } => {
+            "switch" => {
                 let suits = |stage| !matches!(stage, Stage::Aborted | Stage::Unlocking { is_aborted: true });
                 let chosen = select(suits, "`migrate start` begins it again")?;
-                self.switch(&chosen, force, pause_ms_max).await?;
+                self.switch(&chosen, force, request.parse::<u64>("max_pause")?.saturating_mul(1_000)).await?;
                 chosen
             }
-            MigrateCall::Finish { force: true, .. } if named.is_none() => {
-                return Err(Failure::new(status::USAGE, "--force leaves messages behind, so it needs -p VHOST"));
+            "finish" if force && named.is_none() => {
+                return Err(Failure::new(Cause::Usage, "--force leaves messages behind, so it needs -p VHOST"));
             }
-            MigrateCall::Finish { now, force } => {
+            "finish" => {
                 let chosen = select(if force { |_| true } else { Stage::has_moved }, "`migrate switch` comes first")?;
                 for (vhost, _) in &chosen {
                     self.update(vhost, |record| {
                         let mut next = record.at(if force { Stage::Done } else { record.stage });
-                        next.switch.is_hurried |= now;
+                        next.switch.is_hurried |= request.is_set("now");
                         if force && !record.stage.has_moved() {
                             next.switch.queues.clear();
                             next.switch.failure = FORCED.to_owned();
@@ -175,7 +174,7 @@ impl Inner {
                 self.await_stage(&chosen, |stage| stage == Stage::Done, WAIT / 2).await?;
                 chosen
             }
-            MigrateCall::Abort => {
+            "abort" => {
                 let too_late = "messages have moved, so it cannot be aborted";
                 let chosen = select(|stage| !stage.has_moved(), too_late)?;
                 for (vhost, _) in &chosen {
@@ -189,6 +188,7 @@ impl Inner {
                 self.await_stage(&chosen, |stage| stage == Stage::Aborted, WAIT).await?;
                 chosen
             }
+            _ => select(|_| true, "")?,
         };
         Ok(self.migration_rows(&chosen).await)
     }
@@ -263,8 +263,8 @@ impl Inner {
                 self.store_migration(vhost, record.clone()).await?;
                 // A client may have come in since the check.
                 if catalog.migration(vhost).is_none() {
-                    self.close_connections(Some(vhost.to_string()), None, "a migration begins".to_owned(), None)
-                        .await?;
+                    let close = Request::new("close_connections").with("vhost", vhost.as_str());
+                    self.close_connections(&close.with("reason", "a migration begins")).await?;
                 }
             }
             self.await_stage(&chosen, |stage| stage != Stage::Copying, WAIT).await?;
@@ -346,7 +346,7 @@ impl Inner {
                 Some(count) => {
                     return Err(refused(format!("{} is in use here: it has {count} messages", queue.resource())));
                 }
-                None => return Err(Failure::new(status::TEMPORARY, format!("{} does not answer", queue.resource()))),
+                None => return Err(Failure::new(Cause::Temporary, format!("{} does not answer", queue.resource()))),
             }
         }
         Ok(())
@@ -415,7 +415,7 @@ impl Inner {
                     self.migration_rows(std::slice::from_ref(late)).await.pop()
             {
                 let lines = [vec![format!("the migration of vhost '{vhost}' is {state}")], notes].concat();
-                return Err(Failure::new(status::TEMPORARY, lines.join("\n  ")));
+                return Err(Failure::new(Cause::Temporary, lines.join("\n  ")));
             } else if self.migration(&late.0).is_none() {
                 return Err(refused(format!("vhost '{}' was deleted", late.0)));
             }

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use serde_json::Value;
-use warren_admin_api::{NodeCall, ProcessRow, status};
-use warren_core::metadata::Change;
+use warren_admin_api::{Cause, ProcessRow, Request};
+use warren_core::metadata::{Change, Parameter};
 use warren_host::resources::Watermark;
 use warren_host::resources::memory_bytes;
 use warren_runtime::stage::Stage;
@@ -13,84 +13,75 @@ use super::{Failure, Inner, Order, Rows, json};
 use crate::log_level;
 
 impl Inner {
-    pub(super) async fn answer_node(&self, call: NodeCall) -> Rows {
-        match call {
-            NodeCall::Stop => {
-                tracing::warn!("an operator stops the node");
-                self.give(Order::End);
-                Ok(vec![json(&ProcessRow::own(&self.info.name))])
-            }
-            NodeCall::Process => Ok(vec![json(&ProcessRow::own(&self.info.name))]),
-            NodeCall::StopApp => {
-                tracing::warn!("an operator stops the node, but keeps its process running");
-                self.give(Order::Stop);
-                Err(Failure::new(status::TEMPORARY, "the node is about to stop"))
-            }
-            NodeCall::StartApp if self.started.load(Ordering::Acquire) => Ok(Vec::new()),
-            NodeCall::StartApp => Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster")),
-            NodeCall::Reset { .. } if Stage::of_process() == Stage::Leaves => {
-                Err(Failure::new(status::TEMPORARY, "the node is about to leave its cluster"))
-            }
-            NodeCall::Reset { .. } | NodeCall::Join { .. } | NodeCall::ForceBoot => {
-                let text = "this command requires the 'rabbit' app to be stopped on the target node. \
-                    Stop it with 'rabbitmqctl stop_app'.";
-                Err(Failure::new(status::USAGE, text))
-            }
-            NodeCall::Environment => {
-                let mut environment = self.info.environment.clone();
-                environment["rabbit"]["consumer_timeout"] =
-                    self.info.consumer_timeout_ms.load(Ordering::Relaxed).into();
-                Ok(vec![environment.to_string()])
-            }
-            NodeCall::Report => self.report().await,
-            NodeCall::SetLogLevel { level } => {
-                log_level::set(&level).map_err(|text| Failure::new(status::UNAVAILABLE, text))?;
-                tracing::warn!(level, "an operator has set the log level");
-                Ok(Vec::new())
-            }
-            NodeCall::ClearPassword { user } => {
-                let change = Change::ChangePassword { name: user.into(), password: None };
-                self.submit(change).await
-            }
-            NodeCall::SetMemoryPart { thousandths } => {
-                self.alarms.set_memory(Watermark::Part(thousandths));
-                Ok(Vec::new())
-            }
-            NodeCall::SetMemoryBytes { bytes } => {
-                self.alarms.set_memory(Watermark::Bytes(bytes));
-                Ok(Vec::new())
-            }
-            NodeCall::ForceAlarm { is_disk, on } => {
-                tracing::warn!(is_disk, on, "an operator has set or cleared an alarm");
-                self.alarms.force(is_disk, on);
-                Ok(Vec::new())
-            }
-            NodeCall::SetDiskFreeLimit { bytes } => {
-                self.alarms.set_disk_free(bytes);
-                Ok(Vec::new())
-            }
-            NodeCall::SetDiskFreePart { thousandths } => {
-                let unknown = || Failure::new(status::UNAVAILABLE, "the machine does not say how much memory it has");
-                let memory = memory_bytes().ok_or_else(unknown)?;
-                self.alarms.set_disk_free((memory / 1_000).saturating_mul(thousandths));
-                Ok(Vec::new())
-            }
-            NodeCall::SetConsumerTimeout { timeout_ms } => {
-                tracing::warn!(timeout_ms, "an operator has set the consumer timeout");
-                self.info.consumer_timeout_ms.store(timeout_ms, Ordering::Relaxed);
-                Ok(Vec::new())
-            }
-            NodeCall::SuspendListeners => self.suspend_listeners(true).await,
-            NodeCall::ResumeListeners => self.suspend_listeners(false).await,
-            NodeCall::Trace { vhost, on } => {
-                tracing::warn!(vhost, on, "an operator has set whether messages are traced");
-                self.info.traces.set(vhost.into(), on);
-                Ok(Vec::new())
-            }
-            NodeCall::ListUnresponsiveQueues { vhost, timeout_ms, local } => {
-                self.list_unresponsive(&vhost, timeout_ms, local).await
-            }
-        }
+    pub(super) fn check_started(&self) -> Rows {
+        let waiting = || Failure::new(Cause::Temporary, "the node is waiting for its cluster");
+        self.started.load(Ordering::Acquire).then(Vec::new).ok_or_else(waiting)
+    }
+
+    /// Ends the process.
+    pub(super) fn stop(&self) -> ProcessRow {
+        tracing::warn!("an operator stops the node");
+        self.give(Order::End);
+        ProcessRow::own(&self.info.name)
+    }
+
+    /// Stops the node. Its process restarts for that, and the caller repeats the request until the stopped node answers.
+    pub(super) fn stop_app(&self) -> Rows {
+        tracing::warn!("an operator stops the node, but keeps its process running");
+        self.give(Order::Stop);
+        Err(Failure::new(Cause::Temporary, "the node is about to stop"))
+    }
+
+    /// The node's configuration: an object of settings for each application.
+    pub(super) fn environment(&self) -> Value {
+        let mut environment = self.info.environment.clone();
+        environment["rabbit"]["consumer_timeout"] = self.info.consumer_timeout_ms.load(Ordering::Relaxed).into();
+        environment
+    }
+
+    /// The request has `bytes`, or `thousandths` of the machine's memory.
+    pub(super) fn set_memory_watermark(&self, request: &Request) -> Rows {
+        self.alarms.set_memory(match request.parse("bytes")? {
+            Some(bytes) => Watermark::Bytes(bytes),
+            None => Watermark::Part(request.parse("thousandths")?),
+        });
+        Ok(Vec::new())
+    }
+
+    /// The request has `bytes`, or `thousandths` of the machine's memory; more than 1,000 is possible.
+    pub(super) fn set_disk_free_limit(&self, request: &Request) -> Rows {
+        let unknown = || Failure::refused("the machine does not say how much memory it has");
+        self.alarms.set_disk_free(match request.parse("bytes")? {
+            Some(bytes) => bytes,
+            None => (memory_bytes().ok_or_else(unknown)? / 1_000).saturating_mul(request.parse("thousandths")?),
+        });
+        Ok(Vec::new())
+    }
+
+    /// Raises the disk or the memory alarm whatever the node measures, or stops doing so.
+    pub(super) fn force_alarm(&self, is_disk: bool, on: bool) -> Rows {
+        tracing::warn!(is_disk, on, "an operator has set or cleared an alarm");
+        self.alarms.force(is_disk, on);
+        Ok(Vec::new())
+    }
+
+    /// Sets the timeout for new consumers of quorum queues, until the node's next start; 0: no limit.
+    pub(super) fn set_consumer_timeout(&self, timeout_ms: u64) -> Rows {
+        tracing::warn!(timeout_ms, "an operator has set the consumer timeout");
+        self.info.consumer_timeout_ms.store(timeout_ms, Ordering::Relaxed);
+        Ok(Vec::new())
+    }
+
+    /// Starts or stops the firehose for the node's clients in this virtual host.
+    pub(super) fn trace(&self, vhost: &str, on: bool) -> Rows {
+        tracing::warn!(vhost, on, "an operator has set whether messages are traced");
+        self.info.traces.set(vhost.into(), on);
+        Ok(Vec::new())
+    }
+
+    pub(super) fn reset_login_attempts(&self) -> Rows {
+        self.directory.statistics().reset_login_counts();
+        Ok(Vec::new())
     }
 
     /// Passes an operator's order to stop or exit to the main task. Only the first order takes effect.
@@ -104,7 +95,7 @@ impl Inner {
         });
     }
 
-    async fn suspend_listeners(&self, suspends: bool) -> Rows {
+    pub(super) async fn suspend_listeners(&self, suspends: bool) -> Rows {
         tracing::warn!(suspends, "an operator suspends or resumes this node's listeners for clients");
         for open in self.open_listeners() {
             open.door.suspend(suspends).await;
@@ -118,11 +109,31 @@ impl Inner {
         catalog.cluster_name().unwrap_or_else(|| self.info.cluster.clone())
     }
 
-    /// The global parameter `cluster_tags`.
+    /// The global parameter `cluster_tags`. As in rabbitmqctl, an empty list if there are no tags.
     pub(super) fn cluster_tags(&self) -> Value {
         let catalog = self.view.catalog();
         let tags = catalog.global_parameter("cluster_tags");
         let tags = tags.filter(|tags| tags.as_object().is_some_and(|tags| !tags.is_empty()));
         tags.unwrap_or_else(|| Value::Array(Vec::new()))
     }
+}
+
+pub(super) fn set_cluster_name(name: &str) -> Change {
+    Change::SetParameter(Parameter { name: "cluster_name".to_owned(), value: json(&name), ..Parameter::default() })
+}
+
+pub(super) fn set_log_level(level: &str) -> Rows {
+    log_level::set(level).map_err(Failure::refused)?;
+    tracing::warn!(level, "an operator has set the log level");
+    Ok(Vec::new())
+}
+
+/// The failure of a request that only a stopped node performs.
+pub(super) fn not_stopped(request: &Request) -> Failure {
+    if request.verb == "reset" && Stage::of_process() == Stage::Leaves {
+        return Failure::new(Cause::Temporary, "the node is about to leave its cluster");
+    }
+    let text = "this command requires the 'rabbit' app to be stopped on the target node. \
+                Stop it with 'rabbitmqctl stop_app'.";
+    Failure::new(Cause::Usage, text)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_admin_api::{JoinedRow, MemberRow, status};
+use warren_admin_api::{Cause, JoinedRow, MemberRow, Request};
 use warren_cluster::NodeId;
 use warren_config::Address;
 use warren_core::metadata::GROUP;
@@ -12,7 +12,7 @@ use warren_core::metadata::{Catalog, Change, Queue, recovery_epoch_of};
 use warren_core::name::node_id;
 use warren_runtime::directory::{Description, Inbound};
 
-use super::members::{BATCH, MOVE_TIMEOUT, Move, POLL_INTERVAL, leader_of, row};
+use super::members::{MOVE_TIMEOUT, Move, Polling, leader_of, move_rows};
 use super::{Failure, Inner, Rows, json, shrink};
 
 /// How long to wait for a node to be marked as down. A node that was just killed is still marked alive.
@@ -20,8 +20,10 @@ const END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl Inner {
     /// Adds a new node to the cluster, or readmits a member that has lost its data.
-    pub(super) async fn join(&self, name: String, address: String, data_dir_id: u64, seeds: &[MemberRow]) -> Rows {
-        let refused = |text: String| Err(Failure::new(status::DATA, text));
+    pub(super) async fn admit_node(&self, request: &Request) -> Rows {
+        let (name, address): (String, String) = (request.parse("name")?, request.parse("address")?);
+        let data_dir_id = request.parse("data_dir_id")?;
+        let refused = |text: String| Err(Failure::invalid(text));
         let node = node_id(&name);
         let is_rejoining = self.view.catalog().is_rejoining(node, &name, data_dir_id);
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
@@ -29,7 +31,7 @@ impl Inner {
         // commit. This is safe, because removing it in the meantime would have needed a commit too.
         let is_needed = is_rejoining && group.is_pair && group.voters.contains(&node);
         if !is_needed && !self.directory.is_up_to_date() {
-            return Err(Failure::new(status::TEMPORARY, "the node is waiting for its cluster"));
+            return Err(Failure::new(Cause::Temporary, "the node is waiting for its cluster"));
         }
         if address.parse::<Address>().map_or(true, |address| address.is_unspecified()) {
             return refused(format!("{address} is not an address that other nodes can reach"));
@@ -47,23 +49,18 @@ impl Inner {
                 ));
             }
         }
-        for seed in seeds.iter().filter(|seed| seed.name != name) {
-            if !names.values().any(|known| *known == seed.name) {
-                let known: Vec<&str> = names.values().map(String::as_str).collect();
-                return refused(format!(
-                    "cluster.seeds names '{}', which is not part of the cluster of {}",
-                    seed.name,
-                    known.join(", ")
-                ));
-            }
+        let known: Vec<String> = names.into_values().collect();
+        if let Some(seed) = request.names("seeds").iter().find(|seed| **seed != name && !known.contains(seed)) {
+            let known = known.join(", ");
+            return refused(format!("cluster.seeds names '{seed}', which is not part of the cluster of {known}"));
         }
         if group.recovery_epoch > recovery_epoch_of(catalog.cluster_id()) {
             let text = "a forced recovery is in progress, and the cluster's members are not known yet";
-            return Err(Failure::new(status::TEMPORARY, text));
+            return Err(Failure::new(Cause::Temporary, text));
         }
         if self.running().contains(&node) {
             let text = format!("node '{name}' is part of the cluster already, and runs");
-            return Err(Failure::new(status::TEMPORARY, text));
+            return Err(Failure::new(Cause::Temporary, text));
         }
         let is_there = |known: &std::sync::Arc<warren_core::metadata::Node>| known.address == address;
         // Commit the join even for a returning member: this node's catalog may be stale, and only the commit shows
@@ -74,14 +71,12 @@ impl Inner {
         let catalog = self.view.catalog();
         let known = catalog.node(node).ok_or_else(Failure::unavailable)?;
         let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
-        let members =
-            catalog.nodes().map(|(_, known)| MemberRow { name: known.name.clone(), address: known.address.clone() });
         tracing::info!(node = name, data_dir_id, "a node joins the cluster");
         Ok(vec![json(&JoinedRow {
             cluster_id: catalog.cluster_id().to_owned(),
             placement_epoch: if known.data_dir_id == data_dir_id && known.joined > 0 { known.joined } else { u64::MAX },
             recovery_epoch: group.recovery_epoch,
-            members: members.collect(),
+            members: MemberRow::all(&catalog),
         })])
     }
 
@@ -94,14 +89,13 @@ impl Inner {
 
     /// Permanently removes a node, which must be down unless it `leaves` by itself. Its replicas are moved away first.
     pub(super) async fn forget(&self, name: &str, leaves: bool) -> Rows {
-        let refused = |text: String| Err(Failure::new(status::SOFTWARE, text));
+        let refused = |text: String| Err(Failure::new(Cause::Failed, text));
         let catalog = self.view.catalog();
         let missing = "The node selected is not in the cluster.";
-        let found = self.find_member(name);
-        let found = found.ok_or_else(|| Failure::new(status::UNAVAILABLE, missing))?;
+        let found = self.find_node(name).map_err(|_| Failure::refused(missing))?;
         let name = found.name.as_str();
         let Some((node, _)) = catalog.nodes().find(|(_, known)| known.name == name) else {
-            return Err(Failure::new(status::UNAVAILABLE, missing));
+            return Err(Failure::refused(missing));
         };
         if leaves {
             return self.remove_running_node(node, name).await;
@@ -116,34 +110,28 @@ impl Inner {
                 "a cluster of two can only agree on something with both nodes: start {name}, or stop it with stop_app. If it \
                  is lost, stop this node and call recover_lost_majority"
             );
-            return Err(Failure::new(status::TEMPORARY, text));
+            return Err(Failure::new(Cause::Temporary, text));
         }
         self.await_end(node, name).await?;
         let rows = self.move_away(&catalog, node, name, false).await?;
         self.submit(Change::NodeForgotten { node }).await?;
         tracing::warn!(node = name, "the node was removed from the cluster");
-        let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
+        let polling = Polling::within(MOVE_TIMEOUT);
         while self.describe_group().await.is_some_and(|group| group.voters.contains(&node)) {
-            if tokio::time::Instant::now() > until {
-                let text = "the node is forgotten, and votes on the metadata until more of the others can be reached";
-                return Err(Failure::new(status::TEMPORARY, text));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let text = "the node is forgotten, and votes on the metadata until more of the others can be reached";
+            polling.pause(text).await?;
         }
         Ok(rows)
     }
 
     /// Waits until the node is marked as down in the metadata. Other nodes may still reach a node that this one cannot.
     async fn await_end(&self, node: NodeId, name: &str) -> Result<(), Failure> {
-        let until = tokio::time::Instant::now() + END_TIMEOUT;
+        let polling = Polling::within(END_TIMEOUT);
         while self.view.catalog().node(node).is_some_and(|known| known.live) {
-            if tokio::time::Instant::now() > until {
-                let text = format!(
-                    "node {name} is still marked alive: stop it, or wait until it has been unreachable for a minute"
-                );
-                return Err(Failure::new(status::TEMPORARY, text));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let text = format!(
+                "node {name} is still marked alive: stop it, or wait until it has been unreachable for a minute"
+            );
+            polling.pause(&text).await?;
         }
         Ok(())
     }
@@ -164,7 +152,7 @@ impl Inner {
                 only.len(),
                 list(&only)
             );
-            return Err(Failure::new(status::SOFTWARE, text));
+            return Err(Failure::new(Cause::Failed, text));
         }
         let replicas = self.replicas_of(there.iter().map(|queue| queue.group).collect()).await;
         // Also check that a majority is reachable: an idle leader does not notice that it has lost its quorum.
@@ -180,26 +168,16 @@ impl Inner {
                 stuck.len(),
                 list(&stuck)
             );
-            return Err(Failure::new(status::SOFTWARE, text));
+            return Err(Failure::new(Cause::Failed, text));
         }
         let mut load = self.replica_counts(catalog);
         let moves: Vec<Move> = there.iter().map(|queue| replace_replica(queue, node, &mut load)).collect();
-        let mut rows = Vec::new();
-        let mut failed = None;
-        for batch in moves.chunks(BATCH) {
-            let placed = futures_util::future::join_all(batch.iter().map(|change| self.place_one(change, true))).await;
-            for (change, result) in batch.iter().zip(placed) {
-                rows.push(json(&row(&change.queue, change.wanted.len(), "ok")));
-                failed = result.err().map(|failure| (change.queue.clone(), failure)).or(failed);
-            }
+        let placed = self.place_all(moves, true).await;
+        if let Some((Move { queue, .. }, Some(failure))) = placed.iter().rfind(|(_, failure)| failure.is_some()) {
+            let text = format!("the node is not forgotten yet; call again. Queue {}: {}", named(&queue), failure.text);
+            return Err(Failure::new(failure.kind, text));
         }
-        match failed {
-            None => Ok(rows),
-            Some((queue, failure)) => Err(Failure::new(
-                failure.status,
-                format!("the node is not forgotten yet; call again. Queue {}: {}", named(&&queue), failure.text),
-            )),
-        }
+        Ok(move_rows(&placed, false))
     }
 
     /// The number of replicas on each node that is eligible for new ones: running and not draining.
@@ -218,7 +196,7 @@ impl Inner {
 
     /// Forces the recovery of a queue from the local replica alone, after a permanent quorum loss.
     pub(super) async fn force_shrink(&self, vhost: &str, name: &str) -> Rows {
-        let queue = self.queue(vhost, name, status::DATA)?;
+        let queue = self.queue(vhost, name, Cause::Invalid)?;
         let own = self.directory.node();
         let text = |why: &str| format!("queue '{name}' in vhost '{vhost}': {why}");
         let running = self.running();
@@ -231,7 +209,7 @@ impl Inner {
                 }
                 other => other.to_string(),
             };
-            Failure::new(refusal.status(), text(&why))
+            Failure::new(refusal.cause(), text(&why))
         })?;
         tracing::warn!(queue = %queue.resource(), "an operator forces the queue to shrink to the replica on this node");
         let group = queue.group;

@@ -1,7 +1,7 @@
 //! Shows a ready message to an operator. The message stays in its queue, and no delivery is counted.
 
 use serde_json::{Map, Value, json};
-use warren_admin_api::status;
+use warren_admin_api::Cause;
 use warren_core::message::Message;
 use warren_core::metadata::Kind;
 use warren_proto::queue::{self, reply::Kind as Reply};
@@ -16,7 +16,7 @@ const SHOWN: usize = 64;
 
 impl Inner {
     pub(super) async fn peek(&self, vhost: &str, name: &str, position: u32) -> Rows {
-        let refused = |text: &str| Failure::new(status::UNAVAILABLE, text);
+        let refused = |text: &str| Failure::new(Cause::Refused, text);
         let queue = self.view.queue(vhost, name);
         let missing = || refused(&format!("Target queue was not found in virtual host '{vhost}'"));
         let queue = queue.ok_or_else(missing)?;

@@ -22,12 +22,12 @@ fn without_counts(row: &QueueRow) -> Value {
 }
 
 impl Inner {
-    pub(super) async fn list_queues(&self, vhost: &str, columns: &[String], only: Option<Which>) -> Rows {
+    pub(super) async fn list_queues(&self, vhost: &str, columns: Vec<String>, only: Option<Which>) -> Rows {
         let catalog = self.view.catalog();
         let queues: Vec<_> = catalog.queues(vhost).cloned().collect();
-        let asks_leaders = only.is_some() || QueueRow::asks_leaders(columns);
+        let asks_leaders = only.is_some() || QueueRow::asks_leaders(&columns);
         let (replicas, partitions) = if asks_leaders {
-            join(self.ask_replicas(Vec::new(), QueueRow::asks_in_detail(columns)), self.partitions()).await
+            join(self.ask_replicas(Vec::new(), QueueRow::asks_in_detail(&columns)), self.partitions()).await
         } else {
             (BTreeMap::new(), Partitions::default())
         };

@@ -1,11 +1,10 @@
-//! Policies, limits, topic permissions, parameters and vhosts' descriptions: set, cleared and listed.
+//! Virtual hosts, their limits, policies and parameters: set, cleared and listed.
 
-use serde_json::Value;
-use warren_admin_api::{ParameterRow, PolicyRow, Request, TopicPermissionRow, UserLimitsRow, VhostLimitsRow, status};
+use serde_json::{Value, json};
+use warren_admin_api::{Cause, Front, Request};
 use warren_bridge::definition::{SHOVEL, faults};
 use warren_core::metadata::{
-    Access, ApplyTo, Change, DescribeVhost, Limits, Parameter, SetPolicy, SetTopicPermission, TopicPermission,
-    USER_LIMITS, VHOST_LIMITS, VhostDefaults,
+    ApplyTo, Change, DescribeVhost, Limits, Parameter, Policy, SetPolicy, VHOST_LIMITS, VhostDefaults,
 };
 use warren_core::name::VhostName;
 
@@ -15,107 +14,161 @@ use super::{Failure, Inner, Rows, json};
 const LIMITS_OF_VHOST: (&str, &str) = ("vhost-limits", "limits");
 
 impl Inner {
-    /// The metadata change for the request; `None` if this module does not handle the request.
-    pub(super) fn setting(&self, request: Request) -> Result<Option<Change>, Failure> {
-        Ok(Some(match request {
-            Request::SetPolicy { vhost, name, operator, pattern, apply_to, priority, definition } => {
-                let definition = match document(&definition)? {
-                    Value::Object(definition) => definition,
-                    other => return Err(invalid(format!("definition must be a dictionary: {other}"))),
-                };
-                let apply_to =
-                    ApplyTo::from_name(&apply_to).ok_or_else(|| invalid(ApplyTo::unrecognised(&apply_to)))?;
-                let set = SetPolicy {
-                    vhost: self.known_vhost(&vhost)?,
-                    name,
-                    operator,
-                    pattern,
-                    apply_to,
-                    priority,
-                    definition,
-                };
-                set.check().map_err(|refusal| Failure::new(status::UNAVAILABLE, refusal.to_string()))?;
-                self.check_room_for(&set)?;
-                Change::SetPolicy(set)
-            }
-            Request::ClearPolicy { vhost, name, operator } => {
-                Change::ClearPolicy { vhost: self.known_vhost(&vhost)?, name, operator }
-            }
-            Request::SetVhostLimits { vhost, limits } => {
-                Change::SetVhostLimits { vhost: self.known_vhost(&vhost)?, limits: limits_of(&limits, VHOST_LIMITS)? }
-            }
-            Request::SetUserLimits { user, limits } => {
-                let mut all = self.known_limits(&user)?;
-                all.0.extend(limits_of(&limits, USER_LIMITS)?.0);
-                Change::SetUserLimits { user: user.into(), limits: all }
-            }
-            Request::ClearUserLimits { user, limit } => {
-                let mut limits = self.known_limits(&user)?;
-                limits.0.retain(|name, _| limit != "all" && *name != limit);
-                Change::SetUserLimits { user: user.into(), limits }
-            }
-            Request::SetTopicPermissions { vhost, user, exchange, write, read } => {
-                TopicPermission::new(&user, &vhost, &write, &read)
-                    .check()
-                    .map_err(|refusal| Failure::new(status::DATA, refusal.to_string()))?;
-                Change::SetTopicPermission(SetTopicPermission {
-                    user: user.into(),
-                    vhost: self.known_vhost(&vhost)?,
-                    exchange: exchange.into(),
-                    write,
-                    read,
-                })
-            }
-            Request::ClearTopicPermissions { vhost, user, exchange } => Change::ClearTopicPermission {
-                user: user.into(),
-                vhost: self.known_vhost(&vhost)?,
-                exchange: exchange.map(Into::into),
-            },
-            Request::UpdateVhost { vhost, description, tags, default_queue_type, protected } => {
-                let known = self.view.vhost(&vhost).ok_or_else(|| no_vhost(&vhost))?;
-                let default_queue_type = default_queue_type.unwrap_or_else(|| known.default_queue_type.clone());
-                check_queue_type(&default_queue_type)?;
-                Change::SetVhost(DescribeVhost {
-                    defaults: VhostDefaults::default(),
-                    name: known.name.clone(),
-                    description: description.unwrap_or_else(|| known.description.clone()),
-                    tags: tags.unwrap_or_else(|| known.tags.clone()),
-                    default_queue_type,
-                    is_protected: protected.unwrap_or(known.is_protected),
-                })
-            }
-            // In RabbitMQ a vhost's limits are a runtime parameter, and can be set as one.
-            Request::SetParameter { vhost, component, name, value, .. }
-                if component == LIMITS_OF_VHOST.0 && name == LIMITS_OF_VHOST.1 =>
-            {
-                Change::SetVhostLimits { vhost: self.known_vhost(&vhost)?, limits: limits_of(&value, VHOST_LIMITS)? }
-            }
-            Request::ClearParameter { vhost, component, name }
-                if component == LIMITS_OF_VHOST.0 && name == LIMITS_OF_VHOST.1 && self.has_limits(&vhost) =>
-            {
-                Change::SetVhostLimits { vhost: vhost.into(), limits: Limits::default() }
-            }
-            Request::SetParameter { vhost, component, name, value, setter } => {
-                let mut parameter = Parameter {
-                    vhost: vhost.into(),
-                    component,
-                    name,
-                    value: document(&value)?.to_string(),
-                    ..Parameter::default()
-                };
-                if !parameter.component.is_empty() {
-                    self.check_bridge(&mut parameter, setter.as_deref())?;
-                }
-                Change::SetParameter(parameter)
-            }
-            Request::ClearParameter { vhost, component, name } => {
-                if component == SHOVEL {
-                    self.check_not_internal(&vhost, &name)?;
-                }
-                Change::ClearParameter { vhost: vhost.into(), component, name }
-            }
-            _ => return Ok(None),
+    /// Succeeds whether or not the vhost is new.
+    pub(super) async fn add_vhost(&self, request: &Request) -> Rows {
+        let vhost = request.name("vhost");
+        if self.view.vhost_exists(vhost) {
+            return Ok(Vec::new());
+        }
+        check_queue_type(request.name("default_queue_type"))?;
+        let room = self.view.catalog().check_vhosts_max(vhost, self.info.vhosts_max);
+        room.map_err(|refusal| Failure::new(Cause::Usage, refusal.to_string()))?;
+        let describe = DescribeVhost {
+            name: vhost.into(),
+            description: request.name("description").to_owned(),
+            tags: request.names("tags"),
+            default_queue_type: request.name("default_queue_type").to_owned(),
+            is_protected: false,
+            defaults: self.info.rules.defaults(vhost),
+        };
+        self.submit(Change::AddVhost(describe)).await
+    }
+
+    /// What the request does not name stays unchanged.
+    pub(super) fn update_vhost(&self, request: &Request) -> Result<Change, Failure> {
+        let known = self.view.vhost(request.name("vhost")).ok_or_else(|| no_vhost(request.name("vhost")))?;
+        let default_queue_type = request.optional("default_queue_type").unwrap_or(&known.default_queue_type);
+        check_queue_type(default_queue_type)?;
+        Ok(Change::SetVhost(DescribeVhost {
+            defaults: VhostDefaults::default(),
+            name: known.name.clone(),
+            description: request.optional("description").unwrap_or(&known.description).to_owned(),
+            tags: request.parse::<Option<_>>("tags")?.unwrap_or_else(|| known.tags.clone()),
+            default_queue_type: default_queue_type.to_owned(),
+            is_protected: request.parse::<Option<_>>("protected_from_deletion")?.unwrap_or(known.is_protected),
         }))
+    }
+
+    pub(super) fn delete_vhost(&self, vhost: &str) -> Result<Change, Failure> {
+        let missing = |_| Failure::invalid(format!("virtual host '{vhost}' does not exist"));
+        Ok(Change::DeleteVhost { name: self.known_vhost(vhost).map_err(missing)? })
+    }
+
+    pub(super) fn list_vhost_limits(&self, request: &Request) -> Rows {
+        self.check_named(request)?;
+        Ok(self.view.catalog().vhosts().filter_map(|of| limits_row(request, "vhost", &of.name, &of.limits)).collect())
+    }
+
+    /// Replaces all limits of the vhost with those in the field `key`.
+    pub(super) fn set_vhost_limits(&self, request: &Request, key: &str) -> Result<Change, Failure> {
+        let vhost = self.known_vhost(request.name("vhost"))?;
+        Ok(Change::SetVhostLimits { vhost, limits: limits_of(request, key, VHOST_LIMITS)? })
+    }
+
+    pub(super) fn list_policies(&self, request: &Request, operator: bool) -> Rows {
+        let (vhost, catalog) = (self.known_vhost(request.name("vhost"))?, self.view.catalog());
+        let mut policies: Vec<_> = catalog.policies(&vhost, operator).collect();
+        policies.retain(|policy| request.selects("policy", &policy.set.name));
+        policies.sort_by_key(|policy| policy.set.priority);
+        Ok(policies.iter().map(|policy| json(&policy_row(policy, request.front))).collect())
+    }
+
+    /// The policies that match a queue or an exchange, the effective one first.
+    pub(super) fn matching_policies(&self, request: &Request) -> Rows {
+        let (vhost, name, catalog) = (request.name("vhost"), request.name("name"), self.view.catalog());
+        let mut policies: Vec<_> = catalog.policies(vhost, false).collect();
+        if request.name("object_type") == "exchange" {
+            let missing = || Failure::invalid(format!("no exchange '{name}' in vhost '{vhost}'"));
+            catalog.exchange(vhost, name).ok_or_else(missing)?;
+            policies.retain(|policy| policy.matches_exchange(name));
+        } else {
+            let kind = self.queue(vhost, name, Cause::Invalid)?.kind;
+            policies.retain(|policy| policy.matches_queue(kind, name));
+        }
+        policies.sort_by_key(|policy| std::cmp::Reverse(policy.set.priority));
+        Ok(policies.iter().map(|policy| json(&policy_row(policy, request.front))).collect())
+    }
+
+    pub(super) fn set_policy(&self, request: &Request, operator: bool) -> Result<Change, Failure> {
+        let apply_to = match (request.front, request.text("apply-to")?) {
+            (Front::Tool, _) => request.name("apply_to"),
+            (Front::Http, "") => "all",
+            (Front::Http, named) => named,
+        };
+        let set = SetPolicy {
+            name: request.name("policy").to_owned(),
+            operator,
+            pattern: request.text("pattern")?.to_owned(),
+            priority: request.integer("priority")?.unwrap_or(0),
+            definition: match document(request, "definition")? {
+                Value::Object(definition) => definition,
+                _ if request.front == Front::Http => request.object("definition")?,
+                other => return Err(invalid(format!("definition must be a dictionary: {other}"))),
+            },
+            apply_to: ApplyTo::from_name(apply_to).ok_or_else(|| invalid(ApplyTo::unrecognised(apply_to)))?,
+            vhost: self.known_vhost(request.name("vhost"))?,
+        };
+        set.check().map_err(|refusal| Failure::refused(refusal.to_string()))?;
+        self.check_room_for(&set)?;
+        Ok(Change::SetPolicy(set))
+    }
+
+    pub(super) fn clear_policy(&self, request: &Request, operator: bool) -> Result<Change, Failure> {
+        let vhost = self.known_vhost(request.name("vhost"))?;
+        Ok(Change::ClearPolicy { vhost, name: request.name("policy").to_owned(), operator })
+    }
+
+    /// The parameters of vhosts. As in RabbitMQ, a vhost's limits appear as a parameter.
+    pub(super) fn list_parameters(&self, request: &Request) -> Rows {
+        self.check_named(request)?;
+        let row = |vhost: &str, (component, name): (&str, &str), value: &str| {
+            let names = [("vhost", vhost), ("component", component), ("name", name)];
+            names.iter().all(|(key, name)| request.selects(key, name)).then(|| {
+                json(&json!({"vhost": vhost, "component": component, "name": name, "value": shown(request, value)}))
+            })
+        };
+        let catalog = self.view.catalog();
+        let kept = catalog.parameters().filter(|(vhost, ..)| !vhost.is_empty());
+        let kept = kept.filter_map(|(vhost, component, name, value)| row(vhost, (component, name), value));
+        let limited = catalog.vhosts().filter(|vhost| !vhost.limits.0.is_empty());
+        Ok(kept.chain(limited.filter_map(|vhost| row(&vhost.name, LIMITS_OF_VHOST, &json(&vhost.limits.0)))).collect())
+    }
+
+    /// The HTTP API also shows the cluster's id, as a read-only parameter.
+    pub(super) fn list_global_parameters(&self, request: &Request) -> Vec<String> {
+        let catalog = self.view.catalog();
+        let id = json(&format!("rabbitmq-cluster-id-{}", catalog.cluster_id()));
+        let id = (request.front == Front::Http).then_some(("internal_cluster_id", id.as_str()));
+        let kept = catalog.parameters().filter(|(vhost, component, ..)| vhost.is_empty() && component.is_empty());
+        let all = kept.map(|(.., name, value)| (name, value)).chain(id);
+        let selected = all.filter(|(name, _)| request.selects("name", name));
+        selected.map(|(name, value)| json(&json!({"name": name, "value": shown(request, value)}))).collect()
+    }
+
+    /// A global parameter has neither vhost nor component. An operator with the cluster's secret is no `caller`.
+    pub(super) fn set_parameter(&self, request: &Request) -> Result<Change, Failure> {
+        let [vhost, component, name] = ["vhost", "component", "name"].map(|key| request.name(key).to_owned());
+        if (&*component, &*name) == LIMITS_OF_VHOST {
+            return self.set_vhost_limits(request, "value");
+        }
+        let value = document(request, "value")?.to_string();
+        let mut parameter = Parameter { vhost: vhost.into(), component, name, value, ..Parameter::default() };
+        if !parameter.component.is_empty() {
+            self.check_bridge(&mut parameter, request.optional("caller"))?;
+        }
+        Ok(Change::SetParameter(parameter))
+    }
+
+    pub(super) fn clear_parameter(&self, request: &Request) -> Result<Change, Failure> {
+        let [vhost, component, name] = ["vhost", "component", "name"].map(|key| request.name(key).to_owned());
+        let has_limits = self.view.vhost(&vhost).is_some_and(|vhost| !vhost.limits.0.is_empty());
+        if (&*component, &*name) == LIMITS_OF_VHOST && has_limits {
+            return Ok(Change::SetVhostLimits { vhost: vhost.into(), limits: Limits::default() });
+        }
+        if component == SHOVEL {
+            self.check_not_internal(&vhost, &name)?;
+        }
+        Ok(Change::ClearParameter { vhost: vhost.into(), component, name })
     }
 
     /// Validates a shovel, an upstream or a set of upstreams, and limits it to the permissions of a `setter` who is no
@@ -142,160 +195,66 @@ impl Inner {
         }
         let text =
             format!("queues, exchanges, bindings and policies take all of limits.client_memory_max ({max} bytes)");
-        Err(Failure::new(status::DATA, text))
-    }
-
-    fn has_limits(&self, vhost: &str) -> bool {
-        self.view.vhost(vhost).is_some_and(|vhost| !vhost.limits.0.is_empty())
+        Err(Failure::invalid(text))
     }
 
     pub(super) fn known_vhost(&self, vhost: &str) -> Result<VhostName, Failure> {
         let known = self.view.vhost(vhost);
         known.map(|vhost| vhost.name.clone()).ok_or_else(|| no_vhost(vhost))
     }
+}
 
-    /// Fails with the status that rabbitmqctl has for listings of a missing user.
-    pub(super) fn known_user(&self, user: &str) -> Result<(), Failure> {
-        let missing = || format!("User \"{user}\" does not exist (no_such_user)");
-        let known = self.view.user(user);
-        known.map(|_| ()).ok_or_else(|| Failure::new(status::UNAVAILABLE, missing()))
-    }
+pub fn policy_row(Policy { set, .. }: &Policy, front: Front) -> Value {
+    json!({
+        "vhost": set.vhost.as_str(),
+        "name": set.name,
+        "pattern": set.pattern,
+        "apply-to": set.apply_to.name(),
+        "definition": front.document(set.definition.clone().into()),
+        "priority": set.priority,
+    })
+}
 
-    fn known_limits(&self, user: &str) -> Result<Limits, Failure> {
-        self.known_user(user)?;
-        let known = self.view.user(user);
-        Ok(known.map(|user| user.limits.clone()).unwrap_or_default())
-    }
+/// The row of the `owner` (a vhost or a user) called `name`, if the request selects it and it has limits.
+pub(super) fn limits_row(request: &Request, owner: &str, name: &str, limits: &Limits) -> Option<String> {
+    let column = if request.front == Front::Tool { "limits" } else { "value" };
+    let row = || json(&json!({owner: name, column: request.front.document(json!(limits.0))}));
+    (request.selects(owner, name) && !limits.0.is_empty()).then(row)
+}
 
-    pub(super) fn list_policies(&self, vhost: &str, operator: bool) -> Rows {
-        self.known_vhost(vhost)?;
-        let mut rows = self.policy_rows(vhost, operator, |_| true);
-        rows.sort_by_key(|row| row.priority);
-        Ok(rows.iter().map(json).collect())
-    }
+/// A parameter's stored value, as the field of a row.
+fn shown(request: &Request, value: &str) -> Value {
+    if request.front == Front::Tool { value.into() } else { serde_json::from_str(value).unwrap_or_default() }
+}
 
-    pub(super) fn matching_policies(&self, vhost: &str, name: &str, is_exchange: bool) -> Rows {
-        let mut rows = if is_exchange {
-            if self.view.catalog().exchange(vhost, name).is_none() {
-                return Err(Failure::new(status::DATA, format!("no exchange '{name}' in vhost '{vhost}'")));
-            }
-            self.policy_rows(vhost, false, |policy| policy.matches_exchange(name))
-        } else {
-            let kind = self.queue(vhost, name, status::DATA)?.kind;
-            self.policy_rows(vhost, false, |policy| policy.matches_queue(kind, name))
-        };
-        rows.sort_by_key(|row| std::cmp::Reverse(row.priority));
-        Ok(rows.iter().map(json).collect())
-    }
-
-    fn policy_rows(
-        &self,
-        vhost: &str,
-        operator: bool,
-        is_wanted: impl Fn(&warren_core::metadata::Policy) -> bool,
-    ) -> Vec<PolicyRow> {
-        let catalog = self.view.catalog();
-        let row = |policy: &std::sync::Arc<warren_core::metadata::Policy>| PolicyRow {
-            vhost: vhost.to_owned(),
-            name: policy.set.name.clone(),
-            pattern: policy.set.pattern.clone(),
-            apply_to: policy.set.apply_to.name().to_owned(),
-            definition: json(&policy.set.definition),
-            priority: policy.set.priority,
-        };
-        catalog.policies(vhost, operator).filter(|policy| is_wanted(policy)).map(row).collect()
-    }
-
-    pub(super) fn list_vhost_limits(&self, vhost: Option<&str>) -> Rows {
-        vhost.map(|vhost| self.known_vhost(vhost)).transpose()?;
-        let catalog = self.view.catalog();
-        let wanted = |name: &str| vhost.is_none_or(|vhost| vhost == name);
-        let vhosts = catalog.vhosts().filter(|vhost| wanted(&vhost.name));
-        let rows = vhosts.map(|vhost| VhostLimitsRow {
-            vhost: vhost.name.to_string(),
-            limits: match vhost.limits.0.is_empty() {
-                true => String::new(),
-                false => json(&vhost.limits.0),
-            },
-        });
-        let rows = rows.filter(|row| vhost.is_some() || !row.limits.is_empty());
-        Ok(rows.map(|row| json(&row)).collect())
-    }
-
-    pub(super) fn list_user_limits(&self, user: Option<&str>) -> Rows {
-        user.map(|user| self.known_user(user)).transpose()?;
-        let catalog = self.view.catalog();
-        let wanted = |known: &warren_core::metadata::User| match user {
-            Some(user) => *known.name == *user,
-            None => !known.limits.0.is_empty(),
-        };
-        let users = catalog.users().filter(|user| wanted(user));
-        let rows = users.map(|user| UserLimitsRow { user: user.name.to_string(), limits: json(&user.limits.0) });
-        Ok(rows.map(|row| json(&row)).collect())
-    }
-
-    /// Lists the topic permissions whose user and vhost pass the filter `wanted`.
-    pub(super) fn list_topic_permissions(&self, wanted: impl Fn(&str, &str) -> bool) -> Vec<String> {
-        let catalog = self.view.catalog();
-        let mut rows = Vec::new();
-        for (user, vhost, permissions) in catalog.all_topic_permissions() {
-            if !wanted(user, vhost) {
-                continue;
-            }
-            rows.extend(permissions.iter().map(|(exchange, permission)| {
-                json(&TopicPermissionRow {
-                    user: user.to_string(),
-                    vhost: vhost.to_string(),
-                    exchange: exchange.to_string(),
-                    write: permission.text(Access::Write).to_owned(),
-                    read: permission.text(Access::Read).to_owned(),
-                })
-            }));
-        }
-        rows
-    }
-
-    /// Lists a vhost's runtime parameters, or the global ones if `vhost` is empty.
-    pub(super) fn list_parameters(&self, vhost: &str) -> Rows {
-        if !vhost.is_empty() {
-            self.known_vhost(vhost)?;
-        }
-        let catalog = self.view.catalog();
-        let row = |component: &str, name: &str, value: String| {
-            json(&ParameterRow { component: component.to_owned(), name: name.to_owned(), value })
-        };
-        let kept = catalog.parameters().filter(|(of, ..)| *of == vhost);
-        let kept = kept.map(|(_, component, name, value)| row(component, name, value.to_owned()));
-        let limits = catalog.vhost(vhost).filter(|vhost| !vhost.limits.0.is_empty());
-        let (component, name) = LIMITS_OF_VHOST;
-        let limits = limits.map(|vhost| row(component, name, json(&vhost.limits.0)));
-        Ok(kept.chain(limits).collect())
-    }
+/// A field that holds a JSON document. The tools send its text.
+fn document(request: &Request, key: &str) -> Result<Value, Failure> {
+    let parsed = match request.front {
+        Front::Tool => serde_json::from_str(request.name(key)),
+        // A body may be nested deeper than what is stored can be, so it passes the same parser.
+        Front::Http => serde_json::from_str(&json(&request.get(key))),
+    };
+    parsed.map_err(|error| Failure::refused(format!("Could not parse JSON document: {error}")))
 }
 
 /// Validates a vhost's default queue type.
-pub(super) fn check_queue_type(name: &str) -> Result<(), Failure> {
+fn check_queue_type(name: &str) -> Result<(), Failure> {
     if name.is_empty() || warren_core::metadata::Kind::from_name(name).is_some() {
         return Ok(());
     }
-    Err(Failure::new(status::DATA, format!("unsupported queue type '{name}': there are classic, quorum and stream")))
-}
-
-fn document(text: &str) -> Result<Value, Failure> {
-    serde_json::from_str(text)
-        .map_err(|error| Failure::new(status::UNAVAILABLE, format!("Could not parse JSON document: {error}")))
+    Err(Failure::invalid(format!("unsupported queue type '{name}': there are classic, quorum and stream")))
 }
 
 fn invalid(reason: String) -> Failure {
-    Failure::new(status::UNAVAILABLE, format!("Validation failed\n\n{reason}"))
+    Failure::refused(format!("Validation failed\n\n{reason}"))
 }
 
 fn no_vhost(vhost: &str) -> Failure {
-    Failure::new(status::DATA, format!("Virtual host '{vhost}' does not exist"))
+    Failure::invalid(format!("Virtual host '{vhost}' does not exist"))
 }
 
-fn limits_of(text: &str, known: &[&str]) -> Result<Limits, Failure> {
-    let Value::Object(fields) = document(text)? else {
+pub(super) fn limits_of(request: &Request, key: &str, known: &[&str]) -> Result<Limits, Failure> {
+    let Value::Object(fields) = document(request, key)? else {
         return Err(invalid("limits must be a dictionary".to_owned()));
     };
     let number = |(name, value): (String, Value)| match value.as_i64() {
@@ -303,6 +262,6 @@ fn limits_of(text: &str, known: &[&str]) -> Result<Limits, Failure> {
         None => Err(invalid(format!("{name} should be an integer, actually was {value}"))),
     };
     let limits: Limits = fields.into_iter().map(number).collect::<Result<_, _>>()?;
-    limits.check(known).map_err(|refusal| Failure::new(status::UNAVAILABLE, refusal.to_string()))?;
+    limits.check(known).map_err(|refusal| Failure::refused(refusal.to_string()))?;
     Ok(limits)
 }

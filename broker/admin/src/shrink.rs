@@ -4,7 +4,7 @@
 //! Unreachable replicas that are still running are fenced off by the group, and messages that they confirm meanwhile
 //! are lost.
 
-use warren_admin_api::status;
+use warren_admin_api::Cause;
 use warren_cluster::NodeId;
 
 use super::local::Replica;
@@ -24,10 +24,10 @@ pub(super) enum Refusal {
 }
 
 impl Refusal {
-    pub(super) fn status(self) -> u8 {
+    pub(super) fn cause(self) -> Cause {
         match self {
-            Self::NotHere => status::DATA,
-            Self::MajorityRuns | Self::LostHere | Self::HeldElsewhere(_) => status::SOFTWARE,
+            Self::NotHere => Cause::Invalid,
+            Self::MajorityRuns | Self::LostHere | Self::HeldElsewhere(_) => Cause::Failed,
         }
     }
 }
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn refusals_have_rabbitmqctls_exit_statuses() {
-        assert_eq!(Refusal::NotHere.status(), status::DATA);
-        assert_eq!(Refusal::MajorityRuns.status(), status::SOFTWARE);
+        assert_eq!(Refusal::NotHere.cause(), Cause::Invalid);
+        assert_eq!(Refusal::MajorityRuns.cause(), Cause::Failed);
     }
 }

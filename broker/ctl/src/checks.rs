@@ -1,10 +1,10 @@
 //! Health checks on a node's status, with the messages of rabbitmq-diagnostics, which scripts search for.
 
 use serde_json::{Value, json};
-use warren_admin_api::{Listener, StatusRow};
 
-use super::line::{ByteUnit, Diagnostic};
-use super::report;
+use super::format::{items, line, text, texts};
+use super::plan::Plan;
+use super::report::{ByteUnit, LISTENER};
 
 /// Aliases that scripts use for protocol names.
 const ALIASES: [(&str, &str); 14] = [
@@ -24,6 +24,9 @@ const ALIASES: [(&str, &str); 14] = [
     ("http_prometheus", "http/prometheus"),
 ];
 
+/// Judges a node's status.
+pub(super) type Check = fn(&Value, &Plan) -> CheckResult;
+
 /// The result of a check.
 #[derive(Debug, PartialEq)]
 pub(super) struct CheckResult {
@@ -34,218 +37,108 @@ pub(super) struct CheckResult {
     pub(super) json: Value,
 }
 
-fn good(text: String) -> CheckResult {
-    let json = json!({"message": text});
-    let is_healthy = true;
-    CheckResult { is_healthy, text, json }
-}
-
-fn bad(text: String) -> CheckResult {
-    let json = json!({"result": "error", "message": text});
-    let is_healthy = false;
-    CheckResult { is_healthy, text, json }
-}
-
-/// The banner that is printed before the check runs. `{node}` stands for the node's name.
-pub(super) fn banner(check: &Diagnostic) -> Option<String> {
-    const DEPRECATED: &str = "This command is DEPRECATED and is a no-op. It will be removed in a future version.";
-    let text = match check {
-        Diagnostic::CheckRunning => "Checking if RabbitMQ is running on node {node} ...",
-        Diagnostic::IsRunning => "Asking node {node} for its status ...",
-        Diagnostic::IsBooting => "Asking node {node} for its boot status ...",
-        Diagnostic::CheckAlarms | Diagnostic::CheckLocalAlarms => {
-            "Asking node {node} to report any local resource alarms ..."
-        }
-        Diagnostic::Alarms => "Asking node {node} to report any known resource alarms ...",
-        Diagnostic::CheckPortListener { port } => {
-            return Some(format!("Asking node {{node}} if there's an active listener on port {port} ..."));
-        }
-        Diagnostic::CheckProtocolListener { protocol } => {
-            return Some(format!("Asking node {{node}} if there's an active listener for protocol {protocol} ..."));
-        }
-        Diagnostic::CheckPortConnectivity { .. } => {
-            "Testing TCP connections to all active listeners on node {node} using hostname resolution ..."
-        }
-        Diagnostic::CheckVirtualHosts => "Checking if all vhosts are running on node {node} ...",
-        Diagnostic::Listeners => "Asking node {node} to report its protocol listeners ...",
-        Diagnostic::ServerVersion => "Asking node {node} for its RabbitMQ version...",
-        Diagnostic::ErlangVersion { .. } => "Asking node {node} for its Erlang/OTP version...",
-        Diagnostic::MemoryBreakdown { .. } => "Reporting memory breakdown on node {node}...",
-        Diagnostic::LogLocation { .. } => "Log file location(s) on node {node} ...",
-        Diagnostic::CheckIfMetadataStoreIsInitialized => {
-            "Checking if metadata store on node {node} has finished initializing ..."
-        }
-        Diagnostic::HasReachedTargetClusterSize => {
-            "Checking if target cluster size has been reached on node {node} ..."
-        }
-        Diagnostic::CheckIfClusterHasClassicQueueMirroringPolicy => {
-            "Checking if cluster has any classic queue mirroring policy ..."
-        }
-        Diagnostic::NodeHealthCheck | Diagnostic::CheckIfNodeIsMirrorSyncCritical | Diagnostic::RotateLogs => {
-            DEPRECATED
-        }
-        Diagnostic::MaybeStuck => "Asking node {node} to detect potentially stuck Erlang processes...",
-        Diagnostic::ForceGc { .. } | Diagnostic::RestartVhost | Diagnostic::SyncQueue { .. } => return None,
-    };
-    Some(text.to_owned())
-}
-
-/// Whether the command also works on a node that is starting or stopped.
-pub(super) fn works_while_stopped(check: &Diagnostic) -> bool {
-    matches!(
-        check,
-        Diagnostic::CheckRunning
-            | Diagnostic::IsRunning
-            | Diagnostic::IsBooting
-            | Diagnostic::CheckIfMetadataStoreIsInitialized
-            | Diagnostic::ServerVersion
-            | Diagnostic::ErlangVersion { .. }
-            | Diagnostic::LogLocation { .. }
-    )
-}
-
-/// Evaluates the check. `check_port_connectivity` assumes that the ports are reachable; see [`unreachable`].
-pub(super) fn judge(check: &Diagnostic, row: &StatusRow) -> CheckResult {
-    let node = &row.node;
-    let ok = |text: String| CheckResult { json: json!({"result": "ok"}), ..good(text) };
-    match check {
-        Diagnostic::CheckRunning | Diagnostic::IsRunning => {
-            let state = if row.is_running {
-                "fully booted and running"
-            } else {
-                "not running or has not fully booted yet (check with is_booting)"
-            };
-            let text = format!("RabbitMQ on node {node} is {state}");
-            match check {
-                // Unlike `check_running`, the command `is_running` succeeds even if the node is not running.
-                Diagnostic::IsRunning => {
-                    CheckResult { json: json!({"result": row.is_running, "message": text}), ..good(text) }
-                }
-                _ if row.is_running => good(text),
-                _ => bad(text),
-            }
-        }
-        Diagnostic::IsBooting => {
-            let state = if row.is_booting {
-                "booting"
-            } else {
-                "fully booted (check with is_running), stopped or has not started booting yet"
-            };
-            let text = format!("RabbitMQ on node {node} is {state}");
-            CheckResult { json: json!({"result": row.is_booting, "message": text}), ..good(text) }
-        }
-        Diagnostic::CheckAlarms if row.alarms.is_empty() => {
-            ok(format!("Node {node} reported no alarms, local or clusterwide"))
-        }
-        Diagnostic::CheckAlarms => alarms(row, &row.alarms, false),
-        Diagnostic::Alarms => {
-            let listed = alarms(row, &row.alarms, true);
-            let text = if row.alarms.is_empty() {
-                format!("Node {node} reported no alarms, local or clusterwide")
-            } else {
-                listed.text
-            };
-            CheckResult { text, ..listed }
-        }
-        Diagnostic::CheckLocalAlarms => {
-            let ending = format!(" on node {node}");
-            let local: Vec<String> = row.alarms.iter().filter(|line| line.ends_with(&ending)).cloned().collect();
-            if local.is_empty() {
-                ok(format!("Node {node} reported no local alarms"))
-            } else {
-                alarms(row, &local, false)
-            }
-        }
-        Diagnostic::CheckPortListener { port } => {
-            if row.listeners.iter().any(|listener| listener.port == *port) {
-                CheckResult {
-                    json: json!({"result": "ok", "node": node, "port": port.to_string()}),
-                    ..good(format!("A listener for port {port} is running on node {node}."))
-                }
-            } else {
-                bad(format!(
-                    "No listener for port {port} is active on node {node}. Found listeners that use the following ports: {}",
-                    ports(&row.listeners)
-                ))
-            }
-        }
-        Diagnostic::CheckProtocolListener { protocol } => protocol_listener(protocol, row),
-        Diagnostic::CheckPortConnectivity { address } => {
-            let by = match address {
-                None => "using node hostname resolution".to_owned(),
-                Some(address) => format!("using {address} for target IP address"),
-            };
-            let text = format!("Successfully connected to ports {} on node {node} ({by})", ports(&row.listeners));
-            CheckResult { json: json!({"result": "ok", "node": node, "listeners": row.listeners}), ..good(text) }
-        }
-        // Vhosts are part of the metadata and have no processes that could fail.
-        Diagnostic::CheckVirtualHosts => ok(format!("Node {node} reported all vhosts as running")),
-        Diagnostic::Listeners => {
-            let lines: Vec<String> = row.listeners.iter().map(report::format_listener).collect();
-            CheckResult {
-                json: json!({"result": "ok", "node": node, "listeners": row.listeners}),
-                ..good(lines.join("\n"))
-            }
-        }
-        Diagnostic::ServerVersion => CheckResult {
-            json: json!({"result": "ok", "value": row.rabbitmq_version}),
-            ..good(row.rabbitmq_version.clone())
-        },
-        Diagnostic::ErlangVersion { .. } => good("Erlang/OTP (none)".to_owned()),
-        Diagnostic::MemoryBreakdown { unit } => memory(row, *unit),
-        Diagnostic::LogLocation { .. } => good(row.log_files.join("\n")),
-        Diagnostic::CheckIfMetadataStoreIsInitialized if row.is_running => {
-            good(format!("Metadata store on node {node} has completed its initialization"))
-        }
-        Diagnostic::CheckIfMetadataStoreIsInitialized => {
-            bad(format!("Metadata store on node {node} has not yet finished initializing"))
-        }
-        Diagnostic::HasReachedTargetClusterSize if row.away.is_empty() => {
-            ok(format!("Target cluster size has been reached on node {node}"))
-        }
-        Diagnostic::HasReachedTargetClusterSize => {
-            bad(format!("These nodes of the cluster of {node} do not run: {}", row.away.join(", ")))
-        }
-        Diagnostic::CheckIfNodeIsMirrorSyncCritical => {
-            CheckResult { json: json!({"result": "ok"}), ..good("ok".to_owned()) }
-        }
-        Diagnostic::CheckIfClusterHasClassicQueueMirroringPolicy => {
-            ok("Cluster reported no policies that enable classic queue mirroring".to_owned())
-        }
-        Diagnostic::MaybeStuck => ok("Found 0 suspicious processes.".to_owned()),
-        // Scripts for RabbitMQ before 3.8 look for this text.
-        Diagnostic::NodeHealthCheck => ok("Health check passed".to_owned()),
-        Diagnostic::RotateLogs
-        | Diagnostic::ForceGc { .. }
-        | Diagnostic::SyncQueue { .. }
-        | Diagnostic::RestartVhost => ok(String::new()),
+impl CheckResult {
+    /// Adds a field to the JSON output.
+    pub(super) fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
+        self.json[key] = value.into();
+        self
     }
 }
 
-/// The result of `check_port_connectivity` if these addresses are not reachable.
-pub(super) fn unreachable(row: &StatusRow, ports: &[String]) -> CheckResult {
-    bad(format!("Connection to ports of the following listeners on node {} failed: {}", row.node, ports.join(", ")))
+/// A success whose JSON has the text.
+pub(super) fn good(text: String) -> CheckResult {
+    CheckResult { is_healthy: true, json: json!({"message": text}), text }
 }
 
-fn alarms(row: &StatusRow, lines: &[String], is_healthy: bool) -> CheckResult {
-    let result = if is_healthy { "ok" } else { "error" };
-    CheckResult {
-        is_healthy,
-        text: lines.join("\n"),
-        json: json!({"result": result, "node": row.node, "alarms": lines}),
+/// A success whose JSON has no text.
+pub(super) fn ok(template: &str, status: &Value) -> CheckResult {
+    CheckResult { is_healthy: true, json: json!({"result": "ok"}), text: line(template, status) }
+}
+
+pub(super) fn bad(text: String) -> CheckResult {
+    CheckResult { is_healthy: false, json: json!({"result": "error", "message": text}), text }
+}
+
+/// The result of a question, which succeeds even if the answer is no.
+pub(super) fn answer(text: String, is_so: &Value) -> CheckResult {
+    CheckResult { is_healthy: true, json: json!({"result": *is_so == true, "message": text}), text }
+}
+
+pub(super) fn running(status: &Value, _: &Plan) -> CheckResult {
+    if status["is_running"] == true {
+        return good(line("RabbitMQ on node {node} is fully booted and running", status));
     }
+    bad(line("RabbitMQ on node {node} is not running or has not fully booted yet (check with is_booting)", status))
 }
 
-fn protocol_listener(wanted: &str, row: &StatusRow) -> CheckResult {
-    let lower = wanted.to_ascii_lowercase();
+pub(super) fn booting(status: &Value, _: &Plan) -> CheckResult {
+    let otherwise = "fully booted (check with is_running), stopped or has not started booting yet";
+    let state = if status["is_booting"] == true { "booting" } else { otherwise };
+    answer(line("RabbitMQ on node {node} is ", status) + state, &status["is_booting"])
+}
+
+pub(super) fn metadata(status: &Value, _: &Plan) -> CheckResult {
+    if status["is_running"] == true {
+        return good(line("Metadata store on node {node} has completed its initialization", status));
+    }
+    bad(line("Metadata store on node {node} has not yet finished initializing", status))
+}
+
+pub(super) fn cluster_size(status: &Value, _: &Plan) -> CheckResult {
+    if texts(&status["away"]).is_empty() {
+        return ok("Target cluster size has been reached on node {node}", status);
+    }
+    bad(line("These nodes of the cluster of {node} do not run: {away}", status))
+}
+
+pub(super) fn no_alarms(status: &Value, _: &Plan) -> CheckResult {
+    check_alarms(status, "", "Node {node} reported no alarms, local or clusterwide")
+}
+
+pub(super) fn no_local_alarms(status: &Value, _: &Plan) -> CheckResult {
+    check_alarms(status, &line(" on node {node}", status), "Node {node} reported no local alarms")
+}
+
+/// Fails if the line of an alarm has this ending.
+fn check_alarms(status: &Value, ending: &str, otherwise: &str) -> CheckResult {
+    let lines: Vec<String> = texts(&status["alarms"]).into_iter().filter(|line| line.ends_with(ending)).collect();
+    let json = json!({"result": "error", "node": status["node"], "alarms": lines});
+    if lines.is_empty() { ok(otherwise, status) } else { CheckResult { json, ..bad(lines.join("\n")) } }
+}
+
+pub(super) fn alarms(status: &Value, plan: &Plan) -> CheckResult {
+    of_node(no_alarms(status, plan).text, status).with("alarms", texts(&status["alarms"]))
+}
+
+/// A success whose JSON names the node.
+fn of_node(text: String, status: &Value) -> CheckResult {
+    CheckResult { is_healthy: true, json: json!({"result": "ok", "node": status["node"]}), text }
+}
+
+pub(super) fn listeners(status: &Value, _: &Plan) -> CheckResult {
+    let lines: Vec<String> = items(&status["listeners"]).map(|listener| line(LISTENER, listener)).collect();
+    of_node(lines.join("\n"), status).with("listeners", status["listeners"].clone())
+}
+
+pub(super) fn port_listener(status: &Value, plan: &Plan) -> CheckResult {
+    if let Some(found) = items(&status["listeners"]).find(|listener| listener.get("port") == plan.request.get("port")) {
+        let result = of_node(plan.fill("A listener for port {port} is running on node {node}.", status), status);
+        return result.with("port", text(&found["port"]));
+    }
+    let template = "No listener for port {port} is active on node {node}. Found listeners that use the following ports";
+    bad(format!("{}: {}", plan.fill(template, status), ports(status)))
+}
+
+pub(super) fn protocol_listener(status: &Value, plan: &Plan) -> CheckResult {
+    let lower = plan.request.name("protocol").to_ascii_lowercase();
     let known = ALIASES.iter().find(|(alias, _)| *alias == lower);
     let wanted = known.map_or(lower.as_str(), |(_, protocol)| protocol);
-    let node = &row.node;
-    if row.listeners.iter().any(|listener| listener.protocol == wanted) {
+    let node = text(&status["node"]);
+    let mut protocols: Vec<&str> = items(&status["listeners"]).filter_map(|one| one["protocol"].as_str()).collect();
+    if protocols.contains(&wanted) {
         let text = format!("A listener for protocol {wanted} is running on node {node}.");
-        return CheckResult { json: json!({"result": "ok", "node": node, "protocol": wanted}), ..good(text) };
+        return of_node(text, status).with("protocol", wanted);
     }
-    let mut protocols: Vec<&str> = row.listeners.iter().map(|listener| listener.protocol.as_str()).collect();
     protocols.sort_unstable();
     protocols.dedup();
     bad(format!(
@@ -254,23 +147,32 @@ fn protocol_listener(wanted: &str, row: &StatusRow) -> CheckResult {
     ))
 }
 
-fn ports(listeners: &[Listener]) -> String {
-    let mut ports: Vec<u16> = listeners.iter().map(|listener| listener.port).collect();
+/// The result of `check_port_connectivity` once the tool has connected to every port.
+pub(super) fn connected(status: &Value, plan: &Plan) -> CheckResult {
+    let by = match plan.request.get("address") {
+        None => "on node {node} (using node hostname resolution)",
+        Some(_) => "on node {node} (using {address} for target IP address)",
+    };
+    let text = format!("Successfully connected to ports {} {}", ports(status), plan.fill(by, status));
+    CheckResult { text, ..listeners(status, plan) }
+}
+
+fn ports(status: &Value) -> String {
+    let mut ports: Vec<_> = items(&status["listeners"]).map(|listener| listener["port"].as_u64()).collect();
     ports.sort_unstable();
-    let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
-    ports.join(", ")
+    text(&ports.into())
 }
 
 /// A line for each part of the node's memory, in RabbitMQ's form, to which a part with a budget adds its size.
-fn memory(row: &StatusRow, unit: ByteUnit) -> CheckResult {
-    let (mut lines, mut json) = (Vec::new(), serde_json::Map::new());
-    for part in &row.memory_parts {
-        let percentage = (part.bytes as f64 * 10_000.0 / row.memory_used.max(1) as f64).round() / 100.0;
-        let budget = part.budget.map(|bytes| format!(", budget {}", report::format_bytes(bytes, unit)));
-        let (name, amount) = (&part.name, report::format_bytes(part.bytes, unit));
-        lines.push(format!("{name}: {amount} ({percentage:?}%){}", budget.unwrap_or_default()));
-        let fields = json!({"bytes": part.bytes, "percentage": percentage, "budget": part.budget});
-        json.insert(name.clone(), fields);
+pub(super) fn memory(status: &Value, plan: &Plan) -> CheckResult {
+    let (unit, used) = (ByteUnit::of(&plan.request), status["memory_used"].as_f64().unwrap_or(0.0).max(1.0));
+    let (mut lines, mut json) = (Vec::new(), json!({}));
+    for part in items(&status["memory_parts"]) {
+        let (name, bytes, budget) = (text(&part["name"]), &part["bytes"], &part["budget"]);
+        let percentage = (bytes.as_f64().unwrap_or(0.0) * 10_000.0 / used).round() / 100.0;
+        let limit = if budget.is_null() { String::new() } else { format!(", budget {}", unit.format(budget)) };
+        lines.push(format!("{name}: {} ({percentage:?}%){limit}", unit.format(bytes)));
+        json[name] = json!({"bytes": bytes, "percentage": percentage, "budget": budget});
     }
-    CheckResult { json: json.into(), ..good(lines.join("\n")) }
+    CheckResult { json, ..good(lines.join("\n")) }
 }

@@ -2,59 +2,14 @@
 //!
 //! Nothing is evaluated: an expression is one of these, or it is refused.
 
-use serde_json::{Value, json};
-use warren_admin_api::{NodeCall, Request, is_permitted};
+use serde_json::Value;
+use warren_admin_api::{Request, is_permitted};
 use warren_config::erlang;
 use warren_core::RABBITMQ_VERSION;
 
-use super::format::term;
+use super::format::{items, term, text, texts, word};
 
 mod changes;
-
-/// A supported expression.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Expression {
-    /// The name of the node that answers.
-    Node,
-    /// A constant result.
-    Fixed(&'static str),
-    /// The version of RabbitMQ that Warren is compatible with.
-    Version,
-    /// The compatible RabbitMQ version, formatted as `{ok,VERSION}`.
-    VersionKey,
-    /// Whether the node serves clients.
-    IsRunning,
-    /// Whether all nodes of the cluster run.
-    AllRun,
-    /// Whether the cluster has more than one node.
-    IsClustered,
-    ClusterName,
-    /// The nodes listed in the named field of the cluster's status.
-    Nodes(&'static str),
-    Alarms,
-    /// The number at this JSON pointer in the node's status.
-    Number(&'static str),
-    /// The number of nodes listed in the named field of the cluster's status.
-    Count(&'static str),
-    /// The other running nodes.
-    OthersRunning,
-    /// The string in the named field of the node's status.
-    Text(&'static str),
-    /// The list of strings in the named field of the node's status.
-    Texts(&'static str),
-    /// The enabled plugins, as atoms.
-    Plugins,
-    /// The running applications.
-    Applications,
-    /// Two lists: all nodes of the cluster, and the running nodes.
-    ClusterStatus,
-    /// The node's memory usage, as a property list.
-    Memory,
-    /// The value of the named setting of the `rabbit` application.
-    Setting(String),
-    /// Whether the named deprecated feature is permitted.
-    IsPermitted(String),
-}
 
 /// Whether `code` is that of the script in docker-library/healthcheck, which fails unless the node runs without alarms.
 pub(super) fn is_health_check(code: &str) -> bool {
@@ -64,38 +19,60 @@ pub(super) fn is_health_check(code: &str) -> bool {
             []/=rabbit_networking:active_listeners(),rabbitmq_node_is_healthy."
 }
 
-/// Recognises `code`, and returns the request that provides its value. `None` if it is not supported.
-pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
-    let written = code;
-    let code: String = code.chars().filter(|c| !c.is_whitespace()).collect();
-    let code = code.strip_suffix('.')?;
-    if let Some(name) = code.strip_prefix("application:get_env(rabbit,") {
-        let name = name.strip_suffix(')')?.to_owned();
-        return Some((Request::Node(NodeCall::Environment), Expression::Setting(name)));
+/// The value of an expression in Erlang syntax, from a verb's row; `None` if that row does not provide it.
+type Reader = fn(&str, &Value) -> Option<String>;
+
+const READERS: [(&str, Reader); 3] =
+    [("environment", of_environment), ("status", of_node), ("cluster_status", of_cluster)];
+
+/// The code without its spaces and its full stop.
+fn compact(code: &str) -> Option<String> {
+    Some(code.trim_end().strip_suffix('.')?.split_whitespace().collect())
+}
+
+/// Recognises the code, and returns the request that provides its value. `None` if it is not supported.
+pub(super) fn request(written: &str) -> Option<Request> {
+    let code = compact(written)?;
+    if let Some((verb, _)) = READERS.iter().find(|(_, read)| read(&code, &Value::Null).is_some()) {
+        return Some(Request::new(verb));
     }
     // Changes to RabbitMQ's statistics settings succeed without effect: Warren always gathers statistics.
     let of_statistics = ["rabbitmq_management,", "rabbitmq_prometheus,", "rabbit,collect_statistics"];
-    if let Some(setting) = code.strip_prefix("application:set_env(")
-        && of_statistics.iter().any(|name| setting.starts_with(name))
-    {
-        return Some((Request::Status, Expression::Fixed("ok")));
-    }
-    let of_cluster = |expression| Some((Request::ClusterStatus, expression));
-    let of_node = |expression| Some((Request::Status, expression));
-    if let Some(feature) = code.strip_prefix("rabbit_deprecated_features:is_permitted(") {
-        let feature = feature.strip_suffix(')')?;
-        return Some((Request::Node(NodeCall::Environment), Expression::IsPermitted(feature.to_owned())));
+    if of_statistics.iter().any(|name| code.starts_with(&format!("application:set_env({name}"))) {
+        return Some(Request::new("status"));
     }
     // Tests of clients raise alarms in this way.
     for (resource, is_disk) in [("disk", true), ("memory", false)] {
         let alarm = format!("{{resource_limit,{resource},node()}}");
         let on = code == format!("rabbit_alarm:set_alarm({{{alarm},[]}})");
         if on || code == format!("rabbit_alarm:clear_alarm({alarm})") {
-            return Some((Request::Node(NodeCall::ForceAlarm { is_disk, on }), Expression::Fixed("ok")));
+            return Some(Request::new("force_alarm").with("is_disk", is_disk).with("on", on));
         }
     }
-    match code {
-        "node()" | "erlang:node()" => of_node(Expression::Node),
+    changes::request(&erlang::parse(written).ok()?)
+}
+
+/// The value of supported code. `row` is the node's answer. The value of a change is `ok`.
+pub(super) fn evaluate(code: &str, row: &Value) -> String {
+    READERS.iter().find_map(|(_, read)| read(&compact(code)?, row)).unwrap_or_else(|| "ok".to_owned())
+}
+
+fn of_environment(code: &str, row: &Value) -> Option<String> {
+    let code = code.strip_suffix(')')?;
+    if let Some(feature) = code.strip_prefix("rabbit_deprecated_features:is_permitted(") {
+        return Some(is_permitted(row, feature).to_string());
+    }
+    let name = code.strip_prefix("application:get_env(rabbit,")?;
+    let found = row["rabbit"].get(name).map(|value| format!("{{ok,{}}}", super::terms::setting(name, value)));
+    found.or_else(|| Some("undefined".to_owned()))
+}
+
+fn of_node(code: &str, row: &Value) -> Option<String> {
+    let number = |pointer| row.pointer(pointer).and_then(Value::as_u64).unwrap_or(0).to_string();
+    let quoted = |value| format!("{:?}", text(value));
+    let applications = texts(&row["active_plugins"]).into_iter().chain(["rabbit".to_owned()]);
+    Some(match code {
+        "node()" | "erlang:node()" => atom(&row["node"]),
         // No-ops: these maintain RabbitMQ's caches, statistics and processes, which Warren does not have.
         "ok"
         | "ssl:clear_pem_cache()"
@@ -107,128 +84,86 @@ pub(super) fn find(code: &str) -> Option<(Request, Expression)> {
         | "[erlang:garbage_collect(P)||P<-processes()]"
         | "[erlang:garbage_collect(P)||P<-erlang:processes()]"
         | "lists:foreach(fun(P)->erlang:garbage_collect(P)end,processes())"
-        | "lists:foreach(fun(P)->erlang:garbage_collect(P)end,erlang:processes())" => of_node(Expression::Fixed("ok")),
-        "true" => of_node(Expression::Fixed("true")),
-        "rabbit_misc:version()" | "rabbit:version()" => of_node(Expression::Version),
-        "{ok,V}=application:get_key(rabbit,vsn),V" => of_node(Expression::Version),
-        "application:get_key(rabbit,vsn)" => of_node(Expression::VersionKey),
+        | "lists:foreach(fun(P)->erlang:garbage_collect(P)end,erlang:processes())" => "ok".to_owned(),
+        "true" => "true".to_owned(),
+        "rabbit_misc:version()" | "rabbit:version()" => format!("{RABBITMQ_VERSION:?}"),
+        "{ok,V}=application:get_key(rabbit,vsn),V" => format!("{RABBITMQ_VERSION:?}"),
+        "application:get_key(rabbit,vsn)" => format!("{{ok,{RABBITMQ_VERSION:?}}}"),
         "rabbit:is_running()" | "rabbit:is_running(node())" | "rabbit_nodes:is_running(node(),rabbit)" => {
-            of_node(Expression::IsRunning)
+            (row["is_running"] == true).to_string()
         }
-        "rabbit_nodes:reached_target_cluster_size()" => of_node(Expression::AllRun),
-        "rabbit_alarm:get_alarms()" => of_node(Expression::Alarms),
-        "rabbit_disk_monitor:get_disk_free()" => of_node(Expression::Number("/disk_free")),
-        "rabbit_disk_monitor:get_disk_free_limit()" => of_node(Expression::Number("/disk_free_limit")),
-        "vm_memory_monitor:get_memory_limit()" => of_node(Expression::Number("/vm_memory_high_watermark_limit")),
-        "vm_memory_monitor:get_process_memory()" | "erlang:memory(total)" => {
-            of_node(Expression::Number("/memory_used"))
+        "rabbit_nodes:reached_target_cluster_size()" => (count(row, "away") == 0).to_string(),
+        "rabbit_alarm:get_alarms()" => list(items(&row["alarms"]).map(term)),
+        "rabbit_disk_monitor:get_disk_free()" => number("/disk_free"),
+        "rabbit_disk_monitor:get_disk_free_limit()" => number("/disk_free_limit"),
+        "vm_memory_monitor:get_memory_limit()" => number("/vm_memory_high_watermark_limit"),
+        "vm_memory_monitor:get_process_memory()" | "erlang:memory(total)" => number("/memory_used"),
+        "list_to_integer(os:getpid())" => number("/pid"),
+        "erlang:system_info(process_count)" => number("/processes/used"),
+        "erlang:system_info(process_limit)" => number("/processes/limit"),
+        "length(rabbit_amqqueue:list())" => number("/totals/queue_count"),
+        "length(rabbit_vhost:list_names())" | "length(rabbit_vhost:list())" => number("/totals/virtual_host_count"),
+        "os:getpid()" => quoted(&row["pid"]),
+        "rabbit_mnesia:dir()" | "rabbit:data_dir()" | "mnesia:system_info(directory)" => quoted(&row["data_directory"]),
+        "rabbit:log_locations()" => list(items(&row["log_files"]).map(quoted)),
+        "rabbit_plugins:active()" => list(items(&row["active_plugins"]).map(atom)),
+        "application:which_applications()" => {
+            list(applications.map(|name| format!("{{{name},{name:?},{RABBITMQ_VERSION:?}}}")))
         }
-        "list_to_integer(os:getpid())" => of_node(Expression::Number("/pid")),
-        "erlang:system_info(process_count)" => of_node(Expression::Number("/processes/used")),
-        "erlang:system_info(process_limit)" => of_node(Expression::Number("/processes/limit")),
-        "length(rabbit_amqqueue:list())" => of_node(Expression::Number("/totals/queue_count")),
-        "length(rabbit_vhost:list_names())" | "length(rabbit_vhost:list())" => {
-            of_node(Expression::Number("/totals/virtual_host_count"))
-        }
-        "os:getpid()" => of_node(Expression::Text("pid")),
-        "rabbit_mnesia:dir()" | "rabbit:data_dir()" | "mnesia:system_info(directory)" => {
-            of_node(Expression::Text("data_directory"))
-        }
-        "rabbit:log_locations()" => of_node(Expression::Texts("log_files")),
-        "rabbit_plugins:active()" => of_node(Expression::Plugins),
-        "application:which_applications()" => of_node(Expression::Applications),
-        "lists:keymember(rabbit,1,application:which_applications())" => of_node(Expression::IsRunning),
-        "erlang:memory()" => of_node(Expression::Memory),
-        "rabbit_nodes:cluster_name()" => of_cluster(Expression::ClusterName),
+        "lists:keymember(rabbit,1,application:which_applications())" => (row["is_running"] == true).to_string(),
+        "erlang:memory()" => format!("[{{total,{}}}]", number("/memory_used")),
+        _ => return None,
+    })
+}
+
+fn of_cluster(code: &str, row: &Value) -> Option<String> {
+    let nodes = |key: &str| list(items(&row[key]).map(atom));
+    Some(match code {
+        "rabbit_nodes:cluster_name()" => term(&row["cluster_name"]),
         "rabbit_nodes:all_running()"
         | "rabbit_nodes:list_running()"
         | "rabbit_mnesia:cluster_nodes(running)"
-        | "rabbit_node_monitor:alive_rabbit_nodes()" => of_cluster(Expression::Nodes("running_nodes")),
+        | "rabbit_node_monitor:alive_rabbit_nodes()" => nodes("running_nodes"),
         "rabbit_nodes:all()" | "rabbit_nodes:list_members()" | "rabbit_mnesia:cluster_nodes(all)" => {
-            of_cluster(Expression::Nodes("disk_nodes"))
+            nodes("disk_nodes")
         }
         "length(rabbit_nodes:all_running())"
         | "length(rabbit_nodes:list_running())"
-        | "length(rabbit_mnesia:cluster_nodes(running))" => of_cluster(Expression::Count("running_nodes")),
+        | "length(rabbit_mnesia:cluster_nodes(running))" => count(row, "running_nodes").to_string(),
         "length(rabbit_nodes:all())"
         | "length(rabbit_nodes:list_members())"
-        | "length(rabbit_mnesia:cluster_nodes(all))" => of_cluster(Expression::Count("disk_nodes")),
-        "nodes()" | "erlang:nodes()" => of_cluster(Expression::OthersRunning),
-        "rabbit_node_monitor:partitions()" => of_cluster(Expression::Fixed("[]")),
-        "rabbit_mnesia:status()" | "rabbit_db_cluster:cli_cluster_status()" => of_cluster(Expression::ClusterStatus),
-        "rabbit_mnesia:is_clustered()" | "rabbit_db_cluster:is_clustered()" => of_cluster(Expression::IsClustered),
-        _ => {
-            let request = changes::request(&erlang::parse(written).ok()?)?;
-            Some((request, Expression::Fixed("ok")))
+        | "length(rabbit_mnesia:cluster_nodes(all))" => count(row, "disk_nodes").to_string(),
+        "nodes()" | "erlang:nodes()" => {
+            list(items(&row["running_nodes"]).filter(|name| **name != row["node"]).map(atom))
         }
-    }
-}
-
-/// The expression's value in Erlang syntax. `row` is the node's answer.
-pub(super) fn evaluate(expression: &Expression, row: &Value) -> String {
-    let list = |items: Vec<String>| format!("[{}]", items.join(","));
-    let texts = |name: &str| -> Vec<String> {
-        let items = row.get(name).and_then(Value::as_array).into_iter().flatten();
-        items.filter_map(Value::as_str).map(str::to_owned).collect()
-    };
-    match expression {
-        Expression::Node => atom(row.get("node").and_then(Value::as_str).unwrap_or_default()),
-        Expression::Fixed(text) => (*text).to_owned(),
-        Expression::Version => format!("\"{RABBITMQ_VERSION}\""),
-        Expression::VersionKey => format!("{{ok,\"{RABBITMQ_VERSION}\"}}"),
-        Expression::IsRunning => (row.get("is_running") == Some(&json!(true))).to_string(),
-        Expression::AllRun => texts("away").is_empty().to_string(),
-        Expression::IsClustered => (texts("disk_nodes").len() > 1).to_string(),
-        Expression::ClusterName => term(row.get("cluster_name").unwrap_or(&Value::Null)),
-        Expression::Nodes(field) => list(texts(field).iter().map(|name| atom(name)).collect()),
-        Expression::Alarms => list(texts("alarms").iter().map(|text| term(&json!(text))).collect()),
-        Expression::Number(field) => row.pointer(field).and_then(Value::as_u64).unwrap_or(0).to_string(),
-        Expression::Count(field) => texts(field).len().to_string(),
-        Expression::OthersRunning => {
-            let own = row.get("node").and_then(Value::as_str).unwrap_or_default();
-            let others = texts("running_nodes").into_iter().filter(|name| name != own);
-            list(others.map(|name| atom(&name)).collect())
-        }
-        Expression::Text(field) => match row.get(field) {
-            Some(Value::String(text)) => format!("{text:?}"),
-            other => format!("\"{}\"", other.unwrap_or(&Value::Null)),
-        },
-        Expression::Texts(field) => list(texts(field).iter().map(|text| format!("{text:?}")).collect()),
-        Expression::Plugins => list(texts("active_plugins").iter().map(|name| atom(name)).collect()),
-        Expression::Applications => {
-            let plugins = texts("active_plugins");
-            let names = plugins.iter().map(String::as_str).chain(["rabbit"]);
-            list(names.map(|name| format!("{{{name},\"{name}\",\"{RABBITMQ_VERSION}\"}}")).collect())
-        }
-        Expression::ClusterStatus => {
-            let nodes = |field| list(texts(field).iter().map(|name| atom(name)).collect());
+        "rabbit_node_monitor:partitions()" => "[]".to_owned(),
+        "rabbit_mnesia:status()" | "rabbit_db_cluster:cli_cluster_status()" => {
             format!("[{{nodes,[{{disc,{}}}]}},\n {{running_nodes,{}}}]", nodes("disk_nodes"), nodes("running_nodes"))
         }
-        Expression::Memory => {
-            let used = row.get("memory_used").and_then(Value::as_u64).unwrap_or(0);
-            format!("[{{total,{used}}}]")
+        "rabbit_mnesia:is_clustered()" | "rabbit_db_cluster:is_clustered()" => {
+            (count(row, "disk_nodes") > 1).to_string()
         }
-        Expression::IsPermitted(feature) => is_permitted(row, feature).to_string(),
-        Expression::Setting(name) => match row.get("rabbit").and_then(|settings| settings.get(name)) {
-            Some(value) => format!("{{ok,{}}}", super::terms::setting(name, value)),
-            None => "undefined".to_owned(),
-        },
-    }
+        _ => return None,
+    })
 }
 
-/// Whether Erlang writes an atom of this name without quotes.
-pub(super) fn is_plain_atom(name: &str) -> bool {
-    name.starts_with(|c: char| c.is_ascii_lowercase())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '@')
+fn count(row: &Value, key: &str) -> usize {
+    items(&row[key]).count()
+}
+
+fn list(items: impl Iterator<Item = String>) -> String {
+    format!("[{}]", items.collect::<Vec<_>>().join(","))
 }
 
 /// The atom as Erlang writes it.
-pub(super) fn atom(name: &str) -> String {
-    if is_plain_atom(name) { name.to_owned() } else { format!("'{}'", name.escape_default()) }
+fn atom(name: &Value) -> String {
+    word(&text(name)).unwrap_or_else(|| format!("'{}'", text(name).escape_default()))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -264,11 +199,11 @@ mod tests {
             ("application:get_env(rabbit, channel_max_per_node).", &environment, "{ok,infinity}"),
             ("application:get_env(rabbit, nosuch).", &environment, "undefined"),
         ] {
-            let (_, expression) = find(code).expect(code);
-            assert_eq!(evaluate(&expression, row), expected, "{code}");
+            request(code).expect(code);
+            assert_eq!(evaluate(code, row), expected, "{code}");
         }
         for code in ["node()", "rabbit_amqqueue:list().", "os:cmd(\"ls\").", ""] {
-            assert_eq!(find(code), None, "{code}");
+            assert_eq!(request(code), None, "{code}");
         }
     }
 }

@@ -2,13 +2,25 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{
-    line::{Common, Formatter},
-    plan::Columns,
-};
+use super::line::{Common, Formatter};
+
+#[derive(Debug, Default)]
+pub(super) struct Columns {
+    /// Empty: the fields of the first row.
+    pub(super) names: Vec<String>,
+    /// Whether the table is drawn with a frame if the command line names no formatter.
+    pub(super) framed: bool,
+}
+
+impl Columns {
+    /// `names` are separated by spaces.
+    pub(super) fn of(names: &str, framed: bool) -> Self {
+        Self { names: names.split_whitespace().map(str::to_owned).collect(), framed }
+    }
+}
 
 /// The output options from the command line.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Style {
     formatter: Option<Formatter>,
     pub(super) banner: bool,
@@ -33,6 +45,8 @@ impl Style {
     }
 
     pub(super) fn rows(self, columns: &Columns, rows: &[Value]) -> String {
+        let all = || entries(rows.first().unwrap_or(&Value::Null)).map(|(name, _)| name.clone()).collect();
+        let names = if columns.names.is_empty() { all() } else { columns.names.clone() };
         let usual = if columns.framed { Formatter::PrettyTable } else { Formatter::Table };
         let formatter = self.formatter.unwrap_or(usual);
         if formatter == Formatter::Json {
@@ -40,7 +54,7 @@ impl Style {
                 .iter()
                 .map(|row| {
                     let field = |name: &String| (name.clone(), row.get(name).cloned().unwrap_or(Value::Null));
-                    Value::Object(columns.names.iter().map(field).collect::<Map<_, _>>()).to_string()
+                    Value::Object(names.iter().map(field).collect::<Map<_, _>>()).to_string()
                 })
                 .collect();
             let end = if objects.is_empty() { "" } else { "\n" };
@@ -49,23 +63,23 @@ impl Style {
         if formatter == Formatter::Erlang {
             let field =
                 |row: &Value, name: &String| format!("{{{name},{}}}", term(row.get(name).unwrap_or(&Value::Null)));
-            let fields = |row: &Value| columns.names.iter().map(|name| field(row, name)).collect::<Vec<_>>();
+            let fields = |row: &Value| names.iter().map(|name| field(row, name)).collect::<Vec<_>>();
             let rows: Vec<String> = rows.iter().map(|row| format!("[{}]", fields(row).join(","))).collect();
             return format!("[{}]\n", rows.join(",\n "));
         }
 
         let lines: Vec<Vec<String>> = rows
             .iter()
-            .map(|row| columns.names.iter().map(|name| row.get(name).map_or_else(String::new, cell)).collect())
+            .map(|row| names.iter().map(|name| row.get(name).map_or_else(String::new, cell)).collect())
             .collect();
         // As in rabbitmqctl, an empty listing has no header.
         if lines.is_empty() {
             return String::new();
         }
-        let headings = self.headings.then_some(columns.names.as_slice());
+        let headings = self.headings.then_some(names.as_slice());
         match formatter {
             // As in rabbitmqctl, `pretty_table` has a header even with `-s`.
-            Formatter::PrettyTable => framed(Some(&columns.names), &lines),
+            Formatter::PrettyTable => framed(Some(&names), &lines),
             Formatter::Csv => joined(headings, &lines, ",", |text| format!("\"{}\"", text.replace('"', "\"\""))),
             Formatter::Table | Formatter::Json | Formatter::Erlang => joined(headings, &lines, "\t", str::to_owned),
         }
@@ -112,6 +126,42 @@ impl Style {
     }
 }
 
+/// Replaces each `{key}` of the template with the [`text`] of that field.
+pub(super) fn fill<'a>(template: &str, field: impl Fn(&str) -> Option<&'a Value>) -> String {
+    let filled = |part: &str| match part.split_once('}') {
+        Some((key, rest)) => field(key).map(text).unwrap_or_default() + rest,
+        None => part.to_owned(),
+    };
+    template.split('{').map(filled).collect()
+}
+
+/// Fills a template from a row. `{a.b}` is the field `b` of the field `a`.
+pub(super) fn line(template: &str, row: &Value) -> String {
+    fill(template, |path| path.split('.').try_fold(row, Value::get))
+}
+
+/// A value within a sentence: without quotes, and a list with commas.
+pub(super) fn text(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        Value::Array(_) => texts(value).join(", "),
+        other => other.to_string(),
+    }
+}
+
+pub(super) fn texts(list: &Value) -> Vec<String> {
+    items(list).map(text).collect()
+}
+
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+pub(super) fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
+
 fn joined(headings: Option<&[String]>, lines: &[Vec<String>], between: &str, quote: fn(&str) -> String) -> String {
     let line = |fields: &[String]| fields.iter().map(|field| quote(field)).collect::<Vec<_>>().join(between) + "\n";
     headings.into_iter().map(line).chain(lines.iter().map(|fields| line(fields))).collect()
@@ -155,12 +205,11 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// The value's text if it is a plain word. In lists, such as tags, RabbitMQ prints these as atoms.
-fn word(value: &Value) -> Option<String> {
-    let text = value.as_str()?;
-    let is_word = text.starts_with(|c: char| c.is_ascii_lowercase())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '@');
-    is_word.then(|| text.to_owned())
+/// The name, if Erlang writes an atom of this name without quotes. In lists, such as tags, RabbitMQ prints these as atoms.
+pub(super) fn word(name: &str) -> Option<String> {
+    let is_word = name.starts_with(|c: char| c.is_ascii_lowercase())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '@');
+    is_word.then(|| name.to_owned())
 }
 
 /// Formats a value as an Erlang term.
@@ -171,7 +220,9 @@ pub(super) fn term(value: &Value) -> String {
         Value::Bool(value) => value.to_string(),
         Value::Number(value) => value.to_string(),
         Value::String(text) => format!("<<\"{}\">>", plain(text).replace('"', "\\\"")),
-        Value::Array(items) => list(items.iter().map(|item| word(item).unwrap_or_else(|| term(item))).collect()),
+        Value::Array(items) => {
+            list(items.iter().map(|item| item.as_str().and_then(word).unwrap_or_else(|| term(item))).collect())
+        }
         Value::Object(fields) => {
             let field = |(name, value): (&String, &Value)| format!("{{{name},{}}}", term(value));
             list(fields.iter().map(field).collect())

@@ -3,7 +3,7 @@
 //! The arguments, the environment and a node's rows go in, text and an exit status come out. Only finding the node looks
 //! at this machine, and `broker/src/bin/warren/ctl.rs` calls it.
 //! Output follows rabbitmqctl where scripts read it: a banner, a header row, tab-separated fields. `-q`
-//! omits the banner, `-s` also the header. Exit statuses are those of [`status`].
+//! omits the banner, `-s` also the header. Exit statuses are sysexits, as rabbitmqctl uses them.
 
 use std::{
     ffi::OsString,
@@ -13,21 +13,20 @@ use std::{
 };
 
 use clap::error::ErrorKind;
-use serde_json::{Value, json};
+use serde_json::Value;
 use warren_admin_api::naming;
-use warren_admin_api::{
-    CertificateRow, ClusterStatusRow, ImportedRow, Listener, MemberRow, NodeCall, ProcessRow, Request, StatusRow,
-    status,
-};
-use warren_config::{self as config, Address, Config, Secret};
-use warren_core::auth::{Algorithm, PasswordHash};
+use warren_admin_api::{Cause, Failure, MemberRow, ProcessRow, Request};
+use warren_config::{self as config, Address, Config};
 use warren_core::metadata::policy::{Definition, is_without_effect};
 
 mod checks;
+mod command;
+mod commands;
 mod expressions;
 mod format;
 mod line;
 mod migration;
+mod output;
 mod plan;
 mod plugins;
 mod report;
@@ -35,9 +34,10 @@ mod terms;
 #[cfg(test)]
 mod tests;
 
-use format::{Style, plain_lines};
-use line::{Diagnostic, Plugins};
-use plan::{Plan, Show};
+use format::{items, plain_lines};
+pub use line::command;
+use output::Shown;
+use plan::Plan;
 use plugins::EnabledPlugins;
 pub use plugins::PluginChange;
 
@@ -52,16 +52,15 @@ pub struct Invocation {
     called: String,
     /// The address of the node that the command is about. For `join_cluster` this is the joining node, and
     /// [`Invocation::node`] is a member of the cluster to join.
-    own: String,
+    pub own: String,
     /// Whether the command line or the environment names a node.
-    names_node: bool,
+    pub names_node: bool,
     /// The name of the cluster, and the secret and TLS files that authenticate calls.
     pub cluster: config::Cluster,
     /// Whether the command waits for a local node that has yet to make its cookie. It must then be parsed again.
     pub awaits_cookie: bool,
     /// How long to wait for the answer, or how long to retry if the command waits for a state.
     pub timeout: Duration,
-    style: Style,
     plan: Plan,
     /// The local node's configuration, if the command works on its data while it is stopped.
     stopped: Option<Config>,
@@ -77,32 +76,53 @@ pub struct Exit {
     pub text: String,
 }
 
-/// The file that `backup` or `restore` works on.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BackupFile {
-    /// `None`: standard output or standard input.
-    pub path: Option<PathBuf>,
-    /// Whether the file is only checked, without calling a node.
-    pub verifies: bool,
+impl Exit {
+    pub fn success(text: impl Into<String>) -> Self {
+        Self { status: 0, text: text.into() }
+    }
+
+    fn new(cause: Cause, text: String) -> Self {
+        let status = match cause {
+            Cause::Refused | Cause::NotFound | Cause::Unreachable => Cause::Unavailable,
+            Cause::TimedOut => Cause::Temporary,
+            sysexit => sysexit,
+        };
+        Self { status: status as u8, text }
+    }
+
+    pub fn error(cause: Cause, text: &str) -> Self {
+        Self::new(cause, format!("Error:\n{text}\n"))
+    }
+
+    fn validation(cause: Cause, text: &str) -> Self {
+        Self::new(cause, format!("Error (argument validation): {text}\n"))
+    }
+
+    fn usage(text: &str) -> Self {
+        Self::validation(Cause::Usage, text)
+    }
+
+    fn version() -> Self {
+        Self::success(format!("{}\n", warren_core::RABBITMQ_VERSION))
+    }
+}
+
+impl From<Failure> for Exit {
+    fn from(failure: Failure) -> Self {
+        Self::error(failure.kind, &plain_lines(&failure.text))
+    }
+}
+
+impl From<Result<String, Self>> for Exit {
+    fn from(result: Result<String, Self>) -> Self {
+        result.map_or_else(|exit| exit, Self::success)
+    }
 }
 
 /// The field of exported definitions that is meant for the operator.
 #[derive(serde::Deserialize)]
 struct ExportWarning {
     warning: String,
-}
-
-/// Why a call has failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Failure {
-    /// The node answered with an error.
-    Refused {
-        status: u8,
-        text: String,
-    },
-    /// The node cannot be connected to, or does not respond on the connection.
-    Unreachable(String),
-    TimedOut,
 }
 
 /// What to do after a call.
@@ -123,27 +143,14 @@ impl Invocation {
         env: impl IntoIterator<Item = (String, String)>,
         read: impl Fn(&Path) -> io::Result<String>,
     ) -> Result<Self, Exit> {
-        let line = line::Line::read(args).map_err(|error| match error.kind() {
-            ErrorKind::DisplayVersion => Exit { status: 0, text: format!("{}\n", warren_core::RABBITMQ_VERSION) },
-            ErrorKind::DisplayHelp => Exit { status: 0, text: error.to_string() },
-            _ => Exit { status: status::USAGE, text: error.to_string() },
+        let (common, mut plan) = line::read(args.into_iter().collect()).map_err(|error| match error.kind() {
+            ErrorKind::DisplayVersion => Exit::version(),
+            ErrorKind::DisplayHelp => Exit::success(error.to_string()),
+            _ => Exit::new(Cause::Usage, error.to_string()),
         })?;
+        plan.complete()?;
         let mut env: Vec<(String, String)> = env.into_iter().collect();
-        let common = line.common;
         env.extend(common.erlang_cookie.clone().map(|cookie| ("RABBITMQ_ERLANG_COOKIE".to_owned(), cookie)));
-        let style = Style::of(&common);
-        let plan = plan::plan(line.command, common.vhost)?;
-        let ended = |text: String| Err(Exit { status: 0, text });
-        match plan.show {
-            Show::Text(text) => {
-                let banner = plan.banner.filter(|_| style.banner).map(|banner| banner + "\n");
-                return ended(banner.unwrap_or_default() + &text);
-            }
-            Show::Empty(columns) => return ended(style.rows(&columns, &[])),
-            Show::Hash(Some(password)) => return Err(hashed(&password, style)),
-            _ => {}
-        }
-
         let named = common.node.or_else(|| variable(&env, "WARREN_NODE"));
         let named = named.or_else(|| variable(&env, "RABBITMQ_NODENAME"));
         let file = common.config.clone().or_else(|| variable(&env, config::CONFIG_VARIABLE));
@@ -151,8 +158,8 @@ impl Invocation {
             .map_err(|error: config::Error| Exit { status: error.exit_code(), text: format!("{error}\n") })?;
         let plugins_file = plugins_file(&env, file.as_deref(), &config);
         let named = named.filter(|name| !is_local_node(name, &config));
-        if matches!(plan.show, Show::SecretHash) {
-            return ended(format!("{}\n", secret_hash(config.cluster.shared_secret())));
+        if plan.name == "erlang_cookie_hash" {
+            return Err(Exit::success(format!("{}\n", secret_hash(config.cluster.shared_secret()))));
         }
         let called = named.clone().unwrap_or_else(|| config.node.name.clone());
         let names_node = named.is_some();
@@ -167,11 +174,11 @@ impl Invocation {
                 }
             },
         };
-        let node = match &plan.joins {
+        let node = match plan.request.optional("existing") {
             Some(existing) => existing_address(existing, &config)?,
             None => own.clone(),
         };
-        let is_here = plan.joins.is_some() || plan.recovers.is_some();
+        let is_here = matches!(plan.name, "join_cluster" | "recover_lost_majority");
         let stopped = is_here.then(|| config.clone());
         let timeout = Duration::from_secs(common.timeout.unwrap_or(plan.timeout_s));
         let has_no_cookie = config.rabbitmq.config_dir.is_some() && config.cluster.secret.is_empty();
@@ -184,14 +191,13 @@ impl Invocation {
             names_node,
             cluster: config.cluster,
             timeout,
-            style,
             plan,
             stopped,
             plugins_file,
             enabled_plugins: EnabledPlugins::read(None),
         };
         if common.dry_run {
-            return ended(invocation.banner().unwrap_or_default());
+            return Err(Exit::success(invocation.banner().unwrap_or_default()));
         }
         Ok(invocation)
     }
@@ -199,8 +205,7 @@ impl Invocation {
     /// The request that looks up the target node's address by its name. It is sent to [`Invocation::node`] before the
     /// command's own request.
     pub fn node_lookup(&self) -> Option<Request> {
-        let name = self.lookup_name.clone()?;
-        Some(Request::FindNode { name })
+        Some(Request::new("find_node").with("name", self.lookup_name.clone()?))
     }
 
     /// The address to call, from the answer to [`Invocation::node_lookup`].
@@ -209,40 +214,27 @@ impl Invocation {
         match serde_json::from_value::<MemberRow>(row) {
             Ok(member) if member.address.is_empty() => Ok(self.own.clone()),
             Ok(member) => Ok(member.address),
-            Err(error) => Err(Failure::Unreachable(error.to_string())),
+            Err(error) => Err(Failure::new(Cause::Unreachable, error.to_string())),
         }
     }
 
     /// For plugin commands: the path of the enabled-plugins file. The caller reads the file, if it exists, and passes
     /// its content to [`Invocation::set_plugins`].
     pub fn plugins_file(&self) -> Option<&Path> {
-        matches!(self.plan.show, Show::Plugins(_)).then_some(&*self.plugins_file)
+        plugins::commands().iter().any(|command| self.is(command.plan.name)).then_some(&*self.plugins_file)
     }
 
     /// Sets the content of [`Invocation::plugins_file`]. Returns the result if the command needs no call to a node.
     pub fn set_plugins(&mut self, text: Option<&str>) -> Option<PluginChange> {
         self.enabled_plugins = EnabledPlugins::read(text);
-        let Show::Plugins(command) = &self.plan.show else {
-            return None;
-        };
         let file = self.plugins_file.display().to_string();
-        plugins::result_without_node(command, self.style, &self.called, &file, &self.enabled_plugins)
+        plugins::result_without_node(&self.plan, &self.called, &file, &self.enabled_plugins)
     }
 
     /// For `join_cluster`: the configuration of the joining node. The node must be stopped, and its data directory is
     /// given an id before the call.
     pub fn joins(&self) -> Option<&Config> {
-        self.stopped.as_ref().filter(|_| self.plan.joins.is_some())
-    }
-
-    /// The address of the node that the command is about, or of the node to send [`Invocation::node_lookup`] to.
-    pub fn own_address(&self) -> &str {
-        &self.own
-    }
-
-    /// Whether the command line or the environment names a node.
-    pub fn names_node(&self) -> bool {
-        self.names_node
+        self.stopped.as_ref().filter(|_| self.request().verb == "admit_node")
     }
 
     /// Records that the target node's process has answered at this address. For `join_cluster`, that process then
@@ -251,25 +243,15 @@ impl Invocation {
         self.lookup_name = None;
         self.own = address.to_owned();
         let other = std::mem::replace(&mut self.node, address.to_owned());
-        if self.plan.joins.take().is_some() {
-            self.plan.request = Request::Node(NodeCall::Join { address: other });
-            self.plan.show = Show::Done(String::new());
+        if self.joins().is_some() {
+            (self.plan.request.verb, self.plan.message) = ("join_cluster".to_owned(), "");
+            self.plan.request.set("address", other);
         }
     }
 
     /// Whether the node's process restarts to carry out the command. Such a request is repeated until it succeeds.
     pub fn is_order(&self) -> bool {
-        let orders = |call: &NodeCall| {
-            matches!(
-                call,
-                NodeCall::StopApp
-                    | NodeCall::StartApp
-                    | NodeCall::Reset { .. }
-                    | NodeCall::Join { .. }
-                    | NodeCall::ForceBoot
-            )
-        };
-        self.plan.joins.is_some() || matches!(self.request(), Request::Node(call) if orders(call))
+        matches!(self.plan.name, "stop_app" | "start_app" | "reset" | "force_reset" | "join_cluster" | "force_boot")
     }
 
     /// For a forced recovery: calls `recover` with the stopped local node's configuration and the survivors. If its
@@ -278,27 +260,25 @@ impl Invocation {
         &self,
         recover: impl FnOnce(&Config, &[String], bool) -> Result<String, String>,
     ) -> Option<Exit> {
-        let (config, (survivors, accept_loss)) = (self.stopped.as_ref()?, self.plan.recovers.as_ref()?);
-        Some(match recover(config, survivors, *accept_loss) {
-            Ok(report) if *accept_loss => Exit {
-                status: 0,
-                text: format!(
-                    "{report}Done. Do the same on the other survivor, if there is one, and start them.\n\
-                     Never start the removed nodes with the data that they have.\n"
-                ),
-            },
-            Ok(report) => Exit {
-                status: status::SOFTWARE,
-                text: format!("{report}Nothing was changed. To do this, call it again with --accept-loss.\n"),
-            },
-            Err(error) => Exit { status: status::SOFTWARE, text: format!("Error:\n{error}\n") },
+        let config = self.stopped.as_ref().filter(|_| self.is("recover_lost_majority"))?;
+        let accept_loss = self.request().is_set("accept_loss");
+        Some(match recover(config, &self.request().names("survivors"), accept_loss) {
+            Ok(report) if accept_loss => Exit::success(format!(
+                "{report}Done. Do the same on the other survivor, if there is one, and start them.\n\
+                 Never start the removed nodes with the data that they have.\n"
+            )),
+            Ok(report) => Exit::new(
+                Cause::Failed,
+                report + "Nothing was changed. To do this, call it again with --accept-loss.\n",
+            ),
+            Err(error) => Exit::error(Cause::Failed, &error),
         })
     }
 
     /// Builds the join request, once the data directory of the node in [`Invocation::joins`] has its id.
     pub fn set_data_dir_id(&mut self, data_dir_id: u64) -> Result<(), warren_admin_api::NoAddress> {
         if let Some(config) = self.joins() {
-            self.plan.request = Request::join(config, data_dir_id)?;
+            self.plan.request = Request::join(config, data_dir_id)?.with("existing", self.request().name("existing"));
         }
         Ok(())
     }
@@ -308,43 +288,30 @@ impl Invocation {
         &self.plan.request
     }
 
-    /// `Some` if a document must be read first: from this file, or from standard input for `Some(None)`.
-    pub fn wants_document(&self) -> Option<Option<&str>> {
-        self.plan.reads.as_ref().map(Option::as_deref)
+    /// Whether the command has this name.
+    pub fn is(&self, name: &str) -> bool {
+        self.plan.name == name
     }
 
-    /// Sets the document that [`Invocation::wants_document`] asks for.
+    /// The file that the command reads or writes; `None`: standard input or standard output.
+    pub fn file(&self) -> Option<&Path> {
+        self.plan.file.as_deref()
+    }
+
+    /// Sets the document of `import_definitions`.
     pub fn set_document(&mut self, text: String) {
-        if let Request::ImportDefinitions { definitions, .. } = &mut self.plan.request {
-            *definitions = text;
-        }
-    }
-
-    /// The file to write the exported definitions to; `None` if the output goes to standard output.
-    pub fn output_file(&self) -> Option<&str> {
-        match &self.plan.show {
-            Show::Document { file } => file.as_deref(),
-            _ => None,
-        }
-    }
-
-    /// For `backup` and `restore`: their file.
-    pub fn backup_file(&self) -> Option<&BackupFile> {
-        match &self.plan.show {
-            Show::Backup(file) => Some(file),
-            _ => None,
-        }
+        self.plan.request.set("text", text);
     }
 
     /// Whether to show a progress bar on a terminal.
     pub fn shows_progress(&self) -> bool {
-        self.style.banner
+        self.plan.style.banner
     }
 
     /// The output of a command that has succeeded. The notes are printed even with `-q`.
     pub fn done(&self, notes: &[String], message: &str) -> String {
         let notes: String = notes.iter().map(|note| format!("Note: {}\n", plain_lines(note))).collect();
-        let text = self.style.done(&self.called, &format!("{notes}{message}"));
+        let text = self.plan.style.done(&self.called, &format!("{notes}{message}"));
         if text.is_empty() { notes } else { text }
     }
 
@@ -358,25 +325,11 @@ impl Invocation {
     pub fn set_password(&mut self, text: &str) -> Result<(), Exit> {
         if text.is_empty() {
             // Refuse a missing password, typically an unset variable in a script: an empty one would lock the user out.
-            return Err(Exit {
-                status: match self.plan.request {
-                    Request::AddUser { .. } => status::DATA,
-                    _ => status::SOFTWARE,
-                },
-                text: "Error:\nPassword is not provided via argument or stdin\n".to_owned(),
-            });
+            let cause = if self.is("add_user") { Cause::Invalid } else { Cause::Failed };
+            return Err(Exit::error(cause, "Password is not provided via argument or stdin"));
         }
-        if matches!(self.plan.show, Show::Hash(None)) {
-            return Err(hashed(text.trim_end_matches(['\r', '\n']), self.style));
-        }
-        if let Request::AddUser { password, .. }
-        | Request::ChangePassword { password, .. }
-        | Request::Migrate { call: warren_admin_api::MigrateCall::Start { password, .. }, .. }
-        | Request::AuthenticateUser { password, .. } = &mut self.plan.request
-        {
-            *password = Secret::new(text.trim_end_matches(['\r', '\n']));
-        }
-        Ok(())
+        self.plan.request.set("password", text.trim_end_matches(['\r', '\n']));
+        if self.is("hash_password") { Err(output::hashed(&self.plan)) } else { Ok(()) }
     }
 
     /// Whether the command waits for a state, and calls the node until it is reached.
@@ -384,48 +337,35 @@ impl Invocation {
         self.plan.waits
     }
 
-    /// For `log_tail_stream`: how long to follow the log.
-    pub fn follows_log(&self) -> Option<Duration> {
-        match self.plan.show {
-            Show::LogStream(seconds) => Some(Duration::from_secs(seconds)),
-            _ => None,
-        }
-    }
-
-    /// Whether the tool resolves the host name itself, without calling a node (`resolve_hostname --offline`).
-    pub fn resolves_offline(&self) -> bool {
-        matches!(self.plan.show, Show::Addresses { offline: true, .. })
-    }
-
     /// The banner to print before the answer.
     pub fn banner(&self) -> Option<String> {
-        let banner = plain_lines(self.plan.banner.as_ref().filter(|_| self.style.banner)?);
-        let banner = banner.replace("{node}", &self.called);
-        let seconds = self.timeout.as_secs();
-        Some(match self.plan.request {
-            Request::ListQueues { .. } => format!("Timeout: {seconds}.0 seconds ...\n{banner}\n"),
-            _ => format!("{banner}\n"),
-        })
+        let is_shown = self.plan.style.banner && !self.plan.banner.is_empty();
+        is_shown.then(|| plain_lines(&self.fill(self.plan.banner, &Value::Null)) + "\n")
+    }
+
+    /// Like [`Plan::fill`], with the fields `called` and `timeout`.
+    fn fill(&self, template: &str, row: &Value) -> String {
+        let own = serde_json::json!({"called": self.called, "timeout": self.timeout.as_secs()});
+        format::fill(template, |key| own.get(key).or_else(|| self.request().get(key)).or_else(|| row.get(key)))
     }
 
     /// What to write to standard error after the node has answered with `rows`, also with `-q`: what was accepted but has
     /// no effect.
     pub fn warning(&self, rows: &[Value]) -> Option<String> {
-        let text = match (&self.plan.request, &self.plan.show) {
-            (Request::SetPolicy { definition, .. }, _) => {
-                let definition: Definition = serde_json::from_str(definition).ok()?;
+        let text = match self.plan.name {
+            "set_policy" | "set_operator_policy" => {
+                let definition: Definition = serde_json::from_str(self.request().name("definition")).ok()?;
                 let idle = definition.keys().map(String::as_str).filter(|key| is_without_effect(key));
                 let idle = Some(idle.collect::<Vec<_>>().join(", ")).filter(|idle| !idle.is_empty())?;
                 format!("the policy is kept, but these of its keys have no effect: {idle}")
             }
-            (_, Show::Document { .. }) => {
+            "export_definitions" => {
                 let text: String = rows.iter().filter_map(Value::as_str).collect();
                 warren_admin_api::json::read::<ExportWarning>(&text).ok()?.warning
             }
-            (
-                _,
-                Show::Diagnostic(Diagnostic::RotateLogs | Diagnostic::ForceGc { .. } | Diagnostic::SyncQueue { .. }),
-            ) => "this command has no effect: what it is for is absent or automatic in Warren".to_owned(),
+            "rotate_logs" | "force_gc" | "sync_queue" => {
+                "this command has no effect: what it is for is absent or automatic in Warren".to_owned()
+            }
             _ => return None,
         };
         Some(format!("warning: {}\n", plain_lines(&text)))
@@ -433,243 +373,63 @@ impl Invocation {
 
     /// Decides from a call's outcome what to do next.
     pub fn judge(&self, outcome: Result<Vec<Value>, Failure>) -> Next {
-        match outcome {
-            Ok(rows) => self.show(&rows),
-            Err(Failure::Unreachable(_)) if matches!(self.plan.show, Show::Ended { idempotent: true, .. }) => {
-                Next::Exit(Exit { status: 0, text: format!("Node {} is no longer running\n", self.called) })
-            }
-            Err(_) if let Show::Plugins(command @ Plugins::List { .. }) = &self.plan.show => {
-                Next::Exit(plugins::result_from_node(command, self.style, &self.called, &self.enabled_plugins, None))
-            }
-            Err(Failure::Refused { status, text }) => {
-                // While a node starts or is stopped, health checks fail with their usual status.
-                let is_check = matches!(self.plan.show, Show::Diagnostic(_));
-                let status = match status {
-                    status::TEMPORARY | status::USAGE if is_check => status::UNAVAILABLE,
-                    other => other,
-                };
-                self.failed(status, format!("Error:\n{}\n", plain_lines(&text)))
-            }
-            Err(Failure::Unreachable(text)) => {
-                let text = format!("Error: unable to perform an operation on node '{}'. {text}\n", self.called);
-                self.failed(status::UNAVAILABLE, text)
-            }
-            Err(Failure::TimedOut) => Next::Exit(self.timed_out()),
-        }
-    }
-
-    fn failed(&self, status: u8, text: String) -> Next {
-        let passing = matches!(status, status::UNAVAILABLE | status::TEMPORARY);
-        let exit = Exit { status, text };
-        if passing && self.plan.waits { Next::Again(exit) } else { Next::Exit(exit) }
-    }
-
-    fn timed_out(&self) -> Exit {
-        let (node, seconds) = (&self.called, self.timeout.as_secs());
-        let text = format!("Error: operation on node {node} timed out. Timeout value used: {seconds} s\n");
-        Exit { status: status::TEMPORARY, text }
-    }
-
-    fn show(&self, rows: &[Value]) -> Next {
-        let first = || rows.first().cloned().unwrap_or(Value::Null);
-        let text = match &self.plan.show {
-            Show::Rows { columns } => self.style.rows(columns, rows),
-            Show::Message if self.style.is_json() => format!("{}\n", json!({"result": "ok", "message": first()})),
-            Show::Message => {
-                let message = first();
-                let fields = message.as_object().into_iter().flatten();
-                let rows: Vec<Value> = fields.map(|(key, value)| json!({"keys": key, "values": value})).collect();
-                let names = ["keys", "values"].map(str::to_owned).to_vec();
-                self.style.rows(&plan::Columns { names, framed: true }, &rows)
-            }
-            Show::Deprecated(columns) => {
-                let row = |(name, phase, state)| serde_json::json!({"name": name, "deprecation_phase": phase, "state": state});
-                self.style.rows(columns, &warren_admin_api::deprecated(&first()).map(row))
-            }
-            Show::Tracking(columns) => self.style.rows(columns, &[]),
-            Show::ClusterStatus => self.style.report(&first(), report::cluster_status),
-            Show::Status(_) if !has_started(&first()) => return Next::Exit(not_running()),
-            Show::Diagnostic(check) if !has_started(&first()) && !checks::works_while_stopped(check) => {
-                return Next::Exit(not_running());
-            }
-            Show::Status(unit) => {
-                let mut row = first();
-                // The node does not read the file of enabled plugins, so the tool fills in its path.
-                if let Some(fields) = row.as_object_mut().filter(|_| !self.names_node) {
-                    let file = self.plugins_file.display().to_string();
-                    fields.insert("enabled_plugin_file".to_owned(), file.into());
-                }
-                self.style.report(&row, |row, banner| report::status(row, banner, *unit))
-            }
-            Show::Done(message) => self.style.done(&self.called, message),
-            Show::Result(text) => {
-                let text = text.replace("{node}", &self.called);
-                self.style.result(&text, &json!({"result": "ok", "message": text}))
-            }
-            Show::Field(name) => {
-                let row = first();
-                let text = row.get(name).and_then(Value::as_str).unwrap_or_default();
-                let json = json!({"result": "ok", "node": self.called, "value": text, "message": text});
-                if self.style.is_json() { format!("{json}\n") } else { format!("{text}\n") }
-            }
-            Show::Variables => {
-                let variables = first();
-                let pairs = variables.as_object().into_iter().flatten();
-                let lines: Vec<String> =
-                    pairs.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect();
-                let json = json!({"result": "ok", "node": self.called, "variables": variables});
-                self.style.result(&lines.join("\n"), &json)
-            }
-            Show::Addresses { hostname, .. } if rows.is_empty() => {
-                return self.failed(status::DATA, format!("Error:\nHostname {hostname} does not resolve\n"));
-            }
-            Show::Addresses { hostname, family, .. } => {
-                let lines: Vec<&str> = rows.iter().filter_map(Value::as_str).collect();
-                let json = json!({
-                    "result": "ok",
-                    "node": self.called,
-                    "hostname": hostname,
-                    "address_family": family,
-                    "addresses": rows,
-                });
-                self.style.result(&lines.join("\n"), &json)
-            }
-            Show::Migrations => self.style.report(&rows.into(), |_, _| migration::report(rows, self.style)),
-            Show::Lines => rows.iter().filter_map(Value::as_str).map(|line| format!("{line}\n")).collect(),
-            Show::Diagnostic(check) => return Next::Exit(self.check_exit(checks::judge(check, &status_row(first())))),
-            Show::Plugins(command) => {
-                let row = status_row(first());
-                return Next::Exit(plugins::result_from_node(
-                    command,
-                    self.style,
-                    &row.node,
-                    &self.enabled_plugins,
-                    Some(&row),
-                ));
-            }
-            Show::Deleted => {
-                let messages = first().get("messages").and_then(Value::as_u64).unwrap_or(0);
-                let text = format!("Queue was successfully deleted with {messages} ready messages");
-                self.style.result(&text, &json!({"result": "ok", "message": text}))
-            }
-            Show::Closed => {
-                let count = first().get("connections").and_then(Value::as_u64).unwrap_or(0);
-                let text = format!("Closed {count} connections");
-                self.style.result(&text, &json!({"message": text}))
-            }
-            Show::Online(wanted) => {
-                let row: ClusterStatusRow = serde_json::from_value(first()).unwrap_or_default();
-                if row.running_nodes.len() < *wanted {
-                    let text = format!("Error:\n{} of {wanted} nodes are online\n", row.running_nodes.len());
-                    return Next::Again(Exit { status: status::TEMPORARY, text });
-                }
-                self.style.done(&self.called, "")
-            }
-            Show::Certificates { seconds, within } => {
-                let rows = rows.iter().cloned();
-                let rows = rows.filter_map(|row| serde_json::from_value::<CertificateRow>(row).ok());
-                let late: Vec<String> = rows
-                    .filter(|row| row.expires_in <= *seconds)
-                    .map(|row| format!("{} ({}): {}\n", row.file, row.subject, row.validity))
-                    .collect();
-                if !late.is_empty() {
-                    return Next::Exit(Exit {
-                        status: status::UNAVAILABLE,
-                        text: format!("Error:\nCertificates that are expired or expire soon:\n{}", late.concat()),
-                    });
-                }
-                let text = format!("No certificates are expiring within {within}.");
-                self.style.result(&text, &json!({"result": "ok"}))
-            }
-            Show::Document { .. } => rows.iter().filter_map(Value::as_str).collect::<String>() + "\n",
-            Show::Imported => {
-                let ImportedRow { changed, notes } = serde_json::from_value(first()).unwrap_or_default();
-                let message = format!("Successfully imported definitions: {changed} entries made or changed");
-                self.done(&notes, &message)
-            }
-            Show::Ended { waits, says, .. } => {
-                let process: ProcessRow = serde_json::from_value(first()).unwrap_or_default();
-                let text = if *says {
-                    let (node, pid) = (&process.node, process.pid);
-                    format!("RabbitMQ node {node} running at PID {pid} successfully shut down\n")
-                } else {
-                    String::new()
-                };
-                let exit = Exit { status: 0, text };
-                return if *waits { Next::AwaitEnd(process, exit) } else { Next::Exit(exit) };
-            }
-            Show::Environment => self.style.report(&first(), |row, banner| {
-                let banner = if banner { "Application environment ...\n" } else { "" };
-                banner.to_owned() + &terms::environment(row)
-            }),
-            Show::Value(expression) => expressions::evaluate(expression, &first()) + "\n",
-            Show::Report => report::all(self.style, rows),
-            Show::Text(text) => text.clone(),
-            Show::Hash(_) | Show::Empty(_) | Show::SecretHash | Show::LogStream(_) | Show::Backup(_) => String::new(),
+        let rows = match outcome {
+            Ok(rows) => rows,
+            // Plugins are also listed while the node is down.
+            Err(_) if self.is("list") => Vec::new(),
+            Err(failure) if self.plan.waits && failure.is_retryable() => return Next::Again(self.failed(failure)),
+            Err(failure) => return Next::Exit(self.failed(failure)),
         };
-        Next::Exit(Exit { status: 0, text })
+        let (plan, request, first) = (&self.plan, self.request(), rows.first().unwrap_or(&Value::Null));
+        let shown = Shown { invocation: self, plan, request, style: plan.style, rows: &rows, first };
+        match plan.output.unwrap_or(output::done)(&shown) {
+            Ok(text) if request.verb == "stop" && !request.is_set("no_wait") => {
+                Next::AwaitEnd(serde_json::from_value(first.clone()).unwrap_or_default(), Exit::success(text))
+            }
+            Err(exit) if plan.waits => Next::Again(exit),
+            printed => Next::Exit(printed.into()),
+        }
     }
 
-    fn check_exit(&self, finding: checks::CheckResult) -> Exit {
-        let checks::CheckResult { is_healthy, text, json } = finding;
-        let shown = self.style.result(&text, &json);
-        if is_healthy {
-            return Exit { status: 0, text: shown };
+    /// The end of a command whose call has failed.
+    pub fn failed(&self, Failure { kind, text }: Failure) -> Exit {
+        let (node, seconds) = (&self.called, self.timeout.as_secs());
+        match kind {
+            Cause::Unreachable if self.request().is_set("idempotent") => {
+                Exit::success(format!("Node {node} is no longer running\n"))
+            }
+            Cause::Unreachable => {
+                Exit::new(kind, format!("Error: unable to perform an operation on node '{node}'. {text}\n"))
+            }
+            Cause::TimedOut => {
+                Exit::new(kind, format!("Error: operation on node {node} timed out. Timeout value used: {seconds} s\n"))
+            }
+            // While a node starts or is stopped, health checks fail with their usual status.
+            Cause::Temporary | Cause::Usage if self.plan.check.is_some() => {
+                Failure::new(Cause::Unavailable, text).into()
+            }
+            _ => Failure { kind, text }.into(),
         }
-        Exit { status: status::UNAVAILABLE, text: format!("Error:\n{shown}") }
     }
 
     /// Addresses that [`Invocation::judge`] expects to be reachable: the node's listeners, if the command is
     /// `check_port_connectivity`. `node` is the address at which the node answered.
     pub fn ports_to_connect(&self, rows: &[Value], node: &str) -> Vec<String> {
-        let Show::Diagnostic(Diagnostic::CheckPortConnectivity { address }) = &self.plan.show else {
-            return Vec::new();
+        let called = node.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host).trim_matches(['[', ']']);
+        let place = |listener: &Value| {
+            let interface = listener["interface"].as_str().filter(|host| !matches!(*host, "0.0.0.0" | "::" | "[::]"));
+            let (host, port) = (self.request().optional("address").or(interface).unwrap_or(called), &listener["port"]);
+            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
         };
-        let row = status_row(rows.first().cloned().unwrap_or(Value::Null));
-        let host = |listener: &Listener| match (address, listener.interface.as_str()) {
-            (Some(address), _) => address.clone(),
-            (None, "0.0.0.0" | "::" | "[::]") => {
-                let called = node.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
-                called.trim_matches(['[', ']']).to_owned()
-            }
-            (None, interface) => interface.to_owned(),
-        };
-        let place = |listener: &Listener| match host(listener) {
-            host if host.contains(':') => format!("[{host}]:{}", listener.port),
-            host => format!("{host}:{}", listener.port),
-        };
-        row.listeners.iter().map(place).collect()
+        let status = rows.first().filter(|_| self.is("check_port_connectivity"));
+        status.into_iter().flat_map(|status| items(&status["listeners"])).map(place).collect()
     }
 
     /// The result if some of [`Invocation::ports_to_connect`] are not reachable.
     pub fn ports_failed(&self, rows: &[Value], ports: &[String]) -> Exit {
-        let row = status_row(rows.first().cloned().unwrap_or(Value::Null));
-        self.check_exit(checks::unreachable(&row, ports))
+        let text = format::line("Connection to ports of the following listeners on node {node} failed: ", &rows[0]);
+        output::checked(self.plan.style, &checks::bad(text + &ports.join(", "))).into()
     }
-}
-
-fn has_started(row: &Value) -> bool {
-    row.get("is_running").and_then(Value::as_bool).unwrap_or_default()
-}
-
-fn not_running() -> Exit {
-    Exit {
-        status: status::USAGE,
-        text: "Error: this command requires the 'rabbit' app to be running on the target node. Start it with \
-            'rabbitmqctl start_app'.\n"
-            .to_owned(),
-    }
-}
-
-fn status_row(row: Value) -> StatusRow {
-    serde_json::from_value(row).unwrap_or_default()
-}
-
-/// The password's hash with a new salt. Scripts expect it in the second line, or in the first with `-q`.
-fn hashed(password: &str, style: Style) -> Exit {
-    let hash = PasswordHash::new(Algorithm::Sha256, rand::random(), password.as_bytes());
-    let banner = if style.banner { "Will hash the password\n" } else { "" };
-    Exit { status: 0, text: format!("{banner}{}\n", hash.to_base64()) }
 }
 
 fn variable(env: &[(String, String)], name: &str) -> Option<String> {
@@ -704,11 +464,6 @@ fn is_local_node(wanted: &str, config: &Config) -> bool {
 fn host_address(wanted: &str, config: &Config) -> Option<Address> {
     let (_, host) = wanted.split_once('@')?;
     format!("{host}:{}", config.cluster.listen.port()).parse().ok()
-}
-
-/// The definition of the command line.
-pub fn command() -> clap::Command {
-    <line::Line as clap::CommandFactory>::command()
 }
 
 /// A short hash of the cluster's secret. It is domain-separated, so it reveals nothing about the secret's other hashes.
@@ -749,10 +504,8 @@ fn address(wanted: &str, config: &Config) -> Result<String, Exit> {
         return Ok(address.to_string());
     }
     let (_, wanted) = wanted.split_once('=').unwrap_or(("", wanted));
-    wanted.parse::<Address>().map(|address| address.to_string()).map_err(|_| Exit {
-        status: status::USAGE,
-        text: format!("Error (argument validation): node {wanted} is neither HOST:PORT nor one of cluster.seeds\n"),
-    })
+    let unknown = |_| Exit::usage(&format!("node {wanted} is neither HOST:PORT nor one of cluster.seeds"));
+    wanted.parse::<Address>().map(|address| address.to_string()).map_err(unknown)
 }
 
 /// Where a node that listens on `listen` is reached from its own machine.

@@ -1,76 +1,38 @@
-//! The command line itself: commands, arguments and options, as rabbitmqctl has them.
+//! The command line as a whole: the options that all commands take, as rabbitmqctl has them.
 
 use std::ffi::OsString;
 
-use clap::{ArgAction, Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
+use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, ValueEnum};
 
-mod actions;
-mod backup;
-mod bridges;
-mod checks;
-mod inspect;
-mod members;
-mod node;
-mod plugins;
-mod settings;
-mod troubleshooting;
+use super::command::Command;
+use super::commands;
+use super::plan::Plan;
 
-pub(super) use self::actions::{BindingLine, ClientAction, ReplayLine, Subject};
-pub(super) use self::backup::Backup;
-pub(super) use self::bridges::Bridge;
-pub(super) use self::checks::{ByteUnit, Diagnostic, Query, SuiteFormat};
-pub(super) use self::inspect::Inspection;
-pub(super) use self::members::{GrowthWord, KindWord, Membership, MembershipWord};
-pub(super) use self::node::Node;
-pub(super) use self::plugins::Plugins;
-pub(super) use self::settings::{PolicyLine, Setting};
-pub(super) use self::troubleshooting::Troubleshooting;
-
-#[derive(Debug, Parser)]
-#[command(
-    name = "warrenctl",
-    version = warren_core::RABBITMQ_VERSION,
-    about = "Looks into and changes a running Warren cluster",
-    args_override_self = true,
-    disable_help_flag = true
-)]
-#[command(
-    after_help = "The node is found by --node, else WARREN_NODE, else RABBITMQ_NODENAME, else cluster.listen of the \
-    configuration; the cluster's name and secret come from the configuration (--config, else WARREN_CONFIG, else \
-    /etc/warren/warren.toml)."
-)]
-pub(super) struct Line {
-    #[command(flatten)]
-    pub(super) common: Common,
-    #[command(subcommand)]
-    pub(super) command: Command,
+/// The definition of the command line.
+pub fn command() -> clap::Command {
+    let commands = commands::all();
+    Common::command()
+        .subcommands(commands.iter().map(Command::syntax))
+        .subcommand_required(true)
+        .arg_required_else_help(true)
 }
 
-impl Line {
-    /// Parses the command line. `args` starts with the program's name. A command's options may precede its name, as in
-    /// `rabbitmq-plugins --offline enable rabbitmq_mqtt`.
-    pub(super) fn read(args: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
-        let mut args: Vec<OsString> = args.into_iter().collect();
-        if let Some(at) = command_at(&args) {
-            args[1..=at].rotate_right(1);
-        }
-        Self::try_parse_from(args)
+/// Parses the command line. `args` starts with the program's name. A command's options may precede its name, as in
+/// `rabbitmq-plugins --offline enable rabbitmq_mqtt`.
+pub(super) fn read(mut args: Vec<OsString>) -> Result<(Common, Plan), clap::Error> {
+    let line = command();
+    if let Some(at) = command_at(&line, &args) {
+        args[1..=at].rotate_right(1);
     }
-}
-
-/// The names of the commands that begin with `prefix`.
-pub(super) fn commands_with(prefix: &str) -> Vec<String> {
-    let line = Line::command();
-    let commands = line.get_subcommands().filter(|command| !command.is_hide_set());
-    let mut names: Vec<String> = commands.map(|command| command.get_name().to_owned()).collect();
-    names.retain(|name| name.starts_with(prefix));
-    names.sort();
-    names
+    let matches = line.try_get_matches_from(args)?;
+    let common = Common::from_arg_matches(&matches)?;
+    let (name, given) = matches.subcommand().expect("the parser requires a command");
+    let plan = commands::named(name).read(given, &common);
+    Ok((common, plan))
 }
 
 /// The index of the command's name in `args`; `None` if it is missing or unknown.
-fn command_at(args: &[OsString]) -> Option<usize> {
-    let line = Line::command();
+fn command_at(line: &clap::Command, args: &[OsString]) -> Option<usize> {
     // Whether the word is a global option that takes the next word as its value. `None` for a command's own option,
     // which may or may not take a value.
     let takes_value = |word: &str| {
@@ -99,7 +61,19 @@ fn command_at(args: &[OsString]) -> Option<usize> {
     None
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Parser)]
+#[command(
+    name = "warrenctl",
+    version = warren_core::RABBITMQ_VERSION,
+    about = "Looks into and changes a running Warren cluster",
+    args_override_self = true,
+    disable_help_flag = true
+)]
+#[command(
+    after_help = "The node is found by --node, else WARREN_NODE, else RABBITMQ_NODENAME, else cluster.listen of the \
+    configuration; the cluster's name and secret come from the configuration (--config, else WARREN_CONFIG, else \
+    /etc/warren/warren.toml)."
+)]
 pub(super) struct Common {
     /// The node to ask: its name, rabbit@HOST, or the HOST:PORT of its cluster listener
     #[arg(short, long, global = true, value_name = "NODE")]
@@ -167,227 +141,4 @@ pub(super) enum Formatter {
     Json,
     Csv,
     Erlang,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Unit {
-    Days,
-    Weeks,
-    Months,
-    Years,
-}
-
-impl Unit {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Days => "days",
-            Self::Weeks => "weeks",
-            Self::Months => "months",
-            Self::Years => "years",
-        }
-    }
-
-    /// The unit's length in seconds; a month has 30 days, a year 365.
-    pub(super) fn seconds(self) -> i64 {
-        let days = match self {
-            Self::Days => 1,
-            Self::Weeks => 7,
-            Self::Months => 30,
-            Self::Years => 365,
-        };
-        days * 86_400
-    }
-}
-
-#[derive(Debug, Subcommand)]
-#[command(rename_all = "snake_case")]
-pub(super) enum Command {
-    /// Whether the node answers
-    Ping,
-    /// Shows the node's status
-    Status {
-        #[arg(long, default_value = "gb", ignore_case = true)]
-        unit: ByteUnit,
-    },
-    /// Shows the version of RabbitMQ that this tool is compatible with
-    Version,
-    /// Waits until the node serves clients
-    AwaitStartup,
-    /// Waits until the node serves clients. The process is ignored: the node itself is asked
-    Wait {
-        /// Accepted for scripts: the pid file is not read
-        #[arg(value_name = "PIDFILE")]
-        pid_file: Option<String>,
-        /// Accepted for scripts: the process id is ignored
-        #[arg(short = 'P', long, required_unless_present = "pid_file")]
-        pid: Option<u32>,
-    },
-    /// Waits until that many nodes of the cluster run
-    AwaitOnlineNodes { count: usize },
-    /// The cluster's nodes, and which run
-    ClusterStatus,
-    /// Whether a certificate of the node expires soon: exit status 69 if so
-    CheckCertificateExpiration {
-        /// How far ahead to look for an expiry, in the unit given by --unit
-        #[arg(long, value_name = "N", default_value_t = 4)]
-        within: u32,
-        #[arg(long, default_value = "weeks", ignore_case = true)]
-        unit: Unit,
-    },
-    /// Feature flags and their state [default columns: name state]
-    ListFeatureFlags { columns: Vec<String> },
-    /// Checks that a feature flag is enabled, and exits with 75 if not. The cluster enables flags automatically
-    EnableFeatureFlag {
-        /// A feature flag, or all
-        #[arg(value_name = "FLAG")]
-        name: String,
-        /// Accepted for scripts: no flag is experimental
-        #[arg(long, alias = "opt-in")]
-        experimental: bool,
-    },
-    /// A durable queue's replicas
-    QuorumStatus { queue: String },
-    /// A stream's replicas: offsets are positions in the log
-    StreamStatus {
-        queue: String,
-        /// Shows the stored offsets of the stream's readers instead; clients of AMQP 0-9-1 store none
-        #[arg(long)]
-        tracking: bool,
-    },
-    /// Queues [default columns: name messages]
-    ListQueues {
-        /// Only queues that have a leader
-        #[arg(long)]
-        online: bool,
-        /// Only queues that have no leader
-        #[arg(long)]
-        offline: bool,
-        /// Only queues whose leader is on the target node
-        #[arg(long)]
-        local: bool,
-        columns: Vec<String>,
-    },
-    /// Exchanges [default columns: name type]
-    ListExchanges { columns: Vec<String> },
-    /// Bindings [default columns: all]
-    ListBindings { columns: Vec<String> },
-    /// Client connections of all nodes [default columns: user peer_host peer_port state]
-    ListConnections { columns: Vec<String> },
-    /// Channels of all nodes [default columns: pid user consumer_count messages_unacknowledged]
-    ListChannels { columns: Vec<String> },
-    /// Consumers [default columns: all but activity_status]
-    ListConsumers { columns: Vec<String> },
-    /// Users and their tags
-    ListUsers,
-    /// Virtual hosts [default columns: name]
-    ListVhosts { columns: Vec<String> },
-    /// Who may do what in the virtual host
-    ListPermissions,
-    /// What a user may do, in all virtual hosts
-    ListUserPermissions { user: String },
-    /// Adds a user; the password is read from standard input if it is left out
-    AddUser {
-        user: String,
-        password: Option<String>,
-        /// The password is a salted hash in base64, as hash_password makes them
-        #[arg(long = "pre-hashed-password")]
-        pre_hashed_password: bool,
-    },
-    /// Changes a password, read from standard input if it is left out
-    ChangePassword {
-        user: String,
-        password: Option<String>,
-        /// The password is a salted hash in base64, as hash_password makes them
-        #[arg(long = "pre-hashed-password")]
-        pre_hashed_password: bool,
-    },
-    /// Hashes a password, read from standard input if it is left out
-    HashPassword { password: Option<String> },
-    /// Whether a user has this password, read from standard input if it is left out
-    AuthenticateUser { user: String, password: Option<String> },
-    /// Removes a user
-    DeleteUser { user: String },
-    /// Replaces a user's tags
-    SetUserTags { user: String, tags: Vec<String> },
-    /// Sets what a user may configure, write and read in the virtual host: regular expressions over names
-    #[command(allow_negative_numbers = true)]
-    SetPermissions { user: String, configure: String, write: String, read: String },
-    /// Sets what a user may configure, write and read in all existing virtual hosts
-    #[command(allow_negative_numbers = true)]
-    SetPermissionsGlobally { user: String, configure: String, write: String, read: String },
-    /// Clears a user's permissions in the virtual host
-    ClearPermissions { user: String },
-    /// Adds a virtual host
-    AddVhost {
-        #[arg(value_name = "VHOST")]
-        vhost_name: String,
-        #[arg(long, default_value = "")]
-        description: String,
-        /// The virtual host's tags, separated by commas
-        #[arg(long, value_delimiter = ',')]
-        tags: Vec<String>,
-        #[arg(long = "default-queue-type", default_value = "")]
-        default_queue_type: String,
-    },
-    /// Removes a virtual host and everything in it
-    DeleteVhost {
-        #[arg(value_name = "VHOST")]
-        vhost_name: String,
-    },
-    /// Shows a ready message of a queue, which stays where it is
-    Peek {
-        queue: String,
-        /// The message's position in the queue, counted from 1
-        #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-        position: u32,
-    },
-    /// Removes a queue's ready messages
-    PurgeQueue { queue: String },
-    /// Removes a queue
-    DeleteQueue {
-        queue: String,
-        /// Deletes the queue only if it has no ready messages
-        #[arg(short = 'e', long = "if-empty")]
-        if_empty: bool,
-        /// Deletes the queue only if it has no consumers
-        #[arg(short = 'u', long = "if-unused")]
-        if_unused: bool,
-        /// Accepted for scripts: no queue is protected from deletion
-        #[arg(long)]
-        force: bool,
-    },
-    /// For scripts: evaluates the few Erlang expressions that they often ask, and fails on all others
-    #[command(hide = true)]
-    Eval { code: Vec<String> },
-    /// Fails: Warren cannot evaluate Erlang or Elixir code
-    #[command(hide = true)]
-    EvalFile { file: Vec<String> },
-    /// Fails: Warren cannot evaluate Erlang or Elixir code
-    #[command(hide = true)]
-    Exec { code: Vec<String> },
-    #[command(flatten)]
-    Diagnostic(Diagnostic),
-    #[command(flatten)]
-    Query(Query),
-    #[command(flatten)]
-    Plugins(Plugins),
-    #[command(flatten)]
-    Inspection(Inspection),
-    #[command(flatten)]
-    ClientAction(ClientAction),
-    #[command(flatten)]
-    Backup(Backup),
-    /// Moves all virtual hosts, or with -p one, in from a running RabbitMQ
-    #[command(subcommand)]
-    Migrate(crate::migration::Migrate),
-    #[command(flatten)]
-    Membership(Membership),
-    #[command(flatten)]
-    Node(Node),
-    #[command(flatten)]
-    Setting(Setting),
-    #[command(flatten)]
-    Bridge(Bridge),
-    #[command(flatten)]
-    Troubleshooting(Troubleshooting),
 }

@@ -2,77 +2,75 @@
 
 use std::fmt::Write as _;
 
-use clap::{Args, Subcommand};
+use clap::{ArgAction, value_parser};
 use serde_json::{Value, json};
-use warren_admin_api::{MigrateCall, MigrationRow};
-use warren_config::Secret;
+use warren_admin_api::MigrationRow;
 
-use super::format::{Style, plain_lines};
-use super::plan::Columns;
+use super::command::{Command, arg, command};
+use super::format::{Columns, Style, plain_lines};
 
-pub(super) const PAUSE_S_MAX: u64 = 3_600;
+const PAUSE_S_MAX: u64 = 3_600;
+// The help names this default.
+const _: () = assert!(warren_admin_api::PAUSE_MS_DEFAULT == 4_000);
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum Migrate {
-    /// Changes nothing, and says what will not come along and how long the pause will be
-    Plan(Source),
-    /// Copies the definitions, and from then on relays clients to RabbitMQ. Can be repeated to copy them again
-    Start(Source),
-    /// Who still connects directly, and what is left in each queue
-    Status,
-    /// Locks the virtual host in RabbitMQ, moves its messages, and opens it here
-    Switch {
-        /// Switches although clients still connect to RabbitMQ directly, and locks them out
-        #[arg(long)]
-        force: bool,
-        /// Opens the virtual host after this time, even if backlogs are still being moved
-        #[arg(long, value_name = "SECONDS", default_value_t = MigrateCall::PAUSE_MS_DEFAULT / 1_000, value_parser = clap::value_parser!(u64).range(..=PAUSE_S_MAX))]
-        max_pause: u64,
-    },
-    /// Waits for the end of the migration, which comes by itself once RabbitMQ's queues are empty
-    Finish {
-        /// Also moves the messages that wait to expire in retry queues. Their time to live starts again
-        #[arg(long)]
-        now: bool,
-        /// Ends the migration at once and serves the virtual host here, whatever is left in RabbitMQ. Needs -p
-        #[arg(long)]
-        force: bool,
-    },
-    /// Gives up before any message has moved, and leaves RabbitMQ as it was
-    Abort,
+pub(super) fn commands() -> Vec<Command> {
+    let source = [
+        arg(
+            "<URL>",
+            "RabbitMQ's HTTP API, as http[s]://ADMINISTRATOR[:PASSWORD]@HOST:PORT. A missing password is read \
+             from standard input",
+        ),
+        arg(
+            "--amqp=URI",
+            "One of RabbitMQ's nodes, as amqp[s]://HOST:PORT, if it is not reached at the port that it \
+             reports. Can be repeated",
+        )
+        .action(ArgAction::Append),
+    ];
+    let steps = [
+        command("plan", "Changes nothing, and says what will not come along and how long the pause will be")
+            .args(source.clone()),
+        command(
+            "start",
+            "Copies the definitions, and from then on relays clients to RabbitMQ. Can be repeated to copy them \
+             again",
+        )
+        .args(source),
+        command("status", "Who still connects directly, and what is left in each queue"),
+        command("switch", "Locks the virtual host in RabbitMQ, moves its messages, and opens it here")
+            .arg("--force", "Switches although clients still connect to RabbitMQ directly, and locks them out")
+            .typed(
+                "--max-pause=SECONDS (4)",
+                "Opens the virtual host after this time, even if backlogs are still being moved",
+                value_parser!(u64).range(..=PAUSE_S_MAX),
+            ),
+        command("finish", "Waits for the end of the migration, which comes by itself once RabbitMQ's queues are empty")
+            .arg(
+                "--now",
+                "Also moves the messages that wait to expire in retry queues. Their time to live starts again",
+            )
+            .arg(
+                "--force",
+                "Ends the migration at once and serves the virtual host here, whatever is left in RabbitMQ. Needs -p",
+            ),
+        command("abort", "Gives up before any message has moved, and leaves RabbitMQ as it was"),
+    ];
+    let steps = steps.iter().map(Command::syntax);
+    let migrate = command("migrate", "Moves all virtual hosts, or with -p one, in from a running RabbitMQ")
+        .line(|line| line.subcommands(steps).subcommand_required(true).arg_required_else_help(true))
+        .global_by_default()
+        // The node limits its own waits.
+        .timeout_s(2 * PAUSE_S_MAX)
+        .prepare(|plan| {
+            let user = plan.request.name("url").split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
+            plan.asks_password = user.is_some_and(|(user, _)| !user.contains(':'));
+            Ok(())
+        })
+        .output(|shown| Ok(shown.style.report(&shown.rows.into(), |_, _| report(shown.rows, shown.style))));
+    vec![migrate]
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct Source {
-    /// RabbitMQ's HTTP API, as http[s]://ADMINISTRATOR[:PASSWORD]@HOST:PORT. A missing password is read from standard input
-    url: String,
-    /// One of RabbitMQ's nodes, as amqp[s]://HOST:PORT, if it is not reached at the port that it reports. Can be repeated
-    #[arg(long, value_name = "URI")]
-    amqp: Vec<String>,
-}
-
-impl Migrate {
-    pub(super) fn lacks_password(&self) -> bool {
-        let (Self::Plan(Source { url, .. }) | Self::Start(Source { url, .. })) = self else { return false };
-        let user = url.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
-        user.is_some_and(|(user, _)| !user.contains(':'))
-    }
-
-    pub(super) fn call(self) -> MigrateCall {
-        let is_plan = matches!(self, Self::Plan(_));
-        match self {
-            Self::Plan(Source { url, amqp }) | Self::Start(Source { url, amqp }) => {
-                MigrateCall::Start { url: Secret::new(&url), password: Secret::new(""), amqp, is_plan }
-            }
-            Self::Status => MigrateCall::Status,
-            Self::Switch { force, max_pause } => MigrateCall::Switch { force, pause_ms_max: max_pause * 1_000 },
-            Self::Finish { now, force } => MigrateCall::Finish { now, force },
-            Self::Abort => MigrateCall::Abort,
-        }
-    }
-}
-
-pub(super) fn report(rows: &[Value], style: Style) -> String {
+fn report(rows: &[Value], style: Style) -> String {
     let rows = rows.iter().filter_map(|row| serde_json::from_value(row.clone()).ok());
     let parts: Vec<String> = rows.map(|row| part(&row, style)).collect();
     if parts.is_empty() { "No virtual host is being migrated.\n".to_owned() } else { parts.join("\n") }
@@ -93,7 +91,6 @@ fn part(row: &MigrationRow, style: Style) -> String {
             let _ = writeln!(text, "{title}:\n  {}", lines.join("\n  "));
         }
     }
-    let names = ["queue", "found", "moved", "left", "remark"].map(str::to_owned).to_vec();
     let queues: Vec<Value> = row.queues.iter().map(|queue| json!(queue)).collect();
-    format!("{}{}{}\n", plain_lines(&text), style.rows(&Columns { names, framed: true }, &queues), row.next)
+    format!("{}{}{}\n", plain_lines(&text), style.rows(&Columns::of("", true), &queues), row.next)
 }

@@ -8,14 +8,52 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use warren_admin_api::{StatusRow, status};
+use warren_admin_api::Cause;
 use warren_config::plugins::{BUILT_IN, IMPLICIT, closed_ports, is_built_in, listed};
 use warren_core::RABBITMQ_VERSION;
 use warren_core::pattern::Pattern;
 
 use super::Exit;
-use super::format::Style;
-use super::line::Plugins;
+use super::command::{Command, arg, command};
+use super::format::{Style, line};
+use super::output::Shown;
+use super::plan::Plan;
+
+/// The timeout is short, so that install scripts do not hang while the node is down.
+const TIMEOUT_S: u64 = 10;
+
+pub(super) fn commands() -> Vec<Command> {
+    let mode = || {
+        [
+            arg("--offline", "Runs the command offline, without calling the node"),
+            arg("--online", "Accepted for scripts: online mode is the default").conflicts_with("offline"),
+        ]
+    };
+    let names = || [arg("[PLUGIN]...", "").required_unless_present("all"), arg("--all", "")];
+    let commands = [
+        command("list", "Lists the built-in and the enabled plugins")
+            .arg("[PATTERN] (.*)", "Regular expression for the names")
+            .arg("-v/--verbose", "Includes descriptions")
+            .arg("-m/--minimal", "Only the names")
+            .arg("-E/--enabled", "Only explicitly enabled plugins")
+            .arg("-e/--implicitly-enabled", "Only explicitly and implicitly enabled plugins")
+            .banner("Listing plugins with pattern \"{pattern}\" ...")
+            .output(list),
+        command("enable", "Enables plugins. Built-in plugins are always active").args(names()).args(mode()),
+        command("disable", "Disables plugins. Built-in plugins stay active").args(names()).args(mode()),
+        command("set [PLUGIN]...", "Enables these plugins and disables all others").args(mode()),
+        command("is_enabled <PLUGIN>...", "Health check: exits with 69 unless all these plugins are available")
+            .args(mode())
+            .banner("Asking node {called} if plugins {plugin} are enabled...")
+            .prepare(|plan| {
+                let is_one = plan.request.names("plugin").len() == 1;
+                plan.banner_if(is_one, "Asking node {called} if plugin {plugin} is enabled...")
+            })
+            .output(|shown| are_enabled(shown.plan, &line(" on node {node}", shown.first))),
+        command("directories", "Shows the path of the file with the enabled plugins").args(mode()),
+    ];
+    commands.map(|command| command.verb("status").timeout_s(TIMEOUT_S)).into()
+}
 
 /// The explicitly enabled plugins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,49 +93,34 @@ impl EnabledPlugins {
 /// The result of a command that needs no call to a node; `None` for the others. `file` is the path of the file with the
 /// enabled plugins.
 pub(super) fn result_without_node(
-    command: &Plugins,
-    style: Style,
+    plan: &Plan,
     node: &str,
     file: &str,
-    enabled_plugins: &EnabledPlugins,
+    before: &EnabledPlugins,
 ) -> Option<PluginChange> {
-    let (verb, names, next) = match command {
-        Plugins::Enable { names, all, .. } => {
-            let mut next = enabled_plugins.0.clone();
-            next.extend(names.iter().cloned());
-            if *all {
-                next.extend(BUILT_IN.iter().map(|(name, _)| (*name).to_owned()));
-            }
-            ("Enabling", names, next)
+    let (names, all, mut next) = (plan.request.names("plugin"), plan.request.is_set("all"), before.clone());
+    let unchanged = |result: Result<String, Exit>| Some(PluginChange { exit: result.into(), file: None });
+    match plan.name {
+        "enable" => {
+            next.0.extend(names.iter().cloned());
+            next.0.extend(BUILT_IN.iter().filter(|_| all).map(|(name, _)| (*name).to_owned()));
         }
-        Plugins::Disable { names, all, .. } => {
-            let mut next = enabled_plugins.0.clone();
-            next.retain(|name| !all && !names.contains(name));
-            ("Disabling", names, next)
-        }
-        Plugins::Set { names, .. } => ("Enabling", names, names.iter().cloned().collect()),
-        Plugins::IsEnabled { names, mode } if mode.offline => {
-            let exit = are_enabled(names, style, "");
-            return Some(PluginChange { exit, file: None });
-        }
-        Plugins::Directories { .. } => {
+        "disable" => next.0.retain(|name| !all && !names.contains(name)),
+        "set" => next.0 = names.iter().cloned().collect(),
+        "is_enabled" if plan.request.is_set("offline") => return unchanged(are_enabled(plan, "")),
+        "directories" => {
             let text = format!(
                 "Plugin archives directory: (none: plugins are built in)\nPlugin expansion directory: (none)\n\
-                 Enabled plugins file: {file}\n"
+                 Enabled plugins file: {file}"
             );
-            let text = if style.is_json() {
-                format!("{}\n", json!({"enabled_plugins_file": file, "plugins_dir": "", "plugins_expand_dir": ""}))
-            } else {
-                text
-            };
-            return Some(PluginChange { exit: Exit { status: 0, text }, file: None });
+            let json = json!({"enabled_plugins_file": file, "plugins_dir": "", "plugins_expand_dir": ""});
+            return unchanged(Ok(plan.style.result(&text, &json)));
         }
-        Plugins::List { .. } | Plugins::IsEnabled { .. } => return None,
-    };
-    let next = EnabledPlugins(next);
-    let exit = Exit { status: 0, text: changed(verb, names, style, node, enabled_plugins, &next) };
-    let file = (next != *enabled_plugins).then(|| next.text());
-    Some(PluginChange { exit, file })
+        _ => return None,
+    }
+    let verb = if plan.name == "disable" { "Disabling" } else { "Enabling" };
+    let exit = Exit::success(changed(verb, &names, plan.style, node, before, &next));
+    Some(PluginChange { exit, file: (next != *before).then(|| next.text()) })
 }
 
 /// The output of `enable`, `disable` and `set`.
@@ -148,47 +171,21 @@ fn changed(
     text
 }
 
-/// The result of a command that asks the node. `row` is the node's status, or `None` if it does not answer.
-pub(super) fn result_from_node(
-    command: &Plugins,
-    style: Style,
-    node: &str,
-    enabled_plugins: &EnabledPlugins,
-    row: Option<&StatusRow>,
-) -> Exit {
-    match command {
-        Plugins::IsEnabled { names, .. } => are_enabled(names, style, &format!(" on node {node}")),
-        Plugins::List { pattern, verbose, minimal, enabled, implicitly_enabled: _ } => {
-            let Ok(pattern) = Pattern::new(pattern) else {
-                return Exit {
-                    status: status::USAGE,
-                    text: format!("Error (argument validation): {pattern} is not a valid pattern\n"),
-                };
-            };
-            let known = enabled_plugins.with_built_in();
-            let shown = known
-                .into_iter()
-                .filter(|name| pattern.matches(name) && (!enabled || enabled_plugins.0.contains(*name)));
-            let rows: Vec<Listed<'_>> = shown
-                .map(|name| Listed {
-                    name,
-                    is_explicit: enabled_plugins.0.contains(name),
-                    runs: row.is_some() && is_built_in(name),
-                })
-                .collect();
-            let text = if style.is_json() {
-                as_json(&rows, *minimal, row.is_some())
-            } else if *minimal {
-                rows.iter().map(|row| format!("{}\n", row.name)).collect()
-            } else {
-                table(&rows, *verbose, style, node, row.is_some())
-            };
-            Exit { status: 0, text }
-        }
-        Plugins::Enable { .. } | Plugins::Disable { .. } | Plugins::Set { .. } | Plugins::Directories { .. } => {
-            Exit { status: 0, text: String::new() }
-        }
-    }
+/// The row is the node's status. There is none if the node does not answer.
+fn list(&Shown { invocation, request, style, first, .. }: &Shown<'_>) -> Result<String, Exit> {
+    let pattern = request.name("pattern");
+    let pattern = Pattern::new(pattern).map_err(|_| Exit::usage(&format!("{pattern} is not a valid pattern")))?;
+    let (enabled, answers) = (&invocation.enabled_plugins, !first.is_null());
+    let listed = |name| Listed { name, is_explicit: enabled.0.contains(name), runs: answers && is_built_in(name) };
+    let mut rows: Vec<Listed<'_>> = enabled.with_built_in().into_iter().map(listed).collect();
+    rows.retain(|row| pattern.matches(row.name) && (row.is_explicit || !request.is_set("enabled")));
+    Ok(if style.is_json() {
+        as_json(&rows, request.is_set("minimal"), answers)
+    } else if request.is_set("minimal") {
+        rows.iter().map(|row| format!("{}\n", row.name)).collect()
+    } else {
+        table(&rows, request.is_set("verbose"), style, first["node"].as_str().unwrap_or(&invocation.called), answers)
+    })
 }
 
 struct Listed<'a> {
@@ -246,7 +243,8 @@ fn table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: 
     text
 }
 
-fn are_enabled(names: &[String], style: Style, place: &str) -> Exit {
+fn are_enabled(plan: &Plan, place: &str) -> Result<String, Exit> {
+    let names = plan.request.names("plugin");
     let missing: Vec<&str> = names.iter().map(String::as_str).filter(|name| !is_built_in(name)).collect();
     let told = |names: &[&str], negation: &str| match names {
         [name] => format!("Plugin {name} is {negation}enabled{place}"),
@@ -255,12 +253,9 @@ fn are_enabled(names: &[String], style: Style, place: &str) -> Exit {
     if missing.is_empty() {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let text = told(&names, "");
-        let text = if style.is_json() { json!({"result": "ok", "message": text}).to_string() } else { text };
-        return Exit { status: 0, text: text + "\n" };
+        return Ok(plan.style.result(&text, &json!({"result": "ok", "message": text})));
     }
     let there: Vec<&str> = BUILT_IN.iter().map(|(name, _)| *name).collect();
-    Exit {
-        status: status::UNAVAILABLE,
-        text: format!("Error:\n{}. Enabled plugins and dependencies: {}\n", told(&missing, "not "), there.join(", ")),
-    }
+    let text = format!("{}. Enabled plugins and dependencies: {}", told(&missing, "not "), there.join(", "));
+    Err(Exit::error(Cause::Unavailable, &text))
 }

@@ -5,14 +5,15 @@ use serde_json::Value;
 use super::format::term;
 
 /// Formats the output of `environment`. `row` has one object of settings for each application.
-pub(super) fn environment(row: &Value) -> String {
+pub(super) fn environment(row: &Value, banner: bool) -> String {
     let applications = row.as_object().into_iter().flatten();
     let texts = applications.map(|(name, settings)| {
         let settings = settings.as_object().into_iter().flatten();
         let pairs: Vec<String> = settings.map(|(name, value)| format!("{{{name},{}}}", setting(name, value))).collect();
         format!("{{{name},\n     [{}]}}", pairs.join(",\n      "))
     });
-    format!("[{}]\n", texts.collect::<Vec<_>>().join(",\n "))
+    let banner = if banner { "Application environment ...\n" } else { "" };
+    format!("{banner}[{}]\n", texts.collect::<Vec<_>>().join(",\n "))
 }
 
 pub(super) fn setting(name: &str, value: &Value) -> String {

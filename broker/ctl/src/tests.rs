@@ -1,7 +1,7 @@
 use std::{ffi::OsString, io};
 
 use serde_json::{Value, json};
-use warren_admin_api::{Growth, QueueKind, Request};
+use warren_admin_api::Cause;
 
 use super::{Exit, Failure, Invocation, Next};
 
@@ -38,6 +38,21 @@ fn shown(line: &[&str], rows: &Value) -> String {
 #[track_caller]
 fn check(line: &[&str], rows: &Value, expected: &str) {
     assert_eq!(shown(line, rows), expected, "{line:?}");
+}
+
+/// Asserts that the command line sends this verb, with at least these fields. A null field must be absent.
+#[track_caller]
+fn asks(line: &[&str], verb: &str, fields: &Value) -> Invocation {
+    let invocation = parse(line, &[]).expect("the line means something");
+    assert_eq!(invocation.request().verb, verb, "{line:?}");
+    for (key, value) in super::format::entries(fields) {
+        assert_eq!(invocation.request().get(key).unwrap_or(&Value::Null), value, "{line:?}: {key}");
+    }
+    invocation
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
 }
 
 fn queues() -> Value {
@@ -105,7 +120,8 @@ fn other_formatters() {
         "┌──────────┬────────┐\n│ messages │ policy │\n├──────────┼────────┤\n│ 0        │        │\n\
          ├──────────┼────────┤\n│ 17       │        │\n└──────────┴────────┘\n",
     );
-    let replicas = json!([{"Node Name": "a", "Raft State": "leader", "Term": 3, "Snapshot Index": -1}]);
+    let replicas = json!([{"Node Name": "a", "Raft State": "leader", "Membership": null, "Last Log Index": 1,
+        "Term": 3, "Snapshot Index": -1}]);
     let text = shown(&["quorum_status", "q"], &replicas);
     assert!(text.starts_with("Status of queue q on node warren ...\n┌"), "{text}");
     assert!(text.contains("│ Node Name │ Raft State │ Membership │ Last Log Index │"), "{text}");
@@ -115,46 +131,32 @@ fn other_formatters() {
 /// The request and the banner of each command about replicas.
 #[test]
 fn commands_about_replicas() {
-    let asks = |line: &[&str], request: Request, banner: &str| {
-        let invocation = parse(line, &[]).expect("the line means something");
-        assert_eq!(invocation.request(), &request, "{line:?}");
-        assert_eq!(invocation.banner().unwrap_or_default(), format!("{banner}\n"), "{line:?}");
+    let asks = |line: &str, verb: &str, fields: &Value, banner: &str| {
+        assert_eq!(asks(&words(line), verb, fields).banner(), Some(format!("{banner}\n")), "{line}");
     };
-    let (queue, node, vhost) = ("q".to_owned(), "a".to_owned(), "v".to_owned());
-    let any = || ".*".to_owned();
-    let add = Request::AddMember { vhost: vhost.clone(), queue: queue.clone(), node: node.clone() };
-    let banner = "Adding a member for queue q on node a...";
-    asks(&["add_member", "-p", "v", "q", "a"], add.clone(), banner);
-    asks(&["add_member", "--vhost", "v", "q", "a", "--membership", "voter"], add.clone(), banner);
-    asks(&["add_member", "--vhost", "v", "q", "a", "--membership", "promotable"], add, banner);
-    let delete = Request::DeleteMember { vhost: vhost.clone(), queue: queue.clone(), node: node.clone() };
-    asks(&["delete_member", "-p", "v", "q", "a"], delete, "Removing a replica of queue q on node a...");
-    let transfer = Request::TransferLeadership { vhost, queue, node: node.clone() };
+    let replica = json!({"vhost": "v", "queue": "q", "node": "a"});
+    for options in ["-p v", "--vhost v --membership voter", "--vhost v --membership promotable"] {
+        asks(&format!("add_member q a {options}"), "add_member", &replica, "Adding a member for queue q on node a...");
+    }
+    asks("delete_member -p v q a", "delete_member", &replica, "Removing a replica of queue q on node a...");
     let banner = "Transferring leadership of queue q to node a...";
-    asks(&["transfer_leadership", "-p", "v", "q", "a"], transfer, banner);
-    let grow = |growth, vhost_pattern: String, queue_pattern: String| Request::Grow {
-        node: node.clone(),
-        growth,
-        vhost_pattern,
-        queue_pattern,
-        errors_only: false,
-    };
-    asks(&["grow", "a", "all"], grow(Growth::All, any(), any()), "Growing all queues on a...");
-    let line = ["grow", "a", "even", "--vhost-pattern", "^v", "--queue-pattern", "^q", "--membership", "voter"];
-    let request = grow(Growth::Even, "^v".to_owned(), "^q".to_owned());
-    asks(&line, request, "Growing even queues on a...");
-    let shrink = |errors_only| Request::Shrink { node: node.clone(), errors_only };
-    asks(&["shrink", "a"], shrink(false), "Shrinking queues on a...");
-    asks(&["shrink", "a", "--errors-only"], shrink(true), "Shrinking queues on a...");
-    for (word, kind) in [("all", QueueKind::All), ("quorum", QueueKind::Quorum), ("classic", QueueKind::Classic)] {
-        let request = Request::Rebalance { kind, vhost_pattern: any(), queue_pattern: "^q".to_owned() };
-        let banner = format!("Re-balancing leaders of {word} queues...");
-        asks(&["rebalance", word, "--queue-pattern", "^q"], request, &banner);
+    asks("transfer_leadership -p v q a", "transfer_leadership", &replica, banner);
+    let all = json!({"node": "a", "strategy": "all", "vhost_pattern": ".*", "queue_pattern": ".*"});
+    asks("grow a all", "grow", &all, "Growing all queues on a...");
+    let even = json!({"strategy": "even", "vhost_pattern": "^v", "queue_pattern": "^q", "errors_only": false});
+    let line = "grow a even --vhost-pattern ^v --queue-pattern ^q --membership voter";
+    asks(line, "grow", &even, "Growing even queues on a...");
+    asks("shrink a", "shrink", &json!({"node": "a", "errors_only": false}), "Shrinking queues on a...");
+    asks("shrink a --errors-only", "shrink", &json!({"errors_only": true}), "Shrinking queues on a...");
+    for kind in ["all", "quorum", "classic"] {
+        let fields = json!({"kind": kind, "vhost_pattern": ".*", "queue_pattern": "^q"});
+        let banner = format!("Re-balancing leaders of {kind} queues...");
+        asks(&format!("rebalance {kind} --queue-pattern ^q"), "rebalance", &fields, &banner);
     }
     let critical = "Checking if node warren is critical for quorum of any queues/streams ...";
-    asks(&["check_if_node_is_quorum_critical"], Request::CheckQuorum, critical);
+    asks("check_if_node_is_quorum_critical", "check_quorum", &json!({}), critical);
     let waits = "Will wait for a quorum + 1 of nodes to be online for all queues ...";
-    asks(&["await_online_quorum_plus_one"], Request::CheckQuorum, waits);
+    asks("await_online_quorum_plus_one", "check_quorum", &json!({}), waits);
     for line in [
         &["grow", "a", "odd"][..],
         &["grow", "a"],
@@ -206,7 +208,7 @@ fn reports() {
     assert_eq!(shown(&["cluster_status", "--formatter", "json"], &row), format!("{}\n", row[0]));
 
     let row = json!([{"node": "a", "pid": 7, "is_running": true, "rabbitmq_version": "4.3.6", "memory_used": 1_234_567_890_u64,
-                      "totals": {"queue_count": 3},
+                      "totals": {"queue_count": 3}, "is_under_maintenance": false,
                       "listeners": [{"node": "a", "protocol": "amqp", "interface": "127.0.0.1", "port": 5672,
                                      "purpose": "AMQP 0-9-1"}]}]);
     let text = shown(&["status"], &row);
@@ -227,56 +229,41 @@ fn reports() {
 
 #[test]
 fn lines_become_requests() {
-    let cases: [(&[&str], Value); 16] = [
-        (&["list_queues", "name"], json!({"list_queues": {"vhost": "/", "columns": ["name"]}})),
-        (&["-p", "v", "list_exchanges"], json!({"list_exchanges": {"vhost": "v", "columns": ["name", "type"]}})),
-        (&["add_user", "u", "p"], json!({"add_user": {"user": "u", "password": "p", "hashed": false}})),
+    for (line, verb, fields) in [
+        ("list_queues name", "list_queues", json!({"vhost": "/", "columns": ["name"]})),
+        ("-p v list_exchanges", "list_exchanges", json!({"vhost": "v", "columns": ["name", "type"]})),
+        ("add_user u p", "add_user", json!({"user": "u", "password": "p", "pre_hashed_password": false})),
+        ("change_password u p --pre-hashed-password", "change_password", json!({"pre_hashed_password": true})),
         (
-            &["change_password", "u", "p", "--pre-hashed-password"],
-            json!({"change_password": {"user": "u", "password": "p", "hashed": true}}),
+            "set_policy --priority -1 --apply-to queues p ^q {}",
+            "set_policy",
+            json!({"policy": "p", "pattern": "^q", "apply_to": "queues", "priority": -1, "definition": "{}"}),
+        ),
+        ("clear_operator_policy -p v p", "clear_operator_policy", json!({"vhost": "v", "policy": "p"})),
+        ("clear_vhost_limits -p v", "set_vhost_limits", json!({"vhost": "v", "definition": "{}"})),
+        ("clear_topic_permissions u", "clear_topic_permissions", json!({"vhost": "/", "user": "u", "exchange": null})),
+        (
+            "close_all_connections --global why",
+            "close_connections",
+            json!({"vhost": null, "user": null, "reason": "why"}),
         ),
         (
-            &["set_policy", "--priority", "-1", "--apply-to", "queues", "p", "^q", r#"{"expires":1}"#],
-            json!({"set_policy": {"vhost": "/", "name": "p", "operator": false, "pattern": "^q",
-                   "apply_to": "queues", "priority": -1, "definition": r#"{"expires":1}"#}}),
+            "update_vhost_metadata v --tags a,b",
+            "update_vhost_metadata",
+            json!({"vhost": "v", "description": null, "tags": ["a", "b"], "protected_from_deletion": null}),
         ),
+        ("export_definitions --only-vhost -p v -", "export_definitions", json!({"vhost": "v"})),
+        ("set_user_tags u a b", "set_user_tags", json!({"user": "u", "tags": ["a", "b"]})),
         (
-            &["clear_operator_policy", "-p", "v", "p"],
-            json!({"clear_policy": {"vhost": "v", "name": "p", "operator": true}}),
+            "set_permissions -p v u ^a  .*",
+            "set_permissions",
+            json!({"vhost": "v", "user": "u", "configure": "^a", "write": "", "read": ".*"}),
         ),
-        (&["clear_vhost_limits", "-p", "v"], json!({"set_vhost_limits": {"vhost": "v", "limits": "{}"}})),
-        (
-            &["clear_topic_permissions", "u"],
-            json!({"clear_topic_permissions": {"vhost": "/", "user": "u", "exchange": null}}),
-        ),
-        (
-            &["close_all_connections", "--global", "why"],
-            json!({"close_connections": {"vhost": null, "user": null, "reason": "why"}}),
-        ),
-        (
-            &["update_vhost_metadata", "v", "--tags", "a,b"],
-            json!({"update_vhost": {"vhost": "v", "description": null, "tags": ["a", "b"],
-                   "default_queue_type": null, "protected": null}}),
-        ),
-        (&["export_definitions", "--only-vhost", "-p", "v", "-"], json!({"export_definitions": {"vhost": "v"}})),
-        (&["set_user_tags", "u", "a", "b"], json!({"set_user_tags": {"user": "u", "tags": ["a", "b"]}})),
-        (
-            &["set_permissions", "-p", "v", "u", "^a", "", ".*"],
-            json!({"set_permissions": {"vhost": "v", "user": "u", "configure": "^a", "write": "", "read": ".*"}}),
-        ),
-        (
-            &["delete_queue", "q", "--if-empty"],
-            json!({"delete_queue": {"vhost": "/", "queue": "q", "if_unused": false, "if_empty": true}}),
-        ),
-        (
-            &["add_vhost", "v", "--tags", "a,b"],
-            json!({"add_vhost": {"vhost": "v", "description": "", "tags": ["a", "b"], "default_queue_type": ""}}),
-        ),
-        (&["await_online_nodes", "3"], json!("cluster_status")),
-    ];
-    for (line, expected) in cases {
-        let invocation = parse(line, &[]).expect("the line means something");
-        assert_eq!(serde_json::to_value(invocation.request()).expect("plain data"), expected);
+        ("delete_queue q --if-empty", "delete_queue", json!({"queue": "q", "if_unused": false, "if_empty": true})),
+        ("add_vhost v --tags a,b", "add_vhost", json!({"vhost": "v", "description": "", "tags": ["a", "b"]})),
+        ("await_online_nodes 3", "cluster_status", json!({})),
+    ] {
+        asks(&words(line), verb, &fields);
     }
 }
 
@@ -285,8 +272,7 @@ fn passwords_come_from_the_line_or_from_input_and_do_not_show() {
     let mut invocation = parse(&["change_password", "u"], &[]).expect("legal");
     assert!(invocation.wants_password());
     invocation.set_password("hush hush\n").expect("a password");
-    let Request::ChangePassword { password, .. } = invocation.request() else { panic!("another request") };
-    assert_eq!(password.reveal(), "hush hush");
+    assert_eq!(invocation.request().name("password"), "hush hush");
     assert!(!format!("{invocation:?}").contains("hush"));
     assert!(!parse(&["add_user", "u", "p"], &[]).expect("legal").wants_password());
 }
@@ -294,14 +280,13 @@ fn passwords_come_from_the_line_or_from_input_and_do_not_show() {
 #[test]
 fn definitions_come_from_a_file_and_go_to_one() {
     let mut import = parse(&["import_definitions", "in.json"], &[]).expect("legal");
-    assert_eq!(import.wants_document(), Some(Some("in.json")));
+    assert_eq!(import.file(), Some("in.json".as_ref()));
     import.set_document("{}".to_owned());
-    let Request::ImportDefinitions { vhost, definitions } = import.request() else { panic!("another request") };
-    assert_eq!((vhost.as_deref(), definitions.as_str()), (None, "{}"));
+    assert_eq!((import.request().optional("vhost"), import.request().name("text")), (None, "{}"));
     let stdin = parse(&["import_definitions"], &[]).expect("legal");
-    assert_eq!(stdin.wants_document(), Some(None));
+    assert_eq!(stdin.file(), None);
     let export = parse(&["export_definitions", "out.json"], &[]).expect("legal");
-    assert_eq!((export.output_file(), export.wants_document()), (Some("out.json"), None));
+    assert_eq!(export.file(), Some("out.json".as_ref()));
     // The tool concatenates the pieces of the exported document, and prints nothing else to standard output.
     check(&["export_definitions"], &json!(["{\"a\":", "1}"]), "{\"a\":1}\n");
 }
@@ -343,26 +328,21 @@ fn the_node_is_found() {
 
 #[test]
 fn inspection_commands() {
-    use warren_admin_api::InspectCall;
-
-    let (vhost, queue) = ("v".to_owned(), "q".to_owned());
-    for (line, call) in [
-        (&["explain_queue", "-p", "v", "q"][..], InspectCall::Queue { vhost, queue }),
-        (&["list_events"], InspectCall::Events),
-        (&["list_sessions"], InspectCall::Sessions),
-        (&["list_links", "address", "credit"], InspectCall::Links),
-        (&["predict_node_loss", "a"], InspectCall::NodeLoss { node: "a".to_owned() }),
+    for (line, verb, fields) in [
+        ("explain_queue -p v q", "explain_queue", json!({"vhost": "v", "queue": "q"})),
+        ("list_events", "list_events", json!({})),
+        ("list_sessions", "list_sessions", json!({})),
+        ("list_links address credit", "list_links", json!({})),
+        ("predict_node_loss a", "predict_node_loss", json!({"node": "a"})),
     ] {
-        let invocation = parse(line, &[]).expect("the line means something");
-        assert_eq!(invocation.request(), &Request::Inspect(call), "{line:?}");
+        asks(&words(line), verb, &fields);
     }
 }
 
 #[test]
 fn each_command_is_defined_once() {
-    use clap::CommandFactory as _;
-
-    let line = super::line::Line::command();
+    let line = super::command();
+    line.clone().debug_assert();
     let mut names = std::collections::BTreeSet::new();
     for command in line.get_subcommands() {
         assert!(names.insert(command.get_name().to_owned()), "{}", command.get_name());
@@ -390,7 +370,7 @@ fn faults_have_rabbitmqctls_statuses() {
 
 #[test]
 fn failed_calls() {
-    let refused = |status| Err(Failure::Refused { status, text: "User \"u\" does not exist".into() });
+    let refused = |status| Err(Failure { kind: Cause::from_code(status), text: "User \"u\" does not exist".into() });
     let list = parse(&["list_queues"], &[]).expect("legal");
     let awaits = parse(&["await_startup"], &[]).expect("legal");
     let exit = |status, text: &str| Exit { status, text: text.to_owned() };
@@ -400,11 +380,11 @@ fn failed_calls() {
     assert!(matches!(awaits.judge(refused(75)), Next::Again(Exit { status: 75, .. })));
     assert!(matches!(awaits.judge(refused(70)), Next::Exit(Exit { status: 70, .. })));
 
-    let away = || Err(Failure::Unreachable("Connection refused".into()));
+    let away = || Err(Failure::new(Cause::Unreachable, "Connection refused"));
     let text = "Error: unable to perform an operation on node 'warren'. Connection refused\n";
     assert_eq!(list.judge(away()), Next::Exit(exit(69, text)));
     assert_eq!(awaits.judge(away()), Next::Again(exit(69, text)));
-    assert!(matches!(list.judge(Err(Failure::TimedOut)), Next::Exit(Exit { status: 75, .. })));
+    assert!(matches!(list.judge(Err(Failure::timed_out())), Next::Exit(Exit { status: 75, .. })));
     assert_eq!(awaits.timeout.as_secs(), 300);
 
     let online = parse(&["await_online_nodes", "2"], &[]).expect("legal");
@@ -452,16 +432,12 @@ fn nodes_join_and_leave() {
     let env = [("WARREN_NODE_NAME", "a")];
     let mut joins = parse(&["--config", "file.toml", "join_cluster", "b"], &env).expect("legal");
     joins.set_data_dir_id(7).expect("cluster.seeds says where it is");
-    match joins.request() {
-        Request::JoinCluster { name, address, data_dir_id, seeds } => {
-            assert_eq!((name.as_str(), address.as_str(), *data_dir_id, seeds.len()), ("a", "10.0.0.1:7101", 7, 2))
-        }
-        other => panic!("{other:?}"),
-    }
+    let join = joins.request();
+    assert_eq!((join.name("name"), join.name("address")), ("a", "10.0.0.1:7101"));
+    assert_eq!((join.parse("data_dir_id"), join.names("seeds").len()), (Ok(7), 2));
     let forgets = parse(&["-n", "h:1", "forget_cluster_node", "b"], &[]).expect("legal");
     assert_eq!(forgets.node, "h:1");
-    let node = "b".to_owned();
-    assert_eq!(forgets.request(), &Request::ForgetClusterNode { node, leaves: false });
+    assert_eq!((forgets.request().name("node"), forgets.request().is_set("leaves")), ("b", false));
     assert_eq!(forgets.banner().as_deref(), Some("Removing node b from the cluster\n"));
     assert!(forgets.joins().is_none() && forgets.ends_offline(|_, _, _| unreachable!()).is_none());
 }

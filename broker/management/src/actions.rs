@@ -1,4 +1,4 @@
-//! Performs `warrenctl`'s [`ActionCall`]s with the handlers of the HTTP API, so that both do exactly the same.
+//! Performs `warrenctl`'s actions with the handlers of the HTTP API, so that both do exactly the same.
 //!
 //! The tool has proved that it knows the cluster's secret, so the user needs neither a password nor a management tag.
 
@@ -6,13 +6,11 @@ use std::net::Ipv4Addr;
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use serde_json::Value;
-use warren_admin::Failure;
 use warren_admin::actions::Receiver;
-use warren_admin_api::{Action, ActionCall, status};
+use warren_admin_api::{Cause, Failure, Request, Rows};
 use warren_runtime::contain::contain_future;
 
-use super::answer::{Answer, Answered};
+use super::answer::Answered;
 use super::body::ChunkSink;
 use super::console::replay;
 use super::request::{Call, Login};
@@ -32,57 +30,33 @@ pub(super) async fn serve(api: Rc<Api>, mut actions_rx: Receiver) {
     }
 }
 
-async fn perform(api: Rc<Api>, asked: ActionCall) -> Result<Vec<String>, Failure> {
-    let user = api
-        .admin
-        .view()
-        .user(&asked.user)
-        .ok_or_else(|| Failure { status: status::NO_USER, text: format!("User \"{}\" does not exist", asked.user) })?;
-    let mut names = vec![("vhost", asked.vhost)];
-    match &asked.action {
-        Action::DeclareQueue | Action::Replay => names.push(("queue", asked.name)),
-        Action::DeclareExchange | Action::DeleteExchange | Action::Publish => names.push(("exchange", asked.name)),
-        Action::Bind { destination, to_exchange } | Action::Unbind { destination, to_exchange } => {
-            let kind = if *to_exchange { "exchange" } else { "queue" };
-            names.extend([("source", asked.name), (kind, destination.clone())]);
-        }
-    }
+/// The request has the names of the HTTP path and the `body`. The response's body, if there is one, is the only row.
+async fn perform(api: Rc<Api>, request: Request) -> Rows {
+    let name = request.name("user");
+    let no_user = || Failure::new(Cause::NoUser, format!("User \"{name}\" does not exist"));
+    let named = |key| Some((key, request.optional(key)?.to_owned()));
     let call = Call {
         peer: Ipv4Addr::LOCALHOST.into(),
         headers: hyper::HeaderMap::new(),
-        names,
+        names: ["vhost", "source", "queue", "exchange"].into_iter().filter_map(named).collect(),
         query: Vec::new(),
-        body: asked.body.to_string().into(),
-        login: Some(Login { user }),
+        body: request.name("body").to_owned().into(),
+        login: Some(Login { user: api.admin.view().user(name).ok_or_else(no_user)? }),
         outlet: ChunkSink::default(),
     };
-    let handler = handle(&asked.action, api.clone(), call);
+    let handler: LocalBoxFuture<'static, Answered> = match request.name("action") {
+        "declare_queue" => Box::pin(queues::put(api.clone(), call)),
+        "declare_exchange" => Box::pin(exchanges::put(api.clone(), call)),
+        "delete_exchange" => Box::pin(exchanges::delete(api.clone(), call)),
+        "declare_binding" => Box::pin(bindings::bind(api.clone(), call)),
+        "delete_binding" => Box::pin(bindings::unbind_by_body(api.clone(), call)),
+        "publish_message" => Box::pin(messages::publish(api.clone(), call)),
+        "replay_messages" => Box::pin(replay::begin(api.clone(), call)),
+        other => return Err(Failure::new(Cause::Usage, format!("the node does not understand the call: {other}"))),
+    };
     match outage::run(api, handler).await {
         Ok(answer) if answer.body.is_empty() => Ok(Vec::new()),
         Ok(answer) => Ok(vec![String::from_utf8_lossy(&answer.body).into_owned()]),
-        Err(answer) => Err(failure(&answer)),
-    }
-}
-
-fn handle(action: &Action, api: Rc<Api>, call: Call) -> LocalBoxFuture<'static, Answered> {
-    match action {
-        Action::DeclareQueue => Box::pin(queues::put(api, call)),
-        Action::DeclareExchange => Box::pin(exchanges::put(api, call)),
-        Action::DeleteExchange => Box::pin(exchanges::delete(api, call)),
-        Action::Bind { .. } => Box::pin(bindings::bind(api, call)),
-        Action::Unbind { .. } => Box::pin(bindings::unbind_by_body(api, call)),
-        Action::Publish => Box::pin(messages::publish(api, call)),
-        Action::Replay => Box::pin(replay::begin(api, call)),
-    }
-}
-
-fn failure(answer: &Answer) -> Failure {
-    let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    Failure {
-        status: match answer.status {
-            503 => status::UNAVAILABLE,
-            _ => status::DATA,
-        },
-        text: body["reason"].as_str().unwrap_or_default().to_owned(),
+        Err(answer) => Err(answer.failure.map_or_else(Failure::unavailable, |failure| *failure)),
     }
 }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use warren_admin::Failure;
+use warren_admin_api::{Cause, Failure};
 use warren_codec::amqp091::Fault;
 use warren_runtime::session::{Reason, Refusal};
 
@@ -21,6 +21,8 @@ pub(super) struct Answer {
     pub(super) headers: Vec<(&'static str, String)>,
     /// The semaphore permit that limits concurrent expensive responses. It is held until this response is written.
     pub(super) permit: Option<Rc<Permit>>,
+    /// What an error response reports.
+    pub(super) failure: Option<Box<Failure>>,
 }
 
 /// A handler's result. The error is a response too, so that `?` returns it to the client.
@@ -34,7 +36,7 @@ impl Answer {
 
     /// 200 with an already serialized document.
     pub(super) fn text(body: impl Into<Bytes>) -> Self {
-        Self { status: 200, body: body.into(), rest: None, headers: Vec::new(), permit: None }
+        Self { status: 200, body: body.into(), rest: None, headers: Vec::new(), permit: None, failure: None }
     }
 
     /// 200 with a document in gzip format.
@@ -68,7 +70,8 @@ impl Answer {
 
     /// An error response. Its JSON always has the strings `error` and `reason`, because clients decode every error.
     pub(super) fn error(status: u16, error: &str, reason: impl AsRef<str>) -> Self {
-        Self::json(&json!({"error": error, "reason": reason.as_ref()})).with_status(status)
+        let failure = Some(Box::new(Failure::invalid(reason.as_ref())));
+        Self { status, failure, ..Self::json(&json!({"error": error, "reason": reason.as_ref()})) }
     }
 
     pub(super) fn bad_request(reason: impl AsRef<str>) -> Self {
@@ -92,7 +95,8 @@ impl Answer {
 
     /// The cluster does not answer in time, or has no majority.
     pub(super) fn unavailable(reason: impl AsRef<str>) -> Self {
-        Self::error(503, "unavailable", reason)
+        let failure = Some(Box::new(Failure::new(Cause::Unavailable, reason.as_ref())));
+        Self { failure, ..Self::error(503, "unavailable", reason) }
     }
 
     /// Converts a session's refusal to an error response. With `in_full`, every refusal except denied access and
@@ -117,9 +121,12 @@ impl Answer {
 }
 
 impl From<Failure> for Answer {
-    /// Converts the failure of an admin command. Never 404, because handlers look objects up before the command.
     fn from(failure: Failure) -> Self {
-        if failure.is_retryable() { Self::unavailable(failure.text) } else { Self::bad_request(failure.text) }
+        match failure.kind {
+            Cause::NotFound => Self::not_found(),
+            _ if failure.is_retryable() => Self::unavailable(failure.text),
+            _ => Self::bad_request(failure.text),
+        }
     }
 }
 

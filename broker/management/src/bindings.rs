@@ -7,16 +7,16 @@
 //! | arguments | the routing key, escaped, `~`, and a digest of the arguments |
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::{Value, json};
+use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use warren_admin::definitions::arguments::to_json;
-use warren_admin_api::Arguments;
-use warren_core::metadata::{Binding, Catalog, Destination};
+use warren_admin_api::topology::{BINDINGS, Bound};
+use warren_admin_api::{Arguments, Front};
+use warren_core::metadata::Destination;
 use warren_core::model::Table;
 use warren_core::name::{ExchangeName, QueueName};
 use warren_runtime::session::topology::without_line_breaks;
@@ -26,50 +26,14 @@ use super::client::short;
 use super::request::Call;
 use super::{Api, list, queues};
 
-/// A binding in a list. Every queue is implicitly bound to the default exchange.
-#[derive(Clone, Debug)]
-enum Bound {
-    Declared(Arc<Binding>),
-    Implied { vhost: String, queue: String },
+fn row(bound: &Bound) -> Value {
+    let mut row = Front::Http.row(BINDINGS, bound);
+    row.insert("properties_key".to_owned(), key_of(bound).into());
+    row.into()
 }
 
-impl Bound {
-    fn row(&self) -> Value {
-        match self {
-            Self::Declared(binding) => json!({
-                "source": binding.source.as_str(),
-                "vhost": binding.vhost.as_str(),
-                "destination": binding.destination.name(),
-                "destination_type": binding.destination.kind(),
-                "routing_key": binding.routing_key.as_str(),
-                "arguments": to_json(&binding.arguments.unpack()),
-                "properties_key": self.key(),
-            }),
-            Self::Implied { vhost, queue } => json!({
-                "source": "",
-                "vhost": vhost,
-                "destination": queue,
-                "destination_type": "queue",
-                "routing_key": queue,
-                "arguments": {},
-                "properties_key": self.key(),
-            }),
-        }
-    }
-
-    fn destination(&self) -> &str {
-        match self {
-            Self::Declared(binding) => binding.destination.name(),
-            Self::Implied { queue, .. } => queue,
-        }
-    }
-
-    fn key(&self) -> String {
-        match self {
-            Self::Declared(binding) => properties_key(&binding.routing_key, &binding.arguments.unpack()),
-            Self::Implied { queue, .. } => escaped(queue),
-        }
-    }
+fn key_of(bound: &Bound) -> String {
+    properties_key(bound.routing_key(), &bound.arguments())
 }
 
 /// What form encoding writes as `%XX`: everything but letters, digits, `.`, `-` and `_`.
@@ -97,25 +61,13 @@ fn properties_key(routing_key: &str, arguments: &Table) -> String {
     format!("{}~{}", escaped(routing_key), URL_SAFE_NO_PAD.encode(&digest[..4]))
 }
 
-fn implied(catalog: &Catalog, vhost: &str) -> Vec<Bound> {
-    let bound = |queue: &Arc<warren_core::metadata::Queue>| Bound::Implied {
-        vhost: vhost.to_owned(),
-        queue: queue.name.to_string(),
-    };
-    catalog.queues(vhost).map(bound).collect()
-}
-
 async fn answer(call: &Call, rows: Vec<Bound>) -> Answered {
-    list::answer(call, rows, Bound::destination, Bound::row).await
+    list::answer(call, rows, Bound::destination, row).await
 }
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
     let catalog = api.admin.catalog();
-    let mut rows = Vec::new();
-    for vhost in queues::vhosts(&catalog, &call)? {
-        rows.extend(implied(&catalog, &vhost));
-        rows.extend(catalog.bindings(&vhost).cloned().map(Bound::Declared));
-    }
+    let rows = queues::vhosts(&catalog, &call)?.iter().flat_map(|vhost| Bound::all(&catalog, vhost)).collect();
     answer(&call, rows).await
 }
 
@@ -125,11 +77,9 @@ pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Answered {
     let Ok(queue) = queues::known(&catalog, &call) else {
         return answer(&call, Vec::new()).await;
     };
-    let vhost = queue.vhost.to_string();
-    let own = Bound::Implied { vhost: vhost.clone(), queue: queue.name.to_string() };
     let destination = Destination::Queue(queue.name.clone());
-    let others = catalog.bindings_to(&vhost, &destination);
-    let rows = std::iter::once(own).chain(others.cloned().map(Bound::Declared));
+    let others = catalog.bindings_to(&queue.vhost, &destination);
+    let rows = std::iter::once(Bound::Implied(queue.clone())).chain(others.cloned().map(Bound::Declared));
     answer(&call, rows.collect()).await
 }
 
@@ -137,7 +87,7 @@ pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Answered {
     let catalog = api.admin.catalog();
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let rows = match exchange {
-        "" => implied(&catalog, vhost),
+        "" => catalog.queues(vhost).cloned().map(Bound::Implied).collect(),
         exchange => catalog.bindings_from(vhost, exchange).cloned().map(Bound::Declared).collect(),
     };
     answer(&call, rows).await
@@ -164,9 +114,8 @@ fn found(api: &Api, call: &Call) -> Vec<Bound> {
     let (vhost, source) = (call.name("vhost"), call.exchange("source"));
     let destination = destination(call);
     if source.is_empty() {
-        let is_bound = matches!(&destination, Destination::Queue(queue) if catalog.queue(vhost, queue).is_some());
-        let (vhost, queue) = (vhost.to_owned(), destination.name().to_owned());
-        return is_bound.then_some(Bound::Implied { vhost, queue }).into_iter().collect();
+        let Destination::Queue(queue) = &destination else { return Vec::new() };
+        return catalog.queue(vhost, queue).cloned().map(Bound::Implied).into_iter().collect();
     }
     let all = catalog.bindings_to(vhost, &destination);
     all.filter(|binding| *binding.source == *source).cloned().map(Bound::Declared).collect()
@@ -179,7 +128,7 @@ pub(super) async fn between(api: Rc<Api>, call: Call) -> Answered {
 
 fn named(api: &Api, call: &Call) -> Result<Bound, Answer> {
     let wanted = call.name("properties");
-    let found = found(api, call).into_iter().find(|bound| bound.key() == wanted);
+    let found = found(api, call).into_iter().find(|bound| key_of(bound) == wanted);
     found.ok_or_else(Answer::not_found)
 }
 
@@ -188,17 +137,14 @@ fn named(api: &Api, call: &Call) -> Result<Bound, Answer> {
 pub(super) async fn unbind_by_body(api: Rc<Api>, mut call: Call) -> Answered {
     let fields = call.fields()?;
     let (routing_key, arguments) = (fields.text("routing_key")?, Value::Object(fields.object("arguments")?));
-    let bound = found(&api, &call).into_iter().find(|bound| {
-        let row = bound.row();
-        row["routing_key"] == routing_key && row["arguments"] == arguments
-    });
-    let key = bound.ok_or_else(Answer::not_found)?.key();
+    let is_meant = |bound: &&Bound| bound.routing_key() == routing_key && to_json(&bound.arguments()) == arguments;
+    let key = found(&api, &call).iter().find(is_meant).map(key_of).ok_or_else(Answer::not_found)?;
     call.names.push(("properties", key));
     Box::pin(unbind(api, call)).await
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
-    Ok(Answer::json(&named(&api, &call)?.row()))
+    Ok(Answer::json(&row(&named(&api, &call)?)))
 }
 
 pub(super) async fn bind(api: Rc<Api>, call: Call) -> Answered {

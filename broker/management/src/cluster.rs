@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::join;
 use serde_json::{Map, Value, json};
 use warren_admin::NodeFacts;
-use warren_admin_api::{Listener, NodeCall, QueueKind, Request, deprecated};
+use warren_admin_api::{Listener, Request, deprecated};
 use warren_cluster::NodeId;
 use warren_config::plugins::BUILT_IN;
 use warren_core::RABBITMQ_VERSION;
@@ -290,20 +290,6 @@ pub(super) async fn name(api: Rc<Api>, _: Call) -> Answered {
     Ok(Answer::json(&json!({"name": api.admin.cluster_name()})))
 }
 
-pub(super) async fn set_name(api: Rc<Api>, call: Call) -> Answered {
-    let fields = call.fields()?;
-    fields.need(&["name"])?;
-    let request = Request::SetParameter {
-        vhost: String::new(),
-        component: String::new(),
-        name: "cluster_name".to_owned(),
-        value: json!(fields.text("name")?).to_string(),
-        setter: None,
-    };
-    api.admin.perform(request).await?;
-    Ok(Answer::done())
-}
-
 pub(super) async fn version(_: Rc<Api>, _: Call) -> Answered {
     Ok(Answer::json(&json!(RABBITMQ_VERSION)))
 }
@@ -321,19 +307,8 @@ pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Answered {
     list::answer(&call, Vec::<Value>::new(), |_| "", Value::clone).await
 }
 
-pub(super) async fn feature_flags(api: Rc<Api>, call: Call) -> Answered {
-    let flags = api.admin.perform(Request::ListFeatureFlags).await?;
-    list::answer(&call, flags, |flag| flag["name"].as_str().unwrap_or_default(), Value::clone).await
-}
-
-pub(super) async fn enable_feature_flag(api: Rc<Api>, call: Call) -> Answered {
-    let name = call.name("flag").to_owned();
-    api.admin.perform(Request::EnableFeatureFlag { name }).await?;
-    Ok(Answer::done())
-}
-
 pub(super) async fn deprecated_features(api: Rc<Api>, call: Call) -> Answered {
-    let environment = api.admin.perform(Request::Node(NodeCall::Environment)).await?.pop().unwrap_or_default();
+    let environment = api.admin.perform(call.request("environment")).await?.pop().unwrap_or_default();
     let row = |(name, phase, state): &(&str, &str, &str)| json!({"name": name, "deprecation_phase": phase, "state": state, "desc": "", "doc_url": "", "provided_by": "rabbit"});
     list::answer(&call, deprecated(&environment).to_vec(), |feature| feature.0, row).await
 }
@@ -399,11 +374,6 @@ pub(super) async fn hash_password(_: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(&json!({"ok": hash.to_base64()})))
 }
 
-pub(super) async fn effective_config(api: Rc<Api>, _: Call) -> Answered {
-    let rows = api.admin.perform(Request::Node(NodeCall::Environment)).await?;
-    Ok(Answer::json(rows.first().unwrap_or(&Value::Null)))
-}
-
 /// Does nothing: statistics cover a day in fixed-size buffers, so there is no memory to reclaim.
 pub(super) async fn reset(api: Rc<Api>, call: Call) -> Answered {
     if !call.name("node").is_empty() {
@@ -416,9 +386,7 @@ pub(super) async fn reset(api: Rc<Api>, call: Call) -> Answered {
 pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Answered {
     need_majority(&api)?;
     actix_rt::spawn(async move {
-        let request =
-            Request::Rebalance { kind: QueueKind::All, vhost_pattern: ".*".to_owned(), queue_pattern: ".*".to_owned() };
-        match contain_future(api.admin.perform(request)).await {
+        match contain_future(api.admin.perform(Request::new("rebalance"))).await {
             Ok(Ok(_)) => {}
             Ok(Err(failure)) => tracing::warn!(reason = failure.text, "the leaders of queues were not rebalanced"),
             Err(panic) => tracing::error!(%panic, "the rebalancing of leaders has crashed"),

@@ -7,10 +7,9 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use warren_admin::Failure;
 use warren_admin::definitions::arguments::to_json;
 use warren_admin::local::{Consumer, Replica};
-use warren_admin_api::{ChannelRow, ConnectionRow, Request, status};
+use warren_admin_api::{ChannelRow, ConnectionRow};
 use warren_core::metadata::Queue;
 use warren_core::model::Table;
 use warren_runtime::statistics::{self, ItemsRow, Messages, Reading, RowKind, Spans, StatsQuery, Traffic};
@@ -153,12 +152,11 @@ pub(super) async fn close(api: Rc<Api>, call: Call) -> Answered {
     let row = named(&api, &call).await?;
     check_may_close(&call, &row.user)?;
     if row.state == ConnectionRow::DOWN {
-        let (status, text) = (status::TEMPORARY, format!("node {} does not answer", row.node));
-        return Err(Failure { status, text }.into());
+        return Err(Answer::unavailable(format!("node {} does not answer", row.node)));
     }
-    let (pid, reason) = (row.pid, reason(&call));
+    let request = call.request("close_connections").with("pid", row.pid).with("reason", reason(&call));
     // The connection may have closed meanwhile.
-    let _closed = api.admin.perform(Request::CloseConnection { pid, reason }).await;
+    let _closed = api.admin.perform(request).await;
     Ok(Answer::done())
 }
 
@@ -175,10 +173,7 @@ pub(super) async fn of_user(api: Rc<Api>, call: Call) -> Answered {
 pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Answered {
     let user = call.name("user");
     check_may_close(&call, user)?;
-    let (vhost, user, limit) = (None, Some(user.to_owned()), None);
-    let reason = reason(&call);
-    let request = Request::CloseConnections { vhost, user, reason, limit };
-    api.admin.perform(request).await?;
+    api.admin.perform(call.request("close_connections").with("reason", reason(&call))).await?;
     Ok(Answer::done())
 }
 

@@ -19,7 +19,7 @@ fn vhost(api: &Api, call: &Call) -> Result<Option<String>, Answer> {
 
 pub(super) async fn export(api: Rc<Api>, call: Call) -> Answered {
     let vhost = vhost(&api, &call)?;
-    let pieces = api.admin.perform(Request::ExportDefinitions { vhost }).await?;
+    let pieces = api.admin.perform(Request::new("export_definitions").with("vhost", vhost)).await?;
     let text: String = pieces.iter().filter_map(|piece| piece.as_str()).collect();
     let answer = Answer::text(text);
     let Some(name) = call.query("download") else {
@@ -40,7 +40,7 @@ pub(super) async fn import(api: Rc<Api>, call: Call) -> Answered {
     };
     let text = std::str::from_utf8(body).map_err(|_| Answer::bad_request("not_json"))?;
     let definitions = if vhost.is_some() { confine_to_vhost(text) } else { text.to_owned() };
-    api.admin.perform(Request::ImportDefinitions { vhost, definitions }).await?;
+    api.admin.perform(call.request("import_definitions").with("text", definitions)).await?;
     api.invalidate_caches().await;
     Ok(Answer::done())
 }

@@ -4,13 +4,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use warren_admin::definitions::arguments::to_json;
+use warren_admin_api::Front;
+use warren_admin_api::topology::{EXCHANGES, ListedExchange};
 use warren_core::metadata::Exchange;
 use warren_runtime::session::topology::NewExchange;
 
 use super::answer::{Answer, Answered};
 use super::client::short;
-use super::objects::{fields, or_null};
+use super::objects::fields;
 use super::request::Call;
 use super::{Api, figures, list, queues};
 
@@ -36,20 +37,11 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
     Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
 }
 
-fn row(exchange: &Exchange, figures: &figures::Exchanges) -> Value {
+fn row(exchange: &Arc<Exchange>, figures: &figures::Exchanges) -> Value {
     let figures = figures.get(&(exchange.vhost.to_string(), exchange.name.to_string()));
-    let policy = exchange.policies.user.as_ref().map(|policy| policy.set.name.as_str());
-    json!({
-        "name": exchange.name.as_str(),
-        "vhost": exchange.vhost.as_str(),
-        "type": exchange.kind.name(),
-        "durable": exchange.durable,
-        "auto_delete": exchange.auto_delete,
-        "internal": exchange.internal,
-        "arguments": to_json(&exchange.arguments.unpack()),
-        "policy": or_null(policy.unwrap_or_default()),
-        "message_stats": figures.cloned().unwrap_or_default().to_json(),
-    })
+    let mut row = Front::Http.row(EXCHANGES, &ListedExchange { exchange: exchange.clone(), messages_delayed: None });
+    row.insert("message_stats".to_owned(), figures.cloned().unwrap_or_default().to_json());
+    row.into()
 }
 
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use warren_admin_api::{CertificateRow, Listener, Request};
+use warren_admin_api::Listener;
 use warren_core::metadata::Queue;
 use warren_core::pattern::Pattern;
 
@@ -165,23 +165,8 @@ pub(super) async fn is_critical(api: Rc<Api>, _: Call) -> Answered {
 pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Answered {
     let within = call.name("within").parse::<i64>();
     let within = within.map_err(|_| Answer::bad_request("Invalid expiration value."))?;
-    let days = match call.name("unit").trim_end_matches('s') {
-        "day" => 1,
-        "week" => 7,
-        "month" => 30,
-        "year" => 365,
-        _ => {
-            let text = "Time unit not recognised. Supported units: days, weeks, months, years.";
-            return Err(Answer::bad_request(text));
-        }
-    };
-    let within_s = within.saturating_mul(days).saturating_mul(86_400);
-    let rows = api.admin.perform(Request::ListCertificates).await?;
-    let rows = rows.into_iter().filter_map(|row| serde_json::from_value::<CertificateRow>(row).ok());
-    let expired = rows.filter(|row| row.expires_in <= within_s);
-    let expired: Vec<Value> = expired
-        .map(|row| json!({"file": row.file, "subject": row.subject, "validity": row.validity, "expires_in": row.expires_in}))
-        .collect();
+    let certificates = api.admin.perform(call.request("certificates")).await?;
+    let expired = warren_admin_api::expiring(&certificates, within, call.name("unit"))?;
     if expired.is_empty() {
         return ok();
     }

@@ -10,8 +10,8 @@
 //!
 //! The web console uses the same API, see [`console`]. Metrics for Prometheus have ports of their own, see [`metrics`].
 //!
-//! Each endpoint is one line of the table in [`routes`], with its handler in the module for its resource. Message
-//! statistics come from [`figures`], which sums the counters of all nodes.
+//! Each endpoint is one line of the table in [`routes`], which names a verb of [`verbs`] or a handler of its own.
+//! Message statistics come from [`figures`], which sums the counters of all nodes.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -68,6 +68,7 @@ mod routes;
 mod server;
 mod sign_in;
 mod stream;
+mod verbs;
 mod vhosts;
 
 pub use server::start;

@@ -1,9 +1,8 @@
 //! JSON helpers shared by several handlers.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 pub(super) use warren_admin::utc;
 use warren_admin_api::{Argument, Arguments};
-use warren_core::metadata::{ApplyTo, Policy};
 
 /// A field table as plain JSON.
 pub(super) fn plain(arguments: &Arguments) -> Value {
@@ -33,16 +32,4 @@ pub(super) fn fields(value: Value) -> Map<String, Value> {
         Value::Object(fields) => fields,
         _ => Map::new(),
     }
-}
-
-pub(super) fn policy(policy: &Policy) -> Value {
-    let set = &policy.set;
-    json!({
-        "vhost": set.vhost.as_str(),
-        "name": set.name,
-        "pattern": set.pattern,
-        "apply-to": ApplyTo::name(set.apply_to),
-        "definition": set.definition,
-        "priority": set.priority,
-    })
 }

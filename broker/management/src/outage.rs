@@ -4,7 +4,6 @@
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use serde_json::Value;
 use warren_admin::with_one_timeout;
 
 use super::Api;
@@ -12,15 +11,13 @@ use super::answer::{Answer, Answered};
 
 /// Runs a handler. If it answers [`Answer::unavailable`] while nodes are unreachable, the reason names them.
 pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Answered>) -> Answered {
-    let answer = match with_one_timeout(handler).await {
-        Err(answer) if answer.status == 503 => answer,
+    let reason = match with_one_timeout(handler).await {
+        Err(Answer { failure: Some(failure), .. }) if failure.is_retryable() => failure.text,
         other => return other,
     };
-    let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    let (reason, missing) = (body["reason"].as_str().unwrap_or_default(), unreachable(&api).join(", "));
-    // Leave failed health checks unchanged: they also have status 503, but a different body.
-    if body["error"] != "unavailable" || missing.is_empty() {
-        return Err(answer);
+    let missing = unreachable(&api).join(", ");
+    if missing.is_empty() {
+        return Err(Answer::unavailable(reason));
     }
     let consequence = if api.admin.has_majority() { "" } else { ", so it has no majority" };
     Err(Answer::unavailable(format!("{reason}; this node cannot reach {missing}{consequence}")))

@@ -8,7 +8,6 @@ use std::sync::{Arc, Weak};
 use futures_util::future::join;
 use serde_json::json;
 use warren_admin::local::Replica;
-use warren_admin_api::Request;
 use warren_core::metadata::{Catalog, Queue};
 use warren_proto::queue::Delete;
 use warren_runtime::session::topology::{NewQueue, without_line_breaks};
@@ -235,8 +234,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
     client.ask(|session, channel| session.declare_queue(channel, &new, true)).await?;
     client.close().await?;
     if is_new && !node.is_empty() {
-        let request =
-            Request::TransferLeadership { vhost: vhost.to_owned(), queue: name.to_owned(), node: node.to_owned() };
+        let request = call.request("transfer_leadership").with("queue", name).with("node", node);
         // The queue exists even if the leader transfer fails, so the request still succeeds.
         if let Err(failure) = api.admin.perform(request).await {
             tracing::info!(vhost, queue = name, node, reason = failure.text, "a new queue is led from another node");

@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde_json::{Map, Value};
+use serde_json::Value;
+pub(super) use warren_admin_api::Fields;
 use warren_core::metadata::User;
 use warren_core::name::percent_decode;
 
@@ -84,85 +85,6 @@ impl Call {
             Value::Object(fields) => Ok(Fields(fields)),
             Value::Null => Ok(Fields::default()),
             _ => Err(not_json()),
-        }
-    }
-}
-
-/// The fields of a body. Some clients write booleans and numbers as text, and an empty object as a list.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Fields(pub(super) Map<String, Value>);
-
-impl Fields {
-    pub(super) fn get(&self, key: &str) -> Option<&Value> {
-        self.0.get(key).filter(|value| !value.is_null())
-    }
-
-    /// Fails if any of the keys is missing. The error lists all missing keys.
-    pub(super) fn need(&self, keys: &[&str]) -> Result<(), Answer> {
-        let missing = keys.iter().filter(|key| !self.0.contains_key(**key));
-        let missing: Vec<String> = missing.map(|key| format!("{{key_missing,{key}}}")).collect();
-        if missing.is_empty() {
-            return Ok(());
-        }
-        // Match RabbitMQ's error text: one missing key per line if the list does not fit on a single line.
-        let in_line = missing.join(",");
-        let joined = if in_line.len() < 77 { in_line } else { missing.join(",\n ") };
-        Err(Answer::bad_request(format!("[{joined}]")))
-    }
-
-    /// A string field, or empty if it is absent.
-    pub(super) fn text(&self, key: &str) -> Result<&str, Answer> {
-        match self.get(key) {
-            None => Ok(""),
-            Some(Value::String(text)) => Ok(text),
-            Some(other) => Err(Answer::bad_request(format!("{key} must be a string, not {other}"))),
-        }
-    }
-
-    pub(super) fn flag(&self, key: &str) -> Result<bool, Answer> {
-        match self.get(key) {
-            None => Ok(false),
-            Some(Value::Bool(flag)) => Ok(*flag),
-            Some(Value::String(text)) if text == "true" => Ok(true),
-            Some(Value::String(text)) if text == "false" => Ok(false),
-            Some(other) => Err(Answer::bad_request(format!("{key} must be true or false, not {other}"))),
-        }
-    }
-
-    pub(super) fn integer(&self, key: &str) -> Result<Option<i64>, Answer> {
-        let not_integer = |value: &Value| Answer::bad_request(format!("{key} must be an integer, not {value}"));
-        match self.get(key) {
-            None => Ok(None),
-            Some(value) => {
-                let number = value.as_i64().or_else(|| value.as_str()?.trim().parse().ok());
-                number.map(Some).ok_or_else(|| not_integer(value))
-            }
-        }
-    }
-
-    pub(super) fn object(&self, key: &str) -> Result<Map<String, Value>, Answer> {
-        match self.get(key) {
-            None => Ok(Map::new()),
-            Some(Value::Object(fields)) => Ok(fields.clone()),
-            Some(Value::Array(items)) if items.is_empty() => Ok(Map::new()),
-            Some(Value::String(text)) if text.is_empty() => Ok(Map::new()),
-            Some(other) => Err(Answer::bad_request(format!("{key} must be an object, not {other}"))),
-        }
-    }
-
-    /// A list of strings, given as an array or as one comma-separated string.
-    pub(super) fn list(&self, key: &str) -> Result<Vec<String>, Answer> {
-        let wrong = |value: &Value| Answer::bad_request(format!("{key} must be a list of strings, not {value}"));
-        let trimmed = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
-        match self.get(key) {
-            None => Ok(Vec::new()),
-            Some(Value::String(text)) => Ok(text.split(',').filter_map(trimmed).collect()),
-            Some(value @ Value::Array(items)) => {
-                let texts = items.iter().map(|item| item.as_str().ok_or_else(|| wrong(value)));
-                let texts: Vec<&str> = texts.collect::<Result<_, _>>()?;
-                Ok(texts.into_iter().filter_map(trimmed).collect())
-            }
-            Some(other) => Err(wrong(other)),
         }
     }
 }
@@ -260,6 +182,9 @@ mod tests {
         assert_eq!(fields.list("d").expect("text will do"), ["x", "y"]);
         assert_eq!(fields.list("e").expect("a list"), ["x"]);
         let missing = fields.need(&["a", "x", "y"]).expect_err("two are missing");
-        assert_eq!(missing.body, r#"{"error":"bad_request","reason":"[{key_missing,x},{key_missing,y}]"}"#);
+        assert_eq!(
+            Answer::from(missing).body,
+            r#"{"error":"bad_request","reason":"[{key_missing,x},{key_missing,y}]"}"#
+        );
     }
 }

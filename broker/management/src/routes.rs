@@ -14,7 +14,7 @@ use super::console::{inspect, messages as browsing, queues as queue_table, repla
 use super::request::Call;
 use super::{
     Api, accounts, bindings, bridges, cluster, connections, definitions, description, exchanges, health, messages,
-    policies, queues, replicas, sign_in, vhosts,
+    policies, queues, replicas, sign_in, verbs, vhosts,
 };
 
 pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Answered>;
@@ -46,9 +46,10 @@ impl Route {
 }
 
 /// Builds the route table from lines `size METHOD path Access handler "summary";`. The size is `large` for
-/// large request bodies, `heavy` for expensive responses, and otherwise `small`.
+/// large request bodies, `heavy` for expensive responses, and otherwise `small`. Arguments in parentheses
+/// are passed to the handler after the call.
 macro_rules! routes {
-    ($($size:ident $method:ident $path:literal $access:ident $module:ident::$handler:ident $summary:literal;)*) => {
+    ($($size:ident $method:ident $path:literal $access:ident $module:ident::$handler:ident $(($($argument:expr),*))? $summary:literal;)*) => {
         &[$(Route {
             method: Method::$method,
             path: $path,
@@ -56,7 +57,7 @@ macro_rules! routes {
             summary: $summary,
             takes_large_bodies: routes!(@$size).0,
             is_heavy: routes!(@$size).1,
-            handler: |api, call| Box::pin(super::outage::run(api.clone(), Box::pin($module::$handler(api, call)))),
+            handler: |api, call| Box::pin(super::outage::run(api.clone(), Box::pin($module::$handler(api, call $($(, $argument)*)?)))),
         }),*]
     };
     (@small) => { (false, false) };
@@ -73,11 +74,11 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/nodes/{node}/memory/relative" Monitoring cluster::relative_memory "The same in percent";
     small GET "/whoami" Management cluster::whoami "The user whose credentials were sent";
     small GET "/cluster-name" Management cluster::name "The cluster's name";
-    small PUT "/cluster-name" Administrator cluster::set_name "Name the cluster";
+    small PUT "/cluster-name" Administrator verbs::run("set_cluster_name", "name") "Name the cluster";
     small GET "/version" Anybody cluster::version "The version of RabbitMQ that the node is compatible with";
     small GET "/extensions" Management cluster::extensions "Extensions of the console";
-    small GET "/feature-flags" Management cluster::feature_flags "Feature flags";
-    small PUT "/feature-flags/{flag}/enable" Administrator cluster::enable_feature_flag "Enable a feature flag";
+    small GET "/feature-flags" Management verbs::list("list_feature_flags", "name") "Feature flags";
+    small PUT "/feature-flags/{flag}/enable" Administrator verbs::run("enable_feature_flag", "") "Enable a feature flag";
     small GET "/deprecated-features" Management cluster::deprecated_features "Deprecated features";
     small GET "/deprecated-features/used" Management cluster::nothing "Deprecated features in use";
     small GET "/auth" Anybody cluster::auth "Settings of single sign-on";
@@ -86,7 +87,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/auth/attempts/{node}/source" Monitoring cluster::auth_attempts_by_source "Logins by address and user";
     small DELETE "/auth/attempts/{node}/source" Administrator cluster::reset_auth_attempts "Count logins anew";
     small GET "/auth/hash_password/{password}" Administrator cluster::hash_password "A salted hash of the password";
-    small GET "/config/effective" Administrator cluster::effective_config "The node's settings, without secrets";
+    small GET "/config/effective" Administrator verbs::one("environment") "The node's settings, without secrets";
     small DELETE "/reset" Administrator cluster::reset "Forget statistics";
     small DELETE "/reset/{node}" Administrator cluster::reset "Forget a node's statistics";
     small POST "/rebalance/queues" Administrator cluster::rebalance "Spread the leaders of queues over the nodes";
@@ -96,11 +97,11 @@ pub(super) static ROUTES: &[Route] = routes! {
     small PUT "/vhosts/{vhost}" Administrator vhosts::put "Create or change a virtual host";
     small DELETE "/vhosts/{vhost}" Administrator vhosts::delete "Delete a virtual host with all that it holds";
     small GET "/vhosts/{vhost}/deletion/protection" Administrator vhosts::protection "Whether it cannot be deleted";
-    small POST "/vhosts/{vhost}/deletion/protection" Administrator vhosts::protect "Protect it from deletion";
-    small DELETE "/vhosts/{vhost}/deletion/protection" Administrator vhosts::unprotect "Lift the protection";
+    small POST "/vhosts/{vhost}/deletion/protection" Administrator vhosts::protect(true) "Protect it from deletion";
+    small DELETE "/vhosts/{vhost}/deletion/protection" Administrator vhosts::protect(false) "Lift the protection";
     small POST "/vhosts/{vhost}/start/{node}" Administrator vhosts::start "Start it on a node";
-    small GET "/vhosts/{vhost}/permissions" Administrator accounts::permissions "Permissions in a virtual host";
-    small GET "/vhosts/{vhost}/topic-permissions" Administrator accounts::topic_permissions "Topic permissions in a virtual host";
+    small GET "/vhosts/{vhost}/permissions" Administrator verbs::list("list_permissions", "user") "Permissions in a virtual host";
+    small GET "/vhosts/{vhost}/topic-permissions" Administrator verbs::list("list_topic_permissions", "user") "Topic permissions in a virtual host";
     heavy GET "/vhosts/{vhost}/connections" VhostOrMonitoring connections::list "Connections to a virtual host";
     heavy GET "/vhosts/{vhost}/channels" VhostOrMonitoring connections::channels "Channels in a virtual host";
     small GET "/vhost-limits" Management vhosts::limits "Limits of virtual hosts";
@@ -108,27 +109,27 @@ pub(super) static ROUTES: &[Route] = routes! {
     small PUT "/vhost-limits/{vhost}/{limit}" Administrator vhosts::set_limit "Set a limit: max-connections or max-queues";
     small DELETE "/vhost-limits/{vhost}/{limit}" Administrator vhosts::clear_limit "Lift a limit";
 
-    small GET "/users" Administrator accounts::users "Users";
-    small GET "/users/without-permissions" Administrator accounts::without_permissions "Users without permissions in any virtual host";
+    small GET "/users" Administrator verbs::list("list_users", "name") "Users";
+    small GET "/users/without-permissions" Administrator verbs::list_only("list_users", "name", Some("without_permissions")) "Users without permissions in any virtual host";
     small POST "/users/bulk-delete" Administrator accounts::delete_users "Delete several users";
-    small GET "/users/{user}" Administrator accounts::user "One user";
+    small GET "/users/{user}" Administrator verbs::one("list_users") "One user";
     small PUT "/users/{user}" Administrator accounts::put_user "Create or change a user";
-    small DELETE "/users/{user}" Administrator accounts::delete_user "Delete a user";
-    small GET "/users/{user}/permissions" Administrator accounts::permissions "Permissions of a user";
-    small GET "/users/{user}/topic-permissions" Administrator accounts::topic_permissions "Topic permissions of a user";
-    small GET "/permissions" Administrator accounts::permissions "Permissions of all users";
-    small GET "/permissions/{vhost}/{user}" Administrator accounts::permission "Permissions of a user in a virtual host";
-    small PUT "/permissions/{vhost}/{user}" Administrator accounts::set_permission "Set them";
-    small DELETE "/permissions/{vhost}/{user}" Administrator accounts::clear_permission "Clear them";
-    small GET "/topic-permissions" Administrator accounts::topic_permissions "Topic permissions of all users";
+    small DELETE "/users/{user}" Administrator verbs::run("delete_user", "") "Delete a user";
+    small GET "/users/{user}/permissions" Administrator verbs::list("list_permissions", "user") "Permissions of a user";
+    small GET "/users/{user}/topic-permissions" Administrator verbs::list("list_topic_permissions", "user") "Topic permissions of a user";
+    small GET "/permissions" Administrator verbs::list("list_permissions", "user") "Permissions of all users";
+    small GET "/permissions/{vhost}/{user}" Administrator verbs::one("list_permissions") "Permissions of a user in a virtual host";
+    small PUT "/permissions/{vhost}/{user}" Administrator verbs::put("set_permissions", "list_permissions", "configure write read") "Set them";
+    small DELETE "/permissions/{vhost}/{user}" Administrator verbs::delete("clear_permissions", "list_permissions") "Clear them";
+    small GET "/topic-permissions" Administrator verbs::list("list_topic_permissions", "user") "Topic permissions of all users";
     small GET "/topic-permissions/{vhost}/{user}" Administrator accounts::topic_permission "Topic permissions of a user in a virtual host";
-    small PUT "/topic-permissions/{vhost}/{user}" Administrator accounts::set_topic_permission "Set them for one exchange";
-    small DELETE "/topic-permissions/{vhost}/{user}" Administrator accounts::clear_topic_permission "Clear them";
-    small DELETE "/topic-permissions/{vhost}/{user}/{exchange}" Administrator accounts::clear_topic_permission "Clear them for one exchange";
+    small PUT "/topic-permissions/{vhost}/{user}" Administrator verbs::put("set_topic_permissions", "list_topic_permissions", "exchange write read") "Set them for one exchange";
+    small DELETE "/topic-permissions/{vhost}/{user}" Administrator verbs::delete("clear_topic_permissions", "list_topic_permissions") "Clear them";
+    small DELETE "/topic-permissions/{vhost}/{user}/{exchange}" Administrator verbs::delete("clear_topic_permissions", "list_topic_permissions") "Clear them for one exchange";
     small GET "/user-limits" Management accounts::limits "Limits of users";
     small GET "/user-limits/{user}" Management accounts::limits "Limits of one user";
     small PUT "/user-limits/{user}/{limit}" Administrator accounts::set_limit "Set a limit: max-connections or max-channels";
-    small DELETE "/user-limits/{user}/{limit}" Administrator accounts::clear_limit "Lift a limit";
+    small DELETE "/user-limits/{user}/{limit}" Administrator verbs::run("clear_user_limits", "") "Lift a limit";
 
     heavy GET "/queues" Management queues::list "Queues";
     heavy GET "/queues/detailed" Management queues::list "Queues";
@@ -139,11 +140,11 @@ pub(super) static ROUTES: &[Route] = routes! {
     small DELETE "/queues/{vhost}/{queue}/contents" Vhost queues::purge "Delete the ready messages of a queue";
     small POST "/queues/{vhost}/{queue}/get" Vhost messages::get "Take messages from a queue, or look at them";
     heavy GET "/queues/{vhost}/{queue}/bindings" Vhost bindings::of_queue "Bindings to a queue";
-    small GET "/queues/quorum/{vhost}/{queue}/status" Vhost replicas::status "Replicas of a queue";
-    small POST "/queues/quorum/{vhost}/{queue}/replicas/add" Administrator replicas::add "Add a replica";
-    small DELETE "/queues/quorum/{vhost}/{queue}/replicas/delete" Administrator replicas::delete "Remove a replica";
-    small POST "/queues/quorum/replicas/on/{node}/grow" Administrator replicas::grow "Add replicas of many queues on a node";
-    small DELETE "/queues/quorum/replicas/on/{node}/shrink" Administrator replicas::shrink "Remove all replicas from a node";
+    small GET "/queues/quorum/{vhost}/{queue}/status" Vhost verbs::all("quorum_status") "Replicas of a queue";
+    small POST "/queues/quorum/{vhost}/{queue}/replicas/add" Administrator replicas::change_one("add_member") "Add a replica";
+    small DELETE "/queues/quorum/{vhost}/{queue}/replicas/delete" Administrator replicas::change_one("delete_member") "Remove a replica";
+    small POST "/queues/quorum/replicas/on/{node}/grow" Administrator replicas::change_many("grow", "[strategy] [vhost_pattern] [queue_pattern]") "Add replicas of many queues on a node";
+    small DELETE "/queues/quorum/replicas/on/{node}/shrink" Administrator replicas::change_many("shrink", "") "Remove all replicas from a node";
 
     heavy GET "/exchanges" Management exchanges::list "Exchanges";
     heavy GET "/exchanges/{vhost}" Vhost exchanges::list "Exchanges of a virtual host";
@@ -177,26 +178,26 @@ pub(super) static ROUTES: &[Route] = routes! {
     heavy GET "/consumers" Management connections::consumers "Consumers";
     heavy GET "/consumers/{vhost}" Vhost connections::consumers "Consumers in a virtual host";
 
-    small GET "/policies" Management policies::list "Policies";
-    small GET "/policies/{vhost}" Vhost policies::list "Policies of a virtual host";
-    small GET "/policies/{vhost}/{policy}" Vhost policies::one "One policy";
-    heavy PUT "/policies/{vhost}/{policy}" Policymaker policies::put "Set a policy";
-    heavy DELETE "/policies/{vhost}/{policy}" Policymaker policies::delete "Delete a policy";
-    small GET "/operator-policies" Management policies::list_operators "Operator policies";
-    small GET "/operator-policies/{vhost}" Vhost policies::list_operators "Operator policies of a virtual host";
-    small GET "/operator-policies/{vhost}/{policy}" Vhost policies::one_operators "One operator policy";
-    small PUT "/operator-policies/{vhost}/{policy}" Administrator policies::put_operators "Set an operator policy";
-    small DELETE "/operator-policies/{vhost}/{policy}" Administrator policies::delete_operators "Delete an operator policy";
-    small GET "/parameters" Policymaker policies::parameters "Parameters of components";
-    small GET "/parameters/{component}" Policymaker policies::parameters "Parameters of a component";
-    small GET "/parameters/{component}/{vhost}" Policymaker policies::parameters "The same in one virtual host";
-    small GET "/parameters/{component}/{vhost}/{name}" Policymaker policies::parameter "One parameter";
-    small PUT "/parameters/{component}/{vhost}/{name}" Policymaker policies::put_parameter "Set a parameter";
-    small DELETE "/parameters/{component}/{vhost}/{name}" Policymaker policies::delete_parameter "Delete a parameter";
-    small GET "/global-parameters" Policymaker policies::global_parameters "Parameters of the cluster";
-    small GET "/global-parameters/{name}" Policymaker policies::global_parameter "One parameter of the cluster";
-    small PUT "/global-parameters/{name}" Policymaker policies::put_global_parameter "Set a parameter of the cluster";
-    small DELETE "/global-parameters/{name}" Policymaker policies::delete_global_parameter "Delete a parameter of the cluster";
+    small GET "/policies" Management policies::list(false) "Policies";
+    small GET "/policies/{vhost}" Vhost policies::list(false) "Policies of a virtual host";
+    small GET "/policies/{vhost}/{policy}" Vhost verbs::one("list_policies") "One policy";
+    heavy PUT "/policies/{vhost}/{policy}" Policymaker verbs::put("set_policy", "list_policies", policies::BODY) "Set a policy";
+    heavy DELETE "/policies/{vhost}/{policy}" Policymaker verbs::delete("clear_policy", "list_policies") "Delete a policy";
+    small GET "/operator-policies" Management policies::list(true) "Operator policies";
+    small GET "/operator-policies/{vhost}" Vhost policies::list(true) "Operator policies of a virtual host";
+    small GET "/operator-policies/{vhost}/{policy}" Vhost verbs::one("list_operator_policies") "One operator policy";
+    small PUT "/operator-policies/{vhost}/{policy}" Administrator verbs::put("set_operator_policy", "list_operator_policies", policies::BODY) "Set an operator policy";
+    small DELETE "/operator-policies/{vhost}/{policy}" Administrator verbs::delete("clear_operator_policy", "list_operator_policies") "Delete an operator policy";
+    small GET "/parameters" Policymaker verbs::list("list_parameters", "name") "Parameters of components";
+    small GET "/parameters/{component}" Policymaker verbs::list("list_parameters", "name") "Parameters of a component";
+    small GET "/parameters/{component}/{vhost}" Policymaker verbs::list("list_parameters", "name") "The same in one virtual host";
+    small GET "/parameters/{component}/{vhost}/{name}" Policymaker verbs::one("list_parameters") "One parameter";
+    small PUT "/parameters/{component}/{vhost}/{name}" Policymaker policies::put_parameter("list_parameters") "Set a parameter";
+    small DELETE "/parameters/{component}/{vhost}/{name}" Policymaker policies::delete_parameter("list_parameters") "Delete a parameter";
+    small GET "/global-parameters" Policymaker verbs::list("list_global_parameters", "name") "Parameters of the cluster";
+    small GET "/global-parameters/{name}" Policymaker verbs::one("list_global_parameters") "One parameter of the cluster";
+    small PUT "/global-parameters/{name}" Policymaker policies::put_parameter("list_global_parameters") "Set a parameter of the cluster";
+    small DELETE "/global-parameters/{name}" Policymaker policies::delete_parameter("list_global_parameters") "Delete a parameter of the cluster";
 
     heavy GET "/definitions" Administrator definitions::export "All definitions of the cluster";
     large POST "/definitions" Administrator definitions::import "Import definitions";
@@ -207,10 +208,10 @@ pub(super) static ROUTES: &[Route] = routes! {
 
     small POST "/warren/session" Management sign_in::begin "Exchange the password for a bearer token that expires";
     small DELETE "/warren/session" Authenticated sign_in::end "Invalidate the bearer token of this request";
-    small GET "/warren/events" Monitoring inspect::events "What happened in the cluster lately";
+    small GET "/warren/events" Monitoring verbs::all("list_events") "What happened in the cluster lately";
     heavy GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
-    heavy GET "/warren/queues/{vhost}/{queue}/findings" Vhost inspect::findings "Why the messages of a queue move or do not";
-    small GET "/warren/queues/{vhost}/{queue}/settings" Vhost inspect::settings "The settings that a queue obeys, and where they come from";
+    heavy GET "/warren/queues/{vhost}/{queue}/findings" Vhost verbs::all("explain_queue") "Why the messages of a queue move or do not";
+    small GET "/warren/queues/{vhost}/{queue}/settings" Vhost verbs::all("list_queue_settings") "The settings that a queue obeys, and where they come from";
 
     heavy GET "/warren/queues/{vhost}/{queue}/messages" Vhost browsing::browse "Messages of a queue, which stay as they are";
     heavy GET "/warren/queues/{vhost}/{queue}/dead-letters" Vhost browsing::origins "The dead letters in a queue by reason and origin";
@@ -218,25 +219,26 @@ pub(super) static ROUTES: &[Route] = routes! {
     heavy GET "/warren/dead-letters" Management browsing::dead_letter_queues "The queues that dead letters go to";
     small PUT "/warren/queues/{vhost}/{queue}/leader" Administrator inspect::lead "Have another replica lead a queue";
     small POST "/warren/exchanges/{vhost}/{exchange}/route" Vhost inspect::route "Where a message would go, without publishing it";
-    small GET "/warren/nodes/{node}/loss" Monitoring inspect::node_loss "What would become of the queues if a node died";
-    small PUT "/warren/nodes/{node}/drain" Administrator inspect::drain "Drain a node for maintenance";
-    small DELETE "/warren/nodes/{node}/drain" Administrator inspect::revive "Let it take part again";
-    heavy GET "/warren/migrations" Administrator inspect::migrations "The progress of virtual hosts that move in from RabbitMQ";
+    small GET "/warren/nodes/{node}/loss" Monitoring verbs::one("predict_node_loss") "What would become of the queues if a node died";
+    small PUT "/warren/nodes/{node}/drain" Administrator inspect::drain(true) "Drain a node for maintenance";
+    small DELETE "/warren/nodes/{node}/drain" Administrator inspect::drain(false) "Let it take part again";
+    heavy GET "/warren/migrations" Administrator verbs::all("migrate") "The progress of virtual hosts that move in from RabbitMQ";
     small GET "/warren/rights" Management inspect::rights "What the user may do in each virtual host";
     small GET "/warren/search" Management search::search "Anything with a name that contains a text";
     small GET "/warren/replays" Management replay::list "Replays that are under way, or ended lately";
     small DELETE "/warren/replays/{replay}" Management replay::stop "Stop a replay";
 
-    heavy GET "/shovels" PolicymakerOrMonitoring bridges::shovels "The status of shovels";
-    heavy GET "/shovels/{vhost}" PolicymakerOrMonitoring bridges::shovels "The same in a virtual host";
+    heavy GET "/shovels" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The status of shovels";
+    heavy GET "/shovels/{vhost}" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The same in a virtual host";
     small GET "/shovels/vhost/{vhost}/{shovel}" PolicymakerOrMonitoring bridges::shovel "A shovel's definition, without passwords";
     heavy DELETE "/shovels/vhost/{vhost}/{shovel}" Policymaker bridges::delete_shovel "Delete a shovel";
-    heavy DELETE "/shovels/vhost/{vhost}/{shovel}/restart" Policymaker bridges::restart_shovel "Restart a shovel";
-    heavy GET "/federation-links" PolicymakerOrMonitoring bridges::links "The status of federation links";
-    heavy GET "/federation-links/state/down" PolicymakerOrMonitoring bridges::links_down "Federation links that are down";
-    heavy GET "/federation-links/{vhost}" PolicymakerOrMonitoring bridges::links "Federation links of a virtual host";
-    heavy GET "/federation-links/{vhost}/state/down" PolicymakerOrMonitoring bridges::links_down "The same, if they are down";
-    heavy DELETE "/federation-links/vhost/{vhost}/{id}/{node}/restart" Policymaker bridges::restart_link "Restart a federation link";
+    heavy DELETE "/shovels/vhost/{vhost}/{shovel}/restart" Policymaker verbs::run("restart_shovel", "") "Restart a shovel";
+    heavy GET "/federation-links" PolicymakerOrMonitoring verbs::list("federation_status", "upstream") "The status of federation links";
+    heavy GET "/federation-links/state/down" PolicymakerOrMonitoring verbs::list_only("federation_status", "upstream", Some("only_down")) "Federation links that are down";
+    heavy GET "/federation-links/{vhost}" PolicymakerOrMonitoring verbs::list("federation_status", "upstream") "Federation links of a virtual host";
+    heavy GET "/federation-links/{vhost}/state/down" PolicymakerOrMonitoring verbs::list_only("federation_status", "upstream", Some("only_down")) "The same, if they are down";
+    // The node in this path is ignored: the link may have moved since it was listed.
+    heavy DELETE "/federation-links/vhost/{vhost}/{id}/{node}/restart" Policymaker verbs::run("restart_federation_link", "") "Restart a federation link";
 
     small GET "/stream/connections" Management cluster::nothing "Connections of the stream protocol: there are none";
     small GET "/stream/connections/{vhost}" Vhost cluster::nothing "The same in a virtual host";

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::sync::mpsc;
-use warren_admin_api::status;
+use warren_admin_api::Cause;
 use warren_cluster::NodeId;
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::{
@@ -123,7 +123,7 @@ impl AdminHandler for CallQueue {
     fn call(&self, call: String, answer: AdminAnswer) {
         if let Err(error) = self.0.try_send((call, answer)) {
             let (_, answer) = error.into_inner();
-            answer.fail(u32::from(status::TEMPORARY), "too many calls wait for an answer");
+            answer.fail(Cause::Temporary as u32, "too many calls wait for an answer");
         }
     }
 }

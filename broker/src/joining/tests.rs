@@ -45,10 +45,8 @@ fn a_wildcard_listener_needs_an_advertised_address() {
     config.cluster.listen = "0.0.0.0:7101".parse().expect("an address");
     assert!(Request::join(&config, 1).is_err());
     config.cluster.seeds = vec!["warren=h:7101".parse().expect("a member")];
-    match Request::join(&config, 1).expect("it says where") {
-        Request::JoinCluster { address, data_dir_id, .. } => assert_eq!((address.as_str(), data_dir_id), ("h:7101", 1)),
-        other => panic!("{other:?}"),
-    }
+    let request = Request::join(&config, 1).expect("it says where");
+    assert_eq!((request.name("address"), request.parse("data_dir_id")), ("h:7101", Ok(1)));
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! Restores a backup: checks that its queues are empty, imports its definitions, and writes each message straight into
 //! its queue. The tool has verified the whole file before it sends the first record, and repeats a record that fails with
-//! [`status::UNAVAILABLE`].
+//! [`Cause::Unavailable`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::Message as _;
 use serde_json::Value;
-use warren_admin_api::{PreparedRow, RestoreCall, status};
+use warren_admin_api::{Cause, PreparedRow, RestoreCall};
 use warren_cluster::transport::AdminAnswer;
 use warren_core::metadata::{Catalog, Change, Queue};
 use warren_core::queue::client::BATCH_BYTES_MAX;
@@ -63,7 +63,7 @@ impl Inner {
         let catalog = self.view.catalog();
         for queue in selected.iter().flatten().filter(|queue| find(&catalog, queue).is_none()) {
             if call.queue.is_some() {
-                return Err(Failure::new(status::DATA, format!("{queue} cannot be declared: {}", notes.join("; "))));
+                return Err(Failure::new(Cause::Invalid, format!("{queue} cannot be declared: {}", notes.join("; "))));
             }
             notes.push(format!("{} messages of {queue} left out: restore them with --queue and --as", queue.messages));
         }
@@ -99,7 +99,7 @@ impl Inner {
         let replicas = self.replicas_of(existing.iter().map(|(group, _)| *group).collect()).await;
         for (group, queue) in existing {
             let Some(leader) = replicas.get(&group).and_then(|replicas| leader_of(replicas)) else {
-                return Err(Failure::new(status::UNAVAILABLE, format!("{queue} has no leader")));
+                return Err(Failure::new(Cause::Unavailable, format!("{queue} has no leader")));
             };
             if leader.ready + leader.unacked + leader.resting + leader.dead > 0 {
                 return Err(unchanged(&format!("{queue} is not empty")));
@@ -112,11 +112,12 @@ impl Inner {
     async fn write(&self, part: Part, call: &RestoreCall) -> Result<(), Failure> {
         self.deleted_among(vec![part.group]).await?;
         let queue = self.view.queue_by_group(part.group);
-        let queue = &*queue.ok_or_else(|| Failure::new(status::DATA, "the queue that was being filled was deleted"))?;
-        let failed = |status, why: &str| Failure::new(status, format!("{} {why}", listed(queue)));
+        let queue =
+            &*queue.ok_or_else(|| Failure::new(Cause::Invalid, "the queue that was being filled was deleted"))?;
+        let failed = |cause, why: &str| Failure::new(cause, format!("{} {why}", listed(queue)));
         let alarms = self.alarms.active();
         if alarms.is_any() {
-            return Err(failed(status::UNAVAILABLE, &format!("cannot be filled: a node is {}", alarms.reason())));
+            return Err(failed(Cause::Unavailable, &format!("cannot be filled: a node is {}", alarms.reason())));
         }
         let (mut batches, mut batch) = (Vec::new(), BatchWriter::new(SessionId::SYSTEM, 1));
         for (message, number) in part.messages.iter().zip(part.first..) {
@@ -134,11 +135,12 @@ impl Inner {
         batches.push(batch);
         match one_shot::apply(self.directory.clone(), queue.group, batches, STEP_TIMEOUT).await {
             Some(true) => Ok(()),
-            Some(false) if role(queue) == Role::Stream => {
-                Err(failed(status::DATA, "has got other messages meanwhile, so the offsets cannot be kept: delete it"))
-            }
-            Some(false) => Err(failed(status::DATA, "has refused a message")),
-            None => Err(failed(status::UNAVAILABLE, "has no leader that reaches its majority")),
+            Some(false) if role(queue) == Role::Stream => Err(failed(
+                Cause::Invalid,
+                "has got other messages meanwhile, so the offsets cannot be kept: delete it",
+            )),
+            Some(false) => Err(failed(Cause::Invalid, "has refused a message")),
+            None => Err(failed(Cause::Unavailable, "has no leader that reaches its majority")),
         }
     }
 }
@@ -187,9 +189,9 @@ fn find<'a>(catalog: &'a Catalog, queue: &backup::Queue) -> Option<&'a Arc<Queue
 }
 
 fn invalid() -> Failure {
-    Failure::new(status::DATA, "the node cannot read the records of this backup")
+    Failure::new(Cause::Invalid, "the node cannot read the records of this backup")
 }
 
 fn unchanged(why: &str) -> Failure {
-    Failure::new(status::DATA, format!("{why}. Nothing was changed"))
+    Failure::new(Cause::Invalid, format!("{why}. Nothing was changed"))
 }

@@ -17,7 +17,7 @@ const MESSAGES_PER_MS: u64 = 30;
 const BYTES_PER_MS: u64 = 30_000;
 /// What a stored message takes besides its body, with usual properties.
 const OVERHEAD_BYTES: u64 = 256;
-const PAUSE_MS_MAX: u64 = warren_admin_api::MigrateCall::PAUSE_MS_DEFAULT;
+const PAUSE_MS_MAX: u64 = warren_admin_api::PAUSE_MS_DEFAULT;
 /// A finding names no more objects than this.
 const NAMES_MAX: usize = 10;
 

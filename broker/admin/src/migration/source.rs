@@ -12,7 +12,7 @@ use hyper::Method;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use warren_admin_api::status;
+use warren_admin_api::Cause;
 use warren_bridge::migration::{Probe, connect};
 use warren_codec::uri::Uri;
 use warren_core::metadata::migration::{Migration, Source};
@@ -195,7 +195,7 @@ impl Api {
                 Err(error) => format!("{error:#}"),
             };
         }
-        Err(Failure::new(status::UNAVAILABLE, format!("{method} {shown}/api/{path}: {failure}")))
+        Err(Failure::new(Cause::Unavailable, format!("{method} {shown}/api/{path}: {failure}")))
     }
 
     async fn exchange(

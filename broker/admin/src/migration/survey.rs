@@ -6,7 +6,7 @@ use futures_util::future::{join3, try_join4};
 use hyper::Method;
 use serde_json::Value;
 use tokio::time::timeout;
-use warren_admin_api::{ConnectionRow, status};
+use warren_admin_api::{Cause, ConnectionRow};
 use warren_bridge::definition::{SHOVEL, UPSTREAM};
 use warren_bridge::migration::driver::{Mover, QueueSurvey, SourceBridge, Survey};
 use warren_bridge::migration::{Probe, RELAYED, mover_name};
@@ -126,7 +126,7 @@ impl Listing {
         let names: Vec<&str> = queues.iter().map(|queue| text(queue, "name")).collect();
         let counts = timeout(TIMEOUT, probe.count(&names)).await.unwrap_or_else(|_| Err("no answer".to_owned()));
         let failed =
-            |reason| Failure::new(status::UNAVAILABLE, format!("the source's queues cannot be counted: {reason}"));
+            |reason| Failure::new(Cause::Unavailable, format!("the source's queues cannot be counted: {reason}"));
         for (queue, count) in queues.into_iter().zip(counts.map_err(failed)?) {
             // A quorum queue without a leader says that it is empty.
             let count = count.filter(|_| !["down", "minority", "crashed", "stopped"].contains(&text(queue, "state")));

@@ -1,7 +1,7 @@
 //! Erlang expressions that change something: declarations of queues, exchanges and bindings, and settings.
 
 use serde_json::{Map, Value, json};
-use warren_admin_api::{NodeCall, Request};
+use warren_admin_api::Request;
 use warren_config::erlang::Expr;
 
 /// The request for these expressions, if they are supported: any number of declarations, or one setting.
@@ -9,17 +9,17 @@ pub(super) fn request(expressions: &[Expr]) -> Option<Request> {
     if let [expression] = expressions
         && let Some(call) = setting(expression)
     {
-        return Some(Request::Node(call));
+        return Some(call);
     }
     let mut definitions = json!({"queues": [], "exchanges": [], "bindings": []});
     for expression in expressions {
         let (section, entry) = declaration(expression)?;
         definitions[section].as_array_mut()?.push(entry);
     }
-    Some(Request::ImportDefinitions { vhost: None, definitions: definitions.to_string() })
+    Some(Request::new("import_definitions").with("text", definitions.to_string()))
 }
 
-fn setting(expression: &Expr) -> Option<NodeCall> {
+fn setting(expression: &Expr) -> Option<Request> {
     let Expr::Call { function, arguments } = expression else {
         return None;
     };
@@ -37,17 +37,17 @@ fn setting(expression: &Expr) -> Option<NodeCall> {
         ("vm_memory_high_watermark", Expr::Float(part)) if (0.0..=1.0).contains(part) => {
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 1,000")]
             let thousandths = (part * 1_000.0).round() as u16;
-            Some(NodeCall::SetMemoryPart { thousandths })
+            Some(Request::new("set_vm_memory_high_watermark").with("thousandths", thousandths))
         }
         ("vm_memory_high_watermark", Expr::Tuple(parts)) => match parts.as_slice() {
             [kind, bytes] if kind.as_text() == Some("absolute") => {
-                whole(bytes).map(|bytes| NodeCall::SetMemoryBytes { bytes })
+                Some(Request::new("set_vm_memory_high_watermark").with("bytes", whole(bytes)?))
             }
             _ => None,
         },
-        ("disk_free_limit", bytes) => whole(bytes).map(|bytes| NodeCall::SetDiskFreeLimit { bytes }),
-        ("consumer_timeout", Expr::Atom(_)) => Some(NodeCall::SetConsumerTimeout { timeout_ms: 0 }),
-        ("consumer_timeout", timeout) => whole(timeout).map(|timeout_ms| NodeCall::SetConsumerTimeout { timeout_ms }),
+        ("disk_free_limit", bytes) => Some(Request::new("set_disk_free_limit").with("bytes", whole(bytes)?)),
+        ("consumer_timeout", Expr::Atom(_)) => Some(Request::new("set_consumer_timeout").with("timeout_ms", 0)),
+        ("consumer_timeout", timeout) => Some(Request::new("set_consumer_timeout").with("timeout_ms", whole(timeout)?)),
         _ => None,
     }
 }
@@ -171,10 +171,8 @@ mod tests {
             rabbit_exchange:declare({resource, <<\"/\">>, exchange, <<\"e\">>}, topic, true, false, false, []), \
             rabbit_binding:add({binding, {resource, <<\"/\">>, exchange, <<\"e\">>}, <<\"a.#\">>, \
             {resource, <<\"/\">>, queue, <<\"q\">>}, []}, <<\"guest\">>).";
-        let Some(Request::ImportDefinitions { definitions, .. }) = request(&read(code).expect(code)) else {
-            panic!("not read");
-        };
-        let definitions: Value = serde_json::from_str(&definitions).expect("JSON");
+        let import = request(&read(code).expect(code)).expect("supported");
+        let definitions: Value = serde_json::from_str(import.name("text")).expect("JSON");
         assert_eq!(
             definitions,
             json!({
@@ -190,17 +188,20 @@ mod tests {
 
     #[test]
     fn settings_become_calls() {
-        let timeout = |timeout_ms| NodeCall::SetConsumerTimeout { timeout_ms };
+        let timeout = |timeout_ms| Request::new("set_consumer_timeout").with("timeout_ms", timeout_ms);
         for (code, expected) in [
             ("application:set_env(rabbit, consumer_timeout, 36000000).", timeout(36_000_000)),
             ("application:set_env(rabbit, consumer_timeout, undefined).", timeout(0)),
-            ("vm_memory_monitor:set_vm_memory_high_watermark(0.3).", NodeCall::SetMemoryPart { thousandths: 300 }),
+            (
+                "vm_memory_monitor:set_vm_memory_high_watermark(0.3).",
+                Request::new("set_vm_memory_high_watermark").with("thousandths", 300),
+            ),
             (
                 "application:set_env(rabbit, vm_memory_high_watermark, {absolute, 7}).",
-                NodeCall::SetMemoryBytes { bytes: 7 },
+                Request::new("set_vm_memory_high_watermark").with("bytes", 7),
             ),
         ] {
-            assert_eq!(request(&read(code).expect(code)), Some(Request::Node(expected)), "{code}");
+            assert_eq!(request(&read(code).expect(code)), Some(expected), "{code}");
         }
         for code in [
             "application:set_env(rabbit, nosuch, 1).",

@@ -1,7 +1,6 @@
 //! The commands that declare, bind, publish and replay.
 
 use serde_json::json;
-use warren_admin_api::{Request, status};
 
 use super::{check, parse};
 
@@ -22,12 +21,10 @@ fn options_become_the_body_of_the_http_request() {
         ("replay_messages n --discard --digests=a,b", json!({"to": "nowhere", "digests": "a,b"})),
     ] {
         let invocation = parse(&words(line), &[]).expect("the line is valid");
-        let sent = serde_json::to_string(invocation.request()).expect("requests are plain data");
-        let Ok(Request::Act(call)) = serde_json::from_str::<Request>(&sent) else {
-            panic!("{line} sends {sent}");
-        };
-        assert_eq!((call.user.as_str(), call.name.as_str()), ("ann", "n"), "{line}");
-        assert_eq!(call.body, body, "{line}");
+        let sent = invocation.request();
+        let name = sent.optional("source").or_else(|| sent.optional("queue"));
+        assert_eq!((sent.verb.as_str(), sent.name("user"), name), ("act", "ann", Some("n")), "{line}");
+        assert_eq!(sent.name("body"), body.to_string(), "{line}");
     }
 }
 
@@ -35,7 +32,7 @@ fn options_become_the_body_of_the_http_request() {
 fn a_replay_needs_exactly_one_target_and_prints_its_id() {
     for line in ["replay_messages n", "replay_messages n --to-origin --discard"] {
         let exit = parse(&words(line), &[]).expect_err("the line is invalid");
-        assert_eq!(exit.status, status::USAGE, "{line}");
+        assert_eq!(exit.status, 64, "{line}");
     }
     check(&words("-s replay_messages n --discard"), &json!([{"id": 7}]), "7\n");
 }

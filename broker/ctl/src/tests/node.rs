@@ -1,77 +1,51 @@
 //! Commands about one node: their requests and their output.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{check, parse, shown};
-use crate::{Exit, Failure, Next};
-
-/// Asserts that the command line produces this request.
-#[track_caller]
-fn asks(line: &[&str], expected: &Value) {
-    let invocation = match parse(line, &[]) {
-        Ok(invocation) => invocation,
-        Err(exit) => panic!("{line:?}: {exit:?}"),
-    };
-    let request = serde_json::to_value(invocation.request()).expect("plain data");
-    assert_eq!(&request, expected, "{line:?}");
-}
+use super::{asks, check, parse, shown, words};
+use crate::{Cause, Exit, Failure, Next};
 
 #[test]
 fn lines_become_calls() {
-    let node = |call: Value| json!({"node": call});
-    for (line, expected) in [
-        (&["stop"][..], node(json!("stop"))),
-        (&["stop", "/run/rabbit.pid"], node(json!("stop"))),
-        (&["shutdown", "--no-wait"], node(json!("stop"))),
-        (&["stop_app"], node(json!("stop_app"))),
-        (&["start_app"], node(json!("start_app"))),
-        (&["reset"], node(json!({"reset": {"force": false}}))),
-        (&["force_reset"], node(json!({"reset": {"force": true}}))),
-        (&["force_boot"], node(json!("force_boot"))),
-        (&["environment"], node(json!("environment"))),
-        (&["report"], node(json!("report"))),
-        (&["set_log_level", "debug"], node(json!({"set_log_level": {"level": "debug"}}))),
-        (&["clear_password", "u"], node(json!({"clear_password": {"user": "u"}}))),
-        (&["set_vm_memory_high_watermark", "0.4"], node(json!({"set_memory_part": {"thousandths": 400}}))),
-        (&["set_vm_memory_high_watermark", "0.0000001"], node(json!({"set_memory_part": {"thousandths": 0}}))),
+    for (line, verb, fields) in [
+        ("stop", "stop", json!({})),
+        ("stop /run/rabbit.pid", "stop", json!({})),
+        ("shutdown --no-wait", "stop", json!({})),
+        ("stop_app", "stop_app", json!({})),
+        ("start_app", "start_app", json!({})),
+        ("reset", "reset", json!({"force": null})),
+        ("force_reset", "reset", json!({"force": true})),
+        ("force_boot", "force_boot", json!({})),
+        ("environment", "environment", json!({})),
+        ("report", "report", json!({})),
+        ("set_log_level debug", "set_log_level", json!({"level": "debug"})),
+        ("clear_password u", "clear_password", json!({"user": "u"})),
+        ("set_vm_memory_high_watermark 0.4", "set_vm_memory_high_watermark", json!({"thousandths": 400})),
+        ("set_vm_memory_high_watermark 0.0000001", "set_vm_memory_high_watermark", json!({"thousandths": 0})),
+        ("set_vm_memory_high_watermark absolute 2GB", "set_vm_memory_high_watermark", json!({"bytes": 2_000_000_000})),
+        ("set_disk_free_limit 50MB", "set_disk_free_limit", json!({"bytes": 50_000_000})),
+        ("set_disk_free_limit -1", "set_disk_free_limit", json!({"bytes": 0})),
+        ("set_disk_free_limit mem_relative 1.5", "set_disk_free_limit", json!({"thousandths": 1_500})),
+        ("suspend_listeners", "suspend_listeners", json!({})),
+        ("resume_listeners", "resume_listeners", json!({})),
+        ("trace_on -p v", "trace_on", json!({"vhost": "v"})),
+        ("trace_off", "trace_off", json!({"vhost": "/"})),
         (
-            &["set_vm_memory_high_watermark", "absolute", "2GB"],
-            node(json!({"set_memory_bytes": {"bytes": 2_000_000_000_u64}})),
+            "list_unresponsive_queues --local --queue-timeout 100",
+            "list_unresponsive_queues",
+            json!({"vhost": "/", "queue_timeout": 100, "local": true}),
         ),
-        (&["set_disk_free_limit", "50MB"], node(json!({"set_disk_free_limit": {"bytes": 50_000_000}}))),
-        (&["set_disk_free_limit", "-1"], node(json!({"set_disk_free_limit": {"bytes": 0}}))),
-        (&["set_disk_free_limit", "mem_relative", "1.5"], node(json!({"set_disk_free_part": {"thousandths": 1_500}}))),
-        (&["suspend_listeners"], node(json!("suspend_listeners"))),
-        (&["resume_listeners"], node(json!("resume_listeners"))),
-        (&["trace_on", "-p", "v"], node(json!({"trace": {"vhost": "v", "on": true}}))),
-        (&["trace_off"], node(json!({"trace": {"vhost": "/", "on": false}}))),
+        ("set_cluster_name prod-mq", "set_cluster_name", json!({"name": "prod-mq"})),
+        ("list_queues --online", "list_queues", json!({"columns": ["name", "messages"], "online": true})),
+        ("list_queues --offline name", "list_queues", json!({"columns": ["name"], "offline": true})),
+        ("list_queues --local name", "list_queues", json!({"columns": ["name"], "local": true})),
         (
-            &["list_unresponsive_queues", "--local", "--queue-timeout", "100"],
-            node(json!({"list_unresponsive_queues": {"vhost": "/", "timeout_ms": 100, "local": true}})),
-        ),
-        (
-            &["set_cluster_name", "prod-mq"],
-            json!({"set_parameter": {"vhost": "", "component": "", "name": "cluster_name",
-                   "value": "\"prod-mq\""}}),
-        ),
-        (
-            &["list_queues", "--online"],
-            json!({"list_queues": {"vhost": "/", "columns": ["name", "messages"], "only": "online"}}),
-        ),
-        (
-            &["list_queues", "--offline", "name"],
-            json!({"list_queues": {"vhost": "/", "columns": ["name"], "only": "offline"}}),
-        ),
-        (
-            &["list_queues", "--local", "name"],
-            json!({"list_queues": {"vhost": "/", "columns": ["name"], "only": "local"}}),
-        ),
-        (
-            &["list_queues", "--online", "--offline", "name"],
-            json!({"list_queues": {"vhost": "/", "columns": ["name"]}}),
+            "list_queues --online --offline name",
+            "list_queues",
+            json!({"online": true, "offline": true, "local": false}),
         ),
     ] {
-        asks(line, &expected);
+        asks(&words(line), verb, &fields);
     }
 }
 
@@ -138,13 +112,12 @@ fn a_cluster_is_joined_by_any_name_of_its_node() {
         let mut invocation = parse(&line, &[]).expect("the line means something");
         assert!(invocation.is_order() && invocation.joins().is_some());
         assert_eq!(invocation.node, address, "{existing}");
-        assert_eq!(invocation.own_address(), "127.0.0.1:7109");
+        assert_eq!(invocation.own, "127.0.0.1:7109");
         // The node's process is running, so it performs the join itself.
         invocation.set_node("127.0.0.1:7109");
         assert!(invocation.is_order() && invocation.joins().is_none());
         assert_eq!(invocation.node, "127.0.0.1:7109");
-        let request = serde_json::to_value(invocation.request()).expect("plain data");
-        assert_eq!(request, json!({"node": {"join": {"address": address}}}));
+        assert_eq!((&*invocation.request().verb, invocation.request().name("address")), ("join_cluster", address));
     }
 }
 
@@ -166,7 +139,7 @@ fn the_tool_waits_until_a_stopping_process_has_exited() {
 
     let away = |line: &[&str]| {
         let invocation = parse(line, &[]).expect("the line means something");
-        match invocation.judge(Err(Failure::Unreachable("nobody is there".to_owned()))) {
+        match invocation.judge(Err(Failure::new(Cause::Unreachable, "nobody is there"))) {
             Next::Exit(exit) => exit,
             other => panic!("{line:?}: {other:?}"),
         }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use warren_admin_api::Request;
 
 use super::{check, parse};
-use crate::{Exit, Failure, Next};
+use crate::{Cause, Exit, Failure, Next};
 
 /// Command lines that need no call to a node.
 #[test]
@@ -258,7 +258,7 @@ fn plugins_are_built_in_or_explicitly_enabled() {
         assert!(exit.text.contains(text), "{line}: {}", exit.text);
     }
     let list = parse(&["list", "-E"], &[]).expect("legal");
-    match list.judge(Err(Failure::Unreachable("Connection refused".into()))) {
+    match list.judge(Err(Failure::new(Cause::Unreachable, "Connection refused"))) {
         Next::Exit(Exit { status: 0, text }) => assert!(text.contains("failed to contact warren"), "{text}"),
         other => panic!("{other:?}"),
     }
@@ -300,7 +300,7 @@ fn an_unknown_node_is_looked_up() {
         let invocation = parse(line, env).expect("legal");
         assert_eq!(invocation.node, "127.0.0.1:7109");
         let name = name.to_owned();
-        assert_eq!(invocation.node_lookup(), Some(Request::FindNode { name }), "{line:?}");
+        assert_eq!(invocation.node_lookup(), Some(Request::new("find_node").with("name", name)), "{line:?}");
         let resolved = |address: &str| invocation.resolved_address(&[json!({"name": "a", "address": address})]);
         assert_eq!(resolved("").as_deref(), Ok("127.0.0.1:7109"));
         assert_eq!(resolved("10.0.0.2:7101").as_deref(), Ok("10.0.0.2:7101"));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::json;
 use warren_admin::browse::check_search;
-use warren_admin_api::{InspectCall, Origin, Request, Scan};
+use warren_admin_api::{Origin, Request, Scan};
 use warren_core::exchange::{RoutingInput, Work};
 use warren_core::metadata::{Access, Catalog, Destination, Queue};
 use warren_core::name::QueueName;
@@ -59,31 +59,24 @@ fn scan(call: &Call) -> Result<Scan, Answer> {
     })
 }
 
-async fn ask(api: &Api, call: InspectCall) -> Answered {
-    let rows = api.admin.perform(Request::Inspect(call)).await?;
+async fn ask(api: &Api, request: Request) -> Answered {
+    let rows = api.admin.perform(request).await?;
     let row = rows.into_iter().next();
     row.map(|row| Answer::json(&row)).ok_or_else(|| Answer::unavailable("the queue's leader did not answer"))
 }
 
 /// The messages that match the query, whose parameters are the fields of [`Scan`].
 pub(crate) async fn browse(api: Rc<Api>, call: Call) -> Answered {
-    let queue = readable(&api, &call)?;
-    let inspect = InspectCall::Browse {
-        vhost: queue.vhost.to_string(),
-        queue: queue.name.to_string(),
-        scan: scan(&call)?,
-        count: number(&call, "count")?.unwrap_or(COUNT),
-        body_max: number(&call, "body_max")?.unwrap_or(BODY_MAX),
-    };
-    ask(&api, inspect).await
+    readable(&api, &call)?;
+    let request = call.request("list_messages").with("scan", json!(scan(&call)?));
+    let request = request.with("count", number(&call, "count")?.unwrap_or(COUNT));
+    ask(&api, request.with("body_max", number(&call, "body_max")?.unwrap_or(BODY_MAX))).await
 }
 
 /// The queue's dead letters by reason, queue and exchange.
 pub(crate) async fn origins(api: Rc<Api>, call: Call) -> Answered {
-    let queue = readable(&api, &call)?;
-    let inspect =
-        InspectCall::DeadLetters { vhost: queue.vhost.to_string(), queue: queue.name.to_string(), scan: scan(&call)? };
-    ask(&api, inspect).await
+    readable(&api, &call)?;
+    ask(&api, call.request("list_dead_letters").with("scan", json!(scan(&call)?))).await
 }
 
 /// The queues that receive dead letters sent to `exchange`. Without a dead-letter routing key, messages keep their own,

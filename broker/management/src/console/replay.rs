@@ -19,7 +19,7 @@ use std::rc::Rc;
 use serde_json::{Map, Value, json};
 use tokio::time::{Duration, Instant, sleep_until, timeout};
 use warren_admin::browse::{Contents, check_search, words};
-use warren_admin_api::{InspectCall, Origin, ReplayRow, ReplayState, Request, Scan};
+use warren_admin_api::{Origin, ReplayRow, ReplayState, Scan};
 use warren_core::metadata::Access;
 use warren_core::name::UserName;
 use warren_proto::record::Outcome as Settlement;
@@ -394,7 +394,7 @@ impl Replay {
 /// The replays of virtual hosts that the user may see.
 async fn visible(api: &Api, call: &Call) -> Result<Vec<Value>, Answer> {
     let (user, catalog) = (user_of(call)?, api.admin.catalog());
-    let mut rows = api.admin.perform(Request::Inspect(InspectCall::Replays)).await?;
+    let mut rows = api.admin.perform(call.request("list_replays")).await?;
     rows.retain(|row| may_see(user, row["vhost"].as_str().unwrap_or_default(), &catalog));
     Ok(rows)
 }
@@ -415,7 +415,7 @@ pub(crate) async fn stop(api: Rc<Api>, call: Call) -> Answered {
     if !may_read && !is_administrator(user) {
         return Err(Answer::not_authorised("Access refused."));
     }
-    api.admin.perform(Request::Inspect(InspectCall::StopReplay { id })).await?;
+    api.admin.perform(call.request("stop_replay").with("id", id)).await?;
     Ok(Answer::done())
 }
 

@@ -12,12 +12,12 @@ use std::{
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use warren_admin::diagnostics;
-use warren_admin_api::{CheckCall, NodeCall, ProcessRow, Request, json, status};
+use warren_admin_api::{Cause, Failure, ProcessRow, Request, json};
 use warren_broker::joining::{self, Joined};
 use warren_broker::{boot, cluster_port, recovery};
-use warren_cluster::transport::{AdminError, AdminRows};
+use warren_cluster::transport::AdminRows;
 use warren_config::process_env;
-use warren_ctl::{Exit, Failure, Invocation, Next, PluginChange};
+use warren_ctl::{Exit, Invocation, Next, PluginChange};
 
 mod backup;
 mod order;
@@ -26,6 +26,9 @@ mod order;
 const PAUSE: Duration = Duration::from_millis(200);
 /// Timeout for connecting to a listener's port.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A node's rows, parsed.
+type Parsed = Result<Vec<serde_json::Value>, Failure>;
 
 pub(super) fn main(args: Vec<OsString>) -> ExitCode {
     let Exit { status, text } = run(args).unwrap_or_else(|exit| exit);
@@ -37,7 +40,8 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
 fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
     let parse = || Invocation::parse(args.clone(), process_env(), |path| std::fs::read_to_string(path));
     let mut invocation = parse()?;
-    let failed = |error: io::Error| Exit { status: status::SOFTWARE, text: format!("Error:\n{error}\n") };
+    let failed = |error: io::Error| Exit::error(Cause::Failed, &error.to_string());
+    let invalid = |text: String| Exit::error(Cause::Invalid, &text);
     if invocation.wants_password() {
         let mut line = String::new();
         io::stdin().lock().read_line(&mut line).map_err(failed)?;
@@ -49,16 +53,14 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
             return Ok(save_plugins(&file, change));
         }
     }
-    if let Some(file) = invocation.wants_document() {
-        let unusable = |text: String| Exit { status: status::DATA, text: format!("Error:\n{text}\n") };
-        let text = match file {
-            Some(file) => {
-                std::fs::read_to_string(file).map_err(|error| unusable(format!("{file} cannot be read: {error}")))?
-            }
+    let file_name = invocation.file().map_or_else(|| "-".to_owned(), |file| file.display().to_string());
+    if invocation.is("import_definitions") {
+        let text = match invocation.file().map(std::fs::read_to_string) {
+            Some(read) => read.map_err(|error| invalid(format!("{file_name} cannot be read: {error}")))?,
             None => io::read_to_string(io::stdin().lock()).map_err(failed)?,
         };
         if text.is_empty() {
-            return Err(unusable(format!("File {} is zero-sized", file.unwrap_or("-"))));
+            return Err(invalid(format!("File {file_name} is zero-sized")));
         }
         invocation.set_document(text);
     }
@@ -68,10 +70,11 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
     if let Some(exit) = recovered {
         return Ok(exit);
     }
-    let mut builder = match invocation.backup_file() {
+    let is_backup = invocation.is("backup") || invocation.is("restore");
+    let mut builder = match is_backup {
         // Another thread must answer the node's keep-alive pings while this one waits for the file.
-        Some(_) => tokio::runtime::Builder::new_multi_thread(),
-        None => tokio::runtime::Builder::new_current_thread(),
+        true => tokio::runtime::Builder::new_multi_thread(),
+        false => tokio::runtime::Builder::new_current_thread(),
     };
     let runtime = builder.worker_threads(1).enable_all().build().map_err(failed)?;
     let began = Instant::now();
@@ -80,61 +83,39 @@ fn run(args: Vec<OsString>) -> Result<Exit, Exit> {
         invocation = parse()?;
     }
     invocation.timeout = invocation.timeout.saturating_sub(Duration::from_secs(began.elapsed().as_secs()));
-    if let Some(duration) = invocation.follows_log() {
-        let outcome = runtime.block_on(follow_log(&invocation, duration));
-        let (Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit)) =
-            invocation.judge(outcome.map(|()| Vec::new()));
-        return Ok(exit);
+    if invocation.is("log_tail_stream") {
+        let followed = runtime.block_on(follow_log(&invocation));
+        return followed.map(|()| Exit::success("")).map_err(|failure| invocation.failed(failure));
     }
-    if let Some(file) = invocation.backup_file() {
-        return match runtime.block_on(backup::run(&invocation, file)) {
-            Ok(text) => Ok(Exit { status: 0, text }),
-            Err(failure) => match invocation.judge(Err(failure)) {
-                Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit) => Err(exit),
-            },
-        };
+    if is_backup {
+        return runtime
+            .block_on(backup::run(&invocation))
+            .map(Exit::success)
+            .map_err(|failure| invocation.failed(failure));
     }
-    let mut reached = None;
     if invocation.is_order() {
-        match runtime.block_on(order::reach(&invocation)) {
+        match runtime.block_on(order::reach(&invocation, &invocation.own, invocation.node_lookup())) {
             Ok(node) => {
-                invocation.set_node(node.address());
-                reached = Some(node);
+                invocation.set_node(&node.address);
+                return Ok(runtime.block_on(order::carry_out(&invocation, &node)));
             }
             // The local node is not running, so the tool joins on its behalf below.
-            Err(Failure::Unreachable(_)) if invocation.joins().is_some() && !invocation.names_node() => {}
-            Err(failure) => match invocation.judge(Err(failure)) {
-                Next::Exit(exit) | Next::Again(exit) | Next::AwaitEnd(_, exit) => return Err(exit),
-            },
+            Err(Failure { kind: Cause::Unreachable, .. }) if invocation.joins().is_some() && !invocation.names_node => {
+            }
+            Err(failure) => return Err(invocation.failed(failure)),
         }
     }
-    if let Some(config) = invocation.joins().cloned() {
-        let refused = |text: String| Exit { status: status::DATA, text: format!("Error:\n{text}\n") };
-        let directory =
-            joining::assign_data_dir_id(&config.node.data_dir).map_err(|error| refused(format!("{error:#}")))?;
-        if joining::read(&config.node.data_dir).is_ok_and(|joined| joined.is_some()) {
-            return Err(refused("the node has joined a cluster already: start it".to_owned()));
+    if let Some(data_dir) = invocation.joins().map(|config| &config.node.data_dir) {
+        let data_dir_id = joining::assign_data_dir_id(data_dir).map_err(|error| invalid(format!("{error:#}")))?;
+        if joining::read(data_dir).is_ok_and(|joined| joined.is_some()) {
+            return Err(invalid("the node has joined a cluster already: start it".to_owned()));
         }
-        invocation.set_data_dir_id(directory).map_err(|error| refused(error.to_string()))?;
+        invocation.set_data_dir_id(data_dir_id).map_err(|error| invalid(error.to_string()))?;
     }
-    let exit = match reached {
-        Some(reached) => runtime.block_on(order::carry_out(&invocation, &reached)),
-        None => runtime.block_on(call_with_retries(&invocation)),
-    };
-    if let Request::ForgetClusterNode { node, .. } = invocation.request()
-        && exit.status == status::TEMPORARY
-        && runtime.block_on(order::ask_to_leave(&invocation, node)).is_ok()
-    {
-        return Ok(Exit { status: 0, text: String::new() });
-    }
-    if let Some(file) = invocation.output_file()
-        && exit.status == 0
-    {
-        std::fs::write(file, &exit.text).map_err(|error| Exit {
-            status: status::DATA,
-            text: format!("Error:\n{file} cannot be written: {error}\n"),
-        })?;
-        return Ok(Exit { status: 0, text: String::new() });
+    let exit = runtime.block_on(call_with_retries(&invocation));
+    if let Some(file) = invocation.file().filter(|_| invocation.is("export_definitions") && exit.status == 0) {
+        std::fs::write(file, &exit.text).map_err(|error| invalid(format!("{file_name} cannot be written: {error}")))?;
+        return Ok(Exit::success(""));
     }
     Ok(exit)
 }
@@ -174,13 +155,19 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
     loop {
         let outcome = timeout_at(deadline, ask(invocation, &mut node, &mut banner))
             .await
-            .unwrap_or(Err(Failure::TimedOut))
+            .unwrap_or_else(|_| Err(Failure::timed_out()))
             .and_then(|rows| save_join_answer(invocation, rows));
         if let (Ok(rows), Some(node)) = (&outcome, &node) {
             let failed = unreachable(&invocation.ports_to_connect(rows, node)).await;
             if !failed.is_empty() {
                 return invocation.ports_failed(rows, &failed);
             }
+        }
+        if invocation.is("forget_cluster_node")
+            && matches!(outcome, Err(Failure { kind: Cause::Temporary | Cause::TimedOut, .. }))
+            && Box::pin(order::ask_to_leave(invocation)).await.is_ok()
+        {
+            return Exit::success("");
         }
         let warning = outcome.as_ref().ok().and_then(|rows| invocation.warning(rows));
         match invocation.judge(outcome) {
@@ -202,15 +189,16 @@ async fn call_with_retries(invocation: &Invocation) -> Exit {
     }
 }
 
-/// Prints the node's new log lines until `duration` has passed or standard output is closed.
-async fn follow_log(invocation: &Invocation, duration: Duration) -> Result<(), Failure> {
+/// Prints the node's new log lines until `--duration` has passed or standard output is closed.
+async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
+    let duration = invocation.request().parse("duration").map_or(Duration::MAX, Duration::from_secs);
     let (began, mut node, mut position) = (Instant::now(), None, u64::MAX);
     let mut answer = timeout(invocation.timeout, ask(invocation, &mut node, &mut invocation.banner())).await;
     let node = node.as_deref().unwrap_or(&invocation.node);
     loop {
-        let row = answer.unwrap_or(Err(Failure::TimedOut))?.pop().unwrap_or_default();
+        let row = answer.unwrap_or_else(|_| Err(Failure::timed_out()))?.pop().unwrap_or_default();
         let (next, mut lines): (u64, Vec<String>) =
-            serde_json::from_value(row).map_err(|error| Failure::Unreachable(error.to_string()))?;
+            serde_json::from_value(row).map_err(|error| Failure::new(Cause::Unreachable, error.to_string()))?;
         let missed = next.saturating_sub(position).saturating_sub(lines.len() as u64);
         if missed > 0 {
             lines.insert(0, format!("({missed} lines skipped)"));
@@ -220,14 +208,14 @@ async fn follow_log(invocation: &Invocation, duration: Duration) -> Result<(), F
         }
         position = next;
         sleep(PAUSE).await;
-        let request = Request::Check(CheckCall::LogSince { position });
+        let request = invocation.request().clone().with("position", position);
         answer = timeout(invocation.timeout, call(invocation, node, &request, &mut None)).await;
     }
 }
 
 /// Waits until a node's process, local or remote, has exited.
 async fn await_end(invocation: &Invocation, node: &str, ending: &ProcessRow, deadline: Instant, exit: Exit) -> Exit {
-    let question = Request::Node(NodeCall::Process);
+    let question = Request::new("process");
     loop {
         if !ending.is_here() {
             let answer = timeout_at(deadline, call(invocation, node, &question, &mut None)).await;
@@ -238,26 +226,16 @@ async fn await_end(invocation: &Invocation, node: &str, ending: &ProcessRow, dea
             }
         }
         if Instant::now() + PAUSE >= deadline {
-            return Exit {
-                status: status::TEMPORARY,
-                text: format!("Error:\nthe node's process {} has not ended yet\n", ending.pid),
-            };
+            return Exit::error(Cause::Temporary, &format!("the node's process {} has not ended yet", ending.pid));
         }
         sleep(PAUSE).await;
     }
 }
 
 /// Sends the request to the node that the command line names. `address` caches that node's address.
-async fn ask(
-    invocation: &Invocation,
-    address: &mut Option<String>,
-    banner: &mut Option<String>,
-) -> Result<Vec<serde_json::Value>, Failure> {
-    if invocation.resolves_offline()
-        && let Request::Check(CheckCall::Resolve { hostname, ipv6 }) = invocation.request()
-    {
-        let addresses = diagnostics::resolve(hostname, *ipv6).await;
-        return Ok(addresses.into_iter().map(serde_json::Value::String).collect());
+async fn ask(invocation: &Invocation, address: &mut Option<String>, banner: &mut Option<String>) -> Parsed {
+    if invocation.is("resolve_hostname") && invocation.request().is_set("offline") {
+        return parse_rows(&diagnostics::resolve(invocation.request()).await?);
     }
     let node = match address.take() {
         Some(node) => node,
@@ -287,14 +265,14 @@ async fn unreachable(addresses: &[String]) -> Vec<String> {
 }
 
 /// After a join request, stores the cluster's answer in the joining node's data directory.
-fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Result<Vec<serde_json::Value>, Failure> {
-    let (Some(config), Request::JoinCluster { data_dir_id, .. }) = (invocation.joins(), invocation.request()) else {
+fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Parsed {
+    let Some(config) = invocation.joins() else {
         return Ok(rows);
     };
-    let failed = |text: String| Failure::Refused { status: status::SOFTWARE, text };
+    let failed = |text: String| Failure { kind: Cause::Failed, text };
     let answer = rows.first().cloned().and_then(|row| serde_json::from_value(row).ok());
     let joined = Joined {
-        data_dir_id: *data_dir_id,
+        data_dir_id: invocation.request().parse("data_dir_id")?,
         begun: false,
         answer: answer.ok_or_else(|| failed("the node does not support join requests".to_owned()))?,
     };
@@ -303,34 +281,20 @@ fn save_join_answer(invocation: &Invocation, rows: Vec<serde_json::Value>) -> Re
 }
 
 /// Sends one request. Prints the banner once the node has accepted the connection.
-async fn call(
-    invocation: &Invocation,
-    node: &str,
-    request: &Request,
-    banner: &mut Option<String>,
-) -> Result<Vec<serde_json::Value>, Failure> {
-    let failed = |error: serde_json::Error| refused(&AdminError::new(status::SOFTWARE, error.to_string()));
+async fn call(invocation: &Invocation, node: &str, request: &Request, banner: &mut Option<String>) -> Parsed {
     let rows = connect(invocation, node, request).await?;
     show_banner(banner);
-    let rows = rows.collect().await.map_err(|error| refused(&error))?;
-    rows.iter().map(|row| json::read(row).map_err(failed)).collect()
+    parse_rows(&rows.collect().await.map_err(cluster_port::failure)?)
+}
+
+fn parse_rows(rows: &[String]) -> Parsed {
+    rows.iter().map(|row| json::read(row).map_err(|error| Failure::new(Cause::Failed, error.to_string()))).collect()
 }
 
 /// Sends one request. Returns once the node has accepted it.
 async fn connect(invocation: &Invocation, node: &str, request: &Request) -> Result<AdminRows, Failure> {
     let cluster = &invocation.cluster;
-    let tls = cluster_port::credentials(cluster)
-        .map_err(|error| Failure::Refused { status: status::CONFIG, text: error.to_string() })?;
-    cluster_port::call(cluster, node, tls, request).await.map_err(|error| {
-        if error.status == u32::from(status::UNAVAILABLE) { Failure::Unreachable(error.text) } else { refused(&error) }
-    })
-}
-
-fn refused(error: &AdminError) -> Failure {
-    // A call can reach a process that is about to restart. Commands that wait for the restart repeat it.
-    if error.is_broken {
-        return Failure::Unreachable(error.text.clone());
-    }
-    let status = u8::try_from(error.status).unwrap_or(status::SOFTWARE);
-    Failure::Refused { status, text: error.text.clone() }
+    let tls =
+        cluster_port::credentials(cluster).map_err(|error| Failure { kind: Cause::Config, text: error.to_string() })?;
+    cluster_port::call(cluster, node, tls, request).await
 }

@@ -8,8 +8,8 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use warren_admin_api::{Request, status};
-use warren_ctl::{BackupFile, Failure, Invocation};
+use warren_admin_api::{Cause, Failure};
+use warren_ctl::Invocation;
 use warren_proto::backup::record::Kind;
 
 use self::file::Reader;
@@ -20,18 +20,18 @@ mod nodes;
 mod restore;
 
 /// Carries out the command, and returns its output.
-pub(super) async fn run(invocation: &Invocation, file: &BackupFile) -> Result<String, Failure> {
-    let path = file.path.as_deref();
-    let restores = matches!(invocation.request(), Request::Restore(_));
+pub(super) async fn run(invocation: &Invocation) -> Result<String, Failure> {
+    let path = invocation.file();
+    let (restores, verifies) = (invocation.is("restore"), invocation.request().is_set("verify"));
     let name = match path {
         Some(path) => path.display().to_string(),
-        None if restores || file.verifies => "standard input".to_owned(),
+        None if restores || verifies => "standard input".to_owned(),
         None => "standard output".to_owned(),
     };
     let job = Job { invocation, name };
-    match invocation.request() {
-        Request::Restore(call) => Box::pin(job.restore(path, call)).await,
-        _ if file.verifies => {
+    match invocation.request().parse("what")? {
+        Some(call) => Box::pin(job.restore(path, &call)).await,
+        _ if verifies => {
             let found = job.verify(open(path).map_err(|error| job.unusable(error))?)?;
             Ok(invocation.done(&[], &format!("{} is whole: {found}", job.name)))
         }
@@ -109,13 +109,11 @@ impl Job<'_> {
     }
 
     fn unusable(&self, error: impl Into<file::Error>) -> Failure {
-        let (status, text) = (status::DATA, format!("{} {}", self.name, error.into()));
-        Failure::Refused { status, text }
+        Failure::new(Cause::Invalid, format!("{} {}", self.name, error.into()))
     }
 
     fn unwritable(&self, error: &io::Error) -> Failure {
-        let (status, text) = (status::DATA, format!("{} cannot be written: {error}", self.name));
-        Failure::Refused { status, text }
+        Failure::new(Cause::Invalid, format!("{} cannot be written: {error}", self.name))
     }
 }
 
@@ -186,6 +184,5 @@ fn rereadable(mut input: File) -> io::Result<File> {
 }
 
 fn not_understood() -> Failure {
-    let (status, text) = (status::SOFTWARE, "the tool does not understand the node's answer".to_owned());
-    Failure::Refused { status, text }
+    Failure::new(Cause::Failed, "the tool does not understand the node's answer".to_owned())
 }

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
-use warren_admin_api::{BackupCall, status};
+use warren_admin_api::{BackupCall, Cause, Failure};
 use warren_broker::process::terminated;
 use warren_core::backup::{Action, Backup, Error, Outcome, RENEW_MS, Reply, Step};
-use warren_ctl::Failure;
 use warren_proto::backup::{End, Header, Queue, record::Kind};
 
 use super::file::{Writer, decode, encode};
@@ -94,9 +93,9 @@ impl Job<'_> {
                             records.push(part);
                         }
                         Err(error @ (Error::CutLost(group) | Error::Stalled(group))) => {
-                            let (status, text) = (status::TEMPORARY, format!("{} {error}", queues[&group]));
+                            let (kind, text) = (Cause::Temporary, format!("{} {error}", queues[&group]));
                             let is_cut_lost = matches!(error, Error::CutLost(_));
-                            return Err(Failed { failure: Failure::Refused { status, text }, is_cut_lost });
+                            return Err(Failed { failure: Failure { kind, text }, is_cut_lost });
                         }
                     }
                 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
-use warren_admin_api::{Request, status};
+use warren_admin_api::{Cause, Failure, Request};
 use warren_cluster::transport::{AdminItem, AdminRows};
 use warren_core::backup::{PATIENCE_MS, RENEW_MS};
-use warren_ctl::{Failure, Invocation};
+use warren_ctl::Invocation;
 
-use super::super::{connect, find_node, refused};
+use super::super::{connect, find_node};
 use super::not_understood;
 
 /// How long a node has for its first attempt at an answer. A frozen one must not use up a lease.
@@ -47,7 +47,7 @@ impl<'a> Nodes<'a> {
             nodes.connection = Some(nodes.connect().await?);
             Ok(nodes)
         };
-        timeout(invocation.timeout, opened).await.map_err(|_| Failure::TimedOut)?
+        timeout(invocation.timeout, opened).await.map_err(|_| Failure::timed_out())?
     }
 
     /// Another connection to the same cluster.
@@ -61,7 +61,7 @@ impl<'a> Nodes<'a> {
         let (cluster_id, mut others): (String, Vec<String>) =
             serde_json::from_str(&row).map_err(|_| not_understood())?;
         if !self.cluster_id.is_empty() && self.cluster_id != cluster_id {
-            return Err(Failure::Unreachable(format!("{} belongs to another cluster", self.addresses[0])));
+            return Err(Failure::new(Cause::Unreachable, format!("{} belongs to another cluster", self.addresses[0])));
         }
         self.cluster_id = cluster_id;
         others.retain(|address| !self.addresses.contains(address));
@@ -81,8 +81,8 @@ impl<'a> Nodes<'a> {
         let mut reason = None;
         loop {
             let failure = match timeout(self.limit.min(self.invocation.timeout), self.attempt(item.clone())).await {
-                Ok(Err(Failure::Refused { status: status::UNAVAILABLE, text })) => reason.insert(text).clone(),
-                Ok(Err(Failure::Unreachable(why))) => format!("no node can be reached: {why}"),
+                Ok(Err(Failure { kind: Cause::Unavailable, text })) => reason.insert(text).clone(),
+                Ok(Err(Failure { kind: Cause::Unreachable, text: why })) => format!("no node can be reached: {why}"),
                 Ok(ended) => return ended,
                 Err(_) => {
                     self.limit = self.limit.saturating_mul(2).min(self.invocation.timeout);
@@ -91,7 +91,7 @@ impl<'a> Nodes<'a> {
             };
             self.move_on();
             if began.elapsed() >= self.invocation.timeout || reason.is_some() && began.elapsed() >= patience {
-                return Err(Failure::Refused { status: status::TEMPORARY, text: reason.unwrap_or(failure) });
+                return Err(Failure { kind: Cause::Temporary, text: reason.unwrap_or(failure) });
             }
             sleep(PAUSE).await;
         }
@@ -110,7 +110,7 @@ impl<'a> Nodes<'a> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             // From here, an address may lead to something else than the node, which then refuses the call.
-            None => self.connect().await.map_err(|failure| Failure::Unreachable(describe(failure).1))?,
+            None => self.connect().await.map_err(|failure| Failure::new(Cause::Unreachable, failure.text))?,
         };
         connection.send_data(item).await;
         let AdminItem::Data(data) = receive(&mut connection).await? else { return Err(not_understood()) };
@@ -122,16 +122,9 @@ impl<'a> Nodes<'a> {
 }
 
 async fn receive(connection: &mut AdminRows) -> Result<AdminItem, Failure> {
-    let item =
-        connection.next_item().await.ok_or_else(|| Failure::Unreachable("the node has ended the call".to_owned()))?;
-    item.map_err(|error| refused(&error))
-}
-
-/// A failure's exit status and text.
-pub(super) fn describe(failure: Failure) -> (u8, String) {
-    match failure {
-        Failure::Refused { status, text } => (status, text),
-        Failure::Unreachable(text) => (status::UNAVAILABLE, text),
-        Failure::TimedOut => (status::TEMPORARY, "the node does not answer".to_owned()),
-    }
+    let item = connection
+        .next_item()
+        .await
+        .ok_or_else(|| Failure::new(Cause::Unreachable, "the node has ended the call".to_owned()))?;
+    item.map_err(warren_broker::cluster_port::failure)
 }

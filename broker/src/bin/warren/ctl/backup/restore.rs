@@ -4,13 +4,12 @@ use std::fs::File;
 use std::io::Seek as _;
 use std::path::Path;
 
-use warren_admin_api::{PreparedRow, Request, RestoreCall, status};
+use warren_admin_api::{Cause, Failure, PreparedRow, Request, RestoreCall};
 use warren_broker::process::terminated;
-use warren_ctl::Failure;
 use warren_proto::backup::{Part, Queue, record::Kind};
 
 use super::file::{self, Reader, encode};
-use super::nodes::{Nodes, describe};
+use super::nodes::Nodes;
 use super::{Job, not_understood, open, rereadable, summary};
 
 /// The bits of a restore's id that are those of its backup's time, so that it is not resumed with another file.
@@ -38,16 +37,16 @@ impl Job<'_> {
         let id = id & !BACKUP_BITS | header.time_ms & BACKUP_BITS;
         if call.resumes && id != call.id {
             let text = format!("{} is not the number of a restore of {}. Nothing was changed", call.id, self.name);
-            return Err(Failure::Refused { status: status::DATA, text });
+            return Err(Failure { kind: Cause::Invalid, text });
         }
-        let request = Request::Restore(RestoreCall { id, ..call.clone() });
+        let request = Request::new("restore").with("what", serde_json::json!(RestoreCall { id, ..call.clone() }));
         let mut nodes = Nodes::open(self.invocation, &request).await?;
-        let (row, _): (PreparedRow, _) = or_interrupted(nodes.call_slow(record)).await.map_err(|(status, mut text)| {
-            if status != status::DATA {
+        let (row, _): (PreparedRow, _) = or_interrupted(nodes.call_slow(record)).await.map_err(|Failure { kind, mut text }| {
+            if kind != Cause::Invalid {
                 text +=
                     ".\nThis command has restored no message, but may have imported definitions. To go on, repeat it";
             }
-            Failure::Refused { status, text }
+            Failure { kind, text }
         })?;
         let target = |(queue, group): (Queue, Option<u64>)| {
             let queue = Queue { name: call.new_name.clone().unwrap_or(queue.name), ..queue };
@@ -56,13 +55,13 @@ impl Job<'_> {
         let mut targets: Vec<_> = header.queues.into_iter().zip(row.groups).map(target).collect();
         let uploaded = or_interrupted(self.upload(reader, &mut nodes, &mut targets)).await;
         let targets: Vec<Target> = targets.into_iter().flatten().collect();
-        if let Err((status, why)) = uploaded {
+        if let Err(Failure { kind, text: why }) = uploaded {
             let mut lines = vec![format!("{why}.\nThe restore is incomplete. The definitions are imported.")];
             lines.extend(row.notes);
             lines.extend(targets.iter().filter(|target| target.queue.messages > 0).map(Target::account));
             lines.extend(call.resumes.then(|| "Queues also keep what earlier attempts have restored.".to_owned()));
             lines.push(format!("To go on without duplicates, repeat the command with --resume {id}"));
-            return Err(Failure::Refused { status, text: lines.join("\n") });
+            return Err(Failure { kind, text: lines.join("\n") });
         }
         let restored = summary(targets.iter().map(|target| target.restored).sum(), targets.len() as u64);
         Ok(self.invocation.done(&row.notes, &format!("Restored {restored}")))
@@ -108,10 +107,10 @@ impl Target {
     }
 }
 
-/// Fails with an exit status and a text, also after a signal.
-async fn or_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, (u8, String)> {
+/// Also fails after a signal.
+async fn or_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::select! {
-        result = work => result.map_err(describe),
-        Ok(()) = terminated() => Err((status::TEMPORARY, "the command was interrupted".to_owned())),
+        result = work => result,
+        Ok(()) = terminated() => Err(Failure::new(Cause::Temporary, "the command was interrupted")),
     }
 }

@@ -1,0 +1,79 @@
+//! Why a request has failed. The command line maps the cause to an exit status, the HTTP API to an HTTP status.
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    pub kind: Cause,
+    pub text: String,
+}
+
+/// The numbers are codes on the cluster port. Those from 64 on are sysexits, in which the port reports its own errors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// A rule forbids the request. rabbitmqctl has another exit status for this than for [`Self::Invalid`].
+    Refused = 1,
+    /// The caller cannot connect to the node, or the connection has broken.
+    Unreachable = 2,
+    /// The caller has stopped waiting.
+    TimedOut = 3,
+    /// There is no such shovel or federation link.
+    NotFound = 4,
+    /// The request is malformed, or does not suit the node's state.
+    Usage = 64,
+    /// A named object does not exist, or the input is invalid.
+    Invalid = 65,
+    NoUser = 67,
+    /// The node cannot reach something that it needs, such as a majority.
+    Unavailable = 69,
+    /// No other cause fits.
+    Failed = 70,
+    /// Not ready yet: try again.
+    Temporary = 75,
+    /// The caller belongs to another cluster, or has another secret.
+    Denied = 77,
+    /// The caller's configuration is unusable.
+    Config = 78,
+}
+
+impl Cause {
+    /// The cause of a failure that a node has sent.
+    pub fn from_code(code: u32) -> Self {
+        use Cause::{Denied, Invalid, NoUser, NotFound, Refused, Temporary, Unavailable, Usage};
+        let sent = [Refused, NotFound, Usage, Invalid, NoUser, Unavailable, Temporary, Denied];
+        sent.into_iter().find(|cause| *cause as u32 == code).unwrap_or(Self::Failed)
+    }
+}
+
+impl Failure {
+    pub fn new(kind: Cause, text: impl Into<String>) -> Self {
+        Self { kind, text: text.into() }
+    }
+
+    pub fn invalid(text: impl Into<String>) -> Self {
+        Self::new(Cause::Invalid, text)
+    }
+
+    pub fn refused(text: impl Into<String>) -> Self {
+        Self::new(Cause::Refused, text)
+    }
+
+    /// The failure of a request that needs a majority and does not get one.
+    pub fn unavailable() -> Self {
+        Self::new(Cause::Unavailable, "no majority of the cluster answered in time")
+    }
+
+    /// The failure of a request that a stopped node cannot perform.
+    pub fn not_running() -> Self {
+        let text = "this command requires the 'rabbit' app to be running on the target node. \
+                    Start it with 'rabbitmqctl start_app'.";
+        Self::new(Cause::Usage, text)
+    }
+
+    pub fn timed_out() -> Self {
+        Self::new(Cause::TimedOut, "the node does not answer")
+    }
+
+    /// Whether the failure is transient: a retry may succeed later, or once a majority is back.
+    pub fn is_retryable(&self) -> bool {
+        matches!(self.kind, Cause::Unreachable | Cause::Unavailable | Cause::Temporary)
+    }
+}

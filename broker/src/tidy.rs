@@ -39,7 +39,8 @@ const MAY_DEPEND_ON: &[(&str, &str)] = &[
     // Without actix and tokio, a protocol stays a pure translation.
     ("amqp091", "warren-codec warren-core warren-proto warren-runtime bytes rustc-hash tracing"),
     ("amqp10", "warren-codec warren-core warren-proto warren-runtime bytes tracing"),
-    ("perf", "warren-codec warren-core bytes clap hdrhistogram serde thiserror tokio"),
+    ("client", "warren-codec bytes thiserror tokio"),
+    ("perf", "warren-client warren-codec warren-core bytes clap hdrhistogram serde thiserror tokio"),
 ];
 
 /// Parts of a module that count as modules of their own, because they are a layer below or above the rest of it.

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
 use rand::seq::SliceRandom as _;
-use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
+use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Value};
 use warren_codec::uri::Uri;
 use warren_core::metadata::{Destination, View};
 use warren_core::name::UserName;
@@ -13,15 +13,13 @@ use warren_runtime::session::topology::{NewExchange, NewQueue};
 use warren_runtime::session::{Answer, Progress, Refusal};
 
 use crate::definition::Bridge;
-use crate::port::{Command, Consumer, Event, Local, Message, Port};
+use crate::port::{Command, Event, Local, Message, Port};
 pub(crate) use crate::port::{Error, Result};
-use crate::remote::{Connection, Tenant};
+use crate::remote::{Remote, Tenant, dial};
 use crate::supervisor::Context;
 
 /// The address under which local ends log in and are counted.
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// Marks a message that may be a repeat for another broker, whose publishers have no flag for that.
-const REPEAT_HEADER: &str = "x-shovel-redelivered";
 
 pub(crate) struct End {
     side: Side,
@@ -32,15 +30,8 @@ pub(crate) struct End {
 }
 
 enum Side {
-    Local {
-        client: Client,
-        local: Local,
-    },
-    Remote {
-        connection: Connection,
-        /// The consumer's tag, while there is one.
-        consumer: Option<ShortStr>,
-    },
+    Local { client: Client, local: Local },
+    Remote(Remote),
 }
 
 /// What is needed to open an end.
@@ -83,18 +74,8 @@ impl<'a> Dial<'a> {
         let tenant = self.user.map(|name| Tenant { name, loopback_users: &shared.limits.loopback_users });
         if !uri.host.is_empty() {
             let permit = self.context.socket_permit(self.vhost)?;
-            return Ok(Side::Remote {
-                connection: Connection::open(
-                    uri,
-                    &self.context.tls,
-                    self.name,
-                    tenant,
-                    shared.limits.message_size_max,
-                    permit,
-                )
-                .await?,
-                consumer: None,
-            });
+            let connection = dial(uri, &self.context.tls, self.name, tenant).await?;
+            return Ok(Side::Remote(Remote::start(connection, shared.limits.message_size_max, permit)));
         }
         let mut user = self.user.cloned();
         if uri.has_user {
@@ -112,41 +93,6 @@ impl<'a> Dial<'a> {
     }
 }
 
-/// Declares a queue. Without `arguments` the declaration is passive.
-pub(crate) fn declaration(queue: &ShortStr, arguments: Option<&Table>) -> Method {
-    flagged_declaration(queue, arguments, (true, false, false))
-}
-
-pub(crate) fn flagged_declaration(
-    queue: &ShortStr,
-    arguments: Option<&Table>,
-    (durable, exclusive, auto_delete): (bool, bool, bool),
-) -> Method {
-    Method::QueueDeclare {
-        queue: queue.clone(),
-        passive: arguments.is_none(),
-        durable,
-        exclusive,
-        auto_delete,
-        no_wait: false,
-        arguments: arguments.cloned().unwrap_or_default(),
-    }
-}
-
-pub(crate) fn queue_deletion(queue: ShortStr) -> Method {
-    Method::QueueDelete { queue, if_unused: false, if_empty: false, no_wait: false }
-}
-
-pub(crate) fn queue_binding(queue: &ShortStr, exchange: &ShortStr, routing_key: ShortStr) -> Method {
-    Method::QueueBind {
-        queue: queue.clone(),
-        exchange: exchange.clone(),
-        routing_key,
-        no_wait: false,
-        arguments: Table::new(),
-    }
-}
-
 impl End {
     pub(crate) fn is_local(&self) -> bool {
         matches!(self.side, Side::Local { .. })
@@ -155,17 +101,13 @@ impl End {
     pub(crate) fn cluster_name(&self) -> String {
         match &self.side {
             Side::Local { .. } => self.context.cluster_name(),
-            Side::Remote { connection, .. } => {
-                let name = connection.server_properties.get("cluster_name");
-                name.and_then(Value::as_str).unwrap_or_default().to_owned()
-            }
+            Side::Remote(remote) => remote.connection().server_property("cluster_name").unwrap_or_default().to_owned(),
         }
     }
 
     pub(crate) fn has_capability(&self, name: &str) -> bool {
-        let Side::Remote { connection, .. } = &self.side else {
-            return true;
-        };
+        let Side::Remote(remote) = &self.side else { return true };
+        let connection = remote.connection();
         let capabilities = connection.server_properties.get("capabilities").and_then(Value::as_table);
         capabilities.and_then(|all| all.get(name)?.as_bool()) == Some(true)
     }
@@ -175,8 +117,8 @@ impl End {
     pub(crate) async fn call(&mut self, method: Method) -> Result<(ShortStr, u64)> {
         let answer = match &mut self.side {
             Side::Local { client, .. } => call_session(client, &method).await.map_err(Error::of_session),
-            Side::Remote { connection, .. } => connection.call(&method).await.map(|answer| match answer {
-                Method::QueueDeclareOk { queue, message_count, .. } => (queue.detach(), message_count.into()),
+            Side::Remote(remote) => remote.call(&method).await.map(|answer| match answer {
+                Method::QueueDeclareOk { queue, message_count, .. } => (queue, message_count.into()),
                 _ => Default::default(),
             }),
         };
@@ -195,8 +137,8 @@ impl End {
     pub(crate) async fn call_all<T>(&mut self, items: &[T], method: impl Fn(&T, bool) -> Method) -> Result<()> {
         for (at, item) in items.iter().enumerate() {
             match &self.side {
-                Side::Remote { connection, .. } if at + 1 < items.len() && connection.is_channel_open() => {
-                    connection.send(&method(item, true))
+                Side::Remote(remote) if at + 1 < items.len() && remote.connection().is_channel_open => {
+                    remote.send(&method(item, true))
                 }
                 _ => drop(self.call(method(item, false)).await?),
             }
@@ -208,7 +150,7 @@ impl End {
     pub(crate) async fn changed(&self) {
         match &self.side {
             Side::Local { client, .. } => client.turned().await,
-            Side::Remote { connection, .. } => connection.changed().await,
+            Side::Remote(remote) => remote.changed().await,
         }
     }
 
@@ -216,7 +158,7 @@ impl End {
     pub(crate) fn blocked(&self) -> Option<String> {
         match &self.side {
             Side::Local { client, .. } => client.alarm().map(str::to_owned),
-            Side::Remote { connection, .. } => connection.blocked(),
+            Side::Remote(remote) => remote.connection().blocked.clone().map(String::from),
         }
     }
 
@@ -225,13 +167,7 @@ impl End {
     pub(crate) async fn close(self) -> Result<()> {
         match self.side {
             Side::Local { client, .. } => client.requeue_and_close().await.map_err(Error::of_session),
-            Side::Remote { connection, consumer } => {
-                if let Some(consumer_tag) = consumer {
-                    connection.send(&Method::BasicCancel { consumer_tag, no_wait: true });
-                }
-                connection.send(&Method::BasicNack { delivery_tag: 0, multiple: true, requeue: true });
-                connection.close().await
-            }
+            Side::Remote(remote) => remote.close().await,
         }
         .map_err(|error| error.at(&self.place))
     }
@@ -241,7 +177,7 @@ impl Port for End {
     fn next_event(&mut self) -> Option<Event> {
         match &mut self.side {
             Side::Local { client, local } => client.take(|state| local.next_event(state)),
-            Side::Remote { connection, .. } => connection.next_event(),
+            Side::Remote(remote) => remote.next_event(),
         }
     }
 
@@ -250,7 +186,7 @@ impl Port for End {
             Side::Local { client, local } => {
                 local.failure.clone().map_or_else(|| client.check(), Err).map_err(Error::of_session)
             }
-            Side::Remote { connection, .. } => connection.check(),
+            Side::Remote(remote) => remote.check(),
         }
         .map_err(|error| error.at(&self.place))
     }
@@ -262,31 +198,7 @@ impl Port for End {
                     local.failure.get_or_insert(refusal);
                 }
             }
-            Side::Remote { connection, consumer } => connection.send(&match command {
-                Command::Consume(Consumer { queue, tag, arguments, prefetch, .. }) => {
-                    connection.send(&Method::BasicQos { prefetch_size: 0, prefetch_count: prefetch, global: false });
-                    let (replaced, consumer_tag) = (consumer.replace(tag.clone()), tag);
-                    let (no_local, no_ack, exclusive, no_wait) = Default::default();
-                    connection.send(&Method::BasicConsume {
-                        queue,
-                        consumer_tag,
-                        no_local,
-                        no_ack,
-                        exclusive,
-                        no_wait,
-                        arguments,
-                    });
-                    let Some(consumer_tag) = replaced else { return };
-                    Method::BasicCancel { consumer_tag, no_wait: true }
-                }
-                Command::Cancel(consumer_tag) => {
-                    *consumer = None;
-                    Method::BasicCancel { consumer_tag, no_wait: false }
-                }
-                Command::Count(queue) => declaration(&queue, None),
-                Command::Ack(delivery_tag, multiple) => Method::BasicAck { delivery_tag, multiple },
-                Command::GiveBack(delivery_tag) => Method::BasicNack { delivery_tag, multiple: true, requeue: true },
-            }),
+            Side::Remote(remote) => remote.command(command),
         }
     }
 
@@ -297,7 +209,7 @@ impl Port for End {
     fn has_room(&self, message: &Message) -> bool {
         match &self.side {
             Side::Local { client, .. } => client.has_room(message.len()) == Ok(true),
-            Side::Remote { connection, .. } => connection.has_room(),
+            Side::Remote(remote) => remote.has_room(),
         }
     }
 
@@ -311,20 +223,10 @@ impl Port for End {
                     return Err(Error::new(text).at(&self.place));
                 }
                 let published = client.update(|state| local.publish(state, message, queues));
-                published.map_err(|refusal| Error::of_session(refusal).at(&self.place))?;
+                published.map_err(|refusal| Error::of_session(refusal).at(&self.place))
             }
-            Side::Remote { connection, .. } => {
-                if message.is_repeat {
-                    message.edit_headers(|headers| headers.insert(REPEAT_HEADER, true))?;
-                }
-                let address = match &message.queue {
-                    Some(queue) => (ShortStr::empty(), queue.clone()),
-                    None => (message.exchange.clone(), message.routing_key.clone()),
-                };
-                connection.publish(address, &message.properties, &message.body);
-            }
+            Side::Remote(remote) => remote.publish(message),
         }
-        Ok(())
     }
 
     fn view(&self) -> Option<&View> {

@@ -15,13 +15,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+use warren_client::methods::{
+    declaration, exchange_declaration, exchange_deletion, flagged_declaration, queue_binding, queue_deletion,
+};
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
 use warren_codec::uri::Uri;
 use warren_core::exchange::{self, HopFilter, RECEIVED_FROM, Work};
 use warren_runtime::directory::Inbound;
 
 use crate::definition::{DeleteAfter, Link};
-use crate::end::{Dial, End, declaration, flagged_declaration, queue_binding, queue_deletion};
+use crate::end::{Dial, End};
 use crate::port::{Consumer, Error, Message, Result, prepend};
 use crate::pump::Plan;
 use crate::run::{Connected, Run};
@@ -310,7 +313,7 @@ async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
     if source.find(declaration(&link.remote, None)).await?.is_none() {
         let catalog = dial.context.catalog();
         let local = catalog.expect_queue(dial.vhost, &link.local)?;
-        let flags = (local.declared_durable, false, local.auto_delete);
+        let flags = (local.declared_durable, local.auto_delete);
         source.call(flagged_declaration(&link.remote, Some(&local.arguments.unpack()), flags)).await?;
     }
     let group = dial.context.catalog().expect_queue(dial.vhost, &link.local)?.group;
@@ -383,27 +386,4 @@ fn drop_untrusted_user_id(message: &mut Message, link: &Link) -> Result<()> {
 
 fn has_text(table: &Table, name: &str, text: &str) -> bool {
     table.get(name).and_then(Value::as_str) == Some(text)
-}
-
-/// An exchange's type, whether it is durable, auto-delete and internal, and its arguments.
-type Declared = (&'static str, (bool, bool, bool), Table);
-
-/// Without `declared`, the declaration is passive.
-fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> Method {
-    let passive = declared.is_none();
-    let (kind, (durable, auto_delete, internal), arguments) = declared.unwrap_or_default();
-    Method::ExchangeDeclare {
-        exchange: exchange.clone(),
-        kind: kind.into(),
-        passive,
-        durable,
-        auto_delete,
-        internal,
-        no_wait: false,
-        arguments,
-    }
-}
-
-fn exchange_deletion(exchange: ShortStr) -> Method {
-    Method::ExchangeDelete { exchange, if_unused: false, no_wait: false }
 }

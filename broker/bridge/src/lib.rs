@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  metadata ─▶ definition ─▶ ownership ─▶ shovel, federation ─▶ pump ─▶ port ─┬▶ a session of this node
-//!              what exists   what runs    what to declare,      confirms,     └▶ remote: an AMQP 0-9-1 client
+//!              what exists   what runs    what to declare,      confirms,     └▶ remote: another broker
 //!                            on this node how to edit           then acks
 //! ```
 //!

@@ -27,28 +27,6 @@ pub(crate) const MOVER: &str = "migration";
 /// How long one of the source's nodes has to accept a connection, before the next is tried.
 const CONNECT_MS: u64 = 3_000;
 
-/// A mover's recent failures. Each may count against the delivery limit of all that it has prefetched, so it prefetches
-/// less and less, and gives up long before the default limit of 20 destroys a message.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Strikes(u8);
-
-impl Strikes {
-    const MAX: u8 = 6;
-
-    pub(crate) fn prefetch(self, usual: u16) -> u16 {
-        (usual >> (2 * self.0)).max(1)
-    }
-
-    /// After a failed attempt that has `moved` so many messages with this `prefetch`.
-    pub(crate) fn after(self, moved: u64, prefetch: u16) -> Self {
-        Self(if moved < prefetch.into() { self.0 + 1 } else { self.0.saturating_sub(1) })
-    }
-
-    pub(crate) fn is_out(self) -> bool {
-        self.0 >= Self::MAX
-    }
-}
-
 /// The name of the shovel that moves this queue.
 pub fn mover_name(queue: &str) -> String {
     format!("migrate:{queue}")
@@ -102,23 +80,4 @@ fn uris(migration: &Migration, vhost: &str) -> Vec<String> {
 
 fn parsed_uris(migration: &Migration, vhost: &str) -> Vec<Uri> {
     uris(migration, vhost).iter().filter_map(|uri| Uri::parse(uri, "").ok()).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_mover_that_always_fails_uses_up_no_default_delivery_limit() {
-        for moves in [0, 1, 10, 100, 999] {
-            let (mut strikes, mut failures) = (Strikes::default(), vec![0; 3_000]);
-            while !strikes.is_out() && !failures.is_empty() {
-                let prefetch = strikes.prefetch(1_000);
-                failures.drain(..moves.min(failures.len()));
-                failures.iter_mut().take(prefetch.into()).for_each(|count| *count += 1);
-                assert!(failures.iter().all(|count| *count < 10), "with {moves} messages for each attempt");
-                strikes = strikes.after(moves as u64, prefetch);
-            }
-        }
-    }
 }

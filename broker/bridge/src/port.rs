@@ -1,6 +1,7 @@
 //! What a pump and its two ends say to each other.
 
 use bytes::Bytes;
+use warren_client::Error as Client;
 use warren_codec::amqp091::{Fault, ReplyCode, ShortStr, Table, Value};
 use warren_core::metadata::View;
 use warren_core::model::properties::with_replaced;
@@ -115,12 +116,27 @@ impl Error {
         Self::of_peer(fault.code.code(), &fault.reply_text())
     }
 
-    pub(crate) fn is(&self, code: ReplyCode) -> bool {
-        self.code == code.code()
+    pub(crate) fn of_client(error: Client) -> Self {
+        match error {
+            Client::ConnectionClosed(code, text) | Client::ChannelClosed(code, text) => Self::of_peer(code, &text),
+            Client::Cancelled(_) => Self::new(CANCELLED),
+            Client::Closed => Self::new("the connection was closed"),
+            Client::Silent { .. } => Self::new("missed heartbeats"),
+            other => std::error::Error::source(&other).unwrap_or(&other).into(),
+        }
     }
 
-    pub(crate) fn cancelled() -> Self {
-        Self::new(CANCELLED)
+    /// Like [`Error::of_client`], for a peer that may be no broker at all.
+    pub(crate) fn of_handshake(error: Client) -> Self {
+        match error {
+            Client::Frame(_) => Self::new("the peer does not speak AMQP 0-9-1 on this port"),
+            Client::Closed => Self::new("the peer has closed the connection during the handshake"),
+            other => Self::of_client(other),
+        }
+    }
+
+    pub(crate) fn is(&self, code: ReplyCode) -> bool {
+        self.code == code.code()
     }
 
     /// Whether a queue seems to be deleted. RabbitMQ has the same code, with another text, if the queue's node is down.

@@ -48,9 +48,36 @@ pub struct Plan {
 pub struct Memory {
     /// Never ahead of what the source knows to be acknowledged.
     pub checkpoint: Checkpoint,
-    /// A message has made an end fail, and nothing was confirmed since. So only one is prefetched: some brokers
-    /// count a delivery that is given back against the delivery limit.
-    pub is_cautious: bool,
+    pub caution: Caution,
+}
+
+/// Lowers the prefetch limit after failures: some brokers count a delivery that is given back against the delivery limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Caution {
+    /// A message has made an end fail, and nothing was confirmed since. So only one is prefetched.
+    pub(crate) suspects_message: bool,
+    /// Only for a migration's mover: its recent failures of any kind. It prefetches less and less, and gives up long
+    /// before the default limit of 20 destroys a message.
+    pub(crate) strikes: Option<u8>,
+}
+
+impl Caution {
+    const STRIKES_MAX: u8 = 6;
+
+    fn prefetch(self, usual: u16) -> u16 {
+        self.strikes.map_or(usual, |strikes| (usual >> (2 * strikes)).max(1))
+    }
+
+    /// A pump has ended that has `moved` so many messages with this `prefetch`.
+    fn on_end(&mut self, moved: u64, prefetch: u16, suspects_message: bool) {
+        self.suspects_message |= suspects_message;
+        self.strikes =
+            self.strikes.map(|count| if moved < prefetch.into() { count + 1 } else { count.saturating_sub(1) });
+    }
+
+    pub(crate) fn gives_up(self) -> bool {
+        self.strikes >= Some(Self::STRIKES_MAX)
+    }
 }
 
 /// What a pump needs to know in a turn, beside the events of its ends.
@@ -95,7 +122,9 @@ pub struct Pump {
     stopping_since_ms: Option<u64>,
     /// Why a message cannot be passed on. The pump fails once those before it are confirmed.
     failure: Option<Error>,
+    /// The messages that are done, and how many of them the status has.
     forwarded: u64,
+    reported: u64,
 }
 
 struct Consuming {
@@ -112,7 +141,8 @@ enum Request {
 }
 
 impl Pump {
-    pub fn new(plan: Plan, mut memory: Memory) -> Self {
+    pub fn new(mut plan: Plan, mut memory: Memory) -> Self {
+        plan.consumer.prefetch = memory.caution.prefetch(plan.consumer.prefetch);
         if let DeleteAfter::Count(count) = plan.delete_after {
             memory.checkpoint.remaining.get_or_insert(count);
         }
@@ -133,6 +163,7 @@ impl Pump {
             stopping_since_ms: None,
             failure: None,
             forwarded: 0,
+            reported: 0,
         }
     }
 
@@ -149,7 +180,8 @@ impl Pump {
             // A delivery that cannot be decoded ends a connection, which counts against all that was prefetched.
             let may_be_undecodable =
                 source.view().is_none() && self.backlog.is_none_or(|(ready, _)| ready > 0) && self.last_tag == 0;
-            self.memory.is_cautious |= result.is_err() && (source.check().is_ok() || may_be_undecodable);
+            let suspects_message = result.is_err() && (source.check().is_ok() || may_be_undecodable);
+            self.memory.caution.on_end(self.forwarded, self.plan.consumer.prefetch, suspects_message);
             self.acknowledge(source, 0)?;
         }
         result
@@ -172,7 +204,7 @@ impl Pump {
         self.unacked.extend(self.sender.done.drain(..).map(|tag| (tag, now_ms)));
         self.forwarded += done;
         self.progress.remaining = self.progress.remaining.map(|remaining| remaining - done);
-        self.memory.is_cautious &= done == 0;
+        self.memory.caution.suspects_message &= done == 0;
         destination.check()?;
         let has_more = self.failure.is_none()
             && self.take((source, destination), input, edit).map_err(|error| self.failure = Some(error)) == Ok(true);
@@ -294,7 +326,7 @@ impl Pump {
         let is_paused = input.is_stopping || is_uncounted || self.seems_drained || has_lingered;
         let limits = [
             Some(u64::from(self.plan.consumer.prefetch)).filter(|prefetch| *prefetch > 0),
-            (self.memory.is_cautious && !self.plan.is_stream).then_some(1),
+            (self.memory.caution.suspects_message && !self.plan.is_stream).then_some(1),
             // What is prefetched and given back counts as redelivered.
             self.progress.remaining,
             demand,
@@ -381,7 +413,7 @@ impl Pump {
 
     /// Adds what has happened since the last call.
     pub(crate) fn report(&mut self, status: &mut Status, now_ms: u64) {
-        status.forwarded += std::mem::take(&mut self.forwarded);
+        status.forwarded += self.forwarded - std::mem::replace(&mut self.reported, self.forwarded);
         status.unroutable += std::mem::take(&mut self.sender.unroutable);
         status.unconfirmed = self.sender.len() as u64;
         status.oldest_unconfirmed_ms = self.sender.oldest().map_or(0, |(_, taken_ms)| now_ms - taken_ms);
@@ -391,4 +423,23 @@ impl Pump {
 
 pub(crate) fn offset_of(message: &Message) -> Result<Option<u64>> {
     Ok(message.headers()?.get(STREAM_OFFSET).and_then(|offset| offset.as_i64()?.try_into().ok()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mover_that_always_fails_uses_up_no_default_delivery_limit() {
+        for moves in [0, 1, 10, 100, 999] {
+            let (mut caution, mut failures) = (Caution { suspects_message: false, strikes: Some(0) }, vec![0; 3_000]);
+            while !caution.gives_up() && !failures.is_empty() {
+                let prefetch = caution.prefetch(1_000);
+                failures.drain(..moves.min(failures.len()));
+                failures.iter_mut().take(prefetch.into()).for_each(|count| *count += 1);
+                assert!(failures.iter().all(|count| *count < 10), "with {moves} messages for each attempt");
+                caution.on_end(moves as u64, prefetch, false);
+            }
+        }
+    }
 }

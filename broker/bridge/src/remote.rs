@@ -1,134 +1,97 @@
-//! An AMQP 0-9-1 client with one channel, for the end of a bridge that is in another broker.
+//! The end of a bridge that is in another broker.
 //!
-//! The owner appends frames to an output and takes events from a list. A task does the IO, so that heartbeats go on
-//! while the owner waits for the bridge's other end.
+//! The owner appends frames to the connection's output and takes events from a list. A task does the IO, so that
+//! heartbeats go on while the owner waits for the bridge's other end.
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use warren_codec::amqp091::frame::{self, Frame, Kind};
-use warren_codec::amqp091::{Header, Method, ShortStr, Table, put_content, put_method};
-use warren_codec::uri::Uri;
-use warren_proto::tls::Settings;
+use warren_client::{self as client, CHANNEL, Connection, methods};
+use warren_codec::amqp091::{Method, ShortStr, put_content};
 
 pub use self::dial::connect;
-pub(crate) use self::dial::{Dialed, FRAME_MAX, Options, Tenant, client_properties, dial_as};
-use crate::port::{Error, Event, Message, Result};
+pub(crate) use self::dial::{FRAME_MAX, Options, Tenant, client_properties, dial, dial_as};
+use crate::port::{Command, Consumer, Error, Event, Message, Result};
 use crate::supervisor::SocketPermit;
 
 mod dial;
 mod tls;
 
-const CHANNEL: u16 = 1;
 /// The socket is not read while the owner has not taken so many bytes of events.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 /// The owner must not publish while so many bytes wait for the socket.
 const OUTPUT_BYTES_MAX: usize = 256 << 10;
-const READ_BYTES: usize = 64 << 10;
+const INPUT_BYTES: usize = 64 << 10;
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the task waits for the answer to `connection.close`.
 const LINGER: Duration = Duration::from_secs(2);
+/// Marks a message that may be a repeat for another broker, whose publishers have no flag for that.
+const REPEAT_HEADER: &str = "x-shovel-redelivered";
 
 /// Dropping it closes the connection.
-pub(crate) struct Connection {
+pub(crate) struct Remote {
     shared: Rc<Shared>,
-    frame_max: u32,
-    pub(crate) server_properties: Table,
-    _linger_tx: oneshot::Sender<()>,
+    /// The consumer's tag, while there is one.
+    consumer: Option<ShortStr>,
 }
 
-#[derive(Default)]
 struct Shared {
-    state: RefCell<State>,
+    connection: RefCell<Connection>,
+    inbox: RefCell<Inbox>,
     wake_owner: Notify,
-    wake_reader: Notify,
-    wake_writer: Notify,
+    wake_task: Notify,
+    dropped: Notify,
 }
 
+/// What has arrived for the owner.
 #[derive(Default)]
-struct State {
-    output: BytesMut,
+struct Inbox {
     events: VecDeque<Event>,
     event_bytes: usize,
-    is_channel_open: bool,
     /// The id of the method that answers the call in progress.
     awaited: Option<(u16, u16)>,
     reply: Option<Result<Method>>,
     /// The owner takes no more events.
     is_closing: bool,
     failure: Option<Error>,
-    blocked: Option<ShortStr>,
 }
 
-/// A message whose frames are arriving.
-struct Arriving {
-    method: Method,
-    header: Option<Header>,
-    body: BytesMut,
-    missing: u64,
-}
+impl Remote {
+    /// A larger body than `body_bytes_max` becomes an [`Event::Oversized`].
+    pub(crate) fn start(mut connection: Connection, body_bytes_max: u64, permit: SocketPermit) -> Self {
+        connection.kept_bytes_max = Some(body_bytes_max);
+        connection.socket.set_input_bytes(INPUT_BYTES);
+        connection.start_heartbeats();
+        let (inbox, wake_owner, wake_task, dropped) = Default::default();
+        let shared = Rc::new(Shared { connection: connection.into(), inbox, wake_owner, wake_task, dropped });
+        actix_rt::spawn(Rc::clone(&shared).run(permit));
+        Self { shared, consumer: None }
+    }
 
-impl Connection {
-    /// Connects and logs in. The peer lists the connection under `name`. A larger body than `body_bytes_max` becomes an
-    /// [`Event::Oversized`].
-    pub(crate) async fn open(
-        uri: &Uri,
-        tls: &Settings,
-        name: &str,
-        tenant: Option<Tenant<'_>>,
-        body_bytes_max: u64,
-        permit: SocketPermit,
-    ) -> Result<Self> {
-        let Dialed { stream, input, server_properties, frame_max, heartbeat, .. } =
-            dial::dial(uri, tls, name, tenant).await?;
-        let (shared, (linger_tx, linger_rx)) = (Rc::<Shared>::default(), oneshot::channel());
-        let own = Rc::clone(&shared);
-        actix_rt::spawn(async move {
-            let (reader, writer) = tokio::io::split(stream);
-            let linger = async {
-                drop(linger_rx.await);
-                sleep(LINGER).await;
-            };
-            let result = tokio::select! {
-                result = own.read(reader, input, (frame_max, body_bytes_max), heartbeat) => result,
-                result = own.write(writer, heartbeat) => result,
-                () = linger => Ok(()),
-            };
-            let failure = result.err().unwrap_or_else(|| Error::new("the connection was closed"));
-            own.state.borrow_mut().fail(failure);
-            own.wake_owner.notify_one();
-            drop(permit);
-        });
-        Ok(Self { shared, frame_max, server_properties, _linger_tx: linger_tx })
+    pub(crate) fn connection(&self) -> Ref<'_, Connection> {
+        self.shared.connection.borrow()
     }
 
     /// Sends a method and waits for its answer. A refusal closes the channel, and the next call opens it again. So calls
     /// must precede deliveries and publishes.
     pub(crate) async fn call(&self, method: &Method) -> Result<Method> {
-        if !self.is_channel_open() {
+        if !self.connection().is_channel_open {
             self.request(&Method::ChannelOpen {}).await?;
-            self.shared.state.borrow_mut().is_channel_open = true;
         }
         self.request(method).await
     }
 
     async fn request(&self, method: &Method) -> Result<Method> {
-        // An answer's id follows its request's, with one exception.
-        let awaited = match (method, method.id()) {
-            (Method::ExchangeUnbind { .. }, _) => Method::ExchangeUnbindOk {}.id(),
-            (_, (class, id)) => (class, id + 1),
-        };
-        self.shared.state.borrow_mut().awaited = Some(awaited);
+        self.shared.inbox.borrow_mut().awaited = Some(methods::reply_id(method));
         self.send(method);
         let answer = async {
             loop {
-                if let Some(reply) = self.shared.state.borrow_mut().reply.take() {
+                if let Some(reply) = self.shared.inbox.borrow_mut().reply.take() {
                     return reply;
                 }
                 self.check()?;
@@ -141,43 +104,58 @@ impl Connection {
 
     /// Sends a method without waiting. If the peer refuses it, the connection has failed.
     pub(crate) fn send(&self, method: &Method) {
-        put_method(&mut self.shared.state.borrow_mut().output, CHANNEL, method);
-        self.shared.wake_writer.notify_one();
+        self.shared.connection.borrow_mut().send(method);
+        self.shared.wake_task.notify_one();
+    }
+
+    pub(crate) fn command(&mut self, command: Command) {
+        let method = match command {
+            Command::Consume(Consumer { queue, tag, arguments, prefetch, .. }) => {
+                self.send(&methods::qos(prefetch));
+                self.send(&methods::consume(queue, tag.clone(), false, arguments));
+                let Some(consumer_tag) = self.consumer.replace(tag) else { return };
+                Method::BasicCancel { consumer_tag, no_wait: true }
+            }
+            Command::Cancel(consumer_tag) => {
+                self.consumer = None;
+                Method::BasicCancel { consumer_tag, no_wait: false }
+            }
+            Command::Count(queue) => methods::declaration(&queue, None),
+            Command::Ack(delivery_tag, multiple) => Method::BasicAck { delivery_tag, multiple },
+            Command::GiveBack(delivery_tag) => Method::BasicNack { delivery_tag, multiple: true, requeue: true },
+        };
+        self.send(&method);
     }
 
     /// Publishes a message as mandatory.
-    pub(crate) fn publish(&self, (exchange, routing_key): (ShortStr, ShortStr), properties: &[u8], body: &Bytes) {
+    pub(crate) fn publish(&self, message: &mut Message) -> Result<()> {
+        if message.is_repeat {
+            message.edit_headers(|headers| headers.insert(REPEAT_HEADER, true))?;
+        }
+        let (exchange, routing_key) = match &message.queue {
+            Some(queue) => (ShortStr::empty(), queue.clone()),
+            None => (message.exchange.clone(), message.routing_key.clone()),
+        };
         self.send(&Method::BasicPublish { exchange, routing_key, mandatory: true, immediate: false });
-        let output = &mut self.shared.state.borrow_mut().output;
-        put_content(output, CHANNEL, properties, body, self.frame_max);
+        let Connection { socket, tuning, .. } = &mut *self.shared.connection.borrow_mut();
+        put_content(&mut socket.output, CHANNEL, &message.properties, &message.body, tuning.frame_max);
+        Ok(())
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        let state = self.shared.state.borrow();
-        state.output.len() < OUTPUT_BYTES_MAX && state.blocked.is_none()
-    }
-
-    /// The reason of the peer's `connection.blocked`, while that lasts.
-    pub(crate) fn blocked(&self) -> Option<String> {
-        self.shared.state.borrow().blocked.clone().map(String::from)
-    }
-
-    pub(crate) fn is_channel_open(&self) -> bool {
-        self.shared.state.borrow().is_channel_open
+        self.connection().socket.output.len() < OUTPUT_BYTES_MAX && self.connection().blocked.is_none()
     }
 
     pub(crate) fn next_event(&self) -> Option<Event> {
-        let mut state = self.shared.state.borrow_mut();
-        let event = state.events.pop_front()?;
-        if state.event_bytes >= EVENT_BYTES_MAX {
-            self.shared.wake_reader.notify_one();
+        let mut inbox = self.shared.inbox.borrow_mut();
+        if !inbox.has_room() {
+            self.shared.wake_task.notify_one();
         }
-        state.event_bytes -= bytes_of(&event);
-        Some(event)
+        inbox.events.pop_front().inspect(|event| inbox.event_bytes -= bytes_of(event))
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        self.shared.state.borrow().failure.clone().map_or(Ok(()), Err)
+        self.shared.inbox.borrow().failure.clone().map_or(Ok(()), Err)
     }
 
     /// Waits until there may be new events, room or a failure.
@@ -185,159 +163,85 @@ impl Connection {
         self.shared.wake_owner.notified().await;
     }
 
-    /// Returns once the peer has handled everything that was sent.
-    pub(crate) async fn close(self) -> Result<()> {
-        self.drop_events();
+    /// Gives back all deliveries. Returns once the peer has handled everything that was sent.
+    pub(crate) async fn close(mut self) -> Result<()> {
+        if let Some(consumer_tag) = self.consumer.take() {
+            self.send(&Method::BasicCancel { consumer_tag, no_wait: true });
+        }
+        self.command(Command::GiveBack(0));
+        self.shared.inbox.borrow_mut().close();
         let close = Method::ChannelClose { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
         self.request(&close).await.map(drop)
     }
-
-    fn drop_events(&self) {
-        let mut state = self.shared.state.borrow_mut();
-        state.events.clear();
-        (state.event_bytes, state.is_closing) = (0, true);
-        self.shared.wake_reader.notify_one();
-    }
 }
 
-impl Drop for Connection {
+impl Drop for Remote {
     fn drop(&mut self) {
-        self.drop_events();
-        let close = Method::ConnectionClose { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
-        put_method(&mut self.shared.state.borrow_mut().output, 0, &close);
-        self.shared.wake_writer.notify_one();
+        self.shared.inbox.borrow_mut().close();
+        self.send(&methods::close("OK"));
+        self.shared.dropped.notify_one();
     }
 }
 
 impl Shared {
-    async fn read(
-        &self,
-        mut reader: impl AsyncRead + Unpin,
-        mut input: BytesMut,
-        (frame_max, body_bytes_max): (u32, u64),
-        heartbeat: Duration,
-    ) -> Result<()> {
-        let mut arriving = None;
-        loop {
-            while let Some(frame) = frame::decode(&mut input, frame_max)? {
-                if !self.state.borrow_mut().on_frame(frame, &mut arriving, body_bytes_max)? {
-                    return Ok(());
-                }
-            }
-            self.wake_owner.notify_one();
-            self.wake_writer.notify_one();
-            while self.state.borrow().event_bytes >= EVENT_BYTES_MAX {
-                self.wake_reader.notified().await;
-            }
-            if input.capacity() - input.len() < READ_BYTES / 4 {
-                input.reserve(READ_BYTES);
-            }
-            let read = timeout(heartbeat.saturating_mul(2), reader.read_buf(&mut input)).await;
-            if read.map_err(|_| Error::new("missed heartbeats"))?? == 0 {
-                return Ok(());
-            }
-        }
+    async fn run(self: Rc<Self>, _permit: SocketPermit) {
+        let error = tokio::select! {
+            Err(error) = self.serve() => error,
+            () = async { self.dropped.notified().await; sleep(LINGER).await } => client::Error::Closed,
+        };
+        self.connection.borrow_mut().socket.stream = Box::new(tokio::io::empty());
+        self.inbox.borrow_mut().fail(error);
+        self.wake_owner.notify_one();
     }
 
-    async fn write(&self, mut writer: impl AsyncWrite + Unpin, heartbeat: Duration) -> Result<()> {
+    async fn serve(&self) -> client::Result<()> {
         loop {
-            let filled = async {
-                while self.state.borrow().output.is_empty() {
-                    self.wake_writer.notified().await;
-                }
-            };
-            let is_idle = timeout(heartbeat / 2, filled).await.is_err();
-            let mut output = std::mem::take(&mut self.state.borrow_mut().output);
-            if is_idle {
-                frame::put_heartbeat(&mut output);
-            }
+            self.inbox.borrow_mut().fill(&mut self.connection.borrow_mut())?;
             self.wake_owner.notify_one();
-            writer.write_all(&output).await?;
-            writer.flush().await?;
+            let turn = poll_fn(|cx| self.connection.borrow_mut().socket.poll_turn(cx, self.inbox.borrow().has_room()));
+            tokio::select! {
+                biased;
+                turned = turn => turned?,
+                () = self.wake_task.notified() => {}
+            }
         }
     }
 }
 
-impl State {
-    /// Returns false once the connection is closed.
-    fn on_frame(&mut self, frame: Frame, arriving: &mut Option<Arriving>, body_bytes_max: u64) -> Result<bool> {
-        match (frame.kind, &mut *arriving) {
-            (Kind::Heartbeat, _) => {}
-            (Kind::Method, _) => match Method::decode(&frame.payload)? {
-                Method::ConnectionCloseOk {} => return Ok(false),
-                method if method.has_content() => {
-                    *arriving = Some(Arriving { method, header: None, body: BytesMut::new(), missing: u64::MAX });
+impl Inbox {
+    /// Takes what the socket has read. Fails if the socket is of no further use.
+    fn fill(&mut self, connection: &mut Connection) -> client::Result<()> {
+        use client::Error::{Cancelled, ChannelClosed, Closed, ConnectionClosed};
+        while let Some(event) = connection.next_event().transpose() {
+            match event {
+                Ok(client::Event::Confirm { tag, multiple, is_ack }) => {
+                    self.push(if is_ack { Event::Confirmed(tag, multiple) } else { Event::Refused(tag, multiple) });
                 }
-                method => self.on_method(method)?,
-            },
-            (Kind::Header, Some(message @ Arriving { header: None, .. })) => {
-                let header = Header::decode(&frame.payload)?;
-                (message.missing, message.header) = (header.body_size, Some(header));
-            }
-            (Kind::Body, Some(Arriving { header: Some(header), body, missing, .. }))
-                if frame.payload.len() as u64 <= *missing =>
-            {
-                *missing -= frame.payload.len() as u64;
-                if header.body_size <= body_bytes_max {
-                    body.extend_from_slice(&frame.payload);
+                Ok(client::Event::BodyStart(_)) => {}
+                Ok(client::Event::Message) => self.push(event_of(std::mem::take(&mut connection.message))),
+                Ok(client::Event::Reply(reply)) => match *reply {
+                    Method::ConnectionCloseOk {} => return Err(Closed),
+                    reply if self.awaited == Some(reply.id()) => (self.awaited, self.reply) = (None, Some(Ok(reply))),
+                    Method::QueueDeclareOk { message_count, consumer_count, .. } => {
+                        self.push(Event::Answered { ready: message_count.into(), consumers: consumer_count.into() });
+                    }
+                    Method::BasicConsumeOk { .. } | Method::BasicCancelOk { .. } => {
+                        self.push(Event::Answered { ready: 0, consumers: 0 });
+                    }
+                    _ => {}
+                },
+                Err(error @ ChannelClosed(..)) if self.awaited.is_some() && self.failure.is_none() => {
+                    (self.awaited, self.reply) = (None, Some(Err(Error::of_client(error))));
                 }
+                Err(error @ (Cancelled(_) | ChannelClosed(..) | ConnectionClosed(..))) => self.fail(error),
+                Err(error) => return Err(error),
             }
-            (kind, _) => return Err(Error::new(format!("an unexpected {kind:?} frame has arrived"))),
-        }
-        if let Some(Arriving { method, header: Some(header), body, .. }) =
-            arriving.take_if(|message| message.missing == 0)
-        {
-            self.push(match method {
-                Method::BasicDeliver { .. } if header.body_size > body_bytes_max => Event::Oversized(header.body_size),
-                Method::BasicDeliver { delivery_tag, redelivered, exchange, routing_key, .. } => {
-                    Event::Delivered(Message {
-                        tag: delivery_tag,
-                        // Slices would keep the whole input buffer in memory, however small the message is.
-                        exchange: exchange.detach(),
-                        routing_key: routing_key.detach(),
-                        properties: Bytes::copy_from_slice(&header.properties),
-                        body: body.freeze(),
-                        is_repeat: redelivered,
-                        ..Message::default()
-                    })
-                }
-                _ => Event::Returned,
-            });
-        }
-        Ok(true)
-    }
-
-    fn on_method(&mut self, method: Method) -> Result<()> {
-        match method {
-            Method::BasicAck { delivery_tag, multiple } => self.push(Event::Confirmed(delivery_tag, multiple)),
-            Method::BasicNack { delivery_tag, multiple, .. } => self.push(Event::Refused(delivery_tag, multiple)),
-            Method::ConnectionBlocked { reason } => self.blocked = Some(reason.detach()),
-            Method::ConnectionUnblocked {} => self.blocked = None,
-            Method::BasicCancel { .. } => self.fail(Error::cancelled()),
-            Method::ChannelClose { reply_code, reply_text, .. } if self.failure.is_none() => {
-                if !std::mem::take(&mut self.is_channel_open) {
-                    return Err(Error::of_peer(reply_code, &reply_text));
-                }
-                put_method(&mut self.output, CHANNEL, &Method::ChannelCloseOk {});
-                match self.awaited.take() {
-                    Some(_) => self.reply = Some(Err(Error::of_peer(reply_code, &reply_text))),
-                    None => self.fail(Error::of_peer(reply_code, &reply_text)),
-                }
-            }
-            Method::ConnectionClose { reply_code, reply_text, .. } if self.failure.is_none() => {
-                put_method(&mut self.output, 0, &Method::ConnectionCloseOk {});
-                self.fail(Error::of_peer(reply_code, &reply_text));
-            }
-            _ if self.awaited == Some(method.id()) => (self.awaited, self.reply) = (None, Some(Ok(method))),
-            Method::QueueDeclareOk { message_count, consumer_count, .. } => {
-                self.push(Event::Answered { ready: message_count.into(), consumers: consumer_count.into() });
-            }
-            Method::BasicConsumeOk { .. } | Method::BasicCancelOk { .. } => {
-                self.push(Event::Answered { ready: 0, consumers: 0 })
-            }
-            _ => {}
         }
         Ok(())
+    }
+
+    fn has_room(&self) -> bool {
+        self.event_bytes < EVENT_BYTES_MAX
     }
 
     fn push(&mut self, event: Event) {
@@ -347,15 +251,25 @@ impl State {
         }
     }
 
-    fn fail(&mut self, error: Error) {
-        self.failure.get_or_insert(error);
+    fn fail(&mut self, error: client::Error) {
+        self.failure.get_or_insert_with(|| Error::of_client(error));
+    }
+
+    fn close(&mut self) {
+        (self.events, self.event_bytes, self.is_closing) = (VecDeque::new(), 0, true);
     }
 }
 
+fn event_of(message: client::Message) -> Event {
+    let client::Message { tag, redelivered: is_repeat, size, method, properties, body } = message;
+    let Some(Method::BasicDeliver { exchange, routing_key, .. }) = method else { return Event::Returned };
+    if (body.len() as u64) < size {
+        return Event::Oversized(size);
+    }
+    let body = body.into();
+    Event::Delivered(Message { tag, exchange, routing_key, properties, body, is_repeat, ..Message::default() })
+}
+
 fn bytes_of(event: &Event) -> usize {
-    size_of::<Event>()
-        + match event {
-            Event::Delivered(message) => message.len(),
-            _ => 0,
-        }
+    size_of::<Event>() + if let Event::Delivered(message) = event { message.len() } else { 0 }
 }

@@ -1,6 +1,5 @@
 //! The shell of a pump, and the life of a bridge on the node that runs it: attempts, the pauses between them, and its end.
 
-use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
@@ -15,10 +14,9 @@ use warren_runtime::contain::contain_future;
 
 use crate::definition::{Bridge, Job, Kind};
 use crate::end::{Dial, End};
-use crate::migration::Strikes;
 use crate::ownership::{Assignment, Stop};
 use crate::port::{Error, Message, Result};
-use crate::pump::{Input, Memory, Next, Plan, Pump, STOP_MS};
+use crate::pump::{Caution, Input, Memory, Next, Plan, Pump, STOP_MS};
 use crate::status::{Report, State};
 use crate::supervisor::Context;
 use crate::{federation, shovel};
@@ -40,7 +38,6 @@ pub(crate) struct Run {
     recorded: watch::Sender<Checkpoint>,
     /// Is told when the destination queue has to be declared again.
     pub(crate) missing_queue: Notify,
-    strikes: Cell<Strikes>,
 }
 
 /// A bridge whose ends are ready.
@@ -57,18 +54,9 @@ impl Run {
         let (checkpoint, report) = (assignment.checkpoint(), Report::default());
         report.status().key.clone_from(&assignment.bridge.key);
         report.status().remaining = checkpoint.remaining;
-        let (memory, recorded) =
-            (watch::Sender::new(Memory { checkpoint, is_cautious: false }), watch::Sender::new(checkpoint));
-        Self {
-            context,
-            assignment,
-            report,
-            stop,
-            memory,
-            recorded,
-            missing_queue: Notify::new(),
-            strikes: Cell::default(),
-        }
+        let caution = Caution { suspects_message: false, strikes: assignment.bridge.is_mover().then_some(0) };
+        let (memory, recorded) = (watch::Sender::new(Memory { checkpoint, caution }), watch::Sender::new(checkpoint));
+        Self { context, assignment, report, stop, memory, recorded, missing_queue: Notify::new() }
     }
 
     pub(crate) async fn run(self) {
@@ -124,7 +112,7 @@ impl Run {
             let result = contain_future(Box::pin(attempt)).await;
             let result = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
             let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else { return };
-            if self.strikes.get().is_out() || (bridge.is_mover() && error.is(ReplyCode::ContentTooLarge)) {
+            if self.memory.borrow().caution.gives_up() || (bridge.is_mover() && error.is(ReplyCode::ContentTooLarge)) {
                 let reason = format!(
                     "{}; it waits for `warrenctl restart_shovel -p '{}' '{}'`",
                     error.text, bridge.vhost, bridge.name
@@ -174,10 +162,6 @@ impl Run {
         self.report.status().source_uri.clone_from(&source.uri.shown);
         self.report.status().destination_uri.clone_from(&destination.uri.shown);
         plan.consumer.owner = Some(self.assignment.owner);
-        if self.assignment.bridge.is_mover() {
-            plan.consumer.prefetch = self.strikes.get().prefetch(plan.consumer.prefetch);
-        }
-        let (prefetch, forwarded) = (plan.consumer.prefetch, self.report.status().forwarded);
         let lifetime_ms = match &self.assignment.bridge.job {
             Job::Shovel(shovel) => shovel.lifetime_s.unwrap_or(u64::MAX).saturating_mul(1_000),
             Job::Link(_) => u64::MAX,
@@ -235,9 +219,6 @@ impl Run {
             pump.memory.checkpoint.remaining = Some(0);
         }
         self.memory.send_replace(pump.memory);
-        if self.assignment.bridge.is_mover() {
-            self.strikes.update(|strikes| strikes.after(self.report.status().forwarded - forwarded, prefetch));
-        }
         failure.map_or(closed, Err)
     }
 

@@ -1,12 +1,13 @@
 //! What a shovel declares, and how it changes its messages.
 
+use warren_client::methods::{declaration, queue_binding, queue_deletion};
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
 use warren_core::metadata::arguments::age_ms;
 use warren_core::metadata::{Checkpoint, Kind, StreamStart};
 use warren_runtime::clock;
 
 use crate::definition::{Address, Bridge, Job, Shovel};
-use crate::end::{Dial, End, declaration, queue_binding, queue_deletion};
+use crate::end::{Dial, End};
 use crate::ownership::number_of;
 use crate::port::{Consumer, Error, Message, Port as _, Result, prepend};
 use crate::pump::{Plan, STREAM_OFFSET};

@@ -21,16 +21,14 @@ use tokio::{
     task::{JoinSet, spawn_blocking},
     time::{Instant, sleep},
 };
+use warren_client::Connection;
 
 use self::{
-    client::{Client, Watch},
+    client::Watch,
     history::{History, check},
 };
-use super::{
-    Error, Options,
-    connection::Connection,
-    run::{declare_queue, delete, ready_count},
-};
+use crate::connection::{GOODBYE, open};
+use crate::{Error, Options, topology};
 
 mod client;
 pub mod history;
@@ -128,7 +126,8 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
     declare(options).await?;
     let mut clients = JoinSet::new();
     for index in 0..options.publishers + options.consumers {
-        clients.spawn(Client::new(shared.clone(), index).run());
+        shared.state().watches.push(Watch::new());
+        clients.spawn(client::run(shared.clone(), index));
     }
     let worked = work(shared, out).await;
     let accounted = tokio::select! {
@@ -143,11 +142,12 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
 /// Declares each queue through another node, because brokers place a queue's leader where it is declared.
 async fn declare(options: &Options) -> Result<(), Error> {
     for (queue, uri) in (0..options.queues).zip(options.uri.iter().cycle()) {
-        let mut control = Connection::open(uri, options.stall()).await?;
-        if declare_queue(&mut control, options, queue, false).await? != (0, 0) {
-            return Err(Error::QueueInUse(options.queue_name(queue)));
+        let mut control = open(uri, options.stall(), 0).await?;
+        control.send(&topology::declaration(options, queue, false));
+        if control.queue_counts().await? != (0, 0) {
+            return Err(Error::QueueInUse(options.queue_name(queue).into()));
         }
-        control.close().await?;
+        control.close(GOODBYE).await?;
     }
     Ok(())
 }
@@ -217,7 +217,9 @@ async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     };
     write!(out, "{account}")?;
     if account.lost() > 0 {
-        match async { ready_count(&mut connect(options).await?, options).await }.await {
+        let ready =
+            async { Ok::<_, Error>(topology::declare_queues(&mut connect(options).await?, options, true).await?) };
+        match ready.await {
             Ok(0) => {}
             Ok(ready) => return Err(Error::Undelivered(format!("{ready} wait in the queues"))),
             Err(error) => return Err(Error::Undelivered(error.to_string())),
@@ -232,16 +234,16 @@ async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
 
 async fn clean_up(options: &Options) -> Result<(), Error> {
     let mut control = connect(options).await?;
-    delete(&mut control, options).await?;
-    control.close().await
+    topology::delete(&mut control, options).await?;
+    Ok(control.close(GOODBYE).await?)
 }
 
 /// Connects to the first node that accepts a connection.
 async fn connect(options: &Options) -> Result<Connection, Error> {
-    let mut opened = Connection::open(&options.uri[0], options.stall()).await;
+    let mut opened = open(&options.uri[0], options.stall(), 0).await;
     for uri in &options.uri[1..] {
         if opened.is_err() {
-            opened = Connection::open(uri, options.stall()).await;
+            opened = open(uri, options.stall(), 0).await;
         }
     }
     opened

@@ -1,158 +1,139 @@
 //! One connection that consumes.
 
-use std::sync::Arc;
-
 use tokio::sync::oneshot;
+use warren_client::{Connection, Event, methods::qos};
 use warren_codec::amqp091::Method;
-use warren_codec::amqp091::frame::Kind;
 
-use super::{
-    Error,
-    connection::{Connection, Stop, rare},
-    meter::{Meter, now_ns},
-    wire::{CHANNEL, Hot, Template, body_size, hot, stamp_of},
-};
+use crate::amqp10::{self, receiver::Receiver};
+use crate::connection::{self, GOODBYE, Stop};
+use crate::meter::{Figures, Meter, now_ns};
+use crate::options::{AmqpVersion, Options};
+use crate::template::{Template, stamp_of};
+use crate::{Error, topology::consume, unexpected};
 
 pub(super) struct Consumer {
-    pub(super) connection: Connection,
+    connection: Connection,
+    /// The links, if the connection speaks AMQP 1.0.
+    receiver: Option<Receiver>,
     /// The number of `basic.consume` requests that still await their reply.
-    pub(super) pending_consumes: usize,
-    /// The `basic.get` to send for each message, instead of consuming.
-    pub(super) get: Option<Method>,
-    pub(super) party: Option<Party>,
-    /// How many messages each ack covers. `None` disables acks.
-    pub(super) ack_every: Option<u32>,
-    pub(super) is_stamped: bool,
-    pub(super) meter: Arc<Meter>,
-    /// Signalled when the server has accepted every `basic.consume`.
-    pub(super) ready: Option<oneshot::Sender<()>>,
-    pub(super) stop: Stop,
+    pending_consumes: usize,
+    role: Role,
+    /// How many messages each acknowledgement covers.
+    ack_every: u32,
+    no_ack: bool,
+    /// The latest delivery's tag and timestamp, and the number of deliveries since the last acknowledgement.
+    tag: u64,
+    stamp: u64,
+    unacked: u32,
 }
 
-/// A consumer's role in calls, with the message that it publishes after each delivery.
-pub(super) enum Party {
-    /// Replies with the request's timestamp.
+/// What a consumer sends after each delivery.
+enum Role {
+    Worker,
+    /// The next `basic.get`.
+    Getter(Method),
+    /// A reply with the request's timestamp.
     Service(Template),
-    /// Makes the next call.
+    /// The next call.
     Caller(Template),
 }
 
-/// The next expected frame of a delivery.
-enum Expect {
-    Method,
-    Header,
-    /// The number of body bytes remaining, and whether the next body frame is the first.
-    Body(u64, bool),
-}
-
 impl Consumer {
-    /// Consumes until told to stop, then acks the remaining deliveries.
-    pub(super) async fn run(mut self) -> Result<(), Error> {
-        let mut progress = Progress { expect: Expect::Method, tag: 0, stamp: 0, unacked: 0 };
-        if let Some(Party::Caller(request)) = &self.party {
-            request.put(&mut self.connection.output.bytes, now_ns(), 0);
+    /// Connects consumer number `index`. Its first request leaves in [`Consumer::run`].
+    pub(super) async fn open(options: &Options, index: u32) -> Result<Self, Error> {
+        let (uri, queues) = (options.uri_of(options.publishers + index), options.queues_of(index, options.consumers));
+        let (mut connection, receiver) = match options.protocol {
+            AmqpVersion::Amqp091 => (connection::open(uri, options.stall(), 0).await?, None),
+            AmqpVersion::Amqp10 => Receiver::open(uri, options, &queues).await?,
+        };
+        if receiver.is_none() && options.prefetch > 0 {
+            connection.call(&qos(options.prefetch)).await?;
         }
-        if let Some(get) = &self.get {
-            self.connection.output.put(CHANNEL, get);
-        }
-        while !self.stop.is_requested() {
-            self.connection.turn(Some(&mut self.stop)).await?;
-            self.read(&mut progress)?;
-        }
-        if progress.unacked > 0 {
-            let (delivery_tag, multiple) = (progress.tag, true);
-            self.connection.output.put(CHANNEL, &Method::BasicAck { delivery_tag, multiple });
-        }
-        self.connection.close().await
+        // The replies are interleaved with the first deliveries, so the consumer's task awaits them.
+        let pending_consumes = if receiver.is_some() || options.get { 0 } else { queues.len() };
+        queues[..pending_consumes].iter().for_each(|queue| connection.send(&consume(options, *queue)));
+        // In calls, each of the two consumers publishes to the other's queue.
+        let message = || Template::new(options, options.queue_name(1 - index), connection.tuning.frame_max);
+        let role = match index {
+            0 if options.calls => Role::Service(message()),
+            _ if options.calls => Role::Caller(message()),
+            _ if options.get => Role::Getter(Method::BasicGet { queue: options.queue_name(0), no_ack: false }),
+            _ => Role::Worker,
+        };
+        let Options { ack_every, no_ack, .. } = *options;
+        Ok(Self { connection, receiver, pending_consumes, role, ack_every, no_ack, tag: 0, stamp: 0, unacked: 0 })
     }
 
-    fn read(&mut self, progress: &mut Progress) -> Result<(), Error> {
-        let Connection { input, output, .. } = &mut self.connection;
+    /// Consumes until told to stop, then acknowledges the remaining deliveries. Drops `ready` when the server has
+    /// accepted every `basic.consume`.
+    pub(super) async fn run(mut self, meter: Meter, ready: oneshot::Sender<()>, mut stop: Stop) -> Result<(), Error> {
+        let mut ready = Some(ready);
+        match &self.role {
+            Role::Caller(request) => _ = request.put(&mut self.connection.socket.output, now_ns(), 0),
+            Role::Getter(get) => self.connection.send(get),
+            Role::Service(_) | Role::Worker => {}
+        }
+        while !stop.is_terminated() {
+            ready.take_if(|_| self.pending_consumes == 0);
+            connection::turn(&mut self.connection.socket, &mut stop).await?;
+            self.read(&mut meter.lock())?;
+        }
+        self.acknowledge();
+        match self.receiver {
+            Some(_) => amqp10::close(&mut self.connection).await,
+            None => Ok(self.connection.close(GOODBYE).await?),
+        }
+    }
+
+    fn read(&mut self, Figures { totals, deliver_latencies, .. }: &mut Figures) -> Result<(), Error> {
         let now = now_ns();
-        let (mut consumed, mut redeliveries) = (0, 0);
-        let mut recorder = self.is_stamped.then(|| self.meter.deliver_latencies.open(now));
-        while let Some(frame) = input.frame()? {
-            match (&mut progress.expect, frame.kind) {
-                (Expect::Method, Kind::Method) => match hot(frame.payload) {
-                    Some(Hot::Deliver { tag, redelivered }) => {
-                        progress.expect = Expect::Header;
-                        progress.tag = tag;
-                        redeliveries += u64::from(redelivered);
-                    }
-                    Some(_) => return Err(Error::Unexpected("a confirm")),
-                    None => match rare(frame.payload, output)? {
-                        Some(Method::BasicConsumeOk { .. }) => {
-                            self.pending_consumes = self.pending_consumes.saturating_sub(1);
-                            if self.pending_consumes == 0
-                                && let Some(ready) = self.ready.take()
-                            {
-                                // A failed send is ignored: it means that nobody waits for the ready signal any more.
-                                let _unheard = ready.send(());
-                            }
-                        }
-                        Some(Method::ChannelFlow { .. } | Method::BasicGetEmpty {}) | None => {}
-                        Some(other) => return Err(Error::Unexpected(other.name())),
-                    },
-                },
-                (Expect::Header, Kind::Header) => {
-                    let size = body_size(frame.payload).ok_or(Error::Unexpected("a short content header"))?;
-                    progress.expect = Expect::Body(size, true);
-                }
-                (Expect::Body(left, is_first), Kind::Body) => {
-                    if *is_first
-                        && let Some(recorder) = &mut recorder
-                        && let Some(stamp) = stamp_of(frame.payload)
-                    {
-                        recorder.record(stamp);
-                        progress.stamp = stamp;
-                    }
-                    *is_first = false;
-                    *left = (*left)
-                        .checked_sub(frame.payload.len() as u64)
-                        .ok_or(Error::Unexpected("more body than announced"))?;
-                }
-                (_, Kind::Heartbeat) => {}
-                (_, Kind::Method) => {
-                    // The only method allowed in the middle of a delivery is `connection.close`.
-                    rare(frame.payload, output)?;
-                    return Err(Error::Unexpected("a method instead of a body"));
-                }
-                (_, Kind::Header) => return Err(Error::Unexpected("a content header")),
-                (_, Kind::Body) => return Err(Error::Unexpected("a body")),
+        while let Some((tag, redelivered)) = self.next_delivery(|stamp| deliver_latencies.record(stamp, now))? {
+            totals.consumed.add(1, now);
+            totals.redelivered.add(redelivered.into(), now);
+            (self.tag, self.unacked) = (tag, self.unacked + 1);
+            match &self.role {
+                Role::Service(reply) => _ = reply.put(&mut self.connection.socket.output, self.stamp, tag),
+                Role::Caller(request) => _ = request.put(&mut self.connection.socket.output, now_ns(), tag),
+                Role::Getter(_) | Role::Worker => {}
             }
-            if let Expect::Body(0, _) = progress.expect {
-                progress.expect = Expect::Method;
-                consumed += 1;
-                match &self.party {
-                    Some(Party::Service(reply)) => reply.put(&mut output.bytes, progress.stamp, progress.tag),
-                    Some(Party::Caller(request)) => request.put(&mut output.bytes, now_ns(), progress.tag),
-                    None => {}
-                }
-                if let Some(every) = self.ack_every {
-                    progress.unacked += 1;
-                    if progress.unacked >= every {
-                        progress.unacked = 0;
-                        let (delivery_tag, multiple) = (progress.tag, every > 1);
-                        output.put(CHANNEL, &Method::BasicAck { delivery_tag, multiple });
-                    }
-                }
-                if let Some(get) = &self.get {
-                    output.put(CHANNEL, get);
+            if self.unacked >= self.ack_every {
+                self.acknowledge();
+                match (&mut self.receiver, &self.role) {
+                    (Some(receiver), _) => receiver.grant(&mut self.connection.socket),
+                    (_, Role::Getter(get)) => self.connection.send(get),
+                    _ => {}
                 }
             }
         }
-        self.meter.consumed.add(consumed, now);
-        self.meter.redelivered.add(redeliveries, now);
         Ok(())
     }
-}
 
-struct Progress {
-    expect: Expect,
-    /// The latest delivery tag.
-    tag: u64,
-    /// The latest delivery's timestamp.
-    stamp: u64,
-    /// The number of deliveries since the last ack.
-    unacked: u32,
+    /// The tag of the next complete delivery, and whether it is a redelivery. Calls `on_stamp` when a body begins.
+    fn next_delivery(&mut self, mut on_stamp: impl FnMut(u64)) -> Result<Option<(u64, bool)>, Error> {
+        if let Some(receiver) = &mut self.receiver {
+            return receiver.next_delivery(&mut self.connection.socket, on_stamp);
+        }
+        while let Some(event) = self.connection.next_event()? {
+            match event {
+                Event::BodyStart(start) => self.stamp = stamp_of(&start).inspect(|stamp| on_stamp(*stamp)).unwrap_or(0),
+                Event::Message => return Ok(Some((self.connection.message.tag, self.connection.message.redelivered))),
+                Event::Reply(reply) => match *reply {
+                    Method::BasicConsumeOk { .. } => self.pending_consumes = self.pending_consumes.saturating_sub(1),
+                    Method::BasicGetEmpty {} => {}
+                    other => return Err(unexpected(other.name())),
+                },
+                Event::Confirm { .. } => return Err(unexpected("a confirm")),
+            }
+        }
+        Ok(None)
+    }
+
+    fn acknowledge(&mut self) {
+        let count = std::mem::take(&mut self.unacked);
+        match self.receiver {
+            _ if count == 0 || self.no_ack => {}
+            Some(_) => amqp10::receiver::accept(&mut self.connection.socket, self.tag as u32, count),
+            None => self.connection.send(&Method::BasicAck { delivery_tag: self.tag, multiple: self.ack_every > 1 }),
+        }
+    }
 }

@@ -10,36 +10,42 @@ const MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A histogram of microseconds with three significant digits. It grows on demand, so many connections need little
 /// memory.
-pub(super) struct Latencies(Histogram<u32>);
+pub(super) struct Latencies {
+    histogram: Histogram<u32>,
+    /// The latencies of messages published before this time are not recorded.
+    pub(super) from_ns: u64,
+}
+
+impl Default for Latencies {
+    fn default() -> Self {
+        Self { histogram: Histogram::new(3).expect("three digits are among those that it offers"), from_ns: u64::MAX }
+    }
+}
 
 impl Latencies {
-    pub(super) fn new() -> Self {
-        Self(Histogram::new(3).expect("three digits are among those that it offers"))
-    }
-
-    pub(super) fn record_ns(&mut self, ns: u64) {
-        let us = ns.div_ceil(1000).clamp(1, MAX.as_micros() as u64);
-        self.0.record(us).expect("it grows as far as needed");
+    /// Records a latency. Ignores timestamps from before the measurement or from the future, as in foreign messages.
+    pub(super) fn record(&mut self, stamp: u64, now: u64) {
+        if (self.from_ns..=now).contains(&stamp) {
+            let us = (now - stamp).div_ceil(1000).clamp(1, MAX.as_micros() as u64);
+            self.histogram.record(us).expect("it grows as far as needed");
+        }
     }
 
     pub(super) fn add(&mut self, other: &Self) {
-        self.0.add(&other.0).expect("it grows as far as needed");
+        self.histogram.add(&other.histogram).expect("it grows as far as needed");
     }
 
     pub(super) fn summary(&self) -> Option<Summary> {
-        if self.0.is_empty() {
-            return None;
-        }
-        let at = |percent| self.0.value_at_percentile(percent);
-        Some(Summary {
-            count: self.0.len(),
-            mean: self.0.mean().round() as u64,
-            min: self.0.min(),
+        let at = |percent| self.histogram.value_at_percentile(percent);
+        (!self.histogram.is_empty()).then(|| Summary {
+            count: self.histogram.len(),
+            mean: self.histogram.mean().round() as u64,
+            min: self.histogram.min(),
             p50: at(50.0),
             p90: at(90.0),
             p99: at(99.0),
             p999: at(99.9),
-            max: self.0.max(),
+            max: self.histogram.max(),
         })
     }
 }

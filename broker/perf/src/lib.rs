@@ -1,8 +1,7 @@
 //! A load generator for any AMQP 0-9-1 broker: `warren-perf`. Its publishers and consumers can also speak AMQP 1.0.
 //!
-//! It must cost much less per message than the broker it measures, so it has its own client: a publish is encoded once
-//! and only its timestamp and sequence number are updated, and frames are parsed in place. Rare operations that must be
-//! exact (declarations, errors) use the regular codec in [`warren_codec::amqp091`].
+//! It must cost much less per message than the broker it measures, so a publish is encoded once and only its
+//! timestamp and sequence number are updated, and [`warren_client`] parses frames in place.
 //!
 //! ```text
 //! options -> run: declares, starts one task and one connection per publisher and per consumer
@@ -17,7 +16,6 @@
 use std::io;
 
 use tokio::runtime::{Builder, Runtime};
-use warren_codec::amqp091::{frame, method};
 
 mod amqp10;
 pub mod check;
@@ -32,8 +30,9 @@ mod publisher;
 pub mod report;
 pub mod run;
 pub use warren_codec::uri;
+mod template;
+mod topology;
 mod window;
-mod wire;
 
 #[cfg(test)]
 mod tests;
@@ -48,32 +47,18 @@ pub enum Error {
     Usage(String),
     #[error("cannot connect to {address}: {source}")]
     Connect { address: String, source: io::Error },
-    #[error("{address} does not answer within {seconds} s")]
-    Silent { address: String, seconds: u64 },
+    #[error(transparent)]
+    Client(#[from] warren_client::Error),
     #[error("connection lost: {0}")]
     Io(#[from] io::Error),
-    #[error("the server closed the connection without giving a reason")]
-    Closed,
     #[error("the server speaks another protocol: it offers {0:02x?}")]
-    Protocol(Vec<u8>),
-    #[error("the server sent a frame that cannot be read: {0}")]
-    Frame(#[from] frame::Error),
-    #[error("the server sent a method that cannot be read: {0}")]
-    Method(#[from] method::Error),
+    OtherProtocol(Vec<u8>),
     #[error("the server sent a performative that cannot be read: {0}")]
     Performative(#[from] warren_core::amqp10::value::Error),
     #[error("the server refused the login")]
     LoginRefused,
     #[error("the server ended the {what}: {reason}")]
     Ended { what: &'static str, reason: String },
-    #[error("the server sent {0} out of turn")]
-    Unexpected(&'static str),
-    #[error("the server closed the connection: {code} {text}")]
-    ConnectionClosed { code: u16, text: String },
-    #[error("the server closed the channel: {code} {text}")]
-    ChannelClosed { code: u16, text: String },
-    #[error("the server cancelled consumer {0}")]
-    Cancelled(String),
     #[error("nothing moved for {seconds} s: {waiting}")]
     Stalled { seconds: u64, waiting: String },
     #[error("queue {0} has messages or consumers already: choose another --queue-prefix")]
@@ -87,7 +72,11 @@ pub enum Error {
     #[error("the broker broke its guarantees for {0} of the messages")]
     Violations(usize),
     #[error("a task of the load generator ended early: {0}")]
-    Task(String),
+    Task(#[from] tokio::task::JoinError),
+}
+
+fn unexpected(what: &'static str) -> Error {
+    warren_client::Error::Unexpected(what).into()
 }
 
 /// Runs the load test to its end. `options` must have passed [`Options::checked`].

@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Parser, ValueEnum};
+use warren_codec::amqp091::ShortStr;
 
 use super::{Error, uri::Uri};
 
@@ -19,7 +20,7 @@ pub struct Options {
     pub uri: Vec<Uri>,
     /// What publishers and consumers speak; queues are always declared and deleted over AMQP 0-9-1
     #[arg(long, default_value = "amqp091")]
-    pub protocol: Protocol,
+    pub protocol: AmqpVersion,
 
     /// Connections that publish
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -133,7 +134,7 @@ pub struct Options {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Protocol {
+pub enum AmqpVersion {
     Amqp091,
     Amqp10,
 }
@@ -193,7 +194,7 @@ impl Options {
         if self.size > 128 << 20 {
             return usage("--size is at most 128 MiB");
         }
-        if self.protocol == Protocol::Amqp10 {
+        if self.protocol == AmqpVersion::Amqp10 {
             if self.get {
                 return usage("AMQP 1.0 has no basic.get: use --prefetch 1 instead of --get");
             }
@@ -234,19 +235,22 @@ impl Options {
         self.size >= STAMP_LEN
     }
 
-    pub fn queue_name(&self, index: u32) -> String {
-        format!("{}-{}", self.queue_prefix, index + 1)
+    pub fn queue_name(&self, index: u32) -> ShortStr {
+        ShortStr::cut(&format!("{}-{}", self.queue_prefix, index + 1))
     }
 
-    /// The exchange that publishers use: the default exchange, unless `--fanout` or `--topic-bindings` is given.
-    pub fn exchange_name(&self) -> String {
-        if self.fanout {
-            format!("{}-fanout", self.queue_prefix)
-        } else if self.topic_bindings.is_some() {
-            format!("{}-topic", self.queue_prefix)
-        } else {
-            String::new()
-        }
+    /// The type of the exchange that publishers use; `None` for the default exchange.
+    pub fn exchange_type(&self) -> Option<&'static str> {
+        if self.fanout { Some("fanout") } else { self.topic_bindings.and(Some("topic")) }
+    }
+
+    pub fn exchange_name(&self) -> ShortStr {
+        self.exchange_type().map(|kind| ShortStr::cut(&format!("{}-{kind}", self.queue_prefix))).unwrap_or_default()
+    }
+
+    /// The broker of the connection with this number.
+    pub fn uri_of(&self, connection: u32) -> &Uri {
+        &self.uri[connection as usize % self.uri.len()]
     }
 
     /// How many queues take each message.

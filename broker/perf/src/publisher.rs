@@ -1,170 +1,141 @@
 //! One connection that publishes.
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::time::Duration;
 
 use tokio::{task::yield_now, time::timeout};
+use warren_client::{Connection, Event};
 use warren_codec::amqp091::Method;
-use warren_codec::amqp091::frame::Kind;
 
-use super::{
-    Error,
-    amqp10::{self, sender::Sender},
-    connection::{Connection, Stop, rare},
-    meter::{Meter, now_ns},
-    pace::Pace,
-    window::Window,
-    wire::{Hot, Template, hot},
-};
+use crate::amqp10::{self, sender::Sender};
+use crate::connection::{self, GOODBYE, Stop};
+use crate::meter::{Figures, Meter, now_ns};
+use crate::options::{AmqpVersion, Options};
+use crate::{Error, pace::Pace, template::Template, topology::routing_keys, unexpected, window::Window};
 
 /// The size of a write batch. Smaller batches cost more system calls; larger ones add queueing delay to the latencies.
 const BATCH_LEN: usize = 64 * 1024;
 
 pub(super) struct Publisher {
-    pub(super) connection: Connection,
+    connection: Connection,
     /// One pre-encoded publish per queue or routing key, used in turn; not empty.
-    pub(super) templates: Vec<Template>,
+    templates: Vec<Template>,
     /// The link, if the connection speaks AMQP 1.0.
-    pub(super) sender: Option<Sender>,
-    /// Messages still to be sent; `None`: until stopped.
-    pub(super) left: Option<u64>,
+    sender: Option<Sender>,
+    /// The number of messages sent, and of all that are to be sent.
+    sent: u64,
+    share: u64,
     /// The unconfirmed messages; `None` if confirms are off.
-    pub(super) window: Option<Window>,
+    window: Option<Window>,
     /// This publisher's rate limit, in messages per second.
-    pub(super) rate: Option<f64>,
-    pub(super) meter: Arc<Meter>,
-    pub(super) stop: Stop,
+    rate: Option<f64>,
+    meter: Meter,
 }
 
 impl Publisher {
+    /// Connects publisher number `index`, and encodes a message for each of its routing keys.
+    pub(super) async fn open(options: &Options, index: u32, meter: Meter) -> Result<Self, Error> {
+        let (uri, keys) = (options.uri_of(index), routing_keys(options, index));
+        let (connection, templates, sender) = if options.protocol == AmqpVersion::Amqp10 {
+            Sender::open(uri, options, &keys).await?
+        } else {
+            let mut connection = connection::open(uri, options.stall(), 0).await?;
+            if options.confirm > 0 {
+                connection.call(&Method::ConfirmSelect { no_wait: false }).await?;
+            }
+            let frame_max = connection.tuning.frame_max;
+            (connection, keys.into_iter().map(|key| Template::new(options, key, frame_max)).collect(), None)
+        };
+        let share = options.messages.map_or(u64::MAX, |messages| options.share_of(messages, index));
+        let window = (options.confirm > 0).then(|| Window::new(options.confirm));
+        let rate = options.rate.map(|rate| rate / f64::from(options.publishers));
+        Ok(Self { connection, templates, sender, sent: 0, share, window, rate, meter })
+    }
+
     /// Publishes until told to stop or all messages are sent, then waits for the outstanding confirms.
-    pub(super) async fn run(mut self) -> Result<(), Error> {
-        let mut next = 0;
-        let mut number = 0;
-        let mut flowing = true;
+    pub(super) async fn run(mut self, mut stop: Stop) -> Result<(), Error> {
         let mut pace = self.rate.map(|rate| Pace::new(rate, now_ns()));
         // Credit may have arrived together with the last answer of the handshake.
-        self.read(&mut flowing)?;
+        self.read()?;
         loop {
-            let now = now_ns();
-            let mut room = if self.stop.is_requested() { 0 } else { self.left.unwrap_or(u64::MAX) };
-            let is_over = room == 0;
-            if let Some(window) = &self.window {
-                room = room.min(window.room() as u64);
-            }
-            if let Some(sender) = &self.sender {
-                room = room.min(sender.room());
-            }
-            if !flowing {
-                room = 0;
-            }
-            let mut wait = None;
-            if let Some(pace) = &mut pace
-                && room > 0
-            {
-                room = room.min(pace.due(now));
-                if room == 0 {
-                    wait = Some(Duration::from_nanos(pace.next().saturating_sub(now)));
-                }
-            }
-
-            let out = &mut self.connection.output.bytes;
-            let mut batch = 0;
-            if out.is_empty() {
-                while batch < room && out.len() < BATCH_LEN {
-                    let template = &self.templates[next];
-                    next = (next + 1) % self.templates.len();
-                    out.reserve(template.len());
-                    let start = out.len();
-                    template.put(out, now, number);
-                    if let Some(sender) = &mut self.sender {
-                        sender.number(&mut out[start..]);
-                    }
-                    number += 1;
-                    batch += 1;
-                }
-            }
-            if batch > 0 {
-                self.meter.published.add(batch, now);
-                if let Some(left) = &mut self.left {
-                    *left -= batch;
-                }
-                if let Some(pace) = &mut pace {
-                    pace.sent(batch);
-                }
-                if let Some(window) = &mut self.window {
-                    window.sent(batch as usize, now);
-                    self.meter.unconfirmed.store(window.unconfirmed(), Relaxed);
-                }
-            }
-            let unconfirmed = self.window.as_ref().map_or(0, Window::unconfirmed);
-            if is_over && unconfirmed == 0 && self.connection.output.is_empty() {
+            let left = if stop.is_terminated() { 0 } else { self.share - self.sent };
+            if left == 0 && self.unconfirmed() == 0 && self.connection.socket.is_flushed() {
                 return match self.sender {
-                    Some(_) => amqp10::close(self.connection).await,
-                    None => self.connection.close().await,
+                    Some(_) => amqp10::close(&mut self.connection).await,
+                    None => Ok(self.connection.close(GOODBYE).await?),
                 };
             }
-
-            let turn = self.connection.turn(Some(&mut self.stop));
-            match wait {
+            let (now, room) = (now_ns(), left.min(self.room()));
+            let due = pace.as_mut().map_or(room, |pace| room.min(pace.due(now)));
+            let batch = if due > 0 && self.connection.socket.is_flushed() { self.write(due, now) } else { 0 };
+            pace.iter_mut().for_each(|pace| pace.sent(batch));
+            let wait_ns = pace.as_ref().filter(|_| due == 0 && room > 0).map(|pace| pace.next().saturating_sub(now));
+            let turn = connection::turn(&mut self.connection.socket, &mut stop);
+            match wait_ns {
                 // The timeout is not an error: the next message is due.
-                Some(wait) => timeout(wait, turn).await.unwrap_or(Ok(()))?,
+                Some(wait_ns) => timeout(Duration::from_nanos(wait_ns), turn).await.unwrap_or(Ok(()))?,
                 None => turn.await?,
             }
-            self.read(&mut flowing)?;
-            if room > batch {
+            self.read()?;
+            if due > batch {
                 // Let the consumers run, even though this publisher could send more.
                 yield_now().await;
             }
         }
     }
 
-    fn read(&mut self, flowing: &mut bool) -> Result<(), Error> {
-        match &mut self.sender {
-            Some(sender) => sender.read(&mut self.connection.input, self.window.as_mut(), &self.meter)?,
-            None => self.read_methods(flowing)?,
-        }
-        if let Some(window) = &self.window {
-            self.meter.unconfirmed.store(window.unconfirmed(), Relaxed);
-        }
-        Ok(())
+    fn unconfirmed(&self) -> usize {
+        self.window.as_ref().map_or(0, Window::unconfirmed)
     }
 
-    fn read_methods(&mut self, flowing: &mut bool) -> Result<(), Error> {
-        let Connection { input, output, .. } = &mut self.connection;
-        let mut now = 0;
-        let (mut confirmed, mut nacked) = (0, 0);
-        let mut recorder = None;
-        while let Some(frame) = input.frame()? {
-            if frame.kind != Kind::Method {
-                continue;
+    /// How many messages the server and the window allow now.
+    fn room(&self) -> u64 {
+        let credit = if self.connection.is_flowing { self.sender.as_ref().map_or(u64::MAX, Sender::room) } else { 0 };
+        self.window.as_ref().map_or(credit, |window| credit.min(window.room() as u64))
+    }
+
+    /// Appends a batch of at most `due` messages, and returns their number.
+    fn write(&mut self, due: u64, now: u64) -> u64 {
+        let (out, mut batch) = (&mut self.connection.socket.output, 0);
+        while batch < due && out.len() < BATCH_LEN {
+            let frames = self.templates[self.sent as usize % self.templates.len()].put(out, now, self.sent);
+            if let Some(sender) = &mut self.sender {
+                sender.number(frames);
             }
-            let (tag, multiple, count) = match hot(frame.payload) {
-                Some(Hot::Ack { tag, multiple }) => (tag, multiple, &mut confirmed),
-                Some(Hot::Nack { tag, multiple }) => (tag, multiple, &mut nacked),
-                Some(Hot::Deliver { .. }) => return Err(Error::Unexpected("basic.deliver")),
-                None => {
-                    match rare(frame.payload, output)? {
-                        None => {}
-                        Some(Method::ChannelFlow { active }) => *flowing = active,
-                        Some(other) => return Err(Error::Unexpected(other.name())),
-                    }
-                    continue;
-                }
-            };
-            let window = self.window.as_mut().ok_or(Error::Unexpected("basic.ack"))?;
-            let recorder = recorder.get_or_insert_with(|| {
-                now = now_ns();
-                self.meter.confirm_latencies.open(now)
-            });
-            *count += window
-                .settle(tag, multiple, |stamp| recorder.record(stamp))
-                .map_err(|_| Error::Unexpected("a confirm for a message that was never published"))?;
+            self.sent += 1;
+            batch += 1;
         }
-        self.meter.confirmed.add(confirmed, now);
-        self.meter.nacked.add(nacked, now);
+        if let Some(window) = &mut self.window {
+            window.sent(batch as usize, now);
+        }
+        let totals = &mut self.meter.lock().totals;
+        totals.published.add(batch, now);
+        totals.unconfirmed = self.unconfirmed();
+        batch
+    }
+
+    fn read(&mut self) -> Result<(), Error> {
+        if self.connection.socket.unparsed().is_empty() {
+            return Ok(());
+        }
+        let (now, Figures { totals, confirm_latencies, .. }) = (now_ns(), &mut *self.meter.lock());
+        let mut confirm = |tag, multiple, is_ack| {
+            let window = self.window.as_mut().ok_or_else(|| unexpected("a confirm"))?;
+            let count = window.settle(tag, multiple, |stamp| confirm_latencies.record(stamp, now));
+            let count = count.map_err(|_| unexpected("a confirm for a message that was never published"))?;
+            if is_ack { &mut totals.confirmed } else { &mut totals.nacked }.add(count, now);
+            totals.unconfirmed = window.unconfirmed();
+            Ok(())
+        };
+        if let Some(sender) = &mut self.sender {
+            return sender.read(&mut self.connection.socket, |tag, is_accepted| confirm(tag, false, is_accepted));
+        }
+        while let Some(event) = self.connection.next_event()? {
+            match event {
+                Event::Confirm { tag, multiple, is_ack } => confirm(tag, multiple, is_ack)?,
+                Event::Reply(method) => return Err(unexpected(method.name())),
+                Event::BodyStart(_) | Event::Message => return Err(unexpected("basic.deliver")),
+            }
+        }
         Ok(())
     }
 }

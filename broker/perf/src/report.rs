@@ -1,13 +1,13 @@
 //! The result of a run, as text and as JSON.
 
-use std::fmt::{self, Write};
+use std::fmt;
 
 use serde::Serialize;
 
 use super::{
     latency::Summary,
     meter::{Total, Totals},
-    options::{Options, Protocol},
+    options::{AmqpVersion, Options},
 };
 
 /// The result of a run. Latencies are in microseconds.
@@ -43,7 +43,7 @@ pub struct Report {
 /// The parameters of the run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Setup {
-    pub protocol: Protocol,
+    pub protocol: AmqpVersion,
     pub publishers: u32,
     pub consumers: u32,
     pub queues: u32,
@@ -169,12 +169,10 @@ pub(super) fn grouped(number: u64) -> String {
 /// Microseconds as milliseconds, to about three digits.
 pub(super) fn ms(us: u64) -> String {
     let ms = us as f64 / 1000.0;
-    let mut text = String::new();
     let digits = match us {
         0..10_000 => 2,
         10_000..100_000 => 1,
         _ => 0,
     };
-    write!(text, "{ms:.digits$}").expect("a string takes everything");
-    text
+    format!("{ms:.digits$}")
 }

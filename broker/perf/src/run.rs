@@ -1,30 +1,16 @@
 //! Drives one load test: connects, declares the queues, runs publishers and consumers, and builds the report.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use tokio::{
-    signal::ctrl_c,
-    sync::oneshot,
-    task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep_until},
-};
-use warren_codec::amqp091::{Method, ShortStr, Table, Value};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeout};
+use tokio::{signal::ctrl_c, sync::oneshot, task::JoinSet};
+use warren_client::Connection;
 
-use super::{
-    Error,
-    amqp10::{receiver::Receiver, sender::Sender},
-    connection::{Connection, Stop},
-    consumer::{Consumer, Party},
-    latency::Latencies,
-    meter::{Meter, Totals, now_ns},
-    options::{Options, Protocol},
-    process::Cpu,
-    publisher::Publisher,
-    report::{Report, Setup, Span, grouped, ms},
-    uri::Uri,
-    window::Window,
-    wire::{CHANNEL, Template},
-};
+use crate::connection::{self, GOODBYE};
+use crate::latency::{Latencies, Summary};
+use crate::meter::{Meter, Totals, now_ns};
+use crate::report::{Report, Setup, Span, grouped, ms};
+use crate::{Error, Options, consumer::Consumer, process::Cpu, publisher::Publisher, topology};
 
 /// How often a run checks whether it is finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -32,33 +18,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A drain ends when nothing has been delivered for this long and the queues report no ready messages.
 const DRAINED_AFTER_NS: u64 = 1_000_000_000;
 
-/// The maximum number of routing keys that a topic publisher cycles through: more than a broker's route cache is likely
-/// to hold.
-const TOPIC_KEYS_MAX: u32 = 10_000;
-
-/// How many `queue.bind` requests are pipelined.
-const BINDINGS_AT_ONCE: u32 = 100;
-
 pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
-    let mut control = Connection::open(&options.uri[0], options.stall()).await?;
-    let waiting = declare(&mut control, options).await?;
+    let mut control = connection::open(&options.uri[0], options.stall(), 0).await?;
+    let waiting = topology::declare(&mut control, options).await?;
     if options.calls && waiting > 0 {
         return Err(Error::QueueInUse(format!("{} or {}", options.queue_name(0), options.queue_name(1))));
     }
-    let mut run = Benchmark {
-        options,
-        waiting,
-        meters: Vec::new(),
-        tasks: JoinSet::new(),
-        stop_publishers: Vec::new(),
-        stop_consumers: Vec::new(),
-    };
-    let measured = run.perform(&mut control).await?;
-    let report = run.report(&measured, control.server.clone());
+    let mut run = Benchmark { options, waiting, meters: Vec::new(), tasks: JoinSet::new(), progress: Progress::new() };
+    let report = run.perform(&mut control).await?;
     if options.delete {
-        delete(&mut control, options).await?;
+        topology::delete(&mut control, options).await?;
     }
-    control.close().await?;
+    control.close(GOODBYE).await?;
     Ok(report)
 }
 
@@ -66,286 +37,183 @@ struct Benchmark<'a> {
     options: &'a Options,
     /// The number of messages in the queues before the run.
     waiting: u64,
-    meters: Vec<Arc<Meter>>,
+    meters: Vec<Meter>,
     tasks: JoinSet<Result<(), Error>>,
-    stop_publishers: Vec<oneshot::Sender<()>>,
-    stop_consumers: Vec<oneshot::Sender<()>>,
+    progress: Progress,
 }
 
-/// The time, totals and CPU time at the start of the measurement.
-struct Baseline {
-    from_ns: u64,
-    from: Totals,
-    cpu: Cpu,
-}
-
-struct Measured {
-    span: Span,
+/// The time, totals and CPU time at the start or the end of the measurement.
+struct Reading {
+    ns: u64,
+    totals: Totals,
     cpu: Cpu,
 }
 
 impl Benchmark<'_> {
-    async fn perform(&mut self, control: &mut Connection) -> Result<Measured, Error> {
+    async fn perform(&mut self, control: &mut Connection) -> Result<Report, Error> {
         let options = self.options;
-        let mut baseline = self.begin();
-        let publishers = self.connect_publishers().await?;
-        self.start_consumers().await?;
+        let (mut from, mut to) = (self.begin(), None);
+        let (mut publishers, mut stop_publishers) = (Vec::new(), Vec::new());
+        for index in 0..options.publishers {
+            publishers.push(Publisher::open(options, index, self.meter()).await?);
+        }
+        let stop_consumers = self.start_consumers().await?;
         if !options.drain {
-            baseline = self.begin();
+            from = self.begin();
         }
         for publisher in publishers {
-            self.tasks.spawn(publisher.run());
+            let (stop_tx, stop) = oneshot::channel();
+            stop_publishers.push(stop_tx);
+            self.tasks.spawn(publisher.run(stop));
         }
 
-        let mut progress = Progress::new(options);
-        let is_open_ended = options.drain || options.messages.is_some();
-        let mut to = None;
-        if is_open_ended {
-            self.until_done(control, &mut progress).await?;
+        self.progress = Progress::new();
+        if options.drain || options.messages.is_some() {
+            self.until_done(control).await?;
         } else {
-            let start = Instant::now();
             if options.warmup > 0.0 {
-                let end = start + Duration::from_secs_f64(options.warmup);
-                self.until(end, &mut progress).await?;
-                baseline = self.begin();
+                until_interrupted(self.watch(Duration::from_secs_f64(options.warmup), None, None)).await?;
+                from = self.begin();
             }
-            let end = Instant::now() + Duration::from_secs_f64(options.seconds);
-            self.until(end, &mut progress).await?;
-            to = Some((now_ns(), self.totals(), self.cpu()));
+            until_interrupted(self.watch(Duration::from_secs_f64(options.seconds), None, None)).await?;
+            to = Some(self.reading());
         }
         // Dropping the senders of the stop signals stops the publisher and consumer tasks.
-        self.stop_publishers.clear();
-        self.join(self.stop_consumers.len(), &mut progress).await?;
-        self.stop_consumers.clear();
-        self.join(0, &mut progress).await?;
-
-        let (to_ns, to, cpu) = to.unwrap_or_else(|| (now_ns(), self.totals(), self.cpu()));
-        Ok(Measured {
-            span: Span { from_ns: baseline.from_ns, to_ns, from: baseline.from, to, is_open_ended },
-            cpu: cpu.since(baseline.cpu),
-        })
-    }
-
-    fn begin(&self) -> Baseline {
-        let from_ns = now_ns();
-        for meter in &self.meters {
-            meter.confirm_latencies.begin(from_ns);
-            meter.deliver_latencies.begin(from_ns);
+        for (stops, left) in [(stop_publishers, stop_consumers.len()), (stop_consumers, 0)] {
+            drop(stops);
+            self.watch(Duration::MAX, Some(left), Some("the last confirms and the closing of connections")).await?;
         }
-        Baseline { from_ns, from: self.totals(), cpu: self.cpu() }
+        Ok(self.report(&from, to, connection::product(control)))
     }
 
-    fn totals(&self) -> Totals {
-        Totals::of(self.meters.iter().map(Arc::as_ref))
+    /// Starts to record latencies, or starts again.
+    fn begin(&self) -> Reading {
+        let from = self.reading();
+        for mut figures in self.meters.iter().map(Meter::lock) {
+            figures.confirm_latencies.from_ns = from.ns;
+            figures.deliver_latencies.from_ns = if self.options.is_stamped() { from.ns } else { u64::MAX };
+        }
+        from
     }
 
-    fn cpu(&self) -> Cpu {
-        Cpu::now(&self.options.watch)
+    fn reading(&self) -> Reading {
+        Reading { ns: now_ns(), totals: Totals::of(&self.meters), cpu: Cpu::now(&self.options.watch) }
     }
 
-    fn meter(&mut self) -> Arc<Meter> {
-        let meter = Arc::new(Meter::default());
+    fn meter(&mut self) -> Meter {
+        let meter = Meter::default();
         self.meters.push(meter.clone());
         meter
     }
 
-    fn uri(&self, index: u32) -> &Uri {
-        &self.options.uri[index as usize % self.options.uri.len()]
-    }
-
-    async fn connect_publishers(&mut self) -> Result<Vec<Publisher>, Error> {
-        let options = self.options;
-        let mut publishers = Vec::new();
-        for index in 0..options.publishers {
-            let (uri, keys) = (self.uri(index), routing_keys(options, index));
-            let (connection, templates, sender) = match options.protocol {
-                Protocol::Amqp091 => open_publisher(uri, options, &keys).await?,
-                Protocol::Amqp10 => Sender::open(uri, options, &keys).await?,
-            };
-            let (stop_tx, stop_rx) = oneshot::channel();
-            self.stop_publishers.push(stop_tx);
-            publishers.push(Publisher {
-                connection,
-                templates,
-                sender,
-                left: options.messages.map(|messages| options.share_of(messages, index)),
-                window: (options.confirm > 0).then(|| Window::new(options.confirm)),
-                rate: options.rate.map(|rate| rate / f64::from(options.publishers)),
-                meter: self.meter(),
-                stop: Stop::new(stop_rx),
-            });
-        }
-        Ok(publishers)
-    }
-
-    /// Returns when the server has accepted all consumers.
-    async fn start_consumers(&mut self) -> Result<(), Error> {
-        let options = self.options;
-        let mut ready = Vec::new();
+    /// Returns the senders of the consumers' stop signals, when the server has accepted all consumers.
+    async fn start_consumers(&mut self) -> Result<Vec<oneshot::Sender<()>>, Error> {
+        let (options, mut stops, mut ready) = (self.options, Vec::new(), Vec::new());
         for index in 0..options.consumers {
-            let (stop_tx, stop_rx) = oneshot::channel();
-            self.stop_consumers.push(stop_tx);
-            let uri = self.uri(options.publishers + index);
-            let queues = options.queues_of(index, options.consumers);
-            if options.protocol == Protocol::Amqp10 {
-                let (connection, receiver) = Receiver::open(uri, options, &queues).await?;
-                let meter = self.meter();
-                self.tasks.spawn(receiver.run(connection, meter, Stop::new(stop_rx)));
-                continue;
-            }
-            let mut connection = Connection::open(uri, options.stall()).await?;
-            if options.prefetch > 0 {
-                expect(connection.call(&qos(options)).await?, "basic.qos-ok")?;
-            }
-            let (queue, no_ack) = (name(&options.queue_name(0))?, false);
-            let get = options.get.then_some(Method::BasicGet { queue, no_ack });
-            for &queue in queues.iter().filter(|_| !options.get) {
-                // The basic.consume-ok replies are interleaved with the first deliveries, so the consumer task awaits
-                // them.
-                connection.output.put(CHANNEL, &consume(options, queue)?);
-            }
-            let (ready_tx, ready_rx) = oneshot::channel();
-            ready.extend((!options.get).then_some(ready_rx));
-            let party = options.calls.then(|| party(options, index, connection.frame_max)).transpose()?;
+            let ((stop_tx, stop), (ready_tx, ready_rx)) = (oneshot::channel(), oneshot::channel());
             // A call counts once, when its reply arrives.
-            let meter = if matches!(party, Some(Party::Service(_))) { Arc::default() } else { self.meter() };
-            let consumer = Consumer {
-                connection,
-                pending_consumes: queues.len(),
-                get,
-                party,
-                ack_every: (!options.no_ack).then_some(options.ack_every),
-                is_stamped: options.is_stamped() && !options.drain,
-                meter,
-                ready: Some(ready_tx),
-                stop: Stop::new(stop_rx),
-            };
-            self.tasks.spawn(consumer.run());
+            let meter = if options.calls && index == 0 { Meter::default() } else { self.meter() };
+            self.tasks.spawn(Consumer::open(options, index).await?.run(meter, ready_tx, stop));
+            stops.push(stop_tx);
+            ready.push(ready_rx);
         }
         for ready in ready {
-            tokio::select! {
-                biased;
-                _ = ready => {}
-                () = sleep_until(Instant::now() + options.stall()) => {
-                    return Err(self.stalled("the server has not answered basic.consume"));
-                }
+            if timeout(options.stall(), ready).await.is_err() {
+                return Err(self.stalled("the server has not answered basic.consume"));
             }
             // A failed consumer task drops the sender of its ready signal, which also ends the wait above. Return that
             // task's error.
-            while let Some(result) = self.tasks.try_join_next() {
-                result.unwrap_or_else(|error| Err(Error::Task(error.to_string())))?;
+            while let Some(ended) = self.tasks.try_join_next() {
+                ended??;
+            }
+        }
+        Ok(stops)
+    }
+
+    /// Lets the tasks run for this `time`, or until no more than `left` of them run. See [`Benchmark::tick`] for `waiting`.
+    async fn watch(&mut self, time: Duration, left: Option<usize>, waiting: Option<&str>) -> Result<(), Error> {
+        let mut end = std::pin::pin!(sleep(time));
+        while left.is_none_or(|left| self.tasks.len() > left) {
+            tokio::select! {
+                () = &mut end => break,
+                _ = self.progress.ticks.tick() => self.tick(waiting)?,
+                Some(ended) = self.tasks.join_next() => ended??,
             }
         }
         Ok(())
     }
 
-    /// Lets the tasks run until `end` or Ctrl-C.
-    async fn until(&mut self, end: Instant, progress: &mut Progress) -> Result<(), Error> {
-        loop {
-            tokio::select! {
-                () = sleep_until(end) => return Ok(()),
-                _ = ctrl_c() => return Ok(()),
-                _ = progress.ticks.tick() => self.tick(progress, None)?,
-                Some(ended) = self.tasks.join_next() => {
-                    ended.unwrap_or_else(|error| Err(Error::Task(error.to_string())))?;
-                }
-            }
-        }
-    }
-
     /// Lets the tasks run until all requested messages are published and consumed, or the queues are empty.
-    async fn until_done(&mut self, control: &mut Connection, progress: &mut Progress) -> Result<(), Error> {
-        let options = self.options;
-        let (consumers, began) = (self.stop_consumers.len(), Instant::now());
+    async fn until_done(&mut self, control: &mut Connection) -> Result<(), Error> {
+        let (options, consumers, began) = (self.options, self.options.consumers as usize, Instant::now());
+        let due = options.messages.unwrap_or(0) * options.copies() + self.waiting;
         loop {
-            let totals = self.totals();
-            let is_consumed = if options.drain {
-                totals.consumed.count >= self.waiting
-            } else {
-                let due = options.messages.unwrap_or(0) * options.copies() + self.waiting;
-                consumers == 0 || totals.consumed.count >= due
-            };
+            let totals = Totals::of(&self.meters);
+            let is_consumed = consumers == 0 || totals.consumed.count >= due;
             let is_over = |seconds| began.elapsed().as_secs() >= u64::from(seconds);
             if (is_consumed && self.tasks.len() <= consumers) || options.stop_after.is_some_and(is_over) {
                 return Ok(());
             }
             if options.drain
-                && progress.moved_ns.max(totals.consumed.last_ns) + DRAINED_AFTER_NS < now_ns()
-                && ready_count(control, options).await? == 0
+                && self.progress.moved_ns.max(totals.consumed.last_ns) + DRAINED_AFTER_NS < now_ns()
+                && topology::declare_queues(control, options, true).await? == 0
             {
                 // The queues are empty, so another client has consumed the remaining messages.
                 return Ok(());
             }
-            tokio::select! {
-                () = sleep_until(Instant::now() + POLL_INTERVAL) => {}
-                _ = ctrl_c() => return Ok(()),
-                _ = progress.ticks.tick() => self.tick(progress, Some("messages to be consumed or confirmed"))?,
-                Some(ended) = self.tasks.join_next() => {
-                    ended.unwrap_or_else(|error| Err(Error::Task(error.to_string())))?;
-                }
+            let one_fewer = self.tasks.len().checked_sub(1);
+            let waiting = Some("messages to be consumed or confirmed");
+            if until_interrupted(self.watch(POLL_INTERVAL, one_fewer, waiting)).await?.is_none() {
+                return Ok(());
             }
         }
-    }
-
-    /// Waits until no more than `left` tasks run.
-    async fn join(&mut self, left: usize, progress: &mut Progress) -> Result<(), Error> {
-        while self.tasks.len() > left {
-            tokio::select! {
-                _ = progress.ticks.tick() => self.tick(progress, Some("the last confirms and the closing of connections"))?,
-                Some(ended) = self.tasks.join_next() => {
-                    ended.unwrap_or_else(|error| Err(Error::Task(error.to_string())))?;
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Called once a second: prints a progress line and fails if the run has stalled. `waiting` describes what the run
     /// is waiting for; `None` disables stall detection.
-    fn tick(&self, progress: &mut Progress, waiting: Option<&str>) -> Result<(), Error> {
-        let totals = self.totals();
-        if totals != progress.totals || waiting.is_none() {
-            progress.moved_ns = now_ns();
+    fn tick(&mut self, waiting: Option<&str>) -> Result<(), Error> {
+        let totals = Totals::of(&self.meters);
+        if totals != self.progress.totals || waiting.is_none() {
+            self.progress.moved_ns = now_ns();
         }
         if let Some(waiting) = waiting
-            && now_ns().saturating_sub(progress.moved_ns) > self.options.stall().as_nanos() as u64
+            && now_ns().saturating_sub(self.progress.moved_ns) > self.options.stall().as_nanos() as u64
         {
             return Err(self.stalled(waiting));
         }
-        progress.line(&totals, self.options, &self.latencies());
+        self.progress.line(&totals, self.options, self.latencies());
         Ok(())
     }
 
     fn stalled(&self, waiting: &str) -> Error {
-        let totals = self.totals();
-        Error::Stalled {
-            seconds: self.options.stall,
-            waiting: format!(
-                "{waiting}; {} published, {} confirmed, {} consumed",
-                totals.published.count, totals.confirmed.count, totals.consumed.count
-            ),
-        }
+        let Totals { published, confirmed, consumed, .. } = Totals::of(&self.meters);
+        let [published, confirmed, consumed] = [published, confirmed, consumed].map(|total| total.count);
+        let waiting = format!("{waiting}; {published} published, {confirmed} confirmed, {consumed} consumed");
+        Error::Stalled { seconds: self.options.stall, waiting }
     }
 
-    fn latencies(&self) -> (Latencies, Latencies) {
-        let (mut confirm, mut deliver) = (Latencies::new(), Latencies::new());
-        for meter in &self.meters {
-            meter.confirm_latencies.add_to(&mut confirm);
-            meter.deliver_latencies.add_to(&mut deliver);
+    /// The latencies of confirms and of deliveries.
+    fn latencies(&self) -> [Option<Summary>; 2] {
+        let (mut confirm, mut deliver) = (Latencies::default(), Latencies::default());
+        for figures in self.meters.iter().map(Meter::lock) {
+            confirm.add(&figures.confirm_latencies);
+            deliver.add(&figures.deliver_latencies);
         }
-        (confirm, deliver)
+        [confirm.summary(), deliver.summary()]
     }
 
-    fn report(&self, measured: &Measured, server: String) -> Report {
-        let span = &measured.span;
-        let (confirm, deliver) = self.latencies();
+    /// Without `to`, the measurement was open-ended, and ends now.
+    fn report(&self, from: &Reading, to: Option<Reading>, server: String) -> Report {
+        let (is_open_ended, to) = (to.is_none(), to.unwrap_or_else(|| self.reading()));
+        let span = Span { from_ns: from.ns, to_ns: to.ns, from: from.totals, to: to.totals, is_open_ended };
+        let [confirm_latency, deliver_latency] = self.latencies();
         let published = span.rate(|totals| totals.published);
         let consumed = span.rate(|totals| totals.consumed);
         let per_message = |cpu_s: Option<f64>, messages: u64| {
             let us = cpu_s? * 1e6 / messages as f64;
             us.is_finite().then_some(us)
         };
-        let Cpu { own, watched } = measured.cpu;
+        let Cpu { own, watched } = to.cpu.since(from.cpu);
         let passed = if published.count > 0 { published.count } else { consumed.count };
         Report {
             server,
@@ -355,10 +223,10 @@ impl Benchmark<'_> {
             confirmed: span.rate(|totals| totals.confirmed),
             consumed,
             nacked: span.rate(|totals| totals.nacked).count,
-            unconfirmed: self.totals().unconfirmed as u64,
+            unconfirmed: Totals::of(&self.meters).unconfirmed as u64,
             redelivered: span.rate(|totals| totals.redelivered).count,
-            confirm_latency: confirm.summary(),
-            deliver_latency: deliver.summary(),
+            confirm_latency,
+            deliver_latency,
             cpu_s: own,
             cpu_us_per_message: per_message(own, published.count + consumed.count),
             watched_cpu_s: watched,
@@ -367,31 +235,38 @@ impl Benchmark<'_> {
     }
 }
 
+/// Returns `None` if Ctrl-C has ended `work` early.
+async fn until_interrupted(work: impl Future<Output = Result<(), Error>>) -> Result<Option<()>, Error> {
+    tokio::select! {
+        result = work => result.map(Some),
+        _ = ctrl_c() => Ok(None),
+    }
+}
+
 /// The state behind the progress line that is printed each second.
 struct Progress {
-    ticks: tokio::time::Interval,
+    ticks: Interval,
     begin: Instant,
     at: Instant,
     totals: Totals,
     /// When the totals last changed.
     moved_ns: u64,
-    is_quiet: bool,
 }
 
 impl Progress {
-    fn new(options: &Options) -> Self {
+    fn new() -> Self {
         let mut ticks = interval(Duration::from_secs(1));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
         let now = Instant::now();
-        Self { ticks, begin: now, at: now, totals: Totals::default(), moved_ns: now_ns(), is_quiet: options.quiet }
+        Self { ticks, begin: now, at: now, totals: Totals::default(), moved_ns: now_ns() }
     }
 
-    fn line(&mut self, totals: &Totals, options: &Options, latencies: &(Latencies, Latencies)) {
+    fn line(&mut self, totals: &Totals, options: &Options, latencies: [Option<Summary>; 2]) {
         let now = Instant::now();
         let seconds = (now - self.at).as_secs_f64();
         let per_s = |to: u64, from: u64| grouped(((to - from) as f64 / seconds).round() as u64);
-        if !self.is_quiet && seconds > 0.0 {
+        if !options.quiet && seconds > 0.0 {
             let mut line = format!("{:>4.0} s", (now - self.begin).as_secs_f64());
             for (name, is_shown, to, from) in [
                 ("published", options.publishers > 0, totals.published, self.totals.published),
@@ -402,193 +277,12 @@ impl Progress {
                     line.push_str(&format!("  {name} {}/s", per_s(to.count, from.count)));
                 }
             }
-            for (name, latencies) in [("confirm", &latencies.0), ("deliver", &latencies.1)] {
-                if let Some(summary) = latencies.summary() {
-                    line.push_str(&format!("  {name} p50 {} ms", ms(summary.p50)));
-                }
+            for (name, summary) in ["confirm", "deliver"].into_iter().zip(latencies) {
+                line.extend(summary.map(|summary| format!("  {name} p50 {} ms", ms(summary.p50))));
             }
             eprintln!("{line}");
         }
         self.at = now;
         self.totals = *totals;
     }
-}
-
-/// Connects a publisher over AMQP 0-9-1, and encodes a message for each routing key.
-async fn open_publisher(
-    uri: &Uri,
-    options: &Options,
-    keys: &[String],
-) -> Result<(Connection, Vec<Template>, Option<Sender>), Error> {
-    let mut connection = Connection::open(uri, options.stall()).await?;
-    if options.confirm > 0 {
-        let no_wait = false;
-        expect(connection.call(&Method::ConfirmSelect { no_wait }).await?, "confirm.select-ok")?;
-    }
-    let exchange = name(&options.exchange_name())?;
-    let mut templates = Vec::new();
-    for key in keys {
-        templates.push(Template::new(
-            exchange.clone(),
-            name(key)?,
-            options.persistent,
-            options.size,
-            connection.frame_max,
-        ));
-    }
-    Ok((connection, templates, None))
-}
-
-/// The role of consumer 0 or 1 in calls. Each publishes to the other's queue.
-fn party(options: &Options, index: u32, frame_max: u32) -> Result<Party, Error> {
-    let queue = name(&options.queue_name(1 - index))?;
-    let message = Template::new(ShortStr::empty(), queue, options.persistent, options.size, frame_max);
-    Ok(if index == 0 { Party::Service(message) } else { Party::Caller(message) })
-}
-
-/// The routing keys that publisher `index` uses in turn.
-fn routing_keys(options: &Options, index: u32) -> Vec<String> {
-    match options.topic_bindings {
-        Some(bindings) => {
-            let keys = bindings.min(TOPIC_KEYS_MAX);
-            // Spread the keys evenly over all bindings, so that the broker's order of bindings does not matter.
-            (0..keys)
-                .map(|key| format!("perf.{}.event", u64::from(key) * u64::from(bindings) / u64::from(keys)))
-                .collect()
-        }
-        None => {
-            options.queues_of(index, options.publishers).into_iter().map(|queue| options.queue_name(queue)).collect()
-        }
-    }
-}
-
-pub(super) fn name(text: &str) -> Result<ShortStr, Error> {
-    ShortStr::new(text).map_err(|error| Error::Usage(error.to_string()))
-}
-
-fn expect(answer: Method, wanted: &str) -> Result<(), Error> {
-    if answer.name() == wanted { Ok(()) } else { Err(Error::Unexpected(answer.name())) }
-}
-
-/// Declares the run's exchange, queues and bindings. Returns the number of ready messages already in the queues.
-async fn declare(control: &mut Connection, options: &Options) -> Result<u64, Error> {
-    let durable = !options.transient;
-    let exchange = options.exchange_name();
-    if !exchange.is_empty() {
-        let kind = if options.fanout { "fanout" } else { "topic" };
-        let declare = Method::ExchangeDeclare {
-            exchange: name(&exchange)?,
-            kind: kind.into(),
-            passive: false,
-            durable,
-            auto_delete: false,
-            internal: false,
-            no_wait: false,
-            arguments: Table::new(),
-        };
-        expect(control.call(&declare).await?, "exchange.declare-ok")?;
-    }
-    let waiting = declare_queues(control, options, options.drain).await?;
-    if options.fanout {
-        for queue in 0..options.queues {
-            expect(control.call(&bind(options, queue, "")?).await?, "queue.bind-ok")?;
-        }
-    }
-    let bindings = options.topic_bindings.unwrap_or(0);
-    for first in (0..bindings).step_by(BINDINGS_AT_ONCE as usize) {
-        let batch = first..bindings.min(first.saturating_add(BINDINGS_AT_ONCE));
-        for index in batch.clone() {
-            // The last word of the binding key alternates between a literal, `*` and `#`.
-            let last = ["event", "*", "#"][index as usize % 3];
-            let method = bind(options, index % options.queues, &format!("perf.{index}.{last}"))?;
-            control.output.put(CHANNEL, &method);
-        }
-        for _ in batch {
-            expect(control.answer().await?, "queue.bind-ok")?;
-        }
-    }
-    Ok(waiting)
-}
-
-fn bind(options: &Options, queue: u32, routing_key: &str) -> Result<Method, Error> {
-    Ok(Method::QueueBind {
-        queue: name(&options.queue_name(queue))?,
-        exchange: name(&options.exchange_name())?,
-        routing_key: name(routing_key)?,
-        no_wait: false,
-        arguments: Table::new(),
-    })
-}
-
-/// Declares the queues and returns their total number of ready messages.
-async fn declare_queues(control: &mut Connection, options: &Options, passive: bool) -> Result<u64, Error> {
-    let mut waiting = 0;
-    for queue in 0..options.queues {
-        waiting += u64::from(declare_queue(control, options, queue, passive).await?.0);
-    }
-    Ok(waiting)
-}
-
-/// Declares a queue and returns its numbers of ready messages and of consumers.
-pub(super) async fn declare_queue(
-    control: &mut Connection,
-    options: &Options,
-    queue: u32,
-    passive: bool,
-) -> Result<(u32, u32), Error> {
-    let mut arguments = Table::new();
-    if let Some(kind) = options.queue_type {
-        arguments.insert("x-queue-type", Value::LongStr(kind.as_str().into()));
-    }
-    let declare = Method::QueueDeclare {
-        queue: name(&options.queue_name(queue))?,
-        passive,
-        durable: !options.transient,
-        exclusive: false,
-        auto_delete: false,
-        no_wait: false,
-        arguments,
-    };
-    match control.call(&declare).await? {
-        Method::QueueDeclareOk { message_count, consumer_count, .. } => Ok((message_count, consumer_count)),
-        other => Err(Error::Unexpected(other.name())),
-    }
-}
-
-pub(super) fn qos(options: &Options) -> Method {
-    Method::BasicQos { prefetch_size: 0, prefetch_count: options.prefetch, global: false }
-}
-
-pub(super) fn consume(options: &Options, queue: u32) -> Result<Method, Error> {
-    Ok(Method::BasicConsume {
-        queue: name(&options.queue_name(queue))?,
-        consumer_tag: ShortStr::empty(),
-        no_local: false,
-        no_ack: options.no_ack,
-        exclusive: false,
-        no_wait: false,
-        arguments: Table::new(),
-    })
-}
-
-pub(super) async fn ready_count(control: &mut Connection, options: &Options) -> Result<u64, Error> {
-    declare_queues(control, options, true).await
-}
-
-pub(super) async fn delete(control: &mut Connection, options: &Options) -> Result<(), Error> {
-    for queue in 0..options.queues {
-        let delete = Method::QueueDelete {
-            queue: name(&options.queue_name(queue))?,
-            if_unused: false,
-            if_empty: false,
-            no_wait: false,
-        };
-        expect(control.call(&delete).await?, "queue.delete-ok")?;
-    }
-    let exchange = options.exchange_name();
-    if !exchange.is_empty() {
-        let delete = Method::ExchangeDelete { exchange: name(&exchange)?, if_unused: false, no_wait: false };
-        expect(control.call(&delete).await?, "exchange.delete-ok")?;
-    }
-    Ok(())
 }

@@ -1,11 +1,8 @@
-use bytes::Bytes;
+use bytes::BytesMut;
 use clap::Parser;
 use proptest::prelude::*;
-use warren_codec::amqp091::content::{self, put_content};
-use warren_codec::amqp091::frame::{self, FRAME_MIN_SIZE, Kind};
-use warren_codec::amqp091::output::put_deliver;
-use warren_codec::amqp091::{Frame as Decoded, Method, Properties, put_method};
-use warren_core::output::Output;
+use warren_codec::amqp091::frame::{self, FRAME_MIN_SIZE};
+use warren_codec::amqp091::{Method, Properties, content};
 
 use super::{
     latency::Latencies,
@@ -14,9 +11,9 @@ use super::{
     pace::Pace,
     process::parse_stat,
     report::{Rate, Span, grouped, ms},
+    template::{Template, filler, numbers_of, stamp_of},
     uri::Uri,
     window::{UnknownTag, Window},
-    wire::{Frame, Hot, Template, body_size, filler, hot, numbers_of, peek, stamp_of},
 };
 
 fn options(line: &str) -> Options {
@@ -181,33 +178,6 @@ proptest! {
         }
     }
 
-    /// The in-place parser returns the same frames as the codec.
-    #[test]
-    fn frames_agree_with_the_codec(bytes in prop::collection::vec(prop_oneof![Just(0u8), Just(1), Just(8), Just(206), any::<u8>()], 0..40)) {
-        let mut buffer = bytes::BytesMut::from(&bytes[..]);
-        let decoded = frame::decode(&mut buffer, 32);
-        match (peek(&bytes, 32), decoded) {
-            (Ok(None), Ok(None)) => {}
-            (Ok(Some(frame)), Ok(Some(Decoded { kind, channel, payload }))) => {
-                prop_assert_eq!((frame.kind, frame.channel, frame.payload), (kind, channel, &payload[..]));
-                prop_assert_eq!(frame.len(), bytes.len() - buffer.len());
-            }
-            (Err(_), Err(_)) => {}
-            // The codec rejects an unknown frame type without waiting for the whole header.
-            (Ok(None), Err(frame::Error::UnknownKind(_))) => prop_assert!(bytes.len() < 7),
-            (mine, its) => prop_assert!(false, "{mine:?} {its:?}"),
-        }
-    }
-
-    #[test]
-    fn hot_methods_never_panic(payload in prop::collection::vec(any::<u8>(), 0..30), method in prop_oneof![Just(60u8), Just(80), Just(120)]) {
-        let mut payload = payload;
-        for (place, octet) in payload.iter_mut().zip([0, 60, 0, method]) {
-            *place = octet;
-        }
-        let _any = hot(&payload);
-    }
-
     #[test]
     fn pace_keeps_its_rate(rate in 1.0..100_000.0f64, steps in prop::collection::vec(1..50_000_000u64, 1..100)) {
         let mut pace = Pace::new(rate, 0);
@@ -231,40 +201,30 @@ fn pace_does_not_make_up_for_a_long_pause() {
     assert!((1000..=1002).contains(&due), "{due}");
 }
 
-fn frames(mut bytes: &[u8]) -> Vec<Frame<'_>> {
-    let mut frames = Vec::new();
-    while let Some(frame) = peek(bytes, 1 << 20).expect("it is well formed") {
-        bytes = &bytes[frame.len()..];
-        frames.push(frame);
-    }
-    assert!(bytes.is_empty());
-    frames
-}
-
 #[test]
 fn templates_are_publishes() {
     for size in [0, 1, 15, 16, 17, 1024, 3 * 4096] {
-        let template = Template::new("x".into(), "a.key".into(), true, size, FRAME_MIN_SIZE);
-        let mut bytes = b"before".to_vec();
-        template.put(&mut bytes, 77, 3);
-        assert_eq!(bytes.len(), "before".len() + template.len());
-        let frames = frames(&bytes["before".len()..]);
-        let payload = Bytes::copy_from_slice(frames[0].payload);
+        let options = options(&format!("--persistent --fanout --size {size}"));
+        let mut bytes = BytesMut::from("before");
+        let len = Template::new(&options, "a.key".into(), FRAME_MIN_SIZE).put(&mut bytes, 77, 3).len();
+        assert_eq!(bytes.split_to(bytes.len() - len), "before");
+        let frames =
+            Vec::from_iter(std::iter::from_fn(|| frame::decode(&mut bytes, FRAME_MIN_SIZE).expect("well formed")));
+        assert!(bytes.is_empty());
         assert_eq!(
-            Method::decode(&payload),
+            Method::decode(&frames[0].payload),
             Ok(Method::BasicPublish {
-                exchange: "x".into(),
+                exchange: "perf-fanout".into(),
                 routing_key: "a.key".into(),
                 mandatory: false,
                 immediate: false
             })
         );
-        let header = content::Header::decode(&Bytes::copy_from_slice(frames[1].payload)).expect("a header");
+        let header = content::Header::decode(&frames[1].payload).expect("a header");
         assert_eq!(header.body_size, size as u64);
-        assert_eq!(body_size(frames[1].payload), Some(size as u64));
         let properties = Properties::decode(&header.properties).expect("properties");
         assert_eq!(properties.delivery_mode, Some(2));
-        let body: Vec<u8> = frames[2..].iter().flat_map(|frame| frame.payload).copied().collect();
+        let body: Vec<u8> = frames[2..].iter().flat_map(|frame| &frame.payload).copied().collect();
         assert_eq!(body.len(), size);
         if size >= 16 {
             assert_eq!(stamp_of(&body), Some(77));
@@ -277,45 +237,16 @@ fn templates_are_publishes() {
 }
 
 #[test]
-fn hot_methods_are_told_apart() {
-    let read = |method: &Method| {
-        let mut bytes = bytes::BytesMut::new();
-        put_method(&mut bytes, 1, method);
-        let frame = peek(&bytes, 4096).expect("well formed").expect("whole");
-        assert_eq!((frame.kind, frame.channel), (Kind::Method, 1));
-        hot(frame.payload)
-    };
-    let (tag, multiple) = (u64::MAX - 1, true);
-    assert_eq!(read(&Method::BasicAck { delivery_tag: tag, multiple }), Some(Hot::Ack { tag, multiple }));
-    let nack = Method::BasicNack { delivery_tag: tag, multiple: false, requeue: true };
-    assert_eq!(read(&nack), Some(Hot::Nack { tag, multiple: false }));
-    assert_eq!(read(&Method::BasicQosOk {}), None);
-
-    let mut output = Output::new();
-    put_deliver(&mut output, 1, b"tag", 5, true, b"x", b"key", &[0, 0], Bytes::from_static(b"body"), 4096);
-    let mut slices = [std::io::IoSlice::new(&[]); 8];
-    let count = output.chunks(&mut slices);
-    let bytes: Vec<u8> = slices[..count].iter().flat_map(|slice| slice.iter()).copied().collect();
-    let frames = frames(&bytes);
-    assert_eq!(hot(frames[0].payload), Some(Hot::Deliver { tag: 5, redelivered: true }));
-    assert_eq!(body_size(frames[1].payload), Some(4));
-    assert_eq!(frames[2].payload, b"body");
-
-    let mut whole = bytes::BytesMut::new();
-    put_content(&mut whole, 1, &[0, 0], &Bytes::new(), 4096);
-    assert_eq!(peek(&whole[..whole.len() - 1], 4096), Ok(None));
-}
-
-#[test]
 fn latencies_are_microseconds() {
-    let mut latencies = Latencies::new();
+    let mut latencies = Latencies::default();
+    latencies.from_ns = 0;
     assert_eq!(latencies.summary(), None);
     for ns in 1..=1000 {
-        latencies.record_ns(ns * 1000);
+        latencies.record(0, ns * 1000);
     }
-    latencies.record_ns(0);
-    latencies.record_ns(u64::MAX);
-    let mut sum = Latencies::new();
+    latencies.record(0, 0);
+    latencies.record(0, u64::MAX);
+    let mut sum = Latencies::default();
     sum.add(&latencies);
     let summary = sum.summary().expect("there are some");
     assert_eq!((summary.count, summary.min, summary.p50), (1002, 1, 500));

@@ -53,22 +53,10 @@ impl Window {
             return Err(UnknownTag);
         }
         let before = self.unconfirmed;
-        if multiple {
-            while self.first <= tag
-                && let Some(stamp) = self.stamps.pop_front()
-            {
-                self.first += 1;
-                if stamp != SETTLED {
-                    self.unconfirmed -= 1;
-                    each(stamp);
-                }
-            }
-        } else if let Some(index) = tag.checked_sub(self.first)
-            && let Some(stamp) = self.stamps.get_mut(index as usize)
-            && *stamp != SETTLED
-        {
-            each(*stamp);
-            *stamp = SETTLED;
+        let index_of = |tag: u64| tag.saturating_sub(self.first) as usize;
+        let covered = index_of(if multiple { 0 } else { tag })..index_of(tag + 1);
+        for stamp in self.stamps.range_mut(covered).filter(|stamp| **stamp != SETTLED) {
+            each(std::mem::replace(stamp, SETTLED));
             self.unconfirmed -= 1;
         }
         while self.stamps.front() == Some(&SETTLED) {

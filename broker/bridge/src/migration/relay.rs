@@ -8,6 +8,7 @@ use rand::seq::SliceRandom as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use warren_client::{Connection, Tuning};
 use warren_codec::amqp091::{Method, ReplyCode, Table, Value};
 use warren_core::metadata::View;
 use warren_core::metadata::migration::Stage;
@@ -19,7 +20,7 @@ use warren_runtime::session::{Reason, Refusal};
 
 use super::frames::{CLOSE_STEP_MS, End, Frames, Phase};
 use super::{RELAYED, parsed_uris};
-use crate::remote::{Dialed, FRAME_MAX, dial_as};
+use crate::remote::{FRAME_MAX, dial_as};
 
 /// An end is not read while so many bytes wait for the other.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
@@ -80,7 +81,7 @@ impl Relays {
         self.stages_tx.send_replace(());
     }
 
-    async fn log_in(&self, client: &ConnectionInfo, password: Option<Bytes>) -> Result<Dialed, Refusal> {
+    async fn log_in(&self, client: &ConnectionInfo, password: Option<Bytes>) -> Result<Connection, Refusal> {
         let vhost = &client.vhost;
         let refusal =
             |reason, why: &str| Refusal::new(reason, format!("vhost '{vhost}' is still on its old broker, {why}"));
@@ -108,8 +109,8 @@ impl Relays {
             let tuning = [("heartbeat", heartbeat), ("channel_max", channel_max), ("frame_max", client.frame_max)];
             uri.query.splice(..0, tuning.map(|(key, value)| (key.to_owned(), value.to_string())));
             match dial_as(&uri, &self.tls, properties.clone()).await {
-                Ok(source) if source.frame_max < client.frame_max.min(FRAME_MAX) => {
-                    return Err(refusal(Reason::Forced, &format!("whose frame_max is {}", source.frame_max)));
+                Ok(source) if source.tuning.frame_max < client.frame_max.min(FRAME_MAX) => {
+                    return Err(refusal(Reason::Forced, &format!("whose frame_max is {}", source.tuning.frame_max)));
                 }
                 Ok(source) => return Ok(source),
                 Err(error) if error.is(ReplyCode::AccessRefused) || error.is(ReplyCode::NotAllowed) => {
@@ -127,9 +128,10 @@ impl Relays {
     }
 }
 
-async fn run(client: Socket, mut from_client: BytesMut, source: Dialed, stop: impl Future<Output = String>) {
-    let Dialed { stream, input: mut from_source, frame_max, heartbeat, .. } = source;
-    let (mut reader, mut writer) = tokio::io::split(stream);
+async fn run(client: Socket, mut from_client: BytesMut, source: Connection, stop: impl Future<Output = String>) {
+    let Tuning { frame_max, heartbeat_s, .. } = source.tuning;
+    let mut from_source = BytesMut::from(source.socket.unparsed());
+    let (mut reader, mut writer) = tokio::io::split(source.socket.stream);
     let (mut frames, mut stop) = (Frames::default(), pin!(stop));
     // What is being written. TLS must be given the same bytes until it has taken them.
     let (mut to_client, mut to_source) = (Output::new(), Bytes::new());
@@ -180,7 +182,7 @@ async fn run(client: Socket, mut from_client: BytesMut, source: Dialed, stop: im
             },
             reason = &mut stop, if phase == Phase::Open => frames.stop(reason),
             // A client that neither reads nor writes hides that the source has given it up.
-            () = sleep(heartbeat.saturating_mul(2)), if !reads_source => return,
+            () = sleep(2 * Duration::from_secs(heartbeat_s.into())), if !reads_source && heartbeat_s > 0 => return,
             () = sleep_until(due), if phase != Phase::Open => frames.advance(),
         }
         for (end, _) in [(End::Client, has_client), (End::Source, has_source)].into_iter().filter(|(_, has)| !has) {

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use warren_codec::amqp091::frame::{self, FRAME_MIN_SIZE, Kind, PROTOCOL_HEADER};
-use warren_codec::amqp091::{Method, ShortStr, Table, put_method};
+use warren_client::{Connection, Socket, Stream, Tuning, methods};
+use warren_codec::amqp091::{Method, ShortStr, Table};
 use warren_codec::uri::Uri;
 use warren_core::name::UserName;
 use warren_proto::tls::Settings;
@@ -43,10 +41,8 @@ impl Tenant<'_> {
 
 /// The values in a URI's query, or RabbitMQ's defaults.
 pub(crate) struct Options {
-    heartbeat_s: u16,
+    tuning: Tuning,
     timeout_ms: u64,
-    channel_max: u16,
-    frame_max: u32,
     /// SASL mechanisms, the preferred one first.
     mechanisms: Vec<&'static str>,
 }
@@ -69,39 +65,22 @@ impl Options {
         if uri.is_tls {
             tls::settings(uri, Settings::default())?;
         }
-        Ok(Self {
-            heartbeat_s: number("heartbeat", 10)?.try_into().unwrap_or(u16::MAX),
-            timeout_ms: number("connection_timeout", 60_000)?,
-            channel_max: number("channel_max", 0)?.try_into().unwrap_or(0),
-            frame_max: number("frame_max", 0)?.try_into().unwrap_or(0),
-            mechanisms: if named.is_empty() { vec!["PLAIN", "AMQPLAIN"] } else { named },
-        })
+        let heartbeat_s = number("heartbeat", 10)?.try_into().unwrap_or(u16::MAX);
+        let timeout_ms = number("connection_timeout", 60_000)?;
+        let channel_max = number("channel_max", 0)?.try_into().unwrap_or(0);
+        let frame_max = number("frame_max", 0)?.try_into().ok().filter(|max| (1..FRAME_MAX).contains(max));
+        let tuning = Tuning { channel_max, frame_max: frame_max.unwrap_or(FRAME_MAX), heartbeat_s };
+        Ok(Self { tuning, timeout_ms, mechanisms: if named.is_empty() { vec!["PLAIN", "AMQPLAIN"] } else { named } })
     }
 
-    async fn in_time(&self, dialed: impl Future<Output = Result<Dialed>>) -> Result<Dialed> {
+    async fn in_time(&self, dialed: impl Future<Output = Result<Connection>>) -> Result<Connection> {
         let late = |_| Error::new(format!("no answer within {} ms", self.timeout_ms));
         timeout(Duration::from_millis(self.timeout_ms), dialed).await.map_err(late)?
     }
 }
 
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
-
-/// A connection whose vhost is open.
-pub(crate) struct Dialed {
-    pub(crate) stream: Box<dyn Stream>,
-    /// What was read beyond the handshake.
-    pub(crate) input: BytesMut,
-    pub(crate) server_properties: Table,
-    pub(crate) frame_max: u32,
-    /// 0: no limit.
-    pub(crate) channel_max: u16,
-    /// The largest duration if there are no heartbeats.
-    pub(crate) heartbeat: Duration,
-}
-
 /// Opens a socket to the URI's host, with TLS if the URI asks for it.
-pub async fn connect(uri: &Uri, tls: &Settings) -> Result<impl AsyncRead + AsyncWrite + Unpin + use<>, String> {
+pub async fn connect(uri: &Uri, tls: &Settings) -> Result<Box<dyn Stream>, String> {
     let connected = async { secure(uri, tls, TcpStream::connect((uri.host.as_str(), uri.port)).await?).await };
     connected.await.map_err(|error| error.text)
 }
@@ -112,12 +91,13 @@ async fn secure(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn 
 }
 
 /// Logs in with these client properties, at an address that an administrator has chosen.
-pub(crate) async fn dial_as(uri: &Uri, tls: &Settings, properties: Table) -> Result<Dialed> {
+pub(crate) async fn dial_as(uri: &Uri, tls: &Settings, properties: Table) -> Result<Connection> {
     let options = Options::of(uri).map_err(Error::new)?;
     options.in_time(async { Greeted::connect(uri, tls).await?.log_in(uri, &options, properties).await }).await
 }
 
-pub(super) async fn dial(uri: &Uri, tls: &Settings, name: &str, tenant: Option<Tenant<'_>>) -> Result<Dialed> {
+/// Connects and logs in. The peer lists the connection under `name`.
+pub(crate) async fn dial(uri: &Uri, tls: &Settings, name: &str, tenant: Option<Tenant<'_>>) -> Result<Connection> {
     let Some(tenant) = tenant else { return dial_as(uri, tls, client_properties(name)).await };
     let options = Options::of(uri).map_err(Error::new)?;
     // Only an administrator can have named a file.
@@ -145,8 +125,7 @@ pub(super) async fn dial(uri: &Uri, tls: &Settings, name: &str, tenant: Option<T
 
 /// A connection whose peer has sent `connection.start`.
 struct Greeted {
-    dialed: Dialed,
-    mechanisms: Bytes,
+    connection: Connection,
     /// By the socket's addresses, so that no spelling of the host matters.
     is_this_machine: bool,
 }
@@ -155,121 +134,22 @@ impl Greeted {
     async fn connect(uri: &Uri, tls: &Settings) -> Result<Self> {
         let socket = TcpStream::connect((uri.host.as_str(), uri.port)).await?;
         let (own, peer) = (socket.local_addr()?.ip().to_canonical(), socket.peer_addr()?.ip().to_canonical());
-        let mut dialed = Dialed {
-            stream: secure(uri, tls, socket).await?,
-            input: BytesMut::new(),
-            server_properties: Table::new(),
-            frame_max: FRAME_MAX,
-            channel_max: 0,
-            heartbeat: Duration::MAX,
-        };
-        dialed.stream.write_all(&PROTOCOL_HEADER).await?;
-        let Method::ConnectionStart { server_properties, mechanisms, .. } = dialed.answer().await? else {
-            return Err(Error::new("the peer has not sent connection.start"));
-        };
-        dialed.server_properties = server_properties.detach();
-        Ok(Self { dialed, mechanisms, is_this_machine: own.is_loopback() || own == peer })
+        let socket = Socket::new(secure(uri, tls, socket).await?, uri.address());
+        let mut connection = Connection::new(socket, FRAME_MAX, Duration::MAX);
+        connection.greet().await.map_err(Error::of_handshake)?;
+        Ok(Self { connection, is_this_machine: own.is_loopback() || own == peer })
     }
 
-    async fn log_in(mut self, uri: &Uri, options: &Options, client_properties: Table) -> Result<Dialed> {
-        self.dialed.shake_hands(uri, options, client_properties, &String::from_utf8_lossy(&self.mechanisms)).await?;
-        Ok(self.dialed)
-    }
-}
-
-impl Dialed {
-    async fn shake_hands(
-        &mut self,
-        uri: &Uri,
-        options: &Options,
-        client_properties: Table,
-        offered: &str,
-    ) -> Result<()> {
-        let mechanism = options.mechanisms.iter().find(|own| offered.split(' ').any(|name| name == **own));
-        let mechanism =
-            *mechanism.ok_or_else(|| Error::new(format!("the peer only offers the mechanisms {offered:.255}")))?;
-        self.send(
-            0,
-            &Method::ConnectionStartOk {
-                client_properties,
-                mechanism: mechanism.into(),
-                response: response(mechanism, uri),
-                locale: "en_US".into(),
-            },
-        )
-        .await?;
-        let Method::ConnectionTune { channel_max, frame_max, .. } = self.answer().await? else {
-            return Err(Error::new("the peer has not sent connection.tune"));
-        };
-        // 0 means no limit.
-        let frame_limits = [frame_max, options.frame_max].into_iter().filter(|max| *max > 0);
-        self.frame_max = frame_limits.fold(FRAME_MAX, u32::min).max(FRAME_MIN_SIZE);
-        self.channel_max = [channel_max, options.channel_max].into_iter().filter(|max| *max > 0).min().unwrap_or(0);
-        if options.heartbeat_s > 0 {
-            self.heartbeat = Duration::from_secs(options.heartbeat_s.into());
-        }
-        self.send(
-            0,
-            &Method::ConnectionTuneOk {
-                channel_max: self.channel_max,
-                frame_max: self.frame_max,
-                heartbeat: options.heartbeat_s,
-            },
-        )
-        .await?;
+    async fn log_in(self, uri: &Uri, options: &Options, properties: Table) -> Result<Connection> {
+        let mut connection = self.connection;
+        connection.log_in(uri, &options.mechanisms, properties, options.tuning).await.map_err(Error::of_handshake)?;
         let virtual_host = ShortStr::new(&uri.vhost)?;
-        self.send(0, &Method::ConnectionOpen { virtual_host }).await?;
-        self.answer().await.map(drop)
-    }
-
-    pub(crate) async fn send(&mut self, channel: u16, method: &Method) -> Result<()> {
-        let mut frame = BytesMut::new();
-        put_method(&mut frame, channel, method);
-        Ok(self.stream.write_all(&frame).await?)
-    }
-
-    pub(crate) async fn answer(&mut self) -> Result<Method> {
-        self.stream.flush().await?;
-        loop {
-            let frame = frame::decode(&mut self.input, FRAME_MAX);
-            match frame.map_err(|_| Error::new("the peer does not speak AMQP 0-9-1 on this port"))? {
-                Some(frame) if frame.kind == Kind::Heartbeat => {}
-                Some(frame) => {
-                    return match Method::decode(&frame.payload)? {
-                        Method::ConnectionClose { reply_code, reply_text, .. } => {
-                            Err(Error::of_peer(reply_code, &reply_text))
-                        }
-                        method => Ok(method),
-                    };
-                }
-                None if self.stream.read_buf(&mut self.input).await? > 0 => {}
-                None => return Err(Error::new("the peer has closed the connection during the handshake")),
-            }
-        }
+        connection.call(&Method::ConnectionOpen { virtual_host }).await.map_err(Error::of_handshake)?;
+        Ok(connection)
     }
 }
 
 pub(crate) fn client_properties(name: &str) -> Table {
     let capabilities = ["authentication_failure_close", "basic.nack", "connection.blocked", "consumer_cancel_notify"];
-    let capabilities: Table = capabilities.into_iter().map(|name| (name.into(), true.into())).collect();
-    let mut properties = Table::new();
-    properties.insert("product", "Warren");
-    properties.insert("version", env!("CARGO_PKG_VERSION"));
-    properties.insert("connection_name", name.to_owned());
-    properties.insert("capabilities", capabilities);
-    properties
-}
-
-fn response(mechanism: &str, uri: &Uri) -> Bytes {
-    match mechanism {
-        "PLAIN" => format!("\0{}\0{}", uri.user, uri.password).into(),
-        "AMQPLAIN" => {
-            let mut fields = Table::new();
-            fields.insert("LOGIN", uri.user.clone());
-            fields.insert("PASSWORD", uri.password.clone());
-            // A table without its length.
-            fields.to_bytes().slice(4..)
-        }
-        _ => Bytes::new(),
-    }
+    methods::client_properties("Warren", Some(name), &capabilities)
 }

@@ -22,6 +22,8 @@ pub const FRAME_MIN_SIZE: u32 = 4096;
 /// What a client sends first: AMQP 0-9-1.
 pub const PROTOCOL_HEADER: [u8; 8] = *b"AMQP\x00\x00\x09\x01";
 
+pub const HEARTBEAT: [u8; FRAME_OVERHEAD] = [Kind::Heartbeat as u8, 0, 0, 0, 0, 0, 0, FRAME_END];
+
 const HEAD_LEN: usize = 7;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -72,13 +74,27 @@ pub fn is_request(input: &[u8]) -> bool {
     is_method && !matches!(input.get(HEAD_LEN..HEAD_LEN + 4), None | Some([0, 60, 0, 80 | 90 | 120]))
 }
 
-/// Takes one frame off the front of `buffer`. Returns `None` if the frame is incomplete.
+/// Takes one frame off the front of `buffer`. See [`peek`].
+#[inline]
+pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Error> {
+    let Some((kind, channel, payload)) = peek(buffer, frame_max)? else { return Ok(None) };
+    let size = payload.len();
+    let mut payload = buffer.split_to(FRAME_OVERHEAD + size).freeze();
+    payload.advance(HEAD_LEN);
+    payload.truncate(size);
+    Ok(Some(Frame { kind, channel, payload }))
+}
+
+/// A frame in a buffer: its kind, channel and payload.
+pub type Peeked<'a> = (Kind, u16, &'a [u8]);
+
+/// The first frame in `buffer`. Returns `None` if the frame is incomplete.
 ///
 /// `frame_max` counts the whole frame. Like RabbitMQ, we accept a payload of up to `frame_max`, eight bytes more than
 /// the specification allows, because some clients do not count the overhead. Zero does not mean "no limit" here. Kind
 /// and size are checked as soon as they arrive, so a caller never buffers more than `frame_max` + 8 bytes for a frame.
 #[inline]
-pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Error> {
+pub fn peek(buffer: &[u8], frame_max: u32) -> Result<Option<Peeked<'_>>, Error> {
     let Some(&octet) = buffer.first() else { return Ok(None) };
     let kind = Kind::from_octet(octet).ok_or(Error::UnknownKind(octet))?;
     let Some(mut head) = buffer.get(1..HEAD_LEN) else {
@@ -92,12 +108,7 @@ pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Er
     let end = HEAD_LEN + size as usize;
     match buffer.get(end) {
         None => Ok(None),
-        Some(&FRAME_END) => {
-            let mut payload = buffer.split_to(end + 1).freeze();
-            payload.advance(HEAD_LEN);
-            payload.truncate(size as usize);
-            Ok(Some(Frame { kind, channel, payload }))
-        }
+        Some(&FRAME_END) => Ok(Some((kind, channel, &buffer[HEAD_LEN..end]))),
         Some(&other) => Err(Error::BadEnd(other)),
     }
 }
@@ -114,8 +125,7 @@ impl Frame {
 
 /// Appends a heartbeat, which is always the same eight bytes.
 pub fn put_heartbeat(out: &mut BytesMut) {
-    put_head(out, Kind::Heartbeat, 0, 0);
-    out.put_u8(FRAME_END);
+    out.put_slice(&HEARTBEAT);
 }
 
 #[inline]

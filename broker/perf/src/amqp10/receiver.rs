@@ -1,22 +1,15 @@
-//! A connection that consumes, with a link for each queue.
+//! A consumer's links, one for each queue.
 //!
 //! Each acknowledgement renews the links' credit, so that the credit works like a prefetch limit.
 
-use std::sync::Arc;
-
+use warren_client::{Connection, Socket};
 use warren_codec::amqp10::performative::{
     AnyTarget, Attach, Disposition, Flow, Performative, SETTLED, Source, State, Target, UNSETTLED,
 };
 use warren_core::amqp10::address;
 
-use super::{WINDOW, close, decode, next_body, open, put, wait};
-use crate::{
-    Error, Options,
-    connection::{Connection, Output, Stop},
-    meter::{Meter, now_ns},
-    uri::Uri,
-    wire::stamp_of,
-};
+use super::{WINDOW, decode, next_body, open, put, wait};
+use crate::{Error, Options, template::stamp_of, unexpected, uri::Uri};
 
 /// The credit of a consumer without a prefetch limit. It is renewed when half is used.
 const UNLIMITED: u32 = 1 << 30;
@@ -25,15 +18,10 @@ pub(crate) struct Receiver {
     /// By handle, which the server is expected to echo.
     links: Vec<Link>,
     credit: u32,
-    ack_every: u32,
-    no_ack: bool,
     is_stamped: bool,
     next_transfer: u32,
-    /// The id of a delivery of which more frames follow.
-    incomplete: Option<u32>,
-    /// The id of the last complete delivery, and the number of deliveries since the last acknowledgement.
-    last: u32,
-    unacked: u32,
+    /// The id of a delivery of which more frames follow, and whether it is a redelivery.
+    incomplete: Option<(u64, bool)>,
 }
 
 struct Link {
@@ -42,8 +30,12 @@ struct Link {
 }
 
 impl Receiver {
-    /// Connects and attaches the links. They get their credit in [`Receiver::run`].
-    pub(crate) async fn open(uri: &Uri, options: &Options, queues: &[u32]) -> Result<(Connection, Self), Error> {
+    /// Connects and attaches the links. Their credit leaves with the socket's next turn.
+    pub(crate) async fn open(
+        uri: &Uri,
+        options: &Options,
+        queues: &[u32],
+    ) -> Result<(Connection, Option<Self>), Error> {
         let (mut connection, begin) = open(uri, options.stall()).await?;
         let links_max = u64::from(begin.handle_max.unwrap_or(u32::MAX)) + 1;
         if queues.len() as u64 > links_max {
@@ -63,7 +55,7 @@ impl Receiver {
                 target: Some(AnyTarget::Target(Target::default())),
                 ..Attach::default()
             };
-            put(&mut connection.output, &attach);
+            put(&mut connection.socket, &attach);
             // After a refusal, which has no source, a detach gives the reason.
             let delivery_count = wait(&mut connection, |answer| match answer {
                 Performative::Attach(attach) => attach.source.and(attach.initial_delivery_count),
@@ -73,94 +65,45 @@ impl Receiver {
             links.push(Link { delivery_count, credit: 0 });
         }
         let is_limited = options.prefetch > 0 && !options.no_ack;
-        let receiver = Self {
-            links,
-            credit: if is_limited { options.prefetch.into() } else { UNLIMITED },
-            ack_every: options.ack_every,
-            no_ack: options.no_ack,
-            is_stamped: options.is_stamped() && !options.drain,
-            next_transfer: begin.next_outgoing_id,
-            incomplete: None,
-            last: 0,
-            unacked: 0,
-        };
-        Ok((connection, receiver))
+        let credit = if is_limited { options.prefetch.into() } else { UNLIMITED };
+        let is_stamped = options.is_stamped() && !options.drain;
+        let mut receiver = Self { links, credit, is_stamped, next_transfer: begin.next_outgoing_id, incomplete: None };
+        receiver.grant(&mut connection.socket);
+        Ok((connection, Some(receiver)))
     }
 
-    /// Consumes until told to stop, then accepts the remaining deliveries.
-    pub(crate) async fn run(
-        mut self,
-        mut connection: Connection,
-        meter: Arc<Meter>,
-        mut stop: Stop,
-    ) -> Result<(), Error> {
-        self.grant(&mut connection.output);
-        while !stop.is_requested() {
-            connection.turn(Some(&mut stop)).await?;
-            self.read(&mut connection, &meter)?;
-        }
-        self.accept(&mut connection.output);
-        close(connection).await
-    }
-
-    fn read(&mut self, Connection { input, output, .. }: &mut Connection, meter: &Meter) -> Result<(), Error> {
-        let now = now_ns();
-        let (mut consumed, mut redeliveries) = (0, 0);
-        let mut recorder = self.is_stamped.then(|| meter.deliver_latencies.open(now));
-        while let Some(body) = next_body(input)? {
+    /// The id of the next complete delivery, and whether it is a redelivery. Calls `on_stamp` when a body begins.
+    pub(crate) fn next_delivery(
+        &mut self,
+        socket: &mut Socket,
+        mut on_stamp: impl FnMut(u64),
+    ) -> Result<Option<(u64, bool)>, Error> {
+        while let Some(body) = next_body(socket)? {
             let Some((handle, id, more, payload)) = transfer(body) else {
                 match decode(body)? {
                     Performative::Flow(_) | Performative::Disposition(_) => continue,
-                    _ => return Err(Error::Unexpected("a performative")),
+                    _ => return Err(unexpected("a performative")),
                 }
             };
             self.next_transfer = self.next_transfer.wrapping_add(1);
             if self.incomplete.is_none() {
-                redeliveries += u64::from(is_first_acquirer(payload) == Some(false));
-                if let Some(recorder) = &mut recorder
-                    && let Some(stamp) = data(payload).and_then(stamp_of)
-                {
-                    recorder.record(stamp);
+                self.incomplete = Some((id.into(), is_first_acquirer(payload) == Some(false)));
+                if self.is_stamped {
+                    data(payload).and_then(stamp_of).into_iter().for_each(&mut on_stamp);
                 }
             }
-            let id = self.incomplete.take().unwrap_or(id);
-            if more {
-                self.incomplete = Some(id);
-                continue;
-            }
-            let Some(link) = self.links.get_mut(handle as usize).filter(|link| link.credit > 0) else {
-                return Err(Error::Unexpected("a transfer without credit"));
-            };
-            link.delivery_count = link.delivery_count.wrapping_add(1);
-            link.credit -= 1;
-            consumed += 1;
-            self.last = id;
-            self.unacked += 1;
-            if self.unacked >= self.ack_every {
-                self.accept(output);
-                self.grant(output);
+            if !more {
+                let link = self.links.get_mut(handle as usize).filter(|link| link.credit > 0);
+                let link = link.ok_or_else(|| unexpected("a transfer without credit"))?;
+                link.delivery_count = link.delivery_count.wrapping_add(1);
+                link.credit -= 1;
+                return Ok(self.incomplete.take());
             }
         }
-        meter.consumed.add(consumed, now);
-        meter.redelivered.add(redeliveries, now);
-        Ok(())
+        Ok(None)
     }
 
-    fn accept(&mut self, output: &mut Output) {
-        let count = std::mem::take(&mut self.unacked);
-        if count > 0 && !self.no_ack {
-            let disposition = Disposition {
-                is_receiver: true,
-                first: self.last.wrapping_sub(count - 1),
-                last: Some(self.last),
-                settled: true,
-                state: Some(State::ACCEPTED),
-            };
-            put(output, &disposition);
-        }
-    }
-
-    fn grant(&mut self, output: &mut Output) {
+    pub(crate) fn grant(&mut self, socket: &mut Socket) {
         for (handle, link) in (0..).zip(&mut self.links) {
             if link.credit < self.credit.min(UNLIMITED / 2) {
                 link.credit = self.credit;
@@ -173,10 +116,16 @@ impl Receiver {
                     link_credit: Some(link.credit),
                     ..Flow::default()
                 };
-                put(output, &flow);
+                put(socket, &flow);
             }
         }
     }
+}
+
+/// Accepts the `count` deliveries up to the id `last`.
+pub(crate) fn accept(socket: &mut Socket, last: u32, count: u32) {
+    let (first, state) = (last.wrapping_sub(count - 1), Some(State::ACCEPTED));
+    put(socket, &Disposition { is_receiver: true, first, last: Some(last), settled: true, state });
 }
 
 /// The handle, delivery id, `more` and payload, if the frame's body is a transfer.

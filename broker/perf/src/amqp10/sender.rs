@@ -1,21 +1,17 @@
 //! A publisher's link.
 
 use bytes::{Bytes, BytesMut};
+use warren_client::{Connection, Socket};
 use warren_codec::amqp10::frame::{TRANSFER_OVERHEAD, put_transfer};
 use warren_codec::amqp10::performative::{
     AnyTarget, Attach, Performative, SETTLED, Source, State, Target, Transfer, UNSETTLED,
 };
+use warren_codec::amqp091::ShortStr;
 use warren_core::amqp10::{Value, Writer, address};
 
 use super::{decode, next_body, open, put, wait};
-use crate::{
-    Error, Options,
-    connection::{Connection, Input},
-    meter::{Meter, now_ns},
-    uri::Uri,
-    window::Window,
-    wire::{Template, filler},
-};
+use crate::template::{Template, filler};
+use crate::{Error, Options, unexpected, uri::Uri};
 
 /// Where a transfer frame has its delivery id and its tag, four bytes each.
 const ID_AT: usize = 22;
@@ -38,11 +34,11 @@ impl Sender {
     pub(crate) async fn open(
         uri: &Uri,
         options: &Options,
-        keys: &[String],
+        keys: &[ShortStr],
     ) -> Result<(Connection, Vec<Template>, Option<Self>), Error> {
         let (mut connection, _) = open(uri, options.stall()).await?;
         let exchange = options.exchange_name();
-        let address_of = |key: &String| match exchange.as_str() {
+        let address_of = |key: &ShortStr| match exchange.as_str() {
             "" => address::of_queue(key),
             _ => format!("/exchanges/{}/{}", address::encode(&exchange), address::encode(key)),
         };
@@ -59,12 +55,12 @@ impl Sender {
             initial_delivery_count: Some(0),
             ..Attach::default()
         };
-        put(&mut connection.output, &attach);
+        put(&mut connection.socket, &attach);
         wait(&mut connection, |answer| matches!(answer, Performative::Attach(_)).then_some(())).await?;
         let heads: Vec<_> = addresses.iter().map(|to| head(options, is_anonymous.then_some(to))).collect();
         // All messages are cut at the same places of their bodies, so that they have the same number of frames.
         let overhead = TRANSFER_OVERHEAD + heads.iter().map(BytesMut::len).max().unwrap_or(0);
-        let part_len = (connection.frame_max as usize).saturating_sub(overhead).max(crate::options::STAMP_LEN);
+        let part_len = (connection.tuning.frame_max as usize).saturating_sub(overhead).max(crate::options::STAMP_LEN);
         let sender = Self { frames_per_message: options.size.div_ceil(part_len).max(1) as u32, ..Self::default() };
         let templates = heads.iter().map(|head| template(options, head, part_len)).collect();
         Ok((connection, templates, Some(sender)))
@@ -86,42 +82,32 @@ impl Sender {
         self.messages += 1;
     }
 
-    /// Handles the server's credit and outcomes.
+    /// Handles the server's credit, and tells `confirm` the tag of each settled message and whether it was accepted.
     pub(crate) fn read(
         &mut self,
-        input: &mut Input,
-        mut window: Option<&mut Window>,
-        meter: &Meter,
+        socket: &mut Socket,
+        mut confirm: impl FnMut(u64, bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let now = now_ns();
-        let mut recorder = meter.confirm_latencies.open(now);
-        while let Some(body) = next_body(input)? {
-            match (decode(body)?, &mut window) {
-                (Performative::Flow(flow), _) => {
+        while let Some(body) = next_body(socket)? {
+            match decode(body)? {
+                Performative::Flow(flow) => {
                     self.frames_end = flow.next_incoming_id.unwrap_or(0).wrapping_add(flow.incoming_window);
                     if let Some(credit) = flow.link_credit {
                         self.messages_end = flow.delivery_count.unwrap_or(0).wrapping_add(credit);
                     }
                 }
-                (Performative::Disposition(outcome), Some(window)) => {
-                    let mut count = 0;
+                Performative::Disposition(outcome) => {
                     for tag in self.tag(outcome.first)..=self.tag(outcome.last.unwrap_or(outcome.first)) {
-                        count += window
-                            .settle(tag, false, |stamp| recorder.record(stamp))
-                            .map_err(|_| Error::Unexpected("an outcome for a message that was never published"))?;
-                    }
-                    match outcome.state {
-                        Some(State::Accepted(_)) => meter.confirmed.add(count, now),
-                        _ => meter.nacked.add(count, now),
+                        confirm(tag, matches!(outcome.state, Some(State::Accepted(_))))?;
                     }
                 }
-                _ => return Err(Error::Unexpected("a performative")),
+                _ => return Err(unexpected("a performative")),
             }
         }
         Ok(())
     }
 
-    /// The tag in the [`Window`] of the latest message with this delivery id; 0 if there is none.
+    /// The tag in the publisher's window of the latest message with this delivery id; 0 if there is none.
     fn tag(&self, id: u32) -> u64 {
         let later = (self.messages as u32).wrapping_sub(id).wrapping_sub(1);
         self.messages.saturating_sub(later.into())
@@ -170,13 +156,13 @@ mod tests {
     use warren_codec::amqp10::frame;
 
     use super::*;
-    use crate::{amqp10::receiver, wire::numbers_of};
+    use crate::{amqp10::receiver, template::numbers_of};
 
     #[test]
     fn the_codec_and_the_receiver_read_templates() {
         for (size, count) in [(16, 1), (400, 1), (401, 2), (1_000, 3)] {
             let options = Options::parse_from(["warren-perf", "--size", &size.to_string()]);
-            let (head, mut out) = (head(&options, Some("/queues/q")), Vec::new());
+            let (head, mut out) = (head(&options, Some("/queues/q")), BytesMut::new());
             template(&options, &head, 400).put(&mut out, 5, 6);
             let mut sender = Sender { messages: 7, ..Sender::default() };
             sender.number(&mut out);

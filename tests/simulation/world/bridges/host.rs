@@ -100,7 +100,7 @@ impl Host {
                     assert_eq!(assignment.bridge.halt, None);
                     let forgets = world.mutation == Some(Mutation::ForgetsCheckpoint);
                     let recorded = if forgets { Checkpoint::default() } else { assignment.checkpoint() };
-                    let (assignment, memory) = (*assignment, Memory { checkpoint: recorded, is_cautious: false });
+                    let (assignment, memory) = (*assignment, Memory { checkpoint: recorded, ..Memory::default() });
                     self.run = Some(Run {
                         assignment,
                         stop: None,

@@ -1,0 +1,336 @@
+//! An AMQP 0-9-1 client with one channel. Bridges, migrations and the load generator speak to other brokers with it.
+//!
+//! It has no task of its own: its owner appends to the output, gives the [`Socket`] a turn, and takes the [`Event`]s.
+//! Per-message frames are parsed in place, without copying or reference counting. No server can make it panic, or hold
+//! more than a frame and a message.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use tokio::time::timeout;
+use warren_codec::amqp091::frame::{self, FRAME_MIN_SIZE, FRAME_OVERHEAD, HEARTBEAT, Kind, PROTOCOL_HEADER};
+use warren_codec::amqp091::{Method, ShortStr, Table, Value, method, put_method};
+use warren_codec::uri::Uri;
+
+pub use self::socket::{Socket, Stream};
+
+pub mod methods;
+mod socket;
+#[cfg(test)]
+mod tests;
+
+/// The one channel of each connection.
+pub const CHANNEL: u16 = 1;
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{address} does not answer within {seconds} s")]
+    Silent { address: String, seconds: u64 },
+    #[error("connection lost: {0}")]
+    Io(#[from] io::Error),
+    #[error("the server closed the connection without giving a reason")]
+    Closed,
+    #[error("the server sent a frame that cannot be read: {0}")]
+    Frame(#[from] frame::Error),
+    #[error("the server sent a method that cannot be read: {0}")]
+    Method(#[from] method::Error),
+    #[error("the server sent {0} out of turn")]
+    Unexpected(&'static str),
+    #[error("the peer only offers the mechanisms {0:.255}")]
+    Mechanisms(String),
+    #[error("the server closed the connection: {0} {1}")]
+    ConnectionClosed(u16, ShortStr),
+    /// The channel can be opened again.
+    #[error("the server closed the channel: {0} {1}")]
+    ChannelClosed(u16, ShortStr),
+    #[error("the server cancelled consumer {0}")]
+    Cancelled(ShortStr),
+}
+
+/// What a client asks for in the handshake, or has agreed on.
+#[derive(Clone, Copy, Default)]
+pub struct Tuning {
+    /// 0: no limit.
+    pub channel_max: u16,
+    pub frame_max: u32,
+    /// 0: no heartbeats.
+    pub heartbeat_s: u16,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Event {
+    /// A `basic.ack` or a `basic.nack`.
+    Confirm { tag: u64, multiple: bool, is_ack: bool },
+    /// The first bytes of a body that is not kept, if it has so many.
+    BodyStart([u8; 16]),
+    /// [`Connection::message`] is complete.
+    Message,
+    /// The reply to a request.
+    Reply(Box<Method>),
+}
+
+/// A message that is delivered, got or returned.
+#[derive(Default)]
+pub struct Message {
+    pub tag: u64,
+    pub redelivered: bool,
+    /// The size of the body.
+    pub size: u64,
+    /// These three are empty unless [`Connection::kept_bytes_max`] is set.
+    pub method: Option<Method>,
+    pub properties: Bytes,
+    pub body: Vec<u8>,
+}
+
+/// The next frame of a message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expected {
+    Method,
+    Header,
+    Body { missing: u64 },
+}
+
+pub struct Connection {
+    pub socket: Socket,
+    pub server_properties: Table,
+    /// The server's SASL mechanisms, until the login.
+    offered: String,
+    pub tuning: Tuning,
+    /// A call that is not answered within this time fails.
+    pub call_timeout: Duration,
+    /// Whether `channel.open` was sent, and the server has not closed the channel since.
+    pub is_channel_open: bool,
+    is_closed: bool,
+    /// The reason of the server's `connection.blocked`, while that lasts.
+    pub blocked: Option<ShortStr>,
+    /// False while the server's `channel.flow` stops publishes.
+    pub is_flowing: bool,
+    /// Is called with each method that sets one of those two.
+    pub on_notice: fn(&mut Self, &Method),
+    /// With it, messages are kept, but for bodies that are larger than this.
+    pub kept_bytes_max: Option<u64>,
+    /// The message that is arriving, or the last one.
+    pub message: Message,
+    expected: Expected,
+}
+
+impl Connection {
+    /// Sends nothing yet. `frame_max` holds until the server names a limit.
+    pub fn new(socket: Socket, frame_max: u32, call_timeout: Duration) -> Self {
+        Self {
+            socket,
+            server_properties: Table::new(),
+            offered: String::new(),
+            tuning: Tuning { frame_max, ..Tuning::default() },
+            call_timeout,
+            is_channel_open: false,
+            is_closed: false,
+            blocked: None,
+            is_flowing: true,
+            on_notice: |_, _| {},
+            kept_bytes_max: None,
+            message: Message::default(),
+            expected: Expected::Method,
+        }
+    }
+
+    /// Begins the handshake, and waits for `connection.start`.
+    pub async fn greet(&mut self) -> Result<()> {
+        self.socket.output.extend_from_slice(&PROTOCOL_HEADER);
+        let reply = self.reply().await?;
+        let Method::ConnectionStart { server_properties, mechanisms, .. } = reply else {
+            return Err(Error::Unexpected(reply.name()));
+        };
+        (self.server_properties, self.offered) = (server_properties, String::from_utf8_lossy(&mechanisms).into());
+        Ok(())
+    }
+
+    /// Logs in as the URI's user, with the first of these SASL mechanisms that the server offers, and agrees on the lower
+    /// of each limit. The caller then opens a vhost.
+    pub async fn log_in(&mut self, uri: &Uri, mechanisms: &[&str], properties: Table, own: Tuning) -> Result<()> {
+        let offered = std::mem::take(&mut self.offered);
+        let mechanism = mechanisms.iter().find(|wanted| offered.split(' ').any(|name| name == **wanted));
+        let mechanism = mechanism.ok_or(Error::Mechanisms(offered))?;
+        self.send(&methods::login(uri, mechanism, properties));
+        let reply = self.reply().await?;
+        let Method::ConnectionTune { channel_max, frame_max, .. } = reply else {
+            return Err(Error::Unexpected(reply.name()));
+        };
+        let offered = if frame_max == 0 { self.tuning.frame_max } else { frame_max };
+        let frame_max = offered.min(own.frame_max).max(FRAME_MIN_SIZE);
+        let channel_max = [channel_max, own.channel_max].into_iter().filter(|max| *max > 0).min().unwrap_or(0);
+        self.tuning = Tuning { channel_max, frame_max, ..own };
+        self.send(&Method::ConnectionTuneOk { channel_max, frame_max, heartbeat: own.heartbeat_s });
+        Ok(())
+    }
+
+    /// Sends and awaits the agreed heartbeats in the socket's turns. The server is given up after two are missed.
+    pub fn start_heartbeats(&mut self) {
+        let time = Duration::from_secs(self.tuning.heartbeat_s.into());
+        if !time.is_zero() {
+            self.socket.start_heartbeats(&HEARTBEAT, time / 2, Some(2 * time));
+        }
+    }
+
+    /// A text among the server's properties.
+    pub fn server_property(&self, name: &str) -> Option<&str> {
+        self.server_properties.get(name).and_then(Value::as_str)
+    }
+
+    /// Appends a method to the output: on the channel, unless it is one of the connection's.
+    pub fn send(&mut self, method: &Method) {
+        let is_connections = method.id().0 == Method::ConnectionCloseOk {}.id().0;
+        self.is_channel_open |= matches!(method, Method::ChannelOpen {});
+        put_method(&mut self.socket.output, if is_connections { 0 } else { CHANNEL }, method);
+    }
+
+    /// Sends a request and waits for its reply.
+    pub async fn call(&mut self, request: &Method) -> Result<Method> {
+        self.send(request);
+        self.reply_to(request).await
+    }
+
+    /// Waits for the reply to the oldest unanswered request.
+    pub async fn reply_to(&mut self, request: &Method) -> Result<Method> {
+        let reply = self.reply().await?;
+        if reply.id() == methods::reply_id(request) { Ok(reply) } else { Err(Error::Unexpected(reply.name())) }
+    }
+
+    /// Waits for the reply to a queue's declaration: its numbers of ready messages and of consumers.
+    pub async fn queue_counts(&mut self) -> Result<(u64, u64)> {
+        match self.reply().await? {
+            Method::QueueDeclareOk { message_count, consumer_count, .. } => {
+                Ok((message_count.into(), consumer_count.into()))
+            }
+            other => Err(Error::Unexpected(other.name())),
+        }
+    }
+
+    /// Writes pending output and returns the next reply. Skips messages and confirms.
+    async fn reply(&mut self) -> Result<Method> {
+        let within = self.call_timeout;
+        let reply = async {
+            loop {
+                match self.next_event()? {
+                    Some(Event::Reply(method)) => return Ok(*method),
+                    Some(_) => {}
+                    None => self.socket.turn().await?,
+                }
+            }
+        };
+        timeout(within, reply).await.map_err(|_| self.socket.silent(within))?
+    }
+
+    /// Closes gracefully: when this returns, the server has seen everything that was sent before.
+    pub async fn close(&mut self, reason: &'static str) -> Result<()> {
+        self.send(&methods::close(reason));
+        // Skip replies to earlier methods.
+        while !matches!(self.reply().await?, Method::ConnectionCloseOk {}) {}
+        Ok(())
+    }
+
+    /// The next event in what the socket has read.
+    #[inline]
+    pub fn next_event(&mut self) -> Result<Option<Event>> {
+        while self.expected != (Expected::Body { missing: 0 }) {
+            let unparsed = &self.socket.input[self.socket.parsed..];
+            let Some((kind, _, payload)) = frame::peek(unparsed, self.tuning.frame_max)? else { return Ok(None) };
+            self.socket.parsed += FRAME_OVERHEAD + payload.len();
+            let message = &mut self.message;
+            match (kind, self.expected) {
+                (Kind::Method, _) => match peek_tag(payload) {
+                    Some((id @ (ACK | NACK), tag, multiple)) => {
+                        return Ok(Some(Event::Confirm { tag, multiple, is_ack: id == ACK }));
+                    }
+                    Some((_, tag, redelivered)) if self.expected == Expected::Method => {
+                        (message.tag, message.redelivered, self.expected) = (tag, redelivered, Expected::Header);
+                        if self.kept_bytes_max.is_some() {
+                            message.method = Some(decode(payload)?);
+                        }
+                    }
+                    _ => {
+                        if let Some(reply) = self.on_method(decode(payload)?)? {
+                            return Ok(Some(Event::Reply(reply)));
+                        }
+                    }
+                },
+                (Kind::Header, Expected::Header) => {
+                    let mut rest = payload.get(4..).unwrap_or_default();
+                    message.size = rest.try_get_u64().map_err(|_| Error::Unexpected("a short content header"))?;
+                    self.expected = Expected::Body { missing: message.size };
+                    if self.kept_bytes_max.is_some() {
+                        (message.properties, message.body) = (Bytes::copy_from_slice(rest), Vec::new());
+                    }
+                }
+                (Kind::Body, Expected::Body { missing }) if payload.len() as u64 <= missing => {
+                    self.expected = Expected::Body { missing: missing - payload.len() as u64 };
+                    match (self.kept_bytes_max, payload.first_chunk()) {
+                        (Some(max), _) if message.size <= max => message.body.extend_from_slice(payload),
+                        (None, Some(start)) if missing == message.size => return Ok(Some(Event::BodyStart(*start))),
+                        _ => {}
+                    }
+                }
+                (Kind::Heartbeat, _) => {}
+                (Kind::Header, _) => return Err(Error::Unexpected("a content header")),
+                (Kind::Body, _) => return Err(Error::Unexpected("a body")),
+            }
+        }
+        self.expected = Expected::Method;
+        Ok(Some(Event::Message))
+    }
+
+    /// The slow path: handles the methods that may arrive at any time, and returns the others. A close is answered only
+    /// once, so that a server which does not read cannot make the output grow.
+    fn on_method(&mut self, method: Method) -> Result<Option<Box<Method>>> {
+        match method {
+            Method::ConnectionClose { reply_code, reply_text, .. } => {
+                if !std::mem::replace(&mut self.is_closed, true) {
+                    self.send(&Method::ConnectionCloseOk {});
+                }
+                return Err(Error::ConnectionClosed(reply_code, reply_text));
+            }
+            Method::ChannelClose { reply_code, reply_text, .. } => {
+                if std::mem::take(&mut self.is_channel_open) {
+                    self.send(&Method::ChannelCloseOk {});
+                }
+                return Err(Error::ChannelClosed(reply_code, reply_text));
+            }
+            Method::BasicCancel { consumer_tag, .. } => return Err(Error::Cancelled(consumer_tag)),
+            Method::BasicReturn { .. } if self.expected == Expected::Method => {
+                (self.message.method, self.expected) = (Some(method), Expected::Header);
+                return Ok(None);
+            }
+            Method::ConnectionBlocked { ref reason } => self.blocked = Some(reason.clone()),
+            Method::ConnectionUnblocked {} => self.blocked = None,
+            Method::ChannelFlow { active } => self.is_flowing = active,
+            _ if method.has_content() => return Err(Error::Unexpected(method.name())),
+            _ => return Ok(Some(method.into())),
+        }
+        (self.on_notice)(self, &method);
+        Ok(None)
+    }
+}
+
+/// The ids of the `basic` methods that a server sends for every message.
+const DELIVER: u8 = 60;
+const GET_OK: u8 = 71;
+const ACK: u8 = 80;
+const NACK: u8 = 120;
+
+/// If a method is one of those: its id, its delivery tag, and the flag after the tag.
+#[inline]
+fn peek_tag(payload: &[u8]) -> Option<(u8, u64, bool)> {
+    let (id, mut rest) = match payload.strip_prefix(&[0, 60, 0])? {
+        [DELIVER, consumer_tag_len, rest @ ..] => (DELIVER, rest.get(usize::from(*consumer_tag_len)..)?),
+        [id @ (GET_OK | ACK | NACK), rest @ ..] => (*id, rest),
+        _ => return None,
+    };
+    Some((id, rest.try_get_u64().ok()?, rest.first()? & 1 != 0))
+}
+
+fn decode(payload: &[u8]) -> Result<Method> {
+    Ok(Method::decode(&Bytes::copy_from_slice(payload))?)
+}

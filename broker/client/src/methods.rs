@@ -1,0 +1,88 @@
+//! A client's requests, with the usual values for their other arguments.
+
+use bytes::Bytes;
+use warren_codec::amqp091::{Method, ShortStr, Table};
+use warren_codec::uri::Uri;
+
+/// The id of the method that answers a request. It follows the request's, with one exception.
+pub fn reply_id(request: &Method) -> (u16, u16) {
+    match (request, request.id()) {
+        (Method::ExchangeUnbind { .. }, _) => Method::ExchangeUnbindOk {}.id(),
+        (_, (class, id)) => (class, id + 1),
+    }
+}
+
+/// The properties with which a client introduces itself. The server lists the connection under `name`.
+pub fn client_properties(product: &'static str, name: Option<&str>, capabilities: &[&'static str]) -> Table {
+    let mut properties = Table::new();
+    properties.insert("product", product);
+    properties.insert("version", env!("CARGO_PKG_VERSION"));
+    name.into_iter().for_each(|name| properties.insert("connection_name", name.to_owned()));
+    properties.insert("capabilities", Table::from_iter(capabilities.iter().map(|&name| (name.into(), true.into()))));
+    properties
+}
+
+pub(crate) fn login(uri: &Uri, mechanism: &str, client_properties: Table) -> Method {
+    let response = match mechanism {
+        "PLAIN" => format!("\0{}\0{}", uri.user, uri.password).into(),
+        "AMQPLAIN" => {
+            let mut fields = Table::new();
+            fields.insert("LOGIN", uri.user.clone());
+            fields.insert("PASSWORD", uri.password.clone());
+            // A table without its length.
+            fields.to_bytes().slice(4..)
+        }
+        _ => Bytes::new(),
+    };
+    let mechanism = ShortStr::cut(mechanism);
+    Method::ConnectionStartOk { client_properties, mechanism, response, locale: "en_US".into() }
+}
+
+pub fn close(reason: &'static str) -> Method {
+    Method::ConnectionClose { reply_code: 200, reply_text: reason.into(), class_id: 0, method_id: 0 }
+}
+
+/// Declares a durable queue. Without `arguments` the declaration is passive.
+pub fn declaration(queue: &ShortStr, arguments: Option<&Table>) -> Method {
+    flagged_declaration(queue, arguments, (true, false))
+}
+
+pub fn flagged_declaration(
+    queue: &ShortStr,
+    arguments: Option<&Table>,
+    (durable, auto_delete): (bool, bool),
+) -> Method {
+    let (queue, passive, arguments) = (queue.clone(), arguments.is_none(), arguments.cloned().unwrap_or_default());
+    Method::QueueDeclare { queue, passive, durable, exclusive: false, auto_delete, no_wait: false, arguments }
+}
+
+pub fn queue_binding(queue: &ShortStr, exchange: &ShortStr, routing_key: ShortStr) -> Method {
+    let (queue, exchange) = (queue.clone(), exchange.clone());
+    Method::QueueBind { queue, exchange, routing_key, no_wait: false, arguments: Table::new() }
+}
+
+pub fn queue_deletion(queue: ShortStr) -> Method {
+    Method::QueueDelete { queue, if_unused: false, if_empty: false, no_wait: false }
+}
+
+/// An exchange's type, whether it is durable, auto-delete and internal, and its arguments.
+pub type Declared = (&'static str, (bool, bool, bool), Table);
+
+/// Without `declared`, the declaration is passive.
+pub fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> Method {
+    let (exchange, passive, no_wait) = (exchange.clone(), declared.is_none(), false);
+    let (kind, (durable, auto_delete, internal), arguments) = declared.unwrap_or_default();
+    Method::ExchangeDeclare { exchange, kind: kind.into(), passive, durable, auto_delete, internal, no_wait, arguments }
+}
+
+pub fn exchange_deletion(exchange: ShortStr) -> Method {
+    Method::ExchangeDelete { exchange, if_unused: false, no_wait: false }
+}
+
+pub fn qos(prefetch_count: u16) -> Method {
+    Method::BasicQos { prefetch_size: 0, prefetch_count, global: false }
+}
+
+pub fn consume(queue: ShortStr, consumer_tag: ShortStr, no_ack: bool, arguments: Table) -> Method {
+    Method::BasicConsume { queue, consumer_tag, no_local: false, no_ack, exclusive: false, no_wait: false, arguments }
+}

@@ -1,0 +1,144 @@
+//! A client's socket with its buffers and heartbeats. It knows no protocol.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+use tokio::time::{Instant, Interval, Sleep, interval_at, sleep};
+
+use crate::{Error, Result};
+
+/// TCP, with or without TLS. It is never flushed.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+pub struct Socket {
+    pub stream: Box<dyn Stream>,
+    address: String,
+    /// The bytes that were read, and how many of them are parsed.
+    pub(crate) input: Vec<u8>,
+    pub(crate) parsed: usize,
+    /// The least room for a read.
+    read_bytes: usize,
+    pub output: BytesMut,
+    /// Whether the output's memory is kept for the next write, however large it is.
+    pub reuses_output: bool,
+    /// The output that is being written. TLS must be given the same bytes until it has taken them.
+    writing: BytesMut,
+    written: usize,
+    heartbeats: Option<(&'static [u8], Interval)>,
+    /// How long the server may be silent, and the timer for that.
+    silence: Option<(Duration, Pin<Box<Sleep>>)>,
+}
+
+impl Socket {
+    /// Errors name the server by `address`.
+    pub fn new(stream: Box<dyn Stream>, address: String) -> Self {
+        Self {
+            stream,
+            address,
+            input: Vec::new(),
+            parsed: 0,
+            read_bytes: 1 << 10,
+            output: BytesMut::new(),
+            reuses_output: false,
+            writing: BytesMut::new(),
+            written: 0,
+            heartbeats: None,
+            silence: None,
+        }
+    }
+
+    /// Sets the size of the read buffer, which only suits a handshake at first. A large frame makes it grow further.
+    pub fn set_input_bytes(&mut self, bytes: usize) {
+        self.read_bytes = bytes / 2;
+        self.input.reserve(bytes);
+    }
+
+    /// From now on, sends `frame` once in each `period`, and fails if nothing arrives for `silence_max`.
+    pub fn start_heartbeats(&mut self, frame: &'static [u8], period: Duration, silence_max: Option<Duration>) {
+        self.heartbeats = Some((frame, interval_at(Instant::now() + period, period)));
+        self.silence = silence_max.map(|max| (max, Box::pin(sleep(max))));
+    }
+
+    /// The error for a server that has not answered for this time.
+    pub fn silent(&self, time: Duration) -> Error {
+        Error::Silent { address: self.address.clone(), seconds: time.as_secs() }
+    }
+
+    #[inline]
+    pub fn unparsed(&self) -> &[u8] {
+        &self.input[self.parsed..]
+    }
+
+    /// The next `len` bytes, if all of them have been read.
+    #[inline]
+    pub fn take(&mut self, len: usize) -> Option<&[u8]> {
+        self.input[self.parsed..].get(..len).inspect(|_| self.parsed += len)
+    }
+
+    /// Whether all output is written.
+    pub fn is_flushed(&self) -> bool {
+        self.output.is_empty() && self.writing.is_empty()
+    }
+
+    /// Writes pending output and reads available input. Returns when either makes progress. It may be cancelled.
+    pub async fn turn(&mut self) -> Result<()> {
+        poll_fn(|cx| self.poll_turn(cx, true)).await
+    }
+
+    /// See [`Socket::turn`]. A server does not count as silent while its client may not read.
+    pub fn poll_turn(&mut self, cx: &mut Context<'_>, may_read: bool) -> Poll<Result<()>> {
+        while let Some((frame, ticks)) = &mut self.heartbeats
+            && ticks.poll_tick(cx).is_ready()
+        {
+            if self.output.is_empty() {
+                self.output.extend_from_slice(frame);
+            }
+        }
+        let written = if self.is_flushed() { Poll::Pending } else { self.poll_write(cx) };
+        let read = if may_read { self.poll_read(cx) } else { Poll::Pending };
+        if let Some((max, ref mut timer)) = self.silence {
+            if read.is_ready() || !may_read {
+                timer.as_mut().reset(Instant::now() + max);
+            } else if timer.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(Err(self.silent(max)));
+            }
+        }
+        match (read, written) {
+            // A server sends its reason before it closes, so that is read before a write error is reported.
+            (Poll::Ready(Ok(1..)), _) | (Poll::Pending, Poll::Ready(Ok(()))) => Poll::Ready(Ok(())),
+            (_, Poll::Ready(Err(error))) | (Poll::Ready(Err(error)), _) => Poll::Ready(Err(error.into())),
+            (Poll::Ready(Ok(0)), _) => Poll::Ready(Err(Error::Closed)),
+            (Poll::Pending, Poll::Pending) => Poll::Pending,
+        }
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if self.unparsed().is_empty() || self.input.capacity() - self.input.len() < self.read_bytes {
+            self.input.drain(..std::mem::take(&mut self.parsed));
+            self.input.reserve(self.read_bytes);
+        }
+        pin!(self.stream.read_buf(&mut self.input)).poll(cx)
+    }
+
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.writing.is_empty() {
+            (self.writing, self.written) = (std::mem::take(&mut self.output), 0);
+        }
+        let len = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.writing[self.written..]))?;
+        self.written += len;
+        if self.written == self.writing.len() {
+            let buffer = std::mem::take(&mut self.writing);
+            if self.reuses_output && self.output.is_empty() {
+                self.output = buffer;
+                self.output.clear();
+            }
+        }
+        Poll::Ready(if len == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(()) })
+    }
+}

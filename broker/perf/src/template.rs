@@ -1,0 +1,66 @@
+//! The messages that are published: each is encoded once, and its body starts with a timestamp and a sequence number.
+
+use bytes::BytesMut;
+use warren_client::CHANNEL;
+use warren_codec::amqp091::frame::FRAME_OVERHEAD;
+use warren_codec::amqp091::{Method, Properties, ShortStr, put_content, put_method};
+
+use super::options::{Options, STAMP_LEN};
+
+/// The publish timestamp at the start of a message body.
+pub(super) fn stamp_of(body: &[u8]) -> Option<u64> {
+    u64_of(body.get(..STAMP_LEN)?).map(|(stamp, _)| stamp)
+}
+
+/// The two numbers that [`Template::put`] wrote into a body. `None` if the rest of the body is not that of `filler`.
+pub(super) fn numbers_of(body: &[u8], filler: &[u8]) -> Option<(u64, u64)> {
+    let (stamp, rest) = u64_of(body)?;
+    let (number, rest) = u64_of(rest)?;
+    (rest == filler.get(STAMP_LEN..)?).then_some((stamp, number))
+}
+
+/// A body without its timestamp and sequence number. The bytes vary, so that compression does not shrink it.
+pub(super) fn filler(size: usize) -> Vec<u8> {
+    (0..size as u64).map(|at| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8).collect()
+}
+
+fn u64_of(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (first, rest) = bytes.split_first_chunk()?;
+    Some((u64::from_be_bytes(*first), rest))
+}
+
+/// A pre-encoded publish with its content. Only the timestamp and the sequence number in its body change.
+pub(super) struct Template {
+    bytes: Box<[u8]>,
+    /// The body's offset in the encoded publish; `None` if the body is too short for a timestamp and a sequence number.
+    stamp_at: Option<usize>,
+}
+
+impl Template {
+    pub(super) fn new(options: &Options, routing_key: ShortStr, frame_max: u32) -> Self {
+        let (mut bytes, exchange) = (BytesMut::new(), options.exchange_name());
+        let publish = Method::BasicPublish { exchange, routing_key, mandatory: false, immediate: false };
+        put_method(&mut bytes, CHANNEL, &publish);
+        let delivery_mode = Some(if options.persistent || options.check { 2 } else { 1 });
+        let properties = Properties { delivery_mode, ..Properties::default() }.to_bytes();
+        // The header frame comes first, and the body frame's overhead without its end octet.
+        let body_at = bytes.len() + (FRAME_OVERHEAD + 12 + properties.len()) + (FRAME_OVERHEAD - 1);
+        put_content(&mut bytes, CHANNEL, &properties, &filler(options.size).into(), frame_max);
+        Self::of(&bytes, body_at, options.size)
+    }
+
+    /// A template of these frames, in which a body of `size` bytes starts at `body_at`.
+    pub(super) fn of(frames: &[u8], body_at: usize, size: usize) -> Self {
+        Self { bytes: frames.into(), stamp_at: (size >= STAMP_LEN).then_some(body_at) }
+    }
+
+    /// Appends a copy, and returns it.
+    pub(super) fn put<'a>(&self, out: &'a mut BytesMut, stamp: u64, number: u64) -> &'a mut [u8] {
+        let start = out.len();
+        out.extend_from_slice(&self.bytes);
+        if let Some(at) = self.stamp_at {
+            out[start + at..][..STAMP_LEN].copy_from_slice([stamp, number].map(u64::to_be_bytes).as_flattened());
+        }
+        &mut out[start..]
+    }
+}

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
@@ -19,6 +20,8 @@ use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, Messa
 use warren_proto::record::{Format, Stored};
 use warren_runtime::contain::contain;
 use warren_runtime::directory::Inbound;
+use warren_runtime::internal::Received;
+use warren_runtime::session::{Reason, Refusal};
 
 use super::definitions::arguments::properties_to_json;
 use super::local::Question;
@@ -46,19 +49,38 @@ pub(super) enum Projection {
 }
 
 /// A message's contents, independent of where it was read from.
-pub struct Contents<'a> {
-    pub exchange: &'a str,
-    pub routing_key: &'a str,
-    pub properties: &'a Properties,
-    pub body: &'a [u8],
-    /// The publish payload.
-    pub stored: &'a [u8],
+pub struct Contents {
+    pub exchange: String,
+    pub routing_key: String,
+    pub properties: Properties,
+    pub body: Bytes,
+    /// The message as its queue stores it: a publish payload.
+    pub stored: Bytes,
 }
 
-impl Contents<'_> {
+impl Contents {
+    /// Decodes a stored message; `None` if it is malformed.
+    fn read(stored: &Bytes) -> Option<Self> {
+        Self::with_properties(stored, |message| message.properties())
+    }
+
+    /// A message from a get or a delivery, with the headers that its queue adds for a consumer.
+    pub fn of(received: &Received) -> Result<Self, Refusal> {
+        let contents = Self::with_properties(&received.delivery.payload, |_| received.content().decoded_properties());
+        contents.ok_or_else(|| Refusal::new(Reason::InternalError, "a message cannot be read"))
+    }
+
+    fn with_properties(stored: &Bytes, properties: impl Fn(&Message<'_>) -> Option<Properties>) -> Option<Self> {
+        let message = Message::read(stored).ok()?;
+        let names = [message.stored.exchange, message.stored.routing_key];
+        let [exchange, routing_key] = names.map(|name| String::from_utf8_lossy(name).into_owned());
+        let (properties, body) = (properties(&message)?, message.body(stored));
+        Some(Self { exchange, routing_key, properties, body, stored: stored.clone() })
+    }
+
     /// The encoded sections before an AMQP 1.0 message's body. They have more than `properties`, such as the subject.
     fn sections(&self) -> &[u8] {
-        match Stored::decode(self.stored) {
+        match Stored::decode(&self.stored) {
             Ok(stored) if stored.format == Format::Amqp10 => stored.properties,
             _ => &[],
         }
@@ -93,7 +115,7 @@ impl Contents<'_> {
 
     /// The properties as JSON, without the headers that the queue adds on delivery.
     fn published_properties(&self) -> Map<String, Json> {
-        let mut properties = properties_to_json(self.properties);
+        let mut properties = properties_to_json(&self.properties);
         if let Some(Json::Object(headers)) = properties.get_mut("headers") {
             headers.retain(|name, _| !matches!(name.as_str(), "x-delivery-count" | "x-acquired-count"));
             if headers.is_empty() {
@@ -106,8 +128,8 @@ impl Contents<'_> {
     /// A hash of exchange, routing key, published properties and body.
     pub fn digest(&self) -> String {
         let properties = Json::Object(self.published_properties()).to_string();
-        let digest = Sha256::new_with_prefix([self.exchange, "\0", self.routing_key, "\0", &properties, "\0"].concat());
-        URL_SAFE_NO_PAD.encode(&digest.chain_update(self.sections()).chain_update(self.body).finalize()[..12])
+        let digest = Sha256::new_with_prefix(format!("{}\0{}\0{properties}\0", self.exchange, self.routing_key));
+        URL_SAFE_NO_PAD.encode(&digest.chain_update(self.sections()).chain_update(&self.body).finalize()[..12])
     }
 
     /// Whether the message matches the scan's filters. `words` are the scan's search terms, in lower case.
@@ -118,9 +140,9 @@ impl Contents<'_> {
         if words.is_empty() {
             return true;
         }
-        let properties = Json::Object(properties_to_json(self.properties)).to_string();
-        let [sections, body] = [self.sections(), self.body].map(String::from_utf8_lossy);
-        let text = [self.exchange, self.routing_key, &properties, &sections, &body].join("\n").to_lowercase();
+        let properties = Json::Object(properties_to_json(&self.properties)).to_string();
+        let [sections, body] = [self.sections(), &self.body].map(String::from_utf8_lossy);
+        let text = [&*self.exchange, &self.routing_key, &properties, &sections, &body].join("\n").to_lowercase();
         words.iter().all(|word| text.contains(word))
     }
 }
@@ -138,8 +160,8 @@ pub fn check_search(search: &str) -> Result<&str, Failure> {
     Ok(search)
 }
 
-fn row(message: &BrowsedMessage, contents: &Contents<'_>, body_max: usize) -> MessageRow {
-    let body = contents.body;
+fn row(message: &BrowsedMessage, contents: &Contents, body_max: usize) -> MessageRow {
+    let body = &contents.body;
     let body_len = body.len() + message.truncated_bytes;
     let shown = &body[..body.len().min(body_max)];
     // A body that was truncated in the middle of a UTF-8 character still counts as text.
@@ -164,8 +186,8 @@ fn row(message: &BrowsedMessage, contents: &Contents<'_>, body_max: usize) -> Me
         published_at: message.time_ms,
         exchange: contents.exchange.to_owned(),
         routing_key: contents.routing_key.to_owned(),
-        properties: properties_to_json(contents.properties),
-        amqp10: super::sections::to_json(contents.stored, body_max),
+        properties: properties_to_json(&contents.properties),
+        amqp10: super::sections::to_json(&contents.stored, body_max),
         payload_bytes: body_len as u64,
         payload,
         payload_encoding: encoding.to_owned(),
@@ -201,7 +223,7 @@ impl Found {
         }
     }
 
-    fn add(&mut self, message: &BrowsedMessage, contents: &Contents<'_>) {
+    fn add(&mut self, message: &BrowsedMessage, contents: &Contents) {
         match self {
             Self::Messages { row: found, body_max, bytes, .. } => {
                 let shown = row(message, contents, *body_max);
@@ -227,8 +249,8 @@ impl Found {
                 group.count += 1;
                 group.oldest = group.oldest.min(time);
                 group.newest = group.newest.max(time);
-                let key = contents.routing_key;
-                if group.routing_keys.len() < KEYS_MAX && !group.routing_keys.iter().any(|known| known == key) {
+                let key = &contents.routing_key;
+                if group.routing_keys.len() < KEYS_MAX && !group.routing_keys.contains(key) {
                     group.routing_keys.push(key.to_owned());
                 }
             }
@@ -266,23 +288,10 @@ impl Scanner {
                 return Some(message.number);
             }
             self.scanned += 1;
-            if (1..self.scan.since).contains(&message.time_ms) {
-                continue;
-            }
-            let Ok(read) = Message::read(&message.payload) else {
-                continue;
-            };
-            let Some(properties) = read.properties() else {
-                continue;
-            };
-            let contents = Contents {
-                exchange: std::str::from_utf8(read.stored.exchange).unwrap_or_default(),
-                routing_key: std::str::from_utf8(read.stored.routing_key).unwrap_or_default(),
-                properties: &properties,
-                body: &read.body(&message.payload),
-                stored: &message.payload,
-            };
-            if contents.is_meant(&self.scan, &self.words) {
+            if !(1..self.scan.since).contains(&message.time_ms)
+                && let Some(contents) = Contents::read(&message.payload)
+                && contents.is_meant(&self.scan, &self.words)
+            {
                 self.found.add(message, &contents);
             }
         }
@@ -368,6 +377,11 @@ impl Inner {
 mod tests {
     use super::*;
 
+    fn contents_of((exchange, key): (&str, &str), properties: &Properties, body: &[u8]) -> Contents {
+        let (properties, body) = (properties.clone(), Bytes::copy_from_slice(body));
+        Contents { exchange: exchange.into(), routing_key: key.into(), properties, body, stored: Bytes::new() }
+    }
+
     fn headers(fields: &[(&str, &str)]) -> Properties {
         let mut headers = Table::new();
         for (name, text) in fields {
@@ -379,13 +393,7 @@ mod tests {
     #[test]
     fn search_covers_all_parts_of_a_message() {
         let properties = headers(&[("customer", "Müller"), ("x-first-death-queue", "orders")]);
-        let contents = Contents {
-            stored: &[],
-            exchange: "shop",
-            routing_key: "order.new",
-            properties: &properties,
-            body: b"{\"total\": 12}",
-        };
+        let contents = contents_of(("shop", "order.new"), &properties, b"{\"total\": 12}");
         for (search, is_found) in
             [("", true), ("SHOP order", true), ("m\u{fc}ller total", true), ("customer 13", false)]
         {
@@ -414,21 +422,14 @@ mod tests {
             let mut found = Found::new(projection);
             for number in 0..50 {
                 let queue = format!("{number}{}", "x".repeat(100_000));
-                let contents = Contents {
-                    stored: &[],
-                    exchange: "e",
-                    routing_key: "k",
-                    properties: &headers(&[("x-first-death-queue", queue.as_str())]),
-                    body: b"",
-                };
+                let contents = contents_of(("e", "k"), &headers(&[("x-first-death-queue", queue.as_str())]), b"");
                 found.add(&message, &contents);
                 assert!(number > 30 || !found.is_full(), "{projection:?}");
             }
             assert!(found.is_full(), "{projection:?}");
         }
         let body = vec![0; SHOWN_BYTES_MAX / 5];
-        let contents =
-            Contents { stored: &[], exchange: "e", routing_key: "k", properties: &Properties::default(), body: &body };
+        let contents = contents_of(("e", "k"), &Properties::default(), &body);
         let body_max = u64::MAX;
         let mut found = Found::new(Projection::Messages { count, body_max });
         found.add(&message, &contents);
@@ -453,7 +454,7 @@ mod tests {
     fn a_digest_tells_messages_apart_but_not_their_deliveries() {
         let digest = |properties: &Properties, body: &[u8]| {
             let (exchange, routing_key) = ("e", "k");
-            Contents { stored: &[], exchange, routing_key, properties, body }.digest()
+            contents_of((exchange, routing_key), properties, body).digest()
         };
         let plain = digest(&Properties::default(), b"x");
         assert_eq!(plain, digest(&headers(&[("x-delivery-count", "1")]), b"x"));

@@ -1,14 +1,14 @@
-//! A short-lived session that sends a few commands to a queue on behalf of an operator.
+//! A short-lived session that sends a few commands to a queue on behalf of an operator. Unlike the
+//! [internal client](warren_runtime::internal), it has no user, counts against no limit, and reaches exclusive and hidden queues.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix::prelude::*;
-use bytes::Bytes;
-use tokio::sync::oneshot;
+use tokio::sync::mpsc;
+use tokio::time::{interval, timeout};
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{BatchWriter, Command, Delivery, Events, SessionId};
-use warren_runtime::directory::{Directory, Leader, SessionEvent};
+use warren_runtime::directory::{Directory, SessionEvent};
 
 /// The interval at which the operator's command is resent to the queue until a reply arrives.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ pub(super) async fn ask_for_message(
 ) -> Option<(Reply, Option<Delivery>)> {
     let mut batch = BatchWriter::new(SessionId::SYSTEM, 1);
     batch.push(command);
-    let has_reply = |events: &Events, _| events.replies.iter().any(|(_, reply)| reply.kind.is_some());
+    let has_reply = |events: &Events| events.replies.iter().any(|(_, reply)| reply.kind.is_some());
     let events = ask(directory, group, vec![batch], has_reply, REPLY_TIMEOUT).await?;
     let reply = events.replies.into_iter().find_map(|(_, reply)| reply.kind)?;
     Some((reply, events.deliveries.into_iter().next()))
@@ -43,7 +43,8 @@ pub(super) async fn apply(
     batches: Vec<BatchWriter>,
     timeout: Duration,
 ) -> Option<bool> {
-    let is_applied = |events: &Events, last_seq| events.applied >= last_seq || !events.refused.is_empty();
+    let last_seq = batches.last()?.next_seq() - 1;
+    let is_applied = move |events: &Events| events.applied >= last_seq || !events.refused.is_empty();
     let events = ask(directory, group, batches, is_applied, timeout).await?;
     Some(events.refused.is_empty())
 }
@@ -52,95 +53,36 @@ async fn ask(
     directory: Arc<Directory>,
     group: u64,
     batches: Vec<BatchWriter>,
-    is_answer: fn(&Events, u64) -> bool,
-    timeout: Duration,
+    is_answer: impl Fn(&Events) -> bool + 'static,
+    within: Duration,
 ) -> Option<Events> {
-    let (answer_tx, answer) = oneshot::channel();
-    let question = Question {
-        directory,
-        group,
-        last_seq: batches.last()?.next_seq() - 1,
-        batches,
-        is_answer,
-        timeout,
-        answer: Some(answer_tx),
-        asked: None,
-    };
-    let _address = question.start();
-    answer.await.ok()
-}
-
-struct Question {
-    directory: Arc<Directory>,
-    group: u64,
-    batches: Vec<BatchWriter>,
-    /// The sequence number of the last command.
-    last_seq: u64,
-    /// Whether these events answer the commands up to this sequence number.
-    is_answer: fn(&Events, u64) -> bool,
-    timeout: Duration,
-    answer: Option<oneshot::Sender<Events>>,
-    asked: Option<(SessionId, Vec<Bytes>, Leader)>,
-}
-
-impl Question {
-    fn send(&self) {
-        if let Some((_, batches, leader)) = &self.asked {
-            // Ignore a failed send: the commands are resent every `RESEND_INTERVAL`.
-            let send = |batch: &Bytes| self.directory.send(self.group, leader, batch.clone());
-            let _ = batches.iter().try_for_each(send);
-        }
-    }
-}
-
-impl Actor for Question {
-    type Context = Context<Self>;
-
-    fn started(&mut self, ctx: &mut Self::Context) {
-        let session = self.directory.open_session(ctx.address().recipient());
-        let leader = self.directory.watch(self.group, session);
-        let batches = self.batches.drain(..).map(|batch| batch.with_session(session).finish());
-        self.asked = Some((session, batches.collect(), leader));
-        self.send();
-        ctx.run_interval(RESEND_INTERVAL, |question, _| question.send());
-        ctx.run_later(self.timeout, |_, ctx| ctx.stop());
-    }
-
-    fn stopped(&mut self, _: &mut Self::Context) {
-        if let Some((session, _, _)) = self.asked.take() {
-            self.directory.end_session_in(self.group, session);
-            self.directory.close_session(session);
-        }
-    }
-}
-
-impl Handler<SessionEvent> for Question {
-    type Result = ();
-
-    fn handle(&mut self, event: SessionEvent, ctx: &mut Self::Context) {
-        match event {
-            SessionEvent::Events(events) => {
-                if (self.is_answer)(&events, self.last_seq)
-                    && let Some(answer) = self.answer.take()
-                {
-                    // A send error is ignored: the caller may have stopped waiting.
-                    let _ = answer.send(events);
-                    ctx.stop();
+    // The task ends the session even if the caller has stopped waiting.
+    let task = actix_rt::spawn(async move {
+        let (events_tx, mut events_rx) = mpsc::unbounded_channel();
+        let session = directory.open_session(events_tx);
+        let (mut leader, mut resend) = (directory.watch(group, session), interval(RESEND_INTERVAL));
+        let batches: Vec<_> = batches.into_iter().map(|batch| batch.with_session(session).finish()).collect();
+        let answer = async {
+            loop {
+                tokio::select! {
+                    _ = resend.tick() => resend.reset(),
+                    event = events_rx.recv() => match event? {
+                        SessionEvent::Events(events) if is_answer(&events) => return Some(events),
+                        SessionEvent::Leader { leader: new, .. } => leader = new,
+                        SessionEvent::QueueGone { .. } | SessionEvent::QueueCrashed { .. } => return None,
+                        SessionEvent::Close { .. } => return None,
+                        // This session belongs to no user or vhost, and has no channels for direct replies.
+                        _ => continue,
+                    },
                 }
+                // Ignore a failed send: the commands are resent every `RESEND_INTERVAL`.
+                let _ = batches.iter().try_for_each(|batch| directory.send(group, &leader, batch.clone()));
             }
-            SessionEvent::Leader { leader, .. } => {
-                if let Some((_, _, known)) = &mut self.asked {
-                    *known = leader;
-                }
-                self.send();
-            }
-            // Deleting a user or vhost does not affect this session, which belongs to neither.
-            SessionEvent::Deleted(_) => {}
-            SessionEvent::QueueGone { .. } | SessionEvent::QueueCrashed { .. } | SessionEvent::Close { .. } => {
-                ctx.stop()
-            }
-            // Direct reply-to events are ignored: this session has no channels.
-            SessionEvent::Reply(_) | SessionEvent::ReplyQueueStatus { .. } => {}
-        }
-    }
+        };
+        let answer = timeout(within, answer).await;
+        directory.end_session_in(group, session);
+        directory.close_session(session);
+        answer.ok()?
+    });
+    task.await.ok()?
 }

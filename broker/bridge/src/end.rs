@@ -74,7 +74,7 @@ impl<'a> Dial<'a> {
         let tenant = self.user.map(|name| Tenant { name, loopback_users: &shared.limits.loopback_users });
         if !uri.host.is_empty() {
             let permit = self.context.socket_permit(self.vhost)?;
-            let connection = dial(uri, &self.context.tls, self.name, tenant).await?;
+            let connection = Box::pin(dial(uri, &self.context.tls, self.name, tenant)).await?;
             return Ok(Side::Remote(Remote::start(connection, shared.limits.message_size_max, permit)));
         }
         let mut user = self.user.cloned();

@@ -1,9 +1,8 @@
 //! The session in which the HTTP API executes a user's requests, and the checks that a protocol's encoding would make.
 
-use bytes::Bytes;
 use warren_core::message::Invalid;
-use warren_core::model::{Properties, ShortStr, Table};
-use warren_runtime::internal::{self, Client};
+use warren_core::model::{ShortStr, Table};
+use warren_runtime::internal::Client;
 use warren_runtime::listener::InternalSessions;
 use warren_runtime::session::{Limits, Reason, Refusal};
 
@@ -12,50 +11,14 @@ use super::request::Call;
 /// The bytes that precede a message's properties in the frame that an AMQP consumer gets.
 const PROPERTIES_OFFSET: usize = 12;
 
-/// A message from a get or from a delivery.
-#[derive(Debug)]
-pub(super) struct Received {
-    pub(super) delivery_tag: u64,
-    pub(super) redelivered: bool,
-    pub(super) exchange: String,
-    pub(super) routing_key: String,
-    /// The number of ready messages left in the queue.
-    pub(super) message_count: u64,
-    pub(super) properties: Properties,
-    pub(super) body: Bytes,
-    /// The message as its queue stores it: a publish payload.
-    pub(super) stored: Bytes,
-}
-
-impl Received {
-    pub(super) fn decode(received: &internal::Received) -> Result<Self, Refusal> {
-        let content = received.content();
-        let properties = content.decoded_properties();
-        Ok(Self {
-            delivery_tag: received.delivery_tag,
-            redelivered: received.delivery.redelivered,
-            exchange: String::from_utf8_lossy(content.exchange).into_owned(),
-            routing_key: String::from_utf8_lossy(content.routing_key).into_owned(),
-            message_count: received.message_count,
-            properties: properties.ok_or_else(|| unavailable("a message cannot be read"))?,
-            body: content.body(),
-            stored: received.delivery.payload.clone(),
-        })
-    }
-}
-
 /// Opens a session of the requesting user.
 pub(super) async fn open(internal_sessions: &InternalSessions, call: &Call, vhost: &str) -> Result<Client, Refusal> {
     let login = call.login.as_ref();
     let login = login.ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
-    let permit = internal_sessions.admit().await;
-    let permit = permit.map_err(|error| unavailable(format!("the node does not serve clients: {error}")))?;
+    let closed = |error| Refusal::new(Reason::InternalError, format!("the node does not serve clients: {error}"));
+    let permit = internal_sessions.admit().await.map_err(closed)?;
     let user = (Some(login.user.name.clone()), call.peer);
     Client::open(internal_sessions.shared(), user, vhost, Some(permit)).await
-}
-
-fn unavailable(text: impl Into<String>) -> Refusal {
-    Refusal::new(Reason::InternalError, text)
 }
 
 /// Converts a name or property to a short string, or refuses it if it is too long to be stored.

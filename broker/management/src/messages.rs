@@ -6,9 +6,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde_json::{Value, json};
+use warren_admin::browse::Contents;
 use warren_admin::definitions::arguments::{from_json, properties_to_json};
 use warren_admin::sections;
-use warren_core::model::{Properties, ShortStr};
+use warren_core::model::Properties;
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::budget::{HeldMemory, NodeMemory};
 use warren_runtime::internal::Outgoing;
@@ -17,7 +18,7 @@ use warren_runtime::session::{Confirm, Reason, Refusal, Tags};
 use super::Api;
 use super::answer::{Answer, Answered};
 use super::body::{CHUNK_LEN, ChunkSink};
-use super::client::{Received, check_encoded_len, short};
+use super::client::{check_encoded_len, short};
 use super::request::{Call, Fields};
 
 /// How many messages one request may get. All of them stay in memory until the response is written.
@@ -84,21 +85,15 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
 }
 
 fn properties(fields: &Fields) -> Result<Properties, Answer> {
-    let text = |key: &str| -> Result<Option<ShortStr>, Answer> {
-        match fields.get(key) {
-            None => Ok(None),
-            Some(Value::String(text)) => Ok(Some(short(text)?)),
-            Some(other) => Err(Answer::bad_request(format!("{key} must be a string, not {other}"))),
-        }
+    let text = |key: &str| match fields.get(key) {
+        None => Ok(None),
+        Some(Value::String(text)) => Ok(Some(short(text)?)),
+        Some(other) => Err(Answer::bad_request(format!("{key} must be a string, not {other}"))),
     };
-    let number = |key: &str, max: u64| -> Result<Option<u64>, Answer> {
-        match fields.get(key) {
-            None => Ok(None),
-            Some(value) => match value.as_u64().filter(|number| *number <= max) {
-                Some(number) => Ok(Some(number)),
-                None => Err(Answer::bad_request(format!("{key} must be an integer from 0 to {max}, not {value}"))),
-            },
-        }
+    let number = |key: &str, max: u64| match fields.get(key) {
+        None => Ok(None),
+        Some(value) if value.as_u64().is_some_and(|number| number <= max) => Ok(value.as_u64()),
+        Some(other) => Err(Answer::bad_request(format!("{key} must be an integer from 0 to {max}, not {other}"))),
     };
     let octet =
         |key: &str| number(key, u8::MAX.into()).map(|number| number.and_then(|number| u8::try_from(number).ok()));
@@ -124,46 +119,21 @@ fn properties(fields: &Fields) -> Result<Properties, Answer> {
     })
 }
 
-/// How fetched messages are settled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AckMode {
-    /// The messages are requeued without counting as failed deliveries.
-    Return,
-    Forget,
-    /// The messages are requeued as failed deliveries.
-    Fail,
-    /// The messages are dead-lettered.
-    Discard,
-}
-
-impl AckMode {
-    /// Parses `ackmode`, or the flag `requeue` that many older scripts send instead.
-    fn of(fields: &Fields) -> Result<Self, Answer> {
-        match fields.text("ackmode")? {
-            "ack_requeue_true" => Ok(Self::Return),
-            "ack_requeue_false" => Ok(Self::Forget),
-            "reject_requeue_true" => Ok(Self::Fail),
-            "reject_requeue_false" => Ok(Self::Discard),
-            "" if fields.get("requeue").is_some() => {
-                let returns = fields.flag("requeue")?;
-                Ok(if returns { Self::Return } else { Self::Forget })
-            }
-            "" => Err(Answer::bad_request("ackmode must not be empty")),
-            other => Err(Answer::bad_request(format!(
-                "Invalid ackmode value: {other}. Valid values are: ack_requeue_true, ack_requeue_false, \
-                 reject_requeue_true, reject_requeue_false"
-            ))),
-        }
-    }
-
-    /// The settlement to send for fetched messages; `None` if the queue removes each message as it is fetched.
-    fn settlement(self) -> Option<Settlement> {
-        match self {
-            Self::Return => Some(Settlement::Release),
-            Self::Forget => None,
-            Self::Fail => Some(Settlement::Reject),
-            Self::Discard => Some(Settlement::Discard),
-        }
+/// How fetched messages are settled; `None` if the queue removes each message as it is fetched. Parses `ackmode`, or the
+/// flag `requeue` that many older scripts send instead.
+fn settlement(fields: &Fields) -> Result<Option<Settlement>, Answer> {
+    match fields.text("ackmode")? {
+        // Unlike a rejection, this does not count as a failed delivery.
+        "ack_requeue_true" => Ok(Some(Settlement::Release)),
+        "ack_requeue_false" => Ok(None),
+        "reject_requeue_true" => Ok(Some(Settlement::Reject)),
+        "reject_requeue_false" => Ok(Some(Settlement::Discard)),
+        "" if fields.get("requeue").is_some() => Ok(fields.flag("requeue")?.then_some(Settlement::Release)),
+        "" => Err(Answer::bad_request("ackmode must not be empty")),
+        other => Err(Answer::bad_request(format!(
+            "Invalid ackmode value: {other}. Valid values are: ack_requeue_true, ack_requeue_false, \
+             reject_requeue_true, reject_requeue_false"
+        ))),
     }
 }
 
@@ -177,7 +147,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
         Some(_) => fields.need(&["count", "encoding"])?,
         None => fields.need(&["count", "ackmode", "encoding"])?,
     }
-    let ack_mode = AckMode::of(&fields)?;
+    let settlement = settlement(&fields)?;
     let count = fields.integer("count")?.unwrap_or(1).clamp(0, COUNT_MAX);
     let truncate = fields.integer("truncate")?;
     let truncate = truncate.map_or(usize::MAX, |len| usize::try_from(len).unwrap_or(0));
@@ -189,15 +159,18 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
     let mut fetched = Fetched::new(api.internal_sessions.shared().limits.unread.clone());
     for _ in 0..count {
-        let got = client.get(queue, ack_mode == AckMode::Forget).await.map_err(in_full)?;
-        let got = got.as_ref().map(Received::decode).transpose().map_err(in_full)?;
-        let Some(got) = got else { break };
-        fetched.add(&got, is_text, truncate);
+        let Some(got) = client.get(queue, settlement.is_none()).await.map_err(in_full)? else { break };
+        fetched.add(
+            &Contents::of(&got).map_err(in_full)?,
+            (got.delivery.redelivered, got.message_count),
+            is_text,
+            truncate,
+        );
         if fetched.is_full() {
             break;
         }
     }
-    if let Some(outcome) = ack_mode.settlement() {
+    if let Some(outcome) = settlement {
         client.settle(Tags::All, outcome).map_err(in_full)?;
     }
     client.close().await.map_err(in_full)?;
@@ -228,7 +201,7 @@ impl Fetched {
         Self { messages: Vec::new(), len: 0, unread: HeldMemory::new(unread) }
     }
 
-    fn add(&mut self, got: &Received, is_text: bool, truncate: usize) {
+    fn add(&mut self, got: &Contents, (redelivered, message_count): (bool, u64), is_text: bool, truncate: usize) {
         let shown = got.body.slice(..got.body.len().min(truncate));
         let text = std::str::from_utf8(&shown).ok().filter(|_| is_text);
         let (payload, encoding) = match text {
@@ -237,10 +210,10 @@ impl Fetched {
         };
         let mut fields = json!({
             "payload_bytes": got.body.len(),
-            "redelivered": got.redelivered,
+            "redelivered": redelivered,
             "exchange": got.exchange,
             "routing_key": got.routing_key,
-            "message_count": got.message_count,
+            "message_count": message_count,
             "properties": properties_to_json(&got.properties),
         });
         if let Some(sections) = sections::to_json(&got.stored, truncate) {
@@ -276,10 +249,7 @@ impl Fetched {
                 if rest.is_empty() {
                     break;
                 }
-                let mut end = rest.len().min(CHUNK_LEN);
-                while !rest.is_char_boundary(end) {
-                    end -= 1;
-                }
+                let end = rest.floor_char_boundary(CHUNK_LEN);
                 let quoted = Value::from(&rest[..end]).to_string();
                 text.push_str(&quoted[1..quoted.len() - 1]);
                 rest = &rest[end..];
@@ -301,16 +271,13 @@ mod tests {
     use super::*;
     use crate::body::{Body, run_until_first_chunk};
 
-    fn received(header: &str, body: &str) -> Received {
+    fn received(header: &str, body: &str) -> Contents {
         let mut headers = Table::new();
         headers.insert("a", header.to_owned());
-        Received {
+        Contents {
             stored: bytes::Bytes::new(),
-            delivery_tag: 1,
-            redelivered: false,
             exchange: String::new(),
             routing_key: "k".to_owned(),
-            message_count: 0,
             properties: Properties { headers: Some(headers), ..Properties::default() },
             body: Bytes::copy_from_slice(body.as_bytes()),
         }
@@ -321,10 +288,10 @@ mod tests {
         let (node, got) = (NodeMemory::new(1 << 20), received(&"x".repeat(100_000), ""));
         let (mut first, mut second) = (Fetched::new(node.clone()), Fetched::new(node));
         for _ in 0..5 {
-            first.add(&got, true, usize::MAX);
+            first.add(&got, (false, 0), true, usize::MAX);
         }
         assert!(first.len > 500_000 && !first.is_full());
-        second.add(&got, true, usize::MAX);
+        second.add(&got, (false, 0), true, usize::MAX);
         assert!(first.is_full() && second.is_full());
         drop(first);
         assert!(!second.is_full());
@@ -335,7 +302,7 @@ mod tests {
         let payloads = ["\0\"€".repeat(200_000), String::new()];
         let mut fetched = Fetched::new(NodeMemory::new(1 << 30));
         for payload in &payloads {
-            fetched.add(&received("b", payload), true, usize::MAX);
+            fetched.add(&received("b", payload), (false, 0), true, usize::MAX);
         }
         let outlet = ChunkSink::default();
         let sink = outlet.clone();

@@ -8,7 +8,6 @@
 //! The owner starts a request in the [`State`] and waits there for the result. The [`task`] does the IO. It outlives the
 //! owner, so the session ends in order even if an HTTP client disconnects.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use warren_core::metadata::Kind;
-use warren_core::model::{ShortStr, Table};
+use warren_core::model::ShortStr;
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::queue::BridgeNote;
@@ -92,38 +91,6 @@ pub enum Queues {
     /// These are left out, and reported as full.
     Except(Vec<u64>),
     Only(u64),
-}
-
-/// What a publisher keeps for each message until its confirm.
-#[derive(Debug)]
-pub struct Unconfirmed<T> {
-    by_number: BTreeMap<u64, T>,
-    published: u64,
-}
-
-impl<T> Default for Unconfirmed<T> {
-    fn default() -> Self {
-        Self { by_number: BTreeMap::new(), published: 0 }
-    }
-}
-
-impl<T> Unconfirmed<T> {
-    /// Must follow each publish of the channel.
-    pub fn push(&mut self, kept: T) {
-        self.published += 1;
-        self.by_number.insert(self.published, kept);
-    }
-
-    /// Removes what a confirm for this sequence number covers, the oldest first.
-    pub fn take(&mut self, number: u64, multiple: bool) -> impl Iterator<Item = T> {
-        let first = if multiple { 0 } else { number };
-        self.by_number.extract_if(first..=number, |_, _| true).map(|(_, kept)| kept)
-    }
-
-    /// The oldest first.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &T> {
-        self.by_number.values()
-    }
 }
 
 impl Client {
@@ -215,21 +182,10 @@ impl Client {
         self.wait(State::take_confirm).await
     }
 
-    /// The next confirm, if it has arrived.
-    pub fn try_confirm(&mut self) -> Result<Option<Confirm>, Refusal> {
-        self.handle.with(State::take_confirm)
-    }
-
-    /// Starts the session's only consumer. Its messages have to be settled. Whatever its prefetch limit, the queue sends
-    /// more only as they are taken.
-    pub async fn consume(
-        &mut self,
-        queue: &str,
-        tag: &str,
-        options: (u16, Table),
-        is_mover: bool,
-    ) -> Result<(), Refusal> {
-        self.update(|state| state.consume(queue, tag, options, is_mover, None))?;
+    /// Starts the session's only consumer, which moves messages and has to settle them. It has no prefetch limit, but
+    /// the queue sends more only as they are taken.
+    pub async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
+        self.update(|state| state.consume(queue, tag, Default::default(), true, None))?;
         self.wait(State::take_reply).await?.map(drop)
     }
 

@@ -13,25 +13,24 @@
 //!
 //! The copy is the message as it was first published, with its deaths: see [`Revived`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
 use serde_json::{Map, Value, json};
 use tokio::time::{Duration, Instant, sleep_until, timeout};
 use warren_admin::browse::{Contents, check_search, words};
-use warren_admin_api::{Origin, ReplayRow, ReplayState, Scan};
+use warren_admin_api::{ReplayRow, ReplayState, Scan};
 use warren_core::metadata::Access;
 use warren_core::name::UserName;
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::clock;
 use warren_runtime::contain::contain_future;
-use warren_runtime::internal::{Client, Unconfirmed};
+use warren_runtime::internal::{Client, State};
 use warren_runtime::queue::Revived;
 use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
 
 use crate::access::{is_administrator, may_see, user_of};
 use crate::answer::{Answer, Answered};
-use crate::client::Received;
 use crate::permits::Permits;
 use crate::request::{Call, Fields};
 use crate::{Api, queues};
@@ -80,30 +79,16 @@ struct Plan {
 impl Plan {
     fn read(fields: &Fields) -> Result<Self, Answer> {
         let natural = |key: &str| match fields.integer(key)? {
-            None => Ok(None),
-            Some(number) => match u64::try_from(number) {
-                Ok(number) if number > 0 => Ok(Some(number)),
-                _ => Err(Answer::bad_request(format!("{key} must be positive, not {number}"))),
-            },
+            Some(number @ ..=0) => Err(Answer::bad_request(format!("{key} must be positive, not {number}"))),
+            number => Ok(number.map(i64::unsigned_abs)),
         };
-        let origin = match fields.get("origin") {
-            None => None,
-            Some(value) => {
-                let read = serde_json::from_value::<Origin>(value.clone());
-                Some(read.map_err(|error| Answer::bad_request(format!("origin: {error}")))?)
-            }
-        };
+        let origin = fields.get("origin").cloned().map(serde_json::from_value).transpose();
+        let origin = origin.map_err(|error| Answer::bad_request(format!("origin: {error}")))?;
         let scan = Scan { search: check_search(fields.text("search")?)?.to_owned(), origin, ..Scan::default() };
-        let chosen = match fields.get("digests") {
-            None => None,
-            Some(_) => {
-                let mut chosen = HashMap::new();
-                for digest in fields.list("digests")? {
-                    *chosen.entry(digest).or_default() += 1;
-                }
-                Some(chosen)
-            }
-        };
+        let mut chosen = fields.get("digests").map(|_| HashMap::new());
+        if let Some(chosen) = &mut chosen {
+            fields.list("digests")?.into_iter().for_each(|digest| *chosen.entry(digest).or_default() += 1);
+        }
         let target = match fields.text("to")? {
             "origin" => Target::Origin,
             "queue" => {
@@ -111,10 +96,7 @@ impl Plan {
                 Target::Queue(fields.text("queue")?.to_owned())
             }
             "nowhere" => Target::Nowhere,
-            other => {
-                let text = format!("to must be origin, queue or nowhere, not '{other}'");
-                return Err(Answer::bad_request(text));
-            }
+            other => return Err(Answer::bad_request(format!("to must be origin, queue or nowhere, not '{other}'"))),
         };
         let per_second = natural("per_second")?;
         Ok(Self {
@@ -128,43 +110,16 @@ impl Plan {
     }
 
     /// Whether to move this message. If it was selected by digest, decrements that digest's count.
-    fn takes(&mut self, got: &Received) -> bool {
-        let contents = Contents {
-            exchange: &got.exchange,
-            routing_key: &got.routing_key,
-            properties: &got.properties,
-            body: &got.body,
-            stored: &got.stored,
+    fn takes(&mut self, contents: &Contents) -> bool {
+        let take = |chosen: &mut HashMap<String, u64>| {
+            chosen.get_mut(&contents.digest()).filter(|left| **left > 0).map(|left| *left -= 1).is_some()
         };
-        if !contents.is_meant(&self.scan, &self.words) {
-            return false;
-        }
-        let Some(chosen) = &mut self.chosen else { return true };
-        match chosen.get_mut(&contents.digest()) {
-            Some(left) if *left > 0 => {
-                *left -= 1;
-                true
-            }
-            _ => false,
-        }
+        contents.is_meant(&self.scan, &self.words) && self.chosen.as_mut().is_none_or(take)
     }
 
     /// Whether the limit is reached or all selected messages have been found.
     fn is_done(&self) -> bool {
         self.limit == 0 || self.chosen.as_ref().is_some_and(|chosen| chosen.values().all(|left| *left == 0))
-    }
-
-    /// The message's target queue, or empty if it has none.
-    fn queue_for(&self, got: &Received) -> String {
-        match &self.target {
-            Target::Nowhere => String::new(),
-            Target::Queue(name) => name.clone(),
-            Target::Origin => {
-                let headers = got.properties.headers.as_ref();
-                let queue = headers.and_then(|headers| headers.get("x-first-death-queue")?.as_str());
-                queue.unwrap_or_default().to_owned()
-            }
-        }
     }
 }
 
@@ -207,13 +162,13 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     let permit = timeout(START_TIMEOUT, api.replays.acquire(user, 1)).await;
     let permit = permit.map_err(|_| Answer::unavailable("too many replays are running"))?;
     let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
-    let mut client = api.client(&call, &vhost).await?;
-    let counts = client.ask(|session, channel| session.inspect_queue(channel, queue.name.clone(), true));
+    let mut source = api.client(&call, &vhost).await?;
+    let counts = source.ask(|session, channel| session.inspect_queue(channel, queue.name.clone(), true));
     let session::Answer::Queue { ready, .. } = counts.await? else {
         return Err(Answer::unavailable("the queue did not answer"));
     };
     let target = api.client(&call, &vhost).await?;
-    client.consume(&name, CONSUMER_TAG, Default::default(), true).await?;
+    source.consume(&name, CONSUMER_TAG).await?;
     let row = ReplayRow {
         id: rand::random::<u32>(),
         node: api.admin.own_name().to_owned(),
@@ -232,24 +187,8 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     let id = row.id;
     api.admin.add_replay(row.clone());
     actix_rt::spawn(async move {
-        let mut replay = Replay {
-            api: api.clone(),
-            plan,
-            row,
-            noted: Instant::now(),
-            source: client,
-            target,
-            unconfirmed: Unconfirmed::default(),
-            kept: 0,
-        };
-        let outcome = match contain_future(replay.run()).await {
-            Ok(outcome) => outcome.map_err(|refusal| refusal.text),
-            Err(panic) => {
-                tracing::error!(%panic, "a replay has crashed");
-                Err(format!("The replay has crashed: {panic}"))
-            }
-        };
-        let row = replay.end(outcome).await;
+        let replay = Replay { api: api.clone(), plan, row, source, target, unconfirmed: BTreeMap::new(), copies: 0 };
+        let row = replay.run().await;
         drop(permit);
         api.admin.note_replay(&row);
         api.invalidate_caches().await;
@@ -261,45 +200,53 @@ struct Replay {
     api: Rc<Api>,
     plan: Plan,
     row: ReplayRow,
-    noted: Instant,
     /// The consuming session. It is read only while the confirm window has room, so the backlog stays in the queue.
     source: Client,
     target: Client,
-    /// The delivery tag of the original of each unconfirmed copy.
-    unconfirmed: Unconfirmed<u64>,
-    /// The number of skipped messages. They stay unacked until the replay ends.
-    kept: u64,
+    /// The delivery tag of the original of each unconfirmed copy, by the copy's sequence number.
+    unconfirmed: BTreeMap<u64, u64>,
+    copies: u64,
 }
 
 impl Replay {
-    async fn run(&mut self) -> Result<(), Refusal> {
-        let mut outcome = self.move_messages().await;
-        // Also after an error: a copy that is confirmed now would be a duplicate if its original were requeued.
-        while self.unconfirmed.iter().len() > 0 {
-            let confirm = self.target.confirm().await;
-            let confirm = confirm.map_err(|refusal| outcome.clone().err().unwrap_or(refusal))?;
-            let settled = self.settle(confirm);
-            outcome = outcome.and(settled);
+    /// Returns the final progress report.
+    async fn run(mut self) -> ReplayRow {
+        let work = async {
+            let outcome = self.move_messages().await;
+            // Also after an error: a copy that is confirmed now would be a duplicate if its original were requeued.
+            let settled = self.settle_confirmed(0).await;
+            outcome.and_then(|state| settled.map(|()| state))
+        };
+        match contain_future(work).await {
+            Ok(Ok(state)) => self.row.state = state,
+            Ok(Err(refusal)) => (self.row.state, self.row.reason) = (ReplayState::Failed, refusal.text),
+            Err(panic) => {
+                tracing::error!(%panic, "a replay has crashed");
+                (self.row.state, self.row.reason) = (ReplayState::Failed, format!("The replay has crashed: {panic}"));
+            }
         }
-        outcome
+        // The messages that were not moved must not count as failed deliveries, or repeated replays would push them
+        // over the queue's delivery limit. If this call fails, the session has ended and the queue requeues them
+        // itself.
+        drop(self.source.requeue_and_close().await);
+        self.row
     }
 
-    async fn move_messages(&mut self) -> Result<(), Refusal> {
-        let mut next = Instant::now();
+    async fn move_messages(&mut self) -> Result<ReplayState, Refusal> {
+        let (mut next, mut noted) = (Instant::now(), Instant::now());
         while self.row.looked_at < self.row.total && !self.plan.is_done() {
-            if self.kept == KEPT_MAX {
+            let skipped = self.row.looked_at - self.row.moved - self.unconfirmed.len() as u64;
+            if skipped == KEPT_MAX {
                 self.row.reason = format!("A replay skips at most {KEPT_MAX} messages");
-                self.row.state = ReplayState::Stopped;
-                break;
+                return Ok(ReplayState::Stopped);
             }
             let Some(got) = self.source.delivery(IDLE).await? else {
                 self.row.reason = "The queue delivered no more messages".to_owned();
-                self.row.state = ReplayState::Stopped;
-                break;
+                return Ok(ReplayState::Stopped);
             };
-            let got = Received::decode(&got)?;
+            let contents = Contents::of(&got)?;
             self.row.looked_at += 1;
-            if self.plan.takes(&got) {
+            if self.plan.takes(&contents) {
                 if let Some(pace) = self.plan.pace {
                     sleep_until(next).await;
                     // At high rates the timer's resolution is coarser than `pace`, so let the replay make up for a
@@ -307,87 +254,71 @@ impl Replay {
                     next = (next + pace).max(Instant::now() - CATCH_UP);
                 }
                 self.plan.limit -= 1;
-                self.pass_on(got).await?;
-            } else {
-                self.kept += 1;
+                self.pass_on(got.delivery_tag, &contents).await?;
             }
-            self.settle_confirmed().await?;
-            if self.noted.elapsed() > PROGRESS {
-                self.noted = Instant::now();
+            self.settle_confirmed(UNCONFIRMED_MAX - 1).await?;
+            if noted.elapsed() > PROGRESS {
+                noted = Instant::now();
                 if !self.api.admin.note_replay(&self.row) {
-                    self.row.state = ReplayState::Stopped;
-                    break;
+                    return Ok(ReplayState::Stopped);
                 }
             }
         }
-        Ok(())
+        Ok(ReplayState::Done)
     }
 
-    async fn pass_on(&mut self, got: Received) -> Result<(), Refusal> {
-        let queue = self.plan.queue_for(&got);
-        if self.plan.target == Target::Nowhere {
-            self.row.moved += 1;
-            return self.source.settle(Tags::One(got.delivery_tag), Settlement::Ack);
-        }
-        if self.api.admin.view().queue(&self.row.vhost, &queue).is_none() {
+    async fn pass_on(&mut self, delivery_tag: u64, contents: &Contents) -> Result<(), Refusal> {
+        let queue = match &self.plan.target {
+            Target::Origin => &contents.origin().queue,
+            Target::Queue(name) => name,
+            Target::Nowhere => {
+                self.row.moved += 1;
+                return self.source.settle(Tags::One(delivery_tag), Settlement::Ack);
+            }
+        };
+        if self.api.admin.view().queue(&self.row.vhost, queue).is_none() {
             // The message stays in the source queue.
             self.row.left += 1;
             self.row.reason = match queue.as_str() {
                 "" => "Some messages have no original queue".to_owned(),
                 name => format!("The queue '{name:.255}' does not exist any more"),
             };
-            self.kept += 1;
             return Ok(());
         }
-        let copy = Revived::new(&got.stored, &queue);
+        let copy = Revived::new(&contents.stored, queue);
         let copy = copy.ok_or_else(|| Refusal::new(Reason::InternalError, "A message cannot be read"))?;
-        self.target.put(&queue, copy.as_publish()).await?;
-        self.unconfirmed.push(got.delivery_tag);
+        self.target.put(queue, copy.as_publish()).await?;
+        self.copies += 1;
+        self.unconfirmed.insert(self.copies, delivery_tag);
         Ok(())
     }
 
-    /// Handles the confirms that have arrived, and waits for more until another copy may be sent.
-    async fn settle_confirmed(&mut self) -> Result<(), Refusal> {
-        while let Some(confirm) = self.target.try_confirm()? {
-            self.settle(confirm)?;
-        }
-        while self.unconfirmed.iter().len() >= UNCONFIRMED_MAX {
-            let confirm = self.target.confirm().await?;
-            self.settle(confirm)?;
-        }
-        Ok(())
-    }
-
-    /// Acks the originals of the confirmed copies.
-    fn settle(&mut self, confirm: Confirm) -> Result<(), Refusal> {
-        let safe: Vec<u64> = match confirm {
-            Confirm::Ack { tag, multiple } => self.unconfirmed.take(tag, multiple).collect(),
-            Confirm::Nack { tag, .. } => {
-                self.unconfirmed.take(tag, false).for_each(drop);
-                let text = "The target refuses messages: it may be full";
-                return Err(Refusal::new(Reason::PreconditionFailed, text));
+    /// Acks the originals of the confirmed copies, and waits until at most `unconfirmed_max` copies are left.
+    async fn settle_confirmed(&mut self, unconfirmed_max: usize) -> Result<(), Refusal> {
+        let mut outcome = Ok(());
+        loop {
+            let confirm = match self.target.take(State::take_confirm) {
+                Some(confirm) => Ok(confirm),
+                None if self.unconfirmed.len() > unconfirmed_max => self.target.confirm().await,
+                None => return outcome,
+            };
+            match confirm {
+                Ok(Confirm::Ack { tag, multiple }) => {
+                    for (_, original) in self.unconfirmed.extract_if(if multiple { 0 } else { tag }..=tag, |_, _| true)
+                    {
+                        self.row.moved += 1;
+                        let settled = self.source.settle(Tags::One(original), Settlement::Ack);
+                        outcome = outcome.and(settled);
+                    }
+                }
+                Ok(Confirm::Nack { tag, .. }) => {
+                    self.unconfirmed.remove(&tag);
+                    let full = Refusal::new(Reason::PreconditionFailed, "The target refuses messages: it may be full");
+                    outcome = outcome.and(Err(full));
+                }
+                Err(refusal) => return outcome.and(Err(refusal)),
             }
-        };
-        self.row.moved += safe.len() as u64;
-        for delivery_tag in safe {
-            self.source.settle(Tags::One(delivery_tag), Settlement::Ack)?;
         }
-        Ok(())
-    }
-
-    /// Returns the final progress report.
-    async fn end(mut self, outcome: Result<(), String>) -> ReplayRow {
-        if let Err(reason) = outcome {
-            self.row.reason = reason;
-            self.row.state = ReplayState::Failed;
-        } else if self.row.state == ReplayState::Running {
-            self.row.state = ReplayState::Done;
-        }
-        // The messages that were not moved must not count as failed deliveries, or repeated replays would push them
-        // over the queue's delivery limit. If this call fails, the session has ended and the queue requeues them
-        // itself.
-        drop(self.source.requeue_and_close().await);
-        self.row
     }
 }
 
@@ -434,15 +365,12 @@ mod tests {
         Plan::read(&Fields(fields))
     }
 
-    fn message(body: &'static [u8], queue: &str) -> Received {
+    fn message(body: &'static [u8], queue: &str) -> Contents {
         let mut headers = Table::new();
         headers.insert("x-first-death-queue", warren_core::model::Value::LongStr(queue.to_owned().into()));
-        Received {
-            delivery_tag: 1,
-            redelivered: false,
+        Contents {
             exchange: "e".to_owned(),
             routing_key: "k".to_owned(),
-            message_count: 0,
             properties: Properties { headers: Some(headers), ..Properties::default() },
             body: body.into(),
             stored: bytes::Bytes::new(),
@@ -489,18 +417,11 @@ mod tests {
     #[test]
     fn each_digest_selects_one_of_several_identical_messages() {
         let (one, other) = (message(b"1", "orders"), message(b"2", "orders"));
-        let digest = Contents {
-            exchange: &one.exchange,
-            routing_key: &one.routing_key,
-            properties: &one.properties,
-            body: &one.body,
-            stored: &one.stored,
-        }
-        .digest();
+        let digest = one.digest();
         let mut plan = plan(json!({"to": "origin", "digests": [digest, digest]})).expect("a good order");
         let taken = [&one, &other, &one, &one].map(|got| plan.takes(got));
         assert_eq!(taken, [true, false, true, false]);
         assert!(plan.is_done());
-        assert_eq!(plan.queue_for(&one), "orders");
+        assert_eq!(one.origin().queue, "orders");
     }
 }

@@ -499,8 +499,8 @@ impl<M: Machine> GroupCore<M> {
         }
         let stands = matches!(message.get_msg_type(), MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
         if stands && self.leader() == Some(message.from) {
-            // A leader that campaigns has stepped down. An idle follower does not tick, so its lease would never
-            // expire.
+            // A leader that campaigns has stepped down. An idle follower does not tick, so it would never
+            // time out.
             self.raw.raft.leader_id = raft::INVALID_ID;
             self.restart_election_timer();
         } else if stands && self.raw.raft.state == StateRole::Leader {
@@ -710,7 +710,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Forgets the leader and ends its lease, so that this replica can vote and campaign.
+    /// Forgets the leader as if the election timeout had passed, so that this replica can vote and campaign.
     fn forget_leader(&mut self) {
         self.leader_expiry_ticks = None;
         self.raw.raft.election_elapsed = ELECTION_TICKS;

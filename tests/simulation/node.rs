@@ -36,7 +36,7 @@ use warren_runtime::queue::replica::QueueReplica;
 use warren_runtime::queue::supervisor::{Environment, SupervisedReplica};
 use warren_runtime::queue::transient::{Pool, TransientQueue};
 use warren_runtime::replicas::exchange::ExchangeRoutes;
-use warren_runtime::replicas::metadata::{ExchangeStep, MetadataReplica, Recovery, Round, Setup, Updates};
+use warren_runtime::replicas::metadata::{ExchangeStep, MetadataReplica, Recovery, Rollout, Setup, Updates};
 use warren_runtime::replicas::owner::{Owner, Start};
 use warren_runtime::session::counts::LimitUsage;
 use warren_runtime::session::leaders::Leaders;
@@ -311,8 +311,8 @@ impl NodeProcess {
             io,
             options: group,
         };
-        let round = process.metadata.begin();
-        process.carry_out(round, wall_ms)?;
+        let rollout = process.metadata.begin();
+        process.carry_out(rollout, wall_ms)?;
         Ok(process)
     }
 
@@ -322,13 +322,13 @@ impl NodeProcess {
     }
 
     /// Performs the metadata replica's output until none is left.
-    fn carry_out(&mut self, round: Round, wall_ms: u64) -> Result<(), Error> {
-        let mut next = Some(round);
-        while let Some(round) = next {
-            self.update_exchanges(round.exchanges, round.updates);
-            let decisions = self.metadata.publish(round.applied);
+    fn carry_out(&mut self, rollout: Rollout, wall_ms: u64) -> Result<(), Error> {
+        let mut next = Some(rollout);
+        while let Some(rollout) = next {
+            self.update_exchanges(rollout.exchanges, rollout.updates);
+            let decisions = self.metadata.publish(rollout.applied);
             self.owner.reconcile(decisions);
-            self.metadata.finish_round();
+            self.metadata.finish_rollout();
             next = self.metadata.drive(wall_ms)?;
         }
         Ok(())
@@ -359,7 +359,7 @@ impl NodeProcess {
 
     fn drive(&mut self, wall_ms: u64) -> Result<(), Error> {
         match self.metadata.drive(wall_ms)? {
-            Some(round) => self.carry_out(round, wall_ms),
+            Some(rollout) => self.carry_out(rollout, wall_ms),
             None => Ok(()),
         }
     }

@@ -15,18 +15,18 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 /// A leader releases a cut this long after the last step that it has seen, because the tool must have ended.
-pub const LEASE_MS: u64 = 30_000;
-/// How often the tool renews the leases. It has time to try several nodes.
-pub const RENEW_MS: u64 = LEASE_MS / 10;
+pub const IDLE_TIMEOUT_MS: u64 = 30_000;
+/// How often the tool renews the cuts. It has time to try several nodes.
+pub const RENEW_MS: u64 = IDLE_TIMEOUT_MS / 10;
 /// A backup or a restore fails after this time without progress. By then abandoned cuts have made room.
-pub const PATIENCE_MS: u64 = LEASE_MS + 3 * RENEW_MS;
+pub const PATIENCE_MS: u64 = IDLE_TIMEOUT_MS + 3 * RENEW_MS;
 /// The most cuts of one queue. Each adds to its snapshots, but a backup should not wait for an abandoned one.
 pub const CUTS_MAX: usize = 4;
 /// Clients that keep declaring queues must not hold a backup up. To escape it, a message would have to pass through a new
-/// queue during each of these rounds.
+/// queue after each of these listings.
 const LISTINGS_MAX: u32 = 4;
 
-/// What a backup asks of a queue's leader. Every step renews the lease.
+/// What a backup asks of a queue's leader. Every step renews the cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     Open,
@@ -51,7 +51,7 @@ pub struct Position {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutState {
-    /// The index of the entry that has opened the cut. A late step can open another one after a lease has ended.
+    /// The index of the entry that has opened the cut. A late step can open another one after this one has expired.
     pub opened: u64,
     /// `None` while the cut is open.
     pub messages: Option<u64>,
@@ -122,7 +122,7 @@ pub enum Outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// Another attempt can succeed at once.
-    #[error("has given up its part of the backup: it has lost messages, or has not heard of the backup for {} s", LEASE_MS / 1_000)]
+    #[error("has given up its part of the backup: it has lost messages, or has not heard of the backup for {} s", IDLE_TIMEOUT_MS / 1_000)]
     CutLost(u64),
     #[error("has had no working leader for {} s, or too many other backups are copying it", PATIENCE_MS / 1_000)]
     Stalled(u64),
@@ -140,7 +140,7 @@ pub struct Backup {
     /// The groups in the order of the file, and the position in the first.
     order: VecDeque<u64>,
     position: Position,
-    /// It is sent once. If it is lost, the leases end.
+    /// It is sent once. If it is lost, the cuts expire.
     release: Option<Ask>,
     /// Since when replies have brought nothing, and since when through the present node.
     waiting_since_ms: Option<(u64, u64)>,

@@ -9,9 +9,9 @@
 //! - compacts the replicas' column family, where old snapshots accumulate, if its size has doubled.
 //!
 //! The cost of each step is proportional to the data written or removed since it last ran. The store stays within about
-//! twice the size of its live data, plus a constant. A slow round is followed by a longer pause.
+//! twice the size of its live data, plus a constant. A slow sweep is followed by a longer pause.
 //!
-//! While little is written, as during a disk alarm, rounds come every [`QUIET_PERIOD`] and the constant is small.
+//! While little is written, as during a disk alarm, sweeps come every [`QUIET_PERIOD`] and the constant is small.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,7 +25,7 @@ use super::{Error, entries, number, replicas};
 
 const PERIOD: Duration = Duration::from_secs(10);
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
-/// After a round of upkeep, the thread pauses for at least this many times the round's duration.
+/// After a sweep of upkeep, the thread pauses for at least this many times the sweep's duration.
 const PAUSE_FACTOR: u32 = 10;
 const MIB: u64 = 1 << 20;
 /// In a busy store, fewer bytes than this are not worth reclaiming: RocksDB's own flushes soon do that.
@@ -111,10 +111,10 @@ impl Upkeep {
         }
     }
 
-    /// Runs one round immediately.
+    /// Runs one sweep immediately.
     #[cfg(test)]
-    pub(super) fn round(&self) -> Result<(), rocksdb::Error> {
-        self.shared.round(QUIET_BYTES)
+    pub(super) fn sweep(&self) -> Result<(), rocksdb::Error> {
+        self.shared.sweep(QUIET_BYTES)
     }
 }
 
@@ -133,22 +133,22 @@ impl Drop for Upkeep {
 }
 
 fn run(shared: &Shared) {
-    let (mut last_round, mut pause) = (Instant::now(), Duration::ZERO);
+    let (mut last_sweep, mut pause) = (Instant::now(), Duration::ZERO);
     loop {
         let waited = shared.wake.wait_timeout_while(shared.lock(), QUIET_PERIOD, |tasks| !tasks.stop);
         if waited.unwrap_or_else(PoisonError::into_inner).0.stop {
             return;
         }
         let is_quiet = shared.written.swap(0, Ordering::Relaxed) < QUIET_BYTES;
-        if !is_quiet && last_round.elapsed() < pause.max(PERIOD) {
+        if !is_quiet && last_sweep.elapsed() < pause.max(PERIOD) {
             continue;
         }
         let start = Instant::now();
-        if let Err(error) = shared.round(if is_quiet { QUIET_BYTES } else { RECLAIM_BYTES_MIN }) {
+        if let Err(error) = shared.sweep(if is_quiet { QUIET_BYTES } else { RECLAIM_BYTES_MIN }) {
             // Not fatal: it only means that space is not reclaimed. A broken disk fails the next write, which is fatal.
             tracing::warn!(%error, "the log's upkeep failed");
         }
-        (last_round, pause) = (Instant::now(), start.elapsed() * PAUSE_FACTOR);
+        (last_sweep, pause) = (Instant::now(), start.elapsed() * PAUSE_FACTOR);
     }
 }
 
@@ -158,7 +158,7 @@ impl Shared {
     }
 
     /// Reclaims space, where at least `bytes_min` bytes may come back.
-    fn round(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
+    fn sweep(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
         self.flush_removals(bytes_min)?;
         self.compact_ranges()?;
         self.collect_blob_garbage(bytes_min)?;

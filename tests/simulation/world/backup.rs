@@ -9,7 +9,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::backup::{Action, Ask, Backup, CUTS_MAX, Error, LEASE_MS, Outcome, RENEW_MS, Reply, Step, StepResult};
+use warren_core::backup::{
+    Action, Ask, Backup, CUTS_MAX, Error, IDLE_TIMEOUT_MS, Outcome, RENEW_MS, Reply, Step, StepResult,
+};
 use warren_core::{message, metadata};
 use warren_proto::backup::{Message, Record, record::Kind};
 use warren_runtime::directory::Inbound;
@@ -106,7 +108,7 @@ impl World {
             self.send_step(&late, random);
         }
         if let Err(error) = self.take_reply(&mut tool, random) {
-            // Late and lost steps leave cuts behind, whose leases begin again with each leader.
+            // Late and lost steps leave cuts behind, whose timeouts begin again with each leader.
             let is_full = |group| self.replicas(group).any(|it| it.core().machine().backups().count() == CUTS_MAX);
             let is_crowded_out = matches!(error, Error::Stalled(group) if is_full(group));
             let is_spoiled = self.checker.destroyed.as_ref().is_some_and(|entry| error == Error::CutLost(entry.group));
@@ -137,7 +139,7 @@ impl World {
             Action::Header(counts) => {
                 tool.file.counts = counts.into_iter().collect();
                 if !self.healed && random.chance(100) {
-                    tool.blocked_until_ms = now_ms + LEASE_MS + RENEW_MS;
+                    tool.blocked_until_ms = now_ms + IDLE_TIMEOUT_MS + RENEW_MS;
                 }
             }
             Action::End => {

@@ -349,7 +349,7 @@ impl QueueReplica {
                 .chain(self.placement.next_check_ms())
                 .chain(self.reporter.next_check_ms())
                 .chain(self.reclaim.due_ms())
-                .chain(self.backups.values().map(|backup| backup.lease_end_ms))
+                .chain(self.backups.values().map(|backup| backup.expires_ms))
                 .min();
         let core = self.shell.core_mut();
         let deadline_ms = core.machine().next_deadline();
@@ -369,7 +369,7 @@ impl QueueReplica {
             self.session_checks_ms.retain(|at_ms| *at_ms > now_ms);
             self.check_sessions(None);
         }
-        self.end_backup_leases(now_ms);
+        self.expire_cuts(now_ms);
         self.dead_letters.tick(now_ms);
         self.reclaim.wake(self.shell.core_mut(), now_ms);
         self.drive(now_ms)
@@ -436,7 +436,7 @@ impl QueueReplica {
         let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
         self.utilisation.note(has_waiting_messages, now_ms);
         if self.role == Role::Leader {
-            self.begin_backup_leases(now_ms);
+            self.watch_cuts(now_ms);
             self.report(now_ms);
         }
         self.shell.start_read();

@@ -1,6 +1,6 @@
 //! Samples the messages that arrive at a queue's leader, for the console's live tail.
 //!
-//! Sampling starts with the first read and stops when no read has renewed its lease. It is not replicated and does not affect
+//! Sampling starts with the first read and stops when no read has come for a while. It is not replicated and does not affect
 //! the queue. Messages are sampled on arrival, so one that the queue then rejects, or that a session resends, can appear too.
 
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use warren_core::amqp10::sections::Body;
 use warren_core::queue::machine::{BrowsedMessage, BrowsedPart, MessageState};
 use warren_proto::record::{Format, Stored, publishes};
 
-const LEASE_MS: u64 = 30_000;
+const IDLE_TIMEOUT_MS: u64 = 30_000;
 const SAMPLES_PER_SECOND: usize = 20;
 const SAMPLES_MAX: usize = 2 * SAMPLES_PER_SECOND;
 /// The size limit for a sampled message's body. Longer bodies are truncated.
@@ -22,7 +22,7 @@ pub(super) struct Tail(Option<Box<Sampler>>);
 
 #[derive(Default)]
 struct Sampler {
-    lease_end_ms: u64,
+    expires_ms: u64,
     /// The number of the next sample. It starts at the current time, so numbers keep rising after a leader change.
     next: u64,
     /// The sampled messages, oldest first.
@@ -33,7 +33,7 @@ impl Tail {
     /// Samples the publishes in `batches`, if the queue is being tailed.
     pub(super) fn sample(&mut self, batches: &[u8], now_ms: u64) {
         let Some(sampler) = &mut self.0 else { return };
-        if now_ms > sampler.lease_end_ms {
+        if now_ms > sampler.expires_ms {
             self.0 = None;
             return;
         }
@@ -42,10 +42,10 @@ impl Tail {
         }
     }
 
-    /// Renews the lease, and returns the samples from number `from` on and the number to ask for next.
+    /// Restarts the idle timeout, and returns the samples from number `from` on and the number to ask for next.
     pub(super) fn read(&mut self, from: u64, now_ms: u64) -> BrowsedPart {
         let sampler = self.0.get_or_insert_with(|| Box::new(Sampler { next: now_ms, ..Sampler::default() }));
-        sampler.lease_end_ms = now_ms + LEASE_MS;
+        sampler.expires_ms = now_ms + IDLE_TIMEOUT_MS;
         let new = sampler.samples.iter().filter(|sample| sample.number >= from);
         BrowsedPart { messages: new.cloned().collect(), next: Some(sampler.next) }
     }
@@ -111,19 +111,19 @@ mod tests {
         for now_ms in 0..3_000 {
             tail.sample(&batch, now_ms);
         }
-        let sampler = tail.0.expect("the lease has not ended");
+        let sampler = tail.0.expect("the sampler has not expired");
         assert_eq!(sampler.next, 3 * SAMPLES_PER_SECOND as u64);
         assert_eq!(sampler.samples.len(), SAMPLES_MAX);
         assert_eq!(sampler.samples[0].truncated_bytes, 5);
     }
 
     #[test]
-    fn sampling_stops_when_the_lease_ends() {
+    fn sampling_stops_after_the_idle_timeout() {
         let mut tail = Tail::default();
         tail.read(0, 0);
-        tail.sample(&[], LEASE_MS);
+        tail.sample(&[], IDLE_TIMEOUT_MS);
         assert!(tail.0.is_some());
-        tail.sample(&[], LEASE_MS + 1);
+        tail.sample(&[], IDLE_TIMEOUT_MS + 1);
         assert!(tail.0.is_none());
     }
 }

@@ -150,7 +150,7 @@ impl TransientQueue {
             Inbound::Browse { from, answer } => {
                 let mut memory = Memory(&self.machine, &self.entries);
                 drop(answer.send(browse(&mut memory, from)));
-                self.entries.end_round();
+                self.entries.end_turn();
                 return;
             }
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
@@ -297,7 +297,7 @@ impl TransientQueue {
         if !self.outbox.has_unread_get() {
             self.freed.drain(..).for_each(|index| self.entries.remove(index));
         }
-        self.entries.end_round();
+        self.entries.end_turn();
     }
 
     /// Applies the current settings from the metadata.

@@ -15,7 +15,7 @@ use warren_cluster::transport::{Membership, Peer};
 use warren_core::metadata::{Bootstrap, Catalog, Change, Exchange, GROUP, NodeIncarnation, Queue, View};
 
 use super::exchange::ExchangeActor;
-use super::metadata::{ExchangeStep, MetadataReplica, PeerEvent, Recovery, Round, Setup, Updates};
+use super::metadata::{ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, Updates};
 use super::owner::{Owner, OwnerEvent, Start};
 use crate::clock::now_ms;
 use crate::contain::contain;
@@ -194,13 +194,13 @@ impl ReplicasActor {
     }
 
     fn drive(&mut self, ctx: &mut Context<Self>) {
-        let round = match contain(|| self.metadata.drive(now_ms())) {
-            Ok(Ok(round)) => round,
+        let rollout = match contain(|| self.metadata.drive(now_ms())) {
+            Ok(Ok(rollout)) => rollout,
             Ok(Err(error)) => fatal::stop_group(&error),
             Err(panic) => fatal::broken_metadata(self.metadata.core().status().applied, &panic),
         };
-        match round {
-            Some(round) => self.carry_out(round, ctx),
+        match rollout {
+            Some(rollout) => self.carry_out(rollout, ctx),
             // Only now is the catalog published that includes the joining.
             None if self.metadata.has_joined() && !*self.ready.borrow() => {
                 self.client.note_advance(now_ms());
@@ -219,8 +219,8 @@ impl ReplicasActor {
 
     /// Performs the effects of applied entries in order: updates the exchanges, publishes the catalog, then updates the
     /// queues. The actor handles no other message meanwhile.
-    fn carry_out(&mut self, round: Round, ctx: &mut Context<Self>) {
-        let Round { exchanges, updates, applied } = round;
+    fn carry_out(&mut self, rollout: Rollout, ctx: &mut Context<Self>) {
+        let Rollout { exchanges, updates, applied } = rollout;
         for step in exchanges {
             match step {
                 ExchangeStep::Reset => self.exchanges.clear(),
@@ -232,7 +232,7 @@ impl ReplicasActor {
         ctx.wait(join_all(updates).into_actor(self).map(move |_, actor, ctx| {
             let decisions = actor.metadata.publish(applied);
             actor.queues.reconcile(decisions);
-            actor.metadata.finish_round();
+            actor.metadata.finish_rollout();
             actor.check();
             if actor.metadata.is_forgotten() {
                 fatal::forgotten("the metadata say that the node was removed from its cluster");
@@ -277,8 +277,8 @@ impl Actor for ReplicasActor {
             let end = |session| actor.client.ask(Change::SessionEnded { session });
             actor.orphans.sweep(&catalog, lives, end);
         });
-        let round = self.metadata.begin();
-        self.carry_out(round, ctx);
+        let rollout = self.metadata.begin();
+        self.carry_out(rollout, ctx);
     }
 }
 

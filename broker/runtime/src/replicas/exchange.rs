@@ -243,14 +243,14 @@ mod tests {
             routes.panics.set(panics);
             let actor = ExchangeActor(routes).start();
 
-            let mut round = updates(&mut node, &Change::Bind(binding("a")));
-            round.extend(updates(&mut node, &Change::Bind(binding("b"))));
-            ExchangeActor::apply(actor.clone(), round, Arc::new(node.catalog().clone())).await;
+            let mut batch = updates(&mut node, &Change::Bind(binding("a")));
+            batch.extend(updates(&mut node, &Change::Bind(binding("b"))));
+            ExchangeActor::apply(actor.clone(), batch, Arc::new(node.catalog().clone())).await;
             assert_eq!((routed(&node, "a"), routed(&node, "b")), (expected, expected));
 
             // The next change repairs a failed exchange.
-            let round = updates(&mut node, &Change::Unbind(binding("b")));
-            ExchangeActor::apply(actor.clone(), round, Arc::new(node.catalog().clone())).await;
+            let batch = updates(&mut node, &Change::Unbind(binding("b")));
+            ExchangeActor::apply(actor.clone(), batch, Arc::new(node.catalog().clone())).await;
             assert_eq!((routed(&node, "a"), routed(&node, "b")), (Ok(1), Ok(0)));
             assert_eq!(actor.send(Describe).await.expect("the actor runs").bindings, 1);
         }
@@ -263,8 +263,8 @@ mod tests {
         let exchange = node.catalog().exchange("/", "amq.topic").expect("predeclared").clone();
         let actor = ExchangeActor::start(&actix::Arbiter::current(), exchange.clone());
         for (change, bindings) in [(Change::Bind(binding("a.#")), 1), (Change::Unbind(binding("a.#")), 0)] {
-            let round = updates(&mut node, &change);
-            ExchangeActor::apply(actor.clone(), round, Arc::new(node.catalog().clone())).await;
+            let batch = updates(&mut node, &change);
+            ExchangeActor::apply(actor.clone(), batch, Arc::new(node.catalog().clone())).await;
             let routed = node.catalog().route("/", "amq.topic", &RoutingInput::by_key(&["a.b"])).expect("an exchange");
             assert_eq!(routed.len(), bindings);
             let description = actor.send(Describe).await.expect("the actor runs");

@@ -2,7 +2,7 @@
 //! exchanges and queues this node should have.
 //!
 //! ```text
-//! MetadataClient ─Submit─▶ MetadataReplica ─▶ leader's log ─▶ apply ─▶ Round: exchanges, then the catalog, then queues
+//! MetadataClient ─Submit─▶ MetadataReplica ─▶ leader's log ─▶ apply ─▶ Rollout: exchanges, then the catalog, then queues
 //!                                                                      ─▶ the other nodes' barriers ─▶ answer
 //! ```
 //!
@@ -10,7 +10,7 @@
 //! A request is repeated until it has been applied, so it may be logged twice; the machine skips duplicates.
 //!
 //! No actor and no clock: its shell, `replicas/actor.rs`, feeds it what arrives, tells it the time and carries out its
-//! rounds.
+//! rollouts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -150,7 +150,7 @@ pub enum ExchangeStep {
 /// The work that results from applied entries. The shell first starts and stops exchanges, then sends each its updates,
 /// both in order. Once readers see the updates, it calls [`MetadataReplica::publish`].
 #[must_use]
-pub struct Round {
+pub struct Rollout {
     /// The exchange actors to start and stop.
     pub exchanges: Vec<ExchangeStep>,
     /// Changes of bindings by exchange.
@@ -159,7 +159,7 @@ pub struct Round {
     pub applied: Unpublished,
 }
 
-/// A [`Round`]'s new catalog and its replies to change requests. Both stay invisible until
+/// A [`Rollout`]'s new catalog and its replies to change requests. Both stay invisible until
 /// [`MetadataReplica::publish`].
 #[must_use]
 pub struct Unpublished {
@@ -169,7 +169,7 @@ pub struct Unpublished {
 }
 
 impl Unpublished {
-    /// The catalog after all of the round's updates.
+    /// The catalog after all of the rollout's updates.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
     }
@@ -308,15 +308,15 @@ impl MetadataReplica {
 
     /// Announces this incarnation to the cluster. Returns the work that the shell must do for the stored metadata, such
     /// as starting the exchanges' actors.
-    pub fn begin(&mut self) -> Round {
+    pub fn begin(&mut self) -> Rollout {
         self.shell.detect_unreachable_members();
         if self.shell.core().members() == [self.setup.directory.node()] {
             self.shell.handle(Event::Campaign);
         }
         self.announce();
-        let mut round = self.round();
-        self.restored(&mut round);
-        self.finish(round)
+        let mut rollout = self.rollout();
+        self.restored(&mut rollout);
+        self.finish(rollout)
     }
 
     /// Read access to the Raft group.
@@ -334,9 +334,9 @@ impl MetadataReplica {
         self.shell.core().leader().is_some() && self.unanswered_ticks < REPEAT_TICKS
     }
 
-    /// Proposes pending changes and applies committed entries. The caller must carry out the returned round before it
+    /// Proposes pending changes and applies committed entries. The caller must carry out the returned rollout before it
     /// passes anything else to the replica.
-    pub fn drive(&mut self, now_ms: u64) -> Result<Option<Round>, Error> {
+    pub fn drive(&mut self, now_ms: u64) -> Result<Option<Rollout>, Error> {
         self.send_requests();
         if self.role == Role::Leader && !self.pending.is_empty() {
             match self.shell.propose(&self.pending, now_ms) {
@@ -357,24 +357,24 @@ impl MetadataReplica {
         Ok(self.perform(outputs))
     }
 
-    fn round(&self) -> Round {
-        Round {
+    fn rollout(&self) -> Rollout {
+        Rollout {
             exchanges: Vec::new(),
             updates: Updates::new(),
             applied: Unpublished { catalog: Catalog::default(), index: 0, answers: Vec::new() },
         }
     }
 
-    /// Adds the last applied index, and the catalog at that index, to `round`: the work that results from newly applied
+    /// Adds the last applied index, and the catalog at that index, to `rollout`: the work that results from newly applied
     /// entries.
-    fn finish(&self, mut round: Round) -> Round {
-        round.applied.index = self.shell.core().status().applied;
-        round.applied.catalog = self.shell.core().machine().catalog().clone();
-        round
+    fn finish(&self, mut rollout: Rollout) -> Rollout {
+        rollout.applied.index = self.shell.core().status().applied;
+        rollout.applied.catalog = self.shell.core().machine().catalog().clone();
+        rollout
     }
 
-    fn perform(&mut self, outputs: Vec<Output<Effect>>) -> Option<Round> {
-        let mut round = self.round();
+    fn perform(&mut self, outputs: Vec<Output<Effect>>) -> Option<Rollout> {
+        let mut rollout = self.rollout();
         let mut applied = false;
         for output in outputs {
             match output {
@@ -382,17 +382,17 @@ impl MetadataReplica {
                 Output::Members => {}
                 Output::Restored => {
                     applied = true;
-                    self.restored(&mut round);
+                    self.restored(&mut rollout);
                     self.find_own_incarnation();
                 }
                 Output::Machine(effect) => {
                     applied = true;
-                    self.effect(effect, &mut round);
+                    self.effect(effect, &mut rollout);
                 }
             }
         }
         if applied {
-            return Some(self.finish(round));
+            return Some(self.finish(rollout));
         }
         // Entries without effects also advance the applied index, which other nodes' `Barrier` requests wait for.
         self.published = self.published.max(self.shell.core().status().applied);
@@ -400,8 +400,8 @@ impl MetadataReplica {
         None
     }
 
-    /// Publishes the catalog of a round. Returns the decisions about queues, which the owner of this node's replicas
-    /// must apply before [`MetadataReplica::finish_round`].
+    /// Publishes the catalog of a rollout. Returns the decisions about queues, which the owner of this node's replicas
+    /// must apply before [`MetadataReplica::finish_rollout`].
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
         let Unpublished { catalog, index, answers } = applied;
         self.use_version(catalog.version());
@@ -422,8 +422,8 @@ impl MetadataReplica {
         std::mem::take(&mut self.decisions)
     }
 
-    /// Ends a round after the owner has applied its decisions. [`MetadataReplica::drive`] must follow.
-    pub fn finish_round(&mut self) {
+    /// Ends a rollout after the owner has applied its decisions. [`MetadataReplica::drive`] must follow.
+    pub fn finish_rollout(&mut self) {
         // Every local queue must know its latest placement first: a leader with a stale one would move its group back.
         if self.joined {
             self.setup.directory.caught_up();
@@ -451,25 +451,25 @@ impl MetadataReplica {
         self.requests.remove(&request.id)
     }
 
-    fn effect(&mut self, effect: Effect, round: &mut Round) {
+    fn effect(&mut self, effect: Effect, rollout: &mut Rollout) {
         match effect {
             Effect::Answer { request, outcome } => {
                 if let Some(waiter) = self.take_waiter(request)
                     && let Some(answer) = waiter.answer
                 {
-                    round.applied.answers.push((answer, outcome, waiter.is_topology));
+                    rollout.applied.answers.push((answer, outcome, waiter.is_topology));
                 }
             }
             // Dropping the waiter tells the requester that the change may or may not have taken effect.
             Effect::OutcomeUnknown(request) => drop(self.take_waiter(request)),
-            Effect::ExchangeDeclared(exchange) => round.exchanges.push(ExchangeStep::Begin(exchange)),
-            Effect::ExchangeDeleted(exchange) => round.exchanges.push(ExchangeStep::End(exchange.id)),
+            Effect::ExchangeDeclared(exchange) => rollout.exchanges.push(ExchangeStep::Begin(exchange)),
+            Effect::ExchangeDeleted(exchange) => rollout.exchanges.push(ExchangeStep::End(exchange.id)),
             Effect::Bound { exchange, binding } => {
-                let updates = round.updates.entry(exchange.id).or_default();
+                let updates = rollout.updates.entry(exchange.id).or_default();
                 updates.push(Update::Bound(binding));
             }
             Effect::Unbound { exchange, binding } => {
-                let updates = round.updates.entry(exchange.id).or_default();
+                let updates = rollout.updates.entry(exchange.id).or_default();
                 updates.push(Update::Unbound(binding));
             }
             Effect::QueueDeclared(queue) | Effect::QueuePlaced(queue) => {
@@ -586,17 +586,17 @@ impl MetadataReplica {
 
     /// After a snapshot install, handles the differences between the published and the restored catalog as if they had
     /// come from log entries.
-    fn restored(&mut self, round: &mut Round) {
+    fn restored(&mut self, rollout: &mut Rollout) {
         let catalog = self.shell.core().machine().catalog().clone();
         let mut effects = Vec::new();
         catalog.changes_since(&self.setup.client.view().catalog(), &mut effects);
-        // Discard the work from earlier entries of this round: the differences to the published catalog include it.
-        round.exchanges = vec![ExchangeStep::Reset];
-        round.updates.clear();
+        // Discard the work from earlier entries of this rollout: the differences to the published catalog include it.
+        rollout.exchanges = vec![ExchangeStep::Reset];
+        rollout.updates.clear();
         self.decisions.retain(|decision| matches!(decision, Decision::Joined));
         for effect in effects {
             if !matches!(effect, Effect::ExchangeDeleted(_)) {
-                self.effect(effect, round);
+                self.effect(effect, rollout);
             }
         }
         for (id, node) in catalog.nodes() {

@@ -88,7 +88,7 @@ impl<S: Start> Owner<S> {
         let deleted: BTreeSet<GroupId> = deleted.collect();
         for decision in decisions {
             let event = match decision {
-                // A queue that is declared and deleted in the same round never starts.
+                // A queue that is declared and deleted in the same rollout never starts.
                 Decision::Placed(queue) | Decision::Configured(queue) if deleted.contains(&queue.group) => continue,
                 Decision::Placed(queue) => Event::Placed { stored: self.stored(&queue), queue },
                 Decision::Configured(queue) => Event::Configured(queue),

@@ -120,7 +120,7 @@ fn bodies_count_for_the_limit_of_a_read_and_upkeep_frees_their_space() -> Result
     let store = directory.open()?;
     assert_eq!(LogStore::entries(&store, 1, 1, 0..9, 3 * BODY_LEN)?.len(), 2);
     store.write(&[Write::DropGroup { group: 1 }], false)?;
-    store.upkeep.round().expect("a healthy disk");
+    store.upkeep.sweep().expect("a healthy disk");
     assert_eq!(number(&store.db, store.entries(), "rocksdb.live-blob-file-size"), 0);
     Ok(())
 }

@@ -25,10 +25,10 @@ fn stored(store: &RocksStore) -> u64 {
         .sum()
 }
 
-/// Runs upkeep rounds until at most `most` bytes are stored. RocksDB's automatic compactions run concurrently.
+/// Runs upkeep sweeps until at most `most` bytes are stored. RocksDB's automatic compactions run concurrently.
 fn settles_at(store: &RocksStore, most: u64) {
     for _ in 0..6000 {
-        store.upkeep.round().expect("upkeep");
+        store.upkeep.sweep().expect("upkeep");
         if stored(store) <= most {
             return;
         }
@@ -67,7 +67,7 @@ fn a_dropped_group_gives_its_disk_back() {
 fn a_tombstone_is_not_compacted_before_it_is_written() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    store.upkeep.round().expect("upkeep");
+    store.upkeep.sweep().expect("upkeep");
     let mut removals = Removals::default();
     let _unwritten = store.batch(&[Write::DropGroup { group: 1 }], &mut removals);
     assert_eq!(removals.ranges.len(), 1);
@@ -120,7 +120,7 @@ fn replaced_snapshots_give_their_disk_back() {
         let writes =
             [chunk(0), chunk(1), Write::RemoveSnapshot { group: 1, generation: 1, snapshot_index: snapshot_index - 1 }];
         store.write(&writes, false).expect("a write");
-        store.upkeep.round().expect("upkeep");
+        store.upkeep.sweep().expect("upkeep");
         let size = number(&store.db, store.replicas(), "rocksdb.total-sst-files-size");
         assert!(size < 64 * MIB, "{size} bytes after snapshot {snapshot_index}");
     }

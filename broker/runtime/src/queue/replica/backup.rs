@@ -6,7 +6,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use prost::Message as _;
 use warren_cluster::group::{Error, Role};
-use warren_core::backup::{LEASE_MS, Position, RENEW_MS, Step, StepResult};
+use warren_core::backup::{IDLE_TIMEOUT_MS, Position, RENEW_MS, Step, StepResult};
 use warren_core::queue::machine::CutReader;
 use warren_proto::backup::{Record, record::Kind};
 use warren_proto::queue::{ChangeCut, change_cut::Change};
@@ -20,7 +20,7 @@ use super::{Log, QueueReplica};
 #[derive(Default)]
 pub(super) struct Backup {
     /// When the cut is released, unless another step comes.
-    pub(super) lease_end_ms: u64,
+    pub(super) expires_ms: u64,
     /// The dead letters that were on their way when this leader first saw the cut.
     in_flight: InFlight,
     reader: Option<Box<CutReader>>,
@@ -50,7 +50,7 @@ impl QueueReplica {
             Step::Release => self.change_cut(id, Change::Release),
             Step::Read { .. } | Step::Renew => {}
         }
-        self.begin_backup_leases(now_ms);
+        self.watch_cuts(now_ms);
         let mut answer = StepResult {
             group: self.group(),
             node: self.io.node,
@@ -61,7 +61,7 @@ impl QueueReplica {
             next: None,
         };
         let Some(backup) = self.backups.get_mut(&id) else { return Ok(Served::Done(answer, Bytes::new())) };
-        backup.lease_end_ms = now_ms + LEASE_MS;
+        backup.expires_ms = now_ms + IDLE_TIMEOUT_MS;
         answer.awaits_dead_letters = step == Step::Open && !self.dead_letters.have_arrived(&mut backup.in_flight);
         let Step::Read { from, bytes } = step else { return Ok(Served::Done(answer, Bytes::new())) };
         backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().read_cut(id).map(Box::new));
@@ -98,13 +98,13 @@ impl QueueReplica {
         }
     }
 
-    /// Gives each cut that is new to this leader a whole lease, and forgets the released ones.
-    pub(super) fn begin_backup_leases(&mut self, now_ms: u64) {
+    /// Gives each cut that is new to this leader a whole idle timeout, and forgets the released ones.
+    pub(super) fn watch_cuts(&mut self, now_ms: u64) {
         let machine = self.shell.core().machine();
         self.backups.retain(|id, _| machine.cut(*id).is_some());
         for id in machine.backups() {
             self.backups.entry(id).or_insert_with(|| Backup {
-                lease_end_ms: now_ms + LEASE_MS,
+                expires_ms: now_ms + IDLE_TIMEOUT_MS,
                 in_flight: self.dead_letters.in_flight(),
                 ..Backup::default()
             });
@@ -112,10 +112,10 @@ impl QueueReplica {
     }
 
     /// Releases the cuts of abandoned backups.
-    pub(super) fn end_backup_leases(&mut self, now_ms: u64) {
-        let ended: Vec<_> = self.backups.extract_if(.., |_, backup| backup.lease_end_ms <= now_ms).collect();
-        // A timer that is late shows that this node was frozen or its clock has jumped. Then the lease begins again.
-        for (id, _) in ended.iter().filter(|(_, backup)| now_ms < backup.lease_end_ms + RENEW_MS) {
+    pub(super) fn expire_cuts(&mut self, now_ms: u64) {
+        let ended: Vec<_> = self.backups.extract_if(.., |_, backup| backup.expires_ms <= now_ms).collect();
+        // A timer that is late shows that this node was frozen or its clock has jumped. Then the timeout begins again.
+        for (id, _) in ended.iter().filter(|(_, backup)| now_ms < backup.expires_ms + RENEW_MS) {
             self.change_cut(*id, Change::Release);
         }
     }

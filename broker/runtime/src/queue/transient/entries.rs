@@ -87,7 +87,7 @@ impl Entries {
     }
 
     /// Drops the read cache and frees the file space of removed entries.
-    pub(super) fn end_round(&mut self) {
+    pub(super) fn end_turn(&mut self) {
         self.last_read.get_mut().take();
         if let Some(hole) = self.hole.take() {
             self.pool.files.free(hole);
@@ -165,7 +165,7 @@ impl Drop for Entries {
         for (_, block) in std::mem::take(&mut self.blocks).into_values() {
             self.release(block);
         }
-        self.end_round();
+        self.end_turn();
     }
 }
 

@@ -52,7 +52,7 @@ fn what_does_not_fit_into_memory_is_read_from_a_file() {
         queue.remove(index);
         assert_eq!((queue.entry(index), queue.payload(LogRef { index, offset: 50, len: 1 })), (None, None));
     }
-    queue.end_round();
+    queue.end_turn();
     assert_eq!((queue.memory(), pool.usage()), (0, (0, 0, 0)));
 }
 
@@ -94,7 +94,7 @@ fn a_broadcast_exists_once_in_memory_or_in_a_file_until_its_last_holder_is_gone(
         check(&queues[0], index, &batch(index, LEN, true));
         queues[0].remove(index);
     }
-    queues[0].end_round();
+    queues[0].end_turn();
     queues[0].insert(3, 0, &batch(3, LEN, true));
     assert_eq!(pool.usage(), (LEN, 0, 1));
 }
@@ -148,7 +148,7 @@ proptest! {
                     for (index, entry) in (1..).zip(entries) {
                         check(&queue, index, entry);
                         queue.remove(index);
-                        queue.end_round();
+                        queue.end_turn();
                     }
                 });
             }

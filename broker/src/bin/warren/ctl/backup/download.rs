@@ -105,7 +105,7 @@ impl Job<'_> {
                 if !decode(&record).is_some_and(|kind| progress.count(&kind)) {
                     return Err(not_understood().into());
                 }
-                // On another thread, so that the leases are renewed while a pipe is full.
+                // On another thread, so that the cuts are renewed while a pipe is full.
                 let written = tokio::task::spawn_blocking(move || writer.write(&record).map(|()| writer)).await;
                 writer = written.map_err(io::Error::other).flatten().map_err(|error| self.unwritable(&error))?;
             }
@@ -116,7 +116,7 @@ impl Job<'_> {
     }
 }
 
-/// Renews the leases until a node refuses that.
+/// Renews the cuts until a node refuses that.
 async fn renew(backup: &RefCell<Backup>, mut nodes: Nodes<'_>) -> Failure {
     loop {
         sleep(Duration::from_millis(RENEW_MS)).await;

@@ -268,6 +268,7 @@ impl Liveness {
 
 impl Peer {
     fn change(&mut self, node: NodeId, state: PeerState, out: &mut Vec<Effect>) {
+        assert_eq!(state.incarnation(), self.state.incarnation(), "a verdict is about the latest incarnation");
         if self.state != state {
             self.state = state;
             out.push(Effect::Changed(node, state));

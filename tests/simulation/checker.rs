@@ -73,7 +73,7 @@ pub(crate) struct Checker {
     /// For each read that has left its node, by group, session and number: the latest leader at that time.
     reads: BTreeMap<(GroupId, SessionId, u64), (u64, u64)>,
     pub(crate) answered_reads: u64,
-    is_stream_lost: bool,
+    is_deleting: bool,
     /// The clients whose node was unreachable for a leader during their present connection.
     doubted: BTreeSet<u64>,
     /// The (publisher, queue) pairs that have had no confirm since the faults ended.
@@ -148,9 +148,10 @@ impl Checker {
         self.ended.clear();
     }
 
-    /// Records whether the operator is deleting the stream. That confirms the publishes which only waited for it.
-    pub(crate) fn set_stream_lost(&mut self, is_lost: bool) {
-        if std::mem::replace(&mut self.is_stream_lost, is_lost) || is_lost {
+    /// Records whether the operator is deleting lost queues while each message goes to a queue and to the stream. A
+    /// publish is then confirmed once the other of the two has it.
+    pub(crate) fn set_deleting(&mut self, is_deleting: bool) {
+        if std::mem::replace(&mut self.is_deleting, is_deleting) || is_deleting {
             self.messages.values_mut().for_each(|message| message.pardoned = true);
         }
     }

@@ -21,7 +21,7 @@ use warren_core::metadata::{Catalog, Change, MetadataMachine, Queue, recovered_c
 use warren_runtime::queue::replica::QueueReplica;
 use warren_runtime::replicas::metadata::Recovery;
 
-use super::client::{Purpose, STREAM};
+use super::client::Purpose;
 use super::disk::Store;
 use super::node::NodeProcess;
 use super::world::{Event, World};
@@ -258,7 +258,7 @@ impl World {
             .filter(|queue| queue.is_lost() || self.has_no_usable_replica(queue))
             .map(|queue| queue.group)
             .collect();
-        self.checker.set_stream_lost(catalog.queue("/", STREAM).is_some_and(|stream| lost.contains(&stream.group)));
+        self.checker.set_deleting(self.options.stream && !lost.is_empty());
         for group in &lost {
             self.say(|| format!("group {group} is deleted: nothing is left of it"));
             self.ask(asked, Change::DeleteQueue { group: *group });

@@ -111,7 +111,7 @@ impl World {
             for group in process.left_over() {
                 unrest += &format!("node {id} keeps group {group}, whose queue is no more; ");
             }
-            for (group, replica) in process.replicas() {
+            for (group, replica) in process.replicas().filter(|(group, _)| !self.is_stranded(*id, *group)) {
                 let machine = replica.core().machine();
                 for session in machine.sessions().filter(|session| !self.has_session(*session)) {
                     unrest += &format!("group {group} knows {session:?}, which is no more; ");
@@ -151,7 +151,10 @@ impl World {
                     );
                 }
                 if status.role == warren_cluster::group::Role::Leader
-                    && self.replicas(group).any(|other| other.core().status().applied != top)
+                    && self.nodes.iter().any(|(other, node)| {
+                        let replica = node.process.as_ref().and_then(|process| process.replica(group));
+                        replica.is_some_and(|replica| replica.core().status().applied != top) && !self.is_stranded(*other, group)
+                    })
                 {
                     let peers: Vec<_> = core
                         .members()
@@ -179,6 +182,16 @@ impl World {
         if unrest.is_empty() { self.kept_logs() } else { unrest }
     }
 
+    /// Whether a node's replica is no member, and only waits for the end of a move to the node that is gone for good.
+    fn is_stranded(&self, id: NodeId, group: u64) -> bool {
+        self.replicas(group).any(|replica| {
+            let (core, wanted) = (replica.core(), replica.queue().wanted());
+            core.role() == warren_cluster::group::Role::Leader
+                && self.gone.is_some_and(|gone| wanted.contains(&gone))
+                && ![wanted, core.members(), core.learners()].concat().contains(&id)
+        })
+    }
+
     /// Whether a queue has a consumer of the session with this node, process and key.
     fn is_attached(&self, server: Option<(NodeId, u64, u64)>) -> bool {
         let session = server.and_then(|(id, _, key)| self.nodes[&id].process.as_ref()?.sessions.get(&key));
@@ -195,7 +208,8 @@ impl World {
                 let is_stream = replica.core().machine().stream().is_some();
                 let bytes = if is_stream { 0 } else { node.store.log_bytes(group) };
                 if bytes > IDLE_LOG_BYTES_MAX {
-                    kept += &format!("node {id} keeps {bytes} bytes of log for the empty group {group}; ");
+                    let (counted, status) = (replica.core().uncompacted_bytes(), replica.core().status());
+kept += &format!("node {id} keeps {bytes} bytes of log for the empty group {group}, and counts {counted}: {status:?}; ");
                 }
             }
         }

@@ -368,6 +368,8 @@ impl Pump {
         while self.unacked.len() as u64 > kept
             && let Some((tag, _)) = self.unacked.pop_first()
         {
+            assert!(tag <= self.last_tag, "only a delivered message is acknowledged");
+            assert!(oldest.is_none_or(|oldest| oldest.tag != tag), "an unconfirmed message is not acknowledged");
             match oldest.is_some_and(|oldest| oldest.tag < tag) {
                 true => source.send(Command::Ack(tag, false)),
                 false => through = Some(tag),

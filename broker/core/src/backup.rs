@@ -189,6 +189,7 @@ impl Backup {
     }
 
     fn close(&mut self) -> Action {
+        assert!(self.queues.values().all(|queue| queue.cut.is_some()), "no cut is closed before all are open");
         let close = self.ask(Step::Close, |queue| queue.messages().is_none());
         if !close.groups.is_empty() {
             return Action::Ask(close);
@@ -227,6 +228,7 @@ impl Backup {
 
     /// Takes the groups of the queues to copy, in the order of the file.
     pub fn listed(&mut self, groups: Vec<u64>) {
+        assert_eq!(self.phase, Phase::Listing, "no queue joins a backup after a cut is closed");
         let mut known = std::mem::take(&mut self.queues);
         self.phase = if groups.iter().all(|group| known.contains_key(group)) { Phase::Closing } else { Phase::Opening };
         self.queues = groups.iter().map(|group| (*group, known.remove(group).unwrap_or_default())).collect();

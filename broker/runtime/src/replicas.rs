@@ -226,7 +226,8 @@ impl Replicas {
     fn start(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
         // The stored replica may stem from a later placement than the one that is being replayed.
         let placement_epoch = stored.map_or_else(|| queue.placement_epoch(), |stored| stored.placement_epoch);
-        self.groups.insert(queue.group, State::Running { placement_epoch });
+        let before = self.groups.insert(queue.group, State::Running { placement_epoch });
+        assert!(before.is_none(), "a node has one replica of a group at a time");
         out.push(Effect::Start(queue));
     }
 

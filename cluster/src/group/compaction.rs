@@ -107,6 +107,12 @@ impl<M: Machine> GroupCore<M> {
         self.raw.store().state.retained_bytes + self.log_bytes_since_snapshot
     }
 
+    /// Whether the log has entries that its snapshot covers. [`GroupCore::uncompacted_bytes`] then is an estimate.
+    pub fn has_retained_entries(&self) -> bool {
+        let state = &self.raw.store().state;
+        state.compacted_index < state.snapshot_index
+    }
+
     /// Whether compacted entries that are no longer live wait for the next applied entry to be removed.
     pub fn has_freed_entries(&self) -> bool {
         let compacted = self.raw.store().state.compacted_index;
@@ -148,6 +154,7 @@ impl<M: Machine> GroupCore<M> {
         let (generation, compacted) = (state.generation, state.compacted_index);
         state.freed.clear();
         self.freed.retain(|index| *index <= compacted);
+        assert!(!self.freed.iter().any(|index| self.machine.is_live(*index)), "a live entry is never removed");
         self.freed.sort_unstable();
         let mut ranges = to_ranges(&self.freed);
         self.freed.clear();
@@ -224,9 +231,11 @@ impl<M: Machine> GroupCore<M> {
     /// Installs the staged snapshot that `snapshot` announces.
     pub(super) fn install(&mut self, snapshot: &Snapshot, writes: &mut Vec<Write>) -> Result<(), Error> {
         let metadata = snapshot.get_metadata();
+        assert!(metadata.index >= self.applied, "a snapshot never undoes applied entries");
         let (generation, chunks) = self.staged.take().expect("raft-rs accepts only a snapshot that was staged");
         let view = self.raw.mut_store();
         let old = view.state.clone();
+        assert_ne!(generation, old.generation, "a snapshot is staged beside the log that it replaces");
         let LogSummary { mut terms, .. } = prost::Message::decode(&snapshot.data[..]).unwrap_or_default();
         terms::end_with(&mut terms, metadata.index, metadata.term);
         let state = ReplicaState {
@@ -256,6 +265,8 @@ impl<M: Machine> GroupCore<M> {
         self.applied = metadata.index;
         self.last_change_index = metadata.index;
         self.log_bytes_since_snapshot = 0;
+        // These were entries of the old generation.
+        self.freed.clear();
         writes.push(Write::State { group: self.group, state });
         writes.push(Write::DropGeneration { group: self.group, generation: old.generation });
         Ok(())

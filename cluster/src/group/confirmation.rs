@@ -36,6 +36,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether a majority of the voters has answered this round of the present term.
     pub fn is_confirmed(&self, round: u64) -> bool {
+        assert!(round <= self.confirmations.round, "only a round that has begun can be confirmed");
         let has_answered =
             |voter: &&NodeId| **voter == self.node || self.confirmations.answered.get(voter) >= Some(&round);
         2 * self.members.iter().filter(has_answered).count() > self.members.len()

@@ -32,6 +32,8 @@ impl<M: Machine> GroupCore<M> {
     }
 
     fn poll_raft(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
+        let leads = self.raw.raft.state == StateRole::Leader;
+        assert!(!(leads && self.may_have_lost_log()), "a replica that may have lost its log does not lead");
         self.raw.store().check()?;
         self.send_confirmations(out)?;
         self.poll_reclaim(out);
@@ -73,6 +75,8 @@ impl<M: Machine> GroupCore<M> {
         if let Some(hard_state) = ready.hs() {
             let state = &mut self.raw.mut_store().state;
             assert!(hard_state.term >= state.term, "a replica's term never decreases");
+            let may_vote = hard_state.term > state.term || state.vote == raft::INVALID_ID;
+            assert!(may_vote || hard_state.vote == state.vote, "a replica votes once in a term");
             let vote_changed = state.term != hard_state.term || state.vote != hard_state.vote;
             state.term = hard_state.term;
             state.vote = hard_state.vote;
@@ -85,6 +89,7 @@ impl<M: Machine> GroupCore<M> {
         }
         let entries = self.raw.mut_store().attach_payloads(ready.take_entries());
         if let Some(last) = entries.last() {
+            assert!(entries[0].index > self.applied, "an applied entry is never replaced");
             last_entry = Some(last.index);
             let view = self.raw.mut_store();
             let mut needs_state = false;
@@ -137,6 +142,7 @@ impl<M: Machine> GroupCore<M> {
 
         if let Some(last) = committed.last() {
             let applied = last.index;
+            assert!(applied <= self.raw.raft.raft_log.committed, "only committed entries are applied");
             self.apply(committed, out)?;
             self.raw.advance_apply_to(applied);
             self.compact(out);

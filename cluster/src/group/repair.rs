@@ -305,6 +305,11 @@ impl<M: Machine> GroupCore<M> {
             let copy = self.peers.copy_of(index, term).map(Cure::Copy);
             match copy.or_else(|| self.cure_without_copy(repair, index, fault).filter(|_| !is_blocked)) {
                 Some(Cure::Copy(entry)) => {
+                    assert_eq!(
+                        (entry.index, entry.term),
+                        (index, term),
+                        "index and term identify an entry in all logs"
+                    );
                     self.raw.mut_store().state.has_given_up |= entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST);
                     writes.push(put(entry));
                 }
@@ -406,6 +411,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Makes the log end at `last_index`.
     fn truncate_after(&mut self, last_index: u64, writes: &mut Vec<Write>) -> Result<(), Error> {
+        assert!(last_index >= self.applied, "an applied entry is never truncated");
         let rest = last_index + 1..self.raw.store().stored_last() + 1;
         let state = &mut self.raw.mut_store().state;
         writes.push(Write::Remove { group: self.group, generation: state.generation, ranges: vec![rest] });
@@ -511,6 +517,7 @@ impl<M: Machine> GroupCore<M> {
     ) -> Result<(), Error> {
         let (old, old_last) = (self.raw.store().state.clone(), self.raw.store().stored_last());
         let (index, term) = (log.applied, terms::at(&log.terms, log.applied));
+        assert!(index >= self.applied, "a repair never undoes applied entries");
         let joint = index.max(old.compacted_index);
         let keeps_tail = joint <= old_last && self.term_at(joint) == terms::at(&log.terms, joint);
         let ranges = gaps(1..index.min(old_last) + 1, &self.machine.live());

@@ -217,6 +217,7 @@ impl LogView {
         };
         assert!(first.index > self.state.compacted_index, "an append below the compacted log");
         assert!(first.index <= self.last_index + 1, "an append that leaves a gap");
+        assert_eq!(last.index - first.index + 1, entries.len() as u64, "appended entries are contiguous");
         while self.cache.back().is_some_and(|entry| entry.index >= first.index) {
             if let Some(entry) = self.cache.pop_back() {
                 self.cache_bytes -= entry.data.len();

@@ -350,6 +350,7 @@ impl Bridging<'_> {
             if *pause_until_ms <= self.world.now_ms()
                 && let Some(port::Event::Delivered(message)) = end.next_event()
             {
+                self.world.say(|| format!("the reader of {queue} on node {} gets delivery {}", node, message.tag));
                 got.push((message.body[0], message.is_repeat));
                 end.send(Command::Ack(message.tag, false));
                 if self.world.work.below(50) == 0 {

@@ -469,6 +469,7 @@ impl QueueClient {
         }
         let last = batch.next_seq() - 1;
         let first = last + 1 - u64::from(batch.count());
+        assert!(self.unapplied.back().is_none_or(|before| before.last + 1 == first), "batches have no gaps");
         let bytes = batch.finish();
         self.unapplied_bytes += bytes.len();
         self.unapplied.push_back(SealedBatch { first, last, sealed_ms: now_ms, sends: 0, bytes });
@@ -654,10 +655,8 @@ impl QueueClient {
             }
             self.unapplied.pop_front();
         }
-        assert!(
-            self.unapplied.front().is_none_or(|batch| batch.first <= batch.last),
-            "a batch that is not applied has a command"
-        );
+        assert!(self.applied < self.next_seq, "a queue applies only what the session has sent");
+        assert!(self.sent <= self.unapplied.len() && self.sent_bytes <= self.unapplied_bytes, "sent batches are kept");
     }
 }
 

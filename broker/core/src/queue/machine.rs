@@ -42,6 +42,7 @@ mod details;
 mod disposal;
 mod events;
 mod handover;
+mod invariants;
 mod links;
 mod live_entries;
 mod loss;
@@ -423,6 +424,7 @@ impl QueueMachine {
     /// Accepts any bytes. If a batch cannot be decoded, the machine ignores the rest of the entry, so that all replicas
     /// do the same.
     pub fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
+        let balance = self.balance();
         self.open_entry(meta, payload, out);
         self.apply_batches(meta.index, batches(payload), out);
         self.live_entries.close();
@@ -434,6 +436,7 @@ impl QueueMachine {
         if !self.cuts.is_empty() || !self.cut_changes.is_empty() {
             self.change_cuts(meta.index);
         }
+        self.assert_invariants(balance);
     }
 
     /// Does what precedes an entry's commands: notices a new leader, and lets time pass.

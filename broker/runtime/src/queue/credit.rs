@@ -70,6 +70,7 @@ impl Credit {
 
     /// Records that the batches were proposed as the entry at `index`.
     pub(super) fn proposed(&mut self, entry: &[Bytes], index: u64) {
+        assert!(self.proposed.back().is_none_or(|(last, _)| *last < index), "a leader's entries ascend");
         let ids = entry.iter().filter_map(|batch| id_of(batch));
         self.proposed.extend(ids.map(|id| (index, id)));
     }
@@ -111,6 +112,7 @@ impl Credit {
         self.bytes = self.bytes + after - before;
         self.busy = self.busy + usize::from(after >= BATCH_BYTES_MAX) - usize::from(before >= BATCH_BYTES_MAX);
         if unapplied.batches.is_empty() {
+            assert_eq!(after, 0, "a session without batches uses no credit");
             entry.remove();
         }
         result

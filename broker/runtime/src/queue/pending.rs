@@ -136,6 +136,8 @@ impl PendingBatches {
             entry.extend(self.bulk.pop_front());
             self.bulk_of.pop_front();
         }
+        assert_eq!(self.bulk.len(), self.bulk_of.len(), "each waiting batch has its session");
+        assert!(self.bytes == 0 || !self.is_empty(), "only waiting batches count as bytes");
         self.overdrawn = (overdrawn, throttled_ms.unwrap_or(0));
         entry
     }

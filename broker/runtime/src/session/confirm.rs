@@ -159,6 +159,11 @@ impl Confirms {
         acked.sort_unstable();
         for tag in acked.drain(..) {
             if let Some(slot) = Self::slot(&mut self.slots, self.lowest, tag) {
+                assert_eq!(
+                    *slot,
+                    Slot::Acked,
+                    "a publish is confirmed once, and only after all its queues have answered"
+                );
                 *slot = Slot::Done;
                 out.push(Confirm::Ack { tag, multiple: false });
             }

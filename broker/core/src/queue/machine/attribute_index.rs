@@ -68,7 +68,8 @@ impl AttributeIndex {
         let Some(attributes) = self.all.get(seq) else { return };
         self.ready_size += u64::from(attributes.size);
         if attributes.expires_ms > 0 {
-            self.due.insert((attributes.expires_ms, seq));
+            let is_new = self.due.insert((attributes.expires_ms, seq));
+            assert!(is_new, "message {seq} was ready already");
         }
     }
 
@@ -81,7 +82,8 @@ impl AttributeIndex {
         let Some(attributes) = self.all.get(seq) else { return };
         self.ready_size -= u64::from(attributes.size);
         if attributes.expires_ms > 0 {
-            self.due.remove(&(attributes.expires_ms, seq));
+            let was_due = self.due.remove(&(attributes.expires_ms, seq));
+            assert!(was_due, "message {seq} was not ready");
         }
     }
 

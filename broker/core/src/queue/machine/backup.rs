@@ -214,6 +214,12 @@ impl QueueMachine {
             self.live_entries.add();
             self.totals.published += 1;
             self.totals.dead_lettered += 1;
+            *match reason {
+                Reason::Rejected => &mut self.totals.discarded,
+                Reason::Expired => &mut self.totals.expired,
+                Reason::MaxLen => &mut self.totals.overflowed,
+                Reason::DeliveryLimit => &mut self.totals.over_delivery_limit,
+            } += 1;
             self.dead_letters.push(DeadLetter {
                 log_ref,
                 reason,

@@ -33,6 +33,7 @@ impl QueueMachine {
         }
         for &slot in slots {
             let session = self.sessions.remove(slot);
+            assert_eq!(session.unacked, 0, "a session gives back all its messages before its slot is reused");
             self.session_slots.remove(&session.id);
             if let Some(handover) = &mut self.handover {
                 handover.session_ended(session.id);

@@ -99,6 +99,7 @@ impl QueueMachine {
             self.ready.requeue(seq, message);
             handover.leased.insert(seq, false);
         }
+        assert!(self.handover.is_none(), "there is no lease during a handover, so no second one begins");
         self.consumers.suspend_all();
         self.handover = Some(Box::new(handover));
         self.repeat_handover(out);

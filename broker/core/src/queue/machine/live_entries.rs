@@ -41,11 +41,13 @@ impl LiveEntries {
 
     /// Starts an entry. Messages that are added until [`LiveEntries::close`] belong to it.
     pub(super) fn open(&mut self, index: u64) {
+        assert_eq!(self.open.index, NONE, "an entry is closed before the next one is opened");
         self.open = EntryCount { index, messages: 0 };
         self.had_messages = false;
     }
 
     pub(super) fn add(&mut self) {
+        assert_ne!(self.open.index, NONE, "a message belongs to the entry that is being applied");
         self.open.messages += 1;
         self.had_messages = true;
     }
@@ -113,6 +115,11 @@ impl LiveEntries {
     pub(super) fn restore(&mut self, index: u64, messages: u32) {
         let before = self.counts.get(index).copied().unwrap_or(0);
         self.counts.insert(index, before.saturating_add(messages));
+    }
+
+    /// The number of entries that hold messages.
+    pub(super) fn len(&self) -> usize {
+        self.counts.len()
     }
 
     pub(super) fn is_live(&self, index: u64) -> bool {

@@ -568,6 +568,7 @@ impl QueueMachine {
     }
 
     pub(super) fn add_unacked(&mut self, seq: u64, unacked: Unacked) {
+        assert!(self.stream.is_none(), "a stream's readers hold no messages");
         self.unacked_bytes += u64::from(unacked.log_ref.len);
         self.sessions[unacked.session].unacked += 1;
         let before = self.unacked.len();

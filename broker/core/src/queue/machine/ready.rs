@@ -92,6 +92,7 @@ impl Level {
 
     /// Moves all messages to the sparse part, so that the numbers can go on at `next_seq`.
     fn skip_to(&mut self, next_seq: u64) {
+        assert!(next_seq >= self.next_seq, "message numbers are never reused");
         while let (seq, Some(log_ref)) = (self.dense_first(), self.dense.pop()) {
             self.sparse.insert(seq, Message::new(log_ref));
         }
@@ -275,7 +276,9 @@ impl Ready {
     pub(super) fn requeue(&mut self, seq: u64, message: Message) {
         let level = self.level_mut(seq).expect("a message came from a level");
         assert!(seq < level.dense_first(), "message {seq} was never taken");
+        let before = level.sparse.len();
         level.sparse.insert(seq, message);
+        assert!(level.sparse.len() > before, "message {seq} was ready already");
         self.len += 1;
         self.bytes += u64::from(message.log_ref.len);
     }

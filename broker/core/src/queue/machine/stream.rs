@@ -165,6 +165,7 @@ impl Stream {
     }
 
     pub(super) fn open(&mut self, index: u64) {
+        assert!(self.current.accepted.is_empty(), "the previous entry's messages are in a chunk");
         self.current.index = index;
     }
 

@@ -155,6 +155,7 @@ impl QueueReplica {
             return;
         };
         let (proposals, preview) = (&mut self.proposals, &mut self.early.preview);
+        assert!(!proposals.is_sealed, "nothing is added to a sealed entry");
         let mut to_add = &batches[..];
         if !proposals.has_entry() {
             let meta = self.shell.core_mut().next_meta(now_ms);

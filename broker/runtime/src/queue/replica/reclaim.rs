@@ -53,5 +53,7 @@ impl Reclaim {
 /// Whether the uncompacted log is more than twice as large as the queue's messages and its snapshot. Then taking a
 /// snapshot costs less than it frees, and sending one to a replica that was away costs less than sending that log.
 fn is_mostly_garbage(core: &GroupCore<QueueMachine>) -> bool {
-    core.uncompacted_bytes() > IDLE_LOG_BYTES_MAX + 2 * core.machine().stats().log_bytes()
+    // An estimate may miss one large entry among many small ones, so it does not show that the log is small.
+    let tolerated = if core.has_retained_entries() { 0 } else { IDLE_LOG_BYTES_MAX };
+    core.uncompacted_bytes() > tolerated + 2 * core.machine().stats().log_bytes()
 }

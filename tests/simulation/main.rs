@@ -56,6 +56,8 @@ const KEPT_AS_DRAWN: &[u64] = &[8850, 10898, 14802];
 const KEPT_UNCHANGED: &[u64] = &[658, 1248];
 /// Regression seeds with AMQP 1.0 clients.
 const KEPT_AMQP10: &[u64] = &[4894];
+/// Regression seeds that run exactly as they are drawn.
+const KEPT_PLAIN: &[u64] = &[7_700_018, 7_700_340, 7_700_660, 7_701_203];
 /// Enough seeds for every kind of fault to occur, and few enough for a run that somebody waits for.
 const SEEDS_BY_DEFAULT: u64 = 200;
 /// Number of seeds within which an injected bug must be caught.
@@ -229,7 +231,7 @@ fn one_seed() {
 
 #[test]
 fn regression_seeds_violate_no_invariant() {
-    for seed in KEPT.iter().chain(KEPT_AS_DRAWN).chain(KEPT_UNCHANGED).chain(KEPT_AMQP10) {
+    for seed in KEPT.iter().chain(KEPT_AS_DRAWN).chain(KEPT_UNCHANGED).chain(KEPT_AMQP10).chain(KEPT_PLAIN) {
         let result = simulate(*seed, None, false);
         assert!(result.is_ok(), "seed {seed}: {result:?}\n{}", replay(*seed));
     }

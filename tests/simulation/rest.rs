@@ -153,7 +153,8 @@ impl World {
                 if status.role == warren_cluster::group::Role::Leader
                     && self.nodes.iter().any(|(other, node)| {
                         let replica = node.process.as_ref().and_then(|process| process.replica(group));
-                        replica.is_some_and(|replica| replica.core().status().applied != top) && !self.is_stranded(*other, group)
+                        replica.is_some_and(|replica| replica.core().status().applied != top)
+                            && !self.is_stranded(*other, group)
                     })
                 {
                     let peers: Vec<_> = core
@@ -209,7 +210,9 @@ impl World {
                 let bytes = if is_stream { 0 } else { node.store.log_bytes(group) };
                 if bytes > IDLE_LOG_BYTES_MAX {
                     let (counted, status) = (replica.core().uncompacted_bytes(), replica.core().status());
-kept += &format!("node {id} keeps {bytes} bytes of log for the empty group {group}, and counts {counted}: {status:?}; ");
+                    kept += &format!(
+                        "node {id} keeps {bytes} bytes of log for the empty group {group}, and counts {counted}: {status:?}; "
+                    );
                 }
             }
         }

@@ -64,6 +64,9 @@ impl Scenario {
         // An AMQP 1.0 consumer needs a limit other than 0.
         options.prefetch.push(10);
         if matches!(self, Self::Bridge) {
+            // Once a mailbox has overflowed, a session gets one mailbox of batches through each second, and the phases
+            // have time limits.
+            options.mailbox = options.mailbox.max(16);
             let mut world = World::with_options(Options { publishers: 0, ..options }, seed, mutation, verbose);
             return world.run_bridge().map(|()| world.summary);
         }

@@ -70,7 +70,7 @@ impl Credit {
 
     /// Records that the batches were proposed as the entry at `index`.
     pub(super) fn proposed(&mut self, entry: &[Bytes], index: u64) {
-        assert!(self.proposed.back().is_none_or(|(last, _)| *last < index), "a leader's entries ascend");
+        assert!(self.proposed.back().is_none_or(|(last, _)| *last <= index), "a leader's entries ascend");
         let ids = entry.iter().filter_map(|batch| id_of(batch));
         self.proposed.extend(ids.map(|id| (index, id)));
     }

@@ -16,9 +16,9 @@ use flate2::Compression;
 use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
 use futures_util::future::LocalBoxFuture;
+use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
 use hyper::HeaderMap;
 use hyper::body::{Frame, SizeHint};
-use hyper::header::ACCEPT_ENCODING;
 
 use super::answer::{Answer, Answered};
 use super::permits::Permit;
@@ -45,70 +45,50 @@ impl ChunkSink {
         poll_fn(taken).await;
     }
 
-    fn take(&self) -> Option<Bytes> {
-        self.0.take()
+    /// Runs a handler until it sends a chunk or finishes. Returns the chunk as a response, or else the handler's own
+    /// response, and whether the handler has finished.
+    async fn next(
+        &self,
+        mut handler: Pin<&mut (dyn Future<Output = Answered> + '_)>,
+    ) -> Result<(Answer, bool), Answer> {
+        let next = |context: &mut Context<'_>| match handler.as_mut().poll(context) {
+            Poll::Ready(answered) => Poll::Ready(answered.map(|answer| (answer, true))),
+            Poll::Pending => self.0.take().map_or(Poll::Pending, |piece| Poll::Ready(Ok((Answer::text(piece), false)))),
+        };
+        poll_fn(next).await
     }
 }
 
+/// The chunks of a response. Each is produced when the client has room for it.
+type Chunks = LocalBoxStream<'static, io::Result<Bytes>>;
+
 /// How the `body` of an [`Answer`] relates to the whole document.
-#[derive(Debug)]
 pub(super) enum Rest {
-    /// The body is the first chunk, and more follow.
-    Streamed(Producer),
+    /// The body is the first chunk, and these follow.
+    Streamed(Chunks),
     /// The body is the whole document in gzip format.
     Compressed,
 }
 
-/// A handler that has sent part of its response and produces the rest as the client reads.
-pub(super) struct Producer {
-    handler: Option<LocalBoxFuture<'static, Answered>>,
-    outlet: ChunkSink,
-}
-
-impl fmt::Debug for Producer {
+impl fmt::Debug for Rest {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Producer").finish_non_exhaustive()
-    }
-}
-
-impl Producer {
-    /// The next chunk, or `None` after the last one.
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
-        let Some(handler) = &mut self.handler else {
-            return Poll::Ready(None);
-        };
-        match handler.as_mut().poll(context) {
-            Poll::Ready(answer) => {
-                self.handler = None;
-                let last = answer.map(|answer| answer.body);
-                Poll::Ready(Some(last.map_err(|_| io::Error::other("the handler failed"))))
-            }
-            Poll::Pending => match self.outlet.take() {
-                Some(piece) => Poll::Ready(Some(Ok(piece))),
-                None => Poll::Pending,
-            },
-        }
+        out.debug_struct("Rest").finish_non_exhaustive()
     }
 }
 
 /// Runs a handler until it finishes or sends the first chunk of a streamed response.
-pub(super) async fn run_until_first_chunk(
-    mut handler: LocalBoxFuture<'static, Answered>,
-    outlet: ChunkSink,
-) -> Answered {
-    let begun = poll_fn(|context| match handler.as_mut().poll(context) {
-        Poll::Ready(answer) => Poll::Ready(Err(answer)),
-        Poll::Pending => outlet.take().map_or(Poll::Pending, |piece| Poll::Ready(Ok(piece))),
-    });
-    match begun.await {
-        Err(answer) => answer,
-        Ok(first) => {
-            let mut answer = Answer::text(first);
-            let handler = Some(handler);
-            answer.rest = Some(Rest::Streamed(Producer { handler, outlet }));
-            Ok(answer)
-        }
+pub(super) async fn run_until_first_chunk(mut handler: LocalBoxFuture<'static, Answered>, sink: ChunkSink) -> Answered {
+    let (mut answer, is_last) = sink.next(handler.as_mut()).await?;
+    if !is_last {
+        let rest = stream::try_unfold(Some((handler, sink)), |running| async {
+            let Some((mut handler, sink)) = running else { return Ok(None) };
+            let (piece, is_last) =
+                sink.next(handler.as_mut()).await.map_err(|_| io::Error::other("the handler failed"))?;
+            Ok(Some((piece.body, (!is_last).then_some((handler, sink)))))
+        });
+        answer.rest = Some(Rest::Streamed(rest.boxed_local()));
     }
+    Ok(answer)
 }
 
 /// Runs a handler to completion and returns its document in gzip format. Yields to other requests between chunks.
@@ -117,13 +97,9 @@ pub(super) async fn compress(handler: impl Future<Output = Answered>, outlet: &C
     // The gzip encoder is created only for the first chunk, so that a waiting request holds no encoder memory.
     let mut gzip = None;
     loop {
-        let next = poll_fn(|context| match handler.as_mut().poll(context) {
-            Poll::Ready(answer) => Poll::Ready(answer.map(|answer| (answer.body, true))),
-            Poll::Pending => outlet.take().map_or(Poll::Pending, |piece| Poll::Ready(Ok((piece, false)))),
-        });
-        let (piece, is_last) = next.await?;
+        let (piece, is_last) = outlet.next(handler.as_mut()).await?;
         let gzip = gzip.get_or_insert_with(encoder);
-        gzip.write_all(&piece).expect("it writes to memory");
+        gzip.write_all(&piece.body).expect("it writes to memory");
         if is_last {
             gzip.try_finish().expect("it writes to memory");
             return Ok(Bytes::copy_from_slice(gzip.get_ref()));
@@ -137,31 +113,37 @@ fn encoder() -> GzEncoder<Vec<u8>> {
     GzEncoder::new(Vec::new(), Compression::fast())
 }
 
-/// Decompresses chunk by chunk, for a client that does not accept gzip.
-fn decompress(gzip: Bytes) -> Producer {
-    let outlet = ChunkSink::default();
-    let pieces = outlet.clone();
-    let handler = async move {
-        let mut text = GzDecoder::new(&gzip[..]);
-        loop {
-            let mut piece = Vec::with_capacity(CHUNK_LEN);
-            let read = (&mut text).take(CHUNK_LEN as u64).read_to_end(&mut piece);
-            if read.expect("this process has compressed it") < CHUNK_LEN {
-                return Ok(Answer::text(piece));
-            }
-            pieces.pass_on(piece).await;
-        }
+/// Reads a document chunk by chunk. The chunks are copies: a slice would keep the whole document in memory after the
+/// response's permit is released.
+fn chunks_of(mut document: impl io::Read + 'static) -> Chunks {
+    let next = move || {
+        let mut piece = Vec::new();
+        let read = (&mut document).take(CHUNK_LEN as u64).read_to_end(&mut piece);
+        read.map(|len| (len > 0).then(|| piece.into())).transpose()
     };
-    Producer { handler: Some(Box::pin(handler)), outlet }
+    stream::iter(std::iter::from_fn(next)).boxed_local()
+}
+
+fn gzipped(chunks: Chunks) -> Chunks {
+    let gzipped = stream::try_unfold(Some((chunks, encoder())), |unfinished| async {
+        let Some((mut chunks, mut gzip)) = unfinished else { return Ok(None) };
+        while gzip.get_ref().len() < CHUNK_LEN / 4 {
+            match chunks.try_next().await? {
+                Some(piece) => gzip.write_all(&piece)?,
+                None => return Ok(Some((gzip.finish()?.into(), None))),
+            }
+        }
+        Ok(Some((std::mem::take(gzip.get_mut()).into(), Some((chunks, gzip)))))
+    });
+    gzipped.boxed_local()
 }
 
 /// A response body for hyper.
 pub(super) struct Body {
-    first: Bytes,
-    rest: Option<Producer>,
-    /// The encoder for `first` and `rest`; `None` if they are sent unchanged.
-    gzip: Option<GzEncoder<Vec<u8>>>,
-    is_compressed: bool,
+    chunks: Chunks,
+    /// The number of bytes that are left, if it is known.
+    len: Option<usize>,
+    pub(super) is_compressed: bool,
     /// The semaphore permit that limits concurrent expensive responses, and the deadline for reading this response.
     permit: Option<(Rc<Permit>, Instant)>,
 }
@@ -169,15 +151,16 @@ pub(super) struct Body {
 impl Body {
     /// The body is compressed if it is large enough and the client accepts gzip.
     pub(super) fn new(first: Bytes, rest: Option<Rest>, client: &HeaderMap) -> Self {
-        let pays = rest.is_some() || first.len() >= COMPRESSED_MIN;
-        let is_compressed = pays && accepts_gzip(client);
-        let (first, rest, gzip) = match rest {
-            Some(Rest::Compressed) if is_compressed => (first, None, None),
-            Some(Rest::Compressed) => (Bytes::new(), Some(decompress(first)), None),
-            Some(Rest::Streamed(rest)) => (first, Some(rest), is_compressed.then(encoder)),
-            None => (first, None, is_compressed.then(encoder)),
+        let is_compressed = (rest.is_some() || first.len() >= COMPRESSED_MIN) && accepts_gzip(client);
+        let (len, first) = (first.len(), io::Cursor::new(first));
+        let (chunks, len) = match (rest, is_compressed) {
+            (None, false) | (Some(Rest::Compressed), true) => (chunks_of(first), Some(len)),
+            (None, true) => (gzipped(chunks_of(first)), None),
+            (Some(Rest::Compressed), false) => (chunks_of(GzDecoder::new(first)), None),
+            (Some(Rest::Streamed(rest)), false) => (chunks_of(first).chain(rest).boxed_local(), None),
+            (Some(Rest::Streamed(rest)), true) => (gzipped(chunks_of(first).chain(rest).boxed_local()), None),
         };
-        Self { first, rest, gzip, is_compressed, permit: None }
+        Self { chunks, len, is_compressed, permit: None }
     }
 
     /// Holds `permit` until the last chunk is taken or the connection ends.
@@ -185,36 +168,16 @@ impl Body {
         self.permit = permit.map(|permit| (permit, Instant::now() + READ_TIMEOUT));
         self
     }
+}
 
-    pub(super) fn is_compressed(&self) -> bool {
-        self.is_compressed
-    }
-
-    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
-        if let Some((_, deadline)) = self.permit {
-            if Instant::now() >= deadline {
-                return Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())));
-            }
-            if !self.first.is_empty() {
-                // Copy the chunk: a slice would keep the whole document in memory after the permit is released.
-                let piece = self.first.split_to(CHUNK_LEN.min(self.first.len()));
-                return Poll::Ready(Some(Ok(Bytes::copy_from_slice(&piece))));
-            }
-        }
-        if !self.first.is_empty() {
-            let len = if self.gzip.is_some() { CHUNK_LEN } else { usize::MAX };
-            return Poll::Ready(Some(Ok(self.first.split_to(len.min(self.first.len())))));
-        }
-        let rest = self.rest.as_mut();
-        rest.map_or(Poll::Ready(None), |rest| rest.poll(context))
-    }
+/// The items of a header whose values are comma-separated lists.
+pub(super) fn listed<'a>(headers: &'a HeaderMap, name: &'static str) -> impl Iterator<Item = &'a str> {
+    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
 pub(super) fn accepts_gzip(client: &HeaderMap) -> bool {
-    let codings = client.get_all(ACCEPT_ENCODING).into_iter();
-    let codings = codings.filter_map(|value| value.to_str().ok());
-    let mut codings = codings.flat_map(|value| value.split(','));
-    codings.any(|coding| {
+    listed(client, "accept-encoding").any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
         let weight = weight.trim().trim_start_matches("q=").parse::<f32>();
         name.trim().eq_ignore_ascii_case("gzip") && weight.is_ok_and(|weight| weight > 0.0)
@@ -225,36 +188,21 @@ impl hyper::body::Body for Body {
     type Data = Bytes;
     type Error = io::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        loop {
-            let piece = ready!(self.poll_piece(context)).transpose()?;
-            let Some(gzip) = &mut self.gzip else {
-                return Poll::Ready(piece.map(|piece| Ok(Frame::data(piece))));
-            };
-            let Some(piece) = piece else {
-                let last = self.gzip.take().map(GzEncoder::finish).transpose()?;
-                return Poll::Ready(last.map(|last| Ok(Frame::data(last.into()))));
-            };
-            gzip.write_all(&piece)?;
-            if gzip.get_ref().len() >= CHUNK_LEN / 4 {
-                let compressed = std::mem::take(gzip.get_mut());
-                return Poll::Ready(Some(Ok(Frame::data(compressed.into()))));
-            }
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        if self.permit.as_ref().is_some_and(|(_, deadline)| Instant::now() >= *deadline) {
+            return Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())));
         }
+        let Some(piece) = ready!(self.chunks.poll_next_unpin(context)?) else { return Poll::Ready(None) };
+        self.len = self.len.map(|len| len - piece.len());
+        Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.first.is_empty() && self.rest.is_none() && self.gzip.is_none()
+        self.len == Some(0)
     }
 
     fn size_hint(&self) -> SizeHint {
-        match (&self.rest, &self.gzip) {
-            (None, None) => SizeHint::with_exact(self.first.len() as u64),
-            _ => SizeHint::default(),
-        }
+        self.len.map(|len| SizeHint::with_exact(len as u64)).unwrap_or_default()
     }
 }
 
@@ -262,7 +210,7 @@ impl hyper::body::Body for Body {
 mod tests {
     use http_body_util::BodyExt as _;
     use hyper::body::Body as _;
-    use hyper::header::HeaderValue;
+    use hyper::header::{ACCEPT_ENCODING, HeaderValue};
 
     use super::*;
     use crate::permits::Permits;
@@ -311,7 +259,7 @@ mod tests {
             for (accept, expected) in [("gzip", gzip.clone()), ("br", "7".repeat(len).into())] {
                 let client = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(accept))]);
                 let body = Body::new(gzip.clone(), Some(Rest::Compressed), &client);
-                assert_eq!(body.is_compressed(), accept == "gzip");
+                assert_eq!(body.is_compressed, accept == "gzip");
                 assert_eq!(body.collect().await.expect("the whole body").to_bytes(), expected);
             }
         }

@@ -13,10 +13,11 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use hyper::HeaderMap;
+use include_dir::{Dir, include_dir};
 use sha2::{Digest as _, Sha256};
 
 use super::answer::Answer;
-use super::body::{Rest, accepts_gzip};
+use super::body::{accepts_gzip, listed};
 
 pub(super) mod inspect;
 pub(super) mod messages;
@@ -35,61 +36,14 @@ struct File {
     gzip: OnceLock<Bytes>,
 }
 
-macro_rules! files {
-    ($($path:literal)*) => {
-        vec![$(File::new($path, include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/../console/", $path)))),*]
-    };
-}
+/// Cargo notices a changed file, but a new one only with the next change of another file.
+static FOLDER: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../console");
+static FILES: LazyLock<Vec<File>> = LazyLock::new(|| files_below(&FOLDER));
 
-static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
-    files! {
-        "actions.js"
-        "api.js"
-        "app.js"
-        "chart.js"
-        "format.js"
-        "idle.js"
-        "index.html"
-        "lib.js"
-        "pages.css"
-        "palette.js"
-        "rights.js"
-        "route.js"
-        "sign_in.js"
-        "style.css"
-        "table.js"
-        "ui.js"
-        "pages/admin.js"
-        "pages/bridges.js"
-        "pages/channels.js"
-        "pages/clients.js"
-        "pages/consumers.js"
-        "pages/dead.js"
-        "pages/definitions.js"
-        "pages/exchanges.js"
-        "pages/forms.js"
-        "pages/messages.js"
-        "pages/migration.js"
-        "pages/nodes.js"
-        "pages/overview.js"
-        "pages/policies.js"
-        "pages/queue.js"
-        "pages/queues.js"
-        "pages/replay.js"
-        "pages/restart.js"
-        "pages/tail.js"
-        "pages/topology.js"
-        "pages/users.js"
-        "vendor/LICENSES.txt"
-        "vendor/hooks.js"
-        "vendor/htm.js"
-        "vendor/preact.js"
-        "vendor/signals-core.js"
-        "vendor/signals.js"
-        "vendor/uplot.css"
-        "vendor/uplot.js"
-    }
-});
+fn files_below(folder: &'static Dir<'_>) -> Vec<File> {
+    let own = folder.files().filter_map(|file| Some(File::new(file.path().to_str()?, file.contents())));
+    own.chain(folder.dirs().flat_map(files_below)).collect()
+}
 
 impl File {
     fn new(path: &'static str, content: &'static [u8]) -> Self {
@@ -126,15 +80,9 @@ pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Answer> {
         path => path,
     };
     let file = FILES.iter().find(|file| file.path == path)?;
-    let known = headers.get_all("if-none-match").iter();
-    let mut known = known.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
-    let answer = match known.any(|etag| etag.trim() == file.etag) {
+    let answer = match listed(headers, "if-none-match").any(|etag| etag == file.etag) {
         true => Answer::text(Bytes::new()).with_status(304),
-        false if accepts_gzip(headers) => {
-            let mut answer = Answer::text(file.gzip());
-            answer.rest = Some(Rest::Compressed);
-            answer
-        }
+        false if accepts_gzip(headers) => Answer::compressed(file.gzip()),
         false => Answer::text(file.content),
     };
     let answer = answer
@@ -158,6 +106,7 @@ mod tests {
     use hyper::header::HeaderValue;
 
     use super::*;
+    use crate::body::Rest;
 
     fn with(name: &'static str, value: &str) -> HeaderMap {
         let value = HeaderValue::from_str(value).expect("a plain text");

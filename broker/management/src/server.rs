@@ -4,9 +4,8 @@
 //! headers. The number of connections, the size of bodies and the time for each step are bounded. Expensive responses
 //! and large bodies wait for [`Permits`].
 
-use std::cell::RefCell;
+use std::cell::{Cell, OnceCell};
 use std::convert::Infallible;
-use std::io;
 use std::net::{IpAddr, TcpListener as StdListener};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,7 +20,6 @@ use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -41,7 +39,7 @@ use super::body::{self, Body, ChunkSink};
 use super::permits::{self, Permit, Permits};
 use super::request::{Call, parameters, segments};
 use super::routes::{self, Found, Route};
-use super::stream::{Repair, Stream};
+use super::stream::{self, Repair};
 use super::{Api, actions, console, metrics, origins};
 
 /// The size limit for the request line and all headers together. A larger request gets 431.
@@ -151,29 +149,19 @@ fn body_timed_out() -> Answer {
 /// The client of one connection.
 struct Caller {
     peer: IpAddr,
-    counted: RefCell<Counted>,
+    /// The connection's place among the unauthenticated ones, which can be evicted.
+    anonymous: Cell<Option<Ticket>>,
+    /// Its place among the authenticated ones. A connection counts against one of the two limits.
+    authenticated: OnceCell<OwnedSemaphorePermit>,
     repair: Rc<Repair>,
-}
-
-/// Which of the two connection limits a connection counts against: unauthenticated or authenticated.
-enum Counted {
-    /// The limit for unauthenticated connections, which can be evicted.
-    Anonymous {
-        _ticket: Ticket,
-    },
-    Authenticated {
-        _permit: OwnedSemaphorePermit,
-    },
 }
 
 impl Caller {
     /// Counts the connection as authenticated, which protects it from eviction, unless all `permits` are taken.
     fn has_authenticated(&self, permits: &Arc<Semaphore>) {
-        let mut counted = self.counted.borrow_mut();
-        if let Counted::Anonymous { .. } = *counted
-            && let Ok(permit) = Arc::clone(permits).try_acquire_owned()
-        {
-            *counted = Counted::Authenticated { _permit: permit };
+        if let Ok(permit) = Arc::clone(permits).try_acquire_owned() {
+            self.authenticated.get_or_init(|| permit);
+            self.anonymous.take();
         }
     }
 }
@@ -213,13 +201,10 @@ impl Server {
                             peer = client.ip().to_canonical();
                             (ticket, eviction) = server.anonymous.admit(peer).await;
                         }
-                        let caller = Caller {
-                            peer,
-                            counted: RefCell::new(Counted::Anonymous { _ticket: ticket }),
-                            repair: Rc::default(),
-                        };
+                        let anonymous = Cell::new(Some(ticket));
+                        let caller = Caller { peer, anonymous, authenticated: OnceCell::new(), repair: Rc::default() };
                         let served = tokio::select! {
-                            served = contain_future(server.greet(listener.site, stream, &caller, tls)) => served,
+                            served = contain_future(server.serve(listener.site, stream, &caller, tls)) => served,
                             Ok(()) = eviction => return,
                         };
                         match served {
@@ -238,39 +223,20 @@ impl Server {
         }
     }
 
-    async fn greet(
-        self: Rc<Self>,
-        site: Site,
-        stream: TcpStream,
-        caller: &Caller,
-        tls: Option<Credentials>,
-    ) -> anyhow::Result<()> {
-        stream.set_nodelay(true)?;
-        match tls {
-            None => self.serve(site, stream, caller).await,
-            Some(tls) => {
-                let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await;
-                let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-                self.serve(site, stream, caller).await
-            }
-        }
-    }
-
-    async fn serve(
-        self: Rc<Self>,
-        site: Site,
-        stream: impl AsyncRead + AsyncWrite + Unpin,
-        caller: &Caller,
-    ) -> anyhow::Result<()> {
+    async fn serve(&self, site: Site, tcp: TcpStream, caller: &Caller, tls: Option<Credentials>) -> anyhow::Result<()> {
+        tcp.set_nodelay(true)?;
+        let stream = match tls {
+            None => stream::wrap(tcp, caller.repair.clone()),
+            Some(tls) => stream::wrap(timeout(HANDSHAKE_TIMEOUT, tls.accept(tcp)).await??, caller.repair.clone()),
+        };
         let service = service_fn(|request: Request<Incoming>| {
-            let server = self.clone();
             caller.repair.request_began(request.body().is_end_stream());
-            async move { Ok::<_, Infallible>(server.respond(site, caller, request).await) }
+            async move { Ok::<_, Infallible>(self.respond(site, caller, request).await) }
         });
         let mut http = hyper::server::conn::http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         http.max_buf_size(HEADER_BYTES_MAX);
-        Ok(http.serve_connection(TokioIo::new(Stream::new(stream, caller.repair.clone())), service).await?)
+        Ok(http.serve_connection(TokioIo::new(stream), service).await?)
     }
 
     async fn respond(&self, site: Site, caller: &Caller, request: Request<Incoming>) -> Response<Body> {
@@ -286,30 +252,21 @@ impl Server {
         let is_empty = answer.body.is_empty();
         let mut response = Response::new(Body::new(answer.body, answer.rest, &client).holding(answer.permit));
         *response.status_mut() = hyper::StatusCode::from_u16(answer.status).expect("handlers use known statuses");
-        let is_compressed = response.body().is_compressed();
-        let headers = response.headers_mut();
-        if !is_empty {
-            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        }
-        if is_compressed {
-            headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-        }
-        if caller.repair.has_changed_bytes() {
-            headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
-        }
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        headers.insert(header::VARY, HeaderValue::from_static("accept-encoding, origin"));
-        for (name, value) in answer.headers {
+        let standard = [
+            (!is_empty).then_some(("content-type", "application/json")),
+            response.body().is_compressed.then_some(("content-encoding", "gzip")),
+            caller.repair.has_changed_bytes().then_some(("connection", "close")),
+            Some(("cache-control", "no-cache")),
+            Some(("vary", "accept-encoding, origin")),
+        ];
+        let own = answer.headers.iter().map(|(name, value)| (*name, value.as_str()));
+        let configured = added.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        for (name, value) in standard.into_iter().flatten().chain(own).chain(configured) {
             // Omit a header if a name in its value contains characters that headers do not allow.
-            if let Ok(value) = HeaderValue::from_str(&value) {
-                headers.insert(name, value);
+            if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
+                response.headers_mut().insert(name, value);
             }
         }
-        headers.extend(
-            added
-                .iter()
-                .filter_map(|(name, value)| Some((Some(name.parse::<HeaderName>().ok()?), value.parse().ok()?))),
-        );
         response
     }
 

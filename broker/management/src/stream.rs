@@ -11,11 +11,11 @@ use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
+use tokio_io_timeout::TimeoutWriter;
 
 /// How long a write may stay blocked because the client does not read.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,41 +55,21 @@ impl Repair {
 }
 
 /// An HTTP socket that repairs unescaped request lines and disconnects clients that do not read.
-pub(super) struct Stream<S> {
-    socket: S,
+/// Its type is the same with and without TLS, so that the HTTP library is compiled once.
+pub(super) type Stream = Join<Reader, Pin<Box<dyn AsyncWrite>>>;
+
+pub(super) struct Reader {
+    socket: Pin<Box<dyn AsyncRead>>,
     repair: Rc<Repair>,
     /// Escaped bytes that wait to be read.
     escaped: Vec<u8>,
-    stuck: Pin<Box<Sleep>>,
-    is_stuck: bool,
 }
 
-impl<S> Stream<S> {
-    pub(super) fn new(socket: S, repair: Rc<Repair>) -> Self {
-        Self { socket, repair, escaped: Vec::new(), stuck: Box::pin(sleep(WRITE_TIMEOUT)), is_stuck: false }
-    }
-
-    fn give_escaped(&mut self, buffer: &mut ReadBuf<'_>) {
-        let len = self.escaped.len().min(buffer.remaining());
-        buffer.put_slice(&self.escaped[..len]);
-        self.escaped.drain(..len);
-    }
-
-    /// Applies the write timeout to the result of a write.
-    fn written<T>(&mut self, written: Poll<io::Result<T>>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
-        if written.is_ready() {
-            self.is_stuck = false;
-            return written;
-        }
-        if !self.is_stuck {
-            self.is_stuck = true;
-            self.stuck.as_mut().reset(Instant::now() + WRITE_TIMEOUT);
-        }
-        match self.stuck.as_mut().poll(context) {
-            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            Poll::Pending => Poll::Pending,
-        }
-    }
+pub(super) fn wrap(socket: impl AsyncRead + AsyncWrite + 'static, repair: Rc<Repair>) -> Stream {
+    let (reader, writer) = tokio::io::split(socket);
+    let mut writer = TimeoutWriter::new(writer);
+    writer.set_timeout(Some(WRITE_TIMEOUT));
+    tokio::io::join(Reader { socket: Box::pin(reader), repair, escaped: Vec::new() }, Box::pin(writer))
 }
 
 /// Percent-encodes bytes that are illegal in a request line. Returns the escaped input, or `None` if it is unchanged,
@@ -117,56 +97,22 @@ fn escape(bytes: &[u8], at: At) -> (Option<Vec<u8>>, At) {
     (Some(escaped), next)
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Stream<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        if this.escaped.is_empty() {
-            let before = buffer.filled().len();
-            let read = Pin::new(&mut this.socket).poll_read(context, buffer);
-            if !matches!(read, Poll::Ready(Ok(()))) || buffer.filled().len() == before {
-                return read;
-            }
-            let (escaped, next) = escape(&buffer.filled()[before..], this.repair.at.get());
-            this.repair.at.set(next);
-            let Some(escaped) = escaped else { return read };
-            this.repair.has_changed_bytes.set(true);
+impl AsyncRead for Reader {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Self { socket, repair, escaped } = self.get_mut();
+        let before = buffer.filled().len();
+        if escaped.is_empty() {
+            ready!(socket.as_mut().poll_read(context, buffer))?;
+            let (changed, next) = escape(&buffer.filled()[before..], repair.at.get());
+            repair.at.set(next);
+            let Some(changed) = changed else { return Poll::Ready(Ok(())) };
+            repair.has_changed_bytes.set(true);
             buffer.set_filled(before);
-            this.escaped = escaped;
+            *escaped = changed;
         }
-        this.give_escaped(buffer);
+        let len = escaped.len().min(buffer.remaining());
+        buffer.put_slice(escaped.drain(..len).as_slice());
         Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for Stream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.socket).poll_write(context, bytes);
-        self.written(written, context)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.socket).poll_write_vectored(context, slices);
-        self.written(written, context)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.socket.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }
 

@@ -6,7 +6,7 @@ use warren_core::metadata::Limits;
 use super::arguments;
 
 /// Maximum length of a name in bytes: that of an AMQP short string.
-pub(super) const NAME_LEN_MAX: usize = 255;
+const NAME_LEN_MAX: usize = 255;
 
 /// One entry of a section.
 pub(super) struct Entry<'a> {
@@ -16,6 +16,27 @@ pub(super) struct Entry<'a> {
 }
 
 pub(super) type Checked<T> = Result<T, String>;
+
+/// What a field must be, in the words of an error message, and how it is read. A document may have other forms than the
+/// body of an HTTP request, as in RabbitMQ.
+type Form<T> = (&'static str, fn(&Value) -> Option<T>);
+
+pub(super) const TEXT: Form<String> = ("text", |value| value.as_str().map(str::to_owned));
+pub(super) const INTEGER: Form<i64> = ("an integer", Value::as_i64);
+pub(super) const BOOLEAN: Form<bool> = ("true or false", Value::as_bool);
+/// Files generated from templates may have booleans as strings or as 0 and 1, which RabbitMQ accepts for exchanges.
+pub(super) const FLAG: Form<bool> = ("true or false", |value| match value.as_u64() {
+    Some(number @ (0 | 1)) => Some(number == 1),
+    _ => value.as_bool().or_else(|| value.as_str()?.parse().ok()),
+});
+/// Some tools write an empty field table as `[]`.
+pub(super) const OBJECT: Form<Map<String, Value>> =
+    ("an object", |value| value.as_object().cloned().or_else(|| value.as_array()?.is_empty().then(Map::new)));
+/// Tags are a list of strings, or one comma-separated string.
+pub(super) const TAGS: Form<Vec<String>> = ("a list of texts", |value| match value.as_str() {
+    Some(text) => Some(text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).map(str::to_owned).collect()),
+    None => value.as_array()?.iter().map(|tag| tag.as_str().map(str::to_owned)).collect(),
+});
 
 impl<'a> Entry<'a> {
     /// Identifies this definition in error messages by section, index and name, such as `queues[3] 'orders'`.
@@ -47,69 +68,37 @@ impl<'a> Entry<'a> {
     }
 
     pub(super) fn text_or(&self, key: &str, default: &'a str) -> Checked<&'a str> {
-        match self.fields.get(key) {
-            None | Some(Value::Null) => Ok(default),
-            Some(_) => self.text(key),
-        }
+        if self.has(key) { self.text(key) } else { Ok(default) }
     }
 
-    pub(super) fn flag(&self, key: &str, default: bool) -> Checked<bool> {
-        match self.fields.get(key) {
-            None | Some(Value::Null) => Ok(default),
-            Some(Value::Bool(flag)) => Ok(*flag),
-            // Files generated from templates may have booleans as strings or as 0 and 1, which RabbitMQ accepts for
-            // exchanges.
-            Some(other) if other == "true" || other.as_u64() == Some(1) => Ok(true),
-            Some(other) if other == "false" || other.as_u64() == Some(0) => Ok(false),
-            Some(other) => self.fault(format_args!("{key} must be true or false, not {other}")),
-        }
+    /// Whether the field exists and is not null.
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.fields.get(key).is_some_and(|value| !value.is_null())
     }
 
-    pub(super) fn number(&self, key: &str, default: i64) -> Checked<i64> {
-        match self.fields.get(key) {
-            None | Some(Value::Null) => Ok(default),
-            Some(value) => match value.as_i64() {
-                Some(number) => Ok(number),
-                None => self.fault(format_args!("{key} must be an integer, not {value}")),
-            },
-        }
+    /// Converts the value of the field `key`. Null gives the type's default.
+    pub(super) fn convert<T: Default>(&self, key: &str, value: &Value, (must_be, convert): Form<T>) -> Checked<T> {
+        let converted = if value.is_null() { Some(T::default()) } else { convert(value) };
+        converted.map_or_else(|| self.fault(format_args!("{key} must be {must_be}, not {value}")), Ok)
     }
 
-    pub(super) fn object(&self, key: &str) -> Checked<Map<String, Value>> {
-        match self.fields.get(key) {
-            None | Some(Value::Null) => Ok(Map::new()),
-            Some(Value::Object(fields)) => Ok(fields.clone()),
-            // Some tools write an empty field table as `[]`.
-            Some(Value::Array(items)) if items.is_empty() => Ok(Map::new()),
-            Some(other) => self.fault(format_args!("{key} must be an object, not {other}")),
-        }
+    /// Reads a field. A missing one gives the type's default.
+    pub(super) fn read<T: Default>(&self, key: &str, form: Form<T>) -> Checked<T> {
+        self.convert(key, self.fields.get(key).unwrap_or_default(), form)
     }
 
-    /// Reads the tags, given as a list of strings or as one comma-separated string.
-    pub(super) fn tags(&self, fields: &Map<String, Value>) -> Checked<Vec<String>> {
-        let wrong = |value: &Value| self.fault(format_args!("tags must be a list of texts, not {value}"));
-        match fields.get("tags") {
-            None | Some(Value::Null) => Ok(Vec::new()),
-            Some(Value::String(text)) => {
-                let tags = text.split(',').map(str::trim).filter(|tag| !tag.is_empty());
-                Ok(tags.map(str::to_owned).collect())
-            }
-            Some(list @ Value::Array(items)) => {
-                let tags = items.iter().map(|item| item.as_str().map(str::to_owned));
-                tags.collect::<Option<_>>().map_or_else(|| wrong(list), Ok)
-            }
-            Some(other) => wrong(other),
-        }
+    pub(super) fn is_durable(&self) -> Checked<bool> {
+        Ok(!self.has("durable") || self.read("durable", FLAG)?)
     }
 
     pub(super) fn table(&self) -> Checked<warren_core::model::Table> {
-        arguments::from_json(&self.object("arguments")?).or_else(|error| self.fault(error))
+        arguments::from_json(&self.read("arguments", OBJECT)?).or_else(|error| self.fault(error))
     }
 
     /// Reads limits, given as an object, or a list of objects with a name and a value.
-    pub(super) fn limits(&self, value: Option<&Value>, known: &[&str]) -> Checked<Option<Limits>> {
+    pub(super) fn limits(&self, key: &str, known: &[&str]) -> Checked<Option<Limits>> {
         let mut pairs = Vec::new();
-        match value {
+        match self.fields.get(key) {
             None | Some(Value::Null) => return Ok(None),
             Some(Value::Object(fields)) => pairs.extend(fields.iter().map(|(name, value)| (name.as_str(), value))),
             Some(Value::Array(items)) => {
@@ -122,9 +111,6 @@ impl<'a> Entry<'a> {
             }
             Some(other) => return self.fault(format_args!("limits must be an object, not {other}")),
         }
-        if pairs.is_empty() {
-            return Ok(None);
-        }
         let mut limits = Limits::default();
         for (name, value) in pairs {
             let Some(number) = value.as_i64() else {
@@ -133,6 +119,6 @@ impl<'a> Entry<'a> {
             limits.0.insert(name.to_owned(), number);
         }
         limits.check(known).or_else(|refusal| self.fault(refusal))?;
-        Ok(Some(limits))
+        Ok((!limits.0.is_empty()).then_some(limits))
     }
 }

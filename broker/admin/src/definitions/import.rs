@@ -5,6 +5,7 @@
 //! notes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use serde_json::{Map, Value};
 use warren_cluster::NodeId;
@@ -12,7 +13,7 @@ use warren_core::auth::Algorithm;
 use warren_core::exchange;
 use warren_core::metadata::{BulkPlacer, Catalog, Change, Kind, Limits, NodeIncarnation};
 
-use super::entry::{Checked, Entry};
+use super::entry::{BOOLEAN, Checked, Entry, FLAG, INTEGER, OBJECT, TAGS, TEXT};
 use super::{Phase, PlannedChange};
 use crate::Rules;
 
@@ -63,6 +64,12 @@ pub(super) struct Plan {
     pub(super) notes: Vec<String>,
 }
 
+impl Plan {
+    fn add(&mut self, phase: Phase, entry: String, change: Change, may_exist: bool) {
+        self.phases.entry(phase).or_default().push(PlannedChange { change, entry, may_exist });
+    }
+}
+
 /// Builds a [`Plan`] from a document.
 struct Importer<'a> {
     /// The metadata before the document's entries are applied.
@@ -71,7 +78,7 @@ struct Importer<'a> {
     /// Existing and planned vhosts, each with its default queue type.
     vhosts: BTreeMap<String, String>,
     users: BTreeSet<String>,
-    queues: BTreeMap<(String, String), Kind>,
+    queues: BTreeSet<(String, String)>,
     exchanges: BTreeMap<(String, String), exchange::Kind>,
     /// The document's limits and their entry's label, by vhost.
     limits: BTreeMap<String, (String, Limits)>,
@@ -91,31 +98,35 @@ pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> 
         return Err("the definitions are no JSON object".to_owned());
     };
     let first = target.first.filter(|first| accounts::is_untouched(catalog, first));
-    let mut before = first.map(|first| accounts::replace_first(catalog, document, first)).unwrap_or_default();
-    let begun = catalog.dry_run(before.iter().map(|planned| &planned.change));
+    let mut plan = Plan::default();
+    if let Some(first) = first {
+        for change in accounts::replace_first(catalog, document, first) {
+            // Another node may have imported the same definitions first.
+            plan.add(Phase::First, format!("the first user '{}'", first.user), change, true);
+        }
+    }
+    let begun = catalog.dry_run(plan.phases.values().flatten().map(|planned| &planned.change));
     let begun = begun.map_err(|refused| refused.1.to_string())?;
     let mut importer = Importer {
         catalog: &begun,
         target,
         vhosts: begun.vhosts().map(|vhost| (vhost.name.to_string(), vhost.default_queue_type.clone())).collect(),
         users: begun.users().map(|user| user.name.to_string()).collect(),
-        queues: BTreeMap::new(),
+        queues: BTreeSet::new(),
         exchanges: BTreeMap::new(),
         limits: BTreeMap::new(),
         new_queues: BTreeMap::new(),
         dangling_bindings: BTreeMap::new(),
         is_before_3_6: accounts::is_before_3_6(document),
         placer: BulkPlacer::new(begun.clone()),
-        plan: Plan::default(),
+        plan,
     };
     if let Some(first) = first.filter(|first| begun.vhost(&first.vhost).is_some()) {
         importer.default_users(&first.vhost);
     }
     importer.read(document)?;
     importer.stage_limits()?;
-    let mut plan = importer.plan;
-    plan.phases.entry(Phase::First).or_default().append(&mut before);
-    Ok(plan)
+    Ok(importer.plan)
 }
 
 impl<'a> Importer<'a> {
@@ -141,19 +152,14 @@ impl<'a> Importer<'a> {
             };
             for (at, entry) in entries.iter().enumerate() {
                 // RabbitMQ skips entries that are not objects.
-                if let Value::Object(fields) = entry {
-                    // A node must start, although its file has entries for a vhost that takes no changes now.
-                    if let Some(vhost) = entry["vhost"].as_str()
-                        && self.target.first.is_some()
-                        && !self.catalog.stage(vhost).has_moved()
-                    {
-                        self.note(format!(
-                            "{} left out: its vhost is being migrated",
-                            Entry { section, at, fields }.label()
-                        ));
-                        continue;
-                    }
-                    take(self, &Entry { section, at, fields })?;
+                let Value::Object(fields) = entry else { continue };
+                let is_moving = entry["vhost"].as_str().is_some_and(|vhost| !self.catalog.stage(vhost).has_moved());
+                let entry = Entry { section, at, fields };
+                // A node must start, although its file has entries for a vhost that takes no changes now.
+                if is_moving && self.target.first.is_some() {
+                    self.leave_out(entry.label(), "its vhost is being migrated")?;
+                } else {
+                    take(self, &entry)?;
                 }
             }
         }
@@ -166,8 +172,13 @@ impl<'a> Importer<'a> {
     }
 
     fn phase(&mut self, phase: Phase, entry: &Entry<'_>, change: Change, may_exist: bool) {
-        let entry = entry.label();
-        self.plan.phases.entry(phase).or_default().push(PlannedChange { change, entry, may_exist });
+        self.plan.add(phase, entry.label(), change, may_exist);
+    }
+
+    /// Notes that something is skipped. The import goes on.
+    fn leave_out(&mut self, what: impl Display, why: impl Display) -> Checked<()> {
+        self.note(format!("{what} left out: {why}"));
+        Ok(())
     }
 
     fn note(&mut self, note: String) {
@@ -175,12 +186,10 @@ impl<'a> Importer<'a> {
     }
 
     fn known_vhost(&self, entry: &Entry<'_>) -> Checked<String> {
-        let vhost = match (entry.fields.get("vhost"), self.target.vhost) {
-            (None | Some(Value::Null), Some(vhost)) => vhost,
-            (None | Some(Value::Null), None) => {
-                return entry.fault("names no virtual host, and none was named for the import");
-            }
-            (Some(_), _) => entry.text("vhost")?,
+        let vhost = match self.target.vhost {
+            _ if entry.has("vhost") => entry.text("vhost")?,
+            Some(vhost) => vhost,
+            None => return entry.fault("names no virtual host, and none was named for the import"),
         };
         if self.vhosts.contains_key(vhost) {
             Ok(vhost.to_owned())

@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use warren_core::metadata::migration::{Migration, Stage};
-use warren_core::metadata::{Bind, Catalog, Change, DeleteExchange, Limits};
+use warren_core::metadata::{Catalog, Change, DeleteExchange, Limits};
 use warren_core::model::Table;
 use warren_core::name::VhostName;
-use warren_proto::record::SessionId;
 
 use super::arguments::to_json;
 use super::{HASH, PlannedChange, Purpose};
@@ -163,16 +162,9 @@ fn deletions(
     };
     let bindings = index("bindings", &["source", "destination_type", "destination", "routing_key"]);
     for binding in catalog.bindings(vhost) {
-        let (source, destination, routing_key) =
-            (binding.source.clone(), binding.destination.clone(), binding.routing_key.clone());
-        let (key, arguments) = (
-            [&*binding.source, binding.destination.kind(), binding.destination.name(), &binding.routing_key],
-            binding.arguments.unpack(),
-        );
-        if !has(bindings.get(&key[..]), arguments.clone(), &[]) {
-            let bind =
-                Bind { vhost: vhost.clone(), source, destination, routing_key, arguments, session: SessionId::SYSTEM };
-            delete(format!("a binding from '{}' to '{}'", key[0], key[2]), Change::Unbind(bind));
+        let key = [&*binding.source, binding.destination.kind(), binding.destination.name(), &binding.routing_key];
+        if !has(bindings.get(&key[..]), binding.arguments.unpack(), &[]) {
+            delete(format!("a binding from '{}' to '{}'", key[0], key[2]), Change::Unbind(binding.to_bind()));
         }
     }
     let queues = index("queues", &["name"]);
@@ -202,11 +194,8 @@ fn deletions(
     let (policies, parameters) = (index("policies", &["name"]), index("parameters", &["component", "name"]));
     for policy in catalog.policies(vhost, false).chain(catalog.policies(vhost, true)) {
         let (name, operator) = (policy.set.name.as_str(), policy.set.operator);
-        if !if operator {
-            parameters.contains_key(&["operator_policy", name][..])
-        } else {
-            policies.contains_key(&[name][..])
-        } {
+        let entries = if operator { parameters.get(&["operator_policy", name][..]) } else { policies.get(&[name][..]) };
+        if entries.is_none() {
             delete(
                 format!("policy '{name}'"),
                 Change::ClearPolicy { vhost: vhost.clone(), name: name.to_owned(), operator },

@@ -4,10 +4,10 @@ use serde_json::{Map, Value};
 use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::metadata::{
     AddUser, Change, DescribeVhost, Kind, Limits, Permission, SetPermissions, SetTopicPermission, TopicPermission,
-    USER_LIMITS, VHOST_LIMITS,
+    USER_LIMITS, VHOST_LIMITS, Vhost,
 };
 
-use super::{Catalog, Checked, DefaultAccount, Entry, Importer, Phase, PlannedChange};
+use super::{BOOLEAN, Catalog, Checked, DefaultAccount, Entry, Importer, OBJECT, Phase, TAGS, TEXT};
 
 /// Whether the document comes from RabbitMQ before 3.6, which used MD5 for passwords without naming the algorithm.
 pub(super) fn is_before_3_6(document: &Map<String, Value>) -> bool {
@@ -25,11 +25,7 @@ pub(super) fn is_untouched(catalog: &Catalog, first: &DefaultAccount) -> bool {
 
 /// The changes to a new cluster's default user and vhost. The user and its permissions are deleted unless the document
 /// lists them. The vhost is deleted if it has no queues and the document lists only other vhosts.
-pub(super) fn replace_first(
-    catalog: &Catalog,
-    document: &Map<String, Value>,
-    first: &DefaultAccount,
-) -> Vec<PlannedChange> {
+pub(super) fn replace_first(catalog: &Catalog, document: &Map<String, Value>, first: &DefaultAccount) -> Vec<Change> {
     let listed = |section: &str| document.get(section).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
     let (user, vhost) = (first.user.as_str(), first.vhost.as_str());
     // Several nodes import at once, so a default user that the document lists is updated in place: deleting it could
@@ -49,13 +45,7 @@ pub(super) fn replace_first(
     if is_unused && !vhosts.is_empty() && !vhosts.iter().any(keeps_vhost) {
         changes.push(Change::DeleteVhost { name: vhost.into() });
     }
-    let planned = |change| PlannedChange {
-        change,
-        entry: format!("the first user '{}'", first.user),
-        // Another node may have imported the same definitions first.
-        may_exist: true,
-    };
-    changes.into_iter().map(planned).collect()
+    changes
 }
 
 impl Importer<'_> {
@@ -65,12 +55,8 @@ impl Importer<'_> {
             self.users.insert(add.name.to_string());
             let entry = format!("the default user '{}'", add.name);
             let set = SetPermissions { user: add.name.clone(), vhost: vhost.into(), configure, write, read };
-            for (phase, change) in
-                [(Phase::Vhosts, Change::AddUser(add)), (Phase::DefaultPermissions, Change::SetPermissions(set))]
-            {
-                let planned = PlannedChange { change, entry: entry.clone(), may_exist: true };
-                self.plan.phases.entry(phase).or_default().push(planned);
-            }
+            self.plan.add(Phase::Vhosts, entry.clone(), Change::AddUser(add), true);
+            self.plan.add(Phase::DefaultPermissions, entry, Change::SetPermissions(set), true);
         }
     }
 
@@ -91,7 +77,7 @@ impl Importer<'_> {
                 let is_set = flag == &Value::Bool(true) || flag.as_str() == Some("true");
                 is_set.then(|| "administrator".to_owned()).into_iter().collect()
             }
-            _ => entry.tags(entry.fields)?,
+            _ => entry.read("tags", TAGS)?,
         };
         let password = self.password(entry, name)?;
         match self.catalog.user(name) {
@@ -112,7 +98,7 @@ impl Importer<'_> {
                 }
             }
         }
-        if let Some(limits) = entry.limits(entry.fields.get("limits"), USER_LIMITS)? {
+        if let Some(limits) = entry.limits("limits", USER_LIMITS)? {
             let user = name.into();
             self.phase(Phase::UserLimits, entry, Change::SetUserLimits { user, limits }, false);
         }
@@ -134,40 +120,32 @@ impl Importer<'_> {
             let hashed = || PasswordHash::new(self.target.password_hashing, rand::random(), password.as_bytes());
             return Ok((!password.is_empty()).then(hashed));
         }
-        let algorithm = match entry.text_or("hashing_algorithm", "")? {
-            "" if self.is_before_3_6 => Some(Algorithm::Md5),
-            "" => None,
-            named => match Algorithm::from_name(named) {
-                Some(algorithm) => Some(algorithm),
-                None => {
-                    self.note(format!(
-                        "user '{name}' cannot log in with a password: '{named}' is no hashing algorithm that is known here"
-                    ));
-                    return Ok(None);
-                }
-            },
+        let mut unusable = |why: &str| {
+            self.plan.notes.push(format!("user '{name}' cannot log in with a password: {why}"));
+            Ok(None)
+        };
+        let named = entry.text_or("hashing_algorithm", "")?;
+        let algorithm = match Algorithm::from_name(named) {
+            _ if named.is_empty() => self.is_before_3_6.then_some(Algorithm::Md5),
+            None => return unusable(&format!("'{named}' is no hashing algorithm that is known here")),
+            known => known,
         };
         match PasswordHash::imported(algorithm, hash) {
             Ok(Some(hash)) => Ok(Some(hash)),
-            Ok(None) => {
-                self.note(format!("user '{name}' cannot log in with a password: the password_hash is no salted hash"));
-                Ok(None)
-            }
+            Ok(None) => unusable("the password_hash is no salted hash"),
             Err(error) => entry.fault(format_args!("password_hash is {error}")),
         }
     }
 
     /// Imports the permissions that are nested in a new user's entry, keyed by vhost.
     fn own_permissions(&mut self, entry: &Entry<'_>, user: &str) -> Checked<()> {
-        for (vhost, permission) in entry.object("permissions")? {
+        for (vhost, permission) in entry.read("permissions", OBJECT)? {
             let Value::Object(mut fields) = permission else {
                 return entry.fault(format_args!("permissions in '{vhost}' must be an object"));
             };
             fields.insert("user".to_owned(), user.into());
             fields.insert("vhost".to_owned(), vhost.into());
-            let (section, at) = (entry.section, entry.at);
-            let fields = &fields;
-            self.permission(&Entry { section, at, fields })?;
+            self.permission(&Entry { fields: &fields, ..*entry })?;
         }
         Ok(())
     }
@@ -178,63 +156,44 @@ impl Importer<'_> {
             self.note("a virtual host without a name left out".to_owned());
             return Ok(());
         }
-        let metadata = entry.object("metadata")?;
+        let metadata = entry.read("metadata", OBJECT)?;
         let known = self.catalog.vhost(name);
         let field = |key: &str| metadata.get(key).or_else(|| entry.fields.get(key));
         // Fields that the entry omits keep their values.
-        let text = |key: &str, known: Option<&String>| -> Checked<String> {
-            match field(key) {
-                None => Ok(known.cloned().unwrap_or_default()),
-                Some(Value::Null) => Ok(String::new()),
-                Some(Value::String(text)) => Ok(text.clone()),
-                Some(other) => entry.fault(format_args!("{key} must be text, not {other}")),
-            }
-        };
-        let default_queue_type = text("default_queue_type", known.map(|known| &known.default_queue_type))?;
-        let kinds = [Kind::Classic, Kind::Quorum, Kind::Stream];
-        let named = |kind: &Kind| [kind.name(), kind.module()].contains(&default_queue_type.as_str());
-        let default_queue_type = match (default_queue_type.as_str(), kinds.iter().find(|kind| named(kind))) {
-            // RabbitMQ writes `undefined` if there is no default.
-            ("" | "undefined", _) => String::new(),
-            (_, Some(kind)) => kind.name().to_owned(),
-            (name, None) => return entry.fault(format_args!("unsupported queue type '{name}'")),
-        };
-        let describe = DescribeVhost {
-            name: name.into(),
-            description: text("description", known.map(|known| &known.description))?,
-            tags: match (field("tags"), known) {
-                (None, Some(known)) => known.tags.clone(),
-                _ if metadata.contains_key("tags") => entry.tags(&metadata)?,
-                _ => entry.tags(entry.fields)?,
-            },
-            default_queue_type: default_queue_type.clone(),
-            defaults: self.target.rules.defaults(name),
-            is_protected: match metadata.get("protected_from_deletion") {
-                None => known.is_some_and(|known| known.is_protected),
-                Some(Value::Null) => false,
-                Some(Value::Bool(is_protected)) => *is_protected,
-                Some(other) => {
-                    return entry.fault(format_args!("protected_from_deletion must be true or false, not {other}"));
-                }
-            },
-        };
-        let is_new = self.vhosts.insert(name.to_owned(), default_queue_type).is_none();
+        let mut vhost = known.map(|known| Vhost::clone(known)).unwrap_or_default();
+        if let Some(value) = field("default_queue_type") {
+            let named = entry.convert("default_queue_type", value, TEXT)?;
+            let mut kinds = [Kind::Classic, Kind::Quorum, Kind::Stream].into_iter();
+            vhost.default_queue_type = match kinds.find(|kind| named == kind.name() || named == kind.module()) {
+                Some(kind) => kind.name().to_owned(),
+                // RabbitMQ writes `undefined` if there is no default.
+                None if named.is_empty() || named == "undefined" => String::new(),
+                None => return entry.fault(format_args!("unsupported queue type '{named}'")),
+            };
+        }
+        if let Some(value) = field("description") {
+            vhost.description = entry.convert("description", value, TEXT)?;
+        }
+        if let Some(value) = field("tags") {
+            vhost.tags = entry.convert("tags", value, TAGS)?;
+        }
+        if let Some(value) = metadata.get("protected_from_deletion") {
+            vhost.is_protected = entry.convert("protected_from_deletion", value, BOOLEAN)?;
+        }
+        let is_changed = known.is_some_and(|known| **known != vhost);
+        let Vhost { description, tags, default_queue_type, is_protected, .. } = vhost;
+        let defaults = self.target.rules.defaults(name);
+        let describe =
+            DescribeVhost { name: name.into(), description, tags, default_queue_type, is_protected, defaults };
+        let is_new = self.vhosts.insert(name.to_owned(), describe.default_queue_type.clone()).is_none();
         if is_new {
             self.users.extend(describe.defaults.users.iter().map(|(user, _)| user.name.to_string()));
             self.phase(Phase::Vhosts, entry, Change::AddVhost(describe), true);
-        } else if known.is_some_and(|known| {
-            known.description != describe.description
-                || known.tags != describe.tags
-                || known.default_queue_type != describe.default_queue_type
-                || known.is_protected != describe.is_protected
-        }) {
+        } else if is_changed {
             self.phase(Phase::Vhosts, entry, Change::SetVhost(describe), false);
         }
-        match entry.limits(entry.fields.get("limits"), VHOST_LIMITS) {
-            Ok(Some(limits)) => {
-                self.limits.insert(name.to_owned(), (entry.label(), limits));
-            }
-            Ok(None) => {}
+        match entry.limits("limits", VHOST_LIMITS) {
+            Ok(limits) => self.limits.extend(limits.map(|limits| (name.to_owned(), (entry.label(), limits)))),
             // Invalid limits only cause a note: RabbitMQ does not read this field, so it accepts any value.
             Err(fault) => self.note(format!("limits left out of {fault}")),
         }
@@ -255,11 +214,7 @@ impl Importer<'_> {
             match self.limits.remove(vhost) {
                 Some((entry, limits)) if fits(&limits) => {
                     let vhost = vhost.as_str().into();
-                    self.plan.phases.entry(Phase::Limits).or_default().push(PlannedChange {
-                        change: Change::SetVhostLimits { vhost, limits },
-                        entry,
-                        may_exist: false,
-                    });
+                    self.plan.add(Phase::Limits, entry, Change::SetVhostLimits { vhost, limits }, false);
                 }
                 _ => {
                     let max = known.queues_max().unwrap_or_default();
@@ -270,13 +225,9 @@ impl Importer<'_> {
                 }
             }
         }
-        let limits = std::mem::take(&mut self.limits).into_iter();
-        let planned = limits.map(|(vhost, (entry, limits))| PlannedChange {
-            change: Change::SetVhostLimits { vhost: vhost.into(), limits },
-            entry,
-            may_exist: false,
-        });
-        self.plan.phases.entry(Phase::LastLimits).or_default().extend(planned);
+        for (vhost, (entry, limits)) in std::mem::take(&mut self.limits) {
+            self.plan.add(Phase::LastLimits, entry, Change::SetVhostLimits { vhost: vhost.into(), limits }, false);
+        }
         Ok(())
     }
 

@@ -1,21 +1,16 @@
 //! Plans the import of policies and parameters.
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 use warren_bridge::definition::faults;
 use warren_core::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
-use super::{Checked, Entry, Importer, Phase, Purpose};
+use super::{Checked, Entry, INTEGER, Importer, OBJECT, Phase, Purpose};
 use crate::definitions::HASH;
 
 impl Importer<'_> {
     pub(super) fn global_parameter(&mut self, entry: &Entry<'_>) -> Checked<()> {
-        let parameter = Parameter {
-            vhost: "".into(),
-            component: String::new(),
-            name: entry.name("name")?.to_owned(),
-            value: entry.fields.get("value").unwrap_or(&Value::Null).to_string(),
-            ..Parameter::default()
-        };
+        let value = entry.fields.get("value").unwrap_or_default().to_string();
+        let parameter = Parameter { name: entry.name("name")?.to_owned(), value, ..Parameter::default() };
         if parameter.name != HASH {
             self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
         }
@@ -23,20 +18,12 @@ impl Importer<'_> {
     }
 
     pub(super) fn policy(&mut self, entry: &Entry<'_>) -> Checked<()> {
-        let vhost = self.known_vhost(entry)?;
-        let name = entry.name("name")?.to_owned();
-        self.set_policy(entry, entry.fields, vhost, name, false)
+        self.set_policy(entry, entry, false)
     }
 
-    fn set_policy(
-        &mut self,
-        entry: &Entry<'_>,
-        fields: &Map<String, Value>,
-        vhost: String,
-        name: String,
-        operator: bool,
-    ) -> Checked<()> {
-        let value = Entry { section: entry.section, at: entry.at, fields };
+    /// `entry` has the policy's vhost and name, `value` its other fields.
+    fn set_policy(&mut self, entry: &Entry<'_>, value: &Entry<'_>, operator: bool) -> Checked<()> {
+        let (vhost, name) = (self.known_vhost(entry)?, entry.name("name")?.to_owned());
         let apply_to = value.text_or("apply-to", "all").or_else(|fault| entry.fault(fault))?;
         let Some(apply_to) = ApplyTo::from_name(apply_to) else {
             return entry.fault(ApplyTo::unrecognised(apply_to));
@@ -47,8 +34,8 @@ impl Importer<'_> {
             operator,
             pattern: value.text("pattern")?.to_owned(),
             apply_to,
-            priority: self.priority(&value)?,
-            definition: value.object("definition")?,
+            priority: self.priority(value)?,
+            definition: value.read("definition", OBJECT)?,
         };
         set.check().or_else(|refusal| entry.fault(refusal))?;
         let idle = set.definition.keys().filter(|key| policy::is_without_effect(key));
@@ -70,7 +57,7 @@ impl Importer<'_> {
     fn priority(&mut self, entry: &Entry<'_>) -> Checked<i64> {
         let number = match entry.fields.get("priority") {
             Some(Value::Number(number)) if !number.is_i64() => number.as_f64().unwrap_or_default(),
-            _ => return entry.number("priority", 0),
+            _ => return entry.read("priority", INTEGER),
         };
         if number.fract() != 0.0 {
             self.note(format!("{}: the priority {number} is rounded down", entry.label()));
@@ -88,10 +75,10 @@ impl Importer<'_> {
                 let Value::Object(fields) = value else {
                     return entry.fault("value must be an object");
                 };
-                self.set_policy(entry, fields, vhost, name.to_owned(), component == "operator_policy")?;
+                self.set_policy(entry, &Entry { fields, ..*entry }, component == "operator_policy")?;
             }
             "vhost-limits" => {
-                if let Some(limits) = entry.limits(Some(value), VHOST_LIMITS)? {
+                if let Some(limits) = entry.limits("value", VHOST_LIMITS)? {
                     self.limits.insert(vhost, (entry.label(), limits));
                 }
             }
@@ -104,8 +91,7 @@ impl Importer<'_> {
                     user: entry.fields.get("set_by").and_then(Value::as_str).map(Into::into),
                     // A copy's shovels and links must not take the messages that are meant for the original.
                     is_stopped: self.target.purpose == Purpose::Restore,
-                    checkpoint: None,
-                    substitute: None,
+                    ..Parameter::default()
                 };
                 self.component_parameter(entry, parameter);
             }

@@ -8,8 +8,7 @@ use warren_core::metadata::{
 };
 use warren_core::model::{Table, Value};
 
-use super::{Checked, Entry, Importer, Phase, Purpose, Target};
-use crate::definitions::entry::NAME_LEN_MAX;
+use super::{Checked, Entry, FLAG, Importer, Phase, Purpose, Target};
 
 impl Importer<'_> {
     fn arguments(&self, entry: &Entry<'_>) -> Checked<Table> {
@@ -43,15 +42,14 @@ impl Importer<'_> {
         if name.is_empty() || name.starts_with("amq.") {
             return Ok(());
         }
+        let resource = Resource::exchange(&vhost, name);
         if let Some(known) = self.catalog.exchange(&vhost, name) {
-            let resource = Resource::exchange(&vhost, name);
             return self.note_difference(entry, &resource, known.kind.name(), &known.arguments.unpack());
         }
         let kind = entry.text("type")?;
         // Skip the exchanges that federation links declare for themselves, which some exports include.
         if kind == "x-federation-upstream" && self.target.purpose != Purpose::Migration {
-            self.note(format!("exchange '{name}' in vhost '{vhost}' left out: its federation link declares it again"));
-            return Ok(());
+            return self.leave_out(resource, "its federation link declares it again");
         }
         let Ok(parsed) = kind.parse::<exchange::Kind>() else {
             return entry.fault(format_args!("unknown exchange type '{kind}'"));
@@ -66,9 +64,9 @@ impl Importer<'_> {
             vhost: vhost.as_str().into(),
             name: name.into(),
             kind: kind.to_owned(),
-            durable: entry.flag("durable", true)?,
-            auto_delete: entry.flag("auto_delete", false)?,
-            internal: entry.flag("internal", false)?,
+            durable: entry.is_durable()?,
+            auto_delete: entry.read("auto_delete", FLAG)?,
+            internal: entry.read("internal", FLAG)?,
             arguments,
         };
         self.exchanges.insert((vhost, name.to_owned()), matching);
@@ -80,22 +78,21 @@ impl Importer<'_> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
         let key = (vhost.clone(), name.to_owned());
+        let resource = Resource::queue(&vhost, name);
         if let Some(known) = self.catalog.queue(&vhost, name) {
-            let resource = Resource::queue(&vhost, name);
             return self.note_difference(entry, &resource, known.kind.name(), &known.arguments.unpack());
         }
-        if self.queues.contains_key(&key) {
+        if self.queues.contains(&key) {
             return Ok(());
         }
         if name.is_empty() || (name.starts_with("amq.") && self.target.purpose != Purpose::Migration) {
-            self.note(format!("queue '{name}' in vhost '{vhost}' left out: only the broker gives such names"));
-            return Ok(());
+            return self.leave_out(resource, "only the broker gives such names");
         }
         let mut declare = DeclareQueue {
             vhost: vhost.as_str().into(),
             name: name.into(),
-            durable: entry.flag("durable", true)?,
-            auto_delete: entry.flag("auto_delete", false)?,
+            durable: entry.is_durable()?,
+            auto_delete: entry.read("auto_delete", FLAG)?,
             exclusive_owner: None,
             arguments: self.arguments(entry)?,
             placement: Placement::Transient { home: self.target.home },
@@ -114,21 +111,19 @@ impl Importer<'_> {
             Ok(()) => {}
             // Skip a queue with an invalid property or size and continue, as RabbitMQ does.
             Err(refusal @ (Refusal::InvalidProperty { .. } | Refusal::InvalidSize(_))) => {
-                self.note(format!("queue '{name}' in vhost '{vhost}' left out: {refusal}"));
-                return Ok(());
+                return self.leave_out(resource, refusal);
             }
             Err(refusal) => return entry.fault(refusal),
         }
         if let Err(reason) = self.target.rules.queues.check_new(&declare) {
-            self.note(format!("queue '{name}' in vhost '{vhost}' left out: {reason}"));
-            return Ok(());
+            return self.leave_out(resource, reason);
         }
         if !declare.is_transient() {
             let Target { home, members, group_size, .. } = *self.target;
             declare.placement = self.placer.place(home.node, members, group_size, &declare);
         }
         *self.new_queues.entry(vhost).or_default() += 1;
-        self.queues.insert(key, Kind::of(&declare.arguments));
+        self.queues.insert(key);
         self.phase(Phase::Queues, entry, Change::DeclareQueue(declare), true);
         Ok(())
     }
@@ -137,28 +132,25 @@ impl Importer<'_> {
     /// and an invalid `x-message-deduplication`, which RabbitMQ ignores without its plugin.
     fn check_queue(&mut self, declare: &mut DeclareQueue) -> Result<(), Refusal> {
         loop {
-            let key = match check_new_queue(declare) {
-                Ok(_) => return Ok(()),
-                Err(Refusal::UnsupportedArgument { key, kind: Kind::Classic, .. }) => key,
-                Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => key,
-                Err(Refusal::InvalidArgument { key, resource, .. }) if key == "x-message-deduplication" => {
-                    declare.arguments.remove(key.as_str());
-                    self.note(format!("argument {key} of {resource} left out: it must be true or false"));
-                    continue;
+            const UNSUPPORTED: &str = "classic queues do not support it";
+            let (key, why) = match check_new_queue(declare) {
+                Err(Refusal::UnsupportedArgument { key, kind: Kind::Classic, .. }) => (key, UNSUPPORTED),
+                Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => (key, UNSUPPORTED),
+                Err(Refusal::InvalidArgument { key, .. }) if key == "x-message-deduplication" => {
+                    (key, "it must be true or false")
                 }
-                Err(refusal) => return Err(refusal),
+                checked => return checked.map(drop),
             };
             declare.arguments.remove(key.as_str());
             let queue = Resource::queue(&declare.vhost, &declare.name);
-            self.note(format!("argument {key} of {queue} left out: classic queues do not support it"));
+            self.note(format!("argument {key} of {queue} left out: {why}"));
         }
     }
 
     pub(super) fn binding(&mut self, entry: &Entry<'_>) -> Checked<()> {
         // RabbitMQ 3 finds no exchange for such a binding, and goes on.
-        if self.target.vhost.is_none() && entry.fields.get("vhost").is_none_or(serde_json::Value::is_null) {
-            self.note(format!("{} left out: it names no virtual host", entry.label()));
-            return Ok(());
+        if self.target.vhost.is_none() && !entry.has("vhost") {
+            return self.leave_out(entry.label(), "it names no virtual host");
         }
         let vhost = self.known_vhost(entry)?;
         let (source, destination) = (entry.name("source")?, entry.name("destination")?);
@@ -166,29 +158,20 @@ impl Importer<'_> {
         if source.is_empty() {
             return Ok(());
         }
-        let routing_key = entry.text_or("routing_key", "")?;
-        if routing_key.len() > NAME_LEN_MAX {
-            return entry.fault(format_args!("routing_key is longer than {NAME_LEN_MAX} bytes"));
-        }
-        let exchange = |name: &str| {
-            let known = self
-                .catalog
-                .exchange(&vhost, name)
-                .map(|exchange| exchange.kind.matching(&exchange.arguments.unpack()));
-            known
-                .or_else(|| self.exchanges.get(&(vhost.clone(), name.to_owned())).copied())
-                .or_else(|| predeclared(name))
+        let routing_key = if entry.has("routing_key") { entry.name("routing_key")? } else { "" };
+        let exchange = |name: &str| match self.catalog.exchange(&vhost, name) {
+            Some(known) => Some(known.kind.matching(&known.arguments.unpack())),
+            None => self.exchanges.get(&(vhost.clone(), name.to_owned())).copied().or_else(|| predeclared(name)),
         };
         let has_queue = |name: &str| {
-            self.catalog.queue(&vhost, name).is_some() || self.queues.contains_key(&(vhost.clone(), name.to_owned()))
+            self.catalog.queue(&vhost, name).is_some() || self.queues.contains(&(vhost.clone(), name.to_owned()))
         };
         let (is_there, missing, destination) = match entry.text_or("destination_type", "queue")? {
             "queue" => {
                 (has_queue(destination), Resource::queue(&vhost, destination), Destination::Queue(destination.into()))
             }
             "exchange" if destination.is_empty() => {
-                self.note(format!("{} left out: the default exchange cannot be bound", entry.label()));
-                return Ok(());
+                return self.leave_out(entry.label(), "the default exchange cannot be bound");
             }
             "exchange" => (
                 exchange(destination).is_some(),

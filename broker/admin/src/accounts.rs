@@ -4,19 +4,20 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt as _, ok};
-use serde_json::json;
+use serde_json::{Value, json};
 use warren_admin_api::Request;
 use warren_admin_api::columns::{Column, both, http, tool};
 use warren_core::auth::PasswordHash;
 use warren_core::metadata::{
-    Access, AddUser, Change, Permission, SetPermissions, SetTopicPermission, TopicPermission, USER_LIMITS, User,
+    Access, AddUser, Catalog, Change, Permission, SetPermissions, SetTopicPermission, TopicPermission, USER_LIMITS,
+    User,
 };
 use warren_runtime::passwords::Passwords;
 
 use super::settings::{limits_of, limits_row};
 use super::{Failure, Inner, Rows, json};
 
-const USERS: &[Column<User>] = &[
+pub(super) const USERS: &[Column<User>] = &[
     tool("user", |user| user.name.as_str().into()),
     http("name", |user| user.name.as_str().into()),
     http("password_hash", |user| user.password.as_ref().map(PasswordHash::to_base64).unwrap_or_default().into()),
@@ -87,18 +88,7 @@ impl Inner {
 
     pub(super) fn list_permissions(&self, request: &Request) -> Rows {
         self.check_named(request)?;
-        let catalog = self.view.catalog();
-        let rows = catalog.permissions().filter(|(user, vhost, _)| is_selected(request, user, vhost));
-        let rows = rows.map(|(user, vhost, permission)| {
-            json(&json!({
-                "user": user.as_str(),
-                "vhost": vhost.as_str(),
-                "configure": permission.text(Access::Configure),
-                "write": permission.text(Access::Write),
-                "read": permission.text(Access::Read),
-            }))
-        });
-        Ok(rows.collect())
+        Ok(permission_rows(&self.view.catalog(), request).map(|row| json(&row)).collect())
     }
 
     pub(super) async fn set_permissions(&self, vhost: &str, request: &Request) -> Rows {
@@ -125,20 +115,7 @@ impl Inner {
     /// A row for each user, vhost and exchange.
     pub(super) fn list_topic_permissions(&self, request: &Request) -> Rows {
         self.check_named(request)?;
-        let catalog = self.view.catalog();
-        let selected = catalog.all_topic_permissions().filter(|(user, vhost, _)| is_selected(request, user, vhost));
-        let rows = selected.flat_map(|(user, vhost, permissions)| {
-            permissions.iter().map(move |(exchange, permission)| {
-                json(&json!({
-                    "user": user.as_str(),
-                    "vhost": vhost.as_str(),
-                    "exchange": exchange.as_str(),
-                    "write": permission.text(Access::Write),
-                    "read": permission.text(Access::Read),
-                }))
-            })
-        });
-        Ok(rows.collect())
+        Ok(topic_permission_rows(&self.view.catalog(), request).map(|row| json(&row)).collect())
     }
 
     pub(super) fn set_topic_permissions(&self, request: &Request) -> Result<Change, Failure> {
@@ -176,6 +153,23 @@ impl Inner {
         limits.0.retain(|name, _| limit != "all" && name != limit);
         Ok(Change::SetUserLimits { user: user.into(), limits })
     }
+}
+
+pub(super) fn permission_rows(catalog: &Catalog, request: &Request) -> impl Iterator<Item = Value> {
+    catalog.permissions().filter(|(user, vhost, _)| is_selected(request, user, vhost)).map(|(user, vhost, granted)| {
+        let [configure, write, read] = [Access::Configure, Access::Write, Access::Read].map(|to| granted.text(to));
+        json!({"user": user, "vhost": vhost, "configure": configure, "write": write, "read": read})
+    })
+}
+
+pub(super) fn topic_permission_rows(catalog: &Catalog, request: &Request) -> impl Iterator<Item = Value> {
+    let selected = catalog.all_topic_permissions().filter(|(user, vhost, _)| is_selected(request, user, vhost));
+    selected.flat_map(|(user, vhost, permissions)| {
+        permissions.iter().map(move |(exchange, granted)| {
+            let (write, read) = (granted.text(Access::Write), granted.text(Access::Read));
+            json!({"user": user, "vhost": vhost, "exchange": exchange, "write": write, "read": read})
+        })
+    })
 }
 
 fn is_selected(request: &Request, user: &str, vhost: &str) -> bool {

@@ -20,6 +20,7 @@ use warren_admin_api::{Cause, ImportedRow};
 use warren_core::metadata::{Catalog, Change, NodeIncarnation, Outcome, Parameter, Refusal};
 use warren_runtime::contain::contain;
 
+use super::settings::no_vhost;
 use super::{Admin, Failure, Inner, Rows, Rules, json};
 
 pub use warren_admin_api::arguments;
@@ -82,14 +83,8 @@ pub(super) struct PlannedChange {
 impl Inner {
     pub(super) fn export_definitions(&self, vhost: Option<&str>) -> Rows {
         let catalog = self.view.catalog();
-        if let Some(vhost) = vhost
-            && catalog.vhost(vhost).is_none()
-        {
-            let text = format!("Virtual host '{vhost}' does not exist");
-            return Err(Failure::new(Cause::Invalid, text));
-        }
         let document = match vhost {
-            Some(vhost) => export::vhost(&catalog, vhost),
+            Some(vhost) => export::vhost(&catalog, vhost).ok_or_else(|| no_vhost(vhost))?,
             None => export::cluster(&catalog, &self.info.cluster),
         };
         let text = document.to_string();
@@ -200,23 +195,20 @@ fn dry_run(catalog: &Catalog, phases: &BTreeMap<Phase, Vec<PlannedChange>>) -> R
 impl PlannedChange {
     /// Decides whether a refusal of this change fails the import.
     fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
-        match refusal {
+        let cause = match refusal {
             // A retried request gets `Repeated` instead of the original refusal, so it is unknown whether the original
             // refusal was harmless.
-            Refusal::NotYet { .. } | Refusal::Repeated { .. } | Refusal::MigrationChanged(_) => {
-                Err(Failure::new(Cause::Temporary, format!("{}: {refusal}", self.entry)))
-            }
+            Refusal::NotYet { .. } | Refusal::Repeated { .. } | Refusal::MigrationChanged(_) => Cause::Temporary,
             Refusal::QueueLimit { .. }
             | Refusal::Migrating(_)
             | Refusal::NameTooLong(_)
             | Refusal::TooLarge { .. }
-            | Refusal::TooMuchMatching { .. } => {
-                Err(Failure::new(Cause::Invalid, format!("{}: {refusal}", self.entry)))
-            }
+            | Refusal::TooMuchMatching { .. } => Cause::Invalid,
             // The object was created concurrently; keep it.
-            _ if self.may_exist => Ok(()),
-            _ => Err(Failure::new(Cause::Invalid, format!("{}: {refusal}", self.entry))),
-        }
+            _ if self.may_exist => return Ok(()),
+            _ => Cause::Invalid,
+        };
+        Err(Failure::new(cause, format!("{}: {refusal}", self.entry)))
     }
 }
 

@@ -249,7 +249,7 @@ fn invalid(reason: String) -> Failure {
     Failure::refused(format!("Validation failed\n\n{reason}"))
 }
 
-fn no_vhost(vhost: &str) -> Failure {
+pub(super) fn no_vhost(vhost: &str) -> Failure {
     Failure::invalid(format!("Virtual host '{vhost}' does not exist"))
 }
 

@@ -1,15 +1,18 @@
-//! Exports definitions. Exclusive queues and predeclared exchanges are left out.
+//! Exports definitions, with the rows of the HTTP API's listings. Exclusive queues and predeclared exchanges are left out.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
+use warren_admin_api::topology::{BINDINGS, Bound, EXCHANGES, ListedExchange};
+use warren_admin_api::{Front, Request};
 use warren_core::auth::{Algorithm, PasswordHash};
-use warren_core::metadata::{Access, Binding, Catalog, Exchange, Policy, Queue, Vhost};
+use warren_core::exchange::Kind::FederationUpstream;
+use warren_core::metadata::{Catalog, Destination, Vhost};
 use warren_core::model::Table;
 
 use super::arguments::to_json;
+use crate::accounts::{USERS, permission_rows, topic_permission_rows};
+use crate::settings::policy_row;
 
-/// The RabbitMQ version whose format the export has.
-const FORMAT_VERSION: &str = warren_core::RABBITMQ_VERSION;
 const EXPLANATION: &str = "Definitions of a Warren cluster, in the form of RabbitMQ's. Passwords are salted hashes.";
 
 /// Writes the arguments of a queue, an exchange or a binding.
@@ -25,238 +28,157 @@ pub(crate) fn for_backup(catalog: &Catalog, name: &str) -> Value {
     whole(catalog, name, |table| BASE64_STANDARD.encode(table.to_bytes()).into())
 }
 
+/// The beginning of a document. It names the RabbitMQ version whose format the export has.
+fn header(format: &str) -> Value {
+    json!({
+        "rabbit_version": warren_core::RABBITMQ_VERSION,
+        "rabbitmq_version": warren_core::RABBITMQ_VERSION,
+        "product_name": "Warren",
+        "product_version": env!("CARGO_PKG_VERSION"),
+        "rabbitmq_definition_format": format,
+    })
+}
+
 fn whole(catalog: &Catalog, name: &str, write: WriteArguments) -> Value {
-    let vhosts: Vec<&str> = catalog.vhosts().map(|vhost| vhost.name.as_str()).collect();
-    let all = |of: &dyn Fn(&Catalog, &str) -> Vec<Value>| -> Vec<Value> {
-        vhosts.iter().flat_map(|vhost| in_vhost(of(catalog, vhost), vhost)).collect()
+    let all = |rows: &dyn Fn(&str) -> Vec<Value>| -> Value {
+        let names = catalog.vhosts().map(|vhost| vhost.name.as_str());
+        names.flat_map(|name| rows(name).into_iter().map(move |row| with(row, "vhost", name.into()))).collect()
     };
-    let permissions = catalog.permissions().map(|(user, vhost, permission)| {
-        json!({
-            "user": user.as_str(),
-            "vhost": vhost.as_str(),
-            "configure": permission.text(Access::Configure),
-            "write": permission.text(Access::Write),
-            "read": permission.text(Access::Read),
-        })
-    });
     let global = catalog
         .parameters()
         .filter(|(vhost, component, name, _)| vhost.is_empty() && component.is_empty() && *name != super::HASH)
         .map(|(_, _, name, value)| json!({"name": name, "value": parsed(value)}));
-    let mut document = json!({
-        "rabbit_version": FORMAT_VERSION,
-        "rabbitmq_version": FORMAT_VERSION,
-        "product_name": "Warren",
-        "product_version": env!("CARGO_PKG_VERSION"),
-        "rabbitmq_definition_format": "cluster",
-        "original_cluster_name": name,
-        "explanation": EXPLANATION,
-        "users": users(catalog),
-        "vhosts": described_vhosts(catalog),
-        "permissions": permissions.collect::<Vec<_>>(),
-        "topic_permissions": topic_permissions(catalog),
-        "parameters": all(&parameters),
-        "global_parameters": global.collect::<Vec<_>>(),
-        "policies": all(&policies),
-        "queues": all(&|catalog, vhost| queues(catalog, vhost, write)),
-        "exchanges": all(&|catalog, vhost| exchanges(catalog, vhost, write)),
-        "bindings": all(&|catalog, vhost| bindings(catalog, vhost, write)),
+    let vhosts = catalog.vhosts().map(|vhost| {
+        let Vhost { name, description, tags, limits, .. } = &**vhost;
+        json!({"name": name, "description": description, "tags": tags, "limits": limits.0, "metadata": metadata(vhost)})
     });
+    let mut document = header("cluster");
+    document["original_cluster_name"] = name.into();
+    document["explanation"] = EXPLANATION.into();
+    document["users"] = catalog.users().map(|user| Front::Http.row(USERS, user)).collect();
+    document["vhosts"] = vhosts.collect();
+    document["permissions"] = permission_rows(catalog, &Request::default()).collect();
+    document["topic_permissions"] = topic_permission_rows(catalog, &Request::default()).collect();
+    document["parameters"] = all(&|vhost| parameters(catalog, vhost));
+    document["global_parameters"] = global.collect();
+    document["policies"] = all(&|vhost| policies(catalog, vhost));
+    document["queues"] = all(&|vhost| queues(catalog, vhost, write));
+    document["exchanges"] = all(&|vhost| exchanges(catalog, vhost, write));
+    document["bindings"] = all(&|vhost| bindings(catalog, vhost, write));
     let is_foreign = |hash: &PasswordHash| hash.algorithm() == Algorithm::Argon2id;
     let foreign = catalog.users().filter(|user| user.password.as_ref().is_some_and(is_foreign));
     let foreign: Vec<&str> = foreign.map(|user| user.name.as_str()).collect();
     if !foreign.is_empty() {
-        let foreign = foreign.join(", ");
-        document["warning"] = json!(format!(
-            "RabbitMQ cannot check argon2id hashes; there these users would need new passwords: {foreign}"
-        ));
+        let warning = "RabbitMQ cannot check argon2id hashes; there these users would need new passwords";
+        document["warning"] = format!("{warning}: {}", foreign.join(", ")).into();
     }
     document
 }
 
-/// The definitions of one vhost, which can be imported into any vhost.
-pub(super) fn vhost(catalog: &Catalog, vhost: &str) -> Value {
-    let known = catalog.vhost(vhost);
-    let limits = known.map(|vhost| &vhost.limits.0);
-    json!({
-        "rabbit_version": FORMAT_VERSION,
-        "rabbitmq_version": FORMAT_VERSION,
-        "product_name": "Warren",
-        "product_version": env!("CARGO_PKG_VERSION"),
-        "rabbitmq_definition_format": "single_virtual_host",
-        "original_vhost_name": vhost,
-        "description": known.map_or("", |vhost| &vhost.description),
-        "metadata": known.map(|vhost| metadata(vhost)).unwrap_or_default(),
-        "limits": limits.map_or_else(|| json!({}), |limits| json!(limits)),
-        "explanation": EXPLANATION,
-        "parameters": parameters(catalog, vhost),
-        "policies": policies(catalog, vhost),
-        "queues": queues(catalog, vhost, to_json),
-        "exchanges": exchanges(catalog, vhost, to_json),
-        "bindings": bindings(catalog, vhost, to_json),
-    })
+/// The definitions of one vhost, which can be imported into any vhost. `None` if it does not exist.
+pub(super) fn vhost(catalog: &Catalog, name: &str) -> Option<Value> {
+    let vhost = catalog.vhost(name)?;
+    let mut document = header("single_virtual_host");
+    document["original_vhost_name"] = name.into();
+    document["description"] = json!(vhost.description);
+    document["metadata"] = metadata(vhost);
+    document["limits"] = json!(vhost.limits.0);
+    document["explanation"] = EXPLANATION.into();
+    document["parameters"] = parameters(catalog, name).into();
+    document["policies"] = policies(catalog, name).into();
+    document["queues"] = queues(catalog, name, to_json).into();
+    document["exchanges"] = exchanges(catalog, name, to_json).into();
+    document["bindings"] = bindings(catalog, name, to_json).into();
+    Some(document)
 }
 
-fn in_vhost(entries: Vec<Value>, vhost: &str) -> impl Iterator<Item = Value> + use<> {
-    let vhost = vhost.to_owned();
-    entries.into_iter().map(move |mut entry| {
-        entry["vhost"] = json!(vhost);
-        entry
-    })
+fn with(mut row: Value, key: &str, value: Value) -> Value {
+    row[key] = value;
+    row
+}
+
+/// The fields of a listing's row that define its object. The others describe its state.
+fn pick(row: impl Into<Value>, keys: &[&str]) -> Value {
+    let mut row = row.into();
+    keys.iter().map(|key| (*key, row[key].take())).collect()
 }
 
 fn parsed(value: &str) -> Value {
     serde_json::from_str(value).unwrap_or_default()
 }
 
-fn users(catalog: &Catalog) -> Vec<Value> {
-    let row = |user: &std::sync::Arc<warren_core::metadata::User>| {
-        let algorithm = user.password.as_ref().map(|hash| hash.algorithm()).unwrap_or_default();
-        json!({
-            "name": user.name.as_str(),
-            "password_hash": user.password.as_ref().map(|hash| hash.to_base64()).unwrap_or_default(),
-            "hashing_algorithm": algorithm.name(),
-            "tags": user.tags,
-            "limits": user.limits.0,
-        })
-    };
-    catalog.users().map(row).collect()
-}
-
-fn metadata(vhost: &Vhost) -> Map<String, Value> {
-    let mut metadata =
-        Map::from_iter([("description".to_owned(), json!(vhost.description)), ("tags".to_owned(), json!(vhost.tags))]);
+fn metadata(vhost: &Vhost) -> Value {
+    let mut metadata = json!({"description": vhost.description, "tags": vhost.tags});
     if !vhost.default_queue_type.is_empty() {
-        metadata.insert("default_queue_type".to_owned(), json!(vhost.default_queue_type));
+        metadata["default_queue_type"] = json!(vhost.default_queue_type);
     }
     if vhost.is_protected {
-        metadata.insert("protected_from_deletion".to_owned(), json!(true));
+        metadata["protected_from_deletion"] = true.into();
     }
     metadata
 }
 
-fn described_vhosts(catalog: &Catalog) -> Vec<Value> {
-    let row = |vhost: &std::sync::Arc<Vhost>| {
-        json!({
-            "name": vhost.name.as_str(),
-            "description": vhost.description,
-            "tags": vhost.tags,
-            "limits": vhost.limits.0,
-            "metadata": metadata(vhost),
-        })
-    };
-    catalog.vhosts().map(row).collect()
-}
-
-fn topic_permissions(catalog: &Catalog) -> Vec<Value> {
-    let mut rows = Vec::new();
-    for (user, vhost, permissions) in catalog.all_topic_permissions() {
-        rows.extend(permissions.iter().map(|(exchange, permission)| {
-            json!({
-                "user": user.as_str(),
-                "vhost": vhost.as_str(),
-                "exchange": exchange.as_str(),
-                "write": permission.text(Access::Write),
-                "read": permission.text(Access::Read),
-            })
-        }));
-    }
-    rows
-}
-
 /// Exports a vhost's parameters. In RabbitMQ's format they include its operator policies and limits.
 fn parameters(catalog: &Catalog, vhost: &str) -> Vec<Value> {
+    let row = |component: &str, name: &str, value: Value| json!({"component": component, "name": name, "value": value});
     let own = catalog.parameters().filter(|(of, component, ..)| *of == vhost && !component.is_empty());
     let own = own.map(|(_, component, name, value)| {
-        let mut row = json!({"component": component, "name": name, "value": parsed(value)});
-        // Without this, an import would free a tenant's shovel or upstream from the tenant's permissions.
-        if let Some(user) = catalog.parameter(vhost, component, name).and_then(|set| set.user.as_ref()) {
-            row["set_by"] = json!(user.as_str());
+        match catalog.parameter(vhost, component, name).and_then(|set| set.user.as_ref()) {
+            // Without this, an import would free a tenant's shovel or upstream from the tenant's permissions.
+            Some(user) => with(row(component, name, parsed(value)), "set_by", json!(user)),
+            None => row(component, name, parsed(value)),
         }
-        row
     });
     let operators = catalog.policies(vhost, true).map(|policy| {
-        json!({
-            "component": "operator_policy",
-            "name": policy.set.name,
-            "value": {
-                "pattern": policy.set.pattern,
-                "apply-to": policy.set.apply_to.name(),
-                "definition": policy.set.definition,
-                "priority": policy.set.priority,
-            },
-        })
+        let value = pick(policy_row(policy, Front::Http), &["pattern", "apply-to", "definition", "priority"]);
+        row("operator_policy", &policy.set.name, value)
     });
-    let limits = catalog.vhost(vhost).filter(|vhost| !vhost.limits.0.is_empty());
-    let limits = limits.map(|vhost| json!({"component": "vhost-limits", "name": "limits", "value": vhost.limits.0}));
-    own.chain(operators).chain(limits).collect()
+    let limited = catalog.vhost(vhost).filter(|vhost| !vhost.limits.0.is_empty());
+    own.chain(operators).chain(limited.map(|vhost| row("vhost-limits", "limits", json!(vhost.limits.0)))).collect()
 }
 
 fn policies(catalog: &Catalog, vhost: &str) -> Vec<Value> {
-    let row = |policy: &std::sync::Arc<Policy>| {
-        json!({
-            "name": policy.set.name,
-            "pattern": policy.set.pattern,
-            "apply-to": policy.set.apply_to.name(),
-            "definition": policy.set.definition,
-            "priority": policy.set.priority,
-        })
-    };
-    catalog.policies(vhost, false).map(row).collect()
+    let rows = catalog.policies(vhost, false).map(|policy| policy_row(policy, Front::Http));
+    rows.map(|row| pick(row, &["name", "pattern", "apply-to", "definition", "priority"])).collect()
 }
 
 fn queues(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value> {
-    let row = |queue: &std::sync::Arc<Queue>| {
+    let rows = catalog.queues(vhost).filter(|queue| queue.exclusive_owner.is_none()).map(|queue| {
         json!({
-            "name": queue.name.as_str(),
+            "name": queue.name,
             "type": queue.kind.name(),
             "durable": queue.durable,
             "auto_delete": queue.auto_delete,
             "arguments": write(&queue.arguments.unpack()),
         })
-    };
-    let shared = catalog.queues(vhost).filter(|queue| queue.exclusive_owner.is_none());
-    shared.map(row).collect()
+    });
+    rows.collect()
 }
 
 fn exchanges(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value> {
-    let row = |exchange: &std::sync::Arc<Exchange>| {
-        json!({
-            "name": exchange.name.as_str(),
-            "type": exchange.kind.name(),
-            "durable": exchange.durable,
-            "auto_delete": exchange.auto_delete,
-            "internal": exchange.internal,
-            "arguments": write(&exchange.arguments.unpack()),
-        })
-    };
-    let own = |exchange: &&std::sync::Arc<Exchange>| !exchange.name.is_empty() && !exchange.name.starts_with("amq.");
-    let exchanges = catalog.exchanges(vhost).filter(own);
-    exchanges.filter(|exchange| !is_of_link(catalog, vhost, &exchange.name)).map(row).collect()
+    let is_own = |name: &str| !name.is_empty() && !name.starts_with("amq.") && !is_of_link(catalog, vhost, name);
+    let rows = catalog.exchanges(vhost).filter(|exchange| is_own(&exchange.name)).map(|exchange| {
+        let row = Front::Http.row(EXCHANGES, &ListedExchange { exchange: exchange.clone(), messages_delayed: None });
+        let row = pick(row, &["name", "type", "durable", "auto_delete", "internal"]);
+        with(row, "arguments", write(&exchange.arguments.unpack()))
+    });
+    rows.collect()
 }
 
 /// Whether another broker's federation link has declared the exchange for itself.
 fn is_of_link(catalog: &Catalog, vhost: &str, exchange: &str) -> bool {
-    let exchange = catalog.exchange(vhost, exchange);
-    exchange.is_some_and(|exchange| exchange.kind == warren_core::exchange::Kind::FederationUpstream)
+    catalog.exchange(vhost, exchange).is_some_and(|exchange| exchange.kind == FederationUpstream)
 }
 
 fn bindings(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value> {
-    let row = |binding: &std::sync::Arc<Binding>| {
-        json!({
-            "source": binding.source.as_str(),
-            "destination": binding.destination.name(),
-            "destination_type": binding.destination.kind(),
-            "routing_key": binding.routing_key.as_str(),
-            "arguments": write(&binding.arguments.unpack()),
-        })
-    };
-    let to_shared = |binding: &&std::sync::Arc<Binding>| match &binding.destination {
-        warren_core::metadata::Destination::Queue(name) => {
-            catalog.queue(vhost, name).is_some_and(|queue| queue.exclusive_owner.is_none())
-        }
-        warren_core::metadata::Destination::Exchange(name) => !is_of_link(catalog, vhost, name),
-    };
-    let bindings = catalog.bindings(vhost).filter(to_shared);
-    bindings.filter(|binding| !is_of_link(catalog, vhost, &binding.source)).map(row).collect()
+    let to_shared = catalog.bindings(vhost).filter(|binding| match &binding.destination {
+        Destination::Queue(name) => catalog.queue(vhost, name).is_some_and(|queue| queue.exclusive_owner.is_none()),
+        Destination::Exchange(name) => !is_of_link(catalog, vhost, name),
+    });
+    let rows = to_shared.filter(|binding| !is_of_link(catalog, vhost, &binding.source)).map(|binding| {
+        let row = Front::Http.row(BINDINGS, &Bound::Declared(binding.clone()));
+        let row = pick(row, &["source", "destination", "destination_type", "routing_key"]);
+        with(row, "arguments", write(&binding.arguments.unpack()))
+    });
+    rows.collect()
 }

@@ -163,7 +163,7 @@ fn a_tenants_shovel_keeps_its_limits_through_export_and_import() {
     let mut shovel = json!({"vhost": "/", "component": "shovel", "name": "s", "value": {}, "set_by": "tenant"});
     let mut world = World::new();
     assert_eq!(world.import(&document(shovel.clone()), None), 1);
-    assert_eq!(export::vhost(world.catalog(), "/")["parameters"][0]["set_by"], "tenant");
+    assert_eq!(export::vhost(world.catalog(), "/").expect("it exists")["parameters"][0]["set_by"], "tenant");
     shovel["set_by"] = Value::Null;
     assert_eq!(world.import(&document(shovel), None), 0);
 }
@@ -200,7 +200,7 @@ fn export_and_import_round_trip() {
 fn one_vhost_moves_into_another() {
     let mut world = World::new();
     world.import(&document(), None);
-    let exported = export::vhost(world.catalog(), "v");
+    let exported = export::vhost(world.catalog(), "v").expect("it exists");
     assert!(exported.get("users").is_none());
     assert_eq!(
         world.plan(&exported, None).map(|_| ()).map_err(|error| error.contains("names no virtual host")),

@@ -1,7 +1,7 @@
 //! Starts a node in steps, each of which has everything that the next one needs:
 //!
 //! ```text
-//! Certificates ─▶ Data ─────────────▶ Node ──────────────────────▶ Member ─────────▶ serves clients
+//! Certificates ─▶ Data ─────────────▶ Node ──────────────────────▶ member ─────────▶ serves clients
 //!                 the log is open,    peer links, log writer and   its cluster has
 //!                 the incarnation     replicas run, operators      marked it alive
 //!                 is assigned         can call
@@ -17,10 +17,11 @@ use anyhow::Context as _;
 use warren_admin::{Admin, Order, actions};
 use warren_cluster::tls::Credentials;
 use warren_config::Config;
+use warren_config::listeners::Listener;
 use warren_runtime::stage::Stage;
 
 use self::data::Data;
-use self::node::{Joining, Node};
+use self::node::Node;
 use crate::process::terminated;
 use crate::{cluster_port, renewal, startup};
 
@@ -67,18 +68,19 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     };
     let (actions_tx, actions_rx) = actions::channel();
     let node = Node::start(&config, &certificates, data, actions_tx)?;
-    let mut shutdown = ShutdownSignal { signal, admin: node.admin().clone() };
-    let reporter = actix::spawn(report_quorum_loss(node.admin().clone()));
-    let joining = node.join(&config, &certificates, &stage, &mut shutdown).await?;
+    let mut shutdown = ShutdownSignal { signal, admin: node.admin.clone() };
+    let reporter = actix::spawn(report_quorum_loss(node.admin.clone()));
+    let (is_member, mut next) = tokio::select! {
+        is_member = node.join(&config), if stage != Stage::Leaves => (is_member?, None),
+        next = node.leave(&config, &certificates), if stage == Stage::Leaves => (false, next),
+        next = shutdown.next() => (false, next?),
+    };
     impatience.abort();
     reporter.abort();
-    let next = match joining {
-        Joining::Member(member) => {
-            vanished::record_cluster_size(&config.node.data_dir, node.admin().clone());
-            member.serve(&config, &certificates, actions_rx, &mut shutdown).await?
-        }
-        Joining::Stops(next) => next,
-    };
+    if is_member {
+        vanished::record_cluster_size(&config.node.data_dir, node.admin.clone());
+        next = node.serve(&config, &certificates, actions_rx, &mut shutdown).await?;
+    }
     node.stop().await?;
     Ok(next)
 }
@@ -100,29 +102,21 @@ async fn report_quorum_loss(admin: Admin) {
 struct Certificates {
     /// The TLS credentials for peer links to other nodes; `None` if peer links do not use TLS.
     cluster: Option<Credentials>,
-    /// The TLS credentials for clients; `None` if there is no TLS listener.
-    clients: Option<Credentials>,
-    /// The TLS credentials for the HTTP API; `None` if it has no TLS listener.
-    management: Option<Credentials>,
-    /// The same for metrics.
-    prometheus: Option<Credentials>,
+    /// The enabled listeners, each with its credentials if it has TLS.
+    listeners: Vec<(Listener, Option<Credentials>)>,
 }
 
 impl Certificates {
     fn read(config: &Config) -> anyhow::Result<Self> {
-        let Config { tls, management, prometheus, .. } = config;
-        let read = |listen: &[_], settings| (!listen.is_empty()).then(|| Credentials::read(settings)).transpose();
-        Ok(Self {
-            cluster: cluster_port::credentials(&config.cluster).context("cluster.tls_*")?,
-            clients: read(&tls.listen, tls.settings.clone()).context("tls.*")?,
-            management: read(&management.tls_listen, tls.for_https(&management.tls)).context("management.tls_*")?,
-            prometheus: read(&prometheus.tls_listen, tls.for_https(&prometheus.tls)).context("prometheus.tls_*")?,
-        })
+        let cluster = cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
+        let read = |(prefix, settings)| Credentials::read(settings).with_context(|| format!("{prefix}*"));
+        let enabled = config.listeners().into_iter().filter(|listener| !listener.addresses.is_empty());
+        let listeners = enabled.map(|listener| listener.tls.clone().map(read).transpose().map(|tls| (listener, tls)));
+        Ok(Self { cluster, listeners: listeners.collect::<Result<_, _>>()? })
     }
 
     fn all(&self) -> Vec<Credentials> {
-        let all = [&self.cluster, &self.clients, &self.management, &self.prometheus];
-        all.into_iter().flatten().cloned().collect()
+        self.cluster.iter().chain(self.listeners.iter().flat_map(|(_, tls)| tls)).cloned().collect()
     }
 }
 

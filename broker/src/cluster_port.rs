@@ -2,12 +2,31 @@
 
 use warren_admin_api::{Cause, Failure, Request};
 use warren_cluster::tls::{self, Credentials};
-use warren_cluster::transport::{AdminError, AdminRows, Secret, admin_call};
-use warren_config::Cluster;
+use warren_cluster::transport::{AdminError, AdminRows, Identity, Membership, Secret, admin_call};
+use warren_cluster::version::Versions;
+use warren_config::{Cluster, Config};
+use warren_core::name::node_id;
+use warren_runtime::clock;
 
 /// The secret that both ends prove to know.
 pub fn secret(cluster: &Cluster) -> Secret {
     Secret::new(cluster.shared_secret().to_owned())
+}
+
+/// How this node presents itself on its cluster port. It advertises no address.
+pub(crate) fn identity(config: &Config, incarnation: u64, data_dir_id: u64) -> Identity {
+    Identity {
+        cluster: config.cluster.name.clone(),
+        name: config.node.name.clone(),
+        node: node_id(&config.node.name),
+        incarnation,
+        data_dir_id,
+        address: String::new(),
+        membership: Membership::default(),
+        versions: Versions::default(),
+        secret: secret(&config.cluster),
+        now_ms: clock::own_ms,
+    }
 }
 
 /// Reads the credentials for mutual TLS; `None` if TLS is off.

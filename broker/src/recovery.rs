@@ -12,7 +12,6 @@
 //! [`Change::ForceRecovery`]: warren_core::metadata::Change::ForceRecovery
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -59,96 +58,51 @@ pub enum Error {
 /// Checks a forced recovery of the stopped local node, and carries it out if `accept_loss` is set. Returns a text for the
 /// operator that says which data may be lost.
 pub fn run(config: &Config, survivors: &[String], accept_loss: bool, open: OpenReplicas) -> anyhow::Result<String> {
-    let plan = Plan::of(config, survivors, open)?;
-    let report = plan.report.clone();
-    let answering = plan.answering(config)?;
-    if !answering.is_empty() {
-        anyhow::bail!(
-            "{report}These nodes would be removed, but are running: {}. Stop them first; or start them all, \
-             if they are a majority together.",
-            answering.join(", ")
-        );
-    }
+    let dir = &config.node.data_dir;
+    let replicas = open(config)?.ok_or_else(|| Error::NoData(dir.display().to_string()))?;
+    let no_cluster = || Error::NoCluster(dir.display().to_string());
+    let state = replicas.state(GROUP)?.ok_or_else(no_cluster)?;
+    anyhow::ensure!(!state.may_have_lost_log || state.is_salvaged, Error::LogLoss);
+    let mut machine = MetadataMachine::new();
+    replicas.replay(GROUP, &mut machine)?;
+    let catalog = machine.catalog();
+    anyhow::ensure!(!catalog.cluster_id().is_empty(), no_cluster());
+    let (survivors, left) = check(&config.node.name, survivors, catalog)?;
+    let report = report(catalog, &left, &lost_here(&replicas, catalog, node_id(&config.node.name))?);
+    let answering = answering(config, catalog, &left)?.join(", ");
+    anyhow::ensure!(
+        answering.is_empty(),
+        "{report}These nodes would be removed, but are running: {answering}. Stop them first; or start them all, \
+         if they are a majority together."
+    );
     if accept_loss {
-        plan.carry_out(&config.node.data_dir)?;
+        // The new cluster id and epoch are deterministic: a second call before the node starts gets the same ones, and
+        // so does the other survivor.
+        let (cluster_id, placement_epoch) = recovered_cluster_id(catalog.cluster_id(), node_id(&survivors.join(",")));
+        data_dir::store_json(&dir.join(RECOVERED), &Record { survivors, cluster_id })?;
+        replicas.recover(GROUP, &left, placement_epoch)?;
     }
     Ok(report)
 }
 
-/// A forced recovery that has been checked, but not carried out yet.
-struct Plan {
-    /// A text for the operator that describes which data the recovery may lose.
-    report: String,
-    kept: RecoveryRecord,
-    placement_epoch: u64,
-    replicas: OfflineStore,
-    voters: Vec<NodeId>,
-    /// Names and addresses of the nodes that the recovery abandons.
-    gone: Vec<(String, String)>,
-}
-
-impl Plan {
-    /// Plans a recovery with these survivors. The configured node must be one of them, and must be stopped.
-    fn of(config: &Config, survivors: &[String], open_replicas: OpenReplicas) -> anyhow::Result<Self> {
-        let shown = config.node.data_dir.display().to_string();
-        let replicas = open_replicas(config)?.ok_or_else(|| Error::NoData(shown.clone()))?;
-        let state = replicas.state(GROUP)?;
-        let state = state.ok_or_else(|| Error::NoCluster(shown.clone()))?;
-        if state.may_have_lost_log && !state.is_salvaged {
-            return Err(Error::LogLoss.into());
+/// The names and addresses of nodes that would be abandoned but still answer. Anything that they confirm from now on
+/// would be lost. Must not be called within a tokio runtime.
+fn answering(config: &Config, catalog: &Catalog, left: &[NodeId]) -> anyhow::Result<Vec<String>> {
+    let tls = cluster_port::credentials(&config.cluster)?;
+    let ping = Request::new("ping");
+    let ask = async |name: &str, address: &str| {
+        let asked = cluster_port::call(&config.cluster, address, tls.clone(), &ping);
+        match tokio::time::timeout(PING_TIMEOUT, asked).await.ok()? {
+            Err(error) if error.kind == Cause::Unreachable => None,
+            // The peer refused the call. It may belong to another cluster, or this node's configuration may be wrong.
+            Err(error) => Some(format!("{name} ({address} answers: {})", error.text)),
+            Ok(_) => Some(format!("{name} ({address})")),
         }
-        let mut machine = MetadataMachine::new();
-        replicas.replay(GROUP, &mut machine)?;
-        let catalog = machine.catalog();
-        if catalog.cluster_id().is_empty() {
-            return Err(Error::NoCluster(shown).into());
-        }
-        let (names, left) = check(&config.node.name, survivors, catalog)?;
-        // The new cluster id and epoch are deterministic: a second call before the node starts gets the same ones, and
-        // so does the other survivor.
-        let (cluster_id, placement_epoch) = recovered_cluster_id(catalog.cluster_id(), node_id(&names.join(",")));
-        let own = node_id(&config.node.name);
-        let gone = catalog.nodes().filter(|(node, _)| !left.contains(node));
-        let gone = gone.map(|(_, known)| (known.name.clone(), known.address.clone())).collect();
-        Ok(Self {
-            report: report(catalog, &left, &lost_here(&replicas, catalog, own)?),
-            kept: RecoveryRecord { cluster_id, survivors: names },
-            placement_epoch,
-            replicas,
-            voters: left,
-            gone,
-        })
-    }
-
-    /// The names and addresses of nodes that would be abandoned but still answer. Anything that they confirm from now
-    /// on would be lost. Must not be called within a tokio runtime.
-    fn answering(&self, config: &Config) -> anyhow::Result<Vec<String>> {
-        let tls = cluster_port::credentials(&config.cluster)?;
-        let ping = Request::new("ping");
-        let ask = async |address: &str| {
-            let asked = cluster_port::call(&config.cluster, address, tls.clone(), &ping);
-            match tokio::time::timeout(PING_TIMEOUT, asked).await {
-                Ok(Err(error)) if error.kind == Cause::Unreachable => None,
-                // The peer refused the call. It may belong to another cluster, or this node's configuration may be
-                // wrong.
-                Ok(Err(error)) => Some(format!("{address} answers: {}", error.text)),
-                Ok(Ok(_)) => Some(address.to_owned()),
-                Err(_elapsed) => None,
-            }
-        };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let asked = self.gone.iter().map(|(_, address)| ask(address));
-        let answers = runtime.block_on(futures_util::future::join_all(asked));
-        let there = self.gone.iter().zip(answers);
-        Ok(there.filter_map(|((name, _), answer)| Some(format!("{name} ({})", answer?))).collect())
-    }
-
-    /// Performs the recovery. The node can be started afterwards.
-    fn carry_out(self, data_dir: &Path) -> anyhow::Result<()> {
-        write(data_dir, &self.kept)?;
-        self.replicas.recover(GROUP, &self.voters, self.placement_epoch)?;
-        Ok(())
-    }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let gone = catalog.nodes().filter(|(node, _)| !left.contains(node));
+    let asked = futures_util::future::join_all(gone.map(|(_, known)| ask(&known.name, &known.address)));
+    Ok(runtime.block_on(asked).into_iter().flatten().collect())
 }
 
 /// Validates the survivors. Returns their names and ids, sorted.
@@ -192,10 +146,7 @@ fn lost_here(replicas: &OfflineStore, catalog: &Catalog, own: NodeId) -> anyhow:
 /// Describes what may be lost. `lost` are the queues whose replica on this node is incomplete.
 fn report(catalog: &Catalog, left: &[NodeId], lost: &BTreeSet<GroupId>) -> String {
     let mut out = String::new();
-    let mut say = |text: &str| {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(out, "{text}");
-    };
+    let mut say = |text: &str| out.extend([text, "\n"]);
     let names = |there: bool| -> String {
         let nodes = catalog.nodes().filter(|(node, _)| left.contains(node) == there);
         nodes.map(|(_, known)| known.name.clone()).collect::<Vec<_>>().join(", ")
@@ -244,33 +195,21 @@ fn report(catalog: &Catalog, left: &[NodeId], lost: &BTreeSet<GroupId>) -> Strin
 }
 
 /// The record of a forced recovery in the data directory.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoveryRecord {
+#[derive(Serialize, Deserialize)]
+struct Record {
     /// The survivors' names.
-    pub survivors: Vec<String>,
+    survivors: Vec<String>,
     /// The cluster id after the recovery.
-    pub cluster_id: String,
+    cluster_id: String,
 }
 
-impl RecoveryRecord {
-    /// Builds the [`Recovery`] that the node passes to its metadata replica at start.
-    pub fn decision(&self, incarnation: u64) -> Recovery {
-        Recovery {
-            survivors: self.survivors.iter().map(|name| node_id(name)).collect(),
-            until: incarnation,
-            cluster_id: self.cluster_id.clone(),
-        }
-    }
-}
-
-/// Reads the record of the latest forced recovery; `None` if there was none on this node.
-pub fn read(data_dir: &Path) -> anyhow::Result<Option<RecoveryRecord>> {
-    data_dir::stored_json(&data_dir.join(RECOVERED), "a valid recovery record")
-}
-
-/// Stores the record of a forced recovery.
-pub fn write(data_dir: &Path, kept: &RecoveryRecord) -> anyhow::Result<()> {
-    data_dir::store_json(&data_dir.join(RECOVERED), kept)
+/// The latest forced recovery, which a starting node passes to its metadata replica; `None` if there was none here.
+pub fn at_start(data_dir: &Path, incarnation: u64) -> anyhow::Result<Option<Recovery>> {
+    let record = data_dir::stored_json(&data_dir.join(RECOVERED), "a valid recovery record")?;
+    Ok(record.map(|Record { survivors, cluster_id }| {
+        tracing::warn!(?survivors, cluster_id, "an operator requested a forced recovery of the cluster");
+        Recovery { survivors: survivors.iter().map(|name| node_id(name)).collect(), until: incarnation, cluster_id }
+    }))
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("backup", ""),
     ("budget", "metrics"),
     ("directory", "backup budget direct_reply mailbox metadata metrics name queue/client queue/machine statistics"),
-    ("exchange", "condition message model name"),
+    ("exchange", "condition erlang message model name"),
     ("contain", ""),
     ("fatal", "contain files reset stage"),
     ("joining", "cluster_port metadata name reset"),

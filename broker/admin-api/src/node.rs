@@ -43,7 +43,7 @@ pub struct UnresponsiveRow {
 #[serde(default)]
 pub struct Listener {
     pub node: String,
-    /// `amqp`, `amqp/ssl` or `clustering`.
+    /// Its name in [`warren_config::listeners`], such as `amqp/ssl`.
     pub protocol: String,
     pub interface: String,
     pub port: u16,

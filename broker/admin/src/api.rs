@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use serde::{Deserialize, Serialize};
 use warren_admin_api::{ChannelRow, ConnectionRow, Listener, MemoryPart, SessionRow};
@@ -89,7 +88,7 @@ impl Inner {
             connections_max: connections_max.as_u64().unwrap_or(0),
             channels: self.counts.channels(),
             data_dir: self.info.data_dir.clone(),
-            listeners: self.listeners(),
+            listeners: self.listeners.rows(),
         }
     }
 
@@ -275,18 +274,5 @@ impl Admin {
     pub async fn trace(&self, vhost: &str, on: bool) {
         let vhost = vhost.to_owned();
         self.inner.rows_of_all(Question::Trace { vhost, on }).await;
-    }
-
-    /// Registers a listener for a protocol other than AMQP and the cluster's peer links, such as `http`.
-    pub fn serves(&self, protocol: &str, address: SocketAddr, purpose: &str) {
-        let listener = Listener {
-            node: self.inner.info.name.clone(),
-            protocol: protocol.to_owned(),
-            interface: address.ip().to_string(),
-            port: address.port(),
-            purpose: purpose.to_owned(),
-        };
-        let others = &self.inner.other_listeners;
-        others.lock().unwrap_or_else(PoisonError::into_inner).push(listener);
     }
 }

@@ -37,7 +37,7 @@ pub fn of(config: &Config) -> Value {
             "consumer_timeout": config.amqp.consumer_timeout_ms,
             "data_dir": config.node.data_dir.display().to_string(),
             "default_consumer_prefetch": [false, config.amqp.default_prefetch],
-            "default_permissions": config.users.default_permissions,
+            "default_permissions": config.users.default_permissions(),
             "default_queue_type": config.amqp.default_queue_type.name(),
             "default_user": config.users.default_user,
             "default_user_tags": config.users.default_tags,

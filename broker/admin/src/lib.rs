@@ -5,16 +5,15 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
-use warren_admin_api::{Failure, Listener, Rows};
+use warren_admin_api::{Failure, Rows};
 use warren_cluster::NodeId;
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::Transport;
@@ -27,7 +26,6 @@ use warren_runtime::alarms::Alarms;
 use warren_runtime::connection::registry::Registry;
 use warren_runtime::contain::contain_future;
 use warren_runtime::directory::Directory;
-use warren_runtime::listener;
 use warren_runtime::metadata::client::MetadataClient;
 use warren_runtime::node::Forwarded;
 use warren_runtime::passwords::Passwords;
@@ -54,6 +52,7 @@ pub mod flags;
 mod forecast;
 mod last_seen;
 mod leaving;
+pub mod listeners;
 mod listings;
 pub mod local;
 pub mod log_level;
@@ -145,15 +144,6 @@ struct NodeInfo {
     started: Instant,
 }
 
-/// An open AMQP listener.
-#[derive(Clone)]
-struct Open {
-    address: SocketAddr,
-    is_tls: bool,
-    protocols: &'static [warren_runtime::session::Offer],
-    door: listener::ListenerControl,
-}
-
 /// Handles admin requests. Clones share their state.
 #[derive(Clone)]
 pub struct Admin {
@@ -177,7 +167,6 @@ struct Inner {
     arbiter: ArbiterHandle,
     view: View,
     info: NodeInfo,
-    cluster_listen: String,
     alarms: Arc<Alarms>,
     certificates: Vec<Credentials>,
     counts: Arc<ConnectionCounts>,
@@ -185,10 +174,7 @@ struct Inner {
     registry: Registry,
     /// Whether the node has begun to accept clients.
     started: AtomicBool,
-    /// The AMQP listeners, each with its connections.
-    listeners: RwLock<Vec<Open>>,
-    /// Listeners for other protocols, such as HTTP.
-    other_listeners: Mutex<Vec<Listener>>,
+    listeners: listeners::Listeners,
     next: AtomicU64,
     /// Cluster-wide queries in progress.
     rounds: Mutex<Rounds>,
@@ -235,7 +221,6 @@ impl Admin {
             silence_s: config.cluster.silence_ms.div_ceil(1_000).max(1),
             started: Instant::now(),
         };
-        let cluster_listen = config.cluster.listen.to_string();
         Self {
             inner: Arc::new(Inner {
                 directory,
@@ -245,15 +230,13 @@ impl Admin {
                 transport,
                 arbiter: Arbiter::current(),
                 info,
-                cluster_listen,
                 alarms,
                 certificates,
                 counts,
                 passwords: Arc::default(),
                 started: AtomicBool::new(false),
                 registry: Registry::default(),
-                listeners: RwLock::default(),
-                other_listeners: Mutex::default(),
+                listeners: listeners::Listeners::new(config),
                 next: AtomicU64::new(1),
                 rounds: Mutex::default(),
                 balancing: AtomicBool::new(false),
@@ -304,18 +287,13 @@ impl Admin {
         }
     }
 
-    /// Replaces the list of AMQP listeners, and marks the node as started.
-    pub fn set_amqp_listeners(&self, listeners: &[listener::Listener]) {
-        let open = listeners
-            .iter()
-            .map(|listener| Open {
-                address: listener.address(),
-                is_tls: listener.is_tls(),
-                protocols: listener.protocols(),
-                door: listener.door().clone(),
-            })
-            .collect();
-        *self.inner.listeners.write().unwrap_or_else(PoisonError::into_inner) = open;
+    /// This node's open listeners.
+    pub fn listeners(&self) -> &listeners::Listeners {
+        &self.inner.listeners
+    }
+
+    /// Records that the node has begun to accept clients.
+    pub fn mark_started(&self) {
         self.inner.started.store(true, Ordering::Release);
     }
 }
@@ -323,10 +301,6 @@ impl Admin {
 impl Inner {
     fn rounds(&self) -> MutexGuard<'_, Rounds> {
         self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn open_listeners(&self) -> Vec<Open> {
-        self.listeners.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn name_of(&self, node: NodeId) -> String {
@@ -354,38 +328,6 @@ impl Inner {
         running.extend(peers.filter(|(_, state)| state.is_up()).map(|(node, _)| node));
         running.sort_by_key(|node| self.name_of(*node));
         running
-    }
-
-    fn listeners(&self) -> Vec<Listener> {
-        let row = |protocol: &str, interface: String, port: u16, purpose: &str| Listener {
-            node: self.info.name.clone(),
-            protocol: protocol.into(),
-            interface,
-            port,
-            purpose: purpose.into(),
-        };
-        let mut rows = Vec::new();
-        if let Some((host, port)) = self.cluster_listen.rsplit_once(':') {
-            rows.push(row(
-                "clustering",
-                host.into(),
-                port.parse().unwrap_or(0),
-                "inter-node and CLI tool communication",
-            ));
-        }
-        for open in self.open_listeners() {
-            let titles: Vec<_> = open.protocols.iter().map(|offer| offer.name.title).collect();
-            let (protocol, over) = if open.is_tls { ("amqp/ssl", " over TLS") } else { ("amqp", "") };
-            rows.push(row(
-                protocol,
-                open.address.ip().to_string(),
-                open.address.port(),
-                &(titles.join(" and ") + over),
-            ));
-        }
-        let others = self.other_listeners.lock();
-        rows.extend(others.unwrap_or_else(PoisonError::into_inner).iter().cloned());
-        rows
     }
 
     /// Registers a query to other nodes. Returns its request id, and where its answers arrive.

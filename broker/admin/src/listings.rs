@@ -259,7 +259,7 @@ impl Inner {
             "data_directory": self.info.data_dir,
             "log_files": ["<stderr>"],
             "alarms": self.alarm_lines(),
-            "listeners": self.listeners(),
+            "listeners": self.listeners.rows(),
             // RabbitMQ measures memory in three ways; here all three are the resident memory.
             "memory": {"total": {"erlang": memory_used, "rss": memory_used, "allocated": memory_used}, "strategy": "rss"},
             "memory_used": memory_used,
@@ -301,7 +301,7 @@ impl Inner {
             "cluster_tags": self.cluster_tags(),
             "partitions": if unheard.is_empty() { json!({}) } else { json!({name: unheard}) },
             "maintenance_status": maintenance.collect::<BTreeMap<_, _>>(),
-            "listeners": {name: self.listeners()},
+            "listeners": {name: self.listeners.rows()},
             "versions": {name: {
                 "product_name": PRODUCT,
                 "product_version": env!("CARGO_PKG_VERSION"),

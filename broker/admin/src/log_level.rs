@@ -1,21 +1,29 @@
-//! Changes the log level of the running process (`set_log_level`).
+//! Starts the log of the process, and changes its level (`set_log_level`).
 
 use std::sync::OnceLock;
 
-use tracing_subscriber::EnvFilter;
-use warren_config::log_directives;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
+use warren_config::{Log, LogFormat, log_directives};
+
+use crate::log_line::Line;
 
 /// The target of the lines that are logged whatever the filter says.
 pub const STARTUP_TARGET: &str = "startup";
 
-/// Replaces the log's filter, or returns why that failed.
-type Replace = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
-static REPLACE: OnceLock<Replace> = OnceLock::new();
-
-/// Sets the function that replaces the filter of the process's log. Later calls have no effect.
-pub fn connect(replace: impl Fn(EnvFilter) -> Result<(), String> + Send + Sync + 'static) {
-    let _ = REPLACE.set(Box::new(replace));
+/// Starts logging to the standard error. To be called once.
+pub fn start(log: &Log) {
+    let (filter, handle) = reload::Layer::new(filter(&log.filter));
+    FILTER.get_or_init(|| handle);
+    let format = log.format;
+    let lines = fmt::layer().with_ansi(false).with_writer(move || Line(std::io::stderr(), format));
+    let filtered = tracing_subscriber::registry().with(filter);
+    match format {
+        LogFormat::Text => filtered.with(lines).init(),
+        LogFormat::Json => filtered.with(lines.json()).init(),
+    }
 }
 
 /// Sets the process's log level, given by its RabbitMQ name.
@@ -23,12 +31,11 @@ pub fn set(level: &str) -> Result<(), String> {
     let directives = log_directives(level).ok_or_else(|| {
         format!("level {level} is not supported. Try one of debug, info, warning, error, critical, none")
     })?;
-    let replace = REPLACE.get().ok_or("this process does not log")?;
-    replace(filter(directives))
+    FILTER.get().ok_or("this process does not log")?.reload(filter(directives)).map_err(|error| error.to_string())
 }
 
 /// The log's filter for these directives. It always lets the lines about the node's start pass.
-pub fn filter(directives: &str) -> EnvFilter {
+fn filter(directives: &str) -> EnvFilter {
     EnvFilter::new(format!("{directives},{STARTUP_TARGET}=info"))
 }
 

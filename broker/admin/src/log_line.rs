@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use tracing_subscriber::fmt::MakeWriter;
+use warren_config::LogFormat;
 
 /// The length at which a log line is truncated, in bytes before escaping.
 pub const LINE_MAX: usize = 8 << 10;
@@ -42,66 +42,20 @@ fn keep(line: &str) {
     kept.push_back(line.trim_end_matches('\n').to_owned());
 }
 
-/// The writer factory for text logs: for each log event, gets a writer from `F` and wraps it in a [`Line`].
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Lines<F>(pub F);
-
-impl<'a, F, W> MakeWriter<'a> for Lines<F>
-where
-    F: Fn() -> W,
-    W: Write,
-{
-    type Writer = Line<W>;
-
-    fn make_writer(&'a self) -> Line<W> {
-        Line(self.0())
-    }
-}
-
 /// A writer that escapes and truncates log events. Each write must be one whole event, including its newline.
-#[derive(Debug)]
-pub struct Line<W>(W);
+pub(crate) struct Line<W>(pub(crate) W, pub(crate) LogFormat);
 
 impl<W: Write> Write for Line<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let line = escaped(event);
-        keep(&line);
-        self.0.write_all(line.as_bytes())?;
-        Ok(event.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
-    }
-}
-
-/// The writer factory for JSON logs: for each log event, gets a writer from `F` and wraps it in a [`Document`], which
-/// passes the event on unchanged.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Documents<F>(pub F);
-
-impl<'a, F, W> MakeWriter<'a> for Documents<F>
-where
-    F: Fn() -> W,
-    W: Write,
-{
-    type Writer = Document<W>;
-
-    fn make_writer(&'a self) -> Document<W> {
-        Document(self.0())
-    }
-}
-
-/// Writes a JSON event unchanged: it contains no control characters. Takes one whole event at a time.
-#[derive(Debug)]
-pub struct Document<W>(W);
-
-impl<W: Write> Write for Document<W> {
-    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        // Only the copy for `log_tail` is truncated.
-        let shown = &event[..event.len().min(LINE_MAX)];
-        keep(&String::from_utf8_lossy(shown));
-        self.0.write_all(event)?;
+        if self.1 == LogFormat::Json {
+            // JSON contains no control characters. Only the copy for `log_tail` is truncated.
+            keep(&String::from_utf8_lossy(&event[..event.len().min(LINE_MAX)]));
+            self.0.write_all(event)?;
+        } else {
+            let line = escaped(event);
+            keep(&line);
+            self.0.write_all(line.as_bytes())?;
+        }
         Ok(event.len())
     }
 
@@ -134,8 +88,7 @@ mod tests {
 
     fn check(event: &str, expected: &str) {
         let mut out = Vec::new();
-        let lines = Lines(Vec::<u8>::new);
-        let mut line = lines.make_writer();
+        let mut line = Line(Vec::new(), LogFormat::Text);
         line.write_all(event.as_bytes()).expect("memory takes everything");
         out.append(&mut line.0);
         assert_eq!(String::from_utf8(out).expect("text"), expected);
@@ -152,8 +105,7 @@ mod tests {
 
     #[test]
     fn recent_lines_are_kept() {
-        let lines = Lines(Vec::<u8>::new);
-        let mut line = lines.make_writer();
+        let mut line = Line(Vec::new(), LogFormat::Text);
         for n in 0..KEPT_MAX + 10 {
             let event = format!("line {n} of this test\n");
             line.write_all(event.as_bytes()).expect("memory takes everything");

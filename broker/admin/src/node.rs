@@ -97,8 +97,8 @@ impl Inner {
 
     pub(super) async fn suspend_listeners(&self, suspends: bool) -> Rows {
         tracing::warn!(suspends, "an operator suspends or resumes this node's listeners for clients");
-        for open in self.open_listeners() {
-            open.door.suspend(suspends).await;
+        for listener in self.listeners.for_clients() {
+            listener.suspend(suspends).await;
         }
         Ok(Vec::new())
     }

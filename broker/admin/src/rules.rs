@@ -1,7 +1,7 @@
 //! What this node's configuration says about new vhosts, passwords and queues.
 
-use warren_config::Config;
-use warren_config::defaults::{Defaults, PasswordRules, User};
+use warren_config::defaults::User;
+use warren_config::{Config, Defaults, PasswordRules};
 use warren_core::auth::PasswordHash;
 use warren_core::metadata::{AddUser, QueueRules, SetPolicy, VhostDefaults};
 

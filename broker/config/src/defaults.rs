@@ -8,17 +8,7 @@ use warren_core::metadata::{ApplyTo, Change, Limits, SetPolicy, VHOST_LIMITS};
 use warren_core::pattern::Pattern;
 
 use crate::sources::Value;
-use crate::{Secret, Users};
-
-/// The rules, in the order of their names.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Defaults {
-    /// Only the first rule that matches applies.
-    pub vhost_limits: Vec<Rule<Limits>>,
-    /// The policies name no vhost.
-    pub operator_policies: Vec<Rule<SetPolicy>>,
-    pub users: Vec<Rule<User>>,
-}
+use crate::{PasswordRules, Secret};
 
 /// Gives `value` to the new vhosts whose names match a regular expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,15 +25,6 @@ pub struct User {
     pub tags: Vec<String>,
     /// What the user may configure, write and read.
     pub permissions: [String; 3],
-}
-
-/// What a new password must be like.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PasswordRules {
-    /// In bytes.
-    pub len_min: usize,
-    /// An unanchored regular expression.
-    pub pattern: String,
 }
 
 type Fields<'a> = BTreeMap<&'a str, &'a str>;
@@ -64,16 +45,6 @@ impl PasswordRules {
         } else {
             Ok(())
         }
-    }
-}
-
-impl Defaults {
-    pub(crate) fn check(&self, users: &Users) -> Result<(), (&'static str, String)> {
-        for user in self.users.iter().map(|rule| &rule.value).filter(|user| !user.password.is_empty()) {
-            let checked = users.password_rules.check(user.password.reveal());
-            checked.map_err(|reason| ("defaults.users", format!("{}: {reason}", user.name)))?;
-        }
-        Ok(())
     }
 }
 

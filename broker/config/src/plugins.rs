@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::erlang;
+use warren_core::erlang;
 
 /// The name of the file that lists the enabled plugins.
 pub const FILE: &str = "enabled_plugins";

@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use super::options::OPTIONS;
 use super::sources::{Setting, Value};
-use super::{Config, Note, Origin};
+use super::{Config, Note, Place};
 
-/// The file that sets what `settings` set, each with its origin in a comment. It leaves out `[rabbitmq]`, so a node with
+/// The file that sets what `settings` set, each with its place in a comment. It leaves out `[rabbitmq]`, so a node with
 /// this file reads nothing of RabbitMQ's.
 pub(super) fn toml(settings: &[Setting], notes: &[Note], shows_secrets: bool) -> String {
     let mut text = String::new();
@@ -25,9 +25,9 @@ pub(super) fn toml(settings: &[Setting], notes: &[Note], shows_secrets: bool) ->
             true => write!(text, "# {} is only shown by --print-config=with-secrets", option.name),
             false => write!(text, "{} = {}", option.name, value(setting)),
         };
-        let _ = match &setting.origin {
-            Origin::Default => writeln!(text),
-            origin => writeln!(text, "  # {origin}"),
+        let _ = match &setting.place {
+            Place::Default => writeln!(text),
+            place => writeln!(text, "  # {place}"),
         };
     }
     text.trim().to_owned()

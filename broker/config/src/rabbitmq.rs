@@ -13,7 +13,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::sources::{Setting, Value};
-use super::{Config, Error, Member, Origin, options};
+use super::{Config, Error, Member, Place, options};
 use crate::plugins;
 
 mod classes;
@@ -29,6 +29,7 @@ mod tests;
 mod tls;
 
 use entries::{Entry, Variables};
+pub(crate) use keys::Spelling;
 pub use keys::size;
 pub(super) use node::has_run;
 
@@ -86,27 +87,25 @@ pub(super) struct Translation {
 impl Translation {
     /// Notes each of RabbitMQ's settings that one of Warren's own replaces.
     pub(super) fn overridden_by(mut self, own: &[Setting]) -> Self {
-        for Setting { option, origin, .. } in &self.settings {
-            if matches!(origin, Origin::File { .. } | Origin::Variable(_))
+        for Setting { option, place, .. } in &self.settings {
+            if matches!(place, Place::File { .. } | Place::Variable(_))
                 && let Some(winner) = own.iter().rfind(|own| std::ptr::eq(own.option, *option))
             {
-                self.obeyed.retain(|line| !line.starts_with(&format!("{origin}: ")));
-                let text = format!("{origin}: {} is overridden by {}", option.key(), winner.origin);
+                self.obeyed.retain(|line| !line.starts_with(&format!("{place}: ")));
+                let text = format!("{place}: {} is overridden by {}", option.key(), winner.place);
                 self.found.notes.push(Note::Warning(text));
             }
         }
         self
     }
 
-    fn set(&mut self, key: &str, value: Value, origin: &Origin) {
-        let found = key.split_once('.').map(|(section, name)| options::find(section, name));
-        let option = found.and_then(Result::ok).expect("the key is one of ours");
-        let origin = origin.clone();
-        self.settings.push(Setting { option, value, origin });
+    fn set(&mut self, key: &str, value: Value, place: &Place) {
+        let option = options::find(key).expect("the key is one of ours");
+        self.settings.push(Setting { option, value, place: place.clone() });
     }
 
-    fn set_text(&mut self, key: &str, text: impl ToString, origin: &Origin) {
-        self.set(key, Value::Untyped(text.to_string()), origin);
+    fn set_text(&mut self, key: &str, text: impl ToString, place: &Place) {
+        self.set(key, Value::Untyped(text.to_string()), place);
     }
 
     fn warn(&mut self, text: String) {
@@ -154,7 +153,7 @@ pub(super) fn translate(
     out.found.notes.extend(entries.iter().filter_map(|entry| classes::note(entry, &own.rabbitmq.ignored_keys)));
     variables.note(&mut out);
     for entry in obeyed {
-        let start = format!("{}: {} ", entry.origin, entry.key);
+        let start = format!("{}: {} ", entry.place, entry.key);
         if !out.found.notes.iter().any(|note| note.to_string().starts_with(&start)) {
             out.obeyed.push(start + "is obeyed");
         }
@@ -167,20 +166,20 @@ fn read_plugins(dir: &Path, variables: &mut Variables, entries: &mut Vec<Entry>,
     let named = variables.take("ENABLED_PLUGINS_FILE");
     let path = named.map_or_else(|| dir.join(plugins::FILE), |entry| entry.value.into());
     let listed = variables.take("ENABLED_PLUGINS");
-    let place = listed.as_ref().map_or_else(|| path.display().to_string(), |entry| entry.origin.to_string());
+    let place = listed.as_ref().map_or_else(|| path.display().to_string(), |entry| entry.place.to_string());
     let Some(text) = listed.map(|entry| entry.value).or_else(|| std::fs::read_to_string(&path).ok()) else { return };
     let names = plugins::listed(&text);
     for section in plugins::closed_ports(&names) {
         out.warn(format!("{place} lacks rabbitmq_{section}, so its port stays closed"));
         for option in ["listen", "tls_listen"] {
-            out.set_text(&format!("{section}.{option}"), "", &Origin::Default);
+            out.set_text(&format!("{section}.{option}"), "", &Place::Default);
         }
     }
     for name in names.into_iter().filter(|name| !plugins::is_built_in(name)) {
         out.error(format!("{place}: Warren has no plugin {name}, so what needs it will not work"));
         // This plugin restricts access without any key.
         if name == "rabbitmq_trust_store" {
-            entries.push(Entry { key: name, value: String::new(), origin: entries::at(&path, 1) });
+            entries.push(Entry { key: name, value: String::new(), place: entries::at(&path, 1) });
         }
     }
 }

@@ -1,24 +1,26 @@
 //! Where settings come from: the file, the environment, the flags. Each yields the same [`Setting`]s.
 
-use std::{collections::BTreeMap, ffi::OsString, fmt};
+use std::{collections::BTreeMap, ffi::OsString, fmt, sync::LazyLock};
 
 use clap::{Arg, ArgAction, Command, error::ErrorKind};
 use toml::de::{DeTable, DeValue};
 
-use super::{
-    Error, Origin,
-    options::{self, FLAGS, OPTIONS, Opt},
-};
+use super::options::{self, OPTIONS, Opt};
+use super::{Error, Place};
+
+/// Each option's command-line flag, such as `amqp-heartbeat-s`, in the order of [`OPTIONS`].
+static FLAGS: LazyLock<Vec<String>> =
+    LazyLock::new(|| OPTIONS.iter().map(|option| option.key().replace(['.', '_'], "-")).collect());
 
 /// The environment variable that names the configuration file if `--config` is not given.
 pub const CONFIG_VARIABLE: &str = "WARREN_CONFIG";
 
 /// RabbitMQ's variables that count even if the rest of its configuration is not read.
-const RABBITMQ_VARIABLES: [(&str, &str, &str); 4] = [
-    ("RABBITMQ_NODENAME", "node", "name"),
-    ("RABBITMQ_DEFAULT_USER", "users", "default_user"),
-    ("RABBITMQ_DEFAULT_PASS", "users", "default_pass"),
-    ("RABBITMQ_DEFAULT_VHOST", "users", "default_vhost"),
+const RABBITMQ_VARIABLES: [(&str, &str); 4] = [
+    ("RABBITMQ_NODENAME", "node.name"),
+    ("RABBITMQ_DEFAULT_USER", "users.default_user"),
+    ("RABBITMQ_DEFAULT_PASS", "users.default_pass"),
+    ("RABBITMQ_DEFAULT_VHOST", "users.default_vhost"),
 ];
 
 /// Variables of our scripts. They are not options, but processes started by the scripts inherit them.
@@ -28,7 +30,15 @@ const SCRIPT_VARIABLES: [&str; 5] =
 pub(super) struct Setting {
     pub(super) option: &'static Opt,
     pub(super) value: Value,
-    pub(super) origin: Origin,
+    pub(super) place: Place,
+}
+
+impl Setting {
+    /// The error for a wrong value. It does not show a secret.
+    pub(super) fn wrong(&self, reason: String) -> Error {
+        let value = if self.option.secret { "***".to_owned() } else { self.value.to_string() };
+        Error::Value { place: self.place.clone(), key: self.option.key(), value, reason }
+    }
 }
 
 /// A value as it was written.
@@ -51,18 +61,14 @@ impl Value {
         match self {
             Self::Integer(number) => Ok(*number),
             Self::Untyped(text) => text.parse().map_err(|_| "must be a whole number".into()),
-            Self::Fraction(_) | Self::Text(_) | Self::Boolean(_) | Self::List(_) | Self::Other(_) => {
-                Err("must be a whole number".into())
-            }
+            _ => Err("must be a whole number".into()),
         }
     }
 
     pub(super) fn text(&self) -> Result<&str, String> {
         match self {
             Self::Text(text) | Self::Untyped(text) => Ok(text),
-            Self::Integer(_) | Self::Fraction(_) | Self::Boolean(_) | Self::List(_) | Self::Other(_) => {
-                Err("must be text in quotes".into())
-            }
+            _ => Err("must be text in quotes".into()),
         }
     }
 
@@ -70,7 +76,7 @@ impl Value {
         let text = match self {
             Self::Boolean(value) => return Ok(*value),
             Self::Untyped(text) => text.as_str(),
-            Self::Integer(_) | Self::Fraction(_) | Self::Text(_) | Self::List(_) | Self::Other(_) => "",
+            _ => "",
         };
         text.parse().map_err(|_| "must be true or false".into())
     }
@@ -80,7 +86,7 @@ impl Value {
         match self {
             Self::Integer(number) => Ok(number.to_string()),
             Self::Fraction(text) | Self::Text(text) | Self::Untyped(text) => Ok(text.clone()),
-            Self::Boolean(_) | Self::List(_) | Self::Other(_) => Err("must be a number or text in quotes".into()),
+            _ => Err("must be a number or text in quotes".into()),
         }
     }
 
@@ -90,9 +96,7 @@ impl Value {
             Self::Untyped(text) => {
                 Ok(text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect())
             }
-            Self::Integer(_) | Self::Fraction(_) | Self::Text(_) | Self::Boolean(_) | Self::Other(_) => {
-                Err("must be a list of texts: [\"..\", \"..\"]".into())
-            }
+            _ => Err("must be a list of texts: [\"..\", \"..\"]".into()),
         }
     }
 }
@@ -113,36 +117,37 @@ impl fmt::Display for Value {
 /// The settings of a file, in its order.
 pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
     let line_at = |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-    let origin = |offset| Origin::File { path: path.to_owned(), line: line_at(offset) };
+    let place = |offset| Place::File { path: path.to_owned(), line: line_at(offset) };
     let document = DeTable::parse(text).map_err(|error| Error::Syntax {
         path: path.to_owned(),
         line: line_at(error.span().map_or(0, |span| span.start)),
         reason: error.message().to_owned(),
     })?;
 
+    let mut sections: Vec<&str> = OPTIONS.iter().map(|option| option.section).collect();
+    sections.dedup();
+    let unknown = |at, key, known| Error::Unknown { place: place(at), key, known };
     let mut settings = Vec::new();
     for (section, body) in document.get_ref() {
-        let at = section.span().start;
-        let DeValue::Table(table) = body.get_ref() else {
-            let key = section.get_ref().to_string();
-            return Err(Error::Unknown { origin: origin(at), key, known: options::sections() });
+        let (at, section) = (section.span().start, section.get_ref().as_ref());
+        let Some(table) = body.get_ref().as_table().filter(|_| sections.contains(&section)) else {
+            let key = if body.get_ref().is_table() { format!("[{section}]") } else { section.to_owned() };
+            return Err(unknown(at, key, format!("the sections are {}", sections.join(", "))));
         };
-        if !OPTIONS.iter().any(|option| option.section == section.get_ref().as_ref()) {
-            let key = format!("[{}]", section.get_ref());
-            return Err(Error::Unknown { origin: origin(at), key, known: options::sections() });
-        }
         for (name, given) in table {
-            let (at, value) = (name.span().start, value(given.get_ref()));
-            let option = options::find(section.get_ref(), name.get_ref()).map_err(|known| Error::Unknown {
-                origin: origin(at),
-                key: format!("{}.{}", section.get_ref(), name.get_ref()),
-                known,
-            })?;
-            settings.push((at, Setting { option, value, origin: origin(at) }));
+            let (at, key) = (name.span().start, format!("{section}.{}", name.get_ref()));
+            let known = || format!("[{section}] has {}", listed(section, |option| option.name.clone()));
+            let option = options::find(&key).ok_or_else(|| unknown(at, key, known()))?;
+            settings.push((at, Setting { option, value: value(given.get_ref()), place: place(at) }));
         }
     }
     settings.sort_by_key(|(at, _)| *at);
     Ok(settings.into_iter().map(|(_, setting)| setting).collect())
+}
+
+/// The options of a section, for error messages.
+fn listed(section: &str, spell: fn(&Opt) -> String) -> String {
+    OPTIONS.iter().filter(|option| option.section == section).map(spell).collect::<Vec<_>>().join(", ")
 }
 
 fn value(given: &DeValue<'_>) -> Value {
@@ -151,20 +156,11 @@ fn value(given: &DeValue<'_>) -> Value {
         DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix())
             .map_or(Value::Other("a number too large"), Value::Integer),
         DeValue::Array(items) => {
-            let texts: Option<Vec<String>> = items
-                .iter()
-                .map(|item| match item.get_ref() {
-                    DeValue::String(text) => Some(text.to_string()),
-                    DeValue::Integer(number) if number.radix() == 10 => Some(number.as_str().to_owned()),
-                    DeValue::Integer(_)
-                    | DeValue::Float(_)
-                    | DeValue::Boolean(_)
-                    | DeValue::Datetime(_)
-                    | DeValue::Array(_)
-                    | DeValue::Table(_) => None,
-                })
-                .collect();
-            texts.map_or(Value::Other("a list not of texts"), Value::List)
+            let texts = items.iter().map(|item| match item.get_ref() {
+                DeValue::Integer(number) if number.radix() == 10 => Some(number.as_str().to_owned()),
+                other => other.as_str().map(str::to_owned),
+            });
+            texts.collect::<Option<_>>().map_or(Value::Other("a list not of texts"), Value::List)
         }
         DeValue::Float(number) => Value::Fraction(number.as_str().to_owned()),
         DeValue::Boolean(value) => Value::Boolean(*value),
@@ -174,14 +170,14 @@ fn value(given: &DeValue<'_>) -> Value {
 }
 
 fn setting(option: &'static Opt, variable: &str, text: &str) -> Setting {
-    Setting { option, value: Value::Untyped(text.to_owned()), origin: Origin::Variable(variable.to_owned()) }
+    Setting { option, value: Value::Untyped(text.to_owned()), place: Place::Variable(variable.to_owned()) }
 }
 
 /// The settings of [`RABBITMQ_VARIABLES`]. They override the file; our own variables override them.
 pub(super) fn rabbitmq_variables(env: &BTreeMap<String, String>) -> impl Iterator<Item = Setting> {
-    RABBITMQ_VARIABLES.into_iter().filter_map(|(variable, section, name)| {
-        Some(setting(options::find(section, name).ok()?, variable, env.get(variable)?))
-    })
+    RABBITMQ_VARIABLES
+        .into_iter()
+        .filter_map(|(variable, key)| Some(setting(options::find(key)?, variable, env.get(variable)?)))
 }
 
 /// The settings of our own variables.
@@ -189,17 +185,11 @@ pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>
     let mut settings = Vec::new();
     for (variable, text) in env {
         let Some(section) = section_of(variable) else { continue };
-        match OPTIONS.iter().find(|option| option.variable() == *variable) {
-            Some(option) => settings.push(setting(option, variable, text)),
-            None => {
-                let names = OPTIONS.iter().filter(|option| option.section == section).map(Opt::variable);
-                return Err(Error::Unknown {
-                    origin: Origin::Variable(variable.clone()),
-                    key: "of this name".into(),
-                    known: format!("there are {}", names.collect::<Vec<_>>().join(", ")),
-                });
-            }
-        }
+        let Some(option) = OPTIONS.iter().find(|option| option.variable() == *variable) else {
+            let known = format!("there are {}", listed(section, Opt::variable));
+            return Err(Error::Unknown { place: Place::Variable(variable.clone()), key: "of this name".into(), known });
+        };
+        settings.push(setting(option, variable, text));
     }
     Ok(settings)
 }
@@ -241,7 +231,7 @@ pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, E
     let mut settings = Vec::new();
     for (option, flag) in OPTIONS.iter().zip(FLAGS.iter()) {
         if let Some(text) = matches.remove_one::<String>(flag) {
-            settings.push(Setting { option, value: Value::Untyped(text), origin: Origin::Flag(format!("--{flag}")) });
+            settings.push(Setting { option, value: Value::Untyped(text), place: Place::Flag(format!("--{flag}")) });
         }
     }
     Ok(Flags {
@@ -287,7 +277,7 @@ pub fn command() -> Command {
             .help("Says what becomes of each of RabbitMQ's keys, and ends with 78 if the node would refuse to start"),
     );
     for (option, flag) in OPTIONS.iter().zip(FLAGS.iter()) {
-        let arg = Arg::new(flag.as_str()).long(flag.as_str()).value_name(option.shape).help(option.help);
+        let arg = Arg::new(flag.as_str()).long(flag.as_str()).value_name(option.shape.as_str()).help(option.help);
         command = command.arg(arg.action(ArgAction::Set).allow_negative_numbers(true));
     }
     command

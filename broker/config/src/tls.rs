@@ -1,42 +1,64 @@
-//! The sections that are only about TLS, and the constraints between TLS options.
+//! The TLS options, which every kind of listener and the bridges have in their own section, and their constraints.
 
-use warren_core::auth::CertName;
-use warren_proto::tls::Settings;
+use warren_proto::tls::{CrlCheck, Password, Settings, VERSIONS};
 
-use crate::{Address, Config};
+use crate::options::parsers::{list, number, one_of, optional, switch};
+use crate::options::{Opt, fields, prefixed};
+use crate::rabbitmq::Spelling::{Same, Switch, Words};
+use crate::{Config, Conflict, Tls, require};
 
-/// Clients' connections over TLS.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tls {
-    /// The TLS listeners. They require a certificate.
-    pub listen: Vec<Address>,
-    pub settings: Settings,
-    pub handshake_timeout_ms: u64,
-    pub cert_name: CertName,
+const CRL_CHECKS: &[(&str, CrlCheck)] = &[
+    ("off", CrlCheck::Off),
+    ("peer", CrlCheck::Peer),
+    ("chain", CrlCheck::Chain),
+    ("best_effort", CrlCheck::BestEffort),
+];
+
+/// The TLS options of one section, except for those that do not apply there.
+pub(crate) fn options(prefix: &str, except: &[&str]) -> Vec<Opt<Settings>> {
+    let mut all = fields!(Settings {
+        /// The name that other brokers' certificates must have
+        server_name =>
+            optional("NAME").rabbitmq(".sni", Words(&[("none", "disable")])).rabbitmq(".server_name_indication", Same),
+        /// The certificate, followed by its intermediates
+        cert_file => optional("FILE").rabbitmq(".certfile", Same),
+        /// Its private key
+        key_file => optional("FILE").rabbitmq(".keyfile", Same),
+        /// The password of an encrypted key
+        key_password =>
+            Opt::new("TEXT", |value| Ok(Password(value.text()?.into()))).secret().rabbitmq(".password", Same),
+        /// The trusted CA certificates, and intermediates of the own certificate
+        ca_file => optional("FILE").rabbitmq(".cacertfile", Same),
+        /// Whether the other end's certificate is requested and verified
+        verify_peer => switch(),
+        /// Whether clients without a certificate are refused
+        fail_if_no_peer_cert => switch(),
+        /// Maximum intermediates between the other end's certificate and the root
+        depth => number("N", 0..=255).rabbitmq(".depth", Same),
+        /// Which certificates are looked up in revocation lists
+        crl_check => one_of(CRL_CHECKS).rabbitmq(".crl_check", Words(&[("true", "chain"), ("false", "off")])),
+        /// Files with revocation lists, and directories of such files
+        crl_paths => list("PATH,...", |item| Ok(item.into())),
+        /// TLS versions; empty: tlsv1.2 and tlsv1.3
+        versions => list("NAME,...", version),
+        /// Cipher suites, by OpenSSL's or IANA's names; empty: the defaults
+        ciphers => list("NAME,...", cipher),
+        /// Whether their order counts, and not the client's
+        honor_cipher_order => switch().rabbitmq(".honor_cipher_order", Switch),
+        /// Parameters for DHE suites
+        dh_file => optional("FILE").rabbitmq(".dhfile", Same),
+    });
+    all.retain(|option| !except.contains(&option.name.as_str()));
+    prefixed(prefix, all)
 }
 
-/// What shovels and federation links have in common.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Bridge {
-    /// For connections to other brokers, unless their URIs say otherwise.
-    pub tls: Settings,
+fn version(name: &str) -> Result<String, String> {
+    VERSIONS.contains(&name).then(|| name.into()).ok_or_else(|| format!("must be some of {}", VERSIONS.join(", ")))
 }
 
-impl Default for Tls {
-    fn default() -> Self {
-        Self {
-            listen: Vec::new(),
-            settings: Settings::default(),
-            handshake_timeout_ms: 10_000,
-            cert_name: CertName::default(),
-        }
-    }
-}
-
-impl Default for Bridge {
-    fn default() -> Self {
-        Self { tls: Settings::verifying() }
-    }
+fn cipher(name: &str) -> Result<String, String> {
+    let is_name = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    is_name.then(|| name.into()).ok_or_else(|| "must be names of cipher suites".into())
 }
 
 impl Tls {
@@ -59,36 +81,27 @@ impl Tls {
     }
 }
 
-/// The error has the key that should be changed.
-pub(super) fn check(config: &Config) -> Result<(), (&'static str, String)> {
-    let Config { cluster, tls, management, prometheus, .. } = config;
-    let files = [
-        ("cluster.tls_cert_file", &cluster.tls.cert_file),
-        ("cluster.tls_key_file", &cluster.tls.key_file),
-        ("cluster.tls_ca_file", &cluster.tls.ca_file),
-    ];
-    if files.iter().any(|(_, file)| file.is_some())
-        && let Some((missing, _)) = files.iter().find(|(_, file)| file.is_none())
-    {
-        return Err((missing, "cluster.tls_cert_file, tls_key_file and tls_ca_file go together".into()));
+pub(crate) fn check(config: &Config) -> Result<(), Conflict> {
+    let Settings { cert_file, key_file, ca_file, .. } = &config.cluster.tls;
+    let is_off = cert_file.is_none() && key_file.is_none() && ca_file.is_none();
+    for (name, file) in [("cert_file", cert_file), ("key_file", key_file), ("ca_file", ca_file)] {
+        let reason = "cluster.tls_cert_file, tls_key_file and tls_ca_file go together";
+        require(is_off || file.is_some(), &format!("cluster.tls_{name}"), reason)?;
     }
-    macro_rules! check_listener {
-        ($prefix:literal, $listen:expr, $settings:expr) => {
-            let (listens, settings) = (!$listen.is_empty(), &$settings);
-            if listens && settings.cert_file.is_none() {
-                return Err((concat!($prefix, "cert_file"), format!("must be given with {}listen", $prefix)));
+    for listener in config.listeners() {
+        let Some((prefix, tls)) = listener.tls else { continue };
+        let listens = !listener.addresses.is_empty();
+        let (name, reason, other) = match tls {
+            Settings { cert_file: None, .. } if listens => ("cert_file", "must be given with", "listen"),
+            Settings { verify_peer: true, ca_file: None, .. } if listens => {
+                ("ca_file", "must be given with", "verify_peer")
             }
-            if listens && settings.verify_peer && settings.ca_file.is_none() {
-                return Err((concat!($prefix, "ca_file"), format!("must be given with {}verify_peer", $prefix)));
+            Settings { verify_peer: false, fail_if_no_peer_cert: true, .. } => {
+                ("fail_if_no_peer_cert", "has no meaning without", "verify_peer")
             }
-            if settings.fail_if_no_peer_cert && !settings.verify_peer {
-                let reason = format!("has no meaning without {}verify_peer", $prefix);
-                return Err((concat!($prefix, "fail_if_no_peer_cert"), reason));
-            }
+            _ => continue,
         };
+        return Err((format!("{prefix}{name}"), format!("{reason} {prefix}{other}")));
     }
-    check_listener!("tls.", tls.listen, tls.settings);
-    check_listener!("management.tls_", management.tls_listen, tls.for_https(&management.tls));
-    check_listener!("prometheus.tls_", prometheus.tls_listen, tls.for_https(&prometheus.tls));
     Ok(())
 }

@@ -124,10 +124,11 @@ impl Secret {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+}
 
-    /// The secret's length in bytes.
-    pub fn len(&self) -> usize {
-        self.0.len()
+impl From<String> for Secret {
+    fn from(text: String) -> Self {
+        Self(text)
     }
 }
 
@@ -141,18 +142,6 @@ impl fmt::Debug for Secret {
 pub enum LogFormat {
     Text,
     Json,
-}
-
-impl FromStr for LogFormat {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "text" => Ok(Self::Text),
-            "json" => Ok(Self::Json),
-            _ => Err("must be text or json".into()),
-        }
-    }
 }
 
 const WATERMARK_BYTES_MIN: u64 = 1_000_000;

@@ -3,7 +3,6 @@
 //! Pure: callers generate salts and look up users.
 
 use std::net::IpAddr;
-use std::str::FromStr;
 
 use argon2::Argon2;
 use base64::Engine as _;
@@ -71,20 +70,6 @@ impl Algorithm {
         match self {
             Self::Sha256 | Self::Sha512 | Self::Md5 => 4,
             Self::Argon2id => SALT_LEN_MAX,
-        }
-    }
-}
-
-impl FromStr for Algorithm {
-    type Err = String;
-
-    /// Parses the configuration's name of an algorithm for new hashes.
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "argon2id" => Ok(Self::Argon2id),
-            "sha256" => Ok(Self::Sha256),
-            "sha512" => Ok(Self::Sha512),
-            _ => Err("must be argon2id, sha256 or sha512".into()),
         }
     }
 }
@@ -254,20 +239,6 @@ pub enum SanType {
     Uri,
 }
 
-impl FromStr for SanType {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "dns" => Ok(Self::Dns),
-            "email" => Ok(Self::Email),
-            "ip" => Ok(Self::Ip),
-            "uri" => Ok(Self::Uri),
-            _ => Err("must be dns, email, ip or uri".into()),
-        }
-    }
-}
-
 /// The settings for extracting the user name from a client's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CertName {
@@ -275,19 +246,6 @@ pub struct CertName {
     pub san_type: SanType,
     /// Which of the certificate's alternative names of type `san_type` to use, counted from 0.
     pub san_index: usize,
-}
-
-impl FromStr for CertLogin {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "distinguished_name" => Ok(Self::DistinguishedName),
-            "common_name" => Ok(Self::CommonName),
-            "subject_alternative_name" => Ok(Self::SubjectAlternativeName),
-            _ => Err("must be distinguished_name, common_name or subject_alternative_name".into()),
-        }
-    }
 }
 
 /// A user name and a password.

@@ -8,6 +8,7 @@ pub mod amqp10;
 pub mod auth;
 pub mod backup;
 mod condition;
+pub mod erlang;
 pub mod exchange;
 pub mod message;
 pub mod metadata;

@@ -6,24 +6,6 @@ use super::format::{items, line, text, texts};
 use super::plan::Plan;
 use super::report::{ByteUnit, LISTENER};
 
-/// Aliases that scripts use for protocol names.
-const ALIASES: [(&str, &str); 14] = [
-    ("amqp091", "amqp"),
-    ("amqp0.9.1", "amqp"),
-    ("amqp0-9-1", "amqp"),
-    ("amqp10", "amqp"),
-    ("amqp1.0", "amqp"),
-    ("amqp1-0", "amqp"),
-    ("amqps", "amqp/ssl"),
-    ("amqp_tls", "amqp/ssl"),
-    ("amqp_ssl", "amqp/ssl"),
-    ("amqp/tls", "amqp/ssl"),
-    ("distribution", "clustering"),
-    ("management", "http"),
-    ("prometheus", "http/prometheus"),
-    ("http_prometheus", "http/prometheus"),
-];
-
 /// Judges a node's status.
 pub(super) type Check = fn(&Value, &Plan) -> CheckResult;
 
@@ -131,8 +113,14 @@ pub(super) fn port_listener(status: &Value, plan: &Plan) -> CheckResult {
 
 pub(super) fn protocol_listener(status: &Value, plan: &Plan) -> CheckResult {
     let lower = plan.request.name("protocol").to_ascii_lowercase();
-    let known = ALIASES.iter().find(|(alias, _)| *alias == lower);
-    let wanted = known.map_or(lower.as_str(), |(_, protocol)| protocol);
+    // The command line knows a few more aliases than the HTTP API.
+    let wanted = match lower.as_str() {
+        "amqp_tls" | "amqp_ssl" => "amqp/ssl",
+        "distribution" => "clustering",
+        "management" => "http",
+        "prometheus" | "http_prometheus" => "http/prometheus",
+        other => warren_config::listeners::named(other).map_or(other, |listener| listener.name()),
+    };
     let node = text(&status["node"]);
     let mut protocols: Vec<&str> = items(&status["listeners"]).filter_map(|one| one["protocol"].as_str()).collect();
     if protocols.contains(&wanted) {

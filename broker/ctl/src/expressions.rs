@@ -4,8 +4,7 @@
 
 use serde_json::Value;
 use warren_admin_api::{Request, is_permitted};
-use warren_config::erlang;
-use warren_core::RABBITMQ_VERSION;
+use warren_core::{RABBITMQ_VERSION, erlang};
 
 use super::format::{items, term, text, texts, word};
 

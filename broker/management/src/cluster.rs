@@ -53,7 +53,7 @@ fn listener(listener: &Listener) -> Value {
         "ip_address": listener.interface,
         "port": listener.port,
         "socket_opts": {},
-        "tls": matches!(listener.protocol.as_str(), "amqp/ssl" | "https" | "https/prometheus"),
+        "tls": warren_config::listeners::named(&listener.protocol).is_some_and(|kind| kind.tls.is_some()),
     })
 }
 

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use warren_admin_api::Listener;
+use warren_config::listeners;
 use warren_core::metadata::Queue;
 use warren_core::pattern::Pattern;
 
@@ -84,12 +84,8 @@ pub(super) async fn is_in_service(api: Rc<Api>, _: Call) -> Answered {
     failed("The node is starting or drained", json!({}))
 }
 
-fn is_amqp(listener: &Listener) -> bool {
-    matches!(listener.protocol.as_str(), "amqp" | "amqp/ssl")
-}
-
 pub(super) async fn is_ready(api: Rc<Api>, call: Call) -> Answered {
-    if !api.admin.own_facts().listeners.iter().any(is_amqp) {
+    if api.admin.listeners().for_clients().is_empty() {
         return failed("The node does not listen for clients", json!({}));
     }
     is_in_service(api.clone(), call.clone()).await?;
@@ -124,9 +120,8 @@ pub(super) async fn port(api: Rc<Api>, call: Call) -> Answered {
 /// Maps RabbitMQ's protocol aliases to the names used in listings.
 fn protocol(name: &str) -> &str {
     match name {
-        "amqp091" | "amqp0.9.1" | "amqp0-9-1" | "amqp0.8" | "amqp0.9" | "amqp10" | "amqp1.0" | "amqp1-0" => "amqp",
-        "amqps" | "amqp/tls" => "amqp/ssl",
-        other => other,
+        "amqp0.8" | "amqp0.9" => "amqp",
+        other => listeners::named(other).map_or(other, |listener| listener.name()),
     }
 }
 

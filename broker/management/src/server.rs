@@ -26,6 +26,7 @@ use tokio::time::{sleep, timeout};
 use warren_admin::Admin;
 use warren_cluster::admission::{Admission, Ticket, source_of};
 use warren_cluster::tls::Credentials;
+use warren_config::listeners::{self, Serves};
 use warren_config::{Config, Prometheus};
 use warren_core::name::UserName;
 use warren_runtime::contain::contain_future;
@@ -85,41 +86,28 @@ struct Listener {
 /// Serves the API and the metrics at the configured addresses. Runs on the given arbiter until the arbiter stops.
 pub fn start(
     config: &Config,
-    [api_tls, metrics_tls]: [Option<&Credentials>; 2],
+    configured: &[(listeners::Listener, Option<Credentials>)],
     admin: &Admin,
     actions_rx: warren_admin::actions::Receiver,
     internal_sessions: InternalSessions,
     arbiter: &ArbiterHandle,
 ) -> anyhow::Result<()> {
-    let (api, metrics) = (&config.management, &config.prometheus);
-    let sites = [
-        (Site::Api, &api.listen, None),
-        (Site::Api, &api.tls_listen, api_tls),
-        (Site::Metrics, &metrics.listen, None),
-        (Site::Metrics, &metrics.tls_listen, metrics_tls),
-    ];
-    let addresses =
-        sites.into_iter().flat_map(|(site, addresses, tls)| addresses.iter().map(move |address| (site, address, tls)));
     let mut listeners = Vec::new();
-    for (site, address, tls) in addresses {
-        let (protocol, purpose) = match (site, tls) {
-            (Site::Api, None) => ("http", "HTTP API"),
-            (Site::Api, Some(_)) => ("https", "HTTP API"),
-            (Site::Metrics, None) => ("http/prometheus", "Prometheus metrics"),
-            (Site::Metrics, Some(_)) => ("https/prometheus", "Prometheus metrics"),
+    for (kind, tls) in configured {
+        let site = match kind.serves {
+            Serves::Api => Site::Api,
+            Serves::Metrics => Site::Metrics,
+            _ => continue,
         };
-        let failed = || format!("cannot serve the {purpose} on {address}");
-        let socket = StdListener::bind(address.resolve()?).with_context(failed)?;
-        socket.set_nonblocking(true)?;
-        let bound = socket.local_addr()?;
-        admin.serves(protocol, bound, purpose);
-        tracing::info!(address = %bound, tls = tls.is_some(), "serving the {purpose}");
-        listeners.push(Listener {
-            site,
-            socket,
-            tls: tls.cloned(),
-            expects_proxy: site == Site::Api && api.proxy_protocol,
-        });
+        for address in &kind.addresses {
+            let failed = || format!("cannot serve the {} on {address}", kind.purpose);
+            let socket = StdListener::bind(address.resolve()?).with_context(failed)?;
+            socket.set_nonblocking(true)?;
+            let bound = socket.local_addr()?;
+            admin.listeners().add(kind, bound.ip(), bound.port(), None);
+            tracing::info!(address = %bound, tls = tls.is_some(), "serving the {}", kind.purpose);
+            listeners.push(Listener { site, socket, tls: tls.clone(), expects_proxy: kind.expects_proxy });
+        }
     }
     let (config, admin) = (config.clone(), admin.clone());
     arbiter.spawn_fn(move || {

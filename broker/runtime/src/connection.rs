@@ -1,27 +1,26 @@
-//! The driver of a client's connection, for any protocol: an actor that owns the socket, TLS, the mailbox and the timer
-//! around a [`Protocol`] and its [`Session`].
+//! The driver of a client's connection, for any protocol: an actor that owns the socket, its layers, the mailbox and the
+//! timer around a [`Protocol`] and its [`Session`].
 //!
 //! Events are passed on at once. The end of the turn, when batches are sent and the output is written, comes after all
 //! events that were already waiting. So a burst of events costs one message per queue and one write. No handler awaits:
 //! effects run as separate futures, whose results return as events.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use actix::prelude::*;
-use bytes::{BufMut as _, BytesMut};
+use bytes::BytesMut;
 use futures_util::FutureExt as _;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use warren_cluster::admission::{Eviction, Ticket};
-use warren_cluster::tls::Credentials;
+use warren_cluster::admission::{Admission, Eviction, Ticket};
 
+use self::layer::{Layered, NewLayer};
 use self::registry::Registry;
 use self::socket::{Gate, Readiness};
-use self::tls::Tls;
 use crate::alarms::ActiveAlarms;
 use crate::contain::contain;
 use crate::directory::SessionEvent;
@@ -29,14 +28,13 @@ use crate::session::describe::Description;
 use crate::session::host::{Host, Shared};
 use crate::session::{Drive as _, Endpoints, Offer, Phase, Protocol, Refusal, Session};
 
+pub mod layer;
 mod linger;
 pub mod registry;
 pub mod relay;
 mod socket;
-mod tls;
+pub mod tls;
 
-/// Maximum number of slices in one vectored write.
-const SLICES: usize = 64;
 /// The size of reads adapts to the client within these bounds.
 const READ_MIN: usize = 4 << 10;
 const READ_MAX: usize = 256 << 10;
@@ -45,17 +43,29 @@ const READ_BULK: usize = 64 << 10;
 /// A running timer is kept if it fires at most this long after the wanted time.
 const TIMER_SLACK_MS: u64 = 2;
 
-/// What the connections of one listener have in common.
-pub(crate) struct Port {
-    pub(crate) shared: Arc<Shared>,
+/// The settings of one listener, which its connections share.
+pub struct Port {
     /// Not empty.
-    pub(crate) protocols: &'static [Offer],
-    pub(crate) registry: Registry,
-    pub(crate) relay: Arc<dyn relay::Relay>,
-    /// The node's certificate for clients; `None`: without TLS.
-    pub(crate) tls: Option<Credentials>,
-    /// Limits the sockets that stay open after their connections have closed.
-    pub(crate) lingering: Arc<Semaphore>,
+    pub protocols: &'static [Offer],
+    /// What lies between the socket and the protocol, the lowest layer first.
+    pub layers: Vec<NewLayer>,
+    /// Whether connections must begin with a header of the [PROXY protocol](crate::proxy).
+    pub expects_proxy: bool,
+    pub service: Service,
+}
+
+/// The limits for a listener's clients, and their way into the node. Listeners with clones of it share these limits.
+#[derive(Clone)]
+pub struct Service {
+    /// Clients are refused while the node has this many connections.
+    pub connections_max: usize,
+    pub connections: Registry,
+    pub relay: Arc<dyn relay::Relay>,
+    /// Admission control for connections that have not authenticated yet.
+    pub admission: Admission,
+    /// One permit for each socket that may stay open after its connection has closed.
+    pub lingering: Arc<Semaphore>,
+    pub shared: Arc<Shared>,
 }
 
 /// A socket that a listener has accepted.
@@ -90,9 +100,7 @@ struct ConnectionActor {
     has_chosen: bool,
     host: Host,
     port: Arc<Port>,
-    socket: Option<Rc<TcpStream>>,
-    /// Encrypts and decrypts what goes through the socket.
-    tls: Option<Box<Tls>>,
+    socket: Option<Layered>,
     /// Pauses the reading of the socket.
     gate: Rc<Gate>,
     /// Received bytes that the core has not handled yet.
@@ -114,22 +122,20 @@ struct ConnectionActor {
 pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
     let Accepted { stream, endpoints, refusal, admitted: (ticket, eviction) } = accepted;
     let socket = Rc::new(TcpStream::from_std(stream)?);
-    if let Err(error) = socket2::SockRef::from(&*socket).set_keepalive(port.shared.limits.keepalive) {
+    if let Err(error) = socket2::SockRef::from(&*socket).set_keepalive(port.service.shared.limits.keepalive) {
         tracing::debug!(peer = %endpoints.peer, %error, "SO_KEEPALIVE cannot be set");
     }
     if let Err(error) = socket.set_nodelay(true) {
         tracing::debug!(peer = %endpoints.peer, %error, "TCP_NODELAY cannot be set");
     }
-    let tls = port.tls.as_ref().map(Tls::new).transpose()?.map(Box::new);
+    let layers = port.layers.iter().map(|new| new()).collect::<io::Result<Vec<_>>>()?;
     ConnectionActor::create(|context| {
-        let host = Host::open(Arc::clone(&port.shared), context.address().recipient(), endpoints);
-        port.registry.insert(host.id(), context.address());
+        let host = Host::open(Arc::clone(&port.service.shared), context.address().recipient(), endpoints);
+        port.service.connections.insert(host.id(), context.address());
         let mut session = host.session();
         // The connection is in the registry already, so it hears of all later changes of the alarms.
-        session.set_alarms(port.shared.alarms.active());
-        if tls.is_some() {
-            session.expect_tls();
-        }
+        session.set_alarms(port.service.shared.alarms.active());
+        layers.iter().for_each(|layer| layer.on_accepted(&mut session));
         if let Some(refusal) = refusal {
             session.refuse_open(refusal);
         }
@@ -145,8 +151,7 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
             has_chosen: false,
             host,
             port,
-            socket: Some(socket),
-            tls,
+            socket: Some(Layered { stream: socket, layers }),
             gate,
             input: BytesMut::new(),
             read_len: READ_MIN,
@@ -164,7 +169,7 @@ impl ConnectionActor {
     /// Calls `act`. A panic in it ends only this connection, without using the session, which may be inconsistent.
     fn contained(&mut self, context: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>)) {
         if let Err(panic) = contain(|| act(self, context)) {
-            let peer = self.socket.as_ref().and_then(|socket| socket.peer_addr().ok());
+            let peer = self.socket.as_ref().and_then(|socket| socket.stream.peer_addr().ok());
             tracing::error!(?peer, %panic, "a connection has crashed and is closed");
             self.host.on_crashed();
             self.hang_up();
@@ -209,8 +214,8 @@ impl ConnectionActor {
             if phase == (Phase::Closed { by_client: true })
                 && let Some(socket) = self.socket.take()
             {
-                let lingering = Arc::clone(&self.port.lingering);
-                actix_rt::spawn(linger::until_client_closes(socket, self.tls.take(), lingering));
+                let lingering = Arc::clone(&self.port.service.lingering);
+                actix_rt::spawn(linger::until_client_closes(socket, lingering));
             }
             self.hang_up();
             return context.stop();
@@ -245,7 +250,7 @@ impl ConnectionActor {
     }
 
     fn read(&mut self) {
-        let Some(socket) = &self.socket else { return };
+        let Some(socket) = &mut self.socket else { return };
         let mut total = 0;
         let mut is_lost = false;
         // Before the login, the buffer stays small.
@@ -256,14 +261,7 @@ impl ConnectionActor {
         };
         self.read_len = self.read_len.min(read_max);
         while total < read_max {
-            let read = match &mut self.tls {
-                None => {
-                    self.input.reserve(self.read_len);
-                    socket.try_read_buf(&mut (&mut self.input).limit(read_max))
-                }
-                Some(tls) => tls.read(socket, &mut self.input),
-            };
-            match read {
+            match socket.read(&mut self.input, self.read_len, read_max) {
                 Ok(0) => {
                     is_lost = true;
                     break;
@@ -290,11 +288,7 @@ impl ConnectionActor {
                 }
             }
         }
-        if let Some(tls) = &mut self.tls
-            && let Some(info) = tls.take_info()
-        {
-            self.core.session_mut().on_tls_established(info);
-        }
+        socket.layers.iter_mut().for_each(|layer| layer.report(self.core.session_mut()));
         self.gate.set_busy(total >= READ_BULK);
         if total > 0 {
             self.choose_protocol();
@@ -310,27 +304,15 @@ impl ConnectionActor {
         if self.awaits_writable {
             return;
         }
-        let Some(socket) = &self.socket else { return };
+        let Some(socket) = &mut self.socket else { return };
+        // The output of a lost connection was discarded. A layer may have encoded a part of it already, which must not be
+        // followed by anything.
+        if !socket.layers.is_empty() && self.core.session().phase() == Phase::Lost {
+            return;
+        }
         loop {
-            let written = match &mut self.tls {
-                None => {
-                    let mut slices = [IoSlice::new(&[]); SLICES];
-                    let count = self.core.session().output().chunks(&mut slices);
-                    if count == 0 {
-                        return;
-                    }
-                    socket.try_write_vectored(&slices[..count])
-                }
-                // The output of a lost connection was discarded. Part of it may have been encrypted already and must
-                // not be followed by anything.
-                Some(_) if self.core.session().phase() == Phase::Lost => return,
-                Some(tls) => match tls.write(socket, self.core.session().output()) {
-                    Ok(0) => return,
-                    written => written,
-                },
-            };
-            match written {
-                Ok(0) => return self.lose(),
+            match socket.write(self.core.session().output()) {
+                Ok(0) => return,
                 Ok(written) => self.core.session_mut().on_written(written),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -341,7 +323,7 @@ impl ConnectionActor {
             }
         }
         self.awaits_writable = true;
-        let socket = Rc::clone(socket);
+        let socket = Rc::clone(&socket.stream);
         let writable = async move { socket.writable().await.is_ok() }.into_actor(self);
         context.spawn(writable.map(|is_writable, actor, context| {
             actor.awaits_writable = false;
@@ -360,17 +342,15 @@ impl ConnectionActor {
 
     /// Whether the client has closed its socket, even if there is input left to read.
     fn has_client_hung_up(&self) -> bool {
-        let ready = |socket: &Rc<TcpStream>| socket.ready(Interest::READABLE).now_or_never();
-        let ready = self.socket.as_ref().and_then(ready);
+        let ready = self.socket.as_ref().and_then(|socket| socket.stream.ready(Interest::READABLE).now_or_never());
         ready.is_some_and(|ready| ready.map_or(true, |ready| ready.is_read_closed()))
     }
 
     fn hang_up(&mut self) {
         self.gate.end();
-        if let (Some(mut tls), Some(socket)) = (self.tls.take(), &self.socket) {
-            tls.close(socket);
+        if let Some(mut socket) = self.socket.take() {
+            socket.close();
         }
-        self.socket = None;
         self.input = BytesMut::new();
     }
 
@@ -410,7 +390,7 @@ impl Actor for ConnectionActor {
 
     fn stopped(&mut self, _context: &mut Context<Self>) {
         self.host.close();
-        self.port.registry.remove(self.host.id());
+        self.port.service.connections.remove(self.host.id());
     }
 }
 

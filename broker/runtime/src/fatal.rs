@@ -50,7 +50,9 @@ pub fn watch(data_dir: &Path) {
 /// and waits for space. If the log is damaged, it restarts itself with a new one.
 pub fn stop(reason: &log::Error) -> ! {
     if reason.is_damage() {
-        stop_for_damage(DAMAGE, reason);
+        // The next start names the store itself.
+        let cause: &dyn Display = if let log::Error::Damaged { reason, .. } = reason { reason } else { reason };
+        stop_for_damage(DAMAGE, cause, reason);
     }
     if let log::Error::NoSpace { .. } = reason {
         tracing::error!(%reason, "the node starts again: its disk is full");
@@ -61,13 +63,13 @@ pub fn stop(reason: &log::Error) -> ! {
     stop_for_store(reason)
 }
 
-/// Records the damage in `file`, so that the next start replaces the store, and restarts the process.
-fn stop_for_damage(file: &str, reason: &dyn Display) -> ! {
+/// Records the `cause` in `file`, so that the next start replaces the store, and restarts the process.
+fn stop_for_damage(file: &str, cause: &dyn Display, reason: &dyn Display) -> ! {
     // Several threads may find the damage. The others wait here for the end of the process.
     static FIRST: Mutex<()> = Mutex::new(());
     let _first = FIRST.lock();
     if let Some(data_dir) = DATA_DIR.get() {
-        let recorded = store_text(&data_dir.join(file), &reason.to_string());
+        let recorded = store_text(&data_dir.join(file), &cause.to_string());
         tracing::error!(%reason, "the node starts again: its store is damaged or outdated");
         let error = recorded.map_or_else(|error| error, |()| Stage::start_again(None).into());
         tracing::error!(error = format!("{error:#}"), "the node cannot start again by itself");
@@ -123,7 +125,7 @@ pub fn stop_group(reason: &group::Error) -> ! {
             exit(EXIT_VERSION)
         }
         group::Error::Log(error) => stop(error),
-        _ if reason.is_damage() => stop_for_damage(OUTDATED, reason),
+        _ if reason.is_damage() => stop_for_damage(OUTDATED, reason, reason),
         _ => stop_for_store(reason),
     }
 }

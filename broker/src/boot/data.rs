@@ -7,7 +7,6 @@ use warren_cluster::log::{self, Identity, LogStore};
 use warren_cluster::offline::OfflineStore;
 use warren_config::Config;
 use warren_host::data_dir::{DIRECTORY, INCARNATION, LOG, SET_ASIDE, first_incarnation, next_incarnation};
-use warren_host::resources::memory_bytes;
 use warren_runtime::alarms::Reserve;
 use warren_runtime::queue::bodies::find_bodies;
 use warren_runtime::replicas::metadata::Recovery;
@@ -58,9 +57,8 @@ impl Data {
         }
         let tls = certificates.cluster.as_ref();
         let joined = stopped::answer_during(config, tls, joining::at_start(config, tls)).await?;
-        let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
         let store: Arc<dyn LogStore> = loop {
-            match RocksStore::open_with_memory(data_dir.join(LOG), &identity, node_memory.unwrap_or(u64::MAX)) {
+            match RocksStore::open_with_memory(data_dir.join(LOG), &identity, config.limits.node_bytes_max() as u64) {
                 Ok(store) => break Arc::new(store.sharing(find_bodies)),
                 Err(error @ log::Error::NoSpace { .. }) => {
                     tracing::error!(%error, "the disk is full: the node starts when there is space");
@@ -79,18 +77,8 @@ impl Data {
             let begun = Joined { begun: true, ..joined.clone() };
             joining::write(data_dir, &begun)?;
         }
-        let kept = recovery::read(data_dir)?;
-        if let Some(kept) = &kept {
-            tracing::warn!(survivors = ?kept.survivors, cluster_id = kept.cluster_id, "an operator requested a forced recovery of the cluster");
-        }
-        Ok(Self {
-            store,
-            incarnation,
-            data_dir_id,
-            joined,
-            was_member,
-            recovery: kept.map(|kept| kept.decision(incarnation)),
-        })
+        let recovery = recovery::at_start(data_dir, incarnation)?;
+        Ok(Self { store, incarnation, data_dir_id, joined, was_member, recovery })
     }
 }
 

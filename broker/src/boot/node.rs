@@ -15,11 +15,10 @@ use warren_cluster::log::reader::Reader;
 use warren_cluster::log::writer::Writer;
 use warren_cluster::transport::{self, GrpcTransport, Peer, Transport};
 use warren_cluster::version::{self, Versions};
-use warren_config::{Address, Config};
+use warren_config::Config;
 use warren_core::auth::PasswordHash;
 use warren_core::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_core::name::node_id;
-use warren_host::resources::memory_bytes;
 use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_runtime::alarms::{Alarms, Bounds};
 use warren_runtime::budget::{Budget, NodeMemory};
@@ -35,10 +34,9 @@ use warren_runtime::session::counts::ConnectionCounts;
 use warren_runtime::stage::Stage;
 use warren_runtime::statistics;
 
+use super::Certificates;
 use super::data::Data;
 use super::rebuild::Keeper;
-use super::serving::Member;
-use super::{Certificates, ShutdownSignal};
 use crate::joining;
 use crate::process::test_switch;
 
@@ -62,13 +60,6 @@ pub(super) struct Node {
     _threads: Vec<Arbiter>,
     /// Becomes true once this incarnation is marked as alive in the metadata.
     ready: watch::Receiver<bool>,
-    first: DefaultAccount,
-    pub(super) shared: Shared,
-}
-
-/// The handles that are needed to serve clients.
-#[derive(Clone)]
-pub(super) struct Shared {
     pub(super) threads: Vec<ArbiterHandle>,
     pub(super) directory: Arc<Directory>,
     pub(super) metadata: MetadataClient,
@@ -79,14 +70,6 @@ pub(super) struct Shared {
     pub(super) founders: Vec<NodeId>,
     /// Whether an operator has drained the node, so that it must not serve clients.
     pub(super) drains: watch::Receiver<bool>,
-}
-
-/// The result of waiting for the cluster.
-pub(super) enum Joining {
-    /// This incarnation is marked as alive in the metadata.
-    Member(Member),
-    /// The node stops before it has become a member. Holds the [`Stage`] in which the process restarts, if it does.
-    Stops(Option<Stage>),
 }
 
 /// The peers that this node knows of before it has received the metadata.
@@ -104,13 +87,8 @@ impl InitialPeers {
     fn of(config: &Config, data: &Data) -> Self {
         let name = &config.node.name;
         let others = config.cluster.seeds.iter().filter(|member| member.name != *name);
-        let mut peers: Vec<Peer> = others
-            .map(|member| Peer {
-                node: node_id(&member.name),
-                name: member.name.clone(),
-                address: member.address.to_string(),
-            })
-            .collect();
+        let peer = |name: &str, address| Peer { node: node_id(name), name: name.to_owned(), address };
+        let mut peers: Vec<Peer> = others.map(|member| peer(&member.name, member.address.to_string())).collect();
         let Some(joined) = &data.joined else {
             let mut founders: Vec<NodeId> = peers.iter().map(|peer| peer.node).collect();
             founders.push(node_id(name));
@@ -144,7 +122,7 @@ impl Node {
         let name = config.node.name.clone();
         let node = node_id(&name);
         let node_incarnation = NodeIncarnation { node, incarnation: data.incarnation };
-        let own = config.cluster.advertised_address(&name).to_string();
+        let own = config.cluster.advertised_address(&name);
         let others = InitialPeers::of(config, &data);
         let versions = match config.cluster.version_max {
             // For tests of rolling upgrades, this build claims to support the next entry version too.
@@ -154,19 +132,10 @@ impl Node {
         };
         let membership = transport::Membership::default();
         let identity = transport::Identity {
-            address: match own.parse::<Address>() {
-                Ok(address) if !address.is_unspecified() => own.clone(),
-                _ => String::new(),
-            },
+            address: if own.is_unspecified() { String::new() } else { own.to_string() },
             membership: membership.clone(),
-            cluster: config.cluster.name.clone(),
-            name: name.clone(),
-            node,
-            incarnation: data.incarnation,
-            data_dir_id: data.data_dir_id,
             versions: versions.clone(),
-            secret: crate::cluster_port::secret(&config.cluster),
-            now_ms: clock::own_ms,
+            ..crate::cluster_port::identity(config, data.incarnation, data.data_dir_id)
         };
         let options = transport::Options {
             unreachable_after_ms: config.cluster.silence_ms,
@@ -202,7 +171,6 @@ impl Node {
         let handles: Vec<ArbiterHandle> = threads.iter().map(Arbiter::handle).collect();
         let (ready_tx, ready) = watch::channel(false);
         let (drains_tx, drains) = watch::channel(false);
-        let first = first(config);
         let (replicas, metadata) = ReplicasActor::start_here(Environment {
             view: view.clone(),
             directory: directory.clone(),
@@ -227,8 +195,8 @@ impl Node {
             membership,
             recovery: data.recovery,
             arbiters: handles.clone(),
-            bootstrap: bootstrap(config, &first),
-            announce: (node_incarnation, name.clone(), own),
+            bootstrap: bootstrap(config),
+            announce: (node_incarnation, name.clone(), own.to_string()),
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
             queue_options: queue_options(config),
             transient_pool: transient_pool(config),
@@ -278,82 +246,56 @@ impl Node {
             writer,
             _threads: threads,
             ready,
-            first,
-            shared: Shared {
-                threads: handles,
-                directory,
-                metadata,
-                alarms,
-                counts,
-                admin,
-                founders: others.founders,
-                drains,
-            },
+
+            threads: handles,
+            directory,
+            metadata,
+            alarms,
+            counts,
+            admin,
+            founders: others.founders,
+            drains,
         })
     }
 
-    /// The handler for operators' requests.
-    pub(super) fn admin(&self) -> &Admin {
-        &self.shared.admin
+    /// Waits until this incarnation is marked as alive in the metadata. Returns false if the node stops before that.
+    async fn becomes_member(&self) -> bool {
+        self.ready.clone().wait_for(|ready| *ready).await.is_ok()
     }
 
-    /// Waits until this incarnation is marked as alive in the metadata, then imports the configured definitions. A node
-    /// that was started in order to leave its cluster leaves instead.
-    pub(super) async fn join(
-        &self,
-        config: &Config,
-        certificates: &Certificates,
-        stage: &Stage,
-        shutdown: &mut ShutdownSignal,
-    ) -> anyhow::Result<Joining> {
-        let leave_timeout = async {
-            match stage {
-                Stage::Leaves => tokio::time::sleep(LEAVE_CONNECT_TIMEOUT).await,
-                Stage::Serves | Stage::Stopped { .. } => std::future::pending().await,
-            }
+    /// Leaves the cluster. Returns the [`Stage`] in which the process restarts, if it does.
+    pub(super) async fn leave(&self, config: &Config, certificates: &Certificates) -> Option<Stage> {
+        let others_down = "the node cannot leave its cluster while the others are down: start them, or use force_reset";
+        let left = match tokio::time::timeout(LEAVE_CONNECT_TIMEOUT, self.becomes_member()).await {
+            Ok(true) => joining::leave(config, certificates.cluster.as_ref(), &self.metadata.view().catalog()).await,
+            Ok(false) => return None,
+            Err(_elapsed) => Err(anyhow::anyhow!(others_down)),
         };
-        let mut ready = self.ready.clone();
-        tokio::select! {
-            ready = ready.wait_for(|ready| *ready) => {
-                if ready.is_err() {
-                    return Ok(Joining::Stops(None));
-                }
-            }
-            order = shutdown.next() => return order.map(Joining::Stops),
-            () = leave_timeout => {
-                let text = "the node cannot leave its cluster while the others are down: start them, or use force_reset";
-                return Ok(Joining::Stops(Some(Stage::Stopped { failed: Some(text.to_owned()) })));
-            }
-        }
-        if *stage == Stage::Leaves {
-            let catalog = self.shared.metadata.view().catalog();
-            let left = tokio::select! {
-                left = joining::leave(config, certificates.cluster.as_ref(), &catalog) => left,
-                order = shutdown.next() => return order.map(Joining::Stops),
-            };
-            let failed = left.err().map(|error| format!("{error:#}"));
-            return Ok(Joining::Stops(Some(Stage::Stopped { failed })));
+        Some(Stage::Stopped { failed: left.err().map(|error| format!("{error:#}")) })
+    }
+
+    /// Waits until the node is a member, then imports the configured definitions. Returns false if the node stops first.
+    pub(super) async fn join(&self, config: &Config) -> anyhow::Result<bool> {
+        if !self.becomes_member().await {
+            return Ok(false);
         }
         if let Some(path) = &config.definitions.path {
-            tokio::select! {
-                imported = async {
-                    self.await_members(config.cluster.target_size).await;
-                    self.shared.admin.import_file(path, &self.first, config.definitions.skip_if_unchanged).await
-                } => imported?,
-                order = shutdown.next() => return order.map(Joining::Stops),
-            }
+            self.await_members(config.cluster.target_size).await;
+            let first =
+                DefaultAccount { user: config.users.default_user.clone(), vhost: config.users.default_vhost.clone() };
+            self.admin.import_file(path, &first, config.definitions.skip_if_unchanged).await?;
         } else if let Err(reason) = config.users.password_rules.check(config.users.default_pass.reveal())
-            && self.shared.metadata.view().user(&self.first.user).is_some_and(|user| user.password.is_none())
+            && self.metadata.view().user(&config.users.default_user).is_some_and(|user| user.password.is_none())
         {
             tracing::error!("the default user cannot log in until `warrenctl change_password` is run: {reason}");
         }
-        Ok(Joining::Member(Member::new(self.shared.clone())))
+        Ok(true)
     }
 
     /// Before the first import, waits until so many nodes have joined, so that the queues get all their replicas.
     async fn await_members(&self, target_size: usize) {
         let is_early = || {
-            let catalog = self.shared.metadata.view().catalog();
+            let catalog = self.metadata.view().catalog();
             catalog.nodes().count() < target_size && catalog.users().all(|user| user.password.is_none())
         };
         if is_early() {
@@ -391,18 +333,13 @@ async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) 
     }
 }
 
-/// The user and the vhost of a new cluster.
-fn first(config: &Config) -> DefaultAccount {
-    DefaultAccount { user: config.users.default_user.clone(), vhost: config.users.default_vhost.clone() }
-}
-
 /// The initial metadata. If definitions will be imported, the default user cannot log in, and the import replaces it.
-fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
+fn bootstrap(config: &Config) -> Bootstrap {
     let is_open = config.definitions.path.is_none();
     let password = config.users.default_pass.reveal();
     let has_password = is_open && config.users.password_rules.check(password).is_ok();
     let hash = || PasswordHash::new(config.users.password_hashing, rand::random(), password.as_bytes());
-    let mut defaults = warren_admin::Rules::of(config).defaults(&first.vhost);
+    let mut defaults = warren_admin::Rules::of(config).defaults(&config.users.default_vhost);
     if !is_open {
         // The import adds them, unless it deletes the vhost.
         defaults.users.clear();
@@ -411,10 +348,10 @@ fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
         defaults,
         cluster_id: format!("{:032x}", rand::random::<u128>()),
         token_key: format!("{:032x}", rand::random::<u128>()),
-        vhost: first.vhost.as_str().into(),
-        permissions: Some(config.users.default_permissions.clone()),
+        vhost: config.users.default_vhost.as_str().into(),
+        permissions: Some(config.users.default_permissions()),
         user: AddUser {
-            name: first.user.as_str().into(),
+            name: config.users.default_user.as_str().into(),
             password: has_password.then(hash),
             tags: if is_open { config.users.default_tags.clone() } else { Vec::new() },
         },
@@ -425,22 +362,19 @@ fn bootstrap(config: &Config, first: &DefaultAccount) -> Bootstrap {
 /// less than half of it.
 fn peer_link_queue_bytes(config: &Config) -> usize {
     let default = transport::Options::default().queue_bytes_max;
-    let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
-    let tenth = usize::try_from(node_memory.unwrap_or(u64::MAX) / 10).unwrap_or(usize::MAX);
+    let tenth = config.limits.node_bytes_max() / 10;
     tenth.clamp(default / 2, default)
 }
 
 /// The budget for previews: a quarter of the memory watermark, which a node at its default watermark can still spare.
 fn previews(config: &Config) -> NodeMemory {
-    let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
-    let quarter = usize::try_from(node_memory.unwrap_or(u64::MAX) / 4).unwrap_or(usize::MAX);
+    let quarter = config.limits.node_bytes_max() / 4;
     NodeMemory::of(Budget::Previews, quarter)
 }
 
 /// Transient queues keep at most an eighth of the memory watermark in memory, so that they page out long before an alarm.
 fn transient_pool(config: &Config) -> Pool {
-    let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
-    let eighth = usize::try_from(node_memory.unwrap_or(u64::MAX) / 8).unwrap_or(usize::MAX);
+    let eighth = config.limits.node_bytes_max() / 8;
     Pool::new(config.node.data_dir.clone(), NodeMemory::of(Budget::Transient, eighth.min(Pool::BUDGET_MAX)))
 }
 
@@ -450,13 +384,12 @@ fn queue_options(config: &Config) -> Options {
     let defaults = Options::default();
     // A lagging follower holds the appends in flight in memory. Each queue's appends are limited to 1/32 of the memory
     // watermark, and the caches of all queues shrink when they have that much together.
-    let node_memory = config.limits.memory_high_watermark.bytes(memory_bytes);
-    let share = node_memory.unwrap_or(u64::MAX) / 32;
-    let appends = share / defaults.append_bytes_max;
+    let share = config.limits.node_bytes_max() / 32;
+    let appends = share as u64 / defaults.append_bytes_max;
     Options {
         appends_in_flight_max: appends.clamp(8, defaults.appends_in_flight_max as u64) as usize,
         cache_bytes_max: usize::try_from(config.limits.queue_cached_bytes_max).unwrap_or(usize::MAX),
-        caches_size: Arc::new(CachesSize::with_limit(usize::try_from(share).unwrap_or(usize::MAX))),
+        caches_size: Arc::new(CachesSize::with_limit(share)),
         panics_on: test_switch("WARREN_TEST_PANICS_ON").map(Into::into),
         ..defaults
     }

@@ -83,7 +83,6 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
             remove(&new_log)?;
             // The next start may try the store again: it finds the damage anew, unless the operator has mended it.
             remove(&damage)?;
-            let reason = reason.split_once(" is damaged: ").map_or(&*reason, |(_, cause)| cause);
             let reason = format!("{reason}; {why} create the file {} to go on with what can be read", order.display());
             Err(log::Error::Damaged { path: log.clone(), reason }.into())
         };

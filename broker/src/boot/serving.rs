@@ -7,23 +7,25 @@ use std::time::Duration;
 use actix::Arbiter;
 use anyhow::Context as _;
 use tokio::sync::Semaphore;
-use warren_admin::actions;
+use warren_admin::{Admin, actions};
 use warren_cluster::admission::Admission;
 use warren_config::Config;
+use warren_config::listeners::Serves;
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 use warren_runtime::alarms::{ActiveAlarms, Alarms, Changes, Watch};
 use warren_runtime::budget::{Budget, NodeMemory};
 use warren_runtime::connection::registry::Registry;
+use warren_runtime::connection::{Port, Service, tls};
 use warren_runtime::directory::Directory;
 use warren_runtime::files::Sockets;
-use warren_runtime::listener::{InternalSessions, Listener, Service};
+use warren_runtime::listener::{InternalSessions, Listener};
 use warren_runtime::reset;
 use warren_runtime::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
 use warren_runtime::session::{Limits, Neighbours, Offer, host};
 use warren_runtime::stage::{self, Stage};
 
-use super::node::Shared;
+use super::node::Node;
 use super::{Certificates, ShutdownSignal};
 use crate::process::test_switch;
 use crate::startup;
@@ -33,52 +35,29 @@ const AMQP: &[Offer] = &[warren_amqp091::OFFER, warren_amqp10::OFFER];
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
-/// A node that has joined its cluster: this incarnation is marked as alive in the metadata.
-pub(super) struct Member {
-    shared: Shared,
-}
-
-impl Member {
-    pub(super) fn new(shared: Shared) -> Self {
-        Self { shared }
-    }
-
+impl Node {
     /// Serves clients until a signal or an operator stops the node. Returns the [`Stage`] in which the process
     /// restarts, if it does.
     pub(super) async fn serve(
-        mut self,
+        &self,
         config: &Config,
         certificates: &Certificates,
         actions_rx: actions::Receiver,
         shutdown: &mut ShutdownSignal,
     ) -> anyhow::Result<Option<Stage>> {
         let service = self.service(config);
-        let Shared { admin, alarms, directory, drains, .. } = &mut self.shared;
+        let Self { admin, alarms, directory, .. } = self;
+        let mut drains = self.drains.clone();
         // Management has its own thread, so that it does not slow down queues and connections.
         let management = Arbiter::new();
         // The HTTP API starts once, after the first listeners, and keeps running while the node is drained.
         let mut actions_rx = Some(actions_rx);
         loop {
-            let plain = config.amqp.listen.iter().map(|address| (address, None));
-            let secured = config.tls.listen.iter();
-            let secured = secured.map(|address| (address, certificates.clients.clone()));
-            let mut listeners = Vec::new();
-            for (address, tls) in plain.chain(secured) {
-                let listener = Listener::start(address.resolve()?, AMQP, tls, service.clone())
-                    .with_context(|| format!("cannot listen for clients on {address}"))?;
-                listeners.push(listener);
-            }
-            admin.set_amqp_listeners(&listeners);
+            listen_for_clients(certificates, &service, admin)?;
+            admin.mark_started();
             if let Some(actions_rx) = actions_rx.take() {
-                let tls = [certificates.management.as_ref(), certificates.prometheus.as_ref()];
-                warren_management::start(
-                    config,
-                    tls,
-                    admin,
-                    actions_rx,
-                    InternalSessions::new(&service),
-                    &management.handle(),
-                )?;
+                let (listeners, sessions) = (&certificates.listeners, InternalSessions::new(&service));
+                warren_management::start(config, listeners, admin, actions_rx, sessions, &management.handle())?;
                 admin.bridges().start(
                     Arc::clone(&service.shared),
                     config.shovel.predeclared,
@@ -95,12 +74,9 @@ impl Member {
                 drained = drains.wait_for(|drains| *drains) => drained.is_err().then_some(None),
                 order = shutdown.next() => Some(order?),
             };
-            admin.set_amqp_listeners(&[]);
             let is_drained = order.is_none();
             tracing::info!(drains = is_drained, "no longer serving clients");
-            for listener in listeners {
-                listener.stop().await;
-            }
+            admin.listeners().stop_for_clients().await;
             service.connections.close_all(is_drained, SHUTDOWN).await;
             let order = match order {
                 Some(next) => Some(next),
@@ -121,7 +97,6 @@ impl Member {
     }
 
     fn service(&self, config: &Config) -> Service {
-        let shared = &self.shared;
         let messages_of_largest_size = |count| {
             let bytes = config.amqp.message_size_max.saturating_mul(count);
             usize::try_from(bytes).unwrap_or(usize::MAX)
@@ -148,7 +123,7 @@ impl Member {
             exchanges_max: config.cluster.exchanges_max,
             message_size_max: config.amqp.message_size_max,
             handshake_timeout_ms: config.amqp.handshake_timeout_ms,
-            consumer_timeout_ms: shared.admin.consumer_timeout_ms(),
+            consumer_timeout_ms: self.admin.consumer_timeout_ms(),
             publish_timeout_ms: config.amqp.publish_timeout_ms,
             unapplied_bytes_max: usize::try_from(config.limits.unapplied_bytes_max).unwrap_or(usize::MAX),
             // Room for several messages of the maximum size, because multi-threaded clients may interleave their
@@ -161,17 +136,17 @@ impl Member {
             topology_bytes_max: client_max,
             group_size: config.cluster.group_size,
             leader_locator: config.cluster.queue_leader_locator,
-            members: shared.founders.clone(),
+            members: self.founders.clone(),
             default_vhost: config.users.default_vhost.clone(),
             loopback_users: config.users.loopback_users.clone(),
             mechanisms: config.amqp.auth_mechanisms.clone(),
             anonymous: config.users.anonymous(),
-            passwords: shared.admin.passwords(),
+            passwords: self.admin.passwords(),
             tls_handshake_timeout_ms: config.tls.handshake_timeout_ms,
             cert_name: config.tls.cert_name,
             cluster_name: config.cluster.shown_name(),
             node_name: config.node.name.clone(),
-            traces: shared.admin.traces(),
+            traces: self.admin.traces(),
             panics_on: test_switch("WARREN_TEST_PANICS_ON"),
             ..Limits::default()
         };
@@ -184,27 +159,46 @@ impl Member {
             );
         }
         Service {
-            expects_proxy: config.amqp.proxy_protocol,
             connections_max,
             admission: Admission::new(unauthenticated_max(connections_max)),
             lingering: Arc::new(Semaphore::new(sockets.lingering)),
-            connections: shared.admin.registry(),
-            relay: Arc::new(shared.admin.relays()),
+            connections: self.admin.registry(),
+            relay: Arc::new(self.admin.relays()),
             shared: Arc::new(host::Shared {
-                directory: shared.directory.clone(),
-                metadata: shared.metadata.clone(),
+                directory: self.directory.clone(),
+                metadata: self.metadata.clone(),
                 limits: Arc::new(limits),
-                alarms: shared.alarms.clone(),
+                alarms: self.alarms.clone(),
                 neighbours: Neighbours {
-                    counts: shared.counts.clone(),
-                    replies: Arc::clone(shared.directory.replies()),
+                    counts: self.counts.clone(),
+                    replies: Arc::clone(self.directory.replies()),
                     publish_counts: Arc::default(),
                 },
-                other_nodes: Arc::new(shared.admin.clone()),
-                threads: shared.threads.clone().into(),
+                other_nodes: Arc::new(self.admin.clone()),
+                threads: self.threads.clone().into(),
             }),
         }
     }
+}
+
+/// Opens the ports for clients. This is where a kind of listener gets its protocols, its limits and its layers.
+fn listen_for_clients(certificates: &Certificates, amqp: &Service, admin: &Admin) -> anyhow::Result<()> {
+    for (kind, credentials) in &certificates.listeners {
+        let (title, protocols, service) = match kind.serves {
+            Serves::Amqp => ("AMQP", AMQP, amqp),
+            Serves::Cluster | Serves::Api | Serves::Metrics => continue,
+        };
+        for address in &kind.addresses {
+            let layers = credentials.iter().cloned().map(tls::layer).collect();
+            let port = Port { protocols, layers, expects_proxy: kind.expects_proxy, service: service.clone() };
+            let failed = || format!("cannot listen for clients on {address}");
+            let address = address.resolve()?;
+            let listener = Listener::start(address, port).with_context(failed)?;
+            tracing::info!(%address, tls = credentials.is_some(), "listening for {title} clients");
+            admin.listeners().add(kind, address.ip(), address.port(), Some(listener));
+        }
+    }
+    Ok(())
 }
 
 /// Sends this node's alarms to the other nodes, and the cluster's alarms to this node's connections.

@@ -13,9 +13,7 @@ use warren_cluster::transport::{
     self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused, SnapshotOffer, SnapshotSink,
 };
 use warren_config::Config;
-use warren_core::name::node_id;
 use warren_host::data_dir::{DIRECTORY, INCARNATION, stored_number};
-use warren_runtime::clock;
 use warren_runtime::stage::Stage;
 
 use super::data::open_replicas;
@@ -69,19 +67,9 @@ fn listen(
     tls: Option<Credentials>,
 ) -> anyhow::Result<(transport::Handle, mpsc::Receiver<(String, AdminAnswer)>)> {
     let data_dir = &config.node.data_dir;
-    let identity = transport::Identity {
-        cluster: config.cluster.name.clone(),
-        name: config.node.name.clone(),
-        node: node_id(&config.node.name),
-        // The incarnation that has just ended.
-        incarnation: stored_number(&data_dir.join(INCARNATION))?,
-        data_dir_id: stored_number(&data_dir.join(DIRECTORY))?,
-        address: String::new(),
-        membership: transport::Membership::default(),
-        versions: warren_cluster::version::Versions::default(),
-        secret: crate::cluster_port::secret(&config.cluster),
-        now_ms: clock::own_ms,
-    };
+    // The incarnation that has just ended.
+    let incarnation = stored_number(&data_dir.join(INCARNATION))?;
+    let identity = crate::cluster_port::identity(config, incarnation, stored_number(&data_dir.join(DIRECTORY))?);
     let options = transport::Options {
         unreachable_after_ms: config.cluster.silence_ms,
         tls,
@@ -90,15 +78,8 @@ fn listen(
     };
     let (calls_tx, calls_rx) = mpsc::channel(CALLS_MAX);
     let listen = config.cluster.listen.resolve()?;
-    let peer_links = GrpcTransport::start(
-        identity,
-        listen,
-        Vec::new(),
-        options,
-        Arc::new(NullInbox),
-        Arc::new(CallQueue(calls_tx)),
-    )?;
-    Ok((peer_links, calls_rx))
+    let (inbox, calls) = (Arc::new(NullInbox), Arc::new(CallQueue(calls_tx)));
+    Ok((GrpcTransport::start(identity, listen, Vec::new(), options, inbox, calls)?, calls_rx))
 }
 
 /// Receives nothing, because a stopped node accepts no peer links.

@@ -18,7 +18,6 @@ use wire::{admin_request, admin_response};
 use super::grpc::{Failure, MESSAGE_LEN_MAX, Shared, client, endpoint};
 use super::handshake::{self, Caller, HandshakeError, Purpose};
 use super::listener::Meter;
-use super::tls::Connector;
 use super::{PAYLOAD_LEN_MAX, Secret};
 use crate::tls::Credentials;
 
@@ -323,7 +322,7 @@ pub async fn admin_call(
         let endpoint = endpoint(address).map_err(Failure::from)?;
         let channel = match tls {
             None => endpoint.connect().await,
-            Some(tls) => endpoint.connect_with_connector(Connector(tls)).await,
+            Some(tls) => super::tls::connect(&endpoint, tls).await,
         };
         let mut client = client(channel.map_err(Failure::from)?);
         let caller = Caller::tool(cluster, secret);

@@ -24,7 +24,6 @@ use wire::transport_server::{Transport as Service, TransportServer};
 use super::handshake::{Authenticated, PeerRegistry, Refusal};
 use super::listener::{Clock, Meter, accept};
 use super::send_queue::Queue;
-use super::tls::Connector;
 use super::{
     AdminHandler, Envelope, Error, Identity, Inbox, Options, OutgoingSnapshot, Peer, PeerLinkStats, PeerState,
     SendError, Transport, peer_link, snapshot,
@@ -473,7 +472,7 @@ impl Shared {
             .connect_timeout(unreachable_after);
         let channel = match &self.options.tls {
             None => endpoint.connect().await?,
-            Some(tls) => endpoint.connect_with_connector(Connector(tls.clone())).await?,
+            Some(tls) => super::tls::connect(&endpoint, tls.clone()).await?,
         };
         Ok(client(channel))
     }

@@ -10,13 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 
-use super::tls::Secured;
 use crate::admission::{Admission, Eviction, Ticket};
 use crate::tls::Credentials;
 
@@ -63,9 +62,14 @@ impl Meter {
 
 /// An accepted connection, as passed to the gRPC server.
 pub(super) struct Accepted {
-    stream: Secured<Metered>,
+    stream: Box<dyn Duplex>,
     meter: Arc<Meter>,
 }
+
+/// A plain or a TLS connection.
+trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
 /// The socket of an accepted connection.
 struct Metered {
@@ -97,7 +101,7 @@ pub(super) fn accept(
     tls: Option<Credentials>,
 ) -> impl Stream<Item = io::Result<Accepted>> {
     let unproven = Admission::new(UNAUTHENTICATED_MAX);
-    futures_util::stream::unfold((listener, unproven, tls), move |(listener, unproven, tls)| async move {
+    let sockets = futures_util::stream::unfold((listener, unproven), move |(listener, unproven)| async move {
         loop {
             let (stream, peer) = match listener.accept().await {
                 Ok(accepted) => accepted,
@@ -116,11 +120,20 @@ pub(super) fn accept(
                 Arc::new(Meter { clock, heard_ms: AtomicU64::new(clock.now_ms()), proven: AtomicBool::new(false) });
             let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(handshake_ms)));
             let unproven_yet = Some(Unauthenticated { deadline, read: 0, eviction, _ticket: ticket });
-            let metered = Metered { stream, meter: Arc::clone(&meter), unproven: unproven_yet };
-            let stream = Secured::new(metered, tls.as_ref());
-            return Some((Ok(Accepted { stream, meter }), (listener, unproven, tls)));
+            return Some((Metered { stream, meter, unproven: unproven_yet }, (listener, unproven)));
         }
-    })
+    });
+    // The admission limits the number of handshakes, and `Metered` their time.
+    let handshakes = sockets.map(move |socket| tokio::spawn(secure(socket, tls.clone()))).buffer_unordered(usize::MAX);
+    handshakes.filter_map(|ended| std::future::ready(ended.ok().flatten().map(Ok)))
+}
+
+/// Performs the TLS handshake if there are credentials.
+async fn secure(socket: Metered, tls: Option<Credentials>) -> Option<Accepted> {
+    let meter = Arc::clone(&socket.meter);
+    let Some(tls) = tls else { return Some(Accepted { stream: Box::new(socket), meter }) };
+    let log = |error: &io::Error| tracing::debug!(%error, "a TLS handshake on the port for other nodes failed");
+    Some(Accepted { stream: Box::new(tls.accept(socket).await.inspect_err(log).ok()?), meter })
 }
 
 impl Metered {

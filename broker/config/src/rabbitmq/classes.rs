@@ -79,21 +79,21 @@ pub(super) fn may_be_obeyed(entry: &Entry) -> bool {
 }
 
 /// What to say about an entry that was not translated; `None` if Warren obeys it anyway.
-pub(super) fn note(Entry { key, value, origin }: &Entry, ignored_keys: &[String]) -> Option<Note> {
+pub(super) fn note(Entry { key, value, place }: &Entry, ignored_keys: &[String]) -> Option<Note> {
     let (class, text) = match row_of(key, value) {
         Some(row) if row.class == Class::Obeyed => (row.class, "Warren cannot obey it in this form or with this value"),
         Some(row) => (row.class, row.text),
         None if matches(GUARDED, key, value) => (Class::Refused, "It is unknown, and may restrict access"),
         None => (Class::Skipped, "It is unknown"),
     };
-    let without_effect = format!("{origin}: {key} has no effect. {text}");
+    let without_effect = format!("{place}: {key} has no effect. {text}");
     Some(match class {
         Class::Always => return None,
         Class::Meaningless | Class::Skipped => Note::Warning(without_effect),
         _ if ignored_keys.iter().any(|ignored| matches(ignored, key, value)) => Note::Warning(without_effect),
         Class::Absent => Note::Error(without_effect),
         Class::Obeyed | Class::Refused => Note::Refusal(format!(
-            "{origin}: {key} is not supported. {text}. To start without it, add {key} to WARREN_RABBITMQ_IGNORED_KEYS"
+            "{place}: {key} is not supported. {text}. To start without it, add {key} to WARREN_RABBITMQ_IGNORED_KEYS"
         )),
     })
 }

@@ -26,7 +26,7 @@ pub(super) fn read(path: &Path, text: &str, depth: u32, entries: &mut Vec<Entry>
                     match read_if_present(&path)? {
                         Some(text) => read(&path, &text, depth + 1, entries)?,
                         None => {
-                            entries.push(Entry { key: "include".into(), value: String::new(), origin: at(&path, 1) })
+                            entries.push(Entry { key: "include".into(), value: String::new(), place: at(&path, 1) })
                         }
                     }
                 }
@@ -51,7 +51,7 @@ pub(super) fn read(path: &Path, text: &str, depth: u32, entries: &mut Vec<Entry>
             let text = read_if_present(&dir.join(file.trim()))?.ok_or_else(|| wrong("there is no such file"))?;
             value = text.strip_suffix('\n').unwrap_or(&text).to_owned();
         }
-        entries.push(Entry { key: key.trim().to_owned(), value, origin: at(path, line) });
+        entries.push(Entry { key: key.trim().to_owned(), value, place: at(path, line) });
     }
     Ok(())
 }

@@ -15,13 +15,13 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
     queue_types(entries, out)?;
     interceptors(entries, out)?;
     credential_validator(entries, out)?;
-    if let Some((items, origin)) = take_list(entries, "default_user_tags") {
+    if let Some((items, place)) = take_list(entries, "default_user_tags") {
         let mut tags = Vec::new();
         for entry in items {
             let (_, tag) = entry.key.split_once('.').ok_or_else(|| entry.wrong("the key must name a tag"))?;
             tags.extend(switch(&entry)?.then(|| tag.to_owned()));
         }
-        out.set("users.default_tags", Value::List(tags), &origin);
+        out.set("users.default_tags", Value::List(tags), &place);
     }
     // Every algorithm tells whether the definitions have changed, so Warren always uses SHA-256.
     entries.retain(|entry| !["definitions.hashing.algorithm", "definitions.hashing_algorithm"].contains(&&*entry.key));
@@ -39,7 +39,7 @@ fn new_vhosts(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Err
         ("default_policies.operator", "defaults.operator_policies"),
         ("default_users", "defaults.users"),
     ] {
-        let Some((given, origin)) = take_list(entries, prefix) else { continue };
+        let Some((given, place)) = take_list(entries, prefix) else { continue };
         let (mut items, mut obsolete) = (Vec::new(), Vec::new());
         for entry in &given {
             let path = entry.key[prefix.len()..].trim_start_matches('.');
@@ -50,7 +50,7 @@ fn new_vhosts(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Err
                 "expires" | "message_ttl" => number(duration_ms(&entry.value), "must be a duration such as 1h30m")?,
                 "max_length_bytes" => number(bytesize(&entry.value), "must be a size such as 10MB")?,
                 _ if OBSOLETE.iter().any(|start| key.starts_with(start)) => {
-                    out.warn(format!("{}: {} has no effect", entry.origin, entry.key));
+                    out.warn(format!("{}: {} has no effect", entry.place, entry.key));
                     obsolete.push(name);
                     continue;
                 }
@@ -62,11 +62,7 @@ fn new_vhosts(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Err
         let is_setting = |key: &str| !key.ends_with("_pattern") && key != "apply_to";
         obsolete.retain(|policy| !items.iter().any(|(name, key, _)| name == policy && is_setting(key)));
         let items = items.iter().filter(|(name, ..)| !obsolete.contains(name));
-        out.set(
-            option,
-            Value::List(items.map(|(name, key, value)| format!("{name}.{key}={value}")).collect()),
-            &origin,
-        );
+        out.set(option, Value::List(items.map(|(name, key, value)| format!("{name}.{key}={value}")).collect()), &place);
     }
     Ok(())
 }
@@ -105,28 +101,28 @@ fn prefetch(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error
     let mut keys = "default_consumer_prefetch.false default_consumer_prefetch.true";
     if let Some(entry) = take(entries, "deprecated_features.permit.global_qos") {
         let is_permitted = switch(&entry)?;
-        out.set_text("amqp.global_prefetch", is_permitted, &entry.origin);
+        out.set_text("amqp.global_prefetch", is_permitted, &entry.place);
         if is_permitted {
             keys = "default_consumer_prefetch.false";
         }
     }
     if let Some(entry) = take_last(entries, keys) {
-        out.set_text("amqp.default_prefetch", entry.value, &entry.origin);
+        out.set_text("amqp.default_prefetch", entry.value, &entry.place);
     }
     Ok(())
 }
 
 fn queue_types(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
-    let (mut enabled, mut origin) = (Vec::new(), None);
+    let (mut enabled, mut place) = (Vec::new(), None);
     for kind in ["classic", "quorum", "stream"] {
         let entry = take_last(entries, &format!("queue_types.{kind}.enabled {kind}_queues_enabled"));
         if entry.as_ref().map_or(Ok(true), switch)? {
             enabled.push(kind.to_owned());
         }
-        origin = entry.map(|entry| entry.origin).or(origin);
+        place = entry.map(|entry| entry.place).or(place);
     }
-    if let Some(origin) = origin {
-        out.set("queues.types", Value::List(enabled), &origin);
+    if let Some(place) = place {
+        out.set("queues.types", Value::List(enabled), &place);
     }
     Ok(())
 }
@@ -144,12 +140,12 @@ fn interceptors(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), E
         );
         if let Some(entry) = take_last(entries, &keys) {
             let mode = if switch(&entry)? { "overwrite" } else { "if-absent" };
-            out.set_text(&format!("interceptors.{name}"), mode, &entry.origin);
+            out.set_text(&format!("interceptors.{name}"), mode, &entry.place);
         }
     }
     let keys = format!("message_interceptors.outgoing.timestamp.enabled {module}_timestamp.outgoing");
     if let Some(entry) = take_last(entries, &keys) {
-        out.set_text("interceptors.sent_time", switch(&entry)?, &entry.origin);
+        out.set_text("interceptors.sent_time", switch(&entry)?, &entry.place);
     }
     Ok(())
 }
@@ -159,13 +155,13 @@ fn credential_validator(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
         match backend.value.strip_prefix("rabbit_credential_validator_") {
             Some("accept_everything") => {}
             Some("min_password_length") => match take(entries, "credential_validator.min_length") {
-                Some(entry) => out.set_text("users.password_len_min", entry.value, &entry.origin),
-                None => out.set_text("users.password_len_min", 5, &backend.origin),
+                Some(entry) => out.set_text("users.password_len_min", entry.value, &entry.place),
+                None => out.set_text("users.password_len_min", 5, &backend.place),
             },
             Some("password_regexp") => {
                 let entry = take(entries, "credential_validator.regexp");
                 let entry = entry.ok_or_else(|| backend.wrong("needs credential_validator.regexp"))?;
-                out.set_text("users.password_pattern", entry.value, &entry.origin);
+                out.set_text("users.password_pattern", entry.value, &entry.place);
             }
             // A plugin's validator cannot be obeyed.
             _ => {
@@ -175,8 +171,8 @@ fn credential_validator(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
         }
     }
     for key in ["credential_validator.min_length", "credential_validator.regexp"] {
-        for Entry { origin, .. } in take_below(entries, key) {
-            out.warn(format!("{origin}: {key} has no effect without its validation_backend, as in RabbitMQ"));
+        for Entry { place, .. } in take_below(entries, key) {
+            out.warn(format!("{place}: {key} has no effect without its validation_backend, as in RabbitMQ"));
         }
     }
     Ok(())

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use warren_core::erlang::{self, Term};
+
 use super::{Note, Translation, classes, conf, shell};
-use crate::erlang::{self, Expr};
-use crate::{Error, Origin, log_directives};
+use crate::{Error, Place, log_directives};
 
 /// The list of the nodes that form a cluster.
 pub(super) const NODES: &str = "cluster_formation.classic_config.nodes";
@@ -47,19 +48,24 @@ const SILENT: [&str; 5] = ["CONF_ENV_FILE", "DATA_DIR", "HOME", "PID_FILE", "VER
 pub(super) struct Entry {
     pub(super) key: String,
     pub(super) value: String,
-    pub(super) origin: Origin,
+    pub(super) place: Place,
 }
 
 impl Entry {
     /// Another entry from the same place.
     pub(super) fn with(&self, key: &str, value: &str) -> Self {
-        Self { key: key.to_owned(), value: value.to_owned(), origin: self.origin.clone() }
+        Self { key: key.to_owned(), value: value.to_owned(), place: self.place.clone() }
+    }
+
+    /// The value in our words, given pairs of RabbitMQ's word and ours. Any other value stays as it is.
+    pub(super) fn word(&self, words: &[(&str, &'static str)]) -> &str {
+        words.iter().find(|(theirs, _)| *theirs == self.value).map_or(&self.value, |(_, ours)| ours)
     }
 
     /// The error for a wrong value. Not for secrets, because it shows the value.
     pub(super) fn wrong(&self, reason: &str) -> Error {
         Error::Value {
-            origin: self.origin.clone(),
+            place: self.place.clone(),
             key: self.key.clone(),
             value: self.value.clone(),
             reason: reason.to_owned(),
@@ -92,7 +98,7 @@ impl Variables {
         };
         for (name, value) in env {
             if name.starts_with("RABBITMQ_") && !is_of_service(name, value) {
-                all.push(Entry { key: name.clone(), value: value.clone(), origin: Origin::Variable(name.clone()) });
+                all.push(Entry { key: name.clone(), value: value.clone(), place: Place::Variable(name.clone()) });
             }
         }
         let entries = all.into_iter().filter(|entry| !entry.value.is_empty());
@@ -109,12 +115,12 @@ impl Variables {
     /// Notes the variables that were not used, and those that were needed but have no known value.
     pub(super) fn note(&self, out: &mut Translation) {
         let mut unused = Vec::new();
-        for (name, Entry { key, value, origin }) in &self.entries {
+        for (name, Entry { key, value, place }) in &self.entries {
             if !self.used.contains(name) {
                 unused.extend((!SILENT.contains(&name.as_str())).then_some(key.as_str()));
             } else if value.contains(shell::UNKNOWN) {
                 out.found.notes.push(Note::Refusal(format!(
-                    "{origin}: {key} needs a shell. Write its value, or set RABBITMQ_{name} in the environment"
+                    "{place}: {key} needs a shell. Write its value, or set RABBITMQ_{name} in the environment"
                 )));
             }
         }
@@ -185,7 +191,7 @@ fn files(config_dir: &Path, variables: &mut Variables, out: &mut Translation) ->
         false => [".conf", ".config"].map(|ending| format!("{}{ending}", main.display()).into()).to_vec(),
     };
     if let Some(named) = named.filter(|_| !files.iter().any(|file| file.exists())) {
-        out.warn(format!("{}: there is no file {}", named.origin, named.value));
+        out.warn(format!("{}: there is no file {}", named.place, named.value));
     }
     let more = variables.take("CONFIG_FILES");
     let more = more.map_or_else(|| config_dir.join("conf.d/*.conf"), |entry| entry.value.into());
@@ -207,31 +213,27 @@ fn read_terms(path: &Path, text: &str, entries: &mut Vec<Entry>) -> Result<(), E
     let terms = erlang::parse(&code).map_err(wrong)?;
     // Terms do not know their place, so each key is looked for after the previous one.
     let mut offset = 0;
-    let mut origin = |key: &str| {
+    let mut place = |key: &str| {
         offset += code[offset..].find(key).unwrap_or(0);
         at(path, line_at(offset))
     };
     for (application, settings) in terms.first().and_then(pairs).ok_or_else(|| wrong(0))? {
-        origin(application);
+        place(application);
         for (key, term) in pairs(settings).ok_or_else(|| wrong(0))? {
-            flatten(&conf_key(application, key), term, origin(key), &mut origin, entries);
+            flatten(&conf_key(application, key), term, place(key), &mut place, entries);
         }
     }
     Ok(())
 }
 
 /// The pairs of a list like `[{key, value}]`.
-fn pairs(term: &Expr) -> Option<Vec<(&str, &Expr)>> {
-    let Expr::List(items) = term else { return None };
+fn pairs(term: &Term) -> Option<Vec<(&str, &Term)>> {
+    let Term::List(items) = term else { return None };
     items.iter().map(pair).collect()
 }
 
-fn pair(term: &Expr) -> Option<(&str, &Expr)> {
-    let Expr::Tuple(items) = term else { return None };
-    let [Expr::Atom(key), value] = items.as_slice() else {
-        return None;
-    };
-    Some((key, value))
+fn pair(term: &Term) -> Option<(&str, &Term)> {
+    if let [Term::Atom(key), value] = term.parts() { Some((key, value)) } else { None }
 }
 
 /// The key in `rabbitmq.conf` for a setting of an Erlang application.
@@ -263,57 +265,57 @@ fn conf_key(application: &str, key: &str) -> String {
 }
 
 /// Appends the entries for a term: nested keys are joined with dots, and the items of a list are numbered.
-fn flatten(key: &str, term: &Expr, origin: Origin, locate: &mut dyn FnMut(&str) -> Origin, entries: &mut Vec<Entry>) {
+fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) -> Place, entries: &mut Vec<Entry>) {
     let mut push = |key: String, value: String| {
-        let origin = origin.clone();
-        entries.push(Entry { key, value, origin });
+        let place = place.clone();
+        entries.push(Entry { key, value, place });
     };
     match (key, term) {
-        ("loopback_users", Expr::List(users)) => {
+        ("loopback_users", Term::List(users)) => {
             push(key.to_owned(), "none".to_owned());
             users.iter().for_each(|user| push(format!("{key}.{}", text(user)), "true".to_owned()));
         }
         (
             "listeners.tcp" | "listeners.ssl" | "auth_mechanisms" | "management.cors.allow_origins" | NODES,
-            Expr::List(items),
+            Term::List(items),
         ) => {
             push(key.to_owned(), String::new());
             (1..).zip(items).for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
         }
-        ("default_permissions", Expr::List(patterns)) if patterns.len() == 3 => {
+        ("default_permissions", Term::List(patterns)) if patterns.len() == 3 => {
             for (name, pattern) in ["configure", "write", "read"].iter().zip(patterns) {
                 push(format!("{key}.{name}"), text(pattern));
             }
         }
-        ("default_user_tags", Expr::List(tags)) => {
+        ("default_user_tags", Term::List(tags)) => {
             push(key.to_owned(), String::new());
             tags.iter().for_each(|tag| push(format!("{key}.{}", text(tag)), "true".to_owned()));
         }
-        (_, Expr::List(tags)) if key.starts_with("default_users.") && key.ends_with(".tags") => {
+        (_, Term::List(tags)) if key.starts_with("default_users.") && key.ends_with(".tags") => {
             push(key.to_owned(), tags.iter().map(text).collect::<Vec<_>>().join(","));
         }
         // The names and the keys of these rules are binaries.
-        (_, Expr::List(items))
+        (_, Term::List(items))
             if ["default_users", "default_limits", "default_policies"].iter().any(|rules| key.starts_with(rules)) =>
         {
             for item in items {
                 let (key, value) = match item {
-                    Expr::Tuple(parts) if parts.len() == 2 => (format!("{key}.{}", text(&parts[0])), &parts[1]),
+                    Term::Tuple(parts) if parts.len() == 2 => (format!("{key}.{}", text(&parts[0])), &parts[1]),
                     _ => (key.to_owned(), item),
                 };
-                flatten(&key, value, origin.clone(), locate, entries);
+                flatten(&key, value, place.clone(), locate, entries);
             }
         }
-        ("vm_memory_high_watermark", Expr::Float(_) | Expr::Integer(_)) => push(format!("{key}.relative"), text(term)),
-        ("disk_free_limit", Expr::Text(_) | Expr::Integer(_)) => push(format!("{key}.absolute"), text(term)),
-        (NODES, Expr::Tuple(parts)) if !parts.is_empty() => {
-            flatten(key, &parts[0], origin, locate, entries);
+        ("vm_memory_high_watermark", Term::Float(_) | Term::Integer(_)) => push(format!("{key}.relative"), text(term)),
+        ("disk_free_limit", Term::Text(_) | Term::Integer(_)) => push(format!("{key}.absolute"), text(term)),
+        (NODES, Term::Tuple(parts)) if !parts.is_empty() => {
+            flatten(key, &parts[0], place, locate, entries);
         }
-        (_, Expr::List(items)) => {
+        (_, Term::List(items)) => {
             for (nth, item) in (1..).zip(items) {
                 match pair(item) {
-                    Some(_) => flatten(key, item, origin.clone(), locate, entries),
-                    None => flatten(&format!("{key}.{nth}"), item, origin.clone(), locate, entries),
+                    Some(_) => flatten(key, item, place.clone(), locate, entries),
+                    None => flatten(&format!("{key}.{nth}"), item, place.clone(), locate, entries),
                 }
             }
         }
@@ -328,20 +330,20 @@ fn flatten(key: &str, term: &Expr, origin: Origin, locate: &mut dyn FnMut(&str) 
 }
 
 /// A value as `rabbitmq.conf` writes it. A tuple is an address, or a host and a port.
-fn text(term: &Expr) -> String {
+fn text(term: &Term) -> String {
     match term {
-        Expr::Atom(text) | Expr::Text(text) => text.clone(),
-        Expr::Integer(number) => number.to_string(),
-        Expr::Float(number) => format!("{number:?}"),
-        Expr::Tuple(parts) if matches!(parts[..], [Expr::Integer(_), _, _, _]) => {
+        Term::Atom(_) | Term::Text(_) => term.as_text().unwrap_or_default().to_owned(),
+        Term::Integer(number) => number.to_string(),
+        Term::Float(number) => format!("{number:?}"),
+        Term::Tuple(parts) if matches!(parts[..], [Term::Integer(_), _, _, _]) => {
             parts.iter().map(text).collect::<Vec<_>>().join(".")
         }
-        Expr::Tuple(parts) if parts.len() == 8 => {
-            let hex = |part: &Expr| if let Expr::Integer(number) = part { format!("{number:x}") } else { text(part) };
+        Term::Tuple(parts) if parts.len() == 8 => {
+            let hex = |part: &Term| if let Term::Integer(number) = part { format!("{number:x}") } else { text(part) };
             parts.iter().map(hex).collect::<Vec<_>>().join(":")
         }
-        Expr::Tuple(parts) | Expr::List(parts) => parts.iter().map(text).collect::<Vec<_>>().join(":"),
-        Expr::Call { function, .. } => function.clone(),
+        Term::Tuple(parts) | Term::List(parts) => parts.iter().map(text).collect::<Vec<_>>().join(":"),
+        Term::Call { function, .. } => function.clone(),
     }
 }
 
@@ -355,16 +357,16 @@ fn read_flags(variables: &mut Variables, entries: &mut Vec<Entry>, out: &mut Tra
                 let value = value.replace("\\\"", "\"");
                 let value = value.trim_matches('\'');
                 let term = erlang::parse(&format!("{value}.")).ok().and_then(|mut terms| terms.pop());
-                let term = term.unwrap_or_else(|| Expr::Text(value.to_owned()));
-                let (key, origin) = (conf_key(application, key), flag.origin.clone());
-                flatten(&key, &term, origin, &mut |_| flag.origin.clone(), entries);
+                let term = term.unwrap_or_else(|| Term::Text(value.into()));
+                let (key, place) = (conf_key(application, key), flag.place.clone());
+                flatten(&key, &term, place, &mut |_| flag.place.clone(), entries);
             }
         } else if flag.key == "-proto_dist" && arguments.concat().contains("tls") {
             entries.push(flag.with("proto_dist", &arguments.concat()));
         } else if ["-config", "-args_file"].contains(&flag.key.as_str()) {
             entries.push(flag.with(&flag.key[1..], ""));
         } else if !["-setcookie", "-proto_dist"].contains(&flag.key.as_str()) {
-            out.warn(format!("{}: {} has no effect", flag.origin, flag.key));
+            out.warn(format!("{}: {} has no effect", flag.place, flag.key));
         }
     }
 }
@@ -423,9 +425,9 @@ fn read_variables(variables: &mut Variables, entries: &mut Vec<Entry>) -> Result
     Ok(())
 }
 
-pub(super) fn at(path: &Path, line: usize) -> Origin {
+pub(super) fn at(path: &Path, line: usize) -> Place {
     let path = path.display().to_string();
-    Origin::File { path, line }
+    Place::File { path, line }
 }
 
 pub(super) fn read_if_present(path: &Path) -> Result<Option<String>, Error> {
@@ -448,12 +450,12 @@ pub(super) fn take_below(entries: &mut Vec<Entry>, prefix: &str) -> Vec<Entry> {
     entries.extract_if(.., is_below).collect()
 }
 
-/// Removes the list `key`, and returns its items and the origin of its last entry; `None` if it is not set. An item
+/// Removes the list `key`, and returns its items and the place of its last entry; `None` if it is not set. An item
 /// overrides an earlier one with its key. The key itself with `none` empties the list for good, and without a value
 /// begins a new one.
-pub(super) fn take_list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<Entry>, Origin)> {
+pub(super) fn take_list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<Entry>, Place)> {
     let all = take_below(entries, key);
-    let origin = all.last()?.origin.clone();
+    let place = all.last()?.place.clone();
     let (mut items, mut is_none) = (Vec::<Entry>::new(), false);
     for entry in all {
         if entry.key == key && ["", "none"].contains(&entry.value.as_str()) {
@@ -464,7 +466,7 @@ pub(super) fn take_list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<Entr
             items.push(entry);
         }
     }
-    Some((items, origin))
+    Some((items, place))
 }
 
 /// Removes and returns the last entry with one of the keys, which are separated by spaces. The entries that it overrides

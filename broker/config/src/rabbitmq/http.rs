@@ -3,7 +3,7 @@
 use super::Translation;
 use super::entries::{Entry, take, take_list};
 use super::keys::address;
-use crate::Origin;
+use crate::Place;
 use crate::sources::Value;
 
 /// The headers that can be added to all responses, each with its key.
@@ -20,22 +20,17 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) {
     listeners("management", [15672, 15671], entries, out);
     listeners("prometheus", [15692, 15691], entries, out);
     for entry in entries.extract_if(.., |entry| entry.key == "prometheus.tcp.listener" && entry.value == "none") {
-        out.set_text("prometheus.listen", "", &entry.origin);
+        out.set_text("prometheus.listen", "", &entry.place);
     }
-    for key in ["management.path_prefix", "prometheus.path"] {
-        if let Some(entry) = take(entries, key) {
-            out.set_text(key, format!("/{}", entry.value.trim_start_matches('/')), &entry.origin);
-        }
-    }
-    if let Some((items, origin)) = take_list(entries, "management.cors.allow_origins") {
+    if let Some((items, place)) = take_list(entries, "management.cors.allow_origins") {
         let origins = items.into_iter().map(|item| item.value).collect();
-        out.set("management.cors_allow_origins", Value::List(origins), &origin);
+        out.set("management.cors_allow_origins", Value::List(origins), &place);
     }
     let mut headers = Vec::new();
     for (name, key) in HEADERS {
         if let Some(entry) = take(entries, key) {
             headers.push(format!("{name}: {}", entry.value));
-            out.set("management.headers", Value::List(headers.clone()), &entry.origin);
+            out.set("management.headers", Value::List(headers.clone()), &entry.place);
         }
     }
 }
@@ -52,15 +47,15 @@ fn listeners(section: &str, default_ports: [u16; 2], entries: &mut Vec<Entry>, o
         };
         let (host, port) = (part("ip"), part("port"));
         let switch = old_secured.as_ref().filter(|_| kind == "ssl");
-        let origin = port.as_ref().or(host.as_ref()).or(switch)?.origin.clone();
+        let place = port.as_ref().or(host.as_ref()).or(switch)?.place.clone();
         let port = port.map_or_else(|| default_port.to_string(), |port| port.value);
-        Some((address(host.as_ref().map_or("0.0.0.0", |host| &host.value), &port), origin))
+        Some((address(host.as_ref().map_or("0.0.0.0", |host| &host.value), &port), place))
     };
     let (plain, secured) = (listener("tcp", default_ports[0]), listener("ssl", default_ports[1]));
     let default = secured.is_none().then(|| format!("0.0.0.0:{}", default_ports[0]));
-    let (text, origin) = plain.unwrap_or_else(|| (default.unwrap_or_default(), Origin::Default));
-    out.set_text(&format!("{section}.listen"), text, &origin);
-    if let Some((text, origin)) = secured {
-        out.set_text(&format!("{section}.tls_listen"), text, &origin);
+    let (text, place) = plain.unwrap_or_else(|| (default.unwrap_or_default(), Place::Default));
+    out.set_text(&format!("{section}.listen"), text, &place);
+    if let Some((text, place)) = secured {
+        out.set_text(&format!("{section}.tls_listen"), text, &place);
     }
 }

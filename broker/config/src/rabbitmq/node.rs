@@ -14,7 +14,7 @@ use super::entries::{Entry, NODES, Variables, read_if_present, take, take_list};
 use super::keys::address;
 use super::{Note, Reader, Translation};
 use crate::sources::Value;
-use crate::{Config, Error, Node, Origin, RabbitMq, SECRET_LEN_MIN};
+use crate::{Config, Error, Node, Place, RabbitMq, SECRET_LEN_MIN};
 
 /// The port between RabbitMQ's nodes, which firewalls and network policies already allow.
 const CLUSTER_PORT: &str = "25672";
@@ -35,7 +35,7 @@ pub(super) fn translate(
     let home = &own.rabbitmq.home;
     let base = variables.take("MNESIA_BASE");
     let base = base.map_or_else(|| home.join("mnesia"), |entry| entry.value.into());
-    let (mut name, origin) = name(own, variables);
+    let (mut name, place) = name(own, variables);
     let port = variables.take("DIST_PORT");
     let port_text = port.as_ref().map_or(CLUSTER_PORT, |port| &port.value);
     let has_peers = seeds(&name, port_text, entries, out)? || !own.cluster.seeds.is_empty();
@@ -43,7 +43,7 @@ pub(super) fn translate(
     if named_dir.is_none() && !base.join(&name).join(DATA).exists() {
         // A container gets a new host name each time that it is made, and its queues should still be there.
         let mut others = stopped_nodes(&base, reader);
-        if origin == Origin::Default && !has_peers && others.len() == 1 {
+        if place == Place::Default && !has_peers && others.len() == 1 {
             let earlier = others.remove(0);
             out.warn(format!(
                 "this node keeps the name {earlier}, under which it has stored its data, instead of {name}"
@@ -58,8 +58,8 @@ pub(super) fn translate(
         }
     }
     let dir = named_dir.map_or_else(|| base.join(&name), |entry| entry.value.into());
-    out.set_text("node.name", &name, &origin);
-    out.set_text("node.data_dir", dir.join(DATA).display(), &Origin::Default);
+    out.set_text("node.name", &name, &place);
+    out.set_text("node.data_dir", dir.join(DATA).display(), &Place::Default);
     let is_elsewhere = own.node.data_dir != Node::default().data_dir;
     let data_dir = if is_elsewhere { own.node.data_dir.clone() } else { dir.join(DATA) };
     let places = directories(&base).chain(directories(Path::new(BITNAMI_BASE))).chain([dir]);
@@ -81,8 +81,8 @@ pub(super) fn translate(
         None if flags.any(|(flag, arguments)| flag.key == "-proto_dist" && arguments.concat().contains('6')) => "::",
         None => "0.0.0.0",
     };
-    let origin = interface.as_ref().or(port.as_ref()).map_or(&Origin::Default, |entry| &entry.origin);
-    out.set_text("cluster.listen", address(host, port_text), origin);
+    let place = interface.as_ref().or(port.as_ref()).map_or(&Place::Default, |entry| &entry.place);
+    out.set_text("cluster.listen", address(host, port_text), place);
     entries.retain(|entry| entry.key != "proto_dist" || own.cluster.tls.cert_file.is_none());
     Ok(())
 }
@@ -114,14 +114,14 @@ fn note_foreign_data(theirs: &Path, data_dir: &Path, is_left_behind: bool, out: 
 }
 
 /// The node's name, `rabbit@HOST` by default.
-fn name(own: &Config, variables: &mut Variables) -> (String, Origin) {
+fn name(own: &Config, variables: &mut Variables) -> (String, Place) {
     let is_long = variables.take("USE_LONGNAME").is_some_and(|entry| entry.value == "true");
     let host = || host(is_long);
     match variables.take("NODENAME") {
-        _ if own.node.name != Node::default().name => (own.node.name.clone(), Origin::Flag("node.name".to_owned())),
-        Some(entry) if entry.value.contains('@') => (entry.value, entry.origin),
-        Some(entry) => (format!("{}@{}", entry.value, host()), entry.origin),
-        None => (format!("rabbit@{}", host()), Origin::Default),
+        _ if own.node.name != Node::default().name => (own.node.name.clone(), Place::Flag("node.name".to_owned())),
+        Some(entry) if entry.value.contains('@') => (entry.value, entry.place),
+        Some(entry) => (format!("{}@{}", entry.value, host()), entry.place),
+        None => (format!("rabbit@{}", host()), Place::Default),
     }
 }
 
@@ -160,7 +160,7 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
     let kind = backend.as_ref().map_or("classic_config", |entry| &entry.value);
     let member = |name: &String| format!("{name}={}:{port}", name.rsplit('@').next().unwrap_or_default());
     let mut seeds: Vec<String> = Vec::new();
-    let mut origin = backend.as_ref().map_or(Origin::Default, |entry| entry.origin.clone());
+    let mut place = backend.as_ref().map_or(Place::Default, |entry| entry.place.clone());
     let listed = take_list(entries, NODES).map(|(items, _)| items);
     let [start, first] =
         ["ordinal_start", "seed_node"].map(|key| take(entries, &format!("cluster_formation.k8s.{key}")));
@@ -171,7 +171,7 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
                     return Err(entry.wrong("must be a node's name, such as rabbit@host"));
                 }
                 seeds.extend((!seeds.contains(&entry.value)).then_some(entry.value));
-                origin = entry.origin;
+                place = entry.place;
             }
         }
         "k8s" | "kubernetes" => {
@@ -183,7 +183,7 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
             let first = first.map(|entry| entry.value);
             seeds.extend(first.or_else(|| with_ordinal(name, start.into())));
             if seeds.is_empty() {
-                let text = format!("{origin}: {name} is not the name of a StatefulSet's pod, so this node runs alone");
+                let text = format!("{place}: {name} is not the name of a StatefulSet's pod, so this node runs alone");
                 out.error(text);
             }
         }
@@ -194,10 +194,10 @@ fn seeds(name: &str, port: &str, entries: &mut Vec<Entry>, out: &mut Translation
     }
     // The listed nodes form the cluster together, and any other joins them.
     if !seeds.iter().any(|seed| seed == name) {
-        out.set_text("cluster.join", true, &origin);
+        out.set_text("cluster.join", true, &place);
         seeds.push(name.to_owned());
     }
-    out.set("cluster.seeds", Value::List(seeds.iter().map(member).collect()), &origin);
+    out.set("cluster.seeds", Value::List(seeds.iter().map(member).collect()), &place);
     Ok(true)
 }
 
@@ -213,25 +213,25 @@ fn with_ordinal(name: &str, ordinal: u32) -> Option<String> {
 fn secret(home: &Path, variables: &mut Variables, reader: Reader, out: &mut Translation) -> Result<bool, Error> {
     let mut flags = variables.erlang_flags().into_iter();
     let flag = flags.find(|(flag, _)| flag.key == "-setcookie");
-    let flag = flag.map(|(flag, arguments)| (arguments.concat().trim_matches(['"', '\'']).to_owned(), flag.origin));
-    let variable = variables.take("ERLANG_COOKIE").map(|entry| (entry.value, entry.origin));
-    let (cookie, origin) = match variable.or(flag).filter(|(cookie, _)| !cookie.is_empty()) {
-        Some((cookie, origin)) => (cookie, Origin::Derived(origin.to_string())),
+    let flag = flag.map(|(flag, arguments)| (arguments.concat().trim_matches(['"', '\'']).to_owned(), flag.place));
+    let variable = variables.take("ERLANG_COOKIE").map(|entry| (entry.value, entry.place));
+    let (cookie, place) = match variable.or(flag).filter(|(cookie, _)| !cookie.is_empty()) {
+        Some((cookie, place)) => (cookie, Place::Derived(place.to_string())),
         None => {
             let path = home.join(".erlang.cookie");
             let Some(cookie) = cookie_file(&path, reader, out)? else {
                 return Ok(false);
             };
-            (cookie, Origin::Derived(path.display().to_string()))
+            (cookie, Place::Derived(path.display().to_string()))
         }
     };
     if cookie.len() < SECRET_LEN_MIN {
         out.warn(format!(
-            "{origin}: a cookie of less than {SECRET_LEN_MIN} bytes can be guessed, and gives full access to the cluster"
+            "{place}: a cookie of less than {SECRET_LEN_MIN} bytes can be guessed, and gives full access to the cluster"
         ));
     }
     let digest = Sha256::new().chain_update("the secret for the cookie ").chain_update(cookie);
-    out.set_text("cluster.secret", format!("{:x}", digest.finalize()), &origin);
+    out.set_text("cluster.secret", format!("{:x}", digest.finalize()), &place);
     Ok(true)
 }
 

@@ -25,8 +25,8 @@ pub(super) fn read(path: &Path, text: &str, env: &mut BTreeMap<String, String>) 
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
     let (mut script, mut rest) = (Script::default(), text.as_str());
     while !rest.is_empty() {
-        let origin = at(path, 1 + text[..text.len() - rest.len()].matches('\n').count());
-        let entry = |key: &str, value: &str| Entry { key: key.into(), value: value.into(), origin: origin.clone() };
+        let place = at(path, 1 + text[..text.len() - rest.len()].matches('\n').count());
+        let entry = |key: &str, value: &str| Entry { key: key.into(), value: value.into(), place: place.clone() };
         let words = command(&mut rest, env);
         let Some(first) = words.first().map(String::as_str) else { continue };
         let pairs = words.iter().filter_map(|word| word.split_once('='));

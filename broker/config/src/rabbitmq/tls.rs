@@ -2,8 +2,10 @@
 
 use super::Translation;
 use super::entries::{Entry, take, take_list};
+use super::keys::{SWITCH, declared};
+use crate::options::OPTIONS;
 use crate::sources::Value;
-use crate::{Error, Origin};
+use crate::{Error, Place};
 
 /// The prefix of our options, and RabbitMQ's keys that have the same options below them.
 const OWNERS: [(&str, &[&str]); 4] = [
@@ -14,32 +16,14 @@ const OWNERS: [(&str, &[&str]); 4] = [
 ];
 const CLIENT: &str = "bridge.tls_";
 
-/// Pairs of RabbitMQ's word and ours. Any other value stays as it is.
-type Words = &'static [(&'static str, &'static str)];
-const SWITCH: Words = &[("on", "true"), ("off", "false")];
-
-/// Erlang's name of an option, and ours.
-const COMMON: [(&str, &str, Words); 6] = [
-    ("certfile", "cert_file", &[]),
-    ("keyfile", "key_file", &[]),
-    ("password", "key_password", &[]),
-    ("cacertfile", "ca_file", &[]),
-    ("depth", "depth", &[]),
-    ("crl_check", "crl_check", &[("true", "chain"), ("false", "off")]),
-];
-const OF_LISTENERS: [(&str, &str, Words); 2] =
-    [("honor_cipher_order", "honor_cipher_order", SWITCH), ("dhfile", "dh_file", &[])];
-const OF_CLIENTS: [(&str, &str, Words); 2] =
-    [("sni", "server_name", &[("none", "disable")]), ("server_name_indication", "server_name", &[])];
-
 /// As in RabbitMQ, Erlang `terms` replace all TLS options that `conf` has for a listener. Terms without a certificate
 /// could not serve it alone, and so add to them.
 pub(super) fn drop_replaced(conf: &mut Vec<Entry>, terms: &[Entry], out: &mut Translation) {
     for prefix in ["ssl_options.", "management.ssl.", "management.listener.ssl_opts.", "prometheus.ssl."] {
         let Some(new) = certificate(terms, prefix) else { continue };
-        let is_replaced = |old: &mut Entry| old.key.starts_with(prefix) && matches!(old.origin, Origin::File { .. });
-        for Entry { key, origin, .. } in conf.extract_if(.., is_replaced) {
-            out.warn(format!("{origin}: {key} has no effect. {} replaces all of {prefix}*", new.origin));
+        let is_replaced = |old: &mut Entry| old.key.starts_with(prefix) && matches!(old.place, Place::File { .. });
+        for Entry { key, place, .. } in conf.extract_if(.., is_replaced) {
+            out.warn(format!("{place}: {key} has no effect. {} replaces all of {prefix}*", new.place));
         }
     }
 }
@@ -52,7 +36,7 @@ fn certificate<'a>(entries: &'a [Entry], prefix: &str) -> Option<&'a Entry> {
 pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
     for (prefix, port) in [("management.ssl.", "15671"), ("prometheus.ssl.", "15691")] {
         if let Some(entry) = certificate(entries, prefix) {
-            let implied = Entry { key: format!("{prefix}port"), value: port.into(), origin: entry.origin.clone() };
+            let implied = Entry { key: format!("{prefix}port"), value: port.into(), place: entry.place.clone() };
             entries.insert(0, implied);
         }
     }
@@ -60,10 +44,8 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
         let keys = |name: &str| owners.iter().map(|owner| format!("{owner}.{name}")).collect::<Vec<_>>();
         let option = |name: &str| format!("{ours}{name}");
         entries.retain(|entry| !(owners.contains(&entry.key.as_str()) && entry.value == "none"));
-        for (key, name, words) in COMMON.into_iter().chain(if ours == CLIENT { OF_CLIENTS } else { OF_LISTENERS }) {
-            if let Some(entry) = take(entries, &keys(key).join(" ")) {
-                out.set_text(&option(name), word(&entry, words), &entry.origin);
-            }
+        for option in OPTIONS.iter().filter(|option| option.is_of_erlang_tls() && option.key().starts_with(ours)) {
+            declared(option, |key| keys(&key[1..]).join(" "), entries, out)?;
         }
 
         let demands = keys("fail_if_no_peer_cert");
@@ -72,44 +54,40 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
             if !verifies && verify.value != "verify_none" {
                 return Err(verify.wrong("must be verify_peer or verify_none"));
             }
-            out.set_text(&option("verify_peer"), verifies, &verify.origin);
+            out.set_text(&option("verify_peer"), verifies, &verify.place);
             if verifies && ours != CLIENT {
                 // Since Erlang 26 a certificate is then required by default.
                 let entry =
                     take(entries, &demands.join(" ")).unwrap_or_else(|| Entry { value: "true".into(), ..verify });
-                out.set_text(&option("fail_if_no_peer_cert"), word(&entry, SWITCH), &entry.origin);
+                out.set_text(&option("fail_if_no_peer_cert"), entry.word(SWITCH), &entry.place);
             }
         }
         // A server always has a certificate.
-        entries.retain(|entry| !(demands.contains(&entry.key) && (ours == CLIENT || word(entry, SWITCH) == "false")));
+        entries.retain(|entry| !(demands.contains(&entry.key) && (ours == CLIENT || entry.word(SWITCH) == "false")));
 
-        if let Some((mut names, origin)) = keys("versions").iter().find_map(|key| list(entries, key)) {
+        if let Some((mut names, place)) = keys("versions").iter().find_map(|key| list(entries, key)) {
             // RabbitMQ also drops this version.
             names.retain(|name| name != "sslv3");
-            out.set(&option("versions"), Value::List(names), &origin);
+            out.set(&option("versions"), Value::List(names), &place);
         }
-        if let Some((items, origin)) = keys("ciphers").iter().find_map(|key| list(entries, key)) {
-            out.set(&option("ciphers"), Value::List(items.iter().flat_map(|item| suites(item)).collect()), &origin);
+        if let Some((items, place)) = keys("ciphers").iter().find_map(|key| list(entries, key)) {
+            out.set(&option("ciphers"), Value::List(items.iter().flat_map(|item| suites(item)).collect()), &place);
         }
         let directories: Vec<_> = owners.iter().flat_map(|owner| crl_directories(entries, owner)).collect();
         if let Some(last) = directories.last() {
             let paths = directories.iter().map(|entry| entry.value.clone());
-            out.set(&option("crl_paths"), Value::List(paths.collect()), &last.origin);
+            out.set(&option("crl_paths"), Value::List(paths.collect()), &last.place);
         }
     }
     Ok(())
 }
 
-fn word(entry: &Entry, words: Words) -> &str {
-    words.iter().find(|(theirs, _)| *theirs == entry.value).map_or(&entry.value, |(_, ours)| ours)
-}
-
-/// Takes a list. One in Erlang terms, whose items all have the same origin, replaces all earlier items.
-fn list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<String>, Origin)> {
-    let (items, origin) = take_list(entries, key)?;
-    let is_conf = matches!(&origin, Origin::File { path, .. } if !path.ends_with(".config"));
-    let items = items.into_iter().filter(|item| is_conf || item.origin == origin);
-    Some((items.map(|item| item.value).collect(), origin))
+/// Takes a list. One in Erlang terms, whose items all have the same place, replaces all earlier items.
+fn list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<String>, Place)> {
+    let (items, place) = take_list(entries, key)?;
+    let is_conf = matches!(&place, Place::File { path, .. } if !path.ends_with(".config"));
+    let items = items.into_iter().filter(|item| is_conf || item.place == place);
+    Some((items.map(|item| item.value).collect(), place))
 }
 
 /// The names in one item of `ciphers`: a tuple such as `{ecdhe_rsa,aes_256_gcm,aead,sha384}`, or names with colons.

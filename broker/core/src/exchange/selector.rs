@@ -4,12 +4,10 @@
 //! The client has already parsed the user's SQL expression. It sends an Erlang term, which `x-jms-topic` exchanges
 //! evaluate: `{'and',{'=',{'ident',<<"colour">>},<<"blue">>},{'>',{'ident',<<"weight">>},2}}.`
 
-use self::term::Term;
 use super::Work;
 use crate::condition::{self, Cost, Dialect, Evaluation, ORDERINGS, Operator, Scalar, like::Like};
+use crate::erlang::{self, Term};
 use crate::model::{Table, Value as Field};
-
-mod term;
 
 /// Comparing this many bytes of two texts takes as long as one comparison of [`Work`].
 const BYTES_PER_COMPARISON: usize = 512;
@@ -30,7 +28,7 @@ struct Comparison<'a> {
 impl Selector {
     /// Parses a selector. The error says what is wrong with it.
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
-        Expression::of(&term::parse(text)?).map(Self)
+        Expression::of(&erlang::parse_selector(text)?).map(Self)
     }
 
     /// Whether the headers fulfil the condition. Adds the cost of scanning their texts to `work`; the result is
@@ -123,11 +121,12 @@ impl<'a> Evaluation<'a, String> for Comparison<'a> {
 fn value(term: &Term) -> Result<Expression, String> {
     let constant = |value| Ok(Expression::Constant(value));
     match term {
-        Term::Number(number) => constant(Scalar::Float(*number)),
+        Term::Integer(number) => constant(Scalar::Float(*number as f64)),
+        Term::Float(number) => constant(Scalar::Float(*number)),
         Term::Text(text) => constant(Scalar::Text(text.clone().into())),
         Term::Atom(name) if name == "true" || name == "false" => constant(Scalar::Bool(name == "true")),
         Term::Atom(name) => Err(format!("'{name}' is no value")),
-        Term::Tuple(_) | Term::List(_) => Err("a value is expected".to_owned()),
+        Term::Tuple(_) | Term::List(_) | Term::Call { .. } => Err("a value is expected".to_owned()),
     }
 }
 

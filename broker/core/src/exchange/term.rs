@@ -33,12 +33,6 @@ pub fn print(value: &Value) -> String {
             let terms: Vec<_> = table.iter().map(field).collect();
             format!("[{}]", terms.join(","))
         }
-        Value::I8(n) => n.to_string(),
-        Value::U8(n) => n.to_string(),
-        Value::I16(n) => n.to_string(),
-        Value::U16(n) => n.to_string(),
-        Value::I32(n) => n.to_string(),
-        Value::U32(n) => n.to_string(),
-        Value::I64(n) => n.to_string(),
+        integer => integer.as_i64().map(|number| number.to_string()).unwrap_or_default(),
     }
 }

@@ -2,8 +2,6 @@
 //!
 //! The arrival is stored in the message's [`Annotations`], so the publisher's bytes stay as they are.
 
-use std::str::FromStr;
-
 use prost::Message as _;
 use warren_proto::queue::Annotations;
 
@@ -45,18 +43,5 @@ impl Interceptors {
             ..Annotations::default()
         };
         annotations.encode_to_vec()
-    }
-}
-
-impl FromStr for Mode {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "off" => Ok(Self::Off),
-            "if-absent" => Ok(Self::IfAbsent),
-            "overwrite" => Ok(Self::Overwrite),
-            _ => Err("must be off, if-absent or overwrite".to_owned()),
-        }
     }
 }

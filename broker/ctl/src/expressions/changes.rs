@@ -2,10 +2,10 @@
 
 use serde_json::{Map, Value, json};
 use warren_admin_api::Request;
-use warren_config::erlang::Expr;
+use warren_core::erlang::Term;
 
 /// The request for these expressions, if they are supported: any number of declarations, or one setting.
-pub(super) fn request(expressions: &[Expr]) -> Option<Request> {
+pub(super) fn request(expressions: &[Term]) -> Option<Request> {
     if let [expression] = expressions
         && let Some(call) = setting(expression)
     {
@@ -19,8 +19,8 @@ pub(super) fn request(expressions: &[Expr]) -> Option<Request> {
     Some(Request::new("import_definitions").with("text", definitions.to_string()))
 }
 
-fn setting(expression: &Expr) -> Option<Request> {
-    let Expr::Call { function, arguments } = expression else {
+fn setting(expression: &Term) -> Option<Request> {
+    let Term::Call { function, arguments } = expression else {
         return None;
     };
     let (name, value) = match (function.as_str(), arguments.as_slice()) {
@@ -29,24 +29,24 @@ fn setting(expression: &Expr) -> Option<Request> {
         ("rabbit_disk_monitor:set_disk_free_limit", [value]) => ("disk_free_limit", value),
         _ => return None,
     };
-    let whole = |value: &Expr| match value {
-        Expr::Integer(value) => u64::try_from(*value).ok(),
-        Expr::Atom(_) | Expr::Float(_) | Expr::Text(_) | Expr::List(_) | Expr::Tuple(_) | Expr::Call { .. } => None,
+    let whole = |value: &Term| match value {
+        Term::Integer(value) => u64::try_from(*value).ok(),
+        Term::Atom(_) | Term::Float(_) | Term::Text(_) | Term::List(_) | Term::Tuple(_) | Term::Call { .. } => None,
     };
     match (name, value) {
-        ("vm_memory_high_watermark", Expr::Float(part)) if (0.0..=1.0).contains(part) => {
+        ("vm_memory_high_watermark", Term::Float(part)) if (0.0..=1.0).contains(part) => {
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 1,000")]
             let thousandths = (part * 1_000.0).round() as u16;
             Some(Request::new("set_vm_memory_high_watermark").with("thousandths", thousandths))
         }
-        ("vm_memory_high_watermark", Expr::Tuple(parts)) => match parts.as_slice() {
+        ("vm_memory_high_watermark", Term::Tuple(parts)) => match parts.as_slice() {
             [kind, bytes] if kind.as_text() == Some("absolute") => {
                 Some(Request::new("set_vm_memory_high_watermark").with("bytes", whole(bytes)?))
             }
             _ => None,
         },
         ("disk_free_limit", bytes) => Some(Request::new("set_disk_free_limit").with("bytes", whole(bytes)?)),
-        ("consumer_timeout", Expr::Atom(_)) => Some(Request::new("set_consumer_timeout").with("timeout_ms", 0)),
+        ("consumer_timeout", Term::Atom(_)) => Some(Request::new("set_consumer_timeout").with("timeout_ms", 0)),
         ("consumer_timeout", timeout) => Some(Request::new("set_consumer_timeout").with("timeout_ms", whole(timeout)?)),
         _ => None,
     }
@@ -54,8 +54,8 @@ fn setting(expression: &Expr) -> Option<Request> {
 
 /// Converts an Erlang call that declares a queue, exchange or binding to an entry of a definitions document. Returns
 /// the name of the document's section, and the entry.
-fn declaration(expression: &Expr) -> Option<(&'static str, Value)> {
-    let Expr::Call { function, arguments } = expression else {
+fn declaration(expression: &Term) -> Option<(&'static str, Value)> {
+    let Term::Call { function, arguments } = expression else {
         return None;
     };
     // Later versions of RabbitMQ have further arguments: the acting user, and the node.
@@ -86,7 +86,7 @@ fn declaration(expression: &Expr) -> Option<(&'static str, Value)> {
             });
             Some(("exchanges", entry))
         }
-        ("rabbit_binding:add", [Expr::Tuple(parts), ..]) => {
+        ("rabbit_binding:add", [Term::Tuple(parts), ..]) => {
             let [record, source, key, destination, arguments] = parts.as_slice() else {
                 return None;
             };
@@ -112,17 +112,11 @@ fn declaration(expression: &Expr) -> Option<(&'static str, Value)> {
 }
 
 /// The virtual host and the name in `{resource, <<"vhost">>, kind, <<"name">>}` or in a call of `rabbit_misc:r`.
-fn resource<'a>(expression: &'a Expr, kind: &str) -> Option<(&'a str, &'a str)> {
+fn resource<'a>(expression: &'a Term, kind: &str) -> Option<(&'a str, &'a str)> {
     let parts = match expression {
-        Expr::Tuple(parts) if parts.first()?.as_text() == Some("resource") => &parts[1..],
-        Expr::Call { function, arguments } if function == "rabbit_misc:r" => arguments,
-        Expr::Atom(_)
-        | Expr::Integer(_)
-        | Expr::Float(_)
-        | Expr::Text(_)
-        | Expr::List(_)
-        | Expr::Tuple(_)
-        | Expr::Call { .. } => return None,
+        Term::Tuple(parts) if parts.first()?.as_text() == Some("resource") => &parts[1..],
+        Term::Call { function, arguments } if function == "rabbit_misc:r" => arguments,
+        _ => return None,
     };
     match parts {
         [vhost, own, name] if own.as_text() == Some(kind) => Some((vhost.as_text()?, name.as_text()?)),
@@ -130,29 +124,24 @@ fn resource<'a>(expression: &'a Expr, kind: &str) -> Option<(&'a str, &'a str)> 
     }
 }
 
-fn flag(expression: &Expr) -> Option<bool> {
+fn flag(expression: &Term) -> Option<bool> {
     expression.as_text()?.parse().ok()
 }
 
 /// Converts arguments of the form `[{<<"name">>, type, value}]` to JSON.
-fn table(expression: &Expr) -> Option<Value> {
-    let Expr::List(items) = expression else {
+fn table(expression: &Term) -> Option<Value> {
+    let Term::List(items) = expression else {
         return None;
     };
     let mut table = Map::new();
     for item in items {
-        let Expr::Tuple(parts) = item else {
-            return None;
-        };
-        let [name, _, value] = parts.as_slice() else {
-            return None;
-        };
+        let [name, _, value] = item.parts() else { return None };
         let value = match value {
-            Expr::Integer(value) => json!(value),
-            Expr::Float(value) => json!(value),
-            Expr::Text(value) => json!(value),
-            Expr::Atom(value) => json!(value.parse::<bool>().ok()?),
-            Expr::List(_) | Expr::Tuple(_) | Expr::Call { .. } => return None,
+            Term::Integer(value) => json!(value),
+            Term::Float(value) => json!(value),
+            Term::Text(_) => json!(value.as_text()?),
+            Term::Atom(value) => json!(value.parse::<bool>().ok()?),
+            Term::List(_) | Term::Tuple(_) | Term::Call { .. } => return None,
         };
         table.insert(name.as_text()?.to_owned(), value);
     }
@@ -162,7 +151,7 @@ fn table(expression: &Expr) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use warren_config::erlang::parse as read;
+    use warren_core::erlang::parse as read;
 
     #[test]
     fn declarations_become_definitions() {

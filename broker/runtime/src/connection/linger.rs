@@ -7,15 +7,13 @@
 //! The connection's actor has stopped by then and has released everything else.
 
 use std::io::ErrorKind;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
-use super::tls::Tls;
+use super::layer::Layered;
 
 /// After this time the node closes the socket itself.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,24 +21,17 @@ const READ_LEN: usize = 4 << 10;
 
 /// Discards further input until the client closes the TCP connection or the time is up. Without a free permit in
 /// `lingering`, closes the socket at once.
-pub(super) async fn until_client_closes(socket: Rc<TcpStream>, mut tls: Option<Box<Tls>>, lingering: Arc<Semaphore>) {
+pub(super) async fn until_client_closes(mut socket: Layered, lingering: Arc<Semaphore>) {
     if let Ok(_permit) = lingering.try_acquire() {
         // The socket is closed whether or not the wait timed out.
-        let _elapsed = tokio::time::timeout(TIMEOUT, discard(&socket, tls.as_deref_mut())).await;
+        let _elapsed = tokio::time::timeout(TIMEOUT, discard(&mut socket)).await;
     }
-    if let Some(tls) = &mut tls {
-        tls.close(&socket);
-    }
+    socket.close();
 }
 
-async fn discard(socket: &TcpStream, mut tls: Option<&mut Tls>) {
-    while socket.readable().await.is_ok() {
-        let mut input = BytesMut::with_capacity(READ_LEN);
-        let read = match &mut tls {
-            None => socket.try_read_buf(&mut input),
-            Some(tls) => tls.read(socket, &mut input),
-        };
-        match read {
+async fn discard(socket: &mut Layered) {
+    while socket.stream.readable().await.is_ok() {
+        match socket.read(&mut BytesMut::new(), READ_LEN, READ_LEN) {
             Ok(0) => return,
             // A client that keeps sending must not block the thread's other connections.
             Ok(_) => tokio::task::yield_now().await,

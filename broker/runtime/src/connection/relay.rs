@@ -2,19 +2,18 @@
 //! can list and close the connection.
 
 use std::cell::RefCell;
-use std::io::{self, IoSlice};
+use std::io;
 use std::rc::Rc;
 
 use actix::prelude::*;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::LocalBoxFuture;
 use tokio::io::Interest;
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use warren_core::output::Output;
 
-use super::tls::Tls;
-use super::{ConnectionActor, READ_MIN, SLICES};
+use super::layer::Layered;
+use super::{ConnectionActor, READ_MIN};
 use crate::session::describe::ConnectionInfo;
 use crate::session::{Drive as _, Phase, Refusal, Session};
 
@@ -29,11 +28,8 @@ pub trait Relay: Send + Sync {
 /// was read ahead, and a signal to close both ends, with the reason.
 pub type Dialed = Box<dyn FnOnce(Socket, BytesMut, oneshot::Receiver<String>) -> LocalBoxFuture<'static, ()>>;
 
-/// A client's socket, with TLS or without. A read or write that is cancelled loses nothing.
-pub struct Socket {
-    stream: Rc<TcpStream>,
-    tls: Option<RefCell<Box<Tls>>>,
-}
+/// A client's socket, with its layers. A read or write that is cancelled loses nothing.
+pub struct Socket(RefCell<Layered>);
 
 #[derive(Default)]
 pub(super) enum State {
@@ -46,41 +42,28 @@ pub(super) enum State {
 impl Socket {
     /// Returns 0 at the end of the input.
     pub async fn read(&self, input: &mut BytesMut) -> io::Result<usize> {
-        self.when(Interest::READABLE, || match &self.tls {
-            Some(tls) => tls.borrow_mut().read(&self.stream, input),
-            None => {
-                input.reserve(READ_MIN);
-                self.stream.try_read_buf(input)
-            }
-        })
-        .await
+        self.when(Interest::READABLE, || self.0.borrow_mut().read(input, READ_MIN, usize::MAX)).await
     }
 
     /// Writes a part of `output`, which must not be empty, and removes it.
     pub async fn write(&self, output: &mut Output) -> io::Result<()> {
-        let written = self.when(Interest::WRITABLE, || match &self.tls {
-            Some(tls) => tls.borrow_mut().write(&self.stream, output),
-            None => {
-                let mut slices = [IoSlice::new(&[]); SLICES];
-                let count = output.chunks(&mut slices);
-                self.stream.try_write_vectored(&slices[..count])
-            }
-        });
+        let written = self.when(Interest::WRITABLE, || self.0.borrow_mut().write(output));
         written.await.map(|written| output.advance(written))
     }
 
     /// Tells the client that no more output follows.
     pub fn shut_down(&self) {
-        self.tls.iter().for_each(|tls| tls.borrow_mut().close(&self.stream));
+        self.0.borrow_mut().close();
         // This fails if the client is gone, which the next read reports.
-        drop(socket2::SockRef::from(&*self.stream).shutdown(std::net::Shutdown::Write));
+        drop(socket2::SockRef::from(&*self.0.borrow().stream).shutdown(std::net::Shutdown::Write));
     }
 
     async fn when(&self, interest: Interest, mut attempt: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+        let stream = Rc::clone(&self.0.borrow().stream);
         loop {
             // A socket that is always ready must not keep the thread.
             tokio::task::consume_budget().await;
-            self.stream.ready(interest).await?;
+            stream.ready(interest).await?;
             match attempt() {
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
                 result => return result,
@@ -109,19 +92,19 @@ impl ConnectionActor {
             return;
         }
         self.relay = State::Dialing;
-        let (password, counted) = (session.password(), self.port.registry.count_socket());
-        let dialed = self.port.relay.dial(self.core.describe().connection, password);
+        let (password, counted) = (session.password(), self.port.service.connections.count_socket());
+        let dialed = self.port.service.relay.dial(self.core.describe().connection, password);
         context.spawn(dialed.into_actor(self).map(|dialed, actor, context| {
             actor.relay = State::None;
             actor.act(context, |session| session.on_dialed(dialed.as_ref().map(drop).map_err(Refusal::clone)));
             if let Ok(run) = dialed
                 && actor.core.session().phase() == Phase::Relayed
-                && let Some(stream) = actor.socket.take()
+                && let Some(socket) = actor.socket.take()
             {
                 actor.gate.end();
                 let (stop_tx, stop_rx) = oneshot::channel();
                 actor.relay = State::Running(stop_tx);
-                let socket = Socket { stream, tls: actor.tls.take().map(RefCell::new) };
+                let socket = Socket(RefCell::new(socket));
                 let relay = actix_rt::spawn(run(socket, std::mem::take(&mut actor.input), stop_rx));
                 context.spawn(relay.into_actor(actor).map(|_, actor, context| {
                     drop(counted);

@@ -1,7 +1,7 @@
-//! TLS for a client's socket.
+//! TLS as a [`Layer`]. It must be the lowest one.
 //!
-//! Replaces the socket's own read and write, and never blocks. Received records are decrypted into the connection's
-//! input. The output is encrypted in parts: the next part only when the operating system has accepted the previous one.
+//! Received records are decrypted into the connection's input. The output is encrypted in parts: the next part only when
+//! the operating system has accepted the previous one.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Read, Write};
@@ -9,17 +9,14 @@ use std::ops::Range;
 
 use bytes::{Buf as _, BytesMut};
 use openssl::ssl::{ErrorCode, SslStream};
-use tokio::net::TcpStream;
 use warren_cluster::tls::{Credentials, clear_errors, failure};
-use warren_core::output::Output;
 
-use crate::session::Certificate;
+use super::layer::{Layer, NewLayer, Stack};
 use crate::session::describe::TlsInfo;
+use crate::session::{Certificate, Session};
 
 /// Size of one read from the socket and of one part of the output, enough for several TLS records.
 const PART_LEN: usize = 64 << 10;
-/// Maximum number of output slices that are encrypted together.
-const SLICES: usize = 64;
 /// Maximum number of consecutive reads that yield no data for the connection. A handshake needs two or three.
 const EMPTY_READS_MAX: usize = 8;
 /// Limit for ciphertext that waits for the socket. Only a client that provokes alerts and does not read reaches it.
@@ -27,13 +24,13 @@ const UNSENT_LEN_MAX: usize = 4 * PART_LEN;
 
 thread_local! {
     /// Buffer for encrypted input. Shared by all connections of a thread, since it is only used during one read.
-    static ENCRYPTED: RefCell<Vec<u8>> = RefCell::new(vec![0; PART_LEN]);
+    static ENCRYPTED: RefCell<BytesMut> = RefCell::default();
     /// The same for plaintext, during one read or write.
     static PLAIN: RefCell<Vec<u8>> = RefCell::new(vec![0; PART_LEN]);
 }
 
 /// The TLS state of one client socket.
-pub(super) struct Tls {
+struct Tls {
     session: SslStream<Ciphertext>,
     /// The handshake is complete.
     is_established: bool,
@@ -45,20 +42,19 @@ pub(super) struct Tls {
     has_reported: bool,
 }
 
-impl Tls {
-    pub(super) fn new(credentials: &Credentials) -> io::Result<Self> {
-        let session = SslStream::new(credentials.session()?, Ciphertext::default())?;
-        Ok(Self { session, is_established: false, encrypted_len: 0, is_closed: false, has_reported: false })
-    }
+/// The layer for a listener with these credentials.
+pub fn layer(credentials: Credentials) -> NewLayer {
+    Box::new(move || Ok(Box::new(Tls::new(&credentials)?)))
+}
 
-    /// Reads and decrypts input. Like a read from the socket, it returns 0 at the end and fails with `WouldBlock` if
-    /// there is no input.
-    pub(super) fn read(&mut self, socket: &TcpStream, input: &mut BytesMut) -> io::Result<usize> {
+impl Layer for Tls {
+    fn read(&mut self, mut below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize> {
         for _ in 0..EMPTY_READS_MAX {
             if self.is_closed {
                 return Ok(0);
             }
-            let read = ENCRYPTED.with_borrow_mut(|encrypted| socket.try_read(encrypted))?;
+            ENCRYPTED.with_borrow_mut(BytesMut::clear);
+            let read = ENCRYPTED.with_borrow_mut(|encrypted| below.read(encrypted, PART_LEN, PART_LEN))?;
             self.is_closed = read == 0;
             self.session.get_mut().unread = 0..read;
             let decrypted = PLAIN.with_borrow_mut(|plain| self.decrypt(plain, input))?;
@@ -68,6 +64,45 @@ impl Tls {
         }
         // The socket may have more input, which is read in the next turn.
         Err(io::ErrorKind::WouldBlock.into())
+    }
+
+    fn write(&mut self, below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
+        if self.encrypted_len == 0 && self.is_established && !output.is_empty() {
+            self.encrypted_len = PLAIN.with_borrow_mut(|plain| {
+                // OpenSSL makes at least one record for each write, so the slices are joined first.
+                let len = plain.as_mut_slice().write_vectored(output)?;
+                // Records add far less than a sixteenth, so the buffer is not copied for each of them.
+                self.session.get_mut().unsent.reserve(len + len / 16);
+                // No error here must pass for `WouldBlock`, because waiting for the socket would not help.
+                self.session.write_all(&plain[..len]).map(|()| len).map_err(io::Error::other)
+            })?;
+        }
+        self.flush(below)?;
+        Ok(std::mem::take(&mut self.encrypted_len))
+    }
+
+    fn close(&mut self, below: Stack<'_>) {
+        // This fails if the handshake has failed, whose alert is sent instead.
+        let _failed = self.session.shutdown();
+        // A failed write is ignored: a client that no longer reads does not get the TLS close notification.
+        let _unsent = self.flush(below);
+    }
+
+    fn on_accepted(&self, session: &mut Session) {
+        session.expect_tls();
+    }
+
+    fn report(&mut self, session: &mut Session) {
+        if let Some(info) = self.take_info() {
+            session.on_tls_established(info);
+        }
+    }
+}
+
+impl Tls {
+    fn new(credentials: &Credentials) -> io::Result<Self> {
+        let session = SslStream::new(credentials.session()?, Ciphertext::default())?;
+        Ok(Self { session, is_established: false, encrypted_len: 0, is_closed: false, has_reported: false })
     }
 
     /// Consumes all ciphertext that was read. OpenSSL keeps an incomplete record.
@@ -91,50 +126,19 @@ impl Tls {
         }
     }
 
-    /// Encrypts the next part of the output and writes it. Returns the number of output bytes that the operating system
-    /// has accepted; 0 if there is nothing to write.
-    pub(super) fn write(&mut self, socket: &TcpStream, output: &Output) -> io::Result<usize> {
-        if self.encrypted_len == 0 && self.is_established {
-            let mut slices = [IoSlice::new(&[]); SLICES];
-            let count = output.chunks(&mut slices);
-            if count > 0 {
-                self.encrypted_len = PLAIN.with_borrow_mut(|plain| {
-                    // OpenSSL makes at least one record for each write, so the slices are joined first.
-                    let len = plain.as_mut_slice().write_vectored(&slices[..count])?;
-                    // Records add far less than a sixteenth, so the buffer is not copied for each of them.
-                    self.session.get_mut().unsent.reserve(len + len / 16);
-                    // No error here must pass for `WouldBlock`, because waiting for the socket would not help.
-                    self.session.write_all(&plain[..len]).map(|()| len).map_err(io::Error::other)
-                })?;
-            }
-        }
-        self.flush(socket)?;
-        Ok(std::mem::take(&mut self.encrypted_len))
-    }
-
-    fn flush(&mut self, socket: &TcpStream) -> io::Result<()> {
+    fn flush(&mut self, mut below: Stack<'_>) -> io::Result<()> {
         let unsent = &mut self.session.get_mut().unsent;
         while !unsent.is_empty() {
-            match socket.try_write(unsent)? {
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                written => unsent.advance(written),
-            }
+            let written = below.write(&[IoSlice::new(unsent)])?;
+            unsent.advance(written);
         }
         // An idle connection holds no buffer.
         *unsent = BytesMut::new();
         Ok(())
     }
 
-    /// Closes this side of the TLS session, if the socket accepts the message without blocking.
-    pub(super) fn close(&mut self, socket: &TcpStream) {
-        // This fails if the handshake has failed, whose alert is sent instead.
-        let _failed = self.session.shutdown();
-        // A failed write is ignored: a client that no longer reads does not get the TLS close notification.
-        let _unsent = self.flush(socket);
-    }
-
     /// The result of the handshake. Returned once, after the handshake is complete.
-    pub(super) fn take_info(&mut self) -> Option<TlsInfo> {
+    fn take_info(&mut self) -> Option<TlsInfo> {
         if self.has_reported || !self.is_established {
             return None;
         }

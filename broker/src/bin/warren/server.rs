@@ -4,10 +4,9 @@ use std::io::{Write as _, stderr, stdout};
 use std::process::ExitCode;
 
 use warren_admin::log_level;
-use warren_admin::log_line::{Documents, Lines};
 use warren_broker::boot;
 use warren_broker::startup;
-use warren_config::{Config, EXIT_CONFIG, LogFormat};
+use warren_config::{Config, EXIT_CONFIG};
 use warren_runtime::fatal::{EXIT_BROKEN, EXIT_STORE};
 use warren_runtime::stage::Stage;
 
@@ -22,29 +21,7 @@ pub(super) fn main() -> ExitCode {
             Err(error) => say(&format!("{report}{error:#}"), EXIT_CONFIG),
         };
     }
-    let filter = log_level::filter(&config.log.filter);
-    match config.log.format {
-        LogFormat::Text => {
-            let log = tracing_subscriber::fmt()
-                .with_env_filter(filter)
-                .with_ansi(false)
-                .with_writer(Lines(stderr))
-                .with_filter_reloading();
-            let handle = log.reload_handle();
-            log_level::connect(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
-            log.init();
-        }
-        LogFormat::Json => {
-            let log = tracing_subscriber::fmt()
-                .json()
-                .with_env_filter(filter)
-                .with_writer(Documents(stderr))
-                .with_filter_reloading();
-            let handle = log.reload_handle();
-            log_level::connect(move |filter| handle.reload(filter).map_err(|error| error.to_string()));
-            log.init();
-        }
-    }
+    log_level::start(&config.log);
     startup::begin(&config);
     let stage = Stage::of_process();
     let is_stopped = matches!(stage, Stage::Stopped { .. });

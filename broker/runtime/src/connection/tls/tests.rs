@@ -4,10 +4,12 @@ use std::process::Command;
 use std::thread::JoinHandle;
 
 use openssl::ssl::{Ssl, SslContext, SslMethod};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use warren_cluster::tls::Settings;
+use warren_core::output::Output;
 
 use super::*;
+use crate::connection::layer::Layered;
 
 type Stream = SslStream<std::net::TcpStream>;
 
@@ -39,7 +41,7 @@ async fn ends<T: Send + 'static>(
 /// Reads until `input` has `len` bytes or the connection ends. Also writes handshake messages.
 async fn read(socket: &TcpStream, tls: &mut Tls, input: &mut BytesMut, len: usize) -> io::Result<()> {
     while input.len() < len {
-        match tls.read(socket, input) {
+        match tls.read(Stack(socket, &mut []), input) {
             Ok(0) => return Ok(()),
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -54,7 +56,9 @@ async fn read(socket: &TcpStream, tls: &mut Tls, input: &mut BytesMut, len: usiz
 
 async fn write(socket: &TcpStream, tls: &mut Tls, output: &mut Output) -> io::Result<()> {
     loop {
-        match tls.write(socket, output) {
+        let mut slices = [IoSlice::new(&[]); 64];
+        let count = output.chunks(&mut slices);
+        match tls.write(Stack(socket, &mut []), &slices[..count]) {
             Ok(0) => return Ok(()),
             Ok(written) => output.advance(written),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => socket.writable().await?,
@@ -104,7 +108,7 @@ async fn data_is_unchanged_when_writes_are_partial() {
         }
         write(&socket, &mut tls, &mut output).await.expect("a client");
         assert!(output.is_empty());
-        tls.close(&socket);
+        tls.close(Stack(&socket, &mut []));
         drop(socket);
         let (answer, rest) = client.join().expect("no panic");
         assert!(answer == all, "bytes were changed on the way");
@@ -123,7 +127,7 @@ async fn a_close_by_the_client_ends_the_input() {
     let mut input = BytesMut::new();
     read(&socket, &mut tls, &mut input, usize::MAX).await.expect("an orderly end");
     assert_eq!(&input[..], b"bye");
-    assert_eq!(tls.read(&socket, &mut input).expect("an end"), 0, "and it stays one");
+    assert_eq!(tls.read(Stack(&socket, &mut []), &mut input).expect("an end"), 0, "and it stays one");
     drop(client.join().expect("no panic"));
 }
 
@@ -140,7 +144,86 @@ async fn input_that_is_not_tls_is_an_error() {
         let error = read(&socket, &mut tls, &mut input, 1).await.expect_err("no TLS");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(input.is_empty());
-        tls.close(&socket);
+        tls.close(Stack(&socket, &mut []));
         drop(client.join().expect("no panic"));
     }
+}
+
+/// A layer like WebSocket: a frame is a byte with its length, and so many bytes. An empty frame is the last.
+#[derive(Default)]
+struct Frames {
+    received: BytesMut,
+    unsent: BytesMut,
+    /// How many bytes of the output `unsent` encodes.
+    framed_len: usize,
+}
+
+fn framed(bytes: &[u8]) -> Vec<u8> {
+    bytes.chunks(200).flat_map(|chunk| [&[chunk.len() as u8], chunk].concat()).collect()
+}
+
+impl Layer for Frames {
+    fn read(&mut self, mut below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize> {
+        let before = input.len();
+        while input.len() == before && below.read(&mut self.received, 100, 100)? > 0 {
+            while let Some(len) = self.received.first().map(|len| 1 + usize::from(*len))
+                && len <= self.received.len()
+            {
+                input.extend_from_slice(&self.received.split_to(len)[1..]);
+            }
+        }
+        Ok(input.len() - before)
+    }
+
+    fn write(&mut self, mut below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
+        if self.framed_len == 0 {
+            let Some(first) = output.first() else { return below.write(&[]) };
+            self.framed_len = first.len().min(100_000);
+            self.unsent.extend_from_slice(&framed(&first[..self.framed_len]));
+        }
+        while !self.unsent.is_empty() {
+            let written = below.write(&[IoSlice::new(&self.unsent)])?;
+            self.unsent.advance(written);
+        }
+        Ok(std::mem::take(&mut self.framed_len))
+    }
+
+    fn close(&mut self, mut below: Stack<'_>) {
+        below.write(&[IoSlice::new(&[0])]).expect("the client has read everything");
+    }
+}
+
+#[actix::test]
+async fn with_a_layer_on_top_of_tls_writes_still_count_the_bytes_of_the_protocol() {
+    const LEN: usize = 5 << 20;
+    let (stream, tls, client) = ends("tlsv1.3", |mut stream: Stream| {
+        let sent = framed(&bytes(LEN));
+        stream.write_all(&sent).expect("it listens");
+        let mut echo = vec![0; sent.len()];
+        stream.read_exact(&mut echo).expect("an answer");
+        assert!(echo == sent, "bytes were changed on the way");
+        stream
+    })
+    .await;
+    let mut socket = Layered { stream: stream.into(), layers: vec![Box::new(tls), Box::new(Frames::default())] };
+    let (mut input, mut output, mut counted) = (BytesMut::new(), Output::new(), 0);
+    while input.len() < LEN {
+        socket.stream.readable().await.expect("a client");
+        let read = socket.read(&mut input, 0, 0).map_err(|error| error.kind());
+        assert!(matches!(read, Ok(1..) | Err(io::ErrorKind::WouldBlock)), "{read:?}");
+        socket.stream.writable().await.expect("a client");
+        assert_eq!(socket.write(&output).expect("a client"), 0, "the handshake does not count");
+    }
+    warren_core::output::Sink::share(&mut output, input.freeze());
+    while !output.is_empty() {
+        socket.stream.writable().await.expect("a client");
+        let written = socket.write(&output).inspect_err(|error| assert_eq!(error.kind(), io::ErrorKind::WouldBlock));
+        counted += written.inspect(|written| output.advance(*written)).unwrap_or(0);
+    }
+    assert_eq!(counted, LEN);
+    // What was counted reaches the client without a further write.
+    let (mut stream, mut rest) = (client.join().expect("no panic"), Vec::new());
+    socket.close();
+    stream.read_to_end(&mut rest).expect("an orderly end");
+    assert_eq!(rest, [0], "the upper layer closes first");
 }

@@ -1,0 +1,98 @@
+//! The list of a node's listeners. The node opens its ports and reads its certificates by this list, and all listings and
+//! health checks take their names from it.
+
+use std::sync::LazyLock;
+
+use warren_proto::tls::Settings;
+
+use crate::{Address, Config};
+
+/// What a listener serves. Listings have this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Serves {
+    Cluster,
+    Amqp,
+    Api,
+    Metrics,
+}
+
+/// One kind of listener, with its settings.
+#[derive(Debug, Clone)]
+pub struct Listener {
+    pub serves: Serves,
+    /// The name in listings, which RabbitMQ calls the protocol, and then the aliases that health checks accept.
+    names: &'static [&'static str],
+    pub purpose: &'static str,
+    /// Empty if the listener is disabled.
+    pub addresses: Vec<Address>,
+    /// Whether connections must begin with a header of the PROXY protocol.
+    pub expects_proxy: bool,
+    /// The prefix of its TLS options, and their values. Peer links have their TLS apart from this list.
+    pub tls: Option<(&'static str, Settings)>,
+}
+
+impl Config {
+    /// All listeners, including the disabled ones.
+    pub fn listeners(&self) -> Vec<Listener> {
+        let Self { cluster, amqp, tls, management, prometheus, .. } = self;
+        let between_nodes = "inter-node and CLI tool communication";
+        let amqp_names = &["amqp", "amqp091", "amqp0.9.1", "amqp0-9-1", "amqp10", "amqp1.0", "amqp1-0"];
+        let amqps_names = &["amqp/ssl", "amqps", "amqp/tls"];
+        vec![
+            Listener::new(Serves::Cluster, &["clustering"], between_nodes, std::slice::from_ref(&cluster.listen)),
+            Listener::new(Serves::Amqp, amqp_names, "AMQP 0-9-1 and AMQP 1-0", &amqp.listen).proxy(amqp.proxy_protocol),
+            Listener::new(Serves::Amqp, amqps_names, "AMQP 0-9-1 and AMQP 1-0 over TLS", &tls.listen)
+                .proxy(amqp.proxy_protocol)
+                .tls("tls.", tls.settings.clone()),
+            Listener::new(Serves::Api, &["http"], "HTTP API", &management.listen).proxy(management.proxy_protocol),
+            Listener::new(Serves::Api, &["https"], "HTTP API", &management.tls_listen)
+                .proxy(management.proxy_protocol)
+                .tls("management.tls_", tls.for_https(&management.tls)),
+            Listener::new(Serves::Metrics, &["http/prometheus"], "Prometheus metrics", &prometheus.listen),
+            Listener::new(Serves::Metrics, &["https/prometheus"], "Prometheus metrics", &prometheus.tls_listen)
+                .tls("prometheus.tls_", tls.for_https(&prometheus.tls)),
+        ]
+    }
+}
+
+impl Listener {
+    fn new(serves: Serves, names: &'static [&str], purpose: &'static str, addresses: &[Address]) -> Self {
+        Self { serves, names, purpose, addresses: addresses.to_vec(), expects_proxy: false, tls: None }
+    }
+
+    fn proxy(self, expects_proxy: bool) -> Self {
+        Self { expects_proxy, ..self }
+    }
+
+    fn tls(self, prefix: &'static str, settings: Settings) -> Self {
+        Self { tls: Some((prefix, settings)), ..self }
+    }
+
+    pub fn name(&self) -> &'static str {
+        self.names[0]
+    }
+}
+
+/// The listener with this name or alias, with its default settings.
+pub fn named(name: &str) -> Option<&'static Listener> {
+    static ALL: LazyLock<Vec<Listener>> = LazyLock::new(|| Config::default().listeners());
+    ALL.iter().find(|listener| listener.names.contains(&name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_listener_has_names_and_settings_of_its_own() {
+        let mut config = Config::default();
+        config.management.proxy_protocol = true;
+        let all = config.listeners();
+        for listener in &all {
+            assert!(listener.names.iter().all(|name| named(name).map(Listener::name) == Some(listener.name())));
+        }
+        let those = |has: fn(&&Listener) -> bool| all.iter().filter(has).map(Listener::name).collect::<Vec<_>>();
+        assert_eq!(those(|listener| listener.expects_proxy), ["http", "https"]);
+        assert_eq!(those(|listener| listener.tls.is_some()), ["amqp/ssl", "https", "https/prometheus"]);
+    }
+}

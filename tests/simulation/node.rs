@@ -779,7 +779,7 @@ impl Session {
                 Effect::CatchUp(channel) => self.complete(Completion::CatchUp(channel)),
                 Effect::Reply(reply) => directory.send_reply(*reply),
                 Effect::AskReply(channel, token) => {
-                    let vhost = self.core.describe().connection.vhost;
+                    let vhost = self.core.describe().vhost;
                     directory.ask_reply(self.core.session().id(), channel, &vhost, &token);
                 }
                 Effect::EndSession(groups) => {

@@ -16,17 +16,16 @@ use serde_json::Value;
 
 pub mod arguments;
 mod backup;
-mod clients;
 pub mod columns;
 mod deprecated;
 mod failure;
 mod inspect;
 mod join;
 pub mod json;
+pub mod listed;
 mod migration;
 pub mod naming;
 mod node;
-mod queues;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -34,7 +33,6 @@ pub mod topology;
 
 pub use self::arguments::{Argument, Arguments};
 pub use self::backup::{BackupCall, ImportedRow, PreparedRow, RestoreCall};
-pub use self::clients::{ChannelRow, ConnectionRow, ConsumerRow, LinkRow, SessionRow};
 pub use self::columns::Front;
 pub use self::deprecated::{deprecated, is_permitted};
 pub use self::failure::{Cause, Failure};
@@ -44,8 +42,7 @@ pub use self::inspect::{
 };
 pub use self::join::{JoinedRow, MemberRow, NoAddress};
 pub use self::migration::{MigrationRow, MovedRow, PAUSE_MS_DEFAULT};
-pub use self::node::{FeatureFlag, Listener, MemoryPart, ProcessRow, UnresponsiveRow, expiring};
-pub use self::queues::{QueueRow, Which};
+pub use self::node::{FeatureFlag, Listener, MemoryPart, ProcessRow, expiring};
 pub use self::request::{Fields, Request};
 
 /// The result of a request. Each row is one JSON document, as text, which takes a fraction of the parsed form's memory.
@@ -61,10 +58,5 @@ pub trait Row: Default + Serialize + DeserializeOwned {
     }
 }
 
-impl Row for QueueRow {}
-impl Row for ConsumerRow {}
-impl Row for ConnectionRow {}
-impl Row for ChannelRow {}
-impl Row for UnresponsiveRow {}
 impl Row for FeatureFlag {}
 impl Row for ReplayRow {}

@@ -31,16 +31,6 @@ impl ProcessRow {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct UnresponsiveRow {
-    pub name: String,
-    pub durable: bool,
-    pub auto_delete: bool,
-    pub arguments: super::Arguments,
-    pub pid: String,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Listener {
     pub node: String,
     /// Its name in [`warren_config::listeners`], such as `amqp/ssl`.

@@ -25,13 +25,13 @@ fn requests_round_trip_through_json() {
 
 #[test]
 fn rows_of_another_version_are_read() {
-    let row: QueueRow = serde_json::from_str(r#"{"name":"q","messages":3,"added_later":[1]}"#).expect("compatible");
-    assert_eq!(row, QueueRow { name: "q".into(), messages: 3, ..QueueRow::default() });
+    let row: MemberRow = serde_json::from_str(r#"{"name":"q","added_later":[1]}"#).expect("compatible");
+    assert_eq!(row, MemberRow { name: "q".into(), ..MemberRow::default() });
 }
 
 #[test]
 fn columns_have_rabbitmqctls_names() {
-    let columns = QueueRow::columns();
+    let columns: Vec<String> = listed::QUEUES.split(' ').map(str::to_owned).collect();
     for name in ["name", "type", "messages", "messages_ready", "messages_unacknowledged", "policy", "leader", "online"]
     {
         assert!(columns.iter().any(|column| column == name), "{name}");
@@ -45,12 +45,6 @@ fn columns_have_rabbitmqctls_names() {
     for name in all.split_whitespace() {
         assert!(columns.iter().any(|column| column == name), "{name}");
     }
-    let asks = |names: [&str; 2], ask: fn(&[String]) -> bool| ask(&names.map(str::to_owned));
-    assert!(asks(["name", "messages"], QueueRow::asks_leaders));
-    assert!(asks(["name", "leader"], QueueRow::asks_leaders));
-    assert!(!asks(["name", "policy"], QueueRow::asks_leaders));
-    assert!(asks(["name", "memory"], QueueRow::asks_in_detail));
-    assert!(!asks(["name", "messages"], QueueRow::asks_in_detail));
 }
 
 #[test]

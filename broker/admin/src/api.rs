@@ -2,12 +2,11 @@
 //! instead of text.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
-use warren_admin_api::{ChannelRow, ConnectionRow, Listener, MemoryPart, SessionRow};
+use warren_admin_api::{Listener, MemoryPart};
 use warren_cluster::NodeId;
 use warren_cluster::metrics::METRICS;
 use warren_core::metadata::{Catalog, Change, GROUP, Queue, View};
@@ -59,7 +58,7 @@ impl Inner {
         let nodes = self.alarms.nodes();
         let active = nodes.iter().find(|(node, _)| *node == own);
         let active = active.map(|(_, active)| *active).unwrap_or_default();
-        let load = resources::load();
+        let (load, (descriptors, descriptors_max)) = (resources::load(), resources::descriptors());
         let catalog = self.view.catalog();
         let connections_max = &self.info.environment["rabbit"]["connection_max"];
         let memory = usage.memory.or_else(resources::resident_bytes).unwrap_or(0);
@@ -82,8 +81,9 @@ impl Inner {
             disk_alarm: active.disk,
             sync_us: METRICS.sync.recent().as_micros() as u64,
             commit_us: METRICS.commit.recent().as_micros() as u64,
-            descriptors: fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64,
-            descriptors_max: descriptors_max(),
+            // `fd_used` includes the descriptor that lists the others.
+            descriptors: descriptors + 1,
+            descriptors_max,
             connections: self.registry.len() as u64,
             connections_max: connections_max.as_u64().unwrap_or(0),
             channels: self.counts.channels(),
@@ -111,14 +111,6 @@ pub(super) fn memory_parts(resident: u64) -> Vec<MemoryPart> {
     let rest = resident.saturating_sub(parts.iter().map(|part| part.bytes).sum());
     parts.push(part("other_system", rest, None));
     parts
-}
-
-/// How many files and sockets this process may have open.
-fn descriptors_max() -> u64 {
-    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-    let soft = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
-    soft.unwrap_or(0)
 }
 
 impl Admin {
@@ -231,33 +223,6 @@ impl Admin {
     /// The replicas that the nodes report for these groups, by group. An empty list means all queues.
     pub async fn replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
         self.inner.ask_replicas(groups, in_detail).await
-    }
-
-    /// The cluster's connections. Includes the last known connections of nodes that do not answer, in the state
-    /// [`ConnectionRow::DOWN`].
-    pub async fn connections(&self) -> Vec<ConnectionRow> {
-        let seen = &self.inner.last_connections;
-        let (mut rows, stale) = self.inner.current_and_stale::<ConnectionRow>(Question::Connections, seen).await;
-        rows.extend(stale.into_iter().map(|row| ConnectionRow {
-            state: ConnectionRow::DOWN.to_owned(),
-            flow_reason: String::new(),
-            ..row
-        }));
-        rows
-    }
-
-    /// The cluster's channels. Includes the last known channels of nodes that do not answer.
-    pub async fn channels(&self) -> Vec<ChannelRow> {
-        let seen = &self.inner.last_channels;
-        let (mut rows, stale) = self.inner.current_and_stale::<ChannelRow>(Question::Channels, seen).await;
-        rows.extend(stale);
-        rows
-    }
-
-    /// The AMQP 1.0 sessions of a connection.
-    pub async fn sessions(&self, pid: String) -> Vec<SessionRow> {
-        let rows = self.inner.rows_of_all(Question::Sessions { pid: Some(pid) }).await;
-        rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok()).collect()
     }
 
     /// The queues that would lose their quorum without this node.

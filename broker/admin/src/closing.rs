@@ -37,8 +37,7 @@ impl Inner {
     /// Closes the matching connections of this node, and returns a row for each.
     pub(super) async fn close_here(&self, meant: &ConnectionFilter, reason: &str) -> Vec<String> {
         let mut closed = Vec::new();
-        for description in self.registry.describe().await {
-            let connection = &description.connection;
+        for connection in self.registry.describe().await {
             let pid = self.pid(connection.session);
             let is_meant = meant.pid.as_ref().is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
                 && meant.vhost.as_ref().is_none_or(|vhost| connection.vhost == vhost.as_str())

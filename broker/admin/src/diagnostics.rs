@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use warren_admin_api::{Request, Rows};
-use warren_runtime::statistics::SIZES;
+use warren_runtime::statistics::{Figures as _, LoginSource, Logins, RowKind, SIZES, Spans};
 
-use super::Inner;
-use super::local::Question;
+use super::{Inner, login_row};
 
 /// A variable whose name contains one of these may hold a credential.
 const SECRET_WORDS: [&str; 8] = ["ARGS", "COOKIE", "KEY", "PASS", "SECRET", "TOKEN", "URI", "URL"];
@@ -32,30 +31,18 @@ pub async fn resolve(request: &Request) -> Rows {
 
 impl Inner {
     pub(super) fn login_attempts(&self, by_source: bool) -> Vec<String> {
-        let mut sums = BTreeMap::<_, (u64, u64)>::new();
-        for row in self.directory.statistics().logins() {
-            let source = if by_source { (row.address, row.user) } else { (String::new(), String::new()) };
-            let sum = sums.entry((row.protocol, source)).or_default();
-            sum.0 += row.failed;
-            sum.1 += row.succeeded;
+        let mut sums = BTreeMap::<_, Logins>::new();
+        for (source, logins) in self.directory.statistics().logins() {
+            let source =
+                if by_source { source } else { LoginSource { protocol: source.protocol, ..LoginSource::default() } };
+            sums.entry(source).or_default().add(&logins);
         }
-        let rows = sums.into_iter().map(|((protocol, (address, user)), (failed, succeeded))| {
-            json!({
-                "remote_address": address,
-                "username": user,
-                "protocol": protocol,
-                "auth_attempts": failed + succeeded,
-                "auth_attempts_failed": failed,
-                "auth_attempts_succeeded": succeeded,
-            })
-        });
-        rows.map(|row| row.to_string()).collect()
+        sums.iter().map(|(source, logins)| login_row(&source.protocol, Some(source), *logins).to_string()).collect()
     }
 
     pub(super) async fn message_sizes(&self) -> Vec<String> {
         let mut sums = [0_u64; SIZES.len() + 1];
-        for row in self.rows_of_all(Question::MessageSizes).await {
-            let counts: Vec<u64> = serde_json::from_str(&row).unwrap_or_default();
+        for (_, counts) in self.statistics::<Vec<u64>>(RowKind::Sizes, Spans::default()).await {
             for (sum, count) in sums.iter_mut().zip(counts) {
                 *sum += count;
             }

@@ -6,7 +6,7 @@ use std::future::ready;
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 use serde_json::Value;
-use warren_admin_api::{Cause, Front, ProcessRow, Request, Which};
+use warren_admin_api::{Cause, Front, ProcessRow, Request};
 use warren_cluster::transport::{AdminAnswer, AdminHandler};
 use warren_core::metadata::{Change, GROUP};
 use warren_runtime::contain::contain_future;
@@ -99,7 +99,7 @@ impl Inner {
             "import_definitions" => self.import_definitions(request.optional("vhost"), request.name("text")).boxed(),
 
             // Queues, exchanges and messages.
-            "list_queues" => self.list_queues(vhost, request.names("columns"), which(request)).boxed(),
+            "list_queues" => self.list_queues(request).boxed(),
             "list_unresponsive_queues" => {
                 self.list_unresponsive(vhost, request.parse("queue_timeout")?, request.is_set("local")).boxed()
             }
@@ -122,9 +122,9 @@ impl Inner {
             "act" => self.act(request).boxed(),
 
             // Clients and other brokers.
-            "list_connections" => self.rows_of_all(Question::Connections).map(Ok).boxed(),
-            "list_channels" => self.rows_of_all(Question::Channels).map(Ok).boxed(),
-            "list_sessions" => self.rows_of_all(Question::Sessions { pid: None }).map(Ok).boxed(),
+            "list_connections" => self.list_connections().boxed(),
+            "list_channels" => self.list_channels().boxed(),
+            "list_sessions" => self.rows_of_all(Question::Sessions { connection: None }).map(Ok).boxed(),
             "list_links" => self.rows_of_all(Question::Links).map(Ok).boxed(),
             "list_consumers" => self.list_consumers(vhost).boxed(),
             "close_connections" => self.close_connections(request).boxed(),
@@ -196,16 +196,6 @@ impl Inner {
             "restore" => self.restore(request.parse("what")?, tool).boxed().await,
             _ => self.perform(&request).await,
         }
-    }
-}
-
-fn which(request: &Request) -> Option<Which> {
-    match (request.is_set("online"), request.is_set("offline")) {
-        _ if request.is_set("local") => Some(Which::Local),
-        (true, false) => Some(Which::Online),
-        (false, true) => Some(Which::Offline),
-        // Every queue is either online or offline, so both flags together select all.
-        (true, true) | (false, false) => None,
     }
 }
 

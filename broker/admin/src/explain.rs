@@ -1,15 +1,14 @@
 //! Explains why a queue's messages are or are not being delivered, and which settings are in effect.
 
 use serde_json::Value;
-use warren_admin_api::{Cause, ConnectionRow, FindingRow, OverruledRow, SettingRow, Severity};
+use warren_admin_api::{Cause, FindingRow, OverruledRow, SettingRow, Severity};
 use warren_core::metadata::arguments::{Arguments, Overflow};
 use warren_core::metadata::{Kind, Queue};
 use warren_core::queue::machine::Losses;
-use warren_proto::record::SessionId;
-use warren_runtime::statistics::{Figures as _, Messages, QueueRow, RowKind, Spans, StatsQuery};
+use warren_runtime::statistics::{QueueFigures, RowKind, Spans};
 
 use super::definitions::arguments::to_json;
-use super::local::{Question, Replica};
+use super::local::Replica;
 use super::members::leader_of;
 use super::votes::QuorumLoss;
 use super::{Inner, Rows, json};
@@ -343,19 +342,14 @@ impl Inner {
     }
 
     async fn diagnostics_of(&self, queue: &Queue) -> QueueDiagnostics {
-        let what = RowKind::Queues(vec![queue.group]);
-        let spans = Spans::default();
         let (replicas, counted, partitions) = futures_util::future::join3(
             self.replicas_of(vec![queue.group]),
-            self.statistics::<QueueRow>(StatsQuery { what, spans }),
+            self.statistics::<QueueFigures>(RowKind::Queues(vec![queue.group]), Spans::default()),
             self.partitions(),
         )
         .await;
         let replicas = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
-        let nodes = match queue.home() {
-            Some(process) => vec![process.node],
-            None => queue.replicas().to_vec(),
-        };
+        let nodes = queue.nodes().to_vec();
         let answers = |node: &u64| replicas.iter().any(|replica| replica.node == *node);
         let missing = nodes.iter().filter(|node| !answers(node));
         let alarms = self.alarms.nodes().into_iter();
@@ -387,18 +381,13 @@ impl Inner {
         let Some(leader) = leader_of(replicas) else {
             return diagnostics;
         };
-        let rate = |name: &str| {
-            let place = Messages::NAMES.iter().position(|known| *known == name);
-            let rows = counted.values().flatten();
-            let rates = rows.filter_map(|row| row.messages.rates.get(place?));
-            rates.sum::<f64>()
-        };
+        let rate = |name| counted.iter().map(|(_, figures)| figures.messages.rate(name)).sum::<f64>();
         diagnostics.has_leader = true;
-        diagnostics.ready = leader.ready;
-        diagnostics.ready_bytes = leader.bytes.saturating_sub(leader.unacked_bytes);
-        diagnostics.unacked = leader.unacked;
-        diagnostics.delayed = leader.resting;
-        diagnostics.dead = leader.dead;
+        diagnostics.ready = leader.lengths.messages_ready;
+        diagnostics.ready_bytes = leader.gauges.message_bytes_ready;
+        diagnostics.unacked = leader.lengths.messages_unacknowledged;
+        diagnostics.delayed = leader.gauges.messages_delayed;
+        diagnostics.dead = leader.gauges.messages_dlx;
         diagnostics.losses = leader.losses;
         diagnostics.cut_off = partitions.cut_off_from(leader.node).iter().map(|node| self.name_of(*node)).collect();
         diagnostics.rate_in = rate("publish");
@@ -411,13 +400,9 @@ impl Inner {
         if leader.consumers.is_empty() {
             return Vec::new();
         }
-        let connections = self.rows_of_all(Question::Connections).await;
-        let connections = connections.iter().filter_map(|row| warren_admin_api::json::read(row).ok());
-        let connections: Vec<ConnectionRow> = connections.collect();
+        let connections = self.connections(false).await;
         let facts = leader.consumers.iter().map(|consumer| {
-            let (node, incarnation, id) = consumer.session;
-            let pid = self.pid(SessionId { node, incarnation, id });
-            let connection = connections.iter().find(|connection| connection.pid == pid);
+            let connection = connections.iter().find(|connection| connection.session == consumer.session);
             let place = connection.map_or("an ended connection", |connection| connection.name.as_str());
             ConsumerFacts {
                 name: format!("consumer '{}' of {place}", consumer.tag),

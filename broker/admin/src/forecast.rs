@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use warren_admin_api::{ConnectionRow, Request};
+use warren_admin_api::Request;
 use warren_core::exchange::{RoutingInput, Work};
 use warren_core::metadata::{Purpose, Queue, Unroutable};
 use warren_core::model::Properties;
@@ -43,11 +43,8 @@ fn name(queue: &Queue, names: &mut Vec<Value>) {
 impl Inner {
     pub(super) async fn node_loss(&self, node: &str) -> Rows {
         let node = self.node_named(node)?;
-        let (replicas, connections) = futures_util::future::join(
-            self.replicas_of(Vec::new()),
-            self.rows_of_all(super::local::Question::Connections),
-        )
-        .await;
+        let (replicas, connections) =
+            futures_util::future::join(self.replicas_of(Vec::new()), self.connections(false)).await;
         let catalog = self.view.catalog();
         let mut row = NodeLossRow::default();
         let mut successors: BTreeMap<u64, u64> = BTreeMap::new();
@@ -77,8 +74,7 @@ impl Inner {
         let named = successors.into_iter().map(|(node, count)| (self.name_of(node), count));
         row.successors = named.collect();
         let name = self.name_of(node);
-        let connections = connections.iter().filter_map(|row| warren_admin_api::json::read(row).ok());
-        row.connections = connections.filter(|row: &ConnectionRow| row.node == name).count() as u64;
+        row.connections = connections.iter().filter(|row| row.node == name).count() as u64;
         Ok(vec![json(&row)])
     }
 

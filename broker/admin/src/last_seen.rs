@@ -6,11 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use serde::de::DeserializeOwned;
 use warren_cluster::NodeId;
-
-use super::Inner;
-use super::local::Question;
 
 /// How long a silent node's last rows stay listed. Older ones say too little about its current clients.
 const AGE_MAX: Duration = Duration::from_secs(300);
@@ -21,7 +17,7 @@ pub(super) struct LastSeen(Mutex<BTreeMap<NodeId, (Instant, Vec<String>)>>);
 
 impl LastSeen {
     /// Stores `answers`, and returns the last known rows of the live nodes that did not answer this time.
-    fn update(
+    pub(super) fn update(
         &self,
         answers: Vec<(NodeId, Vec<String>)>,
         is_live: impl Fn(NodeId) -> bool,
@@ -35,24 +31,6 @@ impl LastSeen {
         let stale = seen.values().flat_map(|(_, rows)| rows).cloned().collect();
         seen.extend(answers.into_iter().map(|(node, rows)| (node, (now, rows))));
         stale
-    }
-}
-
-impl Inner {
-    /// The rows of the nodes that answer, and the last known rows of those that do not.
-    pub(super) async fn current_and_stale<T: DeserializeOwned>(
-        &self,
-        question: Question,
-        seen: &LastSeen,
-    ) -> (Vec<T>, Vec<T>) {
-        let mut answers = self.ask_all(question).await;
-        let read = |row: &String| warren_admin_api::json::read::<T>(row).ok();
-        let current = answers.iter().flat_map(|(_, rows)| rows).filter_map(read).collect();
-        answers.retain(|(node, _)| *node != self.directory.node());
-        let catalog = self.view.catalog();
-        let is_live = |node: NodeId| catalog.node(node).is_some_and(|known| known.live);
-        let stale = seen.update(answers, is_live, Instant::now());
-        (current, stale.iter().filter_map(read).collect())
     }
 }
 

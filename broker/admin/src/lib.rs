@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use warren_admin_api::{Failure, Rows};
@@ -40,6 +40,7 @@ pub mod bridges;
 pub mod browse;
 mod changes;
 mod checks;
+pub mod clients;
 mod closing;
 mod crashed;
 pub mod definitions;
@@ -64,6 +65,7 @@ mod nodes;
 mod one_shot;
 mod partitions;
 mod peek;
+pub mod queue_row;
 mod queues;
 mod replays;
 mod report;
@@ -78,11 +80,13 @@ mod votes;
 
 pub use api::NodeFacts;
 pub use dispatch::send_rows;
-pub use partitions::Partitions;
+pub use members::leader_of;
+use partitions::Partitions;
 pub use rules::Rules;
 pub use settings::policy_row;
+pub use statistics::login_row;
 pub use time::utc;
-pub use votes::Votes;
+use votes::Votes;
 
 /// How long to wait for the answers of other nodes.
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -341,7 +345,12 @@ impl Inner {
     }
 
     /// Queries every reachable node, including this one. Returns the rows of those that answer in time.
-    async fn ask_all(&self, question: local::Question) -> Vec<(NodeId, Vec<String>)> {
+    fn ask_all(&self, question: local::Question) -> BoxFuture<'_, Vec<(NodeId, Vec<String>)>> {
+        // Every crate that calls an `async fn` compiles it again, and this one includes the answers to all questions.
+        Box::pin(self.gather(question))
+    }
+
+    async fn gather(&self, question: local::Question) -> Vec<(NodeId, Vec<String>)> {
         let own = self.directory.node();
         let others: Vec<NodeId> = self.running().into_iter().filter(|node| *node != own).collect();
         let (request, mut answers) = self.begin_round();

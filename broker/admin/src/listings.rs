@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use serde_json::{Value, json};
 use warren_admin_api::topology::{BINDINGS, Bound, EXCHANGES, ListedExchange, ListedVhost, VHOSTS};
-use warren_admin_api::{Arguments, Cause, ConsumerRow, Front, Request};
+use warren_admin_api::{Cause, Front, Request};
 use warren_config::plugins::BUILT_IN;
-use warren_core::metadata::{Kind, Policy, Queue, Vhost};
-use warren_core::model::Table;
+use warren_core::metadata::{Kind, Queue, Vhost};
 use warren_host::resources::Watermark;
 use warren_host::resources::{self, resident_bytes};
 use warren_runtime::clock;
@@ -22,11 +20,6 @@ use super::{Admin, Failure, Inner, Rows, json};
 
 /// The product name in status rows.
 const PRODUCT: &str = "Warren";
-
-/// The policy's name; empty if there is no policy.
-pub(super) fn name_of(policy: &Option<Arc<Policy>>) -> String {
-    policy.as_ref().map(|policy| policy.set.name.clone()).unwrap_or_default()
-}
 
 impl Inner {
     pub(super) fn queue(&self, vhost: &str, name: &str, cause: Cause) -> Result<Arc<Queue>, Failure> {
@@ -77,7 +70,7 @@ impl Inner {
                 "committed_offset": last,
                 "committed_chunk_id": last,
                 "first_offset": first,
-                "readers": found.map(|replica| if is_leader { replica.consumer_count } else { 0 }),
+                "readers": found.map(|replica| if is_leader { replica.gauges.consumers } else { 0 }),
                 "segments": found.map(|_| 1),
             })
         });
@@ -86,11 +79,7 @@ impl Inner {
 
     pub(super) async fn quorum_status(&self, request: &Request) -> Rows {
         let queue = self.queue_for_status(request.name("vhost"), request.name("queue"))?;
-        let nodes: Vec<u64> = match queue.home() {
-            Some(process) => vec![process.node],
-            None => queue.replicas().to_vec(),
-        };
-        self.replica_rows(queue.group, nodes, request).await
+        self.replica_rows(queue.group, queue.nodes().to_vec(), request).await
     }
 
     /// A status row for each of `nodes`, on which the group's replicas are placed, with rabbitmq-queues' headings.
@@ -135,34 +124,6 @@ impl Inner {
         Ok(rows.map(|row| json(&row)).collect())
     }
 
-    pub(super) async fn list_consumers(&self, vhost: &str) -> Rows {
-        let catalog = self.view.catalog();
-        let replicas = self.replicas_of(Vec::new()).await;
-        let mut rows = Vec::new();
-        for queue in catalog.queues(vhost) {
-            let found = replicas.get(&queue.group).into_iter().flatten();
-            let Some(leader) = found.filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term)
-            else {
-                continue;
-            };
-            for consumer in &leader.consumers {
-                let arguments = Table::decode(&Bytes::from(consumer.arguments.clone())).unwrap_or_default();
-                let (node, _, id) = consumer.session;
-                rows.push(json(&ConsumerRow {
-                    queue_name: queue.name.to_string(),
-                    channel_pid: format!("<{}.{id}.{}>", self.name_of(node), consumer.channel),
-                    consumer_tag: consumer.tag.clone(),
-                    ack_required: !consumer.no_ack,
-                    prefetch_count: u64::from(consumer.prefetch),
-                    active: !consumer.waits,
-                    activity_status: if consumer.waits { "waiting" } else { "up" }.to_owned(),
-                    arguments: Arguments::from(&arguments),
-                }));
-            }
-        }
-        Ok(rows)
-    }
-
     /// Only the column `messages_delayed` needs a query to other nodes.
     pub(super) async fn list_exchanges(&self, request: &Request) -> Rows {
         let (vhost, catalog) = (request.name("vhost"), self.view.catalog());
@@ -170,7 +131,7 @@ impl Inner {
         let asks = !delayed.is_empty() && request.names("columns").iter().any(|column| column == "messages_delayed");
         let replicas = if asks { self.replicas_of(delayed).await } else { BTreeMap::new() };
         let leader = |group| leader_of(replicas.get(&group)?);
-        let held = |group| leader(group).map_or(0, |leader| leader.ready + leader.dead);
+        let held = |group| leader(group).map_or(0, |leader| leader.lengths.messages_ready + leader.gauges.messages_dlx);
         let all = catalog.exchanges(vhost).cloned();
         let listed =
             all.map(|exchange| ListedExchange { messages_delayed: exchange.delay_group().map(held), exchange });

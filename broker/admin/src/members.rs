@@ -366,7 +366,7 @@ pub(super) fn has_quorum_without(leader: &Replica, node: NodeId) -> bool {
     !leader.voters.contains(&node) || 2 * others > leader.voters.len()
 }
 
-pub(super) fn leader_of(replicas: &[Replica]) -> Option<&Replica> {
+pub fn leader_of(replicas: &[Replica]) -> Option<&Replica> {
     let leaders = replicas.iter().filter(|replica| replica.role == "leader");
     leaders.max_by_key(|replica| replica.term)
 }

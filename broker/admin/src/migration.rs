@@ -19,13 +19,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use warren_admin_api::{Cause, ConnectionRow, MigrationRow, MovedRow, Request};
+use warren_admin_api::{Cause, MigrationRow, MovedRow, Request};
 use warren_bridge::migration::{Probe, Relays};
 use warren_core::metadata::migration::{Account, Migration, Stage, Switch};
 use warren_core::metadata::{Access, Permission, View};
 use warren_core::name::VhostName;
 use warren_proto::tls::Settings;
 use warren_runtime::clock;
+use warren_runtime::session::describe::ConnectionInfo;
 
 use self::source::{Api, items, shown, text};
 use self::survey::{Listing, describe_own, setting};
@@ -336,11 +337,7 @@ impl Inner {
         }
         let (catalog, replicas) = (self.view.catalog(), self.replicas_of(groups.clone()).await);
         for queue in groups.iter().filter_map(|group| catalog.queue_by_group(*group)) {
-            let counts = replicas
-                .get(&queue.group)
-                .into_iter()
-                .flatten()
-                .map(|one| one.ready + one.unacked + one.resting + one.dead);
+            let counts = replicas.get(&queue.group).into_iter().flatten().map(|one| one.lengths.messages);
             match counts.max() {
                 Some(0) => {}
                 Some(count) => {
@@ -424,8 +421,8 @@ impl Inner {
         Ok(())
     }
 
-    async fn clients_of(&self, vhost: &str) -> Vec<ConnectionRow> {
-        let mut rows: Vec<ConnectionRow> = self.read_all(Question::Connections).await;
+    async fn clients_of(&self, vhost: &str) -> Vec<ConnectionInfo> {
+        let mut rows = self.connections(false).await;
         rows.retain(|row| row.vhost == vhost && !["closing", "closed"].contains(&row.state.as_str()));
         rows
     }
@@ -479,7 +476,7 @@ fn backlogs(listing: &Listing) -> Vec<MovedRow> {
 }
 
 /// What the record says, and this cluster's `clients` of the vhost.
-fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionRow]) -> MigrationRow {
+fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> MigrationRow {
     let (switch, stage) = (&record.switch, record.stage);
     let back: BTreeSet<String> = clients.iter().map(describe_own).collect();
     let queue = |(name, account): (&String, &Account)| {

@@ -10,7 +10,7 @@ use warren_config::Address;
 use warren_core::metadata::GROUP;
 use warren_core::metadata::{Catalog, Change, Queue, recovery_epoch_of};
 use warren_core::name::node_id;
-use warren_runtime::directory::{Description, Inbound};
+use warren_runtime::directory::{Inbound, Replica};
 
 use super::members::{MOVE_TIMEOUT, Move, Polling, leader_of, move_rows};
 use super::{Failure, Inner, Rows, json, shrink};
@@ -81,7 +81,7 @@ impl Inner {
     }
 
     /// Describes the local metadata replica.
-    pub(super) async fn describe_group(&self) -> Option<Description> {
+    pub(super) async fn describe_group(&self) -> Option<Replica> {
         let (answer_tx, answer) = oneshot::channel();
         self.directory.mailbox(GROUP)?.force_send(Inbound::Describe { in_detail: false, answer: answer_tx });
         answer.await.ok()

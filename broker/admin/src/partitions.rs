@@ -6,15 +6,15 @@ use warren_cluster::NodeId;
 use warren_proto::record::SessionId;
 
 use super::local::Question;
-use super::{Admin, Inner, json};
+use super::{Inner, json};
 
 /// For each node that has answered: the peers that it hears, and whether its queues accept their new sessions.
 #[derive(Default)]
-pub struct Partitions(BTreeMap<NodeId, BTreeMap<NodeId, bool>>);
+pub(super) struct Partitions(BTreeMap<NodeId, BTreeMap<NodeId, bool>>);
 
 impl Partitions {
     /// The nodes that some node hears, and whose clients cannot use the queues that `leader` leads.
-    pub fn cut_off_from(&self, leader: NodeId) -> BTreeSet<NodeId> {
+    pub(super) fn cut_off_from(&self, leader: NodeId) -> BTreeSet<NodeId> {
         let is_refused = |node| self.0.get(&leader).is_some_and(|peers| peers.get(node) != Some(&true));
         let misses_leader = |node| self.0.get(node).is_some_and(|peers| !peers.contains_key(&leader));
         let heard = self.0.values().flat_map(BTreeMap::keys);
@@ -22,14 +22,8 @@ impl Partitions {
     }
 }
 
-impl Admin {
-    /// Asks all nodes which peers they hear.
-    pub async fn partitions(&self) -> Partitions {
-        self.inner.partitions().await
-    }
-}
-
 impl Inner {
+    /// Asks all nodes which peers they hear.
     pub(super) async fn partitions(&self) -> Partitions {
         let answers = self.ask_all(Question::Peers).await.into_iter();
         Partitions(answers.filter_map(|(node, rows)| Some((node, serde_json::from_str(rows.first()?).ok()?))).collect())

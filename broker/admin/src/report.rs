@@ -4,7 +4,7 @@
 //! with the title and the columns of a listing that begins, or `row` with a row of that listing.
 
 use serde_json::{Value, json};
-use warren_admin_api::Request;
+use warren_admin_api::{Request, listed};
 use warren_codec::uri::without_secrets;
 
 use super::{Inner, Rows};
@@ -13,8 +13,8 @@ use super::{Inner, Rows};
 type Listing = (&'static str, &'static str, &'static str);
 
 const OF_CLUSTER: [Listing; 5] = [
-    ("list_connections", "connections", ""),
-    ("list_channels", "channels", ""),
+    ("list_connections", "connections", listed::CONNECTIONS),
+    ("list_channels", "channels", listed::CHANNELS),
     ("list_users", "users", ""),
     ("list_vhosts", "vhosts", ""),
     ("list_global_parameters", "global runtime parameters", ""),

@@ -1,49 +1,53 @@
-//! The rows of AMQP 1.0 sessions and links, with the fields of RabbitMQ's HTTP API.
+//! The rows of AMQP 1.0 sessions and links, with the fields of RabbitMQ's HTTP API. Windows and ids count transfer
+//! frames.
 
 use serde_json::{Value as Json, json};
-use warren_admin_api::{LinkRow, SessionRow};
 use warren_core::amqp10::Value;
-use warren_runtime::session::describe::{Description, LinkInfo};
+use warren_runtime::session::describe::{ConnectionInfo, LinkInfo};
 
 use super::sections::show;
 
 /// A filter with more values is shown without them. As JSON, they take many times the memory that the client pays for.
 const FILTER_VALUES_MAX: usize = 64;
 
-pub(super) fn sessions(description: &Description) -> impl Iterator<Item = SessionRow> {
-    description.channels.iter().filter_map(|channel| {
+pub(super) fn sessions(connection: &ConnectionInfo) -> impl Iterator<Item = String> {
+    connection.channels.iter().filter_map(|channel| {
         let session = channel.amqp10.as_ref()?;
-        Some(SessionRow {
-            connection: description.connection.name.clone(),
-            channel_number: channel.number,
-            handle_max: session.handle_max,
-            next_incoming_id: session.next_incoming_id,
-            incoming_window: session.incoming_window,
-            next_outgoing_id: session.next_outgoing_id,
-            remote_incoming_window: session.remote_incoming_window,
-            remote_outgoing_window: session.remote_outgoing_window,
-            outgoing_unsettled_deliveries: channel.messages_unacknowledged,
-            incoming_links: session.incoming_links.iter().map(incoming).collect(),
-            outgoing_links: session.outgoing_links.iter().map(outgoing).collect(),
-        })
+        let row = json!({
+            "connection": connection.name,
+            "channel_number": channel.number,
+            "handle_max": session.handle_max,
+            "next_incoming_id": session.next_incoming_id,
+            "incoming_window": session.incoming_window,
+            "next_outgoing_id": session.next_outgoing_id,
+            "remote_incoming_window": session.remote_incoming_window,
+            "remote_outgoing_window": session.remote_outgoing_window,
+            "outgoing_unsettled_deliveries": channel.gauges.messages_unacknowledged,
+            "incoming_links": session.incoming_links.iter().map(incoming).collect::<Json>(),
+            "outgoing_links": session.outgoing_links.iter().map(outgoing).collect::<Json>(),
+        });
+        Some(row.to_string())
     })
 }
 
-pub(super) fn links(description: &Description) -> Vec<LinkRow> {
+pub(super) fn links(connection: &ConnectionInfo) -> Vec<String> {
     let mut rows = Vec::new();
-    for channel in &description.channels {
+    for channel in &connection.channels {
         let Some(session) = &channel.amqp10 else { continue };
         for (direction, links) in [("incoming", &session.incoming_links), ("outgoing", &session.outgoing_links)] {
-            rows.extend(links.iter().map(|link| LinkRow {
-                connection: description.connection.name.clone(),
-                channel_number: channel.number,
-                handle: link.handle,
-                link_name: link.name.clone(),
-                direction: direction.to_owned(),
-                address: link.address.clone().unwrap_or_default(),
-                delivery_count: link.delivery_count,
-                credit: link.credit,
-            }));
+            for link in links {
+                let row = json!({
+                    "connection": connection.name,
+                    "channel_number": channel.number,
+                    "handle": link.handle,
+                    "link_name": link.name,
+                    "direction": direction,
+                    "address": link.address.as_deref().unwrap_or_default(),
+                    "delivery_count": link.delivery_count,
+                    "credit": link.credit,
+                });
+                rows.push(row.to_string());
+            }
         }
     }
     rows

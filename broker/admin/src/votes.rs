@@ -9,7 +9,7 @@ use super::local::Replica;
 use super::{Admin, Inner};
 
 /// The voters of a group, by whether they can vote.
-pub struct Votes {
+pub(super) struct Votes {
     voters: usize,
     /// The voters that do not run.
     absent: Vec<NodeId>,
@@ -26,7 +26,7 @@ pub(super) struct QuorumLoss {
 
 impl Votes {
     /// `known` are the replicas that have answered. `placed` counts as the voters if no intact replica knows them.
-    pub fn count(placed: &[NodeId], running: &[NodeId], known: &[Replica]) -> Self {
+    pub(super) fn count(placed: &[NodeId], running: &[NodeId], known: &[Replica]) -> Self {
         let informed = Replica::best_informed(known).filter(|replica| !replica.voters.is_empty());
         let voters = informed.map_or(placed, |replica| &replica.voters);
         let (mut voteless, absent): (Vec<NodeId>, _) = voters.iter().partition(|node| running.contains(node));
@@ -38,7 +38,7 @@ impl Votes {
     }
 
     /// Whether a majority of the voters can vote.
-    pub fn is_majority(&self) -> bool {
+    pub(super) fn is_majority(&self) -> bool {
         2 * (self.absent.len() + self.voteless.len()) < self.voters
     }
 }

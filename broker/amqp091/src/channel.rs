@@ -28,7 +28,7 @@ use self::waiting::{Reply, Waiting};
 use self::window::ChannelPrefetch;
 use warren_runtime::session::describe::ChannelInfo;
 use warren_runtime::session::{Confirm, Ledger, PublishOutcome};
-use warren_runtime::statistics::{ChannelGauges, ChannelReport, SessionQuota};
+use warren_runtime::statistics::ClientGauges;
 
 pub(crate) mod client;
 mod consume;
@@ -453,35 +453,23 @@ impl Channel {
         self.ledger.close(&mut client.session, consumers, Settlement::Reject);
     }
 
-    /// The channel's counters and gauges, for the node's statistics.
-    pub(crate) fn report(&mut self, quota: &mut SessionQuota) -> ChannelReport {
-        let info = self.describe();
-        let (messages_uncommitted, acks_uncommitted) = info.transaction.unwrap_or_default();
-        let gauges = ChannelGauges {
-            consumers: info.consumer_count.into(),
-            messages_uncommitted,
-            acks_uncommitted,
-            prefetch_count: info.prefetch_count.into(),
-            global_prefetch_count: info.global_prefetch_count.into(),
-            ..ChannelGauges::default()
-        };
-        self.ledger.report(quota, gauges)
+    /// Reports the channel's counters and gauges, for the node's statistics.
+    pub(crate) fn report(&mut self, client: &mut Client) {
+        self.ledger.report(&mut client.session, self.describe().gauges);
     }
 
     /// The channel's state, for listings.
     pub(crate) fn describe(&self) -> ChannelInfo {
-        ChannelInfo {
-            number: self.id.number,
-            consumer_count: self.consumers.len() as u32 + u32::from(self.replies.is_some()),
-            messages_unacknowledged: self.ledger.unsettled(),
-            messages_unconfirmed: self.ledger.unconfirmed(),
-            confirm: self.ledger.is_confirming(),
-            transaction: self.transaction.as_deref().map(Transaction::len),
-            prefetch_count: self.prefetch,
-            global_prefetch_count: self.window.limit(),
-            held_frames: self.held.len() as u64,
-            amqp10: None,
-        }
+        let (messages_uncommitted, acks_uncommitted) = self.transaction.as_deref().map_or((0, 0), Transaction::len);
+        let gauges = ClientGauges {
+            messages_uncommitted,
+            acks_uncommitted,
+            prefetch_count: self.prefetch.into(),
+            global_prefetch_count: self.window.limit().into(),
+            ..self.ledger.gauges(self.consumers.len() + usize::from(self.replies.is_some()))
+        };
+        let (confirm, transactional) = (self.ledger.is_confirming(), self.transaction.is_some());
+        ChannelInfo { number: self.id.number, gauges, confirm, transactional, ..ChannelInfo::default() }
     }
 }
 

@@ -13,7 +13,6 @@ use warren_core::queue::client::ChannelId;
 use warren_runtime::session::describe::Details;
 use warren_runtime::session::life::TICK_MS;
 use warren_runtime::session::{Buffered, Event, Name, Phase, Protocol, Session};
-use warren_runtime::statistics::{ChannelReport, SessionQuota};
 
 use crate::OFFER;
 use crate::channel::client::Client;
@@ -180,8 +179,8 @@ impl Protocol for Connection {
         }
     }
 
-    fn report(&mut self, quota: &mut SessionQuota) -> Vec<ChannelReport> {
-        self.channels.values_mut().map(|channel| channel.report(quota)).collect()
+    fn report(&mut self) {
+        self.channels.values_mut().for_each(|channel| channel.report(&mut self.client));
     }
 }
 

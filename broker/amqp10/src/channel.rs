@@ -14,7 +14,6 @@ use warren_core::queue::client::ChannelId;
 use warren_proto::record::Outcome;
 use warren_runtime::session::describe::{ChannelInfo, LinkInfo, SessionInfo};
 use warren_runtime::session::{Answer, Buffered, Event, Ledger, Progress, Reason, Refusal, Session};
-use warren_runtime::statistics::{ChannelGauges, ChannelReport, SessionQuota};
 
 use self::attach::{Link, Role};
 use self::incoming::Unconfirmed;
@@ -305,9 +304,8 @@ impl Channel {
         client.session.drop_channel(self.ledger);
     }
 
-    pub(crate) fn report(&mut self, quota: &mut SessionQuota) -> ChannelReport {
-        let gauges = ChannelGauges { consumers: self.consumers.len() as u64, ..ChannelGauges::default() };
-        self.ledger.report(quota, gauges)
+    pub(crate) fn report(&mut self, client: &mut Client) {
+        self.ledger.report(&mut client.session, self.ledger.gauges(self.consumers.len()));
     }
 
     pub(crate) fn describe(&self, client: &Client) -> ChannelInfo {
@@ -321,18 +319,8 @@ impl Channel {
             let (name, address) = (link.name.clone(), link.address.clone());
             links.push(LinkInfo { name, address, ..own });
         }
-        ChannelInfo {
-            number: self.id().number,
-            consumer_count: self.consumers.len() as u32,
-            messages_unacknowledged: self.ledger.unsettled(),
-            messages_unconfirmed: self.ledger.unconfirmed(),
-            confirm: true,
-            transaction: None,
-            prefetch_count: 0,
-            global_prefetch_count: 0,
-            held_frames: self.held.len() as u64,
-            amqp10: Some(Box::new(info)),
-        }
+        let gauges = self.ledger.gauges(self.consumers.len());
+        ChannelInfo { number: self.id().number, gauges, amqp10: Some(Box::new(info)), ..ChannelInfo::default() }
     }
 }
 

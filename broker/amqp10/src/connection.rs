@@ -14,7 +14,6 @@ use warren_core::model::Table;
 use warren_core::queue::client::ChannelId;
 use warren_runtime::session::describe::Details;
 use warren_runtime::session::{Buffered, Event, Name, Phase, Protocol, Session};
-use warren_runtime::statistics::{ChannelReport, SessionQuota};
 
 use crate::OFFER;
 use crate::channel::{Channel, Client};
@@ -162,9 +161,8 @@ impl Protocol for Connection {
         }
     }
 
-    fn report(&mut self, quota: &mut SessionQuota) -> Vec<ChannelReport> {
-        let channels = self.channels.values_mut();
-        channels.map(|channel| channel.report(quota)).collect()
+    fn report(&mut self) {
+        self.channels.values_mut().for_each(|channel| channel.report(&mut self.client));
     }
 }
 

@@ -35,6 +35,7 @@ pub use self::checks::{
     check_server_named, fill_in_type,
 };
 pub use self::claims::{Checkpoint, Claim, ClaimStep, StreamStart};
+pub use self::codec::table as serde_table;
 pub use self::edit::predeclared;
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};

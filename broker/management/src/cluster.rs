@@ -1,11 +1,12 @@
 //! The cluster as a whole and its nodes.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join;
 use serde_json::{Map, Value, json};
-use warren_admin::NodeFacts;
+use warren_admin::{NodeFacts, login_row};
 use warren_admin_api::{Listener, Request, deprecated};
 use warren_cluster::NodeId;
 use warren_config::plugins::BUILT_IN;
@@ -14,7 +15,7 @@ use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::exchange::Kind;
 use warren_core::metadata::Queue;
 use warren_runtime::contain::contain_future;
-use warren_runtime::statistics::{HTTP, Host, LoginRow, NodeRow, Reading, RowKind, Spans, StatsQuery, VhostRow};
+use warren_runtime::statistics::{HTTP, Host, LoginSource, Logins, Reading, RowKind, Spans, Sums};
 
 use super::access::{is_monitor, may_list, user_of};
 use super::answer::{Answer, Answered};
@@ -63,26 +64,23 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
     let seen: Vec<_> = catalog.vhosts().filter(|vhost| may_list(user, &vhost.name, &catalog)).collect();
     let queues: usize = seen.iter().map(|vhost| catalog.queue_count(&vhost.name)).sum();
     let exchanges: usize = seen.iter().map(|vhost| catalog.exchange_count(&vhost.name)).sum();
-    let nodes = api.node_facts.get(api.admin.node_facts());
-    let (nodes, figures) = join(nodes, api.node_figures(spans)).await;
-    let mut totals = NodeRow::default();
-    figures.values().for_each(|node| totals.add(node));
+    let nodes = api.caches.node_facts.get(api.admin.node_facts());
+    let (nodes, figures) = join(nodes, api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
+    let mut totals = Sums::default();
+    figures.iter().for_each(|(_, node)| totals.add(node));
     if !is_monitor(user) {
         // Count only the objects that the user may see.
         let vhosts = api.vhost_figures(spans).await;
-        let mut sum = VhostRow::default();
-        let seen_figures = seen.iter().filter_map(|vhost| vhosts.get(vhost.name.as_str()));
-        seen_figures.for_each(|vhost| sum.add(vhost));
-        totals.messages = sum.messages;
-        totals.lengths = sum.lengths;
-        let mut own = api.admin.connections().await;
+        totals = Sums { churn: totals.churn, ..Sums::default() };
+        seen.iter().filter_map(|vhost| vhosts.get(vhost.name.as_str())).for_each(|vhost| totals.add(vhost));
+        let mut own = api.admin.connections(false, Spans::default()).await;
         own.retain(|connection| connection.user == *user.name);
-        totals.connections = own.len() as u64;
-        totals.channels = own.iter().map(|connection| connection.channels).sum();
+        totals.clients.connections = own.len() as u64;
+        totals.clients.channels = own.iter().map(|connection| connection.channel_count).sum();
         let queues: Vec<&Arc<Queue>> = seen.iter().flat_map(|vhost| catalog.queues(&vhost.name)).collect();
         let leaders = api.leaders_of(&call, &queues).await?;
         let counted = queues.iter().filter_map(|queue| leaders.get(&queue.group));
-        totals.consumers = counted.map(|led| led.row.gauges.consumers).sum();
+        totals.clients.consumers = counted.map(|(_, figures)| figures.gauges.consumers).sum();
     }
     let tags = catalog.global_parameter("cluster_tags").filter(Value::is_object);
     let mut overview = fields(json!({
@@ -109,9 +107,9 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
         "churn_rates": totals.churn.to_json(),
         "queue_totals": totals.lengths.to_json(),
         "object_totals": {
-            "channels": totals.channels,
-            "connections": totals.connections,
-            "consumers": totals.consumers,
+            "channels": totals.clients.channels,
+            "connections": totals.clients.connections,
+            "consumers": totals.clients.consumers,
             "exchanges": exchanges,
             "queues": queues,
         },
@@ -126,19 +124,18 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
 }
 
 /// A node's name and, if it responds, its status and statistics.
-type Node = (String, Option<(NodeFacts, NodeRow)>);
+type Node = (String, Option<(NodeFacts, Sums)>);
 
 async fn all_nodes(api: &Api, call: &Call) -> Result<Vec<Node>, Answer> {
     let spans = figures::spans(call)?;
-    let (facts, figures) = join(api.admin.node_facts(), api.node_figures(spans)).await;
-    let mut names: Vec<String> = api.admin.nodes().into_values().collect();
-    names.sort();
-    let of = |name: String| {
+    let (facts, figures) = join(api.admin.node_facts(), api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
+    let by_name: BTreeMap<_, _> = api.admin.nodes().into_iter().map(|(node, name)| (name, node)).collect();
+    let of = |(name, node): (String, NodeId)| {
         let facts = facts.iter().find(|facts| facts.name == name).cloned();
-        let figures = figures.get(&name).cloned().unwrap_or_default();
-        (name, facts.map(|facts| (facts, figures)))
+        let sums = figures.iter().find(|(of, _)| *of == node).map(|(_, sums)| sums.clone());
+        (name, facts.map(|facts| (facts, sums.unwrap_or_default())))
     };
-    Ok(names.into_iter().map(of).collect())
+    Ok(by_name.into_iter().map(of).collect())
 }
 
 fn node_row((name, known): &Node) -> Value {
@@ -197,8 +194,8 @@ fn node_row((name, known): &Node) -> Value {
         },
         ..figures.host.clone()
     };
-    host.write(&mut row);
-    figures.churn.write(&mut row);
+    row.extend(host.to_json());
+    row.extend(figures.churn.to_json());
     Value::Object(row)
 }
 
@@ -325,42 +322,21 @@ fn node_id(api: &Api, call: &Call) -> Result<NodeId, Answer> {
     named.map(|(node, _)| node).ok_or_else(Answer::not_found)
 }
 
-async fn logins(api: &Api, call: &Call) -> Result<Vec<LoginRow>, Answer> {
-    let node = node_id(api, call)?;
-    let (what, spans) = (RowKind::Logins, Spans::default());
-    Ok(api.admin.statistics(StatsQuery { what, spans }).await.remove(&node).unwrap_or_default())
+async fn logins(api: &Api, call: &Call) -> Result<Vec<(LoginSource, Logins)>, Answer> {
+    let (node, rows) = (node_id(api, call)?, api.admin.statistics(RowKind::Logins, Spans::default()).await);
+    Ok(rows.into_iter().filter_map(|(of, row)| (of == node).then_some(row)).collect())
 }
 
 pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Answered {
-    let rows = logins(&api, &call).await?;
-    let of = |protocol: &str| {
-        let rows = rows.iter().filter(|row| row.protocol == protocol);
-        let (failed, succeeded) =
-            rows.fold((0, 0), |(failed, succeeded), row| (failed + row.failed, succeeded + row.succeeded));
-        json!({
-            "protocol": protocol,
-            "auth_attempts": failed + succeeded,
-            "auth_attempts_failed": failed,
-            "auth_attempts_succeeded": succeeded,
-        })
-    };
+    let sources = logins(&api, &call).await?;
+    let row = |protocol| login_row(protocol, None, Logins::with_protocol(protocol, &sources));
     let served = api.admin.own_statistics().protocols().into_iter().map(|(label, _)| label);
-    Ok(Answer::json(&std::iter::once(HTTP).chain(served).map(of).collect()))
+    Ok(Answer::json(&std::iter::once(HTTP).chain(served).map(row).collect()))
 }
 
 pub(super) async fn auth_attempts_by_source(api: Rc<Api>, call: Call) -> Answered {
-    let rows = logins(&api, &call).await?.into_iter();
-    let row = |row: LoginRow| {
-        json!({
-            "remote_address": row.address,
-            "username": row.user,
-            "protocol": row.protocol,
-            "auth_attempts": row.failed + row.succeeded,
-            "auth_attempts_failed": row.failed,
-            "auth_attempts_succeeded": row.succeeded,
-        })
-    };
-    Ok(Answer::json(&rows.map(row).collect()))
+    let sources = logins(&api, &call).await?.into_iter();
+    Ok(Answer::json(&sources.map(|(source, logins)| login_row(&source.protocol, Some(&source), logins)).collect()))
 }
 
 pub(super) async fn reset_auth_attempts(api: Rc<Api>, call: Call) -> Answered {

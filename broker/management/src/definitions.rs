@@ -41,7 +41,7 @@ pub(super) async fn import(api: Rc<Api>, call: Call) -> Answered {
     let text = std::str::from_utf8(body).map_err(|_| Answer::bad_request("not_json"))?;
     let definitions = if vhost.is_some() { confine_to_vhost(text) } else { text.to_owned() };
     api.admin.perform(call.request("import_definitions").with("text", definitions)).await?;
-    api.invalidate_caches().await;
+    api.caches.invalidate();
     Ok(Answer::done())
 }
 

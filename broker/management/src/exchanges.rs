@@ -38,9 +38,9 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
 }
 
 fn row(exchange: &Arc<Exchange>, figures: &figures::Exchanges) -> Value {
-    let figures = figures.get(&(exchange.vhost.to_string(), exchange.name.to_string()));
+    let figures = figures.get(&(exchange.vhost.clone(), exchange.name.clone()));
     let mut row = Front::Http.row(EXCHANGES, &ListedExchange { exchange: exchange.clone(), messages_delayed: None });
-    row.insert("message_stats".to_owned(), figures.cloned().unwrap_or_default().to_json());
+    row.insert("message_stats".to_owned(), figures.cloned().unwrap_or_default().to_json().into());
     row.into()
 }
 

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use warren_admin::queue_row::QueueRow;
 use warren_config::listeners;
 use warren_core::metadata::Queue;
 use warren_core::pattern::Pattern;
@@ -191,10 +192,10 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Answered {
         meant = list::matching("pattern", meant, |queue| list::try_match(&pattern, &queue.name)).await?;
     }
     let leaders = api.leaders_of(&call, &meant).await?;
-    let replicas = api.replicas_of(&meant, &leaders, |_, _| false).await;
+    let replicas = api.replicas_of(&meant, &leaders, |_| false).await;
     let queues: Vec<Value> = meant
         .into_iter()
-        .filter(|queue| super::queues::led(queue, &replicas, &leaders).is_none())
+        .filter(|queue| QueueRow::new(queue, &replicas, leaders.get(&queue.group)).leader.is_none())
         .map(|queue| queue_row(queue))
         .collect();
     if queues.is_empty() {

@@ -3,9 +3,7 @@
 //! Rows are rendered one at a time and streamed, so that a long list takes little memory.
 
 use std::cmp::Ordering;
-use std::rc::Rc;
 
-use serde::Serialize;
 use serde_json::{Map, Value, json};
 use tokio::time::{Duration, Instant};
 use warren_core::pattern::Pattern;
@@ -23,6 +21,27 @@ const MATCH_BUDGET: Duration = Duration::from_secs(1);
 const MATCH_STEPS_MAX: usize = 64 << 10;
 /// How long a request works before yielding to other requests.
 const SLICE: Duration = Duration::from_millis(2);
+
+/// The name of the row at each position. Rows are known by their positions, so that all lists share one compiled copy
+/// of this module.
+type Names<'a, 'name> = &'a dyn Fn(usize) -> &'name str;
+
+/// Renders the row at a position. It may skip the fields outside the given columns.
+type Render<'a> = &'a dyn Fn(usize, &Columns) -> Row;
+
+pub(super) enum Row {
+    Value(Value),
+    Json(String),
+}
+
+impl Row {
+    pub(super) fn into_value(self) -> Value {
+        match self {
+            Self::Value(value) => value,
+            Self::Json(text) => warren_admin_api::json::read(&text).unwrap_or_default(),
+        }
+    }
+}
 
 /// The requested page.
 #[derive(Debug)]
@@ -50,19 +69,19 @@ fn page(call: &Call) -> Result<Option<Page>, Answer> {
     }
 }
 
-/// Keeps the items that match the parameters `name` and `use_regex`, ignoring case.
-pub(super) async fn search<T>(call: &Call, mut items: Vec<T>, name: impl Fn(&T) -> &str) -> Result<Vec<T>, Answer> {
+/// Keeps the positions of the rows that match the parameters `name` and `use_regex`, ignoring case.
+pub(super) async fn search(call: &Call, mut items: Vec<usize>, name: Names<'_, '_>) -> Result<Vec<usize>, Answer> {
     let Some(wanted) = call.query("name").filter(|wanted| !wanted.is_empty()) else {
         return Ok(items);
     };
     if !call.is_set("use_regex") {
         let lower = wanted.to_lowercase();
-        items.retain(|item| name(item).to_lowercase().contains(&lower));
+        items.retain(|item| name(*item).to_lowercase().contains(&lower));
         return Ok(items);
     }
     let pattern = Pattern::new(&format!("(?i){wanted}"));
     let pattern = pattern.map_err(|error| Answer::bad_request(format!("name is no regular expression: {error}")))?;
-    matching("name", items, |item| try_match(&pattern, name(item))).await
+    matching("name", items, |item| try_match(&pattern, name(*item))).await
 }
 
 /// Matches a client's expression against one name; `None` if that takes too long.
@@ -99,7 +118,7 @@ pub(super) async fn matching<T>(
 
 /// The requested columns, each a path into the row. `None` selects all.
 #[derive(Clone, Debug)]
-pub(super) struct Columns(Option<Rc<[Vec<String>]>>);
+pub(super) struct Columns(Option<Vec<Vec<String>>>);
 
 impl Columns {
     pub(super) fn of(call: &Call) -> Self {
@@ -158,7 +177,7 @@ pub(super) enum Key {
 }
 
 impl Key {
-    fn of(row: &Value, path: &[String]) -> Self {
+    pub(super) fn of(row: &Value, path: &[String]) -> Self {
         match at(row, path) {
             Some(Value::String(text)) => Self::Text(text.clone()),
             Some(Value::Bool(flag)) => Self::Number(f64::from(u8::from(*flag))),
@@ -177,6 +196,12 @@ impl Key {
     }
 }
 
+/// The positions, sorted by their keys. Those with equal keys keep their order.
+pub(super) fn sorted(mut keyed: Vec<(Key, usize)>, is_reversed: bool) -> Vec<usize> {
+    keyed.sort_by(|(one, _), (other, _)| if is_reversed { other.compare(one) } else { one.compare(other) });
+    keyed.into_iter().map(|(_, at)| at).collect()
+}
+
 /// Responds with `items`, in the given order unless the query sorts them. The name filter applies to `name`.
 pub(super) async fn answer<T>(
     call: &Call,
@@ -184,20 +209,19 @@ pub(super) async fn answer<T>(
     name: impl Fn(&T) -> &str,
     row: impl Fn(&T) -> Value,
 ) -> Answered {
-    answer_sorted(call, items, name, |_, _| None, |item, _| row(item)).await
+    answer_sorted(call, items.len(), &|at| name(&items[at]), &|_, _| None, &|at, _| Row::Value(row(&items[at]))).await
 }
 
-/// Responds with a long list of items, like [`answer`]. `key` returns common sort keys without building the row, and
-/// `row` may skip the fields outside the given columns.
-pub(super) async fn answer_sorted<T, R: Serialize>(
+/// Responds with `total` rows, like [`answer`]. `key` returns common sort keys without building the row.
+pub(super) async fn answer_sorted(
     call: &Call,
-    mut items: Vec<T>,
-    name: impl Fn(&T) -> &str,
-    key: impl Fn(&T, &[String]) -> Option<Key>,
-    row: impl Fn(&T, &Columns) -> R,
+    total: usize,
+    name: Names<'_, '_>,
+    key: &dyn Fn(usize, &[String]) -> Option<Key>,
+    row: Render<'_>,
 ) -> Answered {
     let page = page(call)?;
-    let total = items.len();
+    let mut items = Vec::from_iter(0..total);
     if page.is_some() {
         items = search(call, items, name).await?;
     }
@@ -212,14 +236,10 @@ pub(super) async fn answer_sorted<T, R: Serialize>(
             let mut slice = Slice::new();
             for item in items {
                 slice.pause().await;
-                let key = key(&item, &path).unwrap_or_else(|| Key::of(&json!(row(&item, &column)), &path));
+                let key = key(item, &path).unwrap_or_else(|| Key::of(&row(item, &column).into_value(), &path));
                 keyed.push((key, item));
             }
-            keyed.sort_by(|(one, _), (other, _)| {
-                let order = one.compare(other);
-                if is_reversed { order.reverse() } else { order }
-            });
-            items = keyed.into_iter().map(|(_, item)| item).collect();
+            items = sorted(keyed, is_reversed);
         }
     }
     let columns = Columns::of(call);
@@ -262,19 +282,14 @@ pub(super) async fn answer_nested<T>(
     // Remove the closing brace.
     head.pop();
     let head = format!(r#"{head}{comma}"{field}":"#);
-    let mut text = rows(call, head.into_bytes(), items, &Columns(None), |item, _| row(item)).await;
+    let all = Vec::from_iter(0..items.len());
+    let mut text = rows(call, head.into_bytes(), &all, &Columns(None), &|at, _| Row::Value(row(&items[at]))).await;
     text.push(b'}');
     Ok(Answer::text(text))
 }
 
 /// Appends the rows to `text` as a JSON array and streams full chunks. Returns the unsent remainder.
-async fn rows<T, R: Serialize>(
-    call: &Call,
-    mut text: Vec<u8>,
-    items: &[T],
-    columns: &Columns,
-    row: impl Fn(&T, &Columns) -> R,
-) -> Vec<u8> {
+async fn rows(call: &Call, mut text: Vec<u8>, items: &[usize], columns: &Columns, row: Render<'_>) -> Vec<u8> {
     text.push(b'[');
     let mut slice = Slice::new();
     for (at, item) in items.iter().enumerate() {
@@ -286,12 +301,10 @@ async fn rows<T, R: Serialize>(
         if at > 0 {
             text.push(b',');
         }
-        let row = row(item, columns);
-        let written = match columns.0 {
-            None => serde_json::to_writer(&mut text, &row),
-            Some(_) => serde_json::to_writer(&mut text, &columns.of_row(json!(row))),
-        };
-        written.expect("a row is written to memory");
+        match row(*item, columns) {
+            Row::Json(row) if columns.0.is_none() => text.extend_from_slice(row.as_bytes()),
+            row => serde_json::to_writer(&mut text, &columns.of_row(row.into_value())).expect("it writes to memory"),
+        }
     }
     text.push(b']');
     text

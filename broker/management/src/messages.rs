@@ -80,7 +80,7 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
         });
     }
     client.close().await.map_err(in_full)?;
-    api.invalidate_caches().await;
+    api.caches.invalidate();
     Ok(Answer::json(&json!({"routed": routed})))
 }
 
@@ -174,7 +174,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
         client.settle(Tags::All, outcome).map_err(in_full)?;
     }
     client.close().await.map_err(in_full)?;
-    api.invalidate_caches().await;
+    api.caches.invalidate();
     fetched.write(&call.outlet).await
 }
 

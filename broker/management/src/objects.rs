@@ -21,11 +21,6 @@ fn plain_value(kind: &str, value: &Value) -> Value {
     }
 }
 
-/// Maps an empty string to null, for fields where RabbitMQ returns null.
-pub(super) fn or_null(text: &str) -> Value {
-    if text.is_empty() { Value::Null } else { text.into() }
-}
-
 /// The fields of a JSON object. Empty for any other value.
 pub(super) fn fields(value: Value) -> Map<String, Value> {
     match value {

@@ -1,29 +1,26 @@
 //! Queues. Lists combine the metadata with the leaders' statistics; declare, purge and delete go through a session.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
 use futures_util::future::join;
 use serde_json::json;
-use warren_admin::local::Replica;
+use warren_admin::leader_of;
+use warren_admin::queue_row::{DETAIL_FIELDS, Extent, Nodes, QueueRow, Replicas};
 use warren_core::metadata::{Catalog, Queue};
 use warren_proto::queue::Delete;
+use warren_runtime::directory::Consumer;
 use warren_runtime::session::topology::{NewQueue, without_line_breaks};
+use warren_runtime::statistics::QueueFigures;
 
-use self::row::{Format, Row};
 use super::access::may_see;
 use super::answer::{Answer, Answered};
 use super::cache::UNCACHED_QUEUES_MAX;
 use super::client::short;
-use super::figures::{LeaderStats, Leaders};
-use super::list::{self, Key};
+use super::list::{self, Key, Row};
 use super::objects::fields;
 use super::request::Call;
-use super::{Api, Replicas, access, connections};
-
-mod row;
+use super::{Api, access, connections};
 
 /// What a cached list of queues depends on, apart from statistics.
 pub(super) struct ListKey {
@@ -74,141 +71,95 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
         vhosts: vhosts.clone(),
         query: call.query.clone(),
     };
-    api.queue_lists.get(key, &call.outlet, Box::pin(render)).await
+    api.caches.queue_lists.get(key, &call.outlet, Box::pin(render)).await
 }
 
 async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[String]) -> Answered {
     let queues: Vec<&Arc<Queue>> = vhosts.iter().flat_map(|vhost| catalog.queues(vhost)).collect();
     let leaders = api.leaders_of(call, &queues).await?;
     // Only a replica knows which consumer is active.
-    let has_active = |queue: &Queue, _: &LeaderStats| queue.settings.single_active_consumer;
+    let has_active = |queue: &Queue| queue.settings.single_active_consumer;
     let mut replicas = api.replicas_of(&queues, &leaders, has_active).await;
-    let format = Format::for_list(api, call).await;
+    let (nodes, extent) = (Nodes::query(&api.admin).await, extent(call));
+    let (name, reported) = (|at: usize| queues[at].name.as_str(), |at: usize| leaders.get(&queues[at].group));
     // Autoscalers add up the queues that they select by name. A list of all queues must not fail for one of them.
-    if format.has_counts() && call.query("page").is_some() && call.query("name").is_some_and(|name| !name.is_empty()) {
-        let leaderless = queues.iter().filter(|queue| led(queue, &replicas, &leaders).is_none());
-        let leaderless = list::search(call, leaderless.collect(), |queue| queue.name.as_str()).await?;
-        let check = |replicas: &Replicas| {
-            leaderless.iter().try_for_each(|queue| check_counts_known(queue, all_of(replicas, queue)))
-        };
-        if check(&replicas).is_err() {
+    if call.query("page").is_some() && call.query("name").is_some_and(|name| !name.is_empty()) {
+        let check =
+            |at: usize, replicas: &Replicas| check_counts(call, &QueueRow::new(queues[at], replicas, reported(at)));
+        let unknown = (0..queues.len()).filter(|at| check(*at, &replicas).is_err());
+        let unknown = list::search(call, unknown.collect(), &name).await?;
+        if !unknown.is_empty() {
             // The cached answers may be older than a new queue's replicas.
-            api.replicas.forget().await;
+            api.caches.replicas.forget();
             replicas = api.replicas_of(&queues, &leaders, has_active).await;
-            check(&replicas)?;
+            unknown.into_iter().try_for_each(|at| check(at, &replicas))?;
         }
     }
-    list::answer_sorted(
-        call,
-        queues,
-        |queue| queue.name.as_str(),
-        |queue, path| key(queue, led(queue, &replicas, &leaders).as_deref(), path),
-        |&queue, columns| Row {
-            format: &format,
-            columns: columns.clone(),
-            queue,
-            led: led(queue, &replicas, &leaders),
-            replicas: all_of(&replicas, queue),
-        },
-    )
-    .await
+    let row = |at: usize| QueueRow::new(queues[at], &replicas, reported(at));
+    let render =
+        |at, columns: &list::Columns| Row::Json(row(at).to_json(&nodes, extent, false, &|name| columns.has(name)));
+    list::answer_sorted(call, queues.len(), &name, &|at, path| key(&row(at), path), &render).await
 }
 
-/// Fails if no replica of a leaderless queue can tell its length. Autoscalers would read missing counts as 0.
-fn check_counts_known(queue: &Queue, replicas: &[Replica]) -> Result<(), Answer> {
-    let text =
-        || format!("no replica of {} can tell its length; disable_stats=true asks for the rest", queue.resource());
-    Replica::best_informed(replicas).map(drop).ok_or_else(|| Answer::unavailable(text()))
-}
-
-fn all_of<'a>(replicas: &'a Replicas, queue: &Queue) -> &'a [Replica] {
-    replicas.get(&queue.group).map_or(&[], |replicas| replicas)
-}
-
-/// A queue's leader and statistics, if it has a leader. Live replica status overrides reported statistics.
-pub(super) fn led<'a>(queue: &Queue, replicas: &Replicas, leaders: &'a Leaders) -> Option<Cow<'a, LeaderStats>> {
-    let counted = leaders.get(&queue.group);
-    match replicas.get(&queue.group) {
-        None => counted.map(Cow::Borrowed),
-        Some(found) => {
-            let leader = connections::leader_of(found)?;
-            Some(Cow::Owned(LeaderStats::of_replica(leader, counted.map(|led| &led.row))))
-        }
+fn extent(call: &Call) -> Extent {
+    match (call.is_set("disable_stats"), call.is_set("enable_queue_totals")) {
+        (false, _) => Extent::Everything,
+        (true, false) => Extent::Identity,
+        (true, true) => Extent::Totals,
     }
+}
+
+/// Fails if counts are requested, and no replica can tell them. Autoscalers would read missing counts as 0.
+fn check_counts(call: &Call, row: &QueueRow<'_>) -> Result<(), Answer> {
+    if row.figures.is_some() || extent(call) == Extent::Identity {
+        return Ok(());
+    }
+    let queue = row.queue.resource();
+    Err(Answer::unavailable(format!("no replica of {queue} can tell its length; disable_stats=true asks for the rest")))
 }
 
 /// Computes common sort keys directly. Returns `None` for other keys, which require building the row.
-fn key(queue: &Queue, led: Option<&LeaderStats>, path: &[String]) -> Option<Key> {
-    let default = LeaderStats::default();
-    let row = &led.unwrap_or(&default).row;
+fn key(row: &QueueRow<'_>, path: &[String]) -> Option<Key> {
+    let unknown = QueueFigures::default();
+    let figures = row.leader.and(row.figures.as_deref()).unwrap_or(&unknown);
     let (first, rest) = path.split_first()?;
-    let number = match (first.as_str(), rest) {
-        ("name", []) => return Some(Key::Text(queue.name.to_string())),
-        ("vhost", []) => return Some(Key::Text(queue.vhost.to_string())),
-        ("message_stats", rest) => row.messages.figure(rest)?,
-        ("consumers", []) => f64::from(u32::try_from(row.gauges.consumers).unwrap_or(u32::MAX)),
-        _ => row.lengths.figure(path)?,
-    };
-    Some(Key::Number(number))
+    Some(match (first.as_str(), rest) {
+        ("name", []) => Key::Text(row.queue.name.to_string()),
+        ("vhost", []) => Key::Text(row.queue.vhost.to_string()),
+        ("message_stats", rest) => Key::Number(figures.messages.figure(rest)?),
+        ("consumers", []) => Key::Number(figures.gauges.consumers as f64),
+        _ => Key::Number(figures.lengths.figure(path)?),
+    })
 }
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
-    let catalog = api.admin.catalog();
-    let queue = known(&catalog, &call)?;
-    let spans = super::figures::spans(&call)?;
-    let replicas = api.admin.replicas(vec![queue.group], true);
-    let (replicas, figures) = join(replicas, api.queue_figures(vec![queue.group], spans)).await;
-    let replicas = all_of(&replicas, &queue);
-    let leader = connections::leader_of(replicas);
-    // The replicas were just queried: if none is the leader, ignore the statistics of the former leader.
-    let led = leader.map(|leader| LeaderStats::of_replica(leader, figures.get(&queue.group)));
-    let format = Format::for_one(&api, &call).await;
-    if format.has_counts() && led.is_none() {
-        check_counts_known(&queue, replicas)?;
+    let queue = known(&api.admin.catalog(), &call)?;
+    let leaders = api.leaders(vec![queue.group], super::figures::spans(&call)?);
+    let (replicas, leaders) = join(api.admin.replicas(vec![queue.group], true), leaders).await;
+    // The replicas were just queried: if none has answered, ignore the statistics of the former leader.
+    let mut row = QueueRow::new(&queue, &replicas, leaders.get(&queue.group).filter(|_| !replicas.is_empty()));
+    check_counts(&call, &row)?;
+    let details = leader_of(row.replicas).and_then(|leader| leader.details);
+    if let Some((figures, details)) = row.figures.as_mut().zip(details) {
+        // The leader's last statistics report may still have the timestamp of an earlier head message.
+        figures.to_mut().head_timestamp = details.head_timestamp;
     }
-    let mut row = fields(json!(Row {
-        format: &format,
-        columns: list::Columns::of(&call),
-        queue: &queue,
-        led: led.map(Cow::Owned),
-        replicas,
-    }));
-    if let Some(detail) = leader.and_then(|leader| leader.detail.as_ref()) {
-        if let Some((ready, unacked, bytes)) = detail.cached {
-            row.insert("messages_ram".to_owned(), (ready + unacked).into());
-            row.insert("messages_ready_ram".to_owned(), ready.into());
-            row.insert("messages_unacknowledged_ram".to_owned(), unacked.into());
-            row.insert("message_bytes_ram".to_owned(), bytes.into());
-        }
-        if let Some(timestamp) = detail.head_timestamp {
-            row.insert("head_message_timestamp".to_owned(), timestamp.into());
-        } else {
-            // The leader's last statistics report may still have the timestamp of an earlier head message.
-            row.remove("head_message_timestamp");
-        }
-        if let Some(age_ms) = detail.head_age_ms {
-            row.insert("head_message_age_ms".to_owned(), age_ms.into());
-        }
-        row.insert("memory".to_owned(), detail.memory.into());
+    let nodes = Nodes::query(&api.admin).await;
+    let mut object = Row::Json(row.to_json(&nodes, extent(&call), true, &|_| true)).into_value();
+    for (name, value) in DETAIL_FIELDS.iter().filter_map(|(name, read)| Some((name, read(&details?)?))) {
+        object[name] = value.into();
     }
     // List connections only if the queue has clients: listing wakes every connection, and autoscalers poll this
     // endpoint.
-    let has_clients = queue.exclusive_owner.is_some() || leader.is_some_and(|leader| !leader.consumers.is_empty());
-    let clients = if has_clients { api.admin.connections().await } else { Vec::new() };
-    let clients = clients.iter().map(|client| (client.pid.as_str(), client)).collect::<BTreeMap<_, _>>();
-    row.insert("incoming".to_owned(), json!([]));
-    row.insert("deliveries".to_owned(), json!([]));
-    if let Some(owner) = queue.exclusive_owner
-        && let Some(client) = clients.get(connections::pid(&api, owner.node, owner.id).as_str())
-    {
-        let owner = json!({"name": client.name, "peer_host": client.peer_host, "peer_port": client.peer_port});
-        row.insert("owner_pid_details".to_owned(), owner);
+    let has_clients = queue.exclusive_owner.is_some() || !row.consumers().is_empty();
+    let clients = if has_clients { connections::clients(&api).await } else { connections::Clients::new() };
+    object["incoming"] = json!([]);
+    object["deliveries"] = json!([]);
+    if let Some(owner) = queue.exclusive_owner.and_then(|owner| clients.get(&owner)) {
+        object["owner_pid_details"] = connections::details(owner);
     }
-    let consumers = leader.map_or(&[][..], |leader| leader.consumers.as_slice());
-    list::answer_nested(&call, row, "consumer_details", consumers, |one| {
-        connections::consumer(&api, &queue, one, &clients)
-    })
-    .await
+    let consumer = |one: &Consumer| connections::consumer(&api, &queue, one, clients.get(&one.session));
+    list::answer_nested(&call, fields(object), "consumer_details", row.consumers(), consumer).await
 }
 
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
@@ -240,7 +191,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
             tracing::info!(vhost, queue = name, node, reason = failure.text, "a new queue is led from another node");
         }
     }
-    api.invalidate_caches().await;
+    api.caches.invalidate();
     Ok(Answer::put(is_new))
 }
 

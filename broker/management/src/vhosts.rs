@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use warren_admin_api::{Front, topology::VHOSTS};
 use warren_core::metadata::{Catalog, VHOST_LIMITS, Vhost};
-use warren_runtime::statistics::VhostRow;
+use warren_runtime::statistics::Sums;
 
 use super::access::{may_list, user_of};
 use super::answer::{Answer, Answered};
@@ -17,12 +17,12 @@ fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Answer> {
     catalog.vhost(call.name("vhost")).cloned().ok_or_else(Answer::not_found)
 }
 
-fn row(api: &Api, vhost: &Arc<Vhost>, figures: Option<&VhostRow>) -> Value {
+fn row(api: &Api, vhost: &Arc<Vhost>, figures: Option<&Sums>) -> Value {
     let mut row = Front::Http.row(VHOSTS, &api.admin.listed_vhost(vhost));
     let figures = figures.cloned().unwrap_or_default();
-    figures.lengths.write(&mut row);
-    figures.traffic.write(&mut row);
-    row.insert("message_stats".to_owned(), figures.messages.to_json());
+    row.extend(figures.lengths.to_json());
+    row.extend(figures.traffic.to_json());
+    row.insert("message_stats".to_owned(), figures.messages.to_json().into());
     Value::Object(row)
 }
 

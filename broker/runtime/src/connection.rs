@@ -24,7 +24,7 @@ use self::socket::{Gate, Readiness};
 use crate::alarms::ActiveAlarms;
 use crate::contain::contain;
 use crate::directory::SessionEvent;
-use crate::session::describe::Description;
+use crate::session::describe::ConnectionInfo;
 use crate::session::host::{Host, Shared};
 use crate::session::{Drive as _, Endpoints, Offer, Phase, Protocol, Refusal, Session};
 
@@ -80,7 +80,7 @@ pub(crate) struct Accepted {
 
 /// Asks for the state of a connection and its channels.
 #[derive(Message)]
-#[rtype(result = "Option<Description>")]
+#[rtype(result = "Option<ConnectionInfo>")]
 struct Describe;
 
 /// The cluster's alarms have changed.
@@ -443,9 +443,9 @@ impl Handler<EndTurn> for ConnectionActor {
 }
 
 impl Handler<Describe> for ConnectionActor {
-    type Result = Option<Description>;
+    type Result = Option<ConnectionInfo>;
 
-    fn handle(&mut self, _: Describe, context: &mut Context<Self>) -> Option<Description> {
+    fn handle(&mut self, _: Describe, context: &mut Context<Self>) -> Option<ConnectionInfo> {
         let mut description = None;
         self.contained(context, |actor, _| description = Some(actor.core.describe()));
         description

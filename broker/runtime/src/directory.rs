@@ -39,7 +39,7 @@ mod inbound;
 mod replies;
 mod session_ends;
 
-pub use description::{ConsumerDescription, Crash, Description, Details};
+pub use description::{Consumer, Crash, Details, Replica};
 use inbound::Bounded;
 pub use inbound::{Inbound, MailboxPermit};
 use session_ends::PendingEnds;

@@ -11,7 +11,7 @@
 //! all queues only reads a table.
 //!
 //! A node covers the queues that it leads and the connections that it serves. The HTTP API queries all nodes and sums
-//! their rows, see [`StatsQuery`]; Prometheus does its own aggregation.
+//! their rows, see [`RowKind`]; Prometheus does its own aggregation.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,26 +21,18 @@ use std::time::Duration;
 use warren_core::metadata::{Catalog, View};
 use warren_proto::record::SessionId;
 
-pub use self::clients::ProtocolTotals;
-use self::clients::{Clients, Source};
-pub use self::figures::{
-    ChannelGauges, Churn, DeadLettered, Delivered, Disk, ExchangeMessages, Figures, Host, Lengths, Messages, Published,
-    QueueGauges, Tally, Traffic,
-};
+use self::clients::Clients;
+pub use self::clients::{LoginSource, ProtocolTotals};
+pub use self::figures::*;
 use self::history::TimeSeries;
-pub use self::history::{Clock, Reading, Sample, Span, Spans};
-pub use self::items::Item;
-pub use self::items::ItemsRow;
-pub use self::items::SessionQuota;
+pub use self::history::{Clock, Reading, Span, Spans};
+pub use self::items::{Item, Items};
 pub use self::queues::QueueReport;
 use self::queues::Queues;
 pub(crate) use self::queues::Reporter;
-pub use self::rows::{
-    ChannelRow, ConnectionRow, ExchangeRow, LoginRow, NodeRow, QueueRow, RowKind, StatsQuery, VhostRow,
-};
-pub use self::scrape::Totals;
-pub use self::session::{ChannelReport, SIZES, SessionReport};
+pub use self::rows::{ExchangeFigures, QueueFigures, RowKind, Sums};
 pub(crate) use self::session::{ChannelTally, RoutingOutcome, SessionTally};
+pub use self::session::{SIZES, SessionReport};
 use crate::alarms::Alarms;
 
 mod clients;
@@ -49,7 +41,6 @@ mod history;
 mod items;
 mod queues;
 mod rows;
-mod scrape;
 mod session;
 
 /// The protocol of the HTTP API in counts of logins.
@@ -93,9 +84,9 @@ impl Statistics {
         self.clients().protocols.clone().into_iter().collect()
     }
 
-    /// A client has connected; `name` is `CLIENT:PORT -> NODE:PORT`.
-    pub fn connection_opened(&self, session: SessionId, name: String) {
-        self.clients().open(session.id, name);
+    /// A client has connected from `address`.
+    pub fn connection_opened(&self, session: SessionId, address: IpAddr) {
+        self.clients().connections.entry(session.id).or_default().address = address.to_string();
     }
 
     /// Applies a connection's report.
@@ -110,8 +101,8 @@ impl Statistics {
 
     /// Counts a login attempt on the HTTP API.
     pub fn http_login(&self, address: IpAddr, user: &str, succeeded: bool) {
-        let source = Source { protocol: HTTP, address: address.to_string(), user: user.to_owned() };
-        self.clients().login(source, succeeded);
+        let source = LoginSource { protocol: HTTP.into(), address: address.to_string(), user: user.to_owned() };
+        self.clients().count_logins(source, &Logins { failed: (!succeeded).into(), succeeded: succeeded.into() });
     }
 
     /// Resets the login counters.

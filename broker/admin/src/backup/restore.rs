@@ -101,7 +101,7 @@ impl Inner {
             let Some(leader) = replicas.get(&group).and_then(|replicas| leader_of(replicas)) else {
                 return Err(Failure::new(Cause::Unavailable, format!("{queue} has no leader")));
             };
-            if leader.ready + leader.unacked + leader.resting + leader.dead > 0 {
+            if leader.lengths.messages > 0 {
                 return Err(unchanged(&format!("{queue} is not empty")));
             }
         }

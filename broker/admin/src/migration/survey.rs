@@ -6,13 +6,14 @@ use futures_util::future::{join3, try_join4};
 use hyper::Method;
 use serde_json::Value;
 use tokio::time::timeout;
-use warren_admin_api::{Cause, ConnectionRow};
+use warren_admin_api::Cause;
 use warren_bridge::definition::{SHOVEL, UPSTREAM};
 use warren_bridge::migration::driver::{Mover, QueueSurvey, SourceBridge, Survey};
 use warren_bridge::migration::{Probe, RELAYED, mover_name};
 use warren_bridge::{State, Status};
 use warren_core::metadata::SetPermissions;
 use warren_core::metadata::migration::Migration;
+use warren_runtime::session::describe::ConnectionInfo;
 
 use super::source::{Api, TIMEOUT, all, items, path, text};
 use crate::{Failure, Inner};
@@ -48,9 +49,9 @@ fn describe(user: &str, host: &str, name: Option<&str>) -> String {
     format!("user '{user}' at {}{name}", host.trim_start_matches("::ffff:"))
 }
 
-pub(super) fn describe_own(row: &ConnectionRow) -> String {
-    let name = row.client_properties.0.iter().find(|property| property.0 == "connection_name");
-    describe(&row.user, &row.peer_host, name.and_then(|name| name.2.as_str()))
+pub(super) fn describe_own(row: &ConnectionInfo) -> String {
+    let name = row.client_properties.get("connection_name").and_then(|name| name.as_str());
+    describe(&row.user, &row.peer.ip().to_string(), name)
 }
 
 impl Listing {
@@ -96,7 +97,7 @@ impl Listing {
     }
 
     /// The clients that are not among the connections that this cluster has `relayed`.
-    pub(super) fn direct_clients(&self, relayed: &[ConnectionRow]) -> Vec<String> {
+    pub(super) fn direct_clients(&self, relayed: &[ConnectionInfo]) -> Vec<String> {
         // A new connection has no properties yet. It counts as relayed if its user has a relayed one to spare.
         let mut spare = BTreeMap::<&str, i64>::new();
         relayed.iter().for_each(|row| *spare.entry(&row.user).or_default() += 1);
@@ -178,7 +179,7 @@ impl Inner {
                 is_stream,
                 held: status.filter(|_| !is_stream).map_or(0, |status| status.unconfirmed),
                 is_here: here.is_some(),
-                is_consumed_here: replicas.iter().any(|replica| replica.consumer_count > 0),
+                is_consumed_here: replicas.iter().any(|replica| replica.gauges.consumers > 0),
                 moved,
                 mover: match status {
                     Some(Status { state: State::Running, unconfirmed: 0, forwarded, .. }) => {

@@ -86,7 +86,7 @@ impl Relays {
         let refusal =
             |reason, why: &str| Refusal::new(reason, format!("vhost '{vhost}' is still on its old broker, {why}"));
         let password = password.and_then(|password| String::from_utf8(password.into()).ok());
-        let Some(password) = password.filter(|_| client.protocol.label == "amqp091") else {
+        let Some(password) = password.filter(|_| client.protocol_label == "amqp091") else {
             return Err(refusal(Reason::NotAllowed, "and only clients of AMQP 0-9-1 with a password are relayed"));
         };
         let mut properties = client.client_properties.clone();

@@ -46,7 +46,7 @@ pub(super) fn lines(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// A field table is stored as base64 of its AMQP encoding, which preserves the types of its values.
-pub(super) mod table {
+pub mod table {
     use base64::prelude::{BASE64_STANDARD, Engine as _};
     use bytes::Bytes;
     use serde::de::Error as _;
@@ -54,11 +54,11 @@ pub(super) mod table {
 
     use crate::model::Table;
 
-    pub(crate) fn serialize<S: Serializer>(table: &Table, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(table: &Table, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&BASE64_STANDARD.encode(table.to_bytes()))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Table, D::Error> {
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Table, D::Error> {
         let text = String::deserialize(deserializer)?;
         let bytes = BASE64_STANDARD.decode(text).map_err(D::Error::custom)?;
         Table::decode(&Bytes::from(bytes)).map_err(|_| D::Error::custom("invalid field table"))

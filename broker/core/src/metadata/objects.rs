@@ -255,6 +255,14 @@ impl Queue {
         }
     }
 
+    /// The nodes of its replicas, or the one that hosts a transient queue.
+    pub fn nodes(&self) -> &[NodeId] {
+        match &self.placement {
+            Placement::Replicated { replicas, .. } => replicas,
+            Placement::Transient { home } => std::slice::from_ref(&home.node),
+        }
+    }
+
     /// The incarnation that hosts a transient queue.
     pub fn home(&self) -> Option<NodeIncarnation> {
         match self.placement {

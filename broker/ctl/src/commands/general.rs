@@ -2,7 +2,7 @@
 
 use clap::{ArgAction, value_parser};
 use warren_admin_api::topology::{BINDINGS, EXCHANGES, VHOSTS};
-use warren_admin_api::{Cause, ChannelRow, ConnectionRow, ConsumerRow, FeatureFlag, Front, QueueRow, Row as _};
+use warren_admin_api::{Cause, FeatureFlag, Front, Row as _, listed};
 
 use crate::command::{Command, arg, command};
 use crate::plan::Plan;
@@ -76,7 +76,7 @@ pub(super) fn commands() -> Vec<Command> {
             .arg("--offline", "Only queues that have no leader")
             .arg("--local", "Only queues whose leader is on the target node")
             .banner("Timeout: {timeout}.0 seconds ...\nListing queues for vhost {vhost} ...")
-            .columns("name messages", QueueRow::columns),
+            .columns("name messages", || listed::names(listed::QUEUES)),
         command("list_exchanges", "Exchanges [default columns: name type]")
             .banner("Listing exchanges for vhost {vhost} ...")
             .columns("name type", || Front::Tool.names(EXCHANGES)),
@@ -89,19 +89,18 @@ pub(super) fn commands() -> Vec<Command> {
             "Client connections of all nodes [default columns: user peer_host peer_port state]",
         )
         .banner("Listing connections ...")
-        .columns("user peer_host peer_port state", ConnectionRow::columns),
+        .columns("user peer_host peer_port state", || listed::names(listed::CONNECTIONS)),
         command(
             "list_channels",
             "Channels of all nodes [default columns: pid user consumer_count messages_unacknowledged]",
         )
         .banner("Listing channels ...")
-        .columns("pid user consumer_count messages_unacknowledged", ChannelRow::columns),
+        .columns("pid user consumer_count messages_unacknowledged", || listed::names(listed::CHANNELS)),
         command("list_consumers", "Consumers [default columns: all but activity_status]")
             .banner("Listing consumers in vhost {vhost} ...")
-            .columns(
-                "queue_name channel_pid consumer_tag ack_required prefetch_count active arguments",
-                ConsumerRow::columns,
-            ),
+            .columns("queue_name channel_pid consumer_tag ack_required prefetch_count active arguments", || {
+                listed::names(listed::CONSUMERS)
+            }),
         command("list_users", "Users and their tags").banner("Listing users ...").rows(""),
         command("list_vhosts", "Virtual hosts [default columns: name]")
             .banner("Listing vhosts ...")

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, value_parser};
 use serde_json::{Value, json};
-use warren_admin_api::{LinkRow, ReplayRow, RestoreCall, Row as _, SessionRow};
+use warren_admin_api::{ReplayRow, RestoreCall, Row as _, listed};
 
 use crate::Exit;
 use crate::command::{Command, arg, command};
@@ -22,9 +22,10 @@ pub(super) fn commands() -> Vec<Command> {
         )
         .columns(
             "connection channel_number incoming_window remote_incoming_window outgoing_unsettled_deliveries",
-            SessionRow::columns,
+            || listed::names(listed::SESSIONS),
         ),
-        command("list_links", "AMQP 1.0 links of all nodes [default columns: all]").columns("", LinkRow::columns),
+        command("list_links", "AMQP 1.0 links of all nodes [default columns: all]")
+            .columns("", || listed::names(listed::LINKS)),
         command("predict_node_loss <NODE>", "Predicts how the loss of a node would affect the queues")
             .rows("unaffected moving stopping lost connections"),
         command(

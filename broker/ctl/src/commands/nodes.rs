@@ -1,7 +1,7 @@
 //! Commands about nodes, replicas and leaders, from rabbitmqctl, rabbitmq-queues and rabbitmq-upgrade.
 
 use clap::{Arg, ArgAction, value_parser};
-use warren_admin_api::{Cause, Row as _, UnresponsiveRow};
+use warren_admin_api::{Cause, listed};
 use warren_config::rabbitmq_size;
 
 use crate::command::{Command, LONG_TIMEOUT_S, TIMEOUT_S, arg, command};
@@ -221,7 +221,7 @@ pub(super) fn one_node() -> Vec<Command> {
                 Ok(())
             })
             .banner("Listing unresponsive queues for vhost {vhost} ...")
-            .columns("name", UnresponsiveRow::columns),
+            .columns("name", || listed::names(listed::UNRESPONSIVE_QUEUES)),
     ]
 }
 

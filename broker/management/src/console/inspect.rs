@@ -23,7 +23,7 @@ pub(crate) async fn drain(api: Rc<Api>, call: Call, draining: bool) -> Answered 
 /// Transfers a queue's leadership to another replica.
 pub(crate) async fn lead(api: Rc<Api>, call: Call) -> Answered {
     verbs::run(api.clone(), call, "transfer_leadership", "node").await?;
-    api.invalidate_caches().await;
+    api.caches.invalidate();
     Ok(Answer::done())
 }
 

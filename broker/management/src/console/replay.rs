@@ -191,7 +191,7 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Answered {
         let row = replay.run().await;
         drop(permit);
         api.admin.note_replay(&row);
-        api.invalidate_caches().await;
+        api.caches.invalidate();
     });
     Ok(Answer::json(&json!({"id": id})).with_status(202))
 }

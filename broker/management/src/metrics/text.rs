@@ -4,39 +4,33 @@ use std::fmt::{self, Write as _};
 
 use crate::body::{CHUNK_LEN, ChunkSink};
 
-/// A Prometheus metric type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Type {
-    Counter,
-    Gauge,
-    Histogram,
-    Untyped,
-}
-
-impl Type {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Counter => "counter",
-            Self::Gauge => "gauge",
-            Self::Histogram => "histogram",
-            Self::Untyped => "untyped",
-        }
-    }
-}
+/// Metrics whose names begin like this get no prefix.
+const WHOLE_NAMES: [&str; 4] = ["warren_", "rabbitmq_", "erlang_vm_", "process_start_"];
 
 /// The value of a series.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Number {
     Integer(u64),
     Float(f64),
+    /// The series is left out.
+    Missing,
 }
 
-impl fmt::Display for Number {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Integer(number) => number.fmt(out),
-            Self::Float(number) => number.fmt(out),
-        }
+impl From<u64> for Number {
+    fn from(number: u64) -> Self {
+        Self::Integer(number)
+    }
+}
+
+impl From<f64> for Number {
+    fn from(number: f64) -> Self {
+        Self::Float(number)
+    }
+}
+
+impl From<Option<u64>> for Number {
+    fn from(number: Option<u64>) -> Self {
+        number.map_or(Self::Missing, Self::Integer)
     }
 }
 
@@ -56,26 +50,30 @@ impl Text {
     }
 
     /// Begins a metric, whose series follow.
-    pub(super) fn metric(&mut self, name: &str, of: Type, help: &str) {
-        self.metric_with(self.prefix, name, of, help);
-    }
-
-    /// Like [`Self::metric`], with a different prefix.
-    pub(super) fn metric_with(&mut self, prefix: &str, name: &str, of: Type, help: &str) {
-        self.name.clear();
-        self.name.push_str(prefix);
-        self.name.push_str(name);
-        let (name, of) = (&self.name, of.name());
-        add(&mut self.written, format_args!("# TYPE {name} {of}\n# HELP {name} {help}\n"));
+    pub(super) fn metric(&mut self, name: &str, help: &str) {
+        let kind = match name {
+            "message_size_bytes" => "histogram",
+            "rabbitmq_identity_info" | "rabbitmq_build_info" => "untyped",
+            // promtool rejects a gauge whose name ends in `_count`.
+            _ if name.ends_with("_count") || name.starts_with("alarms_") => "untyped",
+            _ if name.ends_with("_total") => "counter",
+            _ => "gauge",
+        };
+        let prefix = if WHOLE_NAMES.iter().any(|start| name.starts_with(start)) { "" } else { self.prefix };
+        self.name = format!("{prefix}{name}");
+        add(&mut self.written, format_args!("# TYPE {prefix}{name} {kind}\n# HELP {prefix}{name} {help}\n"));
     }
 
     /// Writes one series. `labels` must be formatted by [`labels`].
-    pub(super) fn series(&mut self, labels: &str, value: Number) {
-        self.series_of("", labels, value);
+    pub(super) fn series(&mut self, labels: &str, value: u64) {
+        self.series_of("", labels, value.into());
     }
 
     /// Like [`Self::series`], with a suffix such as `_bucket` after the metric's name.
     pub(super) fn series_of(&mut self, suffix: &str, labels: &str, value: Number) {
+        if value == Number::Missing {
+            return;
+        }
         self.written.push_str(&self.name);
         self.written.push_str(suffix);
         if !labels.is_empty() {
@@ -84,10 +82,10 @@ impl Text {
             self.written.push('}');
         }
         // Fast path for 0: most values are 0, and formatting a number takes longer than writing the rest of the line.
-        if matches!(value, Number::Integer(0) | Number::Float(0.0)) {
-            self.written.push_str(" 0\n");
-        } else {
-            add(&mut self.written, format_args!(" {value}\n"));
+        match value {
+            Number::Integer(0) | Number::Float(0.0) | Number::Missing => self.written.push_str(" 0\n"),
+            Number::Integer(value) => add(&mut self.written, format_args!(" {value}\n")),
+            Number::Float(value) => add(&mut self.written, format_args!(" {value}\n")),
         }
     }
 
@@ -115,7 +113,7 @@ fn add(text: &mut String, more: fmt::Arguments<'_>) {
 }
 
 /// Formats Prometheus labels as `name="value",other="value"`.
-pub(super) fn labels<const N: usize>(pairs: [(&str, &str); N]) -> String {
+pub(super) fn labels(pairs: &[(&str, &str)]) -> String {
     let len = pairs.iter().map(|(name, value)| name.len() + value.len() + r#"="","#.len());
     let mut labels = String::with_capacity(len.sum());
     for (name, value) in pairs {
@@ -144,14 +142,15 @@ mod tests {
     #[test]
     fn metrics_have_the_prometheus_text_format() {
         let mut text = Text::new("rabbitmq_", ChunkSink::default());
-        text.metric("queue_messages", Type::Gauge, "All messages");
-        text.series(&labels([("vhost", "/"), ("queue", "a\"b\\c\nd")]), Number::Integer(3));
-        text.series("", Number::Float(0.5));
-        text.metric_with("", "up", Type::Untyped, "Whether");
+        text.metric("queue_messages", "All messages");
+        text.series(&labels(&[("vhost", "/"), ("queue", "a\"b\\c\nd")]), 3);
+        text.series_of("", "", 0.5.into());
+        text.series_of("", "", Number::Missing);
+        text.metric("warren_count", "Whether");
         text.series_of("_sum", "", Number::Float(2.0));
         let expected = "# TYPE rabbitmq_queue_messages gauge\n# HELP rabbitmq_queue_messages All messages\n\
             rabbitmq_queue_messages{vhost=\"/\",queue=\"a\\\"b\\\\c\\nd\"} 3\nrabbitmq_queue_messages 0.5\n\
-            # TYPE up untyped\n# HELP up Whether\nup_sum 2\n";
+            # TYPE warren_count untyped\n# HELP warren_count Whether\nwarren_count_sum 2\n";
         assert_eq!(String::from_utf8(text.end()).as_deref(), Ok(expected));
     }
 }

@@ -14,7 +14,7 @@ use super::{AlarmsChanged, ConnectionActor, Describe};
 use crate::alarms::ActiveAlarms;
 use crate::directory::SessionEvent;
 use crate::mailbox;
-use crate::session::describe::Description;
+use crate::session::describe::ConnectionInfo;
 
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,12 +63,12 @@ impl Registry {
     }
 
     /// The state of every connection and its channels, ordered by session id.
-    pub async fn describe(&self) -> Vec<Description> {
+    pub async fn describe(&self) -> Vec<ConnectionInfo> {
         let connections: Vec<_> = self.connections().values().cloned().collect();
         let asked = connections.iter().map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
-        let mut described: Vec<Description> =
+        let mut described: Vec<ConnectionInfo> =
             join_all(asked).await.into_iter().filter_map(|described| described.ok().flatten()).collect();
-        described.sort_unstable_by_key(|described| described.connection.session);
+        described.sort_unstable_by_key(|described| described.session);
         described
     }
 
@@ -95,7 +95,7 @@ impl Registry {
     pub async fn close_all(&self, drains: bool, within: Duration) {
         let mut closing = self.connections().clone();
         if drains {
-            for Description { connection, .. } in self.describe().await {
+            for connection in self.describe().await {
                 if connection.client_properties.get("ignore-maintenance") == Some(&Value::Bool(true)) {
                     closing.remove(&connection.session.id);
                 }

@@ -93,7 +93,7 @@ impl ConnectionActor {
         }
         self.relay = State::Dialing;
         let (password, counted) = (session.password(), self.port.service.connections.count_socket());
-        let dialed = self.port.service.relay.dial(self.core.describe().connection, password);
+        let dialed = self.port.service.relay.dial(self.core.describe(), password);
         context.spawn(dialed.into_actor(self).map(|dialed, actor, context| {
             actor.relay = State::None;
             actor.act(context, |session| session.on_dialed(dialed.as_ref().map(drop).map_err(Refusal::clone)));

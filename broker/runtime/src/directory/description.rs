@@ -1,56 +1,109 @@
 //! Replicas and consumers as operators see them.
 
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
 use warren_cluster::group::Status;
-use warren_cluster::{GroupId, NodeId};
-use warren_core::queue::machine::{Cached, ConsumerRow, Losses, Stats};
-use warren_proto::queue;
+use warren_cluster::group::shell::GroupShell;
+use warren_cluster::machine::Machine;
+use warren_core::queue::machine::{Cached, Losses};
 use warren_proto::record::SessionId;
 
-/// A queue's replica as operators see it.
-#[derive(Clone, Debug, Default)]
-pub struct Description {
-    /// The queue's group id.
-    pub group: GroupId,
-    /// The node that has this replica.
-    pub node: NodeId,
+use crate::statistics::{Lengths, QueueGauges};
+
+/// One replica as its node sees it. Nodes of different builds exchange this, so the field names must not change.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Replica {
+    pub group: u64,
+    pub node: u64,
     /// `leader`, `follower`, `candidate`, `repairing` or `crashed`.
-    pub role: &'static str,
-    /// The leader, if known.
-    pub leader: Option<NodeId>,
-    /// The replica's Raft status; `None` for a transient queue.
-    pub raft: Option<Status>,
-    /// The voters of its group, as this replica knows them; none for a transient queue.
-    pub voters: Vec<NodeId>,
-    /// The learners of its group, as this replica knows them.
-    pub learners: Vec<NodeId>,
+    pub role: String,
+    /// The group's voters, as known to this replica.
+    pub voters: Vec<u64>,
+    /// The group's learners, as known to this replica.
+    pub learners: Vec<u64>,
     /// Whether this replica may have lost its log, and has no vote until it has caught up.
     pub may_have_lost_log: bool,
-    /// Whether the group has two voters, and no third one can have been added without this replica's knowledge.
-    pub is_pair: bool,
-    /// For the metadata: the members that had the data of another cluster when they last connected.
-    pub foreign_nodes: Vec<NodeId>,
-    /// The epoch of the group's latest forced recovery; 0 if there was none.
-    pub recovery_epoch: u64,
-    /// The voters that have caught up and could take over leadership at once, in the leader's view.
-    pub caught_up_voters: Vec<NodeId>,
-    /// The statistics of the queue's state machine.
-    pub stats: Stats,
+    /// Whether it has what could be read from an old or damaged store, although it may have lost its log.
+    pub is_salvaged: bool,
+    /// Whether it has no vote because it repairs its log.
+    pub is_repairing: bool,
     /// What the queue has lost to damage.
     pub losses: Losses,
-    /// The queue's consumers.
-    pub consumers: Vec<ConsumerDescription>,
-    /// The leader's consumer utilisation, 0 to 1.
-    pub utilisation: f64,
+    /// Whether this replica is intact, and certain that the group has two voters.
+    pub is_pair: bool,
+    /// For the metadata: the members that had the data of another cluster when they last connected.
+    pub foreign_nodes: Vec<u64>,
+    /// The epoch of the latest forced recovery that this replica knows of.
+    pub recovery_epoch: u64,
+    /// Voters that could take over leadership immediately. Only the leader reports them.
+    pub caught_up_voters: Vec<u64>,
+    /// The term and the log positions are `None` for a transient queue.
+    pub term: Option<u64>,
+    pub last_index: Option<u64>,
+    pub commit: Option<u64>,
+    pub applied: Option<u64>,
+    pub snapshot_index: Option<u64>,
+    /// The whole Raft status, which only the replica's own node has.
+    #[serde(skip)]
+    pub raft: Option<Status>,
+    pub lengths: Lengths,
+    /// The gauges that the state machine knows: all but those of memory.
+    pub gauges: QueueGauges,
+    /// For a stream: the offsets of its oldest message and of its next one.
+    pub offsets: Option<(u64, u64)>,
+    /// Messages enqueued since the queue was created.
+    pub published: u64,
+    /// Those of them that a migration has brought.
+    pub migrated: u64,
     /// Log entries that were read from disk.
     pub reads: u64,
+    /// The leader's consumer utilisation, 0 to 1. It is 0 without consumers.
+    pub utilisation: f64,
+    pub consumers: Vec<Consumer>,
     /// The statistics that are expensive to compute; `None` unless they were requested.
     pub details: Option<Details>,
-    /// Why the replica is down.
+    /// Why the replica is down, if `role` is `crashed`.
     pub crash: Option<Crash>,
 }
 
+impl Replica {
+    /// Adds what the replica knows of its Raft group.
+    pub(crate) fn in_group<M: Machine>(self, shell: &GroupShell<M>) -> Self {
+        let (core, status) = (shell.core(), shell.status());
+        Self {
+            voters: core.members().to_vec(),
+            learners: core.learners().to_vec(),
+            may_have_lost_log: core.may_have_lost_log(),
+            is_salvaged: status.is_salvaged,
+            is_repairing: status.is_repairing,
+            is_pair: core.is_pair(),
+            recovery_epoch: core.recovery_epoch(),
+            term: Some(status.term),
+            last_index: Some(status.last_index),
+            commit: Some(status.commit),
+            applied: Some(status.applied),
+            snapshot_index: Some(status.snapshot_index),
+            raft: Some(status),
+            ..self
+        }
+    }
+
+    /// The replica whose counts are closest to the truth while a queue has no leader, if any knows the queue's contents.
+    pub fn best_informed(replicas: &[Self]) -> Option<&Self> {
+        let informed = replicas.iter().filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
+        informed.max_by_key(|replica| replica.applied)
+    }
+
+    /// Whether a forced recovery could go on with this replica.
+    pub fn may_survive(&self) -> bool {
+        (!self.may_have_lost_log || self.is_salvaged) && self.last_index.is_some()
+    }
+}
+
 /// Why a replica has crashed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Crash {
     /// The panic's message and source location.
     pub reason: String,
@@ -58,8 +111,17 @@ pub struct Crash {
     pub entry: Option<u64>,
 }
 
+impl fmt::Display for Crash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.entry {
+            Some(entry) => write!(f, "log entry {entry}: {}", self.reason),
+            None => f.write_str(&self.reason),
+        }
+    }
+}
+
 /// Statistics that require a scan of the queue's messages.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Details {
     /// The timestamp property of the oldest message, in seconds.
     pub head_timestamp: Option<u64>,
@@ -72,28 +134,21 @@ pub struct Details {
 }
 
 /// A consumer as operators see it.
-#[derive(Clone, Debug)]
-pub struct ConsumerDescription {
-    /// The consumer's session.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Consumer {
     pub session: SessionId,
-    /// The command that started the consumer.
-    pub attach: queue::Attach,
-    /// Unsettled deliveries.
+    pub channel: u32,
+    pub tag: String,
+    pub no_ack: bool,
+    pub exclusive: bool,
+    pub prefetch: u32,
+    /// The consumer is an AMQP 1.0 link that cannot get a message now.
+    pub lacks_link_credit: bool,
+    /// Whether another one is the single active consumer.
+    pub waits: bool,
+    /// Deliveries that the consumer has not settled.
     pub unsettled: u64,
-    /// Whether the consumer could get a message now.
-    pub has_credit: bool,
-    /// Whether the consumer gets deliveries. False while another one is the single active consumer.
-    pub is_active: bool,
-}
-
-impl From<ConsumerRow<'_>> for ConsumerDescription {
-    fn from(row: ConsumerRow<'_>) -> Self {
-        Self {
-            session: row.session,
-            attach: row.attach.clone(),
-            unsettled: row.unsettled,
-            has_credit: row.has_credit,
-            is_active: row.is_active,
-        }
-    }
+    /// The encoded table: a decoded one takes far more memory.
+    pub arguments: Vec<u8>,
 }

@@ -14,7 +14,7 @@ use warren_core::metadata::Queue;
 use warren_core::queue::machine::{BrowseFrom, BrowsedPart};
 use warren_proto::queue;
 
-use super::Description;
+use super::Replica;
 use crate::mailbox::{Mailbox, Refused};
 
 /// The byte limit for a mailbox. It applies to batches and to Raft messages separately.
@@ -88,7 +88,7 @@ pub enum Inbound {
         /// Whether to include [`Details`](super::Details).
         in_detail: bool,
         /// Receives the description.
-        answer: oneshot::Sender<Description>,
+        answer: oneshot::Sender<Replica>,
     },
     /// Show messages to an operator. Only the leader answers.
     Browse {

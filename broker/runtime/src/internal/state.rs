@@ -12,7 +12,6 @@ use crate::session::{
     Answer, Buffered, Confirm, Event, Ledger, NackCause, Name, Progress, Protocol, PublishOutcome, Reason, Refusal,
     Session, Tags,
 };
-use crate::statistics::{ChannelGauges, ChannelReport, SessionQuota};
 use bytes::Bytes;
 use warren_core::amqp10::message::Incoming;
 use warren_core::message::{Invalid, MessageAttributes};
@@ -155,9 +154,10 @@ impl Protocol for State {
         Details::default()
     }
 
-    fn report(&mut self, quota: &mut SessionQuota) -> Vec<ChannelReport> {
-        let ledger = self.ledger.iter_mut();
-        ledger.map(|ledger| ledger.report(quota, ChannelGauges::default())).collect()
+    fn report(&mut self) {
+        if let Some(ledger) = &mut self.ledger {
+            ledger.report(&mut self.session, ledger.gauges(0));
+        }
     }
 }
 
@@ -481,7 +481,7 @@ mod tests {
             assert!(state.session.is_over());
             assert!(matches!(&state.session.take_effects()[..], [Effect::EndSession(groups)] if *groups == [GROUP]));
             let report = state.take_report().expect("the last report is always due");
-            assert_eq!((report.channels_opened, report.channels_closed), (1, 1));
+            assert_eq!((report.churn.channel_created, report.churn.channel_closed), (1, 1));
         }
     }
 

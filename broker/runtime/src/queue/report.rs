@@ -1,30 +1,13 @@
-//! The statistics that a queue's leader reports to its node.
+//! The statistics that a queue's leader reports to its node, and the description of its state machine.
 
 use std::task::Poll;
 
 use bytes::Bytes;
-use warren_cluster::group::Status;
 use warren_core::message::timestamp;
-use warren_core::queue::machine::{LogRef, QueueMachine};
+use warren_core::queue::machine::{LogRef, QueueMachine, Stats};
 
+use crate::directory::{Consumer, Replica};
 use crate::statistics::{DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport};
-
-/// The queue statistics that come from the replica and not from its state machine.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ReplicaStats {
-    /// Deliveries to consumers of a stream since this replica started.
-    pub(crate) stream_deliveries: u64,
-    /// Memory of the replica without the state machine, in bytes.
-    pub(crate) memory: u64,
-    pub(crate) utilisation: f64,
-    /// Messages read from disk since this replica started.
-    pub(crate) disk_reads: u64,
-    pub(crate) head_timestamp: Option<u64>,
-    pub(crate) unapplied_bytes: u64,
-    pub(crate) replica_lag: u64,
-    /// The status of the Raft group; `None` for a transient queue.
-    pub(crate) raft: Option<Status>,
-}
 
 /// Caches the `timestamp` property of a queue's head message between reports.
 #[derive(Debug, Default)]
@@ -56,17 +39,61 @@ impl HeadTimestamp {
     }
 }
 
-pub fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueReport {
+/// The part of a replica's description that comes from its state machine.
+pub(super) fn describe(machine: &QueueMachine, utilisation: f64) -> Replica {
+    let stats = machine.stats();
+    let consumers = machine.consumers().map(|row| Consumer {
+        session: row.session,
+        channel: row.attach.channel,
+        tag: row.attach.tag.clone(),
+        no_ack: row.attach.no_ack,
+        exclusive: row.attach.exclusive,
+        prefetch: row.attach.prefetch,
+        lacks_link_credit: row.attach.upto.is_some() && !row.has_credit,
+        waits: !row.is_active,
+        unsettled: row.unsettled,
+        arguments: row.attach.arguments.to_vec(),
+    });
+    let (lengths, gauges) = contents(&stats);
+    Replica {
+        lengths,
+        gauges,
+        offsets: stats.offsets,
+        published: stats.totals.published,
+        migrated: stats.totals.migrated,
+        utilisation: if stats.consumers > 0 { utilisation } else { 0.0 },
+        consumers: consumers.collect(),
+        ..Replica::default()
+    }
+}
+
+fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
+    let messages = stats.ready + stats.unacked + stats.delayed + stats.dead_letters;
+    let gauges = QueueGauges {
+        queues: 1,
+        consumers: stats.consumers,
+        message_bytes_ready: stats.ready_bytes,
+        message_bytes_unacknowledged: stats.unacked_bytes,
+        messages_delayed: stats.delayed,
+        messages_dlx: stats.dead_letters,
+        ..QueueGauges::default()
+    };
+    (Lengths { messages, messages_ready: stats.ready, messages_unacknowledged: stats.unacked }, gauges)
+}
+
+/// Completes what a replica knows by itself with the statistics of its state machine. Of the message counters and
+/// gauges, `replica` has the deliveries to consumers of a stream, and its memory without the state machine.
+pub fn report(machine: &QueueMachine, replica: QueueReport) -> QueueReport {
     let stats = machine.stats();
     let (initial, local) = machine.local_totals();
     let totals = &stats.totals;
     let deliver_no_ack = local.delivered_no_ack;
     let delivered = totals.delivered - initial.delivered;
-    let deliver = delivered - deliver_no_ack + replica.stream_deliveries;
+    let deliver = delivered - deliver_no_ack + replica.messages.deliver;
     let got = totals.got - initial.got;
     let is_transient = replica.raft.is_none();
     let in_memory = |value: u64| if is_transient { value } else { 0 };
-    let messages = stats.ready + stats.unacked + stats.delayed + stats.dead_letters;
+    let (lengths, gauges) = contents(&stats);
     let publish = totals.published - initial.published;
     QueueReport {
         messages: Messages {
@@ -81,17 +108,12 @@ pub fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueReport {
             ack: totals.acked - initial.acked - local.acked_no_ack,
             ..Messages::default()
         },
-        lengths: Lengths { messages, messages_ready: stats.ready, messages_unacknowledged: stats.unacked },
+        lengths,
         gauges: QueueGauges {
-            queues: 1,
-            consumers: stats.consumers,
-            message_bytes_ready: stats.ready_bytes,
-            message_bytes_unacknowledged: stats.unacked_bytes,
-            messages_ram: in_memory(messages),
-            message_bytes_ram: in_memory(stats.ready_bytes + stats.unacked_bytes),
-            memory: machine.memory() as u64 + replica.memory,
-            messages_delayed: stats.delayed,
-            messages_dlx: stats.dead_letters,
+            messages_ram: in_memory(lengths.messages),
+            message_bytes_ram: in_memory(gauges.message_bytes()),
+            memory: machine.memory() as u64 + replica.gauges.memory,
+            ..gauges
         },
         dead_lettered: DeadLettered {
             expired: totals.expired - initial.expired,
@@ -100,12 +122,9 @@ pub fn report(machine: &QueueMachine, replica: ReplicaStats) -> QueueReport {
             delivery_limit: totals.over_delivery_limit - initial.over_delivery_limit,
             confirmed: totals.dead_letters_removed - initial.dead_letters_removed,
         },
-        disk: Disk { reads: replica.disk_reads, writes: if is_transient { 0 } else { publish } },
+        disk: Disk { reads: replica.disk.reads, writes: if is_transient { 0 } else { publish } },
         utilisation: if stats.consumers > 0 { replica.utilisation } else { 0.0 },
-        head_timestamp: replica.head_timestamp,
-        unapplied_bytes: replica.unapplied_bytes,
-        replica_lag: replica.replica_lag,
-        raft: replica.raft,
+        ..replica
     }
 }
 

@@ -25,7 +25,7 @@ use warren_core::metadata::Queue;
 use super::Deadline;
 use super::replica::QueueReplica;
 use crate::contain::{Panic, contain};
-use crate::directory::{Crash, Description, Directory, Inbound, SessionEvent};
+use crate::directory::{Crash, Directory, Inbound, Replica, SessionEvent};
 use crate::mailbox::MailboxRef;
 use crate::metadata::client::MetadataClient;
 use crate::metrics::METRICS;
@@ -304,12 +304,12 @@ impl SupervisedReplica {
             }
             Inbound::Resync(request) if stays_down => directory.announce_crash(group, false, Some(request.node)),
             Inbound::Describe { answer, .. } => {
-                let description = Description {
+                let description = Replica {
                     group,
                     node: io.node,
-                    role: "crashed",
+                    role: "crashed".to_owned(),
                     crash: self.crashes.last().map(|(_, crash)| crash.clone()),
-                    ..Description::default()
+                    ..Replica::default()
                 };
                 drop(answer.send(description));
             }

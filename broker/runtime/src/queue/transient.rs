@@ -26,15 +26,15 @@ use super::dead_letters::{DeadLetterPublisher, MessageSource};
 use super::demand::DemandWatchers;
 use super::outbox::Outbox;
 use super::readers::StreamLog;
-use super::report::{HeadTimestamp, ReplicaStats, report};
+use super::report::{HeadTimestamp, describe, report};
 use super::schedule::Deadline;
 use super::tail::Tail;
 use super::utilisation::Utilisation;
 use crate::contain::Panic;
-use crate::directory::{Description, Details, Directory, Inbound, SessionEvent};
+use crate::directory::{Details, Directory, Inbound, Replica, SessionEvent};
 use crate::mailbox::MailboxRef;
 use crate::metadata::client::MetadataClient;
-use crate::statistics::Reporter;
+use crate::statistics::{QueueReport, Reporter};
 
 pub mod actor;
 mod deferred;
@@ -284,13 +284,13 @@ impl TransientQueue {
         }
         self.reporter.note(&self.queue, now_ms, || {
             let head = self.machine.approximate_head();
-            let replica = ReplicaStats {
-                stream_deliveries: self.outbox.stream_deliveries(),
-                memory: size_of::<Self>() as u64 + self.entries.memory() as u64,
+            let mut replica = QueueReport {
                 utilisation: self.utilisation.share(now_ms),
                 head_timestamp: self.head_timestamp.refresh(head, |at| self.entries.try_payload(at)),
-                ..ReplicaStats::default()
+                ..QueueReport::default()
             };
+            replica.messages.deliver = self.outbox.stream_deliveries();
+            replica.gauges.memory = size_of::<Self>() as u64 + self.entries.memory() as u64;
             report(&self.machine, replica)
         });
         // A basic.get without acknowledgement removes its message before that is fetched.
@@ -337,18 +337,13 @@ impl TransientQueue {
         }
     }
 
-    fn describe(&self, in_detail: bool, now_ms: u64) -> Description {
-        Description {
+    fn describe(&self, in_detail: bool, now_ms: u64) -> Replica {
+        Replica {
             group: self.group(),
             node: self.directory.node(),
-            role: "leader",
-            leader: Some(self.directory.node()),
-            raft: None,
-            stats: self.machine.stats(),
-            consumers: self.machine.consumers().map(Into::into).collect(),
-            utilisation: self.utilisation.share(now_ms),
+            role: "leader".to_owned(),
             details: in_detail.then(|| self.details(now_ms)),
-            ..Description::default()
+            ..describe(&self.machine, self.utilisation.share(now_ms))
         }
     }
 }

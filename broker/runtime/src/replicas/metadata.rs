@@ -698,20 +698,12 @@ impl MetadataReplica {
                 }
             }
             Inbound::Describe { answer, .. } => {
-                let status = self.shell.status();
-                let description = crate::directory::Description {
+                let description = crate::directory::Replica {
                     group: GROUP,
                     node: self.setup.directory.node(),
-                    role: if self.role == Role::Leader { "leader" } else { "follower" },
-                    leader: status.leader,
-                    raft: Some(status),
-                    voters: self.shell.core().members().to_vec(),
-                    learners: self.shell.core().learners().to_vec(),
-                    may_have_lost_log: self.shell.core().may_have_lost_log(),
-                    is_pair: self.shell.core().is_pair(),
+                    role: if self.role == Role::Leader { "leader" } else { "follower" }.to_owned(),
                     foreign_nodes: self.foreign_nodes(),
-                    recovery_epoch: self.shell.core().recovery_epoch(),
-                    ..crate::directory::Description::default()
+                    ..crate::directory::Replica::default().in_group(&self.shell)
                 };
                 let _ = answer.send(description);
             }

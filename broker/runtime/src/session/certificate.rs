@@ -15,7 +15,7 @@ use x509_cert::time::Time;
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 
 /// The contents of a certificate.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Certificate {
     /// The distinguished name as RFC 4514 writes it: `CN=orders,O=Example`.
     pub subject: String,
@@ -28,6 +28,7 @@ pub struct Certificate {
     /// The common name. Several are joined with commas; empty: none.
     pub common_name: String,
     /// The subject alternative names of supported types, in their original order.
+    #[serde(skip)]
     pub alternative_names: Vec<(SanType, String)>,
 }
 

@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use warren_core::model::Table;
 use warren_core::name::{QueueName, UserName, VhostName};
 use warren_proto::record::SessionId;
 
 use super::hold::Hold;
 use super::{Certificate, Name, Session};
-use crate::statistics::{ChannelReport, SessionQuota, SessionReport};
+use crate::statistics::{ClientGauges, Messages, Reading, SessionReport, Traffic};
 
 /// What only the protocol knows of a connection.
 #[derive(Debug, Default)]
@@ -21,16 +22,8 @@ pub struct Details {
     pub channels: Vec<ChannelInfo>,
 }
 
-/// A connection and its channels.
-#[derive(Clone, Debug)]
-pub struct Description {
-    pub connection: ConnectionInfo,
-    /// Its channels, ordered by number.
-    pub channels: Vec<ChannelInfo>,
-}
-
-/// A row of `list_connections`. The fields have RabbitMQ's column names where there is one.
-#[derive(Clone, Debug)]
+/// A connection as its session describes it to all listings.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ConnectionInfo {
     /// Identifies the connection in the cluster.
     pub session: SessionId,
@@ -46,15 +39,22 @@ pub struct ConnectionInfo {
     pub peer: SocketAddr,
     /// This node's address.
     pub local: SocketAddr,
-    /// `starting`, `tuning`, `opening`, `running`, `blocked`, `closing` or `closed`.
-    pub state: &'static str,
+    /// `starting`, `tuning`, `opening`, `running`, `flow`, `blocked`, `closing` or `closed`.
+    pub state: String,
+    /// Why the socket is not being read; empty if it is.
+    pub flow_reason: String,
     /// Number of open channels.
-    pub channels: u32,
-    pub protocol: &'static Name,
+    pub channel_count: u64,
+    /// Its channels, ordered by number. Between nodes, they are left out unless they are asked for.
+    pub channels: Vec<ChannelInfo>,
+    /// The parts of the protocol's [`Name`].
+    pub protocol_label: String,
+    pub protocol_title: String,
+    pub protocol_version: String,
     /// Empty unless the client speaks AMQP 1.0.
     pub container_id: String,
     /// The SASL mechanism that was used.
-    pub auth_mechanism: &'static str,
+    pub auth_mechanism: String,
     /// The result of the TLS handshake; `None` without TLS.
     pub tls: Option<TlsInfo>,
     /// Heartbeat interval in seconds; 0: no heartbeats.
@@ -64,15 +64,10 @@ pub struct ConnectionInfo {
     /// The negotiated maximum number of channels.
     pub channel_max: u16,
     /// The client-properties of connection.start-ok.
+    #[serde(with = "warren_core::metadata::serde_table")]
     pub client_properties: Table,
-    /// Number of bytes received.
-    pub recv_oct: u64,
-    /// Number of frames received.
-    pub recv_cnt: u64,
-    /// Number of bytes sent.
-    pub send_oct: u64,
-    /// Number of writes to the socket.
-    pub send_cnt: u64,
+    /// The node's statistics add the history.
+    pub traffic: Reading<Traffic>,
     /// Number of bytes that wait to be written.
     pub send_pend: u64,
     /// Number of bytes sent to queues that have not applied them yet.
@@ -81,34 +76,25 @@ pub struct ConnectionInfo {
     pub unapplied_commands: u64,
     /// Memory that the node holds for the client, in bytes.
     pub memory: u64,
-    /// Why the socket is not being read; `None` if it is.
-    pub hold: Option<Hold>,
     /// When the client connected, in milliseconds since 1970.
     pub connected_at_ms: u64,
 }
 
-/// A row of `list_channels`. The fields have RabbitMQ's column names where there is one.
-#[derive(Clone, Debug)]
+/// A channel as its protocol describes it to all listings.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ChannelInfo {
     /// The channel's number on its connection.
     pub number: u16,
-    /// Number of consumers.
-    pub consumer_count: u32,
-    /// Number of delivered messages that the client has not settled.
-    pub messages_unacknowledged: u64,
-    /// Number of publishes that were not confirmed yet.
-    pub messages_unconfirmed: u64,
+    pub gauges: ClientGauges,
     /// Whether the channel is in confirm mode.
     pub confirm: bool,
-    /// Number of messages and of settlements in the open transaction. `None`: not in transaction mode.
-    pub transaction: Option<(u64, u64)>,
-    /// Prefetch limit for each consumer that starts from now on; 0: none.
-    pub prefetch_count: u16,
-    /// Prefetch limit of all consumers together; 0: none.
-    pub global_prefetch_count: u16,
-    /// Number of received frames that are held until an earlier method is answered.
-    pub held_frames: u64,
+    pub transactional: bool,
+    /// The node's statistics add this field and the next one.
+    pub messages: Reading<Messages>,
+    /// When the channel became idle, in milliseconds since 1970.
+    pub idle_since_ms: Option<u64>,
     /// Set if the channel is an AMQP 1.0 session.
+    #[serde(skip)]
     pub amqp10: Option<Box<SessionInfo>>,
 }
 
@@ -148,7 +134,7 @@ pub struct LinkInfo {
 }
 
 /// The result of the TLS handshake.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TlsInfo {
     /// The negotiated TLS version, for example `tlsv1.3`.
     pub protocol: String,
@@ -163,10 +149,15 @@ pub struct TlsInfo {
 }
 
 impl Session {
-    pub(super) fn describe(&self, protocol: &'static Name, mut details: Details) -> Description {
+    pub(super) fn describe(&self, protocol: &'static Name, mut details: Details) -> ConnectionInfo {
         details.channels.sort_unstable_by_key(|channel| channel.number);
-        let (traffic, memory) = (self.io.traffic, &self.memory);
-        let connection = ConnectionInfo {
+        let (hold, memory) = (self.io.holding.get(), &self.memory);
+        let state = match self.phase.name() {
+            _ if self.is_blocked() => "blocked",
+            "running" if hold.is_some() => "flow",
+            phase => phase,
+        };
+        ConnectionInfo {
             session: self.id,
             name: self.endpoints.to_string(),
             node: self.limits.node_name.clone(),
@@ -174,42 +165,37 @@ impl Session {
             vhost: self.vhost.clone(),
             peer: self.endpoints.peer,
             local: self.endpoints.local,
-            state: if self.is_blocked() { "blocked" } else { self.phase.name() },
-            channels: details.channels.len() as u32,
-            protocol,
+            state: state.to_owned(),
+            flow_reason: hold.map_or("", Hold::name).to_owned(),
+            channel_count: details.channels.len() as u64,
+            channels: details.channels,
+            protocol_label: protocol.label.to_owned(),
+            protocol_title: protocol.title.to_owned(),
+            protocol_version: protocol.version.to_owned(),
             container_id: details.container_id,
-            auth_mechanism: self.login.mechanism,
+            auth_mechanism: self.login.mechanism.to_owned(),
             tls: self.login.tls.clone(),
             timeout_s: (self.io.heartbeat_ms / 1_000) as u16,
             frame_max: details.frame_max,
             channel_max: details.channel_max,
             client_properties: self.login.client_properties.unpack(),
-            recv_oct: traffic.recv_oct,
-            recv_cnt: traffic.recv_cnt,
-            send_oct: traffic.send_oct,
-            send_cnt: traffic.send_cnt,
+            traffic: Reading::of(self.io.traffic),
             send_pend: self.io.output.len() as u64,
             unapplied_bytes: self.queues.unapplied_bytes() as u64,
             unapplied_commands: self.queues.unapplied_commands(),
             memory: (memory.buffers.bytes() + memory.unread.bytes() + memory.declared.bytes()) as u64,
-            hold: self.io.holding.get(),
             connected_at_ms: self.endpoints.connected_at_ms,
-        };
-        let channels = details.channels;
-        Description { connection, channels }
+        }
     }
 
-    /// If a report is due, returns the quota for the reports of the channels.
-    pub(super) fn start_report(&mut self) -> Option<SessionQuota> {
+    pub(super) fn is_report_due(&mut self) -> bool {
         let is_due = self.tally.pace.is_due(self.now_ms) || self.is_over();
         // Without a socket, the traffic does not show whether anything has happened.
-        let may_have_changed =
-            self.login.is_internal || self.tally.has_changed(self.io.traffic, self.io.output.len() as u64);
-        (is_due && may_have_changed).then(|| self.tally.take_quota())
+        is_due && (self.login.is_internal || self.tally.has_changed(self.io.traffic, self.io.output.len() as u64))
     }
 
-    pub(super) fn finish_report(&mut self, protocol: &'static str, channels: Vec<ChannelReport>) -> SessionReport {
-        let who = (protocol, &self.user, &self.vhost);
-        self.tally.take_report(who, self.io.traffic, self.io.output.len() as u64, channels)
+    pub(super) fn take_report(&mut self) -> SessionReport {
+        let report = self.tally.take_report(self.io.traffic, self.io.output.len() as u64);
+        SessionReport { user: self.user.clone(), vhost: self.vhost.clone(), ..report }
     }
 }

@@ -45,7 +45,7 @@ impl Host {
     /// Registers a session, whose events go to `mailbox`. [`Host::close`] must follow.
     pub fn open(shared: Arc<Shared>, mailbox: impl Mailbox<SessionEvent> + 'static, endpoints: Endpoints) -> Self {
         let id = shared.directory.open_session(mailbox);
-        shared.directory.statistics().connection_opened(id, endpoints.to_string());
+        shared.directory.statistics().connection_opened(id, endpoints.peer.ip());
         Self {
             leaders: Leaders::new(Arc::clone(&shared.directory), shared.metadata.view().clone(), id),
             shared,

@@ -16,7 +16,7 @@ use super::content::Content;
 use super::publish::{Message, Sent, Targets};
 use super::unacked::{Unacked, UnackedMessage};
 use super::{Answer, Consumer, Event, Got, NackCause, Reason, Refusal, Session};
-use crate::statistics::{ChannelGauges, ChannelReport, ChannelTally, RoutingOutcome, SessionQuota};
+use crate::statistics::{ChannelTally, ClientGauges, RoutingOutcome};
 
 mod links;
 
@@ -195,7 +195,10 @@ impl Ledger {
             return false;
         };
         write(&mut session.io.output, consumer, self.next_tag(), &content);
-        self.tally.deliver(&mut session.tally, group, kind, no_ack, delivery.redelivered);
+        let counted = self.tally.queue(&mut session.tally, group, kind);
+        counted.deliver += u64::from(!no_ack);
+        counted.deliver_no_ack += u64::from(no_ack);
+        counted.redeliver += u64::from(delivery.redelivered);
         self.record(session, delivery, group, kind, no_ack);
         session.track_delivery(Receipt {
             consumer: delivery.consumer,
@@ -216,14 +219,17 @@ impl Ledger {
             return None;
         };
         let tag = self.next_tag();
-        self.tally.got(&mut session.tally, group, kind, no_ack, delivery.redelivered);
+        let counted = self.tally.queue(&mut session.tally, group, kind);
+        counted.get += u64::from(!no_ack);
+        counted.get_no_ack += u64::from(no_ack);
+        counted.redeliver += u64::from(delivery.redelivered);
         self.record(session, delivery, group, kind, no_ack);
         Some((tag, content))
     }
 
     /// Counts a get that found its queue empty, for the statistics.
     pub fn got_nothing(&mut self, session: &mut Session, group: u64, kind: Kind) {
-        self.tally.count_get_empty(&mut session.tally, group, kind);
+        self.tally.queue(&mut session.tally, group, kind).get_empty += 1;
     }
 
     /// Keeps a delivery under the last delivery tag until it is settled, and copies it to the firehose.
@@ -341,22 +347,21 @@ impl Ledger {
         self.confirms.as_ref().map_or(0, Confirms::unfinished_len) as u64
     }
 
-    /// Builds the channel's report for the node's statistics. The caller supplies the `gauges` that the ledger does not
-    /// track.
-    pub fn report(&mut self, quota: &mut SessionQuota, gauges: ChannelGauges) -> ChannelReport {
-        let tally = *self.tally.tally();
-        ChannelReport {
-            number: self.channel.number,
-            opening: self.channel.opening,
-            tally,
-            items: self.tally.take_items(quota),
-            gauges: ChannelGauges {
-                messages_unacknowledged: self.unsettled(),
-                messages_unconfirmed: self.unconfirmed(),
-                publishers: u64::from(tally.published.received > 0),
-                ..gauges
-            },
+    /// The gauges of a channel with so many consumers, as far as its ledger tracks them.
+    pub fn gauges(&self, consumers: usize) -> ClientGauges {
+        ClientGauges {
+            channels: 1,
+            consumers: consumers as u64,
+            publishers: self.tally.has_published.into(),
+            messages_unacknowledged: self.unsettled(),
+            messages_unconfirmed: self.unconfirmed(),
+            ..ClientGauges::default()
         }
+    }
+
+    /// Adds the channel to the session's report for the node's statistics.
+    pub fn report(&mut self, session: &mut Session, gauges: ClientGauges) {
+        self.tally.report(&mut session.tally, self.channel, gauges);
     }
 }
 
@@ -364,7 +369,7 @@ impl Session {
     /// Forgets a channel, after [`Ledger::close`] or [`Event::Ended`].
     pub fn drop_channel(&mut self, ledger: Ledger) {
         self.unsettled_bytes -= ledger.counted_bytes;
-        self.tally.end_channel(&ledger.tally);
+        self.tally.end_channel(ledger.tally);
         self.set_channels(self.channels - 1);
     }
 
@@ -404,7 +409,7 @@ fn settle(tally: &mut ChannelTally, session: &mut Session, outcome: Settlement, 
         return false;
     }
     if outcome == Settlement::Ack {
-        tally.ack(&mut session.tally, message.group, message.kind);
+        tally.queue(&mut session.tally, message.group, message.kind).ack += 1;
     }
     session.settle(outcome, message.group, message.seq, message.consumer)
 }

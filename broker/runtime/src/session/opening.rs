@@ -164,7 +164,7 @@ impl Session {
         if !may_connect_from(&user.name, self.endpoints.peer.ip(), &self.limits.loopback_users) {
             return self.refuse_login(mechanism, &format!("user '{name}' can only connect via localhost"));
         }
-        self.tally.logins.1 += 1;
+        self.tally.report.logins.succeeded += 1;
         (self.login.mechanism, self.login.password_epoch) = (mechanism.name(), user.password_epoch);
         self.user = user.name.clone();
         self.phase = Phase::Tuning;
@@ -172,7 +172,7 @@ impl Session {
     }
 
     fn refuse_login(&mut self, mechanism: Mechanism, reason: &str) {
-        self.tally.logins.0 += 1;
+        self.tally.report.logins.failed += 1;
         tracing::warn!(peer = %self.endpoints.peer, %reason, "a login was refused");
         self.refuse();
         let text = format!(
@@ -280,7 +280,7 @@ impl Session {
         self.openings = self.openings.wrapping_add(1);
         let opening = self.openings;
         let channel = ChannelId { number, opening };
-        self.tally.channels_opened += 1;
+        self.tally.report.churn.channel_created += 1;
         self.set_channels(self.channels + 1);
         if self.channels_max().is_none() {
             return Ok((Ledger::new(channel), Progress::Done(Answer::Changed)));

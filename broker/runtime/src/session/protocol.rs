@@ -8,11 +8,11 @@
 
 use bytes::BytesMut;
 
-use super::describe::{Description, Details};
+use super::describe::{ConnectionInfo, Details};
 use super::events::Event;
 use super::memory::Buffered;
 use super::{BatchSender, Session};
-use crate::statistics::{ChannelReport, SessionQuota, SessionReport};
+use crate::statistics::SessionReport;
 
 /// What operators call a protocol.
 #[derive(Debug, PartialEq, Eq)]
@@ -54,8 +54,8 @@ pub trait Protocol: std::any::Any {
     /// What it adds to the connection's listing.
     fn details(&self) -> Details;
 
-    /// The [`Ledger::report`](super::Ledger::report) of each channel.
-    fn report(&mut self, quota: &mut SessionQuota) -> Vec<ChannelReport>;
+    /// Calls [`Ledger::report`](super::Ledger::report) for each channel.
+    fn report(&mut self);
 }
 
 /// A protocol that a port serves.
@@ -143,13 +143,14 @@ pub trait Drive: Protocol {
 
     /// The counters since the last report. `None` if a report is not due yet or nothing has changed.
     fn take_report(&mut self) -> Option<SessionReport> {
-        let mut quota = self.session_mut().start_report()?;
-        let (label, channels) = (self.name().label, self.report(&mut quota));
-        Some(self.session_mut().finish_report(label, channels))
+        self.session_mut().is_report_due().then(|| {
+            self.report();
+            SessionReport { protocol: self.name().label, ..self.session_mut().take_report() }
+        })
     }
 
     /// The state of the connection and its channels, for listings.
-    fn describe(&self) -> Description {
+    fn describe(&self) -> ConnectionInfo {
         self.session().describe(self.name(), self.details())
     }
 }

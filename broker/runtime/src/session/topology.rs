@@ -240,7 +240,7 @@ impl Session {
         new: &NewQueue<'_>,
         is_counted: bool,
     ) -> Result<Progress, Refusal> {
-        self.tally.queues_declared += 1;
+        self.tally.report.churn.queue_declared += 1;
         check_arguments(new.arguments)?;
         let name = if new.name.is_empty() {
             check_server_named(new.arguments)?;
@@ -255,7 +255,7 @@ impl Session {
 
     /// Declares an exclusive queue with a generated name, for [`Session::delete_temporary`].
     pub fn declare_temporary(&mut self, channel: ChannelId) -> Result<Progress, Refusal> {
-        self.tally.queues_declared += 1;
+        self.tally.report.churn.queue_declared += 1;
         let name = QueueName::from(self.random_name(TEMPORARY_PREFIX));
         let new = NewQueue { name: "", durable: false, exclusive: true, auto_delete: false, arguments: &Table::new() };
         self.declare_as(channel, name, &new, false)

@@ -1,7 +1,6 @@
 //! Groups of counters and gauges that belong together, with the names of RabbitMQ's HTTP API.
 
 use serde::{Deserialize, Serialize};
-use warren_core::metadata::Kind;
 
 /// Used to omit default values from serialized rows: most values of most queues are zero.
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -9,7 +8,7 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// A struct of named integer counters or gauges.
-pub trait Figures: Copy + Default + PartialEq {
+pub trait Figures: Copy + Default + PartialEq + From<Vec<u64>> {
     /// The names, in the order of the fields.
     const NAMES: &'static [&'static str];
     /// The field names with the suffix `_details`, under which the HTTP API reports rates.
@@ -27,13 +26,27 @@ pub trait Figures: Copy + Default + PartialEq {
     }
 }
 
+/// Between nodes, a group is a list of numbers, so a new figure belongs at the end of its group.
 macro_rules! figures {
     ($($(#[$doc:meta])* $name:ident { $($(#[$field_doc:meta])* $field:ident,)* })*) => {$(
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-        #[serde(default)]
+        #[serde(from = "Vec<u64>", into = "Vec<u64>")]
         pub struct $name {
-            $($(#[$field_doc])* #[serde(skip_serializing_if = "is_default")] pub $field: u64,)*
+            $($(#[$field_doc])* pub $field: u64,)*
+        }
+
+        impl From<$name> for Vec<u64> {
+            fn from(figures: $name) -> Self {
+                vec![$(figures.$field,)*]
+            }
+        }
+
+        impl From<Vec<u64>> for $name {
+            fn from(values: Vec<u64>) -> Self {
+                let mut values = values.into_iter();
+                Self { $($field: values.next().unwrap_or_default(),)* }
+            }
         }
 
         impl Figures for $name {
@@ -142,47 +155,29 @@ figures! {
         proc_used,
     }
 
-    /// The publish counters of channels.
-    Published {
-        /// Messages received from publishers.
-        received,
-        /// Messages received on channels in confirm mode.
-        received_confirm,
-        /// Publishes that were confirmed.
-        confirmed,
-        /// Copies routed to queues.
-        routed,
-        /// Unroutable mandatory messages, returned to the publisher.
-        returned,
-        /// Unroutable messages that were dropped.
-        dropped,
+    /// Attempts to log in.
+    Logins {
+        failed,
+        succeeded,
     }
 
-    /// The delivery counters of channels, for one queue type.
-    Delivered {
-        /// Deliveries to consumers with manual acks.
-        consume_ack,
-        /// Deliveries to consumers with automatic acks.
-        consume_no_ack,
-        /// Messages fetched with `basic.get` and manual acks.
-        get_ack,
-        get_no_ack,
-        /// `basic.get` on an empty queue.
-        get_empty,
-        /// Redeliveries.
-        redelivered,
-        /// Messages that clients acknowledged.
-        acknowledged,
-    }
-
-    /// The gauges of one channel, or their sum over several.
-    ChannelGauges {
+    /// The gauges of one channel or connection, or their sum over several.
+    ClientGauges {
+        /// 1 for a connection that has logged in.
+        connections,
+        channels,
+        /// Bytes waiting to be written to the socket.
+        send_pend,
         consumers,
+        /// Delivered messages that the client has not settled.
         messages_unacknowledged,
         messages_unconfirmed,
+        /// Messages in the open transaction.
         messages_uncommitted,
         acks_uncommitted,
+        /// Prefetch limit for each consumer that starts from now on; 0: none.
         prefetch_count,
+        /// Prefetch limit of all consumers together; 0: none.
         global_prefetch_count,
         /// 1 for a channel that has published.
         publishers,
@@ -230,63 +225,15 @@ figures! {
     }
 }
 
-impl Delivered {
-    /// The number of all deliveries and gets, with manual or automatic acks.
-    pub fn all(&self) -> u64 {
-        self.consume_ack + self.consume_no_ack + self.get_ack + self.get_no_ack
+impl QueueGauges {
+    /// Payload bytes of ready and unacknowledged messages.
+    pub fn message_bytes(&self) -> u64 {
+        self.message_bytes_ready + self.message_bytes_unacknowledged
     }
 }
 
-/// The message counters of one channel, or their sum over several.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// Publish counters.
-    pub published: Published,
-    /// Delivery counters by queue type; see [`index_of`].
-    pub delivered: [Delivered; 3],
-}
-
-/// The index of a queue type in [`Tally::delivered`].
-pub(crate) fn index_of(kind: Kind) -> usize {
-    match kind {
-        Kind::Classic => 0,
-        Kind::Quorum => 1,
-        Kind::Stream => 2,
-    }
-}
-
-impl Tally {
-    /// Updates a sum when one of its terms changes from `old` to `new`.
-    pub(crate) fn replace(&mut self, old: &Self, new: &Self) {
-        self.published.replace(&old.published, &new.published);
-        for (sum, (old, new)) in self.delivered.iter_mut().zip(old.delivered.iter().zip(&new.delivered)) {
-            sum.replace(old, new);
-        }
-    }
-
-    /// The delivery counters summed over all queue types.
-    pub fn delivered(&self) -> Delivered {
-        let mut all = Delivered::default();
-        self.delivered.iter().for_each(|delivered| all.add(delivered));
-        all
-    }
-
-    /// The counters as the HTTP API's `message_stats`.
-    pub fn messages(&self) -> Messages {
-        let delivered = self.delivered();
-        Messages {
-            publish: self.published.received,
-            confirm: self.published.confirmed,
-            return_unroutable: self.published.returned,
-            drop_unroutable: self.published.dropped,
-            deliver: delivered.consume_ack,
-            deliver_no_ack: delivered.consume_no_ack,
-            get: delivered.get_ack,
-            get_no_ack: delivered.get_no_ack,
-            get_empty: delivered.get_empty,
-            deliver_get: delivered.all(),
-            redeliver: delivered.redelivered,
-            ack: delivered.acknowledged,
-        }
+impl From<Messages> for ExchangeMessages {
+    fn from(Messages { publish, confirm, return_unroutable, drop_unroutable, .. }: Messages) -> Self {
+        Self { publish_in: publish, publish_out: 0, confirm, return_unroutable, drop_unroutable }
     }
 }

@@ -3,11 +3,10 @@
 //! Sampling is aligned to the wall clock: a tick is an interval of [`Clock::interval_ms`], counted from 1970. So
 //! samples from several nodes can be added up. A value that never changes needs no memory for its history.
 
-use serde::ser::SerializeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::figures::{Figures, is_default};
+use super::figures::Figures;
 
 /// The maximum number of samples that a request may ask for.
 const SAMPLES_MAX: u64 = 500;
@@ -52,7 +51,7 @@ impl Clock {
 }
 
 /// A group of counters or gauges with their history.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct TimeSeries<T> {
     pub(super) now: T,
     /// The values at the tick `last`.
@@ -60,12 +59,6 @@ pub(super) struct TimeSeries<T> {
     last: u64,
     /// One entry per field of `T`, or empty before the first change. A ring is allocated when its field first changes.
     rings: Vec<Option<Box<Ring>>>,
-}
-
-impl<T: Default> Default for TimeSeries<T> {
-    fn default() -> Self {
-        Self { now: T::default(), sampled: T::default(), last: 0, rings: Vec::new() }
-    }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "see `Ring`")]
@@ -144,7 +137,7 @@ impl<T: Figures> TimeSeries<T> {
         };
         let samples = ticks.into_iter().map(|tick| Sample {
             timestamp: tick * clock.interval_ms,
-            values: indexes.clone().map(|index| value(tick, index)).collect(),
+            values: indexes.clone().map(|index| value(tick, index)).collect::<Vec<_>>().into(),
         });
         Reading { now: self.now, rates, samples: samples.collect() }
     }
@@ -216,7 +209,7 @@ impl Spans {
     }
 
     /// Shortens the ranges for a list of `rows` rows, see [`Span::for_rows`].
-    pub(super) fn for_rows(self, rows: usize) -> Self {
+    pub fn for_rows(self, rows: usize) -> Self {
         let shorten = |span: Option<Span>| span.map(|span| span.for_rows(rows));
         Self {
             lengths: shorten(self.lengths),
@@ -229,31 +222,39 @@ impl Spans {
 
 /// The values at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sample {
+pub struct Sample<T> {
     /// When the sample was taken, in milliseconds since 1970.
     pub timestamp: u64,
-    /// The value of each statistic, in the order of [`Figures::NAMES`].
-    pub values: Vec<u64>,
+    pub values: T,
 }
 
 /// Current values with their rates and samples. Readings from several nodes can be added up.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(
-    default,
-    bound(serialize = "T: Default + PartialEq + Serialize", deserialize = "T: Default + Deserialize<'de>")
-)]
 pub struct Reading<T> {
-    #[serde(skip_serializing_if = "is_default")]
     pub now: T,
     /// Per-second rates over the last sample interval, in the order of [`Figures::NAMES`]. Empty if nothing changed.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rates: Vec<f64>,
     /// Past values, newest first. Empty unless samples were requested.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub samples: Vec<Sample>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub samples: Vec<Sample<T>>,
+}
+
+/// A field of a reading in the HTTP API. Only one with samples allocates, because lists have thousands of them.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Field {
+    Now(u64),
+    Rate { rate: f64 },
+    Samples(Value),
 }
 
 impl<T: Figures> Reading<T> {
+    /// Values without a history.
+    pub fn of(now: T) -> Self {
+        Self { now, ..Self::default() }
+    }
+
     /// Adds another node's reading for the same object.
     pub fn add(&mut self, other: &Self) {
         self.now.add(&other.now);
@@ -271,9 +272,7 @@ impl<T: Figures> Reading<T> {
             let Some(same) = same else {
                 return other.samples.is_empty();
             };
-            for (sum, value) in sample.values.iter_mut().zip(&same.values) {
-                *sum += value;
-            }
+            sample.values.add(&same.values);
             true
         });
     }
@@ -283,67 +282,38 @@ impl<T: Figures> Reading<T> {
         self.now == T::default() && self.rates.iter().all(|rate| *rate == 0.0)
     }
 
-    /// Writes the values in the HTTP API's format: the fields `X` and `X_details` for each.
-    pub fn write(&self, object: &mut Map<String, Value>) {
-        for (index, name) in T::NAMES.iter().enumerate() {
-            let rate = self.rates.get(index).copied().unwrap_or_default();
-            object.insert((*name).to_owned(), self.now.at(index).into());
-            object.insert(T::DETAILS[index].to_owned(), self.details(index, rate));
-        }
+    /// The values in the HTTP API's format: the fields `X` and `X_details` for each.
+    pub fn fields(&self) -> impl Iterator<Item = (&'static str, impl Serialize)> {
+        let both =
+            |index| [(T::NAMES[index], Field::Now(self.now.at(index))), (T::DETAILS[index], self.details(index))];
+        (0..T::NAMES.len()).flat_map(both)
     }
 
-    /// Serializes those fields of [`Reading::write`] that are wanted. Allocates only for samples.
-    pub fn serialize_fields<M: SerializeMap>(
-        &self,
-        map: &mut M,
-        is_wanted: impl Fn(&str) -> bool,
-    ) -> Result<(), M::Error> {
-        #[derive(Serialize)]
-        struct Rate {
-            rate: f64,
-        }
-        for (index, (name, details)) in T::NAMES.iter().zip(T::DETAILS).enumerate() {
-            if is_wanted(name) {
-                map.serialize_entry(name, &self.now.at(index))?;
-            }
-            if !is_wanted(details) {
-                continue;
-            }
-            let rate = self.rates.get(index).copied().unwrap_or_default();
-            if self.samples.is_empty() {
-                map.serialize_entry(details, &Rate { rate })?;
-            } else {
-                map.serialize_entry(details, &self.details(index, rate))?;
-            }
-        }
-        Ok(())
+    /// The [`Reading::fields`] as an object, such as `message_stats`.
+    pub fn to_json(&self) -> Map<String, Value> {
+        self.fields().map(|(name, field)| (name.to_owned(), json!(field))).collect()
+    }
+
+    /// The rate of the figure `name`, per second.
+    pub fn rate(&self, name: &str) -> f64 {
+        T::NAMES.iter().zip(&self.rates).find(|(known, _)| **known == name).map_or(0.0, |(_, rate)| *rate)
     }
 
     /// The value or rate at a JSON path: `X` or `X_details.rate`.
     pub fn figure(&self, path: &[String]) -> Option<f64> {
-        let index_of = |name: &str| T::NAMES.iter().position(|known| *known == name);
         match path {
             #[expect(clippy::cast_precision_loss, reason = "to sort by")]
-            [name] => Some(self.now.at(index_of(name)?) as f64),
-            [name, what] if what == "rate" => {
-                let index = index_of(name.strip_suffix("_details")?)?;
-                Some(self.rates.get(index).copied().unwrap_or_default())
-            }
+            [name] => Some(self.now.at(T::NAMES.iter().position(|known| known == name)?) as f64),
+            [name, what] if what == "rate" => Some(self.rate(name.strip_suffix("_details")?)),
             _ => None,
         }
     }
 
-    /// The fields of [`Reading::write`] as a separate object, such as `message_stats`.
-    pub fn to_json(&self) -> Value {
-        let mut object = Map::new();
-        self.write(&mut object);
-        Value::Object(object)
-    }
-
-    fn details(&self, index: usize, rate: f64) -> Value {
-        let value = |sample: &Sample| sample.values.get(index).copied().unwrap_or_default();
+    fn details(&self, index: usize) -> Field {
+        let rate = self.rates.get(index).copied().unwrap_or_default();
+        let value = |sample: &Sample<T>| sample.values.at(index);
         let (Some(newest), Some(oldest)) = (self.samples.first(), self.samples.last()) else {
-            return json!({ "rate": rate });
+            return Field::Rate { rate };
         };
         #[expect(clippy::cast_precision_loss, reason = "for people to look at")]
         let (average, average_rate) = {
@@ -354,12 +324,12 @@ impl<T: Figures> Reading<T> {
         };
         let samples =
             self.samples.iter().map(|sample| json!({ "sample": value(sample), "timestamp": sample.timestamp }));
-        json!({
+        Field::Samples(json!({
             "rate": rate,
             "samples": samples.collect::<Vec<_>>(),
             "avg_rate": average_rate,
             "avg": average,
-        })
+        }))
     }
 }
 
@@ -414,9 +384,9 @@ mod tests {
                 let tick = sample.timestamp / 5_000;
                 let expected = count - (last - tick);
                 assert!(
-                    sample.values[0].abs_diff(expected) <= slack,
+                    sample.values.messages.abs_diff(expected) <= slack,
                     "{age_s}: {} at {tick}, not {expected}",
-                    sample.values[0]
+                    sample.values.messages
                 );
             }
         }
@@ -431,7 +401,7 @@ mod tests {
             for sample in &reading.samples {
                 let tick = sample.timestamp / 5_000;
                 let expected = 101 - 100_000_u64.saturating_sub(tick);
-                assert_eq!(sample.values[0], expected, "after {pause}, at {tick}");
+                assert_eq!(sample.values.messages, expected, "after {pause}, at {tick}");
             }
         }
     }
@@ -442,12 +412,12 @@ mod tests {
         let mut one = grown(100..=120, 120, span);
         one.add(&grown(110..=120, 120, span));
         assert_eq!((one.now.messages, one.rates[0]), (32, 0.4));
-        let newest: Vec<u64> = one.samples.iter().take(3).map(|sample| sample.values[0]).collect();
+        let newest: Vec<u64> = one.samples.iter().take(3).map(|sample| sample.values.messages).collect();
         assert_eq!(newest, [32, 30, 28]);
         // Add the reading of a node that lags by one tick.
         one.add(&grown(110..=119, 119, span));
         assert_eq!(one.samples[0].timestamp, 119 * 5_000);
-        assert_eq!(one.samples[0].values[0], 40);
+        assert_eq!(one.samples[0].values.messages, 40);
     }
 
     #[test]

@@ -8,10 +8,10 @@ use warren_cluster::group::Status;
 use warren_core::metadata::{Catalog, Queue};
 use warren_core::name::VhostName;
 
-use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges, index_of};
+use super::Statistics;
+use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges};
 use super::history::TimeSeries;
 use super::session::Pace;
-use super::{Statistics, clients::Clients};
 
 /// The statistics that a queue's leader reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -96,7 +96,7 @@ impl Queues {
         self.disk.replace(&state.last.disk, &report.disk);
         let vhost = self.vhosts.entry(queue.vhost.clone()).or_default();
         vhost.now.replace(&state.last.lengths, &report.lengths);
-        self.dead_lettered[index_of(queue.kind)][strategy(queue)]
+        self.dead_lettered[queue.kind as usize][strategy(queue)]
             .replace(&state.last.dead_lettered, &report.dead_lettered);
         state.queue = queue.clone();
         state.messages.now = report.messages;
@@ -168,20 +168,14 @@ impl Reporter {
 
     /// Counts the creation of a queue. Called by its first leader.
     pub(crate) fn created(&self, queue: &Queue) {
-        self.count(queue, |clients| clients.all.churn.now.queue_created += 1);
+        self.statistics.clients().all.churn.now.queue_created += u64::from(!queue.is_hidden());
     }
 
     /// Counts the deletion of a queue if this replica is its leader, and removes its statistics.
     pub(crate) fn deleted(&mut self, queue: &Queue) {
         if self.last.is_some() {
-            self.count(queue, |clients| clients.all.churn.now.queue_deleted += 1);
+            self.statistics.clients().all.churn.now.queue_deleted += 1;
         }
         self.step_down(queue.group);
-    }
-
-    fn count(&self, queue: &Queue, count: impl FnOnce(&mut Clients)) {
-        if !queue.is_hidden() {
-            count(&mut self.statistics.clients());
-        }
     }
 }

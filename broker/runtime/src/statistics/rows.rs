@@ -1,104 +1,76 @@
-//! The statistics queries that the HTTP API sends to each node, and the rows of the replies.
+//! Reads this node's statistics: with rates and samples for the HTTP API, and as raw counters for Prometheus.
 //!
 //! Vhosts, exchanges and totals have a row on each node, which are to be added up with [`Reading::add`]. A queue has a
 //! row on the node that leads it, a connection on the one that serves it.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use warren_cluster::GroupId;
+use warren_core::metadata::Queue;
+use warren_core::name::{ExchangeName, VhostName};
 
-use super::figures::{
-    Churn, ExchangeMessages, Figures as _, Host, Lengths, Messages, QueueGauges, Traffic, is_default,
-};
-use super::history::{Reading, Spans};
-use super::{Statistics, TimeSeries};
+use super::figures::*;
+use super::queues::QueueState;
+use super::{Item, Items, LoginSource, QueueReport, Reading, Spans, Statistics};
 
 /// How many queues are read per lock acquisition.
-pub(super) const QUEUES_PER_LOCK: usize = 256;
+const QUEUES_PER_LOCK: usize = 256;
 
-/// A statistics query to one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StatsQuery {
-    pub what: RowKind,
-    /// The requested sample ranges.
-    #[serde(default)]
-    pub spans: Spans,
-}
-
-/// Which rows a [`StatsQuery`] requests.
+/// Which rows of its statistics a node is asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RowKind {
-    /// The node's totals, as one [`NodeRow`].
+    /// The node's [`Sums`].
     Node,
-    /// A [`VhostRow`] for each vhost that has had activity.
+    /// The name and the [`Sums`] of each vhost that has had activity.
     Vhosts,
-    /// A [`QueueRow`] for each of these queues that the node leads. An empty list selects all queues.
+    /// The [`QueueFigures`] of each of these queues that the node leads. An empty list selects all queues.
     Queues(Vec<GroupId>),
-    /// An [`ExchangeRow`] for each exchange that has been published to, optionally filtered by vhost and name.
+    /// The entries of [`Statistics::exchanges`].
     Exchanges { vhost: Option<String>, name: Option<String> },
-    /// A [`ConnectionRow`] for each connection.
-    Connections,
-    /// One [`super::ItemsRow`] if the node has this channel. Session ids are unique only within a node.
+    /// This channel's [`Items`] for exchanges and queues, if the node has it. Session ids are unique only within a node.
     Channel { session: u64, number: u16 },
-    /// A [`LoginRow`] for each address and user.
+    /// The entries of [`Statistics::logins`].
     Logins,
+    /// For each protocol, the number of published messages in each bucket of [`SIZES`](super::SIZES).
+    Sizes,
 }
 
-/// A node's totals.
+/// The totals of a node, or of a vhost on a node. A vhost has only messages, lengths and traffic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct NodeRow {
+pub struct Sums {
     pub messages: Reading<Messages>,
     /// The queue lengths, summed over the queues that the node leads.
     pub lengths: Reading<Lengths>,
-    /// The gauges, summed over the queues that the node leads.
-    pub queues: QueueGauges,
     pub traffic: Reading<Traffic>,
     pub churn: Reading<Churn>,
     pub host: Reading<Host>,
-    pub connections: u64,
-    pub channels: u64,
-    /// The number of consumers on this node's channels.
-    pub consumers: u64,
+    pub clients: ClientGauges,
 }
 
-impl NodeRow {
-    /// Adds another node's totals.
+impl Sums {
+    /// Adds the totals of another node or vhost.
     pub fn add(&mut self, other: &Self) {
         self.messages.add(&other.messages);
         self.lengths.add(&other.lengths);
-        self.queues.add(&other.queues);
         self.traffic.add(&other.traffic);
         self.churn.add(&other.churn);
         self.host.add(&other.host);
-        self.connections += other.connections;
-        self.channels += other.channels;
-        self.consumers += other.consumers;
+        self.clients.add(&other.clients);
     }
 }
 
+/// Exchange statistics by vhost and name.
+pub type ExchangeFigures = FxHashMap<(VhostName, ExchangeName), Reading<ExchangeMessages>>;
+
+/// A queue's statistics, with their history.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct VhostRow {
-    pub vhost: String,
-    pub messages: Reading<Messages>,
-    /// The queue lengths, summed over the vhost's queues that the node leads.
-    pub lengths: Reading<Lengths>,
-    pub traffic: Reading<Traffic>,
-}
-
-impl VhostRow {
-    /// Adds another node's row for the same vhost, or the row of another vhost.
-    pub fn add(&mut self, other: &Self) {
-        self.messages.add(&other.messages);
-        self.lengths.add(&other.lengths);
-        self.traffic.add(&other.traffic);
-    }
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct QueueRow {
+pub struct QueueFigures {
     pub group: GroupId,
     /// The queue's message counters since the leader's replica started.
     #[serde(skip_serializing_if = "is_default")]
@@ -118,115 +90,56 @@ pub struct QueueRow {
     pub head_timestamp: Option<u64>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ExchangeRow {
-    pub vhost: String,
-    /// The exchange's name; empty for the default exchange.
-    pub name: String,
-    pub messages: Reading<ExchangeMessages>,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ConnectionRow {
-    /// The session id, unique within its node.
-    pub session: u64,
-    /// The connection's name: `CLIENT:PORT -> NODE:PORT`.
-    pub name: String,
-    pub traffic: Reading<Traffic>,
-    pub channels: Vec<ChannelRow>,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ChannelRow {
-    pub number: u16,
-    /// When the channel became idle, in milliseconds since 1970, or 0 if it was active in the last sample interval.
-    #[serde(skip_serializing_if = "is_default")]
-    pub idle_since_ms: u64,
-    pub messages: Reading<Messages>,
-}
-
-/// Login attempts from one address as one user. Address and user are empty for sources beyond the first thousand.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LoginRow {
-    pub protocol: String,
-    pub address: String,
-    pub user: String,
-    pub failed: u64,
-    pub succeeded: u64,
-}
-
 impl Statistics {
-    /// Executes a query and returns each row as JSON.
-    pub fn answer(&self, ask: &StatsQuery) -> Vec<String> {
-        fn json<T: Serialize>(rows: &[T]) -> Vec<String> {
-            let row = |row| serde_json::to_string(row).expect("rows are structs of text and numbers");
-            rows.iter().map(row).collect()
+    /// The rows that another node has asked for, each as JSON.
+    pub fn rows(&self, kind: &RowKind, spans: Spans) -> Vec<String> {
+        fn json(rows: impl IntoIterator<Item: Serialize>) -> Vec<String> {
+            let row = |row| serde_json::to_string(&row).expect("rows are structs of text and numbers");
+            rows.into_iter().map(row).collect()
         }
-        let spans = ask.spans;
-        match &ask.what {
-            RowKind::Node => json(&[self.node(spans)]),
-            RowKind::Vhosts => json(&self.vhosts(spans)),
-            RowKind::Queues(groups) => json(&self.queue_rows(groups, spans)),
-            RowKind::Exchanges { vhost, name } => json(&self.exchanges(vhost.as_deref(), name.as_deref(), spans)),
-            RowKind::Connections => json(&self.connections(spans)),
+        match kind {
+            RowKind::Node => json([self.node(spans)]),
+            RowKind::Vhosts => json(self.vhosts(spans)),
+            RowKind::Queues(groups) => json(self.queue_figures(groups, spans)),
+            RowKind::Exchanges { vhost, name } => json(self.exchanges(vhost.as_deref(), name.as_deref(), spans)),
             RowKind::Channel { session, number } => {
-                let clients = self.clients();
-                let channel = clients.connections.get(session).and_then(|of| of.channels.get(number));
-                let row = channel.map(|channel| channel.items.row());
-                drop(clients);
-                json(row.as_slice())
+                let items = || Some(self.clients().connections.get(session)?.channels.get(number)?.items.clone());
+                json(items().unwrap_or_default().iter().filter(|(item, _)| !matches!(item, Item::Route(..))))
             }
-            RowKind::Logins => json(&self.logins()),
+            RowKind::Logins => json(self.logins()),
+            RowKind::Sizes => json(self.protocols().iter().map(|(_, totals)| totals.tally.sizes)),
         }
     }
 
     /// This node's totals. Costs the same however many queues and connections there are.
-    pub fn node(&self, spans: Spans) -> NodeRow {
+    pub fn node(&self, spans: Spans) -> Sums {
         let clock = self.clock();
-        let clients = self.clients();
-        let all = &clients.all;
-        let row = NodeRow {
+        let lengths = self.queues().lengths.read(clock, spans.lengths);
+        let host = self.host().read(clock, spans.node_stats);
+        let all = &self.clients().all;
+        Sums {
             messages: all.messages.read(clock, spans.msg_rates),
+            lengths,
             traffic: all.traffic.read(clock, spans.data_rates),
             churn: all.churn.read(clock, spans.node_stats),
-            connections: all.connections,
-            channels: all.channels,
-            consumers: all.gauges.consumers,
-            ..NodeRow::default()
-        };
-        drop(clients);
-        let queues = self.queues();
-        NodeRow {
-            lengths: queues.lengths.read(clock, spans.lengths),
-            queues: queues.gauges,
-            host: self.host().read(clock, spans.node_stats),
-            ..row
+            host,
+            clients: all.gauges,
         }
     }
 
-    /// This node's statistics per vhost, sorted by name.
-    pub fn vhosts(&self, spans: Spans) -> Vec<VhostRow> {
+    /// This node's statistics per vhost.
+    pub fn vhosts(&self, spans: Spans) -> BTreeMap<VhostName, Sums> {
         let clock = self.clock();
-        let mut rows = std::collections::BTreeMap::new();
+        let mut rows = BTreeMap::<_, Sums>::new();
         for (name, vhost) in &self.clients().vhosts {
-            let row = VhostRow {
-                vhost: name.into(),
-                messages: vhost.messages.read(clock, spans.msg_rates),
-                traffic: vhost.traffic.read(clock, spans.data_rates),
-                ..VhostRow::default()
-            };
-            rows.insert(name.clone(), row);
+            let row = rows.entry(name.clone()).or_default();
+            row.messages = vhost.messages.read(clock, spans.msg_rates);
+            row.traffic = vhost.traffic.read(clock, spans.data_rates);
         }
         for (name, lengths) in &self.queues().vhosts {
-            let row =
-                rows.entry(name.clone()).or_insert_with(|| VhostRow { vhost: name.into(), ..VhostRow::default() });
-            row.lengths = lengths.read(clock, spans.lengths);
+            rows.entry(name.clone()).or_default().lengths = lengths.read(clock, spans.lengths);
         }
-        rows.into_values().collect()
+        rows
     }
 
     /// The queues that this node leads.
@@ -241,89 +154,108 @@ impl Statistics {
         consumed.map(|(group, _)| *group).collect()
     }
 
-    /// Rows for the queues in `groups` that this node leads. An empty `groups` selects all queues.
-    pub fn queue_rows(&self, groups: &[GroupId], spans: Spans) -> Vec<QueueRow> {
-        let clock = self.clock();
-        let all: Vec<GroupId> = match groups {
-            [] => self.led(),
-            _ => groups.to_vec(),
-        };
-        let spans = spans.for_rows(all.len());
-        let mut rows = Vec::with_capacity(all.len());
+    /// The statistics of the queues in `groups` that this node leads. An empty `groups` selects all queues.
+    pub fn queue_figures(&self, groups: &[GroupId], spans: Spans) -> Vec<QueueFigures> {
+        let groups = if groups.is_empty() { &self.led() } else { groups };
+        let (clock, spans) = (self.clock(), spans.for_rows(groups.len()));
+        self.read_queues(groups, |state| {
+            let changed = state.messages.changed().max(state.lengths.changed()) * clock.interval_ms;
+            let idle_since_ms = changed.max(state.since_ms);
+            QueueFigures {
+                group: state.queue.group,
+                messages: state.messages.read(clock, spans.msg_rates),
+                lengths: state.lengths.read(clock, spans.lengths),
+                gauges: state.last.gauges,
+                utilisation: state.last.utilisation,
+                head_timestamp: state.last.head_timestamp,
+                idle_since_ms: if idle_since_ms < clock.tick * clock.interval_ms { idle_since_ms } else { 0 },
+            }
+        })
+    }
+
+    /// The queues that this node leads, each with its latest report.
+    pub fn queue_reports(&self) -> Vec<(Arc<Queue>, QueueReport)> {
+        self.read_queues(&self.led(), |state| (state.queue.clone(), state.last))
+    }
+
+    fn read_queues<T>(&self, groups: &[GroupId], read: impl Fn(&QueueState) -> T) -> Vec<T> {
+        let mut rows = Vec::with_capacity(groups.len());
         // Release the lock between chunks, so that reporting queues are not blocked for the whole scan.
-        for some in all.chunks(QUEUES_PER_LOCK) {
+        for some in groups.chunks(QUEUES_PER_LOCK) {
             let queues = self.queues();
-            rows.extend(some.iter().filter_map(|group| {
-                let queue = queues.queues.get(group)?;
-                let changed = queue.messages.changed().max(queue.lengths.changed()) * clock.interval_ms;
-                let idle_since_ms = changed.max(queue.since_ms);
-                Some(QueueRow {
-                    group: *group,
-                    messages: queue.messages.read(clock, spans.msg_rates),
-                    lengths: queue.lengths.read(clock, spans.lengths),
-                    gauges: queue.last.gauges,
-                    utilisation: queue.last.utilisation,
-                    head_timestamp: queue.last.head_timestamp,
-                    idle_since_ms: if idle_since_ms < clock.tick * clock.interval_ms { idle_since_ms } else { 0 },
-                })
-            }));
+            rows.extend(some.iter().filter_map(|group| queues.queues.get(group)).map(&read));
         }
         rows
     }
 
-    /// Exchanges that clients of this node have published to.
-    pub fn exchanges(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> Vec<ExchangeRow> {
-        let clock = self.clock();
-        let clients = self.clients();
-        let vhosts = clients.exchanges.iter().filter(|(of, _)| vhost.is_none_or(|vhost| **of == *vhost));
-        let all = vhosts.flat_map(|(vhost, exchanges)| exchanges.iter().map(move |(name, of)| (vhost, name, of)));
-        let wanted = all.filter(|(_, of, _)| name.is_none_or(|name| **of == *name));
-        let spans = spans.for_rows(wanted.clone().count());
-        let row = |(vhost, name, messages): (&_, &_, &TimeSeries<ExchangeMessages>)| ExchangeRow {
-            vhost: String::from(vhost),
-            name: String::from(name),
-            messages: messages.read(clock, spans.msg_rates),
-        };
-        wanted.map(row).collect()
+    /// The sum over the queues that this node leads.
+    pub fn queue_sum(&self) -> QueueReport {
+        let super::Queues { messages, ref lengths, gauges, disk, .. } = *self.queues();
+        QueueReport { messages, lengths: lengths.now, gauges, disk, ..QueueReport::default() }
     }
 
-    /// The connections of this node with their channels.
-    pub fn connections(&self, spans: Spans) -> Vec<ConnectionRow> {
-        let clock = self.clock();
+    /// Dead-letter counts, indexed by queue type and dead-letter strategy: none, at most once, at least once.
+    pub fn dead_lettered(&self) -> [[DeadLettered; 3]; 3] {
+        self.queues().dead_lettered
+    }
+
+    /// The exchanges that clients of this node have published to, optionally filtered by vhost and name.
+    pub fn exchanges(&self, vhost: Option<&str>, name: Option<&str>, spans: Spans) -> ExchangeFigures {
+        let (clock, clients) = (self.clock(), self.clients());
+        let in_vhost = clients.exchanges.iter().filter(|((of, _), _)| vhost.is_none_or(|vhost| *of == *vhost));
+        let wanted = in_vhost.filter(|((_, of), _)| name.is_none_or(|name| *of == *name));
+        let spans = spans.for_rows(wanted.clone().count());
+        wanted.map(|(key, messages)| (key.clone(), messages.read(clock, spans.msg_rates))).collect()
+    }
+
+    /// The network traffic of a connection.
+    pub fn traffic(&self, session: u64, spans: Spans) -> Option<Reading<Traffic>> {
+        Some(self.clients().connections.get(&session)?.traffic.read(self.clock(), spans.data_rates))
+    }
+
+    /// A channel's message counters, and since when it is idle, if it was not active in the last sample interval.
+    pub fn channel(&self, session: u64, number: u16, spans: Spans) -> Option<(Reading<Messages>, Option<u64>)> {
+        let (clock, clients) = (self.clock(), self.clients());
+        let channel = clients.connections.get(&session)?.channels.get(&number)?;
+        let is_idle = channel.changed_ms + clock.interval_ms < clock.tick * clock.interval_ms;
+        Some((channel.messages.read(clock, spans.msg_rates), is_idle.then_some(channel.changed_ms)))
+    }
+
+    /// The session id, traffic and gauges of each connection that has logged in.
+    pub fn connections(&self) -> Vec<(u64, (Traffic, ClientGauges))> {
         let clients = self.clients();
-        let channels: usize = clients.connections.values().map(|of| of.channels.len()).sum();
-        let spans = spans.for_rows(clients.connections.len() + channels);
-        let rows = clients.connections.iter().map(|(session, connection)| ConnectionRow {
-            session: *session,
-            name: connection.name.clone(),
-            traffic: connection.traffic.read(clock, spans.data_rates),
-            channels: connection
-                .channels
-                .iter()
-                .map(|(number, channel)| ChannelRow {
-                    number: *number,
-                    idle_since_ms: if channel.changed_ms + clock.interval_ms < clock.tick * clock.interval_ms {
-                        channel.changed_ms
-                    } else {
-                        0
-                    },
-                    messages: channel.messages.read(clock, spans.msg_rates),
-                })
-                .collect(),
-        });
-        rows.collect()
+        let open = clients.connections.iter().filter(|(_, connection)| !connection.vhost.is_empty());
+        open.map(|(session, connection)| (*session, (connection.traffic.now, connection.gauges))).collect()
+    }
+
+    /// The session id, number, vhost and gauges of each open channel, and its itemized counts if they are wanted.
+    pub fn channels(&self, with_items: bool) -> Vec<(u64, u16, VhostName, ClientGauges, Option<Items>)> {
+        let mut all = Vec::new();
+        for (session, connection) in &self.clients().connections {
+            for (number, channel) in &connection.channels {
+                let items = with_items.then(|| channel.items.clone());
+                all.push((*session, *number, connection.vhost.clone(), channel.gauges, items));
+            }
+        }
+        all
+    }
+
+    /// The publishes of this node's clients in each vhost, by exchange and queue.
+    pub fn routes(&self) -> Vec<(VhostName, Items)> {
+        self.clients().vhosts.iter().map(|(name, vhost)| (name.clone(), vhost.routes.clone())).collect()
     }
 
     /// The login attempts on this node.
-    pub fn logins(&self) -> Vec<LoginRow> {
-        let clients = self.clients();
-        let rows = clients.logins.iter().map(|(source, logins)| LoginRow {
-            protocol: source.protocol.to_owned(),
-            address: source.address.clone(),
-            user: source.user.clone(),
-            failed: logins.failed,
-            succeeded: logins.succeeded,
-        });
-        rows.collect()
+    pub fn logins(&self) -> Vec<(LoginSource, Logins)> {
+        self.clients().logins.clone().into_iter().collect()
+    }
+}
+
+impl Logins {
+    /// The attempts with one protocol, from all `sources`.
+    pub fn with_protocol(protocol: &str, sources: &[(LoginSource, Self)]) -> Self {
+        let mut sum = Self::default();
+        sources.iter().filter(|(source, _)| source.protocol == protocol).for_each(|(_, logins)| sum.add(logins));
+        sum
     }
 }

@@ -7,9 +7,10 @@ use rustc_hash::FxHashMap;
 use warren_cluster::GroupId;
 use warren_core::metadata::Kind;
 use warren_core::name::{ExchangeName, UserName, VhostName};
+use warren_core::queue::client::ChannelId;
 
-use super::figures::{ChannelGauges, ExchangeMessages, Figures, Messages, Tally, Traffic, index_of};
-use super::items::{Deltas, Items, SessionQuota};
+use super::figures::{Churn, ClientGauges, ExchangeMessages, Figures, Logins, Messages, Traffic};
+use super::items::{Item, Items, SessionQuota};
 
 /// The reporting interval.
 const PERIOD_MS: u64 = 1_000;
@@ -44,39 +45,102 @@ impl Pace {
 /// The upper bounds of the buckets of the message size histogram, in bytes.
 pub const SIZES: [u64; 8] = [100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 50_000_000, 100_000_000];
 
-/// A histogram of the sizes of published messages.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sizes {
+/// The message counters that are kept for each protocol.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tally {
+    pub messages: Messages,
+    /// The deliveries, gets and acks among them, by the queue's [`Kind`].
+    pub by_kind: [Messages; 3],
+    /// Messages received on channels in confirm mode.
+    pub publish_confirm: u64,
+    /// Copies routed to queues.
+    pub routed: u64,
     /// Messages per bucket of [`SIZES`], not cumulative. Upper bounds are inclusive; the last bucket is unbounded.
-    pub counts: [u64; SIZES.len() + 1],
+    pub sizes: [u64; SIZES.len() + 1],
     /// Bytes of all bodies.
-    pub sum: u64,
+    pub bytes: u64,
 }
 
-impl Sizes {
-    #[inline]
-    fn note(&mut self, size: u64) {
-        let bound = SIZES.iter().position(|bound| size <= *bound).unwrap_or(SIZES.len());
-        self.counts[bound] += 1;
-        self.sum += size;
+impl Tally {
+    pub(super) fn add(&mut self, other: &Self) {
+        self.messages.add(&other.messages);
+        self.by_kind.iter_mut().zip(&other.by_kind).for_each(|(sum, counted)| sum.add(counted));
+        self.publish_confirm += other.publish_confirm;
+        self.routed += other.routed;
+        self.sizes.iter_mut().zip(other.sizes).for_each(|(sum, count)| *sum += count);
+        self.bytes += other.bytes;
+    }
+}
+
+/// The statistics that a connection reports. The counters cover the time since its last report.
+#[derive(Debug, Default)]
+pub struct SessionReport {
+    /// The label of the protocol in metrics.
+    pub(crate) protocol: &'static str,
+    pub(crate) user: UserName,
+    pub(crate) vhost: VhostName,
+    /// The network traffic. Only these counters are cumulative since the connection was accepted.
+    pub(crate) traffic: Traffic,
+    /// Bytes waiting to be written to the socket.
+    pub(crate) send_pend: u64,
+    pub tally: Tally,
+    /// All open channels.
+    pub channels: Vec<ChannelReport>,
+    /// The counts of closed channels, by exchange and queue.
+    pub(crate) ended_routes: Items,
+    pub exchanges: FxHashMap<ExchangeName, ExchangeMessages>,
+    pub churn: Churn,
+    pub(crate) logins: Logins,
+}
+
+/// A channel's part of a [`SessionReport`].
+#[derive(Debug)]
+pub struct ChannelReport {
+    pub(super) id: ChannelId,
+    pub(super) gauges: ClientGauges,
+    pub messages: Messages,
+    pub(super) items: Items,
+}
+
+/// The counters shared by all channels of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct SessionTally {
+    /// The next report. Its `traffic` and `send_pend` are still those of the last one.
+    pub(crate) report: SessionReport,
+    quota: SessionQuota,
+    pub(crate) pace: Pace,
+}
+
+impl SessionTally {
+    /// Keeps the unreported counts of a closed channel.
+    pub(crate) fn end_channel(&mut self, mut channel: ChannelTally) {
+        let (_, items) = channel.take(self);
+        self.quota.release(&items);
+        self.report.ended_routes.count_routes(&items, &mut self.quota);
+        self.report.churn.channel_closed += 1;
     }
 
-    pub(super) fn add(&mut self, other: &Self) {
-        for (sum, count) in self.counts.iter_mut().zip(other.counts) {
-            *sum += count;
-        }
-        self.sum += other.sum;
+    /// Whether the traffic or `send_pend` have changed since the last report, or a channel has closed.
+    pub(crate) fn has_changed(&self, traffic: Traffic, send_pend: u64) -> bool {
+        self.report.traffic != traffic || self.report.send_pend != send_pend || self.report.churn.channel_closed > 0
+    }
+
+    /// Takes the report, after [`ChannelTally::report`] of each channel, and begins the next one.
+    pub(crate) fn take_report(&mut self, traffic: Traffic, send_pend: u64) -> SessionReport {
+        self.quota = SessionQuota::default();
+        let next = SessionReport { traffic, send_pend, ..SessionReport::default() };
+        SessionReport { traffic, send_pend, ..std::mem::replace(&mut self.report, next) }
     }
 }
 
 /// One channel's counts.
 #[derive(Debug, Default)]
 pub(crate) struct ChannelTally {
-    tally: Tally,
+    pub(crate) has_published: bool,
     /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive publishes to one
     /// exchange; the last entry is the current exchange.
     exchanges: VecDeque<(u64, ExchangeName)>,
-    /// The counts by exchange and queue since the last report; `None` if there are none.
+    /// `None` if nothing was counted since the last report.
     deltas: Option<Box<Deltas>>,
 }
 
@@ -92,18 +156,19 @@ pub(crate) enum RoutingOutcome {
 }
 
 impl ChannelTally {
-    pub(crate) fn tally(&self) -> &Tally {
-        &self.tally
+    /// Adds the channel to the session's next report.
+    pub(crate) fn report(&mut self, session: &mut SessionTally, id: ChannelId, gauges: ClientGauges) {
+        let (messages, items) = self.take(session);
+        session.report.channels.push(ChannelReport { id, gauges, messages, items });
     }
 
-    /// Removes and returns the itemized counts since the last report.
-    pub(crate) fn take_items(&mut self, quota: &mut SessionQuota) -> Items {
-        self.deltas.take().map(|mut deltas| deltas.take(quota)).unwrap_or_default()
-    }
-
-    #[inline]
-    fn queue(&mut self, session: &mut SessionTally, group: GroupId) -> &mut Messages {
-        self.deltas.get_or_insert_default().queue(group, &mut session.quota)
+    /// Removes and returns the counts since the last report, and adds them to the session's.
+    fn take(&mut self, session: &mut SessionTally) -> (Messages, Items) {
+        let Some(mut deltas) = self.deltas.take() else { return Default::default() };
+        deltas.flush_queue(session);
+        deltas.flush_exchange(session);
+        session.report.tally.messages.add(&deltas.total);
+        (deltas.total, deltas.items)
     }
 
     /// Counts a publish. `confirm` is its sequence number if the channel is in confirm mode.
@@ -114,56 +179,36 @@ impl ChannelTally {
         exchange: &str,
         targets: &Arc<[GroupId]>,
         size: usize,
-        fate: RoutingOutcome,
+        outcome: RoutingOutcome,
         confirm: Option<u64>,
     ) {
-        session.sizes.note(size as u64);
-        let of_exchange = session.exchange(exchange);
-        let published = &mut self.tally.published;
-        published.received += 1;
-        of_exchange.publish_in += 1;
-        match fate {
-            RoutingOutcome::Routed(copies) => {
-                published.routed += copies as u64;
-                of_exchange.publish_out += copies as u64;
-            }
-            RoutingOutcome::Returned => {
-                published.returned += 1;
-                of_exchange.return_unroutable += 1;
-            }
-            RoutingOutcome::Dropped => {
-                published.dropped += 1;
-                of_exchange.drop_unroutable += 1;
-            }
-        }
+        self.has_published = true;
         let deltas = self.deltas.get_or_insert_default();
-        let item = deltas.publish(&session.last, targets, &mut session.quota);
-        item.return_unroutable += u64::from(fate == RoutingOutcome::Returned);
-        item.drop_unroutable += u64::from(fate == RoutingOutcome::Dropped);
+        deltas.exchange(session, exchange).publish += 1;
+        *deltas.targets(session, targets) += 1;
+        match outcome {
+            RoutingOutcome::Routed(copies) => deltas.copies += copies as u64,
+            RoutingOutcome::Returned => deltas.of_exchange.return_unroutable += 1,
+            RoutingOutcome::Dropped => deltas.of_exchange.drop_unroutable += 1,
+        }
+        let tally = &mut session.report.tally;
+        tally.sizes[SIZES.iter().position(|bound| size as u64 <= *bound).unwrap_or(SIZES.len())] += 1;
+        tally.bytes += size as u64;
         let Some(number) = confirm else { return };
-        published.received_confirm += 1;
+        tally.publish_confirm += 1;
         if self.exchanges.back().is_none_or(|(_, last)| *last != *exchange) {
-            self.exchanges.push_back((number, session.last.clone()));
+            self.exchanges.push_back((number, deltas.exchange.clone()));
         }
     }
 
     /// Counts the confirms for `numbers`. No publish below `lowest` is still unconfirmed.
     pub(crate) fn confirm(&mut self, session: &mut SessionTally, numbers: &[u64], lowest: u64) {
-        self.tally.published.confirmed += numbers.len() as u64;
         let deltas = self.deltas.get_or_insert_default();
-        match self.exchanges.front() {
-            Some((_, exchange)) if self.exchanges.len() == 1 => {
-                session.exchange(exchange).confirm += numbers.len() as u64;
-                deltas.confirm(exchange, numbers.len() as u64, &mut session.quota);
-            }
-            _ => {
-                for number in numbers {
-                    let after = self.exchanges.partition_point(|(first, _)| first <= number);
-                    if let Some((_, exchange)) = after.checked_sub(1).and_then(|at| self.exchanges.get(at)) {
-                        session.exchange(exchange).confirm += 1;
-                        deltas.confirm(exchange, 1, &mut session.quota);
-                    }
-                }
+        // With one exchange, all confirms are counted at once.
+        for same in numbers.chunks(if self.exchanges.len() == 1 { usize::MAX } else { 1 }) {
+            let after = self.exchanges.partition_point(|(first, _)| *first <= same[0]);
+            if let Some((_, exchange)) = self.exchanges.get(after.saturating_sub(1)) {
+                deltas.exchange(session, exchange).confirm += same.len() as u64;
             }
         }
         while self.exchanges.get(1).is_some_and(|(first, _)| *first <= lowest) {
@@ -171,219 +216,98 @@ impl ChannelTally {
         }
     }
 
-    /// Counts a delivery to a consumer.
+    /// The counters for the deliveries, gets and acks of a queue. `deliver_get` is derived from the others.
     #[inline]
-    pub(crate) fn deliver(
-        &mut self,
-        session: &mut SessionTally,
-        group: GroupId,
-        kind: Kind,
-        no_ack: bool,
-        redelivered: bool,
-    ) {
-        let delivered = &mut self.tally.delivered[index_of(kind)];
-        delivered.consume_ack += u64::from(!no_ack);
-        delivered.consume_no_ack += u64::from(no_ack);
-        delivered.redelivered += u64::from(redelivered);
-        let item = self.queue(session, group);
-        item.deliver += u64::from(!no_ack);
-        item.deliver_no_ack += u64::from(no_ack);
-        item.deliver_get += 1;
-        item.redeliver += u64::from(redelivered);
-    }
-
-    /// Counts a `basic.get` that returned a message.
-    pub(crate) fn got(
-        &mut self,
-        session: &mut SessionTally,
-        group: GroupId,
-        kind: Kind,
-        no_ack: bool,
-        redelivered: bool,
-    ) {
-        let delivered = &mut self.tally.delivered[index_of(kind)];
-        delivered.get_ack += u64::from(!no_ack);
-        delivered.get_no_ack += u64::from(no_ack);
-        delivered.redelivered += u64::from(redelivered);
-        let item = self.queue(session, group);
-        item.get += u64::from(!no_ack);
-        item.get_no_ack += u64::from(no_ack);
-        item.deliver_get += 1;
-        item.redeliver += u64::from(redelivered);
-    }
-
-    /// Counts a `basic.get` on an empty queue.
-    pub(crate) fn count_get_empty(&mut self, session: &mut SessionTally, group: GroupId, kind: Kind) {
-        self.tally.delivered[index_of(kind)].get_empty += 1;
-        self.queue(session, group).get_empty += 1;
-    }
-
-    /// Counts an acknowledged message.
-    #[inline]
-    pub(crate) fn ack(&mut self, session: &mut SessionTally, group: GroupId, kind: Kind) {
-        self.tally.delivered[index_of(kind)].acknowledged += 1;
-        self.queue(session, group).ack += 1;
+    pub(crate) fn queue(&mut self, session: &mut SessionTally, group: GroupId, kind: Kind) -> &mut Messages {
+        let deltas = self.deltas.get_or_insert_default();
+        if (deltas.queue, deltas.kind) != (group, kind) {
+            deltas.flush_queue(session);
+            (deltas.queue, deltas.kind) = (group, kind);
+        }
+        &mut deltas.of_queue
     }
 }
 
-/// The counters shared by all channels of a connection.
+/// A channel's counts since its last report. A message is counted once, for the most recently used exchange and
+/// targets, or queue, so that the usual message needs no lookup. A flush adds these counts to all sums.
 #[derive(Debug, Default)]
-pub(crate) struct SessionTally {
-    sizes: Sizes,
-    /// Per-exchange counts since the last report.
-    exchanges: FxHashMap<ExchangeName, ExchangeMessages>,
-    /// The most recently used exchange. Its latest counts are in `of_last`, not yet in `exchanges`.
-    last: ExchangeName,
-    of_last: ExchangeMessages,
-    /// The message counters of the connection's closed channels, summed.
-    ended: Tally,
-    /// The unreported counts of closed channels, by exchange and queue.
-    ended_routes: Items,
-    quota: SessionQuota,
-    pub(crate) channels_opened: u64,
-    pub(crate) channels_closed: u64,
-    pub(crate) queues_declared: u64,
-    /// Login attempts: (failed, succeeded).
-    pub(crate) logins: (u64, u64),
-    /// The traffic counters at the last report.
-    traffic: Traffic,
-    /// The unwritten bytes at the last report.
-    send_pend: u64,
-    pub(crate) pace: Pace,
+struct Deltas {
+    total: Messages,
+    items: Items,
+    exchange: ExchangeName,
+    of_exchange: Messages,
+    /// Copies that `exchange` has routed.
+    copies: u64,
+    targets: Arc<[GroupId]>,
+    /// Publishes to `exchange` that were routed to `targets`.
+    of_targets: u64,
+    queue: GroupId,
+    kind: Kind,
+    of_queue: Messages,
 }
 
-impl SessionTally {
+impl Deltas {
     #[inline]
-    fn exchange(&mut self, name: &str) -> &mut ExchangeMessages {
-        if self.last != *name {
-            self.change_exchange(name);
+    fn exchange(&mut self, session: &mut SessionTally, name: &str) -> &mut Messages {
+        if self.exchange != *name {
+            self.flush_exchange(session);
+            let known = session.report.exchanges.get_key_value(name);
+            self.exchange = known.map_or_else(|| name.into(), |(known, _)| known.clone());
         }
-        &mut self.of_last
+        &mut self.of_exchange
     }
 
-    fn change_exchange(&mut self, name: &str) {
-        self.flush_last_exchange();
-        self.last = match self.exchanges.get_key_value(name) {
-            Some((known, _)) => known.clone(),
-            None => name.into(),
-        };
-    }
-
-    fn flush_last_exchange(&mut self) {
-        let counted = std::mem::take(&mut self.of_last);
-        if counted != ExchangeMessages::default() {
-            self.exchanges.entry(self.last.clone()).or_default().add(&counted);
+    #[inline]
+    fn targets(&mut self, session: &mut SessionTally, targets: &Arc<[GroupId]>) -> &mut u64 {
+        if !Arc::ptr_eq(&self.targets, targets) {
+            if self.targets != *targets {
+                self.flush_targets(session);
+            }
+            self.targets = Arc::clone(targets);
         }
+        &mut self.of_targets
     }
 
-    /// Adds a closed channel's counts to the connection's totals.
-    pub(crate) fn end_channel(&mut self, channel: &ChannelTally) {
-        self.channels_closed += 1;
-        self.ended.replace(&Tally::default(), &channel.tally);
-        if let Some(mut deltas) = channel.deltas.clone() {
-            let items = deltas.take(&mut self.quota);
-            self.quota.release(&items);
-            self.ended_routes.count_routes(&items, &mut self.quota);
+    fn flush_exchange(&mut self, session: &mut SessionTally) {
+        let (counted, publish_out) = (std::mem::take(&mut self.of_exchange), std::mem::take(&mut self.copies));
+        if counted == Messages::default() {
+            return;
         }
+        self.total.add(&counted);
+        self.items.count(&Item::Exchange(self.exchange.clone()), &counted, &mut session.quota);
+        self.flush_targets(session);
+        let of_session = session.report.exchanges.entry(self.exchange.clone()).or_default();
+        of_session.add(&ExchangeMessages { publish_out, ..counted.into() });
+        session.report.tally.routed += publish_out;
     }
 
-    /// Whether the traffic or `send_pend` have changed since the last report, or a channel has closed.
-    pub(crate) fn has_changed(&self, traffic: Traffic, send_pend: u64) -> bool {
-        self.traffic != traffic || self.send_pend != send_pend || self.channels_closed > 0
-    }
-
-    /// Takes what is left of this period's quota, for the reports of the channels.
-    pub(crate) fn take_quota(&mut self) -> SessionQuota {
-        std::mem::take(&mut self.quota)
-    }
-
-    pub(crate) fn take_report(
-        &mut self,
-        (protocol, user, vhost): (&'static str, &UserName, &VhostName),
-        traffic: Traffic,
-        send_pend: u64,
-        channels: Vec<ChannelReport>,
-    ) -> SessionReport {
-        self.traffic = traffic;
-        self.send_pend = send_pend;
-        self.flush_last_exchange();
-        let mut tally = self.ended;
-        for channel in &channels {
-            tally.replace(&Tally::default(), &channel.tally);
-        }
-        SessionReport {
-            protocol,
-            user: user.clone(),
-            vhost: vhost.clone(),
-            send_pend,
-            traffic,
-            tally,
-            channels,
-            sizes: std::mem::take(&mut self.sizes),
-            ended_routes: std::mem::take(&mut self.ended_routes),
-            exchanges: std::mem::take(&mut self.exchanges).into_iter().collect(),
-            channels_opened: std::mem::take(&mut self.channels_opened),
-            channels_closed: std::mem::take(&mut self.channels_closed),
-            queues_declared: std::mem::take(&mut self.queues_declared),
-            logins: std::mem::take(&mut self.logins),
+    fn flush_targets(&mut self, session: &mut SessionTally) {
+        let counted = Messages { publish: std::mem::take(&mut self.of_targets), ..Messages::default() };
+        if counted.publish > 0 {
+            for group in self.targets.iter() {
+                self.items.count(&Item::Route(self.exchange.clone(), *group), &counted, &mut session.quota);
+            }
         }
     }
-}
 
-/// A channel's current statistics.
-#[derive(Clone, Debug)]
-pub struct ChannelReport {
-    pub(crate) number: u16,
-    pub(crate) opening: u32,
-    /// The message counters since the channel was opened.
-    pub tally: Tally,
-    pub(crate) gauges: ChannelGauges,
-    /// The message counts by exchange and queue since the last report.
-    pub(crate) items: Items,
-}
-
-/// The statistics that a connection reports.
-#[derive(Clone, Debug)]
-pub struct SessionReport {
-    /// The label of the protocol in metrics.
-    pub(crate) protocol: &'static str,
-    pub(crate) user: UserName,
-    pub(crate) vhost: VhostName,
-    /// The network traffic. Like `tally`, it is cumulative since the connection was accepted.
-    pub(crate) traffic: Traffic,
-    pub tally: Tally,
-    /// Bytes waiting to be written to the socket.
-    pub(crate) send_pend: u64,
-    /// All open channels.
-    pub channels: Vec<ChannelReport>,
-    /// The sizes of messages published since the last report. The following fields cover the same period.
-    pub(crate) sizes: Sizes,
-    /// The counts of closed channels, by exchange and queue.
-    pub(crate) ended_routes: Items,
-    pub exchanges: Vec<(ExchangeName, ExchangeMessages)>,
-    pub channels_opened: u64,
-    pub channels_closed: u64,
-    pub queues_declared: u64,
-    pub(crate) logins: (u64, u64),
+    fn flush_queue(&mut self, session: &mut SessionTally) {
+        let mut counted = std::mem::take(&mut self.of_queue);
+        counted.deliver_get = counted.deliver + counted.deliver_no_ack + counted.get + counted.get_no_ack;
+        self.total.add(&counted);
+        self.items.count(&Item::Queue(self.queue), &counted, &mut session.quota);
+        session.report.tally.by_kind[self.kind as usize].add(&counted);
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn report(session: &mut SessionTally, recv_oct: u64, channel: &ChannelTally) -> SessionReport {
+    fn report(session: &mut SessionTally, recv_oct: u64, channel: &mut ChannelTally) -> SessionReport {
         let traffic = Traffic { recv_oct, ..Traffic::default() };
-        let channels = vec![ChannelReport {
-            number: 1,
-            opening: 1,
-            tally: *channel.tally(),
-            gauges: ChannelGauges::default(),
-            items: Items::default(),
-        }];
         assert!(session.has_changed(traffic, 0));
-        let mut report = session.take_report(("", &"u".into(), &"v".into()), traffic, 0, channels);
-        report.exchanges.sort_by(|one, other| one.0.cmp(&other.0));
-        report
+        channel.report(session, ChannelId { number: 1, opening: 1 }, ClientGauges::default());
+        session.take_report(traffic, 0)
     }
 
     #[test]
@@ -393,35 +317,52 @@ mod tests {
             channel.publish(&mut session, exchange, &Arc::default(), 10, RoutingOutcome::Routed(2), Some(number));
         }
         channel.confirm(&mut session, &[1, 3, 4], 2);
-        let first = report(&mut session, 1, &channel);
-        let of = |report: &SessionReport| -> Vec<(String, u64, u64, u64)> {
-            let row = |(name, of): &(ExchangeName, ExchangeMessages)| {
-                (name.to_string(), of.publish_in, of.publish_out, of.confirm)
-            };
-            report.exchanges.iter().map(row).collect()
+        let first = report(&mut session, 1, &mut channel);
+        let of = |report: &SessionReport| {
+            let row = |name| report.exchanges.get(name).map(|of| (of.publish_in, of.publish_out, of.confirm));
+            ["", "a", "b", "c"].map(row)
         };
-        let row = |name: &str, publish_in, publish_out, confirm| (name.to_owned(), publish_in, publish_out, confirm);
-        assert_eq!(of(&first), [row("a", 2, 4, 2), row("b", 2, 4, 1), row("c", 1, 2, 0)]);
+        assert_eq!(of(&first), [None, Some((2, 4, 2)), Some((2, 4, 1)), Some((1, 2, 0))]);
         channel.confirm(&mut session, &[2, 5], 6);
         assert_eq!(channel.exchanges.len(), 1);
-        let second = report(&mut session, 2, &channel);
-        assert_eq!(of(&second), [row("b", 0, 0, 1), row("c", 0, 0, 1)]);
-        assert_eq!(second.tally.messages().confirm, 5);
-        assert_eq!((first.sizes.counts[0], first.sizes.sum, second.sizes.sum), (5, 50, 0));
+        let second = report(&mut session, 2, &mut channel);
+        assert_eq!(of(&second), [None, None, Some((0, 0, 1)), Some((0, 0, 1))]);
+        assert_eq!((first.tally.messages.confirm, second.tally.messages.confirm), (3, 2));
+        assert_eq!((first.tally.sizes[0], first.tally.bytes, second.tally.bytes), (5, 50, 0));
     }
 
     #[test]
     fn counts_of_a_closed_channel_are_kept() {
         let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
         channel.publish(&mut session, "", &Arc::default(), 1, RoutingOutcome::Dropped, None);
-        channel.deliver(&mut session, 1, Kind::Classic, true, false);
-        channel.got(&mut session, 2, Kind::Quorum, false, true);
-        session.end_channel(&channel);
-        let next = ChannelTally::default();
-        let report = report(&mut session, 1, &next);
-        let messages = report.tally.messages();
+        channel.queue(&mut session, 1, Kind::Classic).deliver_no_ack += 1;
+        *channel.queue(&mut session, 2, Kind::Quorum) = Messages { get: 1, redeliver: 1, ..Messages::default() };
+        session.end_channel(channel);
+        let report = report(&mut session, 1, &mut ChannelTally::default());
+        let messages = report.tally.messages;
         assert_eq!((messages.drop_unroutable, messages.deliver_get, messages.redeliver), (1, 2, 1));
-        assert_eq!(report.channels_closed, 1);
+        assert_eq!(report.tally.by_kind.map(|of| of.get), [0, 1, 0]);
+        assert_eq!(report.churn.channel_closed, 1);
+    }
+
+    #[test]
+    fn combinations_are_counted_separately_up_to_the_quota() {
+        let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
+        let targets: Arc<[GroupId]> = Arc::new([1, 2]);
+        for (number, exchange) in [(1, "a"), (2, "b"), (3, "a")] {
+            channel.publish(&mut session, exchange, &targets, 1, RoutingOutcome::Routed(2), Some(number));
+        }
+        channel.confirm(&mut session, &[2], 1);
+        for group in 1..5_000 {
+            channel.queue(&mut session, group, Kind::Classic).ack += 1;
+        }
+        let (total, items) = channel.take(&mut session);
+        let items: FxHashMap<_, _> = items.iter().collect();
+        assert_eq!((total.ack, items.len()), (4_999, 4_096));
+        assert_eq!(items[&Item::Route("a".into(), 2)].publish, 2);
+        assert_eq!(items[&Item::Route("b".into(), 1)].publish, 1);
+        assert_eq!(items[&Item::Exchange("b".into())].confirm, 1);
+        assert_eq!(items[&Item::Queue(1)].ack, 1);
     }
 
     #[test]

@@ -7,83 +7,68 @@ use warren_core::metadata::{Arguments, EffectivePolicies, Kind, NodeIncarnation,
 use warren_core::model::table::PackedTable;
 use warren_proto::record::SessionId;
 
-use super::figures::{ChannelGauges, Delivered};
-use super::session::Sizes;
+use warren_core::queue::client::ChannelId;
+
+use super::session::ChannelReport;
 use super::*;
 
 const SESSION: SessionId = SessionId { node: 1, incarnation: 1, id: 7 };
 
-fn tally(received: u64, acknowledged: u64) -> Tally {
-    let mut tally = Tally::default();
-    tally.published.received = received;
-    tally.delivered[1] = Delivered { acknowledged, ..Delivered::default() };
-    tally
-}
+const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 5));
 
+/// Each channel has a number, an opening, and its publishes since the last report.
 fn report(vhost: &str, channels: &[(u16, u32, u64)]) -> SessionReport {
-    let channels: Vec<ChannelReport> = channels
-        .iter()
-        .map(|(number, opening, received)| ChannelReport {
-            number: *number,
-            opening: *opening,
-            tally: tally(*received, 1),
-            items: super::items::Items::default(),
-            gauges: ChannelGauges { consumers: 2, ..ChannelGauges::default() },
-        })
-        .collect();
-    let mut all = Tally::default();
-    channels.iter().for_each(|channel| all.replace(&Tally::default(), &channel.tally));
-    SessionReport {
+    let mut report = SessionReport {
         protocol: "amqp091",
         user: "u".into(),
         vhost: vhost.into(),
-        traffic: Traffic { recv_oct: 100 * all.published.received, ..Traffic::default() },
-        tally: all,
-        ended_routes: super::items::Items::default(),
+        traffic: Traffic { recv_oct: 900, ..Traffic::default() },
         send_pend: 30,
-        channels,
-        sizes: Sizes::default(),
-        exchanges: vec![("x".into(), ExchangeMessages { publish_in: 1, ..ExchangeMessages::default() })],
-        channels_opened: 1,
-        channels_closed: 0,
-        queues_declared: 0,
-        logins: (0, 1),
+        logins: Logins { failed: 0, succeeded: 1 },
+        ..SessionReport::default()
+    };
+    report.exchanges.entry("x".into()).or_default().publish_in = 1;
+    for &(number, opening, publish) in channels {
+        let messages = Messages { publish, ack: 1, ..Messages::default() };
+        let gauges = ClientGauges { channels: 1, consumers: 2, ..ClientGauges::default() };
+        let id = ChannelId { number, opening };
+        report.tally.messages.add(&messages);
+        report.channels.push(ChannelReport { id, gauges, messages, items: Items::default() });
     }
+    report
 }
 
 /// Runs a query through a JSON round trip, as another node would.
-fn asked<T: serde::de::DeserializeOwned>(statistics: &Statistics, what: RowKind) -> Vec<T> {
-    let ask = serde_json::to_string(&StatsQuery { what, spans: Spans::default() });
-    let ask: StatsQuery = serde_json::from_str(&ask.expect("a question")).expect("the same question");
-    let rows = statistics.answer(&ask);
+fn asked<T: serde::de::DeserializeOwned>(statistics: &Statistics, kind: RowKind) -> Vec<T> {
+    let kind = serde_json::from_value(serde_json::json!(kind)).expect("the same question");
+    let rows = statistics.rows(&kind, Spans::default());
     rows.iter().map(|row| serde_json::from_str(row).expect("a row")).collect()
 }
 
 #[test]
 fn totals_are_those_of_all_connections_and_outlive_them() {
     let statistics = Statistics::default();
-    statistics.connection_opened(SESSION, "10.0.0.5:4000 -> 10.0.0.1:5672".to_owned());
-    let node = || asked::<NodeRow>(&statistics, RowKind::Node).remove(0);
-    assert_eq!((node().connections, node().channels), (0, 0));
+    statistics.connection_opened(SESSION, ADDRESS);
+    let node = || asked::<Sums>(&statistics, RowKind::Node).remove(0);
+    assert_eq!(node().clients, ClientGauges::default());
     statistics.report(SESSION, report("v", &[(1, 1, 3), (2, 2, 4)]));
-    statistics.report(SESSION, report("v", &[(1, 1, 5), (2, 2, 4)]));
-    let now = node();
-    assert_eq!((now.messages.now.publish, now.messages.now.ack), (9, 2));
-    assert_eq!((now.connections, now.channels, now.consumers), (1, 2, 4));
-    let vhosts = asked::<VhostRow>(&statistics, RowKind::Vhosts);
-    assert_eq!((vhosts[0].vhost.as_str(), vhosts[0].traffic.now.recv_oct), ("v", 900));
-    let of = |name: &str| RowKind::Exchanges { vhost: Some("v".to_owned()), name: Some(name.to_owned()) };
-    assert_eq!(asked::<ExchangeRow>(&statistics, of("x"))[0].messages.now.publish_in, 2);
-    assert!(asked::<ExchangeRow>(&statistics, of("y")).is_empty());
-    let connections = asked::<ConnectionRow>(&statistics, RowKind::Connections);
-    assert_eq!(connections[0].channels[0].messages.now.publish, 5);
-    let logins = asked::<LoginRow>(&statistics, RowKind::Logins);
-    assert_eq!((logins[0].address.as_str(), logins[0].succeeded), ("10.0.0.5", 2));
-    assert_eq!(statistics.totals().send_pend, 30);
+    statistics.report(SESSION, report("v", &[(1, 1, 2), (2, 2, 0)]));
+    let Sums { messages, clients, .. } = node();
+    assert_eq!((messages.now.publish, messages.now.ack), (9, 4));
+    assert_eq!((clients.connections, clients.channels, clients.consumers, clients.send_pend), (1, 2, 4, 30));
+    let (vhost, sums): (String, Sums) = asked(&statistics, RowKind::Vhosts).remove(0);
+    assert_eq!((vhost.as_str(), sums.traffic.now.recv_oct), ("v", 900));
+    let exchanges = |name: &str| -> Vec<([String; 2], Reading<ExchangeMessages>)> {
+        asked(&statistics, RowKind::Exchanges { vhost: Some("v".to_owned()), name: Some(name.to_owned()) })
+    };
+    assert_eq!(exchanges("x")[0].1.now.publish_in, 2);
+    assert!(exchanges("y").is_empty());
+    assert_eq!(statistics.channel(SESSION.id, 1, Spans::default()).expect("it is open").0.now.publish, 5);
+    let (source, logins): (LoginSource, Logins) = asked(&statistics, RowKind::Logins).remove(0);
+    assert_eq!((source.address.as_str(), logins.succeeded), ("10.0.0.5", 2));
     statistics.connection_closed(SESSION);
-    assert_eq!(statistics.totals().send_pend, 0);
     let now = node();
-    assert_eq!((now.connections, now.channels, now.consumers), (0, 0, 0));
+    assert_eq!(now.clients, ClientGauges::default());
     assert_eq!(now.messages.now.publish, 9);
     assert_eq!((now.churn.now.connection_created, now.churn.now.connection_closed), (1, 1));
 }
@@ -91,7 +76,7 @@ fn totals_are_those_of_all_connections_and_outlive_them() {
 #[test]
 fn rates_come_with_the_next_sample_and_fade_with_the_one_after() {
     let statistics = Statistics::default();
-    statistics.connection_opened(SESSION, String::new());
+    statistics.connection_opened(SESSION, ADDRESS);
     let catalog = View::new().catalog();
     let sample = |tick| {
         let clock = Clock { tick, interval_ms: 5_000 };
@@ -158,12 +143,12 @@ fn a_queue_is_counted_only_by_its_leader() {
     assert_eq!(first.next_check_ms(), Some(1_001));
     let node = |statistics: &Statistics| {
         let node = statistics.node(Spans::default());
-        (node.lengths.now.messages, node.queues.queues, node.queues.consumers)
+        (node.lengths.now.messages, statistics.queue_sum().gauges.queues, statistics.queue_sum().gauges.consumers)
     };
     assert_eq!(node(&statistics), (12, 2, 2));
     first.note(&one, 1_001, || of(6, 1_010));
     statistics.sample(Clock { tick: 9, interval_ms: 5_000 }, Host::default(), &view.catalog());
-    let rows = statistics.queue_rows(&[1], Spans::default());
+    let rows = statistics.queue_figures(&[1], Spans::default());
     assert_eq!(rows[0].messages.now.publish, 1_010);
     assert_eq!(rows[0].messages.rates[0], 2.0, "what came before it was led from here is no change");
     first.step_down(1);
@@ -176,14 +161,14 @@ fn a_queue_is_counted_only_by_its_leader() {
 #[test]
 fn a_channel_is_idle_after_a_sample_interval_without_changes() {
     let statistics = Statistics::default();
-    statistics.connection_opened(SESSION, String::new());
+    statistics.connection_opened(SESSION, ADDRESS);
     let start_ms = crate::clock::wall_ms();
     statistics.report(SESSION, report("v", &[(1, 1, 50)]));
     let catalog = View::new().catalog();
     let idle_since_ms = |now_ms: u64| {
         let clock = Clock { tick: now_ms / 5_000, interval_ms: 5_000 };
         statistics.sample(clock, Host::default(), &catalog);
-        statistics.connections(Spans::default())[0].channels[0].idle_since_ms
+        statistics.channel(SESSION.id, 1, Spans::default()).expect("it is open").1.unwrap_or(0)
     };
     assert_eq!(idle_since_ms(start_ms), 0);
     assert!(idle_since_ms(start_ms + 60_000) >= start_ms);
@@ -192,13 +177,13 @@ fn a_channel_is_idle_after_a_sample_interval_without_changes() {
 #[test]
 fn long_lists_have_fewer_samples_in_each_row() {
     let statistics = Statistics::default();
-    statistics.connection_opened(SESSION, String::new());
+    statistics.connection_opened(SESSION, ADDRESS);
     statistics.sample(Clock::at(10_000_000, 5_000), Host::default(), &View::new().catalog());
     let spans = Spans { msg_rates: Span::new(2_500, 5), ..Spans::default() };
     let samples = |channels: u16| {
         let channels: Vec<(u16, u32, u64)> = (1..=channels).map(|number| (number, 1, 0)).collect();
         statistics.report(SESSION, report("v", &channels));
-        statistics.connections(spans)[0].channels[0].messages.samples.len()
+        statistics.channel(SESSION.id, 1, spans.for_rows(1 + channels.len())).expect("it is open").0.samples.len()
     };
     assert_eq!(samples(1), 501);
     assert_eq!(samples(1_999), 11);

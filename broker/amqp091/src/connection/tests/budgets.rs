@@ -152,7 +152,7 @@ fn requests_with_large_arguments_go_one_at_a_time() {
     for channel in [1, 2] {
         broker.send(at, channel, &request);
     }
-    assert_eq!(broker.clients[at].core.describe().connection.unapplied_commands, 1);
+    assert_eq!(broker.clients[at].core.describe().unapplied_commands, 1);
     broker.wire.is_full = false;
     broker.tick(20);
     assert_eq!(broker.stats("q").consumers, 2);
@@ -174,7 +174,7 @@ fn the_connection_with_too_many_unsettled_deliveries_is_closed() {
     let mut broker = Broker::new();
     broker.limits.declared = NodeMemory::new(256 << 10);
     let at = with_unacked(&mut broker, 10);
-    assert_eq!(broker.clients[at].core.describe().connection.state, "closing");
+    assert_eq!(broker.clients[at].core.describe().state, "closing");
     assert_eq!(unsettled_bytes(&broker, at), 0);
 }
 
@@ -345,7 +345,7 @@ fn feed_within_limit(broker: &mut Broker, at: usize, mut input: BytesMut, down: 
     broker.clients[at].core.begin(broker.now_ms);
     broker.clients[at].core.receive(&mut input, read);
     while broker.turn() {
-        let unapplied = broker.clients[at].core.describe().connection.unapplied_bytes;
+        let unapplied = broker.clients[at].core.describe().unapplied_bytes;
         assert!(unapplied < 8_000, "{unapplied}");
         broker.wire.batches.retain(|(group, _)| Some(*group) != down);
         let mut messages = 0;

@@ -58,7 +58,7 @@ fn a_large_message_is_sent_to_a_few_queues_at_a_time() {
     put_method(&mut bytes, 1, &get("q0", true));
     broker.wire.is_full = true;
     broker.feed(at, &bytes);
-    let unapplied = broker.clients[at].core.describe().connection.unapplied_bytes;
+    let unapplied = broker.clients[at].core.describe().unapplied_bytes;
     assert!((200_000..350_000).contains(&unapplied), "{unapplied}");
     assert_eq!(broker.clients[at].core.session().hold(), Some(Hold::Commit));
     broker.wire.is_full = false;

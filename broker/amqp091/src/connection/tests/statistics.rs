@@ -4,9 +4,9 @@ use bytes::BytesMut;
 use warren_codec::amqp091::{Method, Properties};
 
 use super::harness::{Broker, ack, consume, declare, get, put_publish, short};
-use warren_runtime::queue::report::{ReplicaStats, report};
+use warren_runtime::queue::report::report;
 use warren_runtime::session::Drive as _;
-use warren_runtime::statistics::{ExchangeMessages, Messages, SessionReport};
+use warren_runtime::statistics::{ExchangeMessages, Messages, QueueReport, SessionReport};
 
 fn reported(broker: &mut Broker, at: usize) -> SessionReport {
     broker.now_ms += 1_000;
@@ -60,12 +60,12 @@ fn connection_and_queue_count_the_same() {
         ack: 3,
         ..Messages::default()
     };
-    assert_eq!(report(broker.machine("q"), ReplicaStats::default()).messages, expected);
+    assert_eq!(report(broker.machine("q"), QueueReport::default()).messages, expected);
     let first = reported(&mut broker, at);
     let publisher = Messages { publish: 8, confirm: 8, return_unroutable: 1, drop_unroutable: 1, ..expected };
-    assert_eq!(first.tally.messages(), publisher);
-    assert_eq!((first.channels_opened, first.queues_declared), (1, 1));
-    let mut exchanges = first.exchanges;
+    assert_eq!(first.tally.messages, publisher);
+    assert_eq!((first.churn.channel_created, first.churn.queue_declared), (1, 1));
+    let mut exchanges = Vec::from_iter(first.exchanges);
     exchanges.sort_by(|one, other| one.0.cmp(&other.0));
     let default = ExchangeMessages { publish_in: 6, publish_out: 6, confirm: 6, ..ExchangeMessages::default() };
     let direct = ExchangeMessages {
@@ -83,10 +83,10 @@ fn connection_and_queue_count_the_same() {
     broker.send(at, 2, &Method::ChannelOpen {});
     broker.publish(at, 2, "", "q", b"message");
     let second = reported(&mut broker, at);
-    assert_eq!((second.channels_opened, second.channels_closed), (1, 1));
-    assert_eq!(second.tally.messages().publish, 9);
+    assert_eq!((second.churn.channel_created, second.churn.channel_closed), (1, 1));
+    assert_eq!(first.tally.messages.publish + second.tally.messages.publish, 9);
     assert_eq!(second.channels.len(), 1);
-    assert_eq!(second.channels[0].tally.messages().publish, 1);
+    assert_eq!(second.channels[0].messages.publish, 1);
 }
 
 #[test]

@@ -20,7 +20,7 @@ pub struct Details {
 }
 
 /// Messages whose log entries are in memory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Cached {
     /// The number of ready messages whose log entries are in memory.
     pub ready: u64,

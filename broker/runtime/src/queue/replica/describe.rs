@@ -6,12 +6,13 @@ use warren_core::message::timestamp;
 
 use super::super::dead_letters::MessageSource as _;
 use super::super::readers::StreamLog as _;
-use super::super::report::{HeadTimestamp, ReplicaStats, report};
+use super::super::report::{HeadTimestamp, describe, report};
 use super::{Log, QueueReplica};
-use crate::directory::{Description, Details};
+use crate::directory::{Details, Replica};
+use crate::statistics::QueueReport;
 
 impl QueueReplica {
-    pub(super) fn describe(&mut self, in_detail: bool, now_ms: u64) -> Result<Description, Error> {
+    pub(super) fn describe(&mut self, in_detail: bool, now_ms: u64) -> Result<Replica, Error> {
         let details = if in_detail { Some(self.details(now_ms)?) } else { None };
         let status = self.shell.status();
         let machine = self.shell.core().machine();
@@ -21,26 +22,15 @@ impl QueueReplica {
             (Role::Follower, Some(_)) => "follower",
             (Role::Follower, None) => "candidate",
         };
-        Ok(Description {
+        Ok(Replica {
             group: self.group(),
             node: self.io.node,
-            role,
-            leader: status.leader,
-            raft: Some(status),
-            voters: self.shell.core().members().to_vec(),
-            learners: self.shell.core().learners().to_vec(),
-            may_have_lost_log: self.shell.core().may_have_lost_log(),
-            is_pair: self.shell.core().is_pair(),
-            foreign_nodes: Vec::new(),
-            recovery_epoch: self.shell.core().recovery_epoch(),
+            role: role.to_owned(),
             caught_up_voters: self.caught_up_voters(),
-            stats: machine.stats(),
             losses: machine.losses(),
-            consumers: machine.consumers().map(Into::into).collect(),
-            utilisation: self.utilisation.share(now_ms),
             reads: self.shell.core().cache().reads,
             details,
-            crash: None,
+            ..describe(machine, self.utilisation.share(now_ms)).in_group(&self.shell)
         })
     }
 
@@ -68,16 +58,17 @@ impl QueueReplica {
             };
             let head_timestamp = self.head_timestamp.as_mut().and_then(|cache| cache.refresh(head, read));
             let core = self.shell.core();
-            let replica = ReplicaStats {
-                stream_deliveries: self.outbox.stream_deliveries(),
-                memory: (size_of::<Self>() + self.early.memory()) as u64 + core.cache().bytes,
+            let mut replica = QueueReport {
                 utilisation: self.utilisation.share(now_ms),
-                disk_reads: core.cache().reads,
                 head_timestamp,
                 unapplied_bytes: self.credit.used_bytes() as u64,
                 replica_lag: core.replica_lag(),
                 raft: Some(self.shell.status()),
+                ..QueueReport::default()
             };
+            replica.messages.deliver = self.outbox.stream_deliveries();
+            replica.gauges.memory = (size_of::<Self>() + self.early.memory()) as u64 + core.cache().bytes;
+            replica.disk.reads = core.cache().reads;
             report(core.machine(), replica)
         });
         // Reading the first message for its timestamp may have put its log entry into the cache. The cache is emptied

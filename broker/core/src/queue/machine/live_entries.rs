@@ -25,10 +25,13 @@ struct EntryCount {
 }
 
 impl LiveEntries {
-    /// Counts messages, given the log index of each.
-    pub(super) fn count(indexes: impl Iterator<Item = u64>) -> Self {
+    /// Counts messages, given the log index of each. `None` if an index is 0.
+    pub(super) fn count(indexes: impl Iterator<Item = u64>) -> Option<Self> {
         let mut entries = Self::default();
         for index in indexes {
+            if index == 0 {
+                return None;
+            }
             if index != entries.open.index {
                 entries.close();
                 entries.open(index);
@@ -36,18 +39,18 @@ impl LiveEntries {
             entries.add();
         }
         entries.close();
-        entries
+        Some(entries)
     }
 
     /// Starts an entry. Messages that are added until [`LiveEntries::close`] belong to it.
     pub(super) fn open(&mut self, index: u64) {
-        assert_eq!(self.open.index, NONE, "an entry is closed before the next one is opened");
+        assert_eq!(self.open.index, 0, "an entry is closed before the next one is opened");
         self.open = EntryCount { index, messages: 0 };
         self.had_messages = false;
     }
 
     pub(super) fn add(&mut self) {
-        assert_ne!(self.open.index, NONE, "a message belongs to the entry that is being applied");
+        assert_ne!(self.open.index, 0, "a message belongs to the entry that is being applied");
         self.open.messages += 1;
         self.had_messages = true;
     }

@@ -152,7 +152,7 @@ impl QueueMachine {
             .chain(self.stored_unacked().map(|(_, unacked)| unacked.log_ref))
             .chain(self.delayed.iter().map(|(_, delayed)| delayed.message.log_ref))
             .chain(self.dead_letters.from(0).map(|(_, dead_letter)| dead_letter.log_ref));
-        self.live_entries = LiveEntries::count(log_refs.map(|log_ref| log_ref.index));
+        self.live_entries = LiveEntries::count(log_refs.map(|log_ref| log_ref.index)).ok_or(Error::Invalid("entry"))?;
         self.initial_totals = self.totals;
         Ok(())
     }
@@ -315,7 +315,7 @@ impl QueueMachine {
 
     /// Whether a message that was delivered can have this number, and no message has it yet.
     fn is_vacant(&self, seq: u64) -> bool {
-        self.ready.is_valid_seq(seq) && self.ready.was_delivered(seq) && !self.has_message(seq)
+        self.stream.is_none() && self.ready.is_valid_seq(seq) && self.ready.was_delivered(seq) && !self.has_message(seq)
     }
 
     /// Checks the rules that involve several parts of the state.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 mod invariants;
+mod seam;
 
 /// The sources of a node's crates. Paths here are relative to `broker`.
 const ROOTS: [&str; 3] = ["core/src", "runtime/src", "src"];
@@ -56,7 +57,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("contain", ""),
     ("fatal", "contain files reset stage"),
     ("joining", "cluster_port metadata name reset"),
-    ("message", "amqp10 model"),
+    ("message", "amqp10 model queue_settings"),
     ("metadata", "auth exchange mailbox model name pattern queue_settings"),
     ("metrics", ""),
     ("model", ""),

@@ -93,9 +93,8 @@ const KIND_GET: u8 = 5;
 const KIND_PURGE: u8 = 6;
 const KIND_STAT: u8 = 7;
 const KIND_DELETE: u8 = 8;
-const KIND_CREDIT: u8 = 9;
+const KIND_WRITTEN: u8 = 9;
 const KIND_REPLIES_RECEIVED: u8 = 10;
-const KIND_ALLOW: u8 = 11;
 const KIND_CLAIMS: u8 = 12;
 const KIND_FENCED: u8 = 13;
 const KIND_GRANT: u8 = 14;
@@ -436,10 +435,8 @@ pub enum Command<'a> {
     /// Deletes the queue if the given conditions hold.
     Delete(queue::Delete),
     /// A consumer's session has written deliveries to the client's socket, so the queue may send more.
-    Credit(queue::Credit),
-    /// Changes how much of its channel's prefetch limit a consumer may use.
-    Allow(queue::Allow),
-    /// Replaces a consumer's link credit.
+    Written(queue::Written),
+    /// Replaces a consumer's credit.
     Grant(queue::Grant),
     /// The session has accepted these early deliveries.
     Claims(queue::Claims),
@@ -644,12 +641,11 @@ impl<'a> Commands<'a> {
             KIND_STAT => Command::Stat,
             KIND_READ => Command::Read(queue::Read::decode(payload).map_err(invalid("read"))?),
             KIND_DELETE => Command::Delete(queue::Delete::decode(payload).map_err(invalid("delete"))?),
-            KIND_CREDIT => Command::Credit(queue::Credit::decode(payload).map_err(invalid("credit"))?),
+            KIND_WRITTEN => Command::Written(queue::Written::decode(payload).map_err(invalid("written"))?),
             KIND_REPLIES_RECEIVED => {
                 Command::RepliesReceived(queue::RepliesReceived::decode(payload).map_err(invalid("received"))?)
             }
             KIND_GRANT => Command::Grant(queue::Grant::decode(payload).map_err(invalid("grant"))?),
-            KIND_ALLOW => Command::Allow(queue::Allow::decode(payload).map_err(invalid("allow"))?),
             KIND_CLAIMS => Command::Claims(queue::Claims::decode(payload).map_err(invalid("claims"))?),
             KIND_FENCED => Command::Fenced(queue::Fenced::decode(payload).map_err(invalid("fenced"))?),
             KIND_MESSAGES_LOST => Command::MessagesLost(queue::MessagesLost::decode(payload).map_err(invalid("loss"))?),

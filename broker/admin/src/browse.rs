@@ -15,9 +15,10 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, oneshot};
 use warren_admin_api::{BrowsedRow, Cause, DeadLetterGroup, DeadLettersRow, MessageRow, Origin, Scan};
 use warren_core::message::Message;
+use warren_core::message::format::own_sections;
 use warren_core::model::{Properties, Table, Value};
 use warren_core::queue::machine::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
-use warren_proto::record::{Format, Stored};
+use warren_proto::record::Stored;
 use warren_runtime::contain::contain;
 use warren_runtime::directory::Inbound;
 use warren_runtime::internal::Received;
@@ -81,7 +82,7 @@ impl Contents {
     /// The encoded sections before an AMQP 1.0 message's body. They have more than `properties`, such as the subject.
     fn sections(&self) -> &[u8] {
         match Stored::decode(&self.stored) {
-            Ok(stored) if stored.format == Format::Amqp10 => stored.properties,
+            Ok(stored) if own_sections(&stored).is_some() => stored.properties,
             _ => &[],
         }
     }

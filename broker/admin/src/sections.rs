@@ -6,11 +6,12 @@ use bytes::{Bytes, BytesMut};
 use serde_json::{Map, Value as Json, json};
 use warren_core::amqp10::convert::urn;
 use warren_core::amqp10::sections::{
-    APPLICATION_PROPERTIES, DATA, FOOTER, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, SEQUENCE, Sections, VALUE,
+    APPLICATION_PROPERTIES, DATA, FOOTER, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, SEQUENCE, VALUE,
 };
 use warren_core::amqp10::{Value, Writer};
+use warren_core::message::format::own_sections;
 use warren_core::model::short_str::cut_to;
-use warren_proto::record::{Format, Stored};
+use warren_proto::record::Stored;
 
 /// How many bytes, and how many values, of a body are decoded. As JSON, they take many times as much memory.
 const DECODED_MAX: usize = 64 << 10;
@@ -18,8 +19,7 @@ const DECODED_MAX: usize = 64 << 10;
 /// The sections of a publish payload as they were published; `None` for a message of another protocol. `value` has a
 /// body that is not data. Of one with more than `len_max` bytes, only the start of a string is shown.
 pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
-    let stored = Stored::decode(payload).ok().filter(|stored| stored.format == Format::Amqp10)?;
-    let sections = Sections::of(stored.properties, stored.body);
+    let sections = own_sections(&Stored::decode(payload).ok()?)?;
     let (header, body, len_max) = (sections.header(), sections.body, len_max.min(DECODED_MAX));
     let mut left = DECODED_MAX;
     let mut decode = |value: Value<'_>| match value {
@@ -180,9 +180,9 @@ mod tests {
             "body": "amqp-value",
         });
         let message = encode(&sections).expect("valid sections");
-        let Incoming { properties, body, .. } = Incoming::read(&message).expect("a message");
+        let Incoming { head, body, .. } = Incoming::read(&message).expect("a message");
         let mut payload = BytesMut::new();
-        Publish { format: Format::Amqp10, properties: &properties, body: &[body], ..Publish::default() }
+        Publish { format: head.format, properties: &head.properties, body: &[body], ..Publish::default() }
             .encode(&mut payload);
         sections["value"] = "grö".into();
         assert_eq!(to_json(&payload, 5), Some(sections));

@@ -1,9 +1,8 @@
 //! An AMQP channel: assembles messages from frames, translates methods in order into requests to the session, and its
-//! answers back. It implements only what no other protocol has: transactions and the channel-wide prefetch limit.
+//! answers back.
 //!
 //! ```text
-//!  frames --> [assembly] --> method --> answered at once
-//!                 |             '-----> waits for a queue or the metadata: later frames are held
+//!  frames --> [assembly] --> method --> a request to the session: later frames are held until its answer
 //!                 '--> message --> routed and sent to its queues, with a sequence number if confirms are on
 //! ```
 //!
@@ -16,29 +15,25 @@ use bytes::Bytes;
 use warren_codec::amqp091::content::BASIC_CLASS;
 use warren_codec::amqp091::frame::{Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
-use warren_codec::amqp091::{Fault, Header, Method, ReplyCode, ShortStr};
+use warren_codec::amqp091::{Fault, Header, Method, ReplyCode, ShortStr, put_method};
 use warren_core::name::QueueName;
+use warren_core::output::Sink as _;
 use warren_core::queue::client::ChannelId;
-use warren_proto::record::{NumberRange, Outcome as Settlement};
+use warren_proto::record::Outcome as Settlement;
+use warren_runtime::session::consume::Consume;
+use warren_runtime::statistics::ClientGauges;
 
 use self::client::Client;
-use self::direct_reply::Replies;
-use self::transaction::Transaction;
-use self::waiting::{Reply, Waiting};
-use self::window::ChannelPrefetch;
+use self::consume::Replies;
+use self::waiting::Reply;
 use warren_runtime::session::describe::ChannelInfo;
-use warren_runtime::session::{Confirm, Ledger, PublishOutcome};
-use warren_runtime::statistics::ClientGauges;
+use warren_runtime::session::{Confirm, Event, Request};
 
 pub(crate) mod client;
 mod consume;
-mod direct_reply;
-mod prefetch;
 mod publish;
 mod topology;
-mod transaction;
 mod waiting;
-mod window;
 
 /// A content header that announces a larger body closes the connection, whatever the configuration allows.
 const BODY_SIZE_HARD_MAX: u64 = 512 << 20;
@@ -87,7 +82,7 @@ enum Assembly {
 }
 
 /// The state of one AMQP channel.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Channel {
     id: ChannelId,
     /// The broker has sent channel.close and waits for channel.close-ok.
@@ -96,61 +91,27 @@ pub(crate) struct Channel {
     /// Whether the exchange name, routing key and properties of the partly received message were copied out of the read
     /// buffer.
     is_detached: bool,
-    waiting: Option<Waiting>,
+    /// How to answer the request that the channel waits for.
+    waiting: Option<Reply>,
     /// Frames that were received while the channel was waiting.
-    held: VecDeque<Frame>,
-    /// The last published message is too large to send to all its queues at once, and some have not got it yet.
-    has_deferred_publish: bool,
+    pub(crate) held: VecDeque<Frame>,
     /// Class and method id of the method being handled or waited for, for channel.close or connection.close.
     method: (u16, u16),
-    /// The open transaction; `None` unless the channel is in transaction mode.
-    transaction: Option<Box<Transaction>>,
-    /// Whether the channel is listed in [`Client::channels_with_confirms`], to write confirms at the end of the turn.
-    has_confirms: bool,
-    /// A reusable buffer for the confirms that are about to be written.
-    confirm_frames: Vec<Confirm>,
     /// The prefetch limit of each consumer that starts later, set by basic.qos without `global`.
     prefetch: u16,
-    /// The prefetch limit of all consumers together, set by basic.qos with `global`.
-    window: ChannelPrefetch,
-    /// Whether the channel is listed in [`Client::channels_to_rebalance`], to divide its prefetch limit again at the
-    /// end of the turn.
-    is_rebalancing: bool,
     /// Consumer ids by consumer tag.
     consumers: BTreeMap<ShortStr, u32>,
     /// The channel's consumer of direct replies.
     replies: Option<Replies>,
     /// The queue that was declared last: an empty queue name stands for it.
     last_queue: Option<QueueName>,
-    ledger: Ledger,
 }
 
 impl Channel {
     /// Handles channel.open.
     pub(crate) fn open(client: &mut Client, number: u16) -> Result<Self, Fault> {
-        let (ledger, progress) = client.session.open_channel(number)?;
-        let mut channel = Self {
-            id: ledger.channel(),
-            is_closing: false,
-            assembly: None,
-            is_detached: false,
-            waiting: None,
-            held: VecDeque::new(),
-            has_deferred_publish: false,
-            method: (0, 0),
-            transaction: None,
-            has_confirms: false,
-            confirm_frames: Vec::new(),
-            prefetch: client.session.limits().default_prefetch,
-            window: ChannelPrefetch::default(),
-            is_rebalancing: false,
-            consumers: BTreeMap::new(),
-            replies: None,
-            last_queue: None,
-            ledger,
-        };
-        channel.proceed(client, progress, Reply::Method(Method::ChannelOpenOk {}));
-        Ok(channel)
+        let (id, prefetch) = (client.session.open_channel(number, false)?, client.session.limits().default_prefetch);
+        Ok(Self { id, prefetch, waiting: Some(Reply::Method(Method::ChannelOpenOk {})), ..Self::default() })
     }
 
     pub(crate) fn id(&self) -> ChannelId {
@@ -175,12 +136,7 @@ impl Channel {
 
     /// Whether the channel waits for an answer before it handles more frames.
     pub(crate) fn is_waiting(&self) -> bool {
-        self.waiting.is_some() || self.has_deferred_publish || self.is_committing()
-    }
-
-    /// Records that the channel's last published message has been sent to all its queues.
-    pub(crate) fn on_deferred_sent(&mut self) {
-        self.has_deferred_publish = false;
+        self.waiting.is_some()
     }
 
     pub(crate) fn hold(&mut self, mut frame: Frame) {
@@ -215,12 +171,6 @@ impl Channel {
             }
         };
         (address.exchange, address.routing_key) = (address.exchange.detach(), address.routing_key.detach());
-    }
-
-    /// Ends the channel, and returns the frames that it still holds.
-    pub(crate) fn into_held(self, client: &mut Client) -> VecDeque<Frame> {
-        client.session.drop_channel(self.ledger);
-        self.held
     }
 
     pub(crate) fn on_frame_while_closing(&mut self, frame: &Frame) -> Step {
@@ -270,9 +220,8 @@ impl Channel {
             let text = format!("content of {size} bytes exceeds the maximum of {BODY_SIZE_HARD_MAX}");
             return Err(Fault::new(ReplyCode::FrameError, text));
         }
-        client.session.check_body_size(size)?;
+        client.session.announce(size)?;
         self.is_detached = false;
-        client.session.announce(size);
         let message = Message { address, properties: header.properties, parts: std::mem::take(&mut client.parts) };
         self.on_part(client, message, size, payload.len())
     }
@@ -311,9 +260,9 @@ impl Channel {
             }
             return Ok(Step::Continue);
         }
-        let result = self.publish(client, &mut message);
+        let result = self.publish(client, &message.address, message.properties, &message.parts);
+        message.parts.clear();
         client.parts = message.parts;
-        client.parts.clear();
         result.map(|()| Step::Continue)
     }
 
@@ -338,32 +287,28 @@ impl Channel {
             Method::BasicRecover { requeue: false } | Method::BasicRecoverAsync { requeue: false } => {
                 return not_implemented("requeue=false");
             }
-            Method::BasicRecover { .. } => {
-                self.recover(client)?;
-                client.reply(self.id.number, &Method::BasicRecoverOk {});
+            Method::BasicRecover { .. } => self.ask(client, Request::Recover, Reply::Method(Method::BasicRecoverOk {})),
+            Method::BasicRecoverAsync { .. } => self.ask(client, Request::Recover, Reply::None),
+            Method::BasicQos { prefetch_size: size @ 1.., .. } => {
+                return not_implemented(&format!("prefetch_size!=0 ({size})"));
             }
-            Method::BasicRecoverAsync { .. } => self.recover(client)?,
-            Method::BasicQos { prefetch_size, prefetch_count, global } => {
-                if prefetch_size != 0 {
-                    return not_implemented(&format!("prefetch_size!=0 ({prefetch_size})"));
-                }
-                self.set_prefetch(client, prefetch_count, global);
+            Method::BasicQos { prefetch_count, global: true, .. } if client.session.limits().global_prefetch => {
+                self.ask(client, Request::SharePrefetch(prefetch_count), Reply::Method(Method::BasicQosOk {}));
+            }
+            Method::BasicQos { prefetch_count, .. } => {
+                self.prefetch = prefetch_count;
+                client.reply(self.id.number, &Method::BasicQosOk {});
             }
             Method::BasicConsume { queue, consumer_tag, no_ack, exclusive, no_wait, arguments, .. } => {
-                let consume = consume::Consume { queue, consumer_tag, no_ack, exclusive, no_wait, arguments };
-                self.consume(client, consume)?;
+                let consume = Consume { no_ack, exclusive, prefetch: self.prefetch, arguments, ..Consume::default() };
+                self.consume(client, &queue, &consumer_tag, consume, no_wait)?;
             }
             Method::BasicCancel { consumer_tag, no_wait } => self.cancel(client, &consumer_tag, no_wait),
-            Method::BasicGet { queue, no_ack } => self.get(client, &queue, no_ack)?,
+            Method::BasicGet { queue, no_ack } => {
+                self.ask(client, Request::Get { queue: &self.queue_name(&queue)?, no_ack }, Reply::ByAnswer);
+            }
             Method::ConfirmSelect { no_wait } => {
-                if self.transaction.is_some() {
-                    let text = "cannot switch from tx to confirm mode";
-                    return Err(Fault::new(ReplyCode::PreconditionFailed, text));
-                }
-                self.ledger.enable_confirms();
-                if !no_wait {
-                    client.reply(self.id.number, &Method::ConfirmSelectOk {});
-                }
+                self.ask(client, Request::UseConfirms, Reply::with(Method::ConfirmSelectOk {}, no_wait));
             }
             Method::ChannelFlow { active: true } => {
                 client.reply(self.id.number, &Method::ChannelFlowOk { active: true });
@@ -376,21 +321,12 @@ impl Channel {
             Method::AccessRequest { .. } => {
                 client.reply(self.id.number, &Method::AccessRequestOk { ticket: 1 });
             }
-            Method::TxSelect {} => self.select_transaction(client)?,
-            Method::TxCommit {} => self.commit(client)?,
-            Method::TxRollback {} => self.roll_back(client)?,
+            Method::TxSelect {} => self.ask(client, Request::UseTransactions, Reply::Method(Method::TxSelectOk {})),
+            Method::TxCommit {} => self.ask(client, Request::Commit, Reply::Method(Method::TxCommitOk {})),
+            Method::TxRollback {} => self.ask(client, Request::RollBack, Reply::Method(Method::TxRollbackOk {})),
             // The client's replies to the broker's basic.cancel and channel.flow need no action.
             Method::BasicCancelOk { .. } | Method::ChannelFlowOk { .. } => {}
-            Method::ExchangeDeclare { .. }
-            | Method::ExchangeDelete { .. }
-            | Method::ExchangeBind { .. }
-            | Method::ExchangeUnbind { .. }
-            | Method::QueueDeclare { .. }
-            | Method::QueueBind { .. }
-            | Method::QueuePurge { .. }
-            | Method::QueueDelete { .. }
-            | Method::QueueUnbind { .. } => self.on_topology(client, method)?,
-            _ => return Err(Fault::new(ReplyCode::CommandInvalid, "unimplemented method")),
+            _ => self.on_topology(client, &method)?,
         }
         Ok(Step::Continue)
     }
@@ -403,35 +339,30 @@ impl Channel {
         self.last_queue.clone().ok_or_else(|| Fault::new(ReplyCode::NotFound, "no previously declared queue"))
     }
 
-    /// Handles one queue's acceptance or refusal of the publishes with these sequence numbers.
-    pub(crate) fn on_publish_outcome(&mut self, client: &mut Client, range: NumberRange, outcome: PublishOutcome) {
-        if let Some(transaction) = &mut self.transaction {
-            if outcome == PublishOutcome::Lost {
-                transaction.lost(range);
-            }
-            return transaction.answered(range, !matches!(outcome, PublishOutcome::Refused(_)));
+    /// Tells the client of an event for this channel.
+    #[inline]
+    pub(crate) fn on_event(&mut self, client: &mut Client, event: Event) -> Result<(), Fault> {
+        match event {
+            Event::Deliver(_, parcel) => self.deliver(client, parcel),
+            Event::ConfirmsDue(_) => self.write_confirms(client),
+            Event::Answered(_, result) => self.on_answer(client, result)?,
+            Event::Returned(_, message) => self.return_to_publisher(client, &message),
+            Event::ConsumerEnded(_, _, tag, timeout) => self.on_consumer_ended(client, &tag, timeout)?,
+            // No consumer of this protocol has link credit.
+            _ => {}
         }
-        self.ledger.on_publish_outcome(range, outcome);
-        self.schedule_confirms(client);
-    }
-
-    fn schedule_confirms(&mut self, client: &mut Client) {
-        if !self.has_confirms && self.ledger.has_confirms() {
-            self.has_confirms = true;
-            client.channels_with_confirms.push(self.id.number);
-        }
+        Ok(())
     }
 
     /// Writes the confirms that have become due to the output.
-    pub(crate) fn write_confirms(&mut self, client: &mut Client) {
-        self.has_confirms = false;
-        self.ledger.take_confirms(&mut client.session, &mut self.confirm_frames);
-        for frame in self.confirm_frames.drain(..) {
+    fn write_confirms(&self, client: &mut Client) {
+        client.session.take_confirms(self.id, &mut client.confirms);
+        for frame in client.confirms.drain(..) {
             let method = match frame {
                 Confirm::Ack { tag, multiple } => Method::BasicAck { delivery_tag: tag, multiple },
                 Confirm::Nack { tag, .. } => Method::BasicNack { delivery_tag: tag, multiple: false, requeue: true },
             };
-            client.reply(self.id.number, &method);
+            put_method(client.session.output_mut().buffer(), self.id.number, &method);
         }
     }
 
@@ -444,32 +375,17 @@ impl Channel {
             client.unfinished_bytes = client.unfinished_bytes.saturating_sub(cost);
         }
         self.replies = None;
-        // Messages whose settlement was not committed are unsettled again.
-        self.abort_transaction(client);
-        self.window = ChannelPrefetch::default();
+        self.consumers.clear();
         // Messages that the client has received return to their queues with a higher delivery count, as when a RabbitMQ
         // channel process ends.
-        let consumers = std::mem::take(&mut self.consumers).into_values();
-        self.ledger.close(&mut client.session, consumers, Settlement::Reject);
-    }
-
-    /// Reports the channel's counters and gauges, for the node's statistics.
-    pub(crate) fn report(&mut self, client: &mut Client) {
-        self.ledger.report(&mut client.session, self.describe().gauges);
+        client.session.close_channel(self.id, Settlement::Reject);
     }
 
     /// The channel's state, for listings.
     pub(crate) fn describe(&self) -> ChannelInfo {
-        let (messages_uncommitted, acks_uncommitted) = self.transaction.as_deref().map_or((0, 0), Transaction::len);
-        let gauges = ClientGauges {
-            messages_uncommitted,
-            acks_uncommitted,
-            prefetch_count: self.prefetch.into(),
-            global_prefetch_count: self.window.limit().into(),
-            ..self.ledger.gauges(self.consumers.len() + usize::from(self.replies.is_some()))
-        };
-        let (confirm, transactional) = (self.ledger.is_confirming(), self.transaction.is_some());
-        ChannelInfo { number: self.id.number, gauges, confirm, transactional, ..ChannelInfo::default() }
+        let consumers = self.consumers.len() as u64 + u64::from(self.replies.is_some());
+        let gauges = ClientGauges { consumers, prefetch_count: self.prefetch.into(), ..ClientGauges::default() };
+        ChannelInfo { number: self.id.number, gauges, ..ChannelInfo::default() }
     }
 }
 

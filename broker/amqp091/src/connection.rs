@@ -9,10 +9,10 @@ use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
 use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr};
 use warren_core::output::Sink as _;
-use warren_core::queue::client::ChannelId;
 use warren_runtime::session::describe::Details;
 use warren_runtime::session::life::TICK_MS;
-use warren_runtime::session::{Buffered, Event, Name, Phase, Protocol, Session};
+use warren_runtime::session::{Buffered, End, Event, Name, Phase, Protocol, Session};
+use warren_runtime::statistics::ClientGauges;
 
 use crate::OFFER;
 use crate::channel::client::Client;
@@ -51,70 +51,58 @@ impl Protocol for Connection {
         &mut self.client.session
     }
 
-    fn on_input(&mut self, input: &mut BytesMut) {
+    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
+        let mut frames = 0;
         while self.client.session.takes_input(input, frame::is_request) {
             if !self.has_header {
-                let Some(&header) = input.first_chunk() else { return };
+                let Some(&header) = input.first_chunk() else { break };
                 drop(input.split_to(header.len()));
                 self.on_header(header);
                 continue;
             }
             match frame::decode(input, self.client.frame_max) {
-                Ok(Some(frame)) => self.on_frame(frame),
-                Ok(None) => return,
+                Ok(Some(frame)) => {
+                    frames += 1;
+                    self.on_frame(frame);
+                }
+                Ok(None) => break,
                 Err(error) => {
                     self.fault(0, Fault::from(error));
                     // Close without waiting for connection.close-ok: the start of the next frame cannot be found.
-                    self.client.session.refuse();
+                    self.client.session.end(End::Refuse);
                 }
             }
         }
+        frames
     }
 
     fn on_event(&mut self, event: Event) {
+        if let Some(id) = event.channel() {
+            let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) else { return };
+            let was_waiting = channel.is_waiting();
+            match channel.on_event(&mut self.client, event) {
+                Ok(()) => self.resumable.extend((was_waiting && channel.can_resume()).then_some(id.number)),
+                Err(fault) => self.fault(id.number, fault),
+            }
+            return;
+        }
         match event {
-            Event::Deliver(id, delivery) => self.on_channel(id, |channel, client| channel.deliver(client, &delivery)),
-            Event::Published(id, range, outcome) => self.resume(id, |channel, client| {
-                channel.on_publish_outcome(client, range, outcome);
-                channel.finish_commit(client)
-            }),
-            Event::Answered(id, result) => self.resume(id, |channel, client| channel.on_answer(client, result)),
-            Event::Got(id, got) => self.resume(id, |channel, client| {
-                channel.got(client, &got);
-                Ok(())
-            }),
-            Event::Sent(id) => self.resume(id, |channel, _| {
-                channel.on_deferred_sent();
-                Ok(())
-            }),
-            Event::ConsumerEnded(id, consumer, timeout) => {
-                self.resume(consumer.channel, |channel, client| {
-                    channel.on_consumer_ended(client, id, &consumer.tag, timeout)
-                });
-            }
-            Event::Reply(reply) => {
-                self.on_channel(reply.channel, |channel, client| channel.deliver_reply(client, *reply))
-            }
-            Event::Backlog(id, consumer) => self.on_channel(id, |channel, client| channel.on_backlog(client, consumer)),
-            Event::Allowed(id, consumer) => self.on_channel(id, |channel, client| channel.on_allowed(client, consumer)),
-            // No consumer of this protocol has link credit.
-            Event::Granted(..) | Event::Active(..) | Event::TimedOut(..) => {}
-            Event::LoggedIn => self.on_logged_in(),
+            Event::LoggedIn { channel_max, frame_max } => self.on_logged_in(channel_max, frame_max),
             Event::LoginRefused(refusal) => self.on_login_refused(refusal),
             Event::Opened(result) => self.on_opened(result),
             Event::Unblocked if self.client.capabilities.connection_blocked => {
                 self.client.reply(0, &Method::ConnectionUnblocked {});
             }
-            Event::Unblocked | Event::QueueGone(_) => {}
-            Event::Silent => self.client.session.hang_up(),
+            Event::Silent => self.client.session.end(End::HangUp),
             Event::HeartbeatDue => frame::put_heartbeat(self.client.session.output_mut().buffer()),
             Event::Close(refusal) => self.fault(0, refusal.into()),
             Event::Ended => self.drop_channels(),
             Event::CloseAnswerDue => self.client.reply(0, &Method::ConnectionCloseOk {}),
+            _ => {}
         }
     }
 
-    /// Handles the held frames of channels that can continue, and writes confirms.
+    /// Handles the held frames of channels that can continue.
     fn finish_work(&mut self) {
         while self.client.session.may_work()
             && let Some(number) = self.resumable.pop().or_else(|| self.next_waiting_request())
@@ -127,23 +115,10 @@ impl Protocol for Connection {
                 self.held_bytes = self.held_bytes.saturating_sub(held_len(&frame));
                 self.run_channel(number, frame);
                 if !self.client.session.may_work() {
-                    self.resumable.push(number);
+                    // A channel that waits is listed again when it gets its answer.
+                    self.resumable
+                        .extend(self.channels.get(&number).is_some_and(Channel::can_resume).then_some(number));
                     break;
-                }
-            }
-        }
-        let mut confirming = std::mem::take(&mut self.client.channels_with_confirms);
-        for number in confirming.drain(..) {
-            if let Some(channel) = self.channels.get_mut(&number) {
-                channel.write_confirms(&mut self.client);
-            }
-        }
-        self.client.channels_with_confirms = confirming;
-        for number in std::mem::take(&mut self.client.channels_to_rebalance) {
-            if let Some(channel) = self.channels.get_mut(&number) {
-                channel.end_turn(&mut self.client);
-                if channel.finish_qos(&mut self.client) {
-                    self.resumable.push(number);
                 }
             }
         }
@@ -162,12 +137,7 @@ impl Protocol for Connection {
     }
 
     fn buffered(&self) -> Buffered {
-        Buffered {
-            unfinished: self.client.unfinished_bytes,
-            transactions: self.client.transaction_bytes,
-            held: self.held_bytes,
-            declared: 0,
-        }
+        Buffered { unfinished: self.client.unfinished_bytes, held: self.held_bytes, declared: 0 }
     }
 
     fn details(&self) -> Details {
@@ -179,15 +149,14 @@ impl Protocol for Connection {
         }
     }
 
-    fn report(&mut self) {
-        self.channels.values_mut().for_each(|channel| channel.report(&mut self.client));
+    fn gauges(&self, channel: u16) -> ClientGauges {
+        self.channels.get(&channel).map(|channel| channel.describe().gauges).unwrap_or_default()
     }
 }
 
 impl Connection {
     /// A connection that was just accepted.
-    pub fn new(mut session: Session) -> Self {
-        session.set_speculation(true);
+    pub fn new(session: Session) -> Self {
         Self {
             has_header: false,
             channel_max: session.limits().channel_max,
@@ -200,34 +169,13 @@ impl Connection {
         }
     }
 
-    /// Calls `act`, unless the channel has closed.
-    fn on_channel(&mut self, id: ChannelId, act: impl FnOnce(&mut Channel, &mut Client)) {
-        if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) {
-            act(channel, &mut self.client);
-        }
-    }
-
-    /// Like [`Connection::on_channel`], for what may end the channel's wait or close it.
-    fn resume(&mut self, id: ChannelId, act: impl FnOnce(&mut Channel, &mut Client) -> Result<(), Fault>) {
-        let mut result = Ok(false);
-        self.on_channel(id, |channel, client| result = act(channel, client).map(|()| channel.can_resume()));
-        match result {
-            Ok(true) => self.resumable.push(id.number),
-            Ok(false) => {}
-            Err(fault) => self.fault(id.number, fault),
-        }
-    }
-
     /// The queues release the channels' messages and consumers when they are told that the session has ended.
     fn drop_channels(&mut self) {
-        for (_, channel) in self.channels.drain() {
-            channel.into_held(&mut self.client);
-        }
-        (self.held_bytes, self.client.unfinished_bytes, self.client.transaction_bytes) = (0, 0, 0);
+        self.channels.clear();
+        (self.held_bytes, self.client.unfinished_bytes) = (0, 0);
     }
 
     fn on_frame(&mut self, frame: Frame) {
-        self.client.session.count_frame();
         let number = frame.channel;
         if frame.kind == Kind::Heartbeat {
             if number != 0 {
@@ -305,13 +253,13 @@ impl Connection {
                     return;
                 };
                 channel.release(&mut self.client);
+                self.client.session.drop_channel(channel.id());
                 // Frames that followed channel.close belong to a new channel that reuses this number.
-                for frame in channel.into_held(&mut self.client) {
-                    if self.client.session.phase() != Phase::Running {
-                        return;
-                    }
-                    self.held_bytes = self.held_bytes.saturating_sub(held_len(&frame));
-                    self.on_channel_frame(frame);
+                let Some(first) = channel.held.pop_front() else { return };
+                self.held_bytes = self.held_bytes.saturating_sub(held_len(&first));
+                self.open_channel(&first);
+                if let Some(next) = self.channels.get_mut(&number) {
+                    next.held = channel.held;
                 }
             }
             Err(fault) => self.fault(number, fault),

@@ -13,7 +13,8 @@ use warren_core::output::Sink as _;
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::Outcome;
 use warren_runtime::session::describe::{ChannelInfo, LinkInfo, SessionInfo};
-use warren_runtime::session::{Answer, Buffered, Event, Ledger, Progress, Reason, Refusal, Session};
+use warren_runtime::session::{Answer, Buffered, Event, Parcel, Reason, Refusal, Request, Session};
+use warren_runtime::statistics::ClientGauges;
 
 use self::attach::{Link, Role};
 use self::incoming::Unconfirmed;
@@ -96,13 +97,13 @@ enum Waiting {
         closed: bool,
     },
     /// A request to the management node, and the handle of the link for its answer.
-    Management(management::Request, u32),
+    Management(management::Call, u32),
     /// None: the client must read its answers before it gets more.
     Reader,
 }
 
 pub(crate) struct Channel {
-    ledger: Ledger,
+    pub(crate) id: ChannelId,
     windows: Windows,
     handle_max: u32,
     links: BTreeMap<u32, Box<Link>>,
@@ -117,25 +118,17 @@ pub(crate) struct Channel {
 
 impl Channel {
     pub(crate) fn begin(client: &mut Client, number: u16, begin: &Begin) -> Result<Self, Fault> {
-        let (mut ledger, progress) = client.session.open_channel(number)?;
-        ledger.enable_confirms();
-        let mut channel = Self {
-            ledger,
+        Ok(Self {
+            id: client.session.open_channel(number, true)?,
             windows: Windows::new(number, begin, client.session.is_alarmed()),
             handle_max: begin.handle_max.unwrap_or(u32::MAX).min(client.session.limits().links_max - 1),
             links: BTreeMap::new(),
             consumers: BTreeMap::new(),
             unconfirmed: Unconfirmed::default(),
             transfers: Transfers::default(),
-            waiting: None,
+            waiting: Some(Waiting::Begin),
             held: VecDeque::new(),
-        };
-        channel.proceed(client, Ok(progress), Waiting::Begin)?;
-        Ok(channel)
-    }
-
-    pub(crate) fn id(&self) -> ChannelId {
-        self.ledger.channel()
+        })
     }
 
     pub(crate) fn must_hold(&self) -> bool {
@@ -192,12 +185,11 @@ impl Channel {
     /// Handles an event for this channel. An error ends the channel.
     pub(crate) fn on_event(&mut self, client: &mut Client, event: Event) -> Result<(), Fault> {
         match event {
-            Event::Deliver(_, delivery) => {
+            Event::Deliver(_, Parcel::Delivery(delivery)) => {
                 if let Some(&handle) = self.consumers.get(&delivery.consumer) {
                     self.send(client, handle, Unsent::Delivery(delivery))?;
                 }
             }
-            Event::Published(_, range, outcome) => self.ledger.on_publish_outcome(range, outcome),
             Event::Answered(_, result) => {
                 if let Some(waiting) = self.waiting.take() {
                     self.on_answer(client, waiting, result)?;
@@ -205,28 +197,14 @@ impl Channel {
             }
             Event::Granted(_, consumer, ready) => self.update(client, consumer, |link| link.on_granted(ready)),
             Event::Active(_, consumer, is_active) => self.update(client, consumer, |link| link.on_active(is_active)),
-            Event::TimedOut(_, consumer, messages) => self.on_timed_out(client, consumer, &messages),
-            Event::Reply(reply) => self.on_reply(client, reply)?,
-            Event::ConsumerEnded(consumer, _, timeout) => {
+            Event::TimedOut(_, tags) => self.on_timed_out(client, tags),
+            Event::Deliver(_, Parcel::Reply(reply)) => self.on_reply(client, reply)?,
+            Event::ConsumerEnded(_, consumer, _, timeout) => {
                 if let Some(&handle) = self.consumers.get(&consumer) {
                     self.detach(client, handle, &timeout.map_or_else(queue_deleted, Fault::from));
                 }
             }
             _ => {}
-        }
-        Ok(())
-    }
-
-    /// Answers the client if a request is done, and otherwise makes the channel wait.
-    fn proceed(
-        &mut self,
-        client: &mut Client,
-        request: Result<Progress, Refusal>,
-        waiting: Waiting,
-    ) -> Result<(), Fault> {
-        match request.map(|progress| client.session.wait_for(self.id(), progress)).transpose() {
-            Some(result) => return self.on_answer(client, waiting, result),
-            None => self.waiting = Some(waiting),
         }
         Ok(())
     }
@@ -283,15 +261,15 @@ impl Channel {
 
     /// Sends end. Unsettled deliveries return to their queues and count as failed.
     pub(crate) fn end(&mut self, client: &mut Client, fault: Option<&Fault>) {
-        tracing::debug!(peer = %client.session.endpoints().peer, channel = self.id().number, ?fault, "session ended");
+        tracing::debug!(peer = %client.session.endpoints().peer, channel = self.id.number, ?fault, "session ended");
         self.send_outcomes(client);
-        let consumers = self.consumers.keys().copied();
-        self.ledger.close(&mut client.session, consumers, Outcome::Reject);
+        client.session.close_channel(self.id, Outcome::Reject);
         for queue in self.links.values().filter_map(|link| link.temporary.as_ref()) {
-            client.session.delete_temporary(self.id(), queue);
+            client.session.request(self.id, Request::DeleteTemporary(queue));
         }
+        client.session.drop_channel(self.id);
         let error = fault.map(Fault::error);
-        client.send(self.id().number, &End { error });
+        client.send(self.id.number, &End { error });
     }
 
     /// Takes what the channel holds off the connection's accounts.
@@ -301,11 +279,10 @@ impl Channel {
         for link in self.links.into_values() {
             link.forget(client);
         }
-        client.session.drop_channel(self.ledger);
     }
 
-    pub(crate) fn report(&mut self, client: &mut Client) {
-        self.ledger.report(&mut client.session, self.ledger.gauges(self.consumers.len()));
+    pub(crate) fn gauges(&self) -> ClientGauges {
+        ClientGauges { consumers: self.consumers.len() as u64, ..ClientGauges::default() }
     }
 
     pub(crate) fn describe(&self, client: &Client) -> ChannelInfo {
@@ -313,14 +290,18 @@ impl Channel {
         for link in self.links.values() {
             let (links, own) = match &link.role {
                 Role::Incoming(incoming) => (&mut info.incoming_links, incoming.describe(client)),
-                Role::Outgoing(outgoing) => (&mut info.outgoing_links, outgoing.describe(&client.session)),
+                Role::Outgoing(outgoing) => (&mut info.outgoing_links, outgoing.describe()),
                 Role::Detached => continue,
             };
             let (name, address) = (link.name.clone(), link.address.clone());
             links.push(LinkInfo { name, address, ..own });
         }
-        let gauges = self.ledger.gauges(self.consumers.len());
-        ChannelInfo { number: self.id().number, gauges, amqp10: Some(Box::new(info)), ..ChannelInfo::default() }
+        ChannelInfo {
+            number: self.id.number,
+            gauges: self.gauges(),
+            amqp10: Some(Box::new(info)),
+            ..ChannelInfo::default()
+        }
     }
 }
 

@@ -9,11 +9,10 @@ use warren_codec::amqp10::fault::{
 use warren_codec::amqp10::performative::{Begin, Close, Open, SaslMechanisms, SaslOutcome};
 use warren_codec::amqp10::{Fault, Frame, Performative, frame};
 use warren_core::amqp10::{Value, Writer, convert};
-use warren_core::auth::Mechanism;
-use warren_core::model::Table;
-use warren_core::queue::client::ChannelId;
+use warren_core::auth::{Identity, Mechanism};
 use warren_runtime::session::describe::Details;
-use warren_runtime::session::{Buffered, Event, Name, Phase, Protocol, Session};
+use warren_runtime::session::{Buffered, End, Event, Name, Need, Phase, Protocol, Session};
+use warren_runtime::statistics::ClientGauges;
 
 use crate::OFFER;
 use crate::channel::{Channel, Client};
@@ -61,47 +60,55 @@ impl Protocol for Connection {
         &mut self.client.session
     }
 
-    fn on_input(&mut self, input: &mut BytesMut) {
+    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
+        let mut frames = 0;
         while self.client.session.takes_input(input, frame::is_request) {
             let frame_max = match self.stage {
                 Stage::SaslHeader | Stage::AmqpHeader => {
-                    let Some(&header) = input.first_chunk() else { return };
+                    let Some(&header) = input.first_chunk() else { break };
                     input.advance(header.len());
                     self.on_header(&header);
                     continue;
                 }
                 Stage::Login | Stage::Open => FRAME_MAX_UNOPENED,
                 Stage::Frames => self.client.session.limits().frame_max,
-                Stage::Channels => return input.clear(),
+                Stage::Channels => {
+                    input.clear();
+                    break;
+                }
             };
             match frame::decode(input, frame_max) {
-                Ok(Some(frame)) => self.on_frame(&frame),
-                Ok(None) => return,
+                Ok(Some(frame)) => {
+                    frames += 1;
+                    self.on_frame(&frame);
+                }
+                Ok(None) => break,
                 Err(fault) => {
                     self.close(&fault);
                     // The start of the next frame cannot be found, so the client's close cannot be awaited.
-                    self.client.session.refuse();
+                    self.client.session.end(End::Refuse);
                 }
             }
         }
+        frames
     }
 
     fn on_event(&mut self, event: Event) {
+        if let Some(id) = event.channel() {
+            if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id == id)
+                && let Err(fault) = channel.on_event(&mut self.client, event)
+            {
+                self.end(id.number, Some(&fault));
+            }
+            return;
+        }
         match event {
-            Event::Deliver(id, _)
-            | Event::Published(id, ..)
-            | Event::Answered(id, _)
-            | Event::Granted(id, ..)
-            | Event::Active(id, ..)
-            | Event::TimedOut(id, ..) => self.on_channel_event(id, event),
-            Event::ConsumerEnded(_, ref consumer, _) => self.on_channel_event(consumer.channel, event),
-            Event::Reply(ref reply) => self.on_channel_event(reply.channel, event),
             Event::QueueGone(group) => {
                 for channel in self.channels.values_mut() {
                     channel.on_queue_gone(&mut self.client, group);
                 }
             }
-            Event::LoggedIn => {
+            Event::LoggedIn { .. } => {
                 self.client.send(0, &SaslOutcome { code: 0 });
                 self.stage = Stage::AmqpHeader;
             }
@@ -112,18 +119,16 @@ impl Protocol for Connection {
             Event::Silent => {
                 let text = "no frame received from client within idle timeout threshold";
                 self.close(&Fault::new(RESOURCE_LIMIT_EXCEEDED, text));
-                self.client.session.close_now();
+                self.client.session.end(End::AfterOutput);
             }
             Event::Ended => self.drop_channels(),
             Event::CloseAnswerDue => self.client.send(0, &Close::default()),
-            // Only AMQP 0-9-1 has a use for these.
-            Event::Sent(_) | Event::Got(..) | Event::Backlog(..) | Event::Allowed(..) | Event::Unblocked => {}
+            _ => {}
         }
     }
 
     fn finish_work(&mut self) {
         while self.client.session.may_work()
-            && !self.client.session.has_deferred_publishes()
             && let Some((&number, channel)) = self.channels.iter_mut().find(|(_, channel)| channel.can_resume())
             && let Some(body) = channel.take_held(&mut self.client)
         {
@@ -138,9 +143,8 @@ impl Protocol for Connection {
         self.answer_close();
     }
 
-    /// Held frames, like new ones, wait until a large message was sent to all its queues.
     fn has_work(&self) -> bool {
-        !self.client.session.has_deferred_publishes() && self.channels.values().any(|channel| channel.can_resume())
+        self.is_close_due() || self.channels.values().any(|channel| channel.can_resume())
     }
 
     fn poll_ms(&self) -> Option<u64> {
@@ -161,15 +165,14 @@ impl Protocol for Connection {
         }
     }
 
-    fn report(&mut self) {
-        self.channels.values_mut().for_each(|channel| channel.report(&mut self.client));
+    fn gauges(&self, channel: u16) -> ClientGauges {
+        self.channels.get(&channel).map(|channel| channel.gauges()).unwrap_or_default()
     }
 }
 
 impl Connection {
     /// A connection that was just accepted.
-    pub fn new(mut session: Session) -> Self {
-        session.set_speculation(true);
+    pub fn new(session: Session) -> Self {
         Self {
             channel_max: session.limits().sessions_max - 1,
             client: Client::new(session),
@@ -188,18 +191,18 @@ impl Connection {
         let session = &mut self.client.session;
         session.output_mut().put_slice(expected);
         if header != expected {
-            return session.close_now();
+            return session.end(End::AfterOutput);
         }
         self.stage = next;
         if next == Stage::Login {
-            let names = Writer::collect(|out| out.symbols(session.mechanisms().map(Mechanism::name)));
+            let offered = session.greeting().mechanisms;
+            let names = Writer::collect(|out| out.symbols(offered.into_iter().map(Mechanism::name)));
             let mechanisms = Value::of(&names);
             self.client.send(0, &SaslMechanisms { mechanisms });
         }
     }
 
     fn on_frame(&mut self, frame: &Frame) {
-        self.client.session.count_frame();
         let expected = if self.stage == Stage::Login { frame::SASL } else { frame::AMQP };
         if frame.body.is_empty() {
             // A heartbeat.
@@ -224,10 +227,10 @@ impl Connection {
         match (session.phase(), &performative) {
             (Phase::Starting, Performative::SaslInit(init)) => {
                 let response = Bytes::copy_from_slice(init.initial_response.unwrap_or_default());
-                session.log_in(&Table::new(), init.mechanism.0, &response);
+                session.log_in(Identity::from_sasl(init.mechanism.0, &response));
             }
             (Phase::Tuning, Performative::Open(open)) => self.on_open(open)?,
-            (Phase::Closing, Performative::Close(_)) => session.close_now(),
+            (Phase::Closing, Performative::Close(_)) => session.end(End::AfterOutput),
             (Phase::Closing, _) => {}
             (_, Performative::Unknown) => return Err(Fault::new(DECODE_ERROR, "unknown performative")),
             (Phase::Running, Performative::Close(_)) => {
@@ -266,7 +269,7 @@ impl Connection {
         self.channel_max = open.channel_max.unwrap_or(u16::MAX).min(self.channel_max);
         self.container_id = open.container_id.unwrap_or_default().to_owned();
         let session = &mut self.client.session;
-        session.set_client_properties(&convert::to_table(open.properties))?;
+        session.introduce(&convert::to_table(open.properties))?;
         session.tune(u64::from(session.limits().heartbeat_s) * 1_000, idle_ms.into());
         let named = open.hostname.and_then(|name| name.strip_prefix("vhost:"));
         let vhost = named.unwrap_or(&session.limits().default_vhost).to_owned();
@@ -277,17 +280,17 @@ impl Connection {
     fn send_open(&mut self) {
         self.stage = Stage::Frames;
         let session = &mut self.client.session;
-        let (cluster, about) = (session.cluster_name(), session.server_properties());
+        let greeting = session.greeting();
         let limits = session.limits();
         let capabilities = Writer::collect(|out| out.symbols(["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"]));
         let properties = Writer::collect(|out| {
             out.map(|map| {
                 map.symbol_key("node").put(&*limits.node_name);
-                about.iter().for_each(|(key, text)| map.symbol_key(key).put(&**text));
+                greeting.properties.iter().for_each(|(key, text)| map.symbol_key(key).put(&**text));
             });
         });
         let open = Open {
-            container_id: Some(&cluster),
+            container_id: Some(&greeting.cluster_name),
             max_frame_size: Some(limits.frame_max),
             channel_max: Some(self.channel_max),
             idle_time_out: Some(u32::from(limits.heartbeat_s) * 500),
@@ -306,14 +309,6 @@ impl Connection {
         let channel = Channel::begin(&mut self.client, number, begin)?;
         self.channels.insert(number, Box::new(channel));
         Ok(())
-    }
-
-    fn on_channel_event(&mut self, id: ChannelId, event: Event) {
-        if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id)
-            && let Err(fault) = channel.on_event(&mut self.client, event)
-        {
-            self.end(id.number, Some(&fault));
-        }
     }
 
     /// Ends a channel, because of a fault or because the client has ended it.
@@ -341,35 +336,37 @@ impl Connection {
         for (number, refusal) in refused.collect::<Vec<_>>() {
             self.end(number, Some(&refusal.into()));
         }
-        if let Err(refusal) = self.client.session.check_access() {
+        if let Err(refusal) = self.client.session.check(Need::Vhost) {
             self.close(&refusal.into());
         }
     }
 
+    /// Whether the client has sent close, and no channel holds an earlier frame.
+    fn is_close_due(&self) -> bool {
+        self.stage == Stage::Channels && self.client.buffered.held == 0 && self.client.session.phase() == Phase::Running
+    }
+
     fn answer_close(&mut self) {
-        if self.stage == Stage::Channels
-            && self.client.buffered.held == 0
-            && !self.client.session.has_deferred_publishes()
-            && self.client.session.phase() == Phase::Running
-        {
-            self.client.session.on_client_close("");
+        if self.is_close_due() && self.client.session.may_work() {
+            self.client.session.end(End::ByClient(""));
         }
     }
 
     /// Closes the connection because of a fault.
     fn close(&mut self, fault: &Fault) {
         if self.stage == Stage::AmqpHeader {
-            return self.client.session.close_now();
+            return self.client.session.end(End::AfterOutput);
         }
-        if self.client.session.close() {
+        if self.client.session.phase().is_told_of_faults() {
             tracing::warn!(peer = %self.client.session.endpoints().peer, %fault, "connection closed");
             if self.stage == Stage::Open {
                 // A close may only follow an open, which clients take for success: they would reconnect for ever.
-                return self.client.session.refuse();
+                return self.client.session.end(End::Refuse);
             }
             let error = Some(fault.error());
             self.client.send(0, &Close { error });
         }
+        self.client.session.end(End::Fault);
         self.drop_channels();
     }
 

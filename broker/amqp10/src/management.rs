@@ -9,15 +9,14 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use warren_core::amqp10::sections::{APPLICATION_PROPERTIES, PROPERTIES, Property, Sections, VALUE};
 use warren_core::amqp10::{Value, Writer, address, convert};
-use warren_core::metadata::{Binding, Destination, Kind, Resource};
+use warren_core::metadata::{Binding, Destination, Kind, Placement, Resource, check_exchange_name};
 use warren_core::model::short_str::LEN_MAX;
 use warren_core::model::{self, Table};
 use warren_core::name::percent_decode;
 use warren_core::queue::client::ChannelId;
 use warren_proto::queue::Delete;
-use warren_runtime::direct_reply::is_reply_name;
 use warren_runtime::session::topology::{NewExchange, NewQueue, TEMPORARY_PREFIX};
-use warren_runtime::session::{Answer, Progress, Reason, Refusal, Session};
+use warren_runtime::session::{Answer, Need, Reason, Refusal, Request, Session};
 
 pub(crate) const ADDRESS: &str = "/management";
 
@@ -26,7 +25,7 @@ const NULL_BODY: &[u8] = b"\x00\x53\x77\x40";
 
 /// A request that has not been answered yet.
 #[derive(Default)]
-pub(crate) struct Request {
+pub(crate) struct Call {
     /// Its encoded message-id.
     id: BytesMut,
     asked: Asked,
@@ -39,6 +38,7 @@ enum Asked {
     Other,
     Queue(String),
     NewQueue,
+    Exchange(String),
     Purge(String),
     Bind,
     Bindings(Vec<Arc<Binding>>),
@@ -46,29 +46,18 @@ enum Asked {
     UnknownMethod,
 }
 
-const DONE: Result<Progress, Refusal> = Ok(Progress::Done(Answer::Changed));
-
 fn bad(text: impl Into<String>) -> Refusal {
     Refusal::new(Reason::PreconditionFailed, text)
 }
 
-impl Request {
-    pub(crate) fn start(
-        session: &mut Session,
-        channel: ChannelId,
-        message: &[u8],
-    ) -> (Self, Result<Progress, Refusal>) {
-        let mut request = Self::default();
-        let progress = request.perform(session, channel, message);
-        (request, progress)
-    }
-
+impl Call {
     /// Passwords are only checked at login, so any token is accepted. The caller checks the permissions again.
     pub(crate) fn renews_token(&self) -> bool {
         matches!(self.asked, Asked::Token)
     }
 
-    fn perform(&mut self, session: &mut Session, channel: ChannelId, message: &[u8]) -> Result<Progress, Refusal> {
+    /// Returns whether the channel has to wait for the session's answer.
+    pub(crate) fn start(&mut self, session: &mut Session, channel: ChannelId, message: &[u8]) -> Result<bool, Refusal> {
         let malformed = |error| bad(format!("failed to parse request: {error}"));
         // RabbitMQ's Python client puts a null body before the properties.
         let reordered = message.strip_prefix(NULL_BODY).map(|head| [head, NULL_BODY].concat());
@@ -80,75 +69,82 @@ impl Request {
             [Property::Subject, Property::To].map(|name| sections.property(name).as_str().unwrap_or_default());
         let (path, query) = to.split_once('?').unwrap_or((to, ""));
         let segments: Vec<&str> = path.strip_prefix('/').unwrap_or(path).splitn(4, '/').collect();
-        match (method, &segments[..]) {
-            ("GET", ["queues", name]) => {
-                let name = decode(name)?;
+        let (name, binding, arguments);
+        let request = match (method, &segments[..]) {
+            ("GET", ["queues", encoded]) => {
+                name = decode(encoded)?;
                 self.asked = Asked::Queue(name.clone());
-                match is_reply_name(&name) {
-                    true => session.inspect_requester(channel, name.into()),
-                    false => session.observe_queue(channel, name.into()),
+                Request::ObserveQueue(&name)
+            }
+            ("PUT", ["queues", encoded]) => {
+                name = decode(encoded)?;
+                let fields = Fields::of(body, "queue property", &["durable", "exclusive", "auto_delete"], &[])?;
+                if one_line(&name)?.is_empty() {
+                    return Err(bad("declare queue with empty name not allowed"));
                 }
+                check_prefix(&name, Resource::queue(session.vhost(), &name))?;
+                if session.catalog().queue(session.vhost(), &name).is_none() {
+                    self.asked = Asked::NewQueue;
+                }
+                arguments = fields.arguments();
+                let [durable, exclusive, auto_delete] = fields.flags(["durable", "exclusive", "auto_delete"]);
+                let new = NewQueue { name: &name, durable, exclusive, auto_delete, arguments: &arguments };
+                Request::DeclareQueue { new, is_counted: true }
             }
-            ("PUT", ["queues", name]) => self.declare_queue(session, channel, &decode(name)?, body),
-            ("DELETE", ["queues", name]) => session.delete_queue(channel, one_line(&decode(name)?)?, Delete::default()),
-            ("DELETE", ["queues", name, "messages"]) => {
-                let name = decode(name)?;
+            ("DELETE", ["queues", encoded]) => {
+                name = decode(encoded)?;
+                Request::DeleteQueue(one_line(&name)?, Delete::default())
+            }
+            ("DELETE", ["queues", encoded, "messages"]) => {
+                name = decode(encoded)?;
                 self.asked = Asked::Purge(name.clone());
-                session.purge(channel, name.into())
+                Request::Purge(&name)
             }
-            ("PUT", ["exchanges", name]) => declare_exchange(session, channel, &decode(name)?, body),
-            ("DELETE", ["exchanges", name]) => {
-                let name = decode(name)?;
+            ("PUT", ["exchanges", encoded]) => {
+                name = decode(encoded)?;
+                let fields = Fields::of(body, "exchange property", &["durable", "auto_delete", "internal"], &["type"])?;
+                (self.asked, arguments) = (Asked::Exchange(name.clone()), fields.arguments());
+                let [durable, auto_delete, internal] = fields.flags(["durable", "auto_delete", "internal"]);
+                let (name, kind, arguments) = (one_line(&name)?, fields.text("type").unwrap_or("direct"), &arguments);
+                Request::DeclareExchange(NewExchange { name, kind, durable, auto_delete, internal, arguments })
+            }
+            ("DELETE", ["exchanges", encoded]) => {
+                name = decode(encoded)?;
                 check_prefix(&name, Resource::exchange(session.vhost(), &name))?;
-                session.delete_exchange(channel, one_line(&name)?, false)
+                Request::DeleteExchange { name: one_line(&name)?, if_unused: false }
             }
             ("POST", ["bindings"]) => {
-                self.asked = Asked::Bind;
-                bind(session, channel, body)
+                let keys = ["source", "destination_queue", "destination_exchange", "binding_key"];
+                let fields = Fields::of(body, "binding field", &[], &keys)?;
+                let (source, destination, key) = ends(keys.map(|key| fields.text(key)))?;
+                (self.asked, arguments) = (Asked::Bind, fields.arguments());
+                Request::Bind { source, destination, key, arguments: &arguments, is_bound: true }
             }
             ("GET", ["bindings"]) => {
                 self.asked = Asked::Bindings(find_bindings(session, &query.replace('+', " "), '&')?);
-                DONE
+                return Ok(false);
             }
             ("DELETE", ["bindings", which]) => {
                 self.asked = Asked::Bind;
-                unbind(session, channel, which)
+                let wanted = parameter(which, ';', "args").unwrap_or_default();
+                let mut all = find_bindings(session, which, ';')?.into_iter().map(|it| (it.arguments.unpack(), it));
+                let Some(found) = all.find(|(arguments, _)| digest(arguments) == wanted) else { return Ok(false) };
+                (arguments, binding) = found;
+                let (source, destination, key) = (&*binding.source, binding.destination.clone(), &*binding.routing_key);
+                Request::Bind { source, destination, key, arguments: &arguments, is_bound: false }
             }
             ("PUT", ["auth", "tokens"]) => {
                 self.asked = Asked::Token;
-                DONE
+                return Ok(false);
             }
             (_, ["queues" | "exchanges" | "bindings", _] | ["queues", _, "messages"] | ["bindings"]) => {
                 self.asked = Asked::UnknownMethod;
-                Err(bad(format!("method '{method}' not allowed for '{path}'")))
+                return Err(bad(format!("method '{method}' not allowed for '{path}'")));
             }
-            _ => Err(Refusal::new(Reason::NotFound, format!("unknown path '{path}'"))),
-        }
-    }
-
-    fn declare_queue(
-        &mut self,
-        session: &mut Session,
-        channel: ChannelId,
-        name: &str,
-        body: Value<'_>,
-    ) -> Result<Progress, Refusal> {
-        let fields = Fields::of(body, "queue property", &["durable", "exclusive", "auto_delete"], &[])?;
-        if one_line(name)?.is_empty() {
-            return Err(bad("declare queue with empty name not allowed"));
-        }
-        check_prefix(name, Resource::queue(session.vhost(), name))?;
-        if session.find_queue(name).is_none() {
-            self.asked = Asked::NewQueue;
-        }
-        let new = NewQueue {
-            name,
-            durable: fields.flag("durable", true),
-            exclusive: fields.flag("exclusive", false),
-            auto_delete: fields.flag("auto_delete", false),
-            arguments: &fields.arguments(),
+            _ => return Err(Refusal::new(Reason::NotFound, format!("unknown path '{path}'"))),
         };
-        session.declare_queue(channel, &new, true)
+        session.request(channel, request);
+        Ok(true)
     }
 
     /// The message that answers the request. A missing permission is not answered, but ends the AMQP 1.0 session.
@@ -161,11 +157,11 @@ impl Request {
                 out.put(&*text);
                 status
             }
-            (Ok(Answer::Queue { name, ready, consumers }), asked) => {
+            (Ok(Answer::Queue { name, ready, consumers, leader }), asked) => {
                 out.map(|map| {
                     map.string_key("message_count").put(ready);
                     map.string_key("consumer_count").put(u32::try_from(consumers).unwrap_or(u32::MAX));
-                    put_queue(map, session, &name);
+                    put_queue(map, session, &name, leader);
                 });
                 if matches!(asked, Asked::NewQueue) { "201" } else { "200" }
             }
@@ -197,10 +193,21 @@ impl Request {
             (Reason::NotSupported, Asked::Purge(name)) => {
                 return Ok(("400", format!("purge not supported by {}", queue(name))));
             }
+            // The built-in exchanges may be declared again, so the prefix alone is no reason to refuse.
+            (Reason::Forbidden, Asked::Exchange(name)) => {
+                return Ok(("403", check_prefix(name, Resource::exchange(vhost, name)).err().unwrap_or(refusal).text));
+            }
             (_, Asked::UnknownMethod) => "405",
             (Reason::NotFound, Asked::Bind)
             | (Reason::Locked | Reason::PreconditionFailed | Reason::NotSupported, _) => "400",
-            (Reason::Forbidden | Reason::LimitReached | Reason::NotAllowed, _) => "403",
+            (
+                Reason::Forbidden
+                | Reason::LimitReached
+                | Reason::NoVhost
+                | Reason::NoVhostAccess
+                | Reason::ClientLimit,
+                _,
+            ) => "403",
             (Reason::NotFound, _) => "404",
             (Reason::Conflict, _) => "409",
             (Reason::Exhausted | Reason::Forced | Reason::InternalError, _) => "503",
@@ -229,8 +236,9 @@ impl<'a> Fields<'a> {
         Ok(Self(body))
     }
 
-    fn flag(&self, key: &str, default: bool) -> bool {
-        self.0.get(key).map_or(default, |value| value == Value::Bool(true))
+    /// Of the flags that are not given, only `durable` is set.
+    fn flags(&self, keys: [&str; 3]) -> [bool; 3] {
+        keys.map(|key| self.0.get(key).map_or(key == "durable", |value| value == Value::Bool(true)))
     }
 
     fn text(&self, key: &str) -> Option<&'a str> {
@@ -263,9 +271,17 @@ fn one_line(name: &str) -> Result<&str, Refusal> {
 }
 
 /// Writes a queue's settings and nodes. A name for direct replies is described as an exclusive queue.
-fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str) {
-    let queue = session.find_queue(name);
-    let (leader, replicas) = session.queue_nodes(queue.as_deref());
+fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str, known_leader: Option<u64>) {
+    let catalog = session.catalog();
+    let queue = catalog.queue(session.vhost(), name);
+    let node = |id: &u64| Some(&*catalog.node(*id)?.name);
+    let (leader, replicas): (_, Vec<&str>) = match queue.map(|queue| &queue.placement) {
+        Some(Placement::Replicated { leader, replicas, .. }) => {
+            (node(&known_leader.unwrap_or(*leader)), replicas.iter().filter_map(node).collect())
+        }
+        Some(Placement::Transient { home }) => (node(&home.node), node(&home.node).into_iter().collect()),
+        None => (Some(&*session.limits().node_name), vec![&session.limits().node_name]),
+    };
     let (kind, [durable, auto_delete, exclusive], mut arguments) = match &queue {
         Some(queue) => (
             queue.kind,
@@ -285,31 +301,8 @@ fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str) {
     map.string_key("exclusive").put(exclusive);
     map.string_key("type").put(kind.name());
     convert::put_table(map.string_key("arguments"), &arguments);
-    map.string_key("leader").put(&*leader);
+    map.string_key("leader").put(leader.unwrap_or_default());
     map.string_key("replicas").strings(replicas);
-}
-
-fn declare_exchange(
-    session: &mut Session,
-    channel: ChannelId,
-    name: &str,
-    body: Value<'_>,
-) -> Result<Progress, Refusal> {
-    let fields = Fields::of(body, "exchange property", &["durable", "auto_delete", "internal"], &["type"])?;
-    let new = NewExchange {
-        name: one_line(name)?,
-        kind: fields.text("type").unwrap_or("direct"),
-        durable: fields.flag("durable", true),
-        auto_delete: fields.flag("auto_delete", false),
-        internal: fields.flag("internal", false),
-        arguments: &fields.arguments(),
-    };
-    let result = session.declare_exchange(channel, &new);
-    // The built-in exchanges may be declared again, so the prefix alone is no reason to refuse.
-    if matches!(&result, Err(refusal) if refusal.reason == Reason::Forbidden) {
-        check_prefix(name, Resource::exchange(session.vhost(), name))?;
-    }
-    result
 }
 
 /// A binding's source, destination and key, from its source, destination queue, destination exchange and key.
@@ -321,23 +314,22 @@ fn ends(names: [Option<&str>; 4]) -> Result<(&str, Destination, &str), Refusal> 
     }
 }
 
-fn bind(session: &mut Session, channel: ChannelId, body: Value<'_>) -> Result<Progress, Refusal> {
-    let keys = ["source", "destination_queue", "destination_exchange", "binding_key"];
-    let fields = Fields::of(body, "binding field", &[], &keys)?;
-    let (source, destination, key) = ends(keys.map(|key| fields.text(key)))?;
-    session.bind(channel, source, destination, (key, &fields.arguments()), true)
-}
-
 fn parameter<'a>(parameters: &'a str, separator: char, name: &str) -> Option<&'a str> {
     let mut pairs = parameters.split(separator);
     pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
 
+/// The bindings that differ only in their arguments. Needs the permissions to add one.
 fn find_bindings(session: &mut Session, parameters: &str, separator: char) -> Result<Vec<Arc<Binding>>, Refusal> {
     let read = |name| parameter(parameters, separator, name).map(decode).transpose();
     let names = [read("src")?, read("dstq")?, read("dste")?, read("key")?];
     let (source, destination, key) = ends(names.each_ref().map(Option::as_deref))?;
-    let found = session.bindings(source, &destination, key)?;
+    check_exchange_name(source)?;
+    session.check(Need::Binding(source, &destination, key))?;
+    let (catalog, mut steps) = (session.catalog(), 0);
+    let all = catalog.bindings_to(session.vhost(), &destination).inspect(|_| steps += 1);
+    let found: Vec<_> = all.filter(|it| *it.source == *source && *it.routing_key == *key).cloned().collect();
+    session.add_work(steps);
     // They are all decoded in one step, and go into one answer.
     let bytes: usize = found.iter().map(|binding| parameters.len() + binding.arguments.encoded_len()).sum();
     let max = session.limits().output_bytes_max;
@@ -348,18 +340,6 @@ fn find_bindings(session: &mut Session, parameters: &str, separator: char) -> Re
     }
     session.add_work(bytes);
     Ok(found)
-}
-
-fn unbind(session: &mut Session, channel: ChannelId, which: &str) -> Result<Progress, Refusal> {
-    let wanted = parameter(which, ';', "args").unwrap_or_default();
-    for binding in find_bindings(session, which, ';')? {
-        let arguments = binding.arguments.unpack();
-        if digest(&arguments) == wanted {
-            let with = (&*binding.routing_key, &arguments);
-            return session.bind(channel, &binding.source, binding.destination.clone(), with, false);
-        }
-    }
-    DONE
 }
 
 /// Stands for a binding's arguments in its location; empty if there are none.

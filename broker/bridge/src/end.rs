@@ -10,7 +10,7 @@ use warren_core::metadata::{Destination, View};
 use warren_core::name::UserName;
 use warren_runtime::internal::{Client, Queues};
 use warren_runtime::session::topology::{NewExchange, NewQueue};
-use warren_runtime::session::{Answer, Progress, Refusal};
+use warren_runtime::session::{Answer, Refusal, Request};
 
 use crate::definition::Bridge;
 use crate::port::{Command, Event, Local, Message, Port};
@@ -235,42 +235,32 @@ impl Port for End {
 }
 
 async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr, u64), Refusal> {
-    let answer = client.ask(|session, channel| match method {
-        Method::QueueDeclare { queue, passive: true, .. } => {
-            session.inspect_queue(channel, queue.as_str().into(), true)
-        }
+    let answer = client.ask(match method {
+        Method::QueueDeclare { queue, passive: true, .. } => Request::InspectQueue { name: queue, is_counted: true },
         &Method::QueueDeclare { ref queue, durable, exclusive, auto_delete, ref arguments, .. } => {
             let new = NewQueue { name: queue, durable, exclusive, auto_delete, arguments };
-            session.declare_queue(channel, &new, true)
+            Request::DeclareQueue { new, is_counted: true }
         }
         Method::QueueBind { queue, exchange, routing_key, arguments, .. }
         | Method::QueueUnbind { queue, exchange, routing_key, arguments } => {
             let is_bound = matches!(method, Method::QueueBind { .. });
-            session.bind(
-                channel,
-                exchange,
-                Destination::Queue(queue.as_str().into()),
-                (routing_key, arguments),
-                is_bound,
-            )
+            let destination = Destination::Queue(queue.as_str().into());
+            Request::Bind { source: exchange, destination, key: routing_key, arguments, is_bound }
         }
-        Method::QueueDelete { queue, .. } => session.delete_queue(channel, queue, Default::default()),
-        Method::ExchangeDeclare { exchange, passive: true, .. } => {
-            session.inspect_exchange(exchange).map(|()| Progress::Done(Answer::Changed))
-        }
+        Method::QueueDelete { queue, .. } => Request::DeleteQueue(queue, Default::default()),
+        Method::ExchangeDeclare { exchange, passive: true, .. } => Request::InspectExchange(exchange),
         &Method::ExchangeDeclare { ref exchange, ref kind, durable, auto_delete, internal, ref arguments, .. } => {
             let new = NewExchange { name: exchange, kind, durable, auto_delete, internal, arguments };
-            session.declare_exchange(channel, &new)
+            Request::DeclareExchange(new)
         }
         Method::ExchangeBind { destination, source, routing_key, arguments, .. }
         | Method::ExchangeUnbind { destination, source, routing_key, arguments, .. } => {
             let (destination, is_bound) =
                 (Destination::Exchange(destination.as_str().into()), matches!(method, Method::ExchangeBind { .. }));
-            session.bind(channel, source, destination, (routing_key, arguments), is_bound)
+            Request::Bind { source, destination, key: routing_key, arguments, is_bound }
         }
-        Method::ExchangeDelete { exchange, .. } => session.delete_exchange(channel, exchange, false),
-        // The session always confirms.
-        Method::ConfirmSelect { .. } => Ok(Progress::Done(Answer::Changed)),
+        Method::ExchangeDelete { exchange, .. } => Request::DeleteExchange { name: exchange, if_unused: false },
+        Method::ConfirmSelect { .. } => Request::UseConfirms,
         other => unreachable!("no bridge calls {}", other.name()),
     });
     Ok(match answer.await? {

@@ -40,7 +40,7 @@ impl From<Refusal> for Fault {
             Reason::NotFound => ReplyCode::NotFound,
             Reason::Locked => ReplyCode::ResourceLocked,
             Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => ReplyCode::PreconditionFailed,
-            Reason::NotAllowed => ReplyCode::NotAllowed,
+            Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => ReplyCode::NotAllowed,
             Reason::NotSupported => ReplyCode::NotImplemented,
             Reason::Exhausted => ReplyCode::ResourceError,
             Reason::Forced => ReplyCode::ConnectionForced,

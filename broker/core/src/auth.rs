@@ -261,22 +261,31 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// A response that does not follow its mechanism's grammar.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("malformed response for mechanism {}", .0.name())]
-pub struct Malformed(pub Mechanism);
+/// How a client says who it is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Identity {
+    /// A protocol without SASL passes [`Mechanism::Plain`].
+    Password(Mechanism, Credentials),
+    Certificate,
+    Anonymous,
+}
+
+impl Identity {
+    /// Reads a SASL response. Those of EXTERNAL and ANONYMOUS carry no credentials.
+    pub fn from_sasl(name: &str, response: &Bytes) -> Result<Self, String> {
+        let mechanism = Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == name);
+        let mechanism = mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
+        let credentials = match mechanism {
+            Mechanism::Plain => Credentials::plain(response),
+            Mechanism::Amqplain => Credentials::amqplain(response),
+            Mechanism::External => return Ok(Self::Certificate),
+            Mechanism::Anonymous => return Ok(Self::Anonymous),
+        };
+        Ok(Self::Password(mechanism, credentials.ok_or_else(|| format!("malformed response for mechanism {name}"))?))
+    }
+}
 
 impl Credentials {
-    /// Reads the response of connection.start-ok. EXTERNAL and ANONYMOUS responses carry no credentials.
-    pub fn parse(mechanism: Mechanism, response: &Bytes) -> Result<Self, Malformed> {
-        let credentials = match mechanism {
-            Mechanism::Plain => Self::plain(response),
-            Mechanism::Amqplain => Self::amqplain(response),
-            Mechanism::External | Mechanism::Anonymous => None,
-        };
-        credentials.ok_or(Malformed(mechanism))
-    }
-
     /// Parses a PLAIN response: NUL, user, NUL, password. The leading authorization identity must be empty.
     fn plain(response: &Bytes) -> Option<Self> {
         let mut parts = response.splitn(3, |byte| *byte == 0);

@@ -9,16 +9,16 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use warren_proto::queue::{Annotations, BridgeNote};
-use warren_proto::record::{self, Format, Origin, Stored, put_short_string};
+use warren_proto::record::{self, Origin, Stored, put_short_string};
 
 use self::annotations::DeliveryAnnotation;
-use crate::amqp10::convert::to_properties;
-use crate::amqp10::sections::{Body, Sections};
 use crate::model::properties::with_replaced;
 use crate::model::short_str::LEN_MAX;
 use crate::model::{Properties, PropertySummary, Table, Value, encoding, with_headers};
 
 pub mod annotations;
+pub mod content;
+pub mod format;
 pub mod interceptors;
 
 /// The header with a message's delay in milliseconds, for delayed exchanges.
@@ -28,7 +28,7 @@ const PERSISTENT: u8 = 2;
 /// The longest expiration: ten years, in milliseconds.
 const EXPIRATION_MS_MAX: i128 = 315_360_000_000;
 /// The most bytes of properties that fit into a content header frame of the default `frame_max`. AMQP 0-9-1 cannot split
-/// them, so a consumer does not get the largest headers if AMQP 1.0 clients have supplied more than that.
+/// them, so a consumer does not get the largest headers if clients of other protocols have supplied more than that.
 pub const CONVERTED_LEN_MAX: usize = (128 << 10) - 20;
 
 /// A stored message of any protocol. It returns its properties and body in the form of [`crate::model`].
@@ -57,23 +57,19 @@ impl<'a> Message<'a> {
         Ok(Self { stored, annotations, sent_ms: None })
     }
 
-    /// The sections of an AMQP 1.0 message.
-    fn sections(&self) -> Option<Sections<'a>> {
-        (self.stored.format == Format::Amqp10).then(|| Sections::of(self.stored.properties, self.stored.body))
-    }
-
     /// The publisher's properties, encoded: without the annotations. The message was read from `payload`.
     pub fn published(&self, payload: &Bytes) -> Bytes {
-        match self.sections() {
-            Some(sections) => to_properties(&sections).to_bytes(),
-            None => payload.slice_ref(self.stored.properties),
+        let Stored { format, properties, body, .. } = self.stored;
+        match format::needs_conversion(format) {
+            true => format::properties(format, properties, body).unwrap_or_default().to_bytes(),
+            false => payload.slice_ref(properties),
         }
     }
 
     /// The body, if possible as a slice of `payload`, from which the message was read.
     #[inline]
     pub fn body(&self, payload: &Bytes) -> Bytes {
-        body_of(self.stored.format, payload.slice_ref(self.stored.body))
+        format::body(self.stored.format, payload.slice_ref(self.stored.body))
     }
 
     /// The properties, with the annotations as headers. `None` if they are malformed, which publishers cannot cause.
@@ -83,10 +79,7 @@ impl<'a> Message<'a> {
 
     /// Like [`Message::properties`], with the delivery's annotations too.
     pub fn delivered_properties(&self, delivery: Option<DeliveryAnnotation>) -> Option<Properties> {
-        let mut properties = match self.sections() {
-            Some(sections) => to_properties(&sections),
-            None => Properties::decode(&Bytes::copy_from_slice(self.stored.properties)).ok()?,
-        };
+        let mut properties = format::properties(self.stored.format, self.stored.properties, self.stored.body)?;
         if self.annotations != Annotations::default() {
             annotations::write_headers(&self.annotations, properties.headers.get_or_insert_default());
             properties.expiration.take_if(|_| self.annotations.is_expiration_removed);
@@ -111,7 +104,7 @@ impl<'a> Message<'a> {
     pub fn encoded_properties(&self, delivery: Option<DeliveryAnnotation>) -> Cow<'a, [u8]> {
         let stored = &self.stored;
         let is_plain = stored.annotations.is_empty() && delivery.is_none() && self.sent_ms.is_none();
-        if stored.format == Format::Amqp091 && is_plain {
+        if !format::needs_conversion(stored.format) && is_plain {
             return Cow::Borrowed(stored.properties);
         }
         self.encode(delivery).map_or(Cow::Borrowed(stored.properties), |encoded| Cow::Owned(encoded.into()))
@@ -119,7 +112,7 @@ impl<'a> Message<'a> {
 
     fn encode(&self, delivery: Option<DeliveryAnnotation>) -> Option<Bytes> {
         let mut properties = self.delivered_properties(delivery)?;
-        let is_converted = self.stored.format != Format::Amqp091;
+        let is_converted = format::needs_conversion(self.stored.format);
         if is_converted || !self.annotations.modified.is_empty() {
             properties.shrink_to(CONVERTED_LEN_MAX);
         }
@@ -137,9 +130,9 @@ impl<'a> Message<'a> {
 
     /// The size of the properties and annotations, for length limits.
     pub(crate) fn properties_len(&self) -> usize {
-        match self.stored.format {
-            Format::Amqp091 => self.encoded_properties(None).len(),
-            Format::Amqp10 => self.stored.properties.len() + self.stored.annotations.len(),
+        match format::needs_conversion(self.stored.format) {
+            false => self.encoded_properties(None).len(),
+            true => self.stored.properties.len() + self.stored.annotations.len(),
         }
     }
 
@@ -158,18 +151,6 @@ pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
     Annotations::decode(stored.annotations).ok()?.note
 }
 
-/// A body that was published in `protocol`, as plain bytes.
-#[inline]
-pub fn body_of(format: Format, published: Bytes) -> Bytes {
-    if format == Format::Amqp091 {
-        return published;
-    }
-    match Body(&published).bytes() {
-        Cow::Borrowed(part) => published.slice_ref(part),
-        Cow::Owned(joined) => joined.into(),
-    }
-}
-
 /// Why the broker does not accept a message's properties.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
@@ -185,7 +166,7 @@ impl From<encoding::Error> for Invalid {
 }
 
 /// Everything in a message's properties that affects how the broker handles it. Read when the message is published.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct MessageAttributes {
     pub persistent: bool,
     pub priority: Option<u8>,
@@ -215,14 +196,6 @@ impl MessageAttributes {
             ..Self::default()
         })
     }
-
-    /// Copies the properties in `copies`, so that the attributes do not keep the socket's read buffer in memory.
-    pub fn detach(mut self) -> Self {
-        if let Some(copies) = &mut self.copies {
-            copies.properties = Bytes::copy_from_slice(&copies.properties);
-        }
-        self
-    }
 }
 
 /// Parses the expiration property, a decimal number of milliseconds.
@@ -251,7 +224,7 @@ pub fn expiration_ms(text: &str) -> Result<u64, Invalid> {
 }
 
 /// Additional routing keys from a message's headers, and the properties to store.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copies {
     /// The routing keys from the CC and BCC headers.
     pub routing_keys: Vec<String>,
@@ -358,7 +331,7 @@ pub fn timestamp(payload: &Bytes) -> Option<u64> {
 pub fn filter_value(payload: &Bytes) -> Option<String> {
     const NAME: &str = "x-stream-filter-value";
     let message = Message::read(payload).ok()?;
-    match message.sections() {
+    match format::own_sections(&message.stored) {
         Some(sections) => sections.annotations.get(NAME)?.as_str().map(str::to_owned),
         None => message.header(NAME)?.as_str().map(str::to_owned),
     }

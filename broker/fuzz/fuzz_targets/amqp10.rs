@@ -65,7 +65,7 @@ fn message(bytes: &Bytes) {
     let Ok(incoming) = Incoming::read(bytes) else { return };
     let sent = incoming.sections;
     sent.body.truncate(3);
-    let delivered = deliver(Format::Amqp10, &incoming.properties, incoming.body);
+    let delivered = deliver(Format::Amqp10, &incoming.head.properties, incoming.body);
     let head = delivered.strip_suffix(sent.body.0).expect("the body is unchanged");
     let received = Sections::of(head, &[]);
     assert_eq!(received.properties, sent.properties);

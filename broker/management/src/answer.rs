@@ -104,7 +104,11 @@ impl Answer {
     /// and get endpoints.
     pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
         match refusal.reason {
-            Reason::AccessRefused | Reason::Forbidden | Reason::NotAllowed => Self::not_authorised("Access refused."),
+            Reason::AccessRefused
+            | Reason::Forbidden
+            | Reason::NoVhost
+            | Reason::NoVhostAccess
+            | Reason::ClientLimit => Self::not_authorised("Access refused."),
             Reason::InternalError | Reason::Exhausted | Reason::Forced => Self::unavailable(refusal.text),
             _ if in_full => {
                 let fault = Fault::from(refusal);

@@ -19,6 +19,7 @@ use warren_admin_api::{Arguments, Front};
 use warren_core::metadata::Destination;
 use warren_core::model::Table;
 use warren_core::name::{ExchangeName, QueueName};
+use warren_runtime::session::Request;
 use warren_runtime::session::topology::without_line_breaks;
 
 use super::answer::{Answer, Answered};
@@ -161,9 +162,9 @@ pub(super) async fn bind(api: Rc<Api>, call: Call) -> Answered {
         Destination::Queue(_) => Destination::Queue(QueueName::from(&*without_line_breaks(&name))),
         Destination::Exchange(_) => Destination::Exchange(ExchangeName::from(&*without_line_breaks(&name))),
     };
-    let with = (routing_key.as_str(), &arguments);
-    api.ask(&call, |session, channel| session.bind(channel, &source, destination, with, true)).await?;
     let location = format!("{}/{}", in_path(&name), in_path(&key));
+    let (key, arguments) = (routing_key.as_str(), &arguments);
+    api.ask(&call, Request::Bind { source: &source, destination, key, arguments, is_bound: true }).await?;
     Ok(Answer::put(true).with("location", location))
 }
 
@@ -172,8 +173,8 @@ pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Answered {
         return Err(Answer::not_authorised("Access refused."));
     };
     let (destination, arguments) = (binding.destination.clone(), binding.arguments.unpack());
-    let with = (binding.routing_key.as_str(), &arguments);
-    api.ask(&call, |session, channel| session.bind(channel, &binding.source, destination, with, false)).await?;
+    let (key, arguments) = (binding.routing_key.as_str(), &arguments);
+    api.ask(&call, Request::Bind { source: &binding.source, destination, key, arguments, is_bound: false }).await?;
     Ok(Answer::done())
 }
 

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use warren_admin_api::Front;
 use warren_admin_api::topology::{EXCHANGES, ListedExchange};
 use warren_core::metadata::Exchange;
+use warren_runtime::session::Request;
 use warren_runtime::session::topology::NewExchange;
 
 use super::answer::{Answer, Answered};
@@ -63,7 +64,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
         internal: fields.flag("internal")?,
         arguments: &arguments,
     };
-    api.ask(&call, |session, channel| session.declare_exchange(channel, &new)).await?;
+    api.ask(&call, Request::DeclareExchange(new)).await?;
     Ok(Answer::put(is_new))
 }
 
@@ -72,6 +73,6 @@ pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
     let catalog = api.admin.catalog();
     catalog.exchange(call.name("vhost"), name).ok_or_else(Answer::not_found)?;
     let if_unused = call.is_set("if-unused");
-    api.ask(&call, |session, channel| session.delete_exchange(channel, name, if_unused)).await?;
+    api.ask(&call, Request::DeleteExchange { name, if_unused }).await?;
     Ok(Answer::done())
 }

@@ -18,11 +18,10 @@ use warren_admin::definitions::arguments::from_json;
 use warren_config::{Config, HttpRules};
 use warren_core::model::Table;
 use warren_core::name::UserName;
-use warren_core::queue::client::ChannelId;
 use warren_runtime::files::Sockets;
 use warren_runtime::internal::Client;
 use warren_runtime::listener::InternalSessions;
-use warren_runtime::session::{Progress, Refusal, Session};
+use warren_runtime::session::{Refusal, Request};
 
 use self::answer::Answer;
 use self::cache::Caches;
@@ -111,11 +110,7 @@ impl Api {
     }
 
     /// Executes one request as the requesting user, in the virtual host from the path.
-    async fn ask(
-        &self,
-        call: &Call,
-        request: impl FnOnce(&mut Session, ChannelId) -> Result<Progress, Refusal>,
-    ) -> Result<(), Refusal> {
+    async fn ask(&self, call: &Call, request: Request<'_>) -> Result<(), Refusal> {
         let mut client = self.client(call, call.name("vhost")).await?;
         client.ask(request).await?;
         client.close().await?;

@@ -10,6 +10,7 @@ use warren_admin::queue_row::{DETAIL_FIELDS, Extent, Nodes, QueueRow, Replicas};
 use warren_core::metadata::{Catalog, Queue};
 use warren_proto::queue::Delete;
 use warren_runtime::directory::Consumer;
+use warren_runtime::session;
 use warren_runtime::session::topology::{NewQueue, without_line_breaks};
 use warren_runtime::statistics::QueueFigures;
 
@@ -182,7 +183,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
         arguments: &arguments,
     };
     let mut client = api.client(&call, vhost).await?;
-    client.ask(|session, channel| session.declare_queue(channel, &new, true)).await?;
+    client.ask(session::Request::DeclareQueue { new, is_counted: true }).await?;
     client.close().await?;
     if is_new && !node.is_empty() {
         let request = call.request("transfer_leadership").with("queue", name).with("node", node);
@@ -198,12 +199,12 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
     let queue = known(&api.admin.catalog(), &call)?;
     let delete = Delete { if_unused: call.is_set("if-unused"), if_empty: call.is_set("if-empty") };
-    api.ask(&call, |session, channel| session.delete_queue(channel, &queue.name, delete)).await?;
+    api.ask(&call, session::Request::DeleteQueue(&queue.name, delete)).await?;
     Ok(Answer::done())
 }
 
 pub(super) async fn purge(api: Rc<Api>, call: Call) -> Answered {
     let queue = known(&api.admin.catalog(), &call)?;
-    api.ask(&call, |session, channel| session.purge(channel, queue.name.clone())).await?;
+    api.ask(&call, session::Request::Purge(&queue.name)).await?;
     Ok(Answer::done())
 }

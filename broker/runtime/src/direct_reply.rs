@@ -19,10 +19,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use rustc_hash::FxHashMap;
-use warren_core::amqp10::message::{Attempt, put_head};
-use warren_core::message::Message;
 use warren_core::name::VhostName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::SessionId;
@@ -97,15 +95,6 @@ pub struct Reply {
     pub payload: Bytes,
     /// Counts the reply towards the replier's bytes in transit; `None` if the replier is on another node.
     pub in_transit: Option<CountGuard>,
-}
-
-impl Reply {
-    /// The message as AMQP 1.0 sections: appends its start to `head`, and returns the rest without copying it.
-    pub fn amqp10(&self, head: &mut BytesMut, sent_ms: Option<u64>) -> Bytes {
-        let message = Message::read(&self.payload).map(|message| Message { sent_ms, ..message });
-        let rest_len = message.map_or(0, |message| put_head(head, &message, Attempt::default()));
-        self.payload.slice(self.payload.len() - rest_len..)
-    }
 }
 
 /// A reply that the requester's connection accepts.

@@ -2,7 +2,7 @@
 //! their permissions, limits, error texts and statistics are the same as for any client.
 //!
 //! ```text
-//!  owner ── Client ──▶ State: Session, Ledger ◀── task ◀──▶ queues, the metadata, statistics
+//!  owner ── Client ──▶ State: Session ◀── task ◀──▶ queues, the metadata, statistics
 //! ```
 //!
 //! The owner starts a request in the [`State`] and waits there for the result. The [`task`] does the IO. It outlives the
@@ -16,19 +16,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
+use warren_core::message::content::Content;
 use warren_core::metadata::Kind;
 use warren_core::model::ShortStr;
 use warren_core::name::UserName;
-use warren_core::queue::client::ChannelId;
 use warren_proto::queue::BridgeNote;
 use warren_proto::record::{Delivery, Origin, Outcome as Settlement, Publish};
 
 pub use self::state::{Reply, State};
 use self::task::Handle;
 use crate::alarms::Alarms;
-use crate::session::content::Content;
 use crate::session::host::Shared;
-use crate::session::{Answer, Confirm, Progress, Reason, Refusal, Session, Tags};
+use crate::session::{Answer, Confirm, Reason, Refusal, Request, Tags};
 
 mod state;
 mod task;
@@ -111,10 +110,7 @@ impl Client {
     }
 
     /// Makes a request to the session and waits for its answer.
-    pub async fn ask(
-        &mut self,
-        request: impl FnOnce(&mut Session, ChannelId) -> Result<Progress, Refusal>,
-    ) -> Result<Answer, Refusal> {
+    pub async fn ask(&mut self, request: Request<'_>) -> Result<Answer, Refusal> {
         self.update(|state| state.start(request))?;
         match self.wait(State::take_reply).await?? {
             Reply::Answer(answer) => Ok(answer),
@@ -124,7 +120,7 @@ impl Client {
 
     /// Takes the next message; `None` if there is none.
     pub async fn get(&mut self, queue: &str, no_ack: bool) -> Result<Option<Received>, Refusal> {
-        self.update(|state| state.start(|session, channel| session.get(channel, queue, no_ack)))?;
+        self.update(|state| state.start(Request::Get { queue, no_ack }))?;
         match self.wait(State::take_reply).await?? {
             Reply::Message(received) => Ok(Some(*received)),
             Reply::Answer(_) => Ok(None),

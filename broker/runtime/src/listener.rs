@@ -194,7 +194,7 @@ impl Accepting {
         let admitted = self.port.service.admission.admit(peer.ip()).await;
         let refusal = (count >= max).then(|| {
             let text = format!("connection refused: node connection limit ({max}) is reached");
-            Refusal::new(Reason::NotAllowed, text)
+            Refusal::new(Reason::ClientLimit, text)
         });
         let (port, connected_at_ms) = (Arc::clone(&self.port), clock::wall_ms());
         let endpoints = Endpoints { peer, local, connected_at_ms };

@@ -9,8 +9,18 @@
 //! shell [drives](Drive) it in turns, passes in the time and the cluster's events, and performs its [`Effect`]s. During
 //! a turn it sees one unchanging snapshot of the metadata.
 //!
-//! A *channel* is an ordered sequence of requests. Its unconfirmed publishes and unsettled deliveries are in a
-//! [`Ledger`]. A request that may need a queue or the metadata group returns its [`Progress`], for [`Session::wait_for`].
+//! A *channel* is an ordered sequence of [`Request`]s, publishes and settlements. These are all public methods, and only
+//! the last row is not for protocols:
+//!
+//! | for | methods |
+//! |---|---|
+//! | facts | `limits` `endpoints` `vhost` `catalog` `now_ms` `random_name` |
+//! | the start and the end | `phase` `greeting` `introduce` `log_in` `tune` `open` `end` |
+//! | bytes and pace | `takes_input` `output_mut` `add_work` `may_work` `requests_max` |
+//! | channels | `open_channel` `request` `check` `close_channel` `drop_channel` |
+//! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
+//! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `next_tag` `count_untaken` `is_untaken_full` `settle` |
+//! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` |
 //!
 //! Arguments and properties have the types of [`warren_core::model`].
 
@@ -24,32 +34,35 @@ use rand::RngCore as _;
 use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
 use warren_core::auth::LoginAttempt;
-use warren_core::metadata::{Access, Catalog, Change, Kind, Permission, Queue, TopicPermissions, View};
+use warren_core::metadata::{Catalog, Change, Queue, View};
 use warren_core::name::{UserName, VhostName};
 pub use warren_core::queue::client::NackCause;
 use warren_core::queue::client::{ChannelId, QueueNotice, RequestKind};
-use warren_core::queue::machine::UNWRITTEN_BYTES_MAX;
 pub use warren_core::refusal::{Reason, Refusal};
-use warren_proto::record::{Command, Outcome, SessionId};
+use warren_proto::queue::Get;
+use warren_proto::record::{Command, SessionId};
 
+pub use self::access::Need;
 pub use self::certificate::Certificate;
 pub use self::confirm::Confirm;
+use self::consume::Consumer;
 use self::counts::{ConnectionCounts, CountedConnection};
-use self::deferred::DeferredPublishes;
-pub use self::events::{Completion, Event, Got};
+pub use self::events::{Completion, Event};
 use self::history::HistoryRounds;
-use self::ledger::Receipt;
-pub use self::ledger::{Ledger, Modification, PublishOutcome, Tags};
-pub use self::life::Phase;
+pub use self::ledger::Parcel;
+pub use self::life::{End, Phase};
 pub use self::limits::Limits;
 pub use self::memory::Buffered;
-pub use self::operation::{Answer, Operation, Progress};
+pub use self::opening::Greeting;
+use self::operation::{DONE, Operation, Progress, Step};
 pub use self::protocol::{Drive, Name, Offer, Protocol};
 pub use self::queues::BatchSender;
 pub(crate) use self::queues::{OutputBacklog, Queues};
 use self::replies::RepliesInTransit;
+pub use self::request::{Answer, Request};
 use self::routes::Routes;
-pub use self::unacked::UnackedMessage;
+pub use self::settle::Modification;
+pub use self::unacked::Tags;
 use crate::direct_reply::{Registry, RegistryHandle, Reply, Token};
 use crate::statistics::SessionTally;
 
@@ -59,7 +72,6 @@ pub mod catch_up;
 mod certificate;
 mod confirm;
 pub mod consume;
-pub mod content;
 pub mod counts;
 pub(crate) mod deferred;
 pub mod describe;
@@ -77,18 +89,20 @@ mod migration;
 mod opening;
 mod operation;
 pub mod outflow;
+mod prefetch;
 mod protocol;
 pub mod publish;
 mod queues;
 pub mod replies;
+mod request;
 mod routes;
+mod settle;
 mod stream;
 pub mod topology;
 pub mod trace;
+mod transaction;
 mod unacked;
 
-/// A consumer without a prefetch limit reports its progress to its queue once per this many deliveries.
-const CREDIT_STEP: u64 = 500;
 /// The capacity that a session's buffers keep between turns.
 const KEPT_SLOTS: usize = 64;
 
@@ -140,114 +154,6 @@ pub enum Effect {
     AskReply(ChannelId, Token),
 }
 
-/// One consumer of a session.
-#[derive(Debug)]
-pub struct Consumer {
-    pub channel: ChannelId,
-    /// The consumer tag.
-    pub tag: String,
-    /// Group id of its queue.
-    pub group: u64,
-    pub(crate) kind: Kind,
-    /// A message counts as acknowledged as soon as it is written to the client's socket.
-    pub(crate) no_ack: bool,
-    /// Whether it is an AMQP 1.0 link, whose client can settle nothing once it has ended.
-    is_link: bool,
-    /// Maximum number of unacknowledged messages; 0: no limit.
-    pub(crate) prefetch: u16,
-    /// How long a message may stay unacknowledged before the queue cancels the consumer; 0: no limit.
-    pub(crate) timeout_ms: u64,
-    /// Number of messages sent to the client.
-    sent: u64,
-    /// The value of `sent` that was last reported to the queue.
-    reported: u64,
-    /// The size of the largest message sent to the client.
-    largest: u64,
-    /// Number of deliveries that have timed out and that the client has not settled. They pause the consumer.
-    pub timed_out: usize,
-    /// The consumer's estimated memory, in bytes.
-    bytes: usize,
-}
-
-impl Consumer {
-    fn new(
-        channel: ChannelId,
-        tag: String,
-        queue: &Queue,
-        (no_ack, is_link, prefetch, timeout_ms): (bool, bool, u16, u64),
-        bytes: usize,
-    ) -> Self {
-        Self {
-            channel,
-            tag,
-            group: queue.group,
-            kind: queue.kind,
-            no_ack,
-            is_link,
-            prefetch,
-            timeout_ms,
-            sent: 0,
-            reported: 0,
-            largest: 0,
-            timed_out: 0,
-            bytes,
-        }
-    }
-
-    /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to this consumer.
-    pub fn is_limited(&self) -> bool {
-        !self.no_ack && self.kind != Kind::Stream
-    }
-
-    /// Whether the queue must be told now how many deliveries were written. The queue counts each unreported delivery
-    /// towards [`UNWRITTEN_BYTES_MAX`] with the size of the largest one.
-    fn must_report(&self) -> bool {
-        let unreported = self.sent - self.reported;
-        let is_unlimited = self.no_ack || self.prefetch == 0;
-        (is_unlimited && unreported >= CREDIT_STEP) || unreported * self.largest >= UNWRITTEN_BYTES_MAX / 4
-    }
-}
-
-/// The consumers of a session by their ids, which the session assigns.
-#[derive(Debug, Default)]
-struct Consumers {
-    by_id: FxHashMap<u32, Consumer>,
-    /// The number of consumers by channel number. Channels without consumers have no entry.
-    counts: FxHashMap<u16, usize>,
-    bytes: usize,
-}
-
-impl Consumers {
-    fn iter(&self) -> impl Iterator<Item = (&u32, &Consumer)> {
-        self.by_id.iter()
-    }
-
-    /// The number of consumers on this channel.
-    fn count_on(&self, channel: ChannelId) -> usize {
-        self.counts.get(&channel.number).copied().unwrap_or(0)
-    }
-
-    fn insert(&mut self, id: u32, consumer: Consumer) {
-        *self.counts.entry(consumer.channel.number).or_default() += 1;
-        self.bytes += consumer.bytes;
-        self.by_id.insert(id, consumer);
-    }
-
-    fn remove(&mut self, id: &u32) -> Option<Consumer> {
-        let consumer = self.by_id.remove(id)?;
-        self.bytes -= consumer.bytes;
-        match self.count_on(consumer.channel) {
-            0 | 1 => self.counts.remove(&consumer.channel.number),
-            count => self.counts.insert(consumer.channel.number, count - 1),
-        };
-        Some(consumer)
-    }
-
-    fn clear(&mut self) {
-        *self = Self::default();
-    }
-}
-
 /// One client's state, but for that of its protocol.
 pub struct Session {
     limits: Arc<Limits>,
@@ -268,9 +174,9 @@ pub struct Session {
     counts: Arc<ConnectionCounts>,
     /// Includes this session in `counts` while its virtual host is open.
     counted: Option<CountedConnection>,
-    /// The number of open channels, and of all that were ever opened.
-    channels: usize,
-    openings: u32,
+    ledgers: ledger::Ledgers,
+    /// For a client that forwards messages: the publishes that a queue has refused. They are confirmed all the same.
+    pub(crate) misses: Option<VecDeque<(u64, NackCause)>>,
     /// The request that each channel waits for.
     operations: FxHashMap<ChannelId, Operation>,
     /// When the first [`Operation::FindRequester`] times out.
@@ -281,9 +187,8 @@ pub struct Session {
     /// A reusable buffer.
     notices: Vec<QueueNotice>,
     queues: Queues,
-    consumers: Consumers,
-    /// The memory in which the ledgers track unsettled deliveries, including those whose settlement is not committed.
-    unsettled_bytes: usize,
+    /// By their ids, which the session assigns.
+    consumers: FxHashMap<u32, Consumer>,
     effects: Vec<Effect>,
     /// Number of changes that were proposed to the metadata group and have no outcome yet.
     submitted: u32,
@@ -299,12 +204,7 @@ pub struct Session {
     /// Counters for the node's statistics.
     tally: SessionTally,
     /// Large messages that were not yet sent to all their queues.
-    deferred_publishes: DeferredPublishes,
-    /// The total size of the messages in `deferred_publishes`.
-    deferred_bytes: usize,
-    /// The total size of the copies made since the last flush: of messages that were routed to several queues, of
-    /// histories, and for the firehose.
-    copied_bytes: usize,
+    deferred: deferred::Deferred,
     history_rounds: HistoryRounds,
     routes: Routes,
     /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips them while the
@@ -316,13 +216,7 @@ pub struct Session {
     next_consumer: u32,
     /// The number of queues, exchanges and bindings that the session has created. Large ones count several times.
     declarations: usize,
-    permission: Option<Arc<Permission>>,
-    /// Whether `permission` and `topics` were read from the metadata in this turn.
-    has_read_permission: bool,
-    /// Permissions for topic exchanges; `None`: every routing key is allowed.
-    topics: Option<Arc<TopicPermissions>>,
-    /// Recent successful checks of `permission`, to save matching its regular expressions again.
-    granted: VecDeque<(Access, String)>,
+    permissions: access::Permissions,
 }
 
 impl Session {
@@ -337,6 +231,7 @@ impl Session {
         now_ms: u64,
     ) -> Self {
         let mut queues = Queues::new(id);
+        queues.speculates = true;
         queues.publish_counts = Arc::clone(&neighbours.publish_counts);
         Self {
             deadline_ms: Some(now_ms + limits.handshake_timeout_ms),
@@ -354,16 +249,15 @@ impl Session {
             io: io::Io::default(),
             counts: Arc::clone(&neighbours.counts),
             counted: None,
-            channels: 0,
-            openings: 0,
+            ledgers: ledger::Ledgers::default(),
+            misses: None,
             operations: FxHashMap::default(),
             requester_deadline_ms: None,
             events: VecDeque::new(),
             arrived: None,
             notices: Vec::new(),
             queues,
-            consumers: Consumers::default(),
-            unsettled_bytes: 0,
+            consumers: FxHashMap::default(),
             declarations: 0,
             effects: Vec::new(),
             submitted: 0,
@@ -373,9 +267,7 @@ impl Session {
             work: 0,
             is_traced: false,
             tally: SessionTally::default(),
-            deferred_publishes: DeferredPublishes::new(),
-            deferred_bytes: 0,
-            copied_bytes: 0,
+            deferred: deferred::Deferred::default(),
             history_rounds: HistoryRounds::default(),
             routes: Routes::default(),
             ended_queues: Vec::new(),
@@ -383,10 +275,7 @@ impl Session {
             catalog: None,
             rng,
             next_consumer: 1,
-            permission: None,
-            has_read_permission: false,
-            topics: None,
-            granted: VecDeque::new(),
+            permissions: access::Permissions::default(),
         }
     }
 
@@ -413,17 +302,6 @@ impl Session {
         self.now_ms
     }
 
-    /// The time that a delivery carries, if the interceptor for it is on.
-    #[inline]
-    pub fn sent_ms(&self) -> Option<u64> {
-        self.limits.interceptors.sent_time.then(self.limits.wall_ms)
-    }
-
-    #[inline]
-    pub fn consumer(&self, id: u32) -> Option<&Consumer> {
-        self.consumers.by_id.get(&id)
-    }
-
     /// The effects that the shell has to perform.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
@@ -434,7 +312,7 @@ impl Session {
         self.now_ms = now_ms;
         self.io.reached = self.view.served();
         self.catalog = None;
-        self.has_read_permission = false;
+        self.permissions.is_current = false;
         self.is_traced = self.limits.traces.contains(&self.vhost);
         self.routes.validate(self.view.routing_version());
     }
@@ -461,7 +339,7 @@ impl Session {
     }
 
     /// The snapshot of the metadata that this turn uses.
-    fn catalog(&mut self) -> Arc<Catalog> {
+    pub fn catalog(&mut self) -> Arc<Catalog> {
         let view = &self.view;
         Arc::clone(self.catalog.get_or_insert_with(|| view.catalog()))
     }
@@ -482,63 +360,8 @@ impl Session {
         bytes
     }
 
-    /// Proposes a change to the metadata group. The channel gets its outcome.
-    fn submit(&mut self, channel: ChannelId, change: Change) {
-        self.submitted += 1;
-        self.effects.push(Effect::Submit(channel, Box::new(change)));
-    }
-
-    /// Records that a delivery was written to the client: settles it if it needs no ack, and gives its queue credit.
-    fn delivered(&mut self, receipt: Receipt) {
-        let Receipt { consumer, group, message, len } = receipt;
-        if let Some(message) = message
-            && let Some(client) = self.queues.known(group)
-        {
-            client.settle(Outcome::Ack, message, consumer, self.now_ms);
-        }
-        let Some(known) = self.consumers.by_id.get_mut(&consumer) else {
-            return;
-        };
-        if known.kind == Kind::Stream {
-            if let Some(client) = self.queues.known(group) {
-                client.wrote(consumer);
-            }
-            return;
-        }
-        known.sent += 1;
-        known.largest = known.largest.max(u64::from(len));
-        if known.must_report()
-            && let Some(client) = self.queues.known(group)
-        {
-            known.reported = known.sent;
-            client.credit(consumer, known.sent, self.now_ms);
-        }
-    }
-
-    /// Settles a message with its queue. `consumer` is 0 for a message from a get. Returns whether the queue will
-    /// be told, see [`QueueClient::settle`](warren_core::queue::client::QueueClient::settle); true if the queue no longer
-    /// exists.
-    fn settle(&mut self, outcome: Outcome, group: u64, message: u64, consumer: u32) -> bool {
-        let now_ms = self.now_ms;
-        match self.queues.known(group) {
-            Some(client) => client.settle(outcome, message, consumer, now_ms),
-            None => true,
-        }
-    }
-
-    /// Whether classic queues may deliver this session's messages, and deliver to its new consumers, before the publishes
-    /// are committed. A failure can then duplicate a message, so this is not for transactions or for moving messages.
-    pub fn set_speculation(&mut self, is_allowed: bool) {
-        self.queues.speculates = is_allowed;
-    }
-
     /// Sends a basic.get, or else asks for the queue's counts. A durable queue may answer without a write.
-    fn read(
-        &mut self,
-        queue: &warren_core::metadata::Queue,
-        channel: ChannelId,
-        get: Option<warren_proto::queue::Get>,
-    ) {
+    fn read(&mut self, queue: &Queue, channel: ChannelId, get: Option<Get>) {
         match get {
             _ if !queue.is_transient() => self.queues.client(queue.group).read(channel, get, self.now_ms),
             Some(get) => self.ask(queue.group, channel, RequestKind::Get, &Command::Get(get)),
@@ -547,8 +370,12 @@ impl Session {
     }
 
     /// Sends a command that expects a reply to a queue. The reply is passed to `channel`.
-    pub fn ask(&mut self, group: u64, channel: ChannelId, asked: RequestKind, command: &Command<'_>) {
-        let now_ms = self.now_ms;
-        self.queues.client(group).ask(channel, asked, command, now_ms);
+    pub(crate) fn ask(&mut self, group: u64, channel: ChannelId, asked: RequestKind, command: &Command<'_>) {
+        self.queues.client(group).ask(channel, asked, command, self.now_ms);
     }
+}
+
+/// Refuses a request that is invalid in itself or conflicts with the current state.
+fn precondition<T>(text: impl Into<String>) -> Result<T, Refusal> {
+    Err(Refusal::new(Reason::PreconditionFailed, text))
 }

@@ -75,6 +75,12 @@ const RULES: &[Rule] = &[
         only_in: &[],
     },
     Rule {
+        invariant: "Only `core/src/message/format.rs` asks",
+        roots: &[ROOTS[0], ROOTS[1], ROOTS[2], "bridge/src"],
+        names: "record::Format Format::Amqp091 Format::Amqp10",
+        only_in: &["message/format"],
+    },
+    Rule {
         invariant: "No message waits for an exchange's actor",
         roots: &ROOTS,
         names: "ExchangeActor",

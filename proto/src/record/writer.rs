@@ -4,11 +4,11 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ALLOW, KIND_ATTACH, KIND_CANCEL, KIND_CHANGE_CUT, KIND_CLAIMS,
-    KIND_CONFIGURE, KIND_CREDIT, KIND_DEAD_LETTERS_DELIVERED, KIND_DELETE, KIND_END_HANDOVER, KIND_ENTRIES_LOST,
-    KIND_FENCED, KIND_GET, KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN,
-    KIND_NODE_UNREACHABLE, KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SESSION_DOWN,
-    KIND_SETTLE, KIND_STAT, KIND_TICK, NumberRange, Outcome, Publish, SessionId,
+    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CANCEL, KIND_CHANGE_CUT, KIND_CLAIMS,
+    KIND_CONFIGURE, KIND_DEAD_LETTERS_DELIVERED, KIND_DELETE, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED,
+    KIND_GET, KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE,
+    KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SESSION_DOWN, KIND_SETTLE,
+    KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -113,10 +113,9 @@ impl BatchWriter {
             Command::Stat => self.header(KIND_STAT, 0),
             Command::Read(read) => self.message(KIND_READ, read),
             Command::Delete(delete) => self.message(KIND_DELETE, delete),
-            Command::Credit(credit) => self.message(KIND_CREDIT, credit),
+            Command::Written(written) => self.message(KIND_WRITTEN, written),
             Command::RepliesReceived(received) => self.message(KIND_REPLIES_RECEIVED, received),
             Command::Grant(grant) => self.message(KIND_GRANT, grant),
-            Command::Allow(allow) => self.message(KIND_ALLOW, allow),
             Command::Claims(claims) => self.message(KIND_CLAIMS, claims),
             Command::Fenced(fenced) => self.message(KIND_FENCED, fenced),
             Command::MessagesLost(lost) => self.message(KIND_MESSAGES_LOST, lost),

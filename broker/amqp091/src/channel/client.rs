@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use warren_codec::amqp091::{Method, Table, Value, put_method};
 use warren_core::output::Sink as _;
-use warren_runtime::session::Session;
+use warren_runtime::session::{Confirm, Session};
 
 /// Protocol extensions that the client supports, from the client-properties in connection.start-ok.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,16 +34,12 @@ pub(crate) struct Client {
     pub(crate) session: Session,
     pub(crate) frame_max: u32,
     pub(crate) capabilities: Capabilities,
-    /// Channels that write publisher confirms at the end of the turn.
-    pub(crate) channels_with_confirms: Vec<u16>,
-    /// Channels that divide their channel-wide prefetch limit again at the end of the turn.
-    pub(crate) channels_to_rebalance: Vec<u16>,
-    /// Number of bytes in the open transactions of all channels.
-    pub(crate) transaction_bytes: usize,
     /// Number of bytes in partly received messages, over all channels.
     pub(crate) unfinished_bytes: usize,
     /// Buffer for the body parts of the current message, to save allocations.
     pub(crate) parts: Vec<Bytes>,
+    /// A reusable buffer for the confirms that are about to be written.
+    pub(crate) confirms: Vec<Confirm>,
 }
 
 impl Client {
@@ -52,11 +48,9 @@ impl Client {
             frame_max: session.limits().frame_max,
             session,
             capabilities: Capabilities::default(),
-            channels_with_confirms: Vec::new(),
-            channels_to_rebalance: Vec::new(),
-            transaction_bytes: 0,
             unfinished_bytes: 0,
             parts: Vec::new(),
+            confirms: Vec::new(),
         }
     }
 

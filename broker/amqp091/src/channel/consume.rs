@@ -1,79 +1,64 @@
-//! basic.consume, basic.cancel, basic.get, deliveries to the client, and their settlement.
+//! basic.consume, basic.cancel, deliveries to the client, and their settlement.
 
-use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr, Table, output};
-use warren_proto::record::{Delivery, Outcome as Settlement};
+use warren_codec::amqp091::{Fault, Method, ReplyCode, ShortStr, output};
+use warren_proto::record::Outcome;
+use warren_runtime::direct_reply::{QUEUE, Registration};
+use warren_runtime::session::consume::Consume;
+use warren_runtime::session::{Parcel, Refusal, Request, Tags};
 
 use super::Channel;
 use super::client::Client;
-use super::waiting::Reply;
-use warren_runtime::direct_reply::QUEUE;
-use warren_runtime::session::{Got, Refusal, Tags, consume};
+use super::waiting::{Reply, saturating_u32};
 
-/// The arguments of basic.consume.
-pub(super) struct Consume {
-    pub(super) queue: ShortStr,
-    pub(super) consumer_tag: ShortStr,
-    pub(super) no_ack: bool,
-    pub(super) exclusive: bool,
-    pub(super) no_wait: bool,
-    pub(super) arguments: Table,
+/// The channel's consumer of direct replies. See [`warren_runtime::direct_reply`].
+#[derive(Debug)]
+pub(super) struct Replies {
+    tag: ShortStr,
+    registration: Registration,
+    /// The reply-to name that replaces `amq.rabbitmq.reply-to` in requests.
+    pub(super) name: String,
 }
 
 impl Channel {
-    pub(super) fn consume(&mut self, client: &mut Client, consume: Consume) -> Result<(), Fault> {
-        if *consume.queue == *QUEUE {
-            return self.consume_replies(client, &consume);
+    /// Starts a consumer with the tag that the client has chosen, or with a generated one.
+    pub(super) fn consume(
+        &mut self,
+        client: &mut Client,
+        queue: &str,
+        tag: &ShortStr,
+        consume: Consume,
+        no_wait: bool,
+    ) -> Result<(), Fault> {
+        if self.consumers.contains_key(tag) || self.replies.as_ref().is_some_and(|replies| replies.tag == *tag) {
+            return Err(Fault::new(ReplyCode::NotAllowed, format!("attempt to reuse consumer tag '{tag}'")));
         }
-        self.check_tag(&consume.consumer_tag)?;
-        let queue = self.queue_name(&consume.queue)?;
-        let tag = consumer_tag(client, &consume.consumer_tag);
-        let wanted = consume::Consume {
-            has_link_credit: false,
-            no_ack: consume.no_ack,
-            exclusive: consume.exclusive,
-            prefetch: self.prefetch,
-            is_mover: false,
-            arguments: consume.arguments,
-            expressions: bytes::Bytes::new(),
-        };
-        let consumer = client.session.check_consumer(self.id, &queue, wanted)?;
-        let id = consumer.id;
-        let allowance = match consumer.is_limited() {
-            true => self.first_allowance(client, id, consumer.queue.group),
-            false => None,
-        };
-        self.consumers.insert(tag.clone(), id);
-        let progress = client.session.attach(self.id, &tag, consumer, allowance);
-        let reply = Reply::with(Method::BasicConsumeOk { consumer_tag: tag }, consume.no_wait);
-        self.proceed(client, progress, reply);
-        Ok(())
-    }
-
-    /// Refuses (530, not-allowed) a consumer tag that is already in use on this channel.
-    pub(super) fn check_tag(&self, tag: &ShortStr) -> Result<(), Fault> {
-        if self.consumers.contains_key(tag) || self.consumes_replies_as(tag) {
-            let text = format!("attempt to reuse consumer tag '{tag}'");
-            return Err(Fault::new(ReplyCode::NotAllowed, text));
+        let tag = if tag.is_empty() { ShortStr::cut(&client.session.random_name("amq.ctag-")) } else { tag.detach() };
+        let reply = Method::BasicConsumeOk { consumer_tag: tag.clone() };
+        if queue != QUEUE {
+            let id = client.session.consume(self.id, &self.queue_name(queue)?, &tag, consume)?;
+            self.consumers.insert(tag, id);
+            self.waiting = Some(Reply::with(reply, no_wait));
+            return Ok(());
+        }
+        if !consume.no_ack {
+            return Err(Fault::new(ReplyCode::PreconditionFailed, "reply consumer cannot acknowledge"));
+        }
+        if self.replies.is_some() {
+            return Err(Fault::new(ReplyCode::PreconditionFailed, "reply consumer already set"));
+        }
+        let registration = client.session.consume_replies(self.id);
+        self.replies = Some(Replies { tag, name: registration.token.name(), registration });
+        if !no_wait {
+            client.reply(self.id.number, &reply);
         }
         Ok(())
     }
 
     pub(super) fn cancel(&mut self, client: &mut Client, tag: &ShortStr, no_wait: bool) {
-        if self.consumes_replies_as(tag) {
-            self.replies = None;
-        }
-        let reply = Method::BasicCancelOk { consumer_tag: tag.detach() };
-        if let Some(progress) = self.consumers.get(tag).and_then(|id| client.session.cancel(*id)) {
-            self.proceed(client, progress, Reply::with(reply, no_wait));
-        } else if !no_wait {
-            client.reply(self.id.number, &reply);
-        }
-    }
-
-    /// Frees an ended consumer's share of the channel-wide prefetch limit for the others.
-    pub(super) fn release_allowance(&mut self, client: &mut Client, consumer: u32) {
-        self.window.remove(consumer);
-        self.schedule_rebalance(client);
+        self.replies.take_if(|replies| replies.tag == *tag);
+        // An unknown tag is no error, and no consumer has the id 0.
+        let id = self.consumers.get(tag).copied().unwrap_or(0);
+        self.ask(client, Request::Cancel(id), Reply::Cancelled { consumer_tag: tag.detach(), no_wait });
     }
 
     /// Tells the client that the broker has ended a consumer. After a timeout, a client that cannot be told loses its
@@ -81,11 +66,9 @@ impl Channel {
     pub(crate) fn on_consumer_ended(
         &mut self,
         client: &mut Client,
-        consumer: u32,
         tag: &str,
         timeout: Option<Refusal>,
     ) -> Result<(), Fault> {
-        self.release_allowance(client, consumer);
         if self.consumers.remove(tag).is_none() {
             return Ok(());
         }
@@ -97,90 +80,36 @@ impl Channel {
         Ok(())
     }
 
-    pub(super) fn get(&mut self, client: &mut Client, queue: &str, no_ack: bool) -> Result<(), Fault> {
-        let queue = self.queue_name(queue)?;
-        let progress = client.session.get(self.id, &queue, no_ack)?;
-        self.proceed(client, progress, Reply::ByAnswer);
-        Ok(())
-    }
-
-    /// Sends a message to one of this channel's consumers.
-    pub(crate) fn deliver(&mut self, client: &mut Client, delivery: &Delivery) {
-        let needs_settlement = self.ledger.deliver(&mut client.session, delivery, |output, consumer, tag, content| {
-            output::put_deliver(
-                output,
-                self.id.number,
-                consumer.tag.as_bytes(),
-                tag,
-                delivery.redelivered,
-                content.exchange,
-                content.routing_key,
-                &content.properties(),
-                content.body(),
-                client.frame_max,
-            );
-        });
-        if needs_settlement && self.window.is_on() {
-            self.window.delivered(delivery.consumer);
-        }
-    }
-
-    /// Sends the message that a queue has returned for this channel's basic.get.
-    pub(crate) fn got(&mut self, client: &mut Client, got: &Got) {
-        let Some((tag, content)) = self.ledger.got(&mut client.session, got) else {
-            return;
+    /// Sends a message to a consumer, or as the answer to basic.get. Drops a direct reply for a cancelled consumer.
+    pub(super) fn deliver(&mut self, client: &mut Client, parcel: Parcel) {
+        let (ready, replies) = match (&parcel, &self.replies) {
+            (Parcel::Delivery(_), _) => (None, None),
+            (Parcel::Got { ready, .. }, _) => (Some(saturating_u32(*ready)), None),
+            (Parcel::Reply(it), Some(replies)) if replies.registration.token == it.reply.token => (None, Some(replies)),
+            (Parcel::Reply(_), _) => return,
         };
-        self.waiting = None;
-        output::put_get_ok(
-            client.session.output_mut(),
-            self.id.number,
-            tag,
-            got.delivery.redelivered,
-            content.exchange,
-            content.routing_key,
-            u32::try_from(got.ready).unwrap_or(u32::MAX),
-            &content.properties(),
-            content.body(),
-            client.frame_max,
-        );
+        let (number, frame_max) = (self.id.number, client.frame_max);
+        client.session.deliver(self.id, parcel, |out, consumer, tag, content| {
+            let (consumer, exchange, key) = match replies {
+                Some(replies) => (replies.tag.as_bytes(), &[][..], replies.name.as_bytes()),
+                None => (consumer.as_bytes(), content.exchange, content.routing_key),
+            };
+            let (again, properties, body) = (content.attempt.is_redelivered, content.properties(), content.body());
+            if let Some(ready) = ready {
+                self.waiting = None;
+                output::put_get_ok(out, number, tag, again, exchange, key, ready, &properties, body, frame_max);
+            } else {
+                output::put_deliver(out, number, consumer, tag, again, exchange, key, &properties, body, frame_max);
+            }
+        });
     }
 
-    pub(super) fn settle(
-        &mut self,
-        client: &mut Client,
-        tag: u64,
-        multiple: bool,
-        outcome: Settlement,
-    ) -> Result<(), Fault> {
+    pub(super) fn settle(&self, client: &mut Client, tag: u64, multiple: bool, outcome: Outcome) -> Result<(), Fault> {
         let tags = match (multiple, tag) {
             (false, _) => Tags::One(tag),
             (true, 0) => Tags::All,
             (true, _) => Tags::Through(tag),
         };
-        match &mut self.transaction {
-            Some(transaction) => {
-                self.ledger.take(&mut client.session, tags, |tag, message| transaction.settle(outcome, tag, message))?
-            }
-            None => self.ledger.settle(&mut client.session, tags, outcome, |consumer| {
-                if self.window.is_on() {
-                    self.window.settled(consumer);
-                }
-            })?,
-        }
-        self.schedule_rebalance(client);
-        Ok(())
+        Ok(client.session.settle(self.id, tags, outcome, None)?)
     }
-
-    /// basic.recover: returns all unsettled messages to their queues.
-    pub(super) fn recover(&mut self, client: &mut Client) -> Result<(), Fault> {
-        let settled = |consumer| self.window.settled(consumer);
-        self.ledger.settle(&mut client.session, Tags::All, Settlement::Release, settled)?;
-        self.schedule_rebalance(client);
-        Ok(())
-    }
-}
-
-/// The consumer tag that the client has chosen, or a generated one.
-pub(super) fn consumer_tag(client: &mut Client, chosen: &ShortStr) -> ShortStr {
-    if chosen.is_empty() { ShortStr::cut(&client.session.random_name("amq.ctag-")) } else { chosen.detach() }
 }

@@ -1,108 +1,78 @@
-//! Handles the methods of the classes exchange and queue.
+//! Translates the methods of the classes exchange and queue.
 
-use warren_codec::amqp091::{Fault, Method, ShortStr, Table};
+use warren_codec::amqp091::{Fault, Method, ReplyCode};
 use warren_core::metadata::Destination;
-use warren_core::name::{ExchangeName, QueueName};
+use warren_core::name::QueueName;
 use warren_proto::queue::Delete;
-
-use super::client::Client;
-use super::waiting::Reply;
-use super::{Channel, direct_reply};
+use warren_runtime::direct_reply::{QUEUE, is_reply_name};
+use warren_runtime::session::Request;
 use warren_runtime::session::topology::{NewExchange, NewQueue, without_line_breaks};
 
+use super::Channel;
+use super::client::Client;
+use super::waiting::Reply;
+
 impl Channel {
-    pub(super) fn on_topology(&mut self, client: &mut Client, method: Method) -> Result<(), Fault> {
-        match method {
-            Method::ExchangeDeclare { exchange, passive: true, no_wait, .. } => {
-                client.session.inspect_exchange(&exchange)?;
-                if !no_wait {
-                    client.reply(self.id.number, &Method::ExchangeDeclareOk {});
+    pub(super) fn on_topology(&mut self, client: &mut Client, method: &Method) -> Result<(), Fault> {
+        let name: QueueName;
+        let (request, reply) = match *method {
+            Method::ExchangeDeclare {
+                ref exchange,
+                ref kind,
+                passive,
+                durable,
+                auto_delete,
+                internal,
+                no_wait,
+                ref arguments,
+            } => {
+                let new = NewExchange { name: exchange, kind, durable, auto_delete, internal, arguments };
+                let request = if passive { Request::InspectExchange(exchange) } else { Request::DeclareExchange(new) };
+                (request, Reply::with(Method::ExchangeDeclareOk {}, no_wait))
+            }
+            Method::ExchangeDelete { exchange: ref name, if_unused, no_wait } => {
+                (Request::DeleteExchange { name, if_unused }, Reply::with(Method::ExchangeDeleteOk {}, no_wait))
+            }
+            Method::ExchangeBind { ref destination, ref source, routing_key: ref key, no_wait, ref arguments }
+            | Method::ExchangeUnbind { ref destination, ref source, routing_key: ref key, no_wait, ref arguments } => {
+                let is_bound = matches!(method, Method::ExchangeBind { .. });
+                let reply = if is_bound { Method::ExchangeBindOk {} } else { Method::ExchangeUnbindOk {} };
+                let destination = Destination::Exchange((&*without_line_breaks(destination)).into());
+                (Request::Bind { source, destination, key, arguments, is_bound }, Reply::with(reply, no_wait))
+            }
+            Method::QueueBind { ref queue, exchange: ref source, ref routing_key, ref arguments, .. }
+            | Method::QueueUnbind { ref queue, exchange: ref source, ref routing_key, ref arguments } => {
+                name = self.queue_name(&without_line_breaks(queue))?;
+                // If both the queue name and the routing key are empty, the key is the name of the last declared queue.
+                let key = if queue.is_empty() && routing_key.is_empty() { &*name } else { routing_key.as_str() };
+                let (is_bound, reply) = match *method {
+                    Method::QueueBind { no_wait, .. } => (true, Reply::with(Method::QueueBindOk {}, no_wait)),
+                    _ => (false, Reply::Method(Method::QueueUnbindOk {})),
+                };
+                let destination = Destination::Queue(name.clone());
+                (Request::Bind { source, destination, key, arguments, is_bound }, reply)
+            }
+            Method::QueueDeclare { ref queue, passive, durable, exclusive, auto_delete, no_wait, ref arguments } => {
+                // In a passive declaration, an empty name does not stand for the last declared queue.
+                name = QueueName::from(&*without_line_breaks(queue));
+                let new = NewQueue { name: &name, durable, exclusive, auto_delete, arguments };
+                // The names of direct reply-to belong to no real queue.
+                match passive || *name == *QUEUE || is_reply_name(&name) {
+                    true => (Request::InspectQueue { name: &name, is_counted: !no_wait }, Reply::unless(no_wait)),
+                    false => (Request::DeclareQueue { new, is_counted: !no_wait }, Reply::unless(no_wait)),
                 }
             }
-            Method::ExchangeDeclare { exchange, kind, durable, auto_delete, internal, no_wait, arguments, .. } => {
-                let new =
-                    NewExchange { name: &exchange, kind: &kind, durable, auto_delete, internal, arguments: &arguments };
-                let progress = client.session.declare_exchange(self.id, &new)?;
-                self.proceed(client, progress, Reply::with(Method::ExchangeDeclareOk {}, no_wait));
+            Method::QueuePurge { ref queue, no_wait } => {
+                name = self.queue_name(queue)?;
+                (Request::Purge(&name), Reply::unless(no_wait))
             }
-            Method::ExchangeDelete { exchange, if_unused, no_wait } => {
-                let progress = client.session.delete_exchange(self.id, &exchange, if_unused)?;
-                self.proceed(client, progress, Reply::with(Method::ExchangeDeleteOk {}, no_wait));
+            Method::QueueDelete { ref queue, if_unused, if_empty, no_wait } => {
+                name = self.queue_name(&without_line_breaks(queue))?;
+                (Request::DeleteQueue(&name, Delete { if_unused, if_empty }), Reply::unless(no_wait))
             }
-            Method::ExchangeBind { destination, source, routing_key, no_wait, arguments } => {
-                let destination = exchange(&destination);
-                let with = (&*routing_key, &arguments);
-                let progress = client.session.bind(self.id, &source, destination, with, true)?;
-                self.proceed(client, progress, Reply::with(Method::ExchangeBindOk {}, no_wait));
-            }
-            Method::ExchangeUnbind { destination, source, routing_key, no_wait, arguments } => {
-                let destination = exchange(&destination);
-                let with = (&*routing_key, &arguments);
-                let progress = client.session.bind(self.id, &source, destination, with, false)?;
-                self.proceed(client, progress, Reply::with(Method::ExchangeUnbindOk {}, no_wait));
-            }
-            Method::QueueBind { queue, exchange, routing_key, no_wait, arguments } => {
-                let reply = Reply::with(Method::QueueBindOk {}, no_wait);
-                self.bind_queue(client, &queue, &exchange, (&routing_key, &arguments), true, reply)?;
-            }
-            Method::QueueUnbind { queue, exchange, routing_key, arguments } => {
-                let reply = Reply::Method(Method::QueueUnbindOk {});
-                self.bind_queue(client, &queue, &exchange, (&routing_key, &arguments), false, reply)?;
-            }
-            Method::QueueDeclare { queue, passive: true, no_wait, .. } => {
-                // In a passive declaration, an empty name does not stand for the last declared queue.
-                let name = QueueName::from(&*without_line_breaks(&queue));
-                let progress = match direct_reply::is_pseudo_queue(&name) {
-                    true => client.session.inspect_requester(self.id, name)?,
-                    false => client.session.inspect_queue(self.id, name, !no_wait)?,
-                };
-                self.proceed(client, progress, Reply::unless(no_wait));
-            }
-            Method::QueueDeclare { queue, durable, exclusive, auto_delete, no_wait, arguments, .. } => {
-                let name = without_line_breaks(&queue);
-                let new = NewQueue { name: &name, durable, exclusive, auto_delete, arguments: &arguments };
-                let progress = match direct_reply::is_pseudo_queue(&name) {
-                    true => client.session.inspect_requester(self.id, QueueName::from(&*name))?,
-                    false => client.session.declare_queue(self.id, &new, !no_wait)?,
-                };
-                self.proceed(client, progress, Reply::unless(no_wait));
-            }
-            Method::QueuePurge { queue, no_wait } => {
-                let queue = self.queue_name(&queue)?;
-                let progress = client.session.purge(self.id, queue)?;
-                self.proceed(client, progress, Reply::unless(no_wait));
-            }
-            Method::QueueDelete { queue, if_unused, if_empty, no_wait } => {
-                let queue = self.queue_name(&without_line_breaks(&queue))?;
-                let delete = Delete { if_unused, if_empty };
-                let progress = client.session.delete_queue(self.id, &queue, delete)?;
-                self.proceed(client, progress, Reply::unless(no_wait));
-            }
-            _ => {}
-        }
+            _ => return Err(Fault::new(ReplyCode::CommandInvalid, "unimplemented method")),
+        };
+        self.ask(client, request, reply);
         Ok(())
     }
-
-    fn bind_queue(
-        &mut self,
-        client: &mut Client,
-        queue: &ShortStr,
-        source: &ShortStr,
-        (routing_key, arguments): (&str, &Table),
-        is_bound: bool,
-        reply: Reply,
-    ) -> Result<(), Fault> {
-        let name = self.queue_name(&without_line_breaks(queue))?;
-        // If both the queue name and the routing key are empty, the routing key is the name of the last declared queue.
-        let has_key = !queue.is_empty() || !routing_key.is_empty();
-        let with = (if has_key { routing_key } else { &*name }, arguments);
-        let destination = Destination::Queue(name.clone());
-        let progress = client.session.bind(self.id, source, destination, with, is_bound)?;
-        self.proceed(client, progress, reply);
-        Ok(())
-    }
-}
-
-fn exchange(name: &str) -> Destination {
-    Destination::Exchange(ExchangeName::from(&*without_line_breaks(name)))
 }

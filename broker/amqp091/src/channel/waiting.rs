@@ -4,17 +4,7 @@ use warren_codec::amqp091::{Fault, Method, ShortStr};
 
 use super::Channel;
 use super::client::Client;
-use warren_runtime::session::{Answer, Progress, Refusal};
-
-/// What a channel waits for. A channel waits for at most one thing at a time.
-#[derive(Debug)]
-pub(crate) enum Waiting {
-    /// The session's answer to a request.
-    Session(Reply),
-    /// basic.qos has lowered the channel-wide prefetch limit, and is answered once all queues have applied their lower
-    /// allowances.
-    Prefetch,
-}
+use warren_runtime::session::{Answer, Refusal, Request};
 
 /// How to answer the client once a request is done.
 #[derive(Debug)]
@@ -25,6 +15,8 @@ pub(crate) enum Reply {
     Method(Method),
     /// Build the reply method from the session's [`Answer`] to the request.
     ByAnswer,
+    /// Forget the consumer with this tag, and reply with basic.cancel-ok unless the client has set no-wait.
+    Cancelled { consumer_tag: ShortStr, no_wait: bool },
 }
 
 impl Reply {
@@ -39,58 +31,42 @@ impl Reply {
     }
 }
 
-fn saturating_u32(count: u64) -> u32 {
+pub(super) fn saturating_u32(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 impl Channel {
-    /// Answers the client if the request is done, otherwise makes the channel wait.
-    pub(super) fn proceed(&mut self, client: &mut Client, progress: Progress, reply: Reply) {
-        match client.session.wait_for(self.id, progress) {
-            None => self.waiting = Some(Waiting::Session(reply)),
-            Some(answer) => self.answer(client, answer, reply),
-        }
+    /// Makes a request to the session, and waits for its answer.
+    pub(super) fn ask(&mut self, client: &mut Client, request: Request<'_>, reply: Reply) {
+        client.session.request(self.id, request);
+        self.waiting = Some(reply);
     }
 
-    fn answer(&mut self, client: &mut Client, answer: Answer, reply: Reply) {
-        let by_answer = match answer {
-            Answer::Queue { name, ready, consumers } => {
-                let method = Method::QueueDeclareOk {
-                    queue: ShortStr::cut(&name),
-                    message_count: saturating_u32(ready),
-                    consumer_count: saturating_u32(consumers),
-                };
-                self.last_queue = Some(name);
-                Some(method)
-            }
+    /// Handles the result of the request that the channel waits for.
+    pub(super) fn on_answer(&mut self, client: &mut Client, result: Result<Answer, Refusal>) -> Result<(), Fault> {
+        let Some(reply) = self.waiting.take() else { return Ok(()) };
+        let by_answer = match result.map_err(|refusal| Fault::from(refusal).of(self.method))? {
+            Answer::Queue { name, ready, consumers, .. } => Some(Method::QueueDeclareOk {
+                queue: ShortStr::cut(self.last_queue.insert(name)),
+                message_count: saturating_u32(ready),
+                consumer_count: saturating_u32(consumers),
+            }),
             Answer::Purged(messages) => Some(Method::QueuePurgeOk { message_count: saturating_u32(messages) }),
             Answer::Deleted(messages) => Some(Method::QueueDeleteOk { message_count: saturating_u32(messages) }),
-            Answer::Empty(group, kind) => {
-                self.ledger.got_nothing(&mut client.session, group, kind);
-                Some(Method::BasicGetEmpty {})
-            }
-            Answer::Cancelled { consumer, tag } => {
-                self.consumers.remove(&*tag);
-                self.release_allowance(client, consumer);
-                None
-            }
-            Answer::Attached | Answer::Changed => None,
+            Answer::Empty => Some(Method::BasicGetEmpty {}),
+            Answer::Done => None,
         };
         let method = match reply {
             Reply::None => None,
             Reply::Method(method) => Some(method),
             Reply::ByAnswer => by_answer,
+            Reply::Cancelled { consumer_tag, no_wait } => {
+                self.consumers.remove(&consumer_tag);
+                (!no_wait).then_some(Method::BasicCancelOk { consumer_tag })
+            }
         };
         if let Some(method) = method {
             client.reply(self.id.number, &method);
-        }
-    }
-
-    /// Handles the result of the request that the channel waits for.
-    pub(crate) fn on_answer(&mut self, client: &mut Client, result: Result<Answer, Refusal>) -> Result<(), Fault> {
-        if let Some(Waiting::Session(reply)) = self.waiting.take() {
-            let answer = result.map_err(|refusal| Fault::from(refusal).of(self.method))?;
-            self.answer(client, answer, reply);
         }
         Ok(())
     }

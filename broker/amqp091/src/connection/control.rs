@@ -3,7 +3,8 @@
 use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
 use warren_codec::amqp091::{Fault, Method, ReplyCode};
-use warren_runtime::session::{Phase, Refusal};
+use warren_core::auth::Identity;
+use warren_runtime::session::{End, Need, Phase, Refusal};
 
 use super::{Connection, handshake};
 use crate::OLD_HEADER;
@@ -20,7 +21,7 @@ impl Connection {
         let session = &mut self.client.session;
         if ![frame::PROTOCOL_HEADER, OLD_HEADER].contains(&header) {
             session.output_mut().put_slice(&frame::PROTOCOL_HEADER);
-            return session.close_now();
+            return session.end(End::AfterOutput);
         }
         self.client.frame_max = FRAME_MAX_UNTUNED.min(session.limits().frame_max);
         let start = handshake::start(session);
@@ -49,12 +50,13 @@ impl Connection {
     fn on_control_method(&mut self, method: Method) -> Result<(), Fault> {
         let session = &mut self.client.session;
         match (session.phase(), method) {
-            (Phase::Closing, Method::ConnectionCloseOk {}) => session.close_now(),
+            (Phase::Closing, Method::ConnectionCloseOk {}) => session.end(End::AfterOutput),
             (Phase::Closing, Method::ConnectionClose { .. }) => self.client.reply(0, &Method::ConnectionCloseOk {}),
             (Phase::Closing, _) => {}
             (Phase::Starting, Method::ConnectionStartOk { client_properties, mechanism, response, .. }) => {
                 self.client.capabilities = Capabilities::of(&client_properties);
-                session.log_in(&client_properties, &mechanism, &response);
+                let introduced = session.introduce(&client_properties).map_err(|refusal| refusal.text);
+                session.log_in(introduced.and_then(|()| Identity::from_sasl(&mechanism, &response)));
             }
             (Phase::Tuning, Method::ConnectionTuneOk { channel_max, frame_max, heartbeat }) => {
                 let tuned = handshake::tune(session.limits(), channel_max, frame_max)?;
@@ -64,14 +66,14 @@ impl Connection {
             }
             (Phase::Opening, Method::ConnectionOpen { virtual_host }) => session.open(&virtual_host),
             (Phase::Tuning | Phase::Opening | Phase::Running, Method::ConnectionClose { reply_text, .. }) => {
-                session.on_client_close(&reply_text);
+                session.end(End::ByClient(&reply_text));
             }
             // Passwords are only checked at login, so any secret is accepted.
             (Phase::Running, Method::ConnectionUpdateSecret { new_secret, .. }) => {
                 if let Some(poison) = &session.limits().panics_on {
                     assert!(new_secret != poison.as_bytes(), "a test has asked for this panic");
                 }
-                session.check_access()?;
+                session.check(Need::Vhost)?;
                 self.client.reply(0, &Method::ConnectionUpdateSecretOk {});
             }
             (phase, _) => {
@@ -82,8 +84,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn on_logged_in(&mut self) {
-        let (channel_max, frame_max) = self.client.session.offered_limits();
+    pub(super) fn on_logged_in(&mut self, channel_max: u16, frame_max: u32) {
         self.client.frame_max = frame_max;
         let tune =
             Method::ConnectionTune { channel_max, frame_max, heartbeat: self.client.session.limits().heartbeat_s };
@@ -93,7 +94,7 @@ impl Connection {
     pub(super) fn on_login_refused(&mut self, refusal: Refusal) {
         if self.client.capabilities.authentication_failure_close {
             self.client.reply(0, &Fault::from(refusal).connection_close());
-            self.client.session.await_close_answer();
+            self.client.session.end(End::AwaitAnswer);
         }
     }
 
@@ -108,10 +109,11 @@ impl Connection {
     pub(super) fn fault(&mut self, number: u16, fault: Fault) {
         let peer = self.client.session.endpoints().peer;
         if number == 0 || fault.code.is_hard() {
-            if self.client.session.close() {
+            if self.client.session.phase().is_told_of_faults() {
                 tracing::warn!(%peer, channel = number, %fault, "connection closed");
                 self.client.reply(0, &fault.connection_close());
             }
+            self.client.session.end(End::Fault);
             self.drop_channels();
         } else if let Some(channel) = self.channels.get_mut(&number) {
             tracing::debug!(%peer, channel = number, %fault, "channel closed");

@@ -8,7 +8,8 @@ use warren_runtime::session::{Limits, Session};
 
 /// connection.start.
 pub(super) fn start(session: &mut Session) -> Method {
-    let mechanisms: Vec<&str> = session.mechanisms().map(Mechanism::name).collect();
+    let greeting = session.greeting();
+    let mechanisms: Vec<&str> = greeting.mechanisms.into_iter().map(Mechanism::name).collect();
     let mut capabilities = Table::new();
     for name in [
         "publisher_confirms",
@@ -25,7 +26,7 @@ pub(super) fn start(session: &mut Session) -> Method {
     }
     let mut server_properties = Table::new();
     server_properties.insert("capabilities", Value::Table(capabilities));
-    for (key, text) in session.server_properties() {
+    for (key, text) in greeting.properties {
         server_properties.insert(key, Value::LongStr(text.into()));
     }
     Method::ConnectionStart {

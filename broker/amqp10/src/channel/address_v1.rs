@@ -5,7 +5,7 @@ use warren_core::model::short_str::LEN_MAX;
 use warren_core::model::{Table, Value};
 use warren_core::queue::client::ChannelId;
 use warren_runtime::session::topology::NewQueue;
-use warren_runtime::session::{Progress, Refusal, Session};
+use warren_runtime::session::{Need, Refusal, Request, Session};
 
 use super::attach::Link;
 
@@ -36,7 +36,7 @@ impl AddressV1 {
         })
     }
 
-    /// Starts the next declaration that the link needs, if there is one.
+    /// Starts the next declaration that the link needs, and returns whether there is one.
     pub(super) fn declare(
         &self,
         session: &mut Session,
@@ -44,32 +44,35 @@ impl AddressV1 {
         link: &mut Link,
         is_source: bool,
         durable: bool,
-    ) -> Result<Option<Progress>, Refusal> {
+    ) -> Result<bool, Refusal> {
         let mut arguments = Table::new();
         arguments.insert("x-queue-type", Value::LongStr("classic".into()));
         let new = NewQueue { name: "", durable: false, exclusive: false, auto_delete: false, arguments: &arguments };
-        let progress = match (self, &link.temporary) {
-            _ if link.is_declared => return Ok(None),
+        let no_arguments = Table::new();
+        let request = match (self, &link.temporary) {
+            _ if link.is_declared => return Ok(false),
             (Self::Queue(name), _) => {
                 // As in RabbitMQ, an existing queue may have any settings, but needs this permission too.
-                session.allow(Access::Configure, "queue", name)?;
-                if session.find_queue(name).is_some() {
-                    return Ok(None);
+                session.check(Need::Queue(Access::Configure, name))?;
+                if session.catalog().queue(session.vhost(), name).is_some() {
+                    return Ok(false);
                 }
                 link.is_declared = true;
                 // RabbitMQ makes this queue even where transient ones are denied.
                 let durable = durable || !session.limits().queue_rules.transient_nonexclusive;
-                session.declare_queue(channel, &NewQueue { name, durable, ..new }, false)
+                Request::DeclareQueue { new: NewQueue { name, durable, ..new }, is_counted: false }
             }
             (Self::Exchange(..), None) if is_source => {
-                session.declare_queue(channel, &NewQueue { exclusive: true, ..new }, false)
+                Request::DeclareQueue { new: NewQueue { exclusive: true, ..new }, is_counted: false }
             }
             (Self::Exchange(exchange, key), Some(queue)) => {
                 link.is_declared = true;
-                session.bind(channel, exchange, Destination::Queue(queue.clone()), (key, &Table::new()), true)
+                let destination = Destination::Queue(queue.clone());
+                Request::Bind { source: exchange, destination, key, arguments: &no_arguments, is_bound: true }
             }
-            (Self::Exchange(..) | Self::ExistingQueue(_), _) => return Ok(None),
+            (Self::Exchange(..) | Self::ExistingQueue(_), _) => return Ok(false),
         };
-        progress.map(Some)
+        session.request(channel, request);
+        Ok(true)
     }
 }

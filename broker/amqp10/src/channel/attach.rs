@@ -12,7 +12,7 @@ use warren_codec::amqp10::{Fault, Performative};
 use warren_core::amqp10::{Value, Writer, address};
 use warren_core::metadata::Access;
 use warren_core::name::QueueName;
-use warren_runtime::session::{Answer, Progress, Reason, Refusal, Session};
+use warren_runtime::session::{Answer, Need, Reason, Refusal, Request, Session};
 
 use super::address_v1::AddressV1;
 use super::incoming::{IncomingLink, To};
@@ -110,7 +110,7 @@ impl Channel {
         };
         let link = self.attaching(&attach);
         let step = match result {
-            result if link.is_started => result.map(|_| None).map_err(Failure::from),
+            result if link.is_started => result.map(|_| false).map_err(Failure::from),
             Ok(Answer::Queue { name, .. }) if !link.is_declared => {
                 link.temporary = Some(name);
                 self.start_link(client, &attach)
@@ -134,7 +134,7 @@ impl Channel {
         client: &mut Client,
         attach: &Attach<'_>,
         body: &[u8],
-        step: Result<Option<Progress>, Failure>,
+        step: Result<bool, Failure>,
     ) -> Result<(), Fault> {
         let reply = Attach {
             name: attach.name,
@@ -144,11 +144,11 @@ impl Channel {
             ..Attach::default()
         };
         match step {
-            Ok(Some(progress)) => self.proceed(client, Ok(progress), Waiting::Attach(Bytes::copy_from_slice(body)))?,
-            Ok(None) => self.accept(client, attach, reply),
+            Ok(true) => self.waiting = Some(Waiting::Attach(Bytes::copy_from_slice(body))),
+            Ok(false) => self.accept(client, attach, reply),
             // A refusal is an attach without source and target, and then a detach.
             Err(Failure::Link(fault)) => {
-                client.send(self.id().number, &reply);
+                client.send(self.id.number, &reply);
                 self.detach(client, attach.handle, &fault);
             }
             Err(Failure::Channel(fault)) => return Err(fault),
@@ -156,8 +156,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Gives the link its role, or first declares its queue. Returns the request to wait for.
-    fn start_link(&mut self, client: &mut Client, attach: &Attach<'_>) -> Result<Option<Progress>, Failure> {
+    /// Gives the link its role, or first declares its queue. Returns whether it has made a request.
+    fn start_link(&mut self, client: &mut Client, attach: &Attach<'_>) -> Result<bool, Failure> {
         if matches!(attach.target, Some(AnyTarget::Coordinator(_))) {
             return Failure::link(NOT_IMPLEMENTED, "Transactions not supported");
         }
@@ -172,13 +172,14 @@ impl Channel {
             (false, _, Some(target)) => (target.dynamic, target.capabilities, target.durable),
             _ => return Failure::link(INVALID_FIELD, "Attach refused: the link has no terminus"),
         };
-        let (id, session) = (self.id(), &mut client.session);
+        let (id, session) = (self.id, &mut client.session);
         let link = self.attaching(attach);
         if is_dynamic && link.temporary.is_none() && !source::wants_replies(attach) {
-            return match has_capability(capabilities, "temporary-queue") {
-                true => Ok(Some(session.declare_temporary(id)?)),
-                false => Failure::link(NOT_IMPLEMENTED, "Dynamic terminus not supported"),
-            };
+            if !has_capability(capabilities, "temporary-queue") {
+                return Failure::link(NOT_IMPLEMENTED, "Dynamic terminus not supported");
+            }
+            session.request(id, Request::DeclareTemporary);
+            return Ok(true);
         }
         if is_dynamic {
             link.address = link.temporary.as_deref().map(address::of_queue);
@@ -186,9 +187,9 @@ impl Channel {
         let v1 = link.address.as_deref().filter(|_| session.limits().address_v1);
         let v1 = v1.and_then(|address| AddressV1::parse(address, attach.is_receiver));
         if let Some(v1) = &v1
-            && let Some(progress) = v1.declare(session, id, link, attach.is_receiver, durable > Some(0))?
+            && v1.declare(session, id, link, attach.is_receiver, durable > Some(0))?
         {
-            return Ok(Some(progress));
+            return Ok(true);
         }
         link.is_started = true;
         if attach.is_receiver {
@@ -196,16 +197,16 @@ impl Channel {
                 Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)) => Some(name.as_str()),
                 Some(AddressV1::Exchange(..)) | None => link.temporary.as_deref(),
             };
-            let (feed, progress) = source::open(session, id, attach, queue, &mut link.address)?;
+            let feed = source::open(session, id, attach, queue, &mut link.address)?;
             let consumer = feed.consumer();
             link.role = Role::Outgoing(OutgoingLink::new(attach, feed));
             self.consumers.extend(consumer.map(|consumer| (consumer, attach.handle)));
-            return Ok(progress);
+            return Ok(consumer.is_some());
         }
         let to = match (v1, link.address.as_deref()) {
             (Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)), _) => To::exchange(session, "", &name)?,
             (Some(AddressV1::Exchange(exchange, key)), _) if key.is_empty() => {
-                session.check_exchange(&exchange)?;
+                session.check(Need::Publish(&exchange, None))?;
                 To::Subject { exchange }
             }
             (Some(AddressV1::Exchange(exchange, key)), _) => To::exchange(session, &exchange, &key)?,
@@ -217,7 +218,7 @@ impl Channel {
             },
         };
         link.role = Role::Incoming(IncomingLink::new(attach, to));
-        Ok(None)
+        Ok(false)
     }
 
     /// Answers an attach with the link's terminus as it is in force.
@@ -273,18 +274,20 @@ impl Channel {
         if !was_attached {
             self.remove_link(client, handle);
         }
-        let progress = match temporary {
-            Some(queue) => client.session.delete_temporary(self.id(), &queue),
-            None => Progress::Done(Answer::Changed),
-        };
-        self.proceed(client, Ok(progress), Waiting::Detach { handle, closed })
+        if let Some(queue) = temporary {
+            client.session.request(self.id, Request::DeleteTemporary(&queue));
+            self.waiting = Some(Waiting::Detach { handle, closed });
+        } else {
+            self.answer_detach(client, handle, closed);
+        }
+        Ok(())
     }
 
     /// Answers the client's detach, unless that was itself the answer to the broker's.
     pub(super) fn answer_detach(&mut self, client: &mut Client, handle: u32, closed: bool) {
         if self.remove_link(client, handle) {
             let error = None;
-            client.send(self.id().number, &Detach { handle, closed, error });
+            client.send(self.id.number, &Detach { handle, closed, error });
         }
     }
 
@@ -301,7 +304,7 @@ impl Channel {
         tracing::debug!(peer = %client.session.endpoints().peer, handle, %fault, "link detached");
         self.stop_link(client, handle);
         let (closed, error) = (true, Some(Error { info, ..fault.error() }));
-        client.send(self.id().number, &Detach { handle, closed, error });
+        client.send(self.id.number, &Detach { handle, closed, error });
     }
 
     fn stop_link(&mut self, client: &mut Client, handle: u32) {
@@ -318,7 +321,7 @@ impl Channel {
                 self.transfers.discard(&mut client.session, |of| of == handle);
                 if let Some(consumer) = link.feed.consumer() {
                     self.consumers.remove(&consumer);
-                    self.ledger.detach(&mut client.session, consumer);
+                    client.session.detach(self.id, consumer);
                 }
             }
             Role::Detached => {}
@@ -347,7 +350,7 @@ impl Channel {
             if let Role::Outgoing(link) = &link.role
                 && let Feed::Queue { name, .. } = &link.feed
             {
-                session.allow(Access::Read, "queue", name)?;
+                session.check(Need::Queue(Access::Read, name))?;
             }
         }
         Ok(())

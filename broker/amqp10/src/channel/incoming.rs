@@ -15,11 +15,11 @@ use warren_codec::amqp10::performative::{
 use warren_core::amqp10::message::{Incoming, Malformed, Property};
 use warren_core::amqp10::{Value, Writer, address};
 use warren_core::model::short_str::LEN_MAX;
-use warren_proto::record::Format;
+use warren_core::queue::client::ChannelId;
 use warren_runtime::session::describe::LinkInfo;
 use warren_runtime::session::outflow::Outflow;
 use warren_runtime::session::publish::Message;
-use warren_runtime::session::{Confirm, Ledger, NackCause, Refusal, Session};
+use warren_runtime::session::{Answer, Confirm, NackCause, Need, Refusal, Session};
 
 use super::attach::Role;
 use super::window::{Windows, ahead};
@@ -53,7 +53,8 @@ pub(super) enum To {
 impl To {
     /// Refuses unless the user can publish with this exchange and routing key.
     pub(super) fn exchange(session: &mut Session, exchange: &str, key: &str) -> Result<Self, Refusal> {
-        let queue = session.check_target(exchange, key)?;
+        session.check(Need::Publish(exchange, Some(key)))?;
+        let queue = session.catalog().queue(session.vhost(), key).filter(|_| exchange.is_empty()).map(|it| it.group);
         Ok(Self::Exchange { exchange: exchange.to_owned(), key: key.to_owned(), queue })
     }
 
@@ -64,8 +65,8 @@ impl To {
     /// Repeats the checks of the attach.
     pub(super) fn check(&self, session: &mut Session) -> Result<(), Refusal> {
         match self {
-            Self::Exchange { exchange, key, .. } => session.check_target(exchange, key).map(drop),
-            Self::Subject { exchange } => session.check_exchange(exchange),
+            Self::Exchange { exchange, key, .. } => session.check(Need::Publish(exchange, Some(key))),
+            Self::Subject { exchange } => session.check(Need::Publish(exchange, None)),
             Self::Anonymous | Self::Management => Ok(()),
         }
     }
@@ -98,7 +99,7 @@ pub(super) struct Delivery {
     is_settled: bool,
 }
 
-/// The channel's publishes in the order in which its ledger numbers them.
+/// The channel's publishes in the order in which the session numbers them.
 #[derive(Default)]
 pub(super) struct Unconfirmed {
     /// The number of the publish before the first of `deliveries`.
@@ -255,7 +256,7 @@ impl IncomingLink {
             }
             if bytes.is_empty() {
                 // No frame says how large the message will be.
-                client.session.announce(self.last_size.unwrap_or(size_max));
+                client.session.announce(self.last_size.unwrap_or(size_max))?;
             }
             bytes.extend_from_slice(&payload);
             client.buffered.unfinished += size;
@@ -278,8 +279,8 @@ impl IncomingLink {
     fn publish(
         &mut self,
         session: &mut Session,
-        ledger: &mut Ledger,
-        incoming: &Incoming<'_>,
+        id: ChannelId,
+        incoming: Incoming<'_>,
         is_settled: bool,
     ) -> Result<bool, Failure> {
         let (exchange, routing_key) = match &self.to {
@@ -300,31 +301,19 @@ impl IncomingLink {
                 }
             },
         };
-        let message = Message {
-            format: Format::Amqp10,
-            exchange: &exchange,
-            routing_key: &routing_key,
-            properties: &incoming.properties,
-            attributes: &incoming.attributes,
-            body: std::slice::from_ref(&incoming.body),
-        };
-        let targets = session.route(&message, &incoming.summary)?;
-        let sent = match is_settled {
-            true => ledger.publish_unconfirmed(session, &message, &targets),
-            false => ledger.publish(session, &message, &targets, true, None),
-        };
-        self.outflow.sent(session, &targets, incoming.properties.len() + incoming.body.len());
-        Ok(sent.is_routed)
+        let (head, body) = (incoming.head, std::slice::from_ref(&incoming.body).into());
+        let message = Message { exchange, routing_key, head, body, is_mandatory: !is_settled, is_settled };
+        Ok(session.publish(id, &message, Some(&mut self.outflow))?)
     }
 
     fn on_message(
         &mut self,
         client: &mut Client,
-        ledger: &mut Ledger,
+        id: ChannelId,
         unconfirmed: &mut Unconfirmed,
         (delivery, payload): (Delivery, Bytes),
     ) -> Result<(), Failure> {
-        let channel = ledger.channel().number;
+        let channel = id.number;
         let incoming = match Incoming::read(&payload) {
             Ok(incoming) => incoming,
             Err(Malformed::Decode(text)) => return Failure::link(DECODE_ERROR, text),
@@ -334,11 +323,11 @@ impl IncomingLink {
             }
         };
         if let Value::Binary(user) = incoming.sections.property(Property::UserId)
-            && let Err(refusal) = client.session.allow_user_id(&String::from_utf8_lossy(user))
+            && let Err(refusal) = client.session.check(Need::UserId(&String::from_utf8_lossy(user)))
         {
             return Failure::link(UNAUTHORIZED_ACCESS, refusal.text);
         }
-        let is_routed = match self.publish(&mut client.session, ledger, &incoming, delivery.is_settled) {
+        let is_routed = match self.publish(&mut client.session, id, incoming, delivery.is_settled) {
             Ok(is_routed) => is_routed,
             Err(Failure::Link(fault)) if fault.condition == NOT_FOUND && !matches!(self.to, To::Anonymous) => {
                 delivery.settle(client, channel, State::RELEASED);
@@ -402,7 +391,7 @@ fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) 
         NackCause::Unavailable(group) => (group, PRECONDITION_FAILED, "is unavailable", "unavailable"),
         NackCause::Deleted => return settle(client, channel, (id, id), State::RELEASED),
     };
-    let queue = client.session.queue_name(group);
+    let queue = client.session.catalog().queue_by_group(group).map(|it| it.name.clone()).unwrap_or_default();
     let fault = Fault::new(condition, format!("queue '{queue}' {what}"));
     let info = Writer::collect(|out| {
         out.map(|map| {
@@ -443,7 +432,7 @@ impl Channel {
                 link.renew_credit(client, &mut self.windows);
                 return self.on_request(client, handle, &request);
             }
-            Ok(Some(message)) => link.on_message(client, &mut self.ledger, &mut self.unconfirmed, message),
+            Ok(Some(message)) => link.on_message(client, self.id, &mut self.unconfirmed, message),
             other => other.map(drop),
         };
         match result {
@@ -466,9 +455,15 @@ impl Channel {
         check_size(payload.len(), client.session.limits().frame_max.into())?;
         client.session.add_work(REQUEST_STEPS);
         let pair = self.pair_of(client, handle)?;
-        let (request, progress) = management::Request::start(&mut client.session, self.id(), payload);
+        let mut request = management::Call::default();
+        let started = request.start(&mut client.session, self.id, payload);
         client.has_new_token |= request.renews_token();
-        self.proceed(client, progress, Waiting::Management(request, pair))
+        let waiting = Waiting::Management(request, pair);
+        if started != Ok(true) {
+            return self.on_answer(client, waiting, started.map(|_| Answer::Done));
+        }
+        self.waiting = Some(waiting);
+        Ok(())
     }
 
     /// Grants credit to the links that have waited for room in their queues.
@@ -482,12 +477,9 @@ impl Channel {
 
     /// Settles the deliveries that their queues have answered. Accepted ones with consecutive ids share a disposition.
     pub(super) fn send_outcomes(&mut self, client: &mut Client) {
-        if !self.ledger.has_confirms() {
-            return;
-        }
         let (channel, unconfirmed) = (self.windows.channel, &mut self.unconfirmed);
         let mut confirms = std::mem::take(&mut unconfirmed.confirms);
-        self.ledger.take_confirms(&mut client.session, &mut confirms);
+        client.session.take_confirms(self.id, &mut confirms);
         let mut accepted: Option<(u32, u32)> = None;
         for confirm in confirms.drain(..) {
             let (numbers, cause) = match confirm {

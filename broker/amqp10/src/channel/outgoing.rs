@@ -21,7 +21,7 @@ use warren_core::output::{Output, SHARE_MIN};
 use warren_proto::record::{Delivery, Outcome};
 use warren_runtime::direct_reply::{AcceptedReply, Registration};
 use warren_runtime::session::describe::LinkInfo;
-use warren_runtime::session::{Modification, Session, Tags};
+use warren_runtime::session::{Modification, Parcel, Session, Tags};
 
 use super::attach::Role;
 use super::incoming::check_size;
@@ -113,7 +113,7 @@ enum Part {
     Later { kept: usize },
 }
 
-/// What a channel sends. A delivery's id is its tag in the ledger less one, cut to 32 bits.
+/// What a channel sends. A delivery's id is its delivery tag in the session less one, cut to 32 bits.
 #[derive(Default)]
 pub(super) struct Transfers {
     /// Messages and their links' handles. They count as output that the client has not read.
@@ -126,7 +126,7 @@ impl Transfers {
     pub(super) fn discard(&mut self, session: &mut Session, is_dropped: impl Fn(u32) -> bool) {
         session.add_work(self.unsent.len());
         let dropped = self.unsent.iter().filter(|(handle, _)| is_dropped(*handle));
-        session.set_untaken(session.untaken() - dropped.map(|(_, message)| message.bytes()).sum::<usize>());
+        session.count_untaken(0, dropped.map(|(_, message)| message.bytes()).sum::<usize>());
         self.unsent.retain(|(handle, _)| !is_dropped(*handle));
     }
 }
@@ -269,7 +269,7 @@ impl OutgoingLink {
         }))
     }
 
-    pub(super) fn describe(&self, session: &Session) -> LinkInfo {
+    pub(super) fn describe(&self) -> LinkInfo {
         let (queue, filter) = match &self.feed {
             Feed::Queue { name, filter, .. } => (Some(name.clone()), filter.clone()),
             Feed::Replies(registration) => (Some(registration.token.name().into()), Bytes::new()),
@@ -283,11 +283,7 @@ impl OutgoingLink {
             credit: self.credit,
             queue,
             filter,
-            has_timed_out: self
-                .feed
-                .consumer()
-                .and_then(|id| session.consumer(id))
-                .is_some_and(|consumer| consumer.timed_out > 0),
+            consumer: self.feed.consumer(),
             ..LinkInfo::default()
         }
     }
@@ -312,7 +308,7 @@ impl Channel {
             && let Some((handle, message)) = self.transfers.unsent.pop_front()
         {
             client.session.add_work(1);
-            client.session.set_untaken(client.session.untaken() - message.bytes());
+            client.session.count_untaken(0, message.bytes());
             if let Some(rest) = self.write(client, handle, message)? {
                 self.transfers.unsent.push_front((handle, rest));
             }
@@ -340,23 +336,23 @@ impl Channel {
             _ if !is_open => Ok(Some(message)),
             Unsent::Delivery(delivery) => {
                 link.taken += 1;
-                let mut result = Ok(None);
-                self.ledger.deliver(session, &delivery, |output, _, tag, content| {
+                let written = session.deliver(self.id, Parcel::Delivery(delivery), |output, _, tag, content| {
                     self.transfers.last_tag = tag;
-                    let rest = content.amqp10(head);
-                    result = link.write(output, frames, Part::First { tag }, head, rest);
+                    let rest = content.sections(head);
+                    link.write(output, frames, Part::First { tag }, head, rest)
                 });
-                result
+                written.unwrap_or(Ok(None))
             }
             Unsent::Reply(accepted) => {
-                let rest = accepted.reply.amqp10(head, session.sent_ms());
-                let result =
-                    link.write(session.output_mut(), frames, Part::First { tag: self.ledger.next_tag() }, head, rest);
-                session.track_reply(accepted.guard);
-                result
+                let written = session.deliver(self.id, Parcel::Reply(accepted), |output, _, tag, content| {
+                    let rest = content.sections(head);
+                    link.write(output, frames, Part::First { tag }, head, rest)
+                });
+                written.unwrap_or(Ok(None))
             }
             Unsent::Answer(answer) => {
-                link.write(session.output_mut(), frames, Part::First { tag: self.ledger.next_tag() }, &[], answer)
+                let tag = session.next_tag(self.id);
+                link.write(session.output_mut(), frames, Part::First { tag }, &[], answer)
             }
             Unsent::Rest(rest, kept) => link.write(session.output_mut(), frames, Part::Later { kept }, &[], rest),
         };
@@ -366,7 +362,7 @@ impl Channel {
         }
         if let Ok(Some(rest)) = &rest {
             link.unsent += 1;
-            session.set_untaken(session.untaken() + rest.bytes());
+            session.count_untaken(rest.bytes(), 0);
         }
         rest
     }
@@ -415,10 +411,8 @@ impl Channel {
         pair.map(|link| link.handle).ok_or_else(missing)
     }
 
-    /// Returns messages that were unsettled for too long to their queue, and tells the client.
-    pub(super) fn on_timed_out(&mut self, client: &mut Client, consumer: u32, messages: &[u64]) {
-        let mut tags = Vec::new();
-        self.ledger.time_out(&mut client.session, consumer, messages, |tag| tags.push(tag));
+    /// Tells the client that deliveries were unsettled for too long, and have returned to their queue.
+    pub(super) fn on_timed_out(&self, client: &mut Client, tags: Vec<u64>) {
         for tag in tags {
             let disposition =
                 Disposition { first: delivery_id(tag), state: Some(State::RELEASED), ..Disposition::default() };
@@ -439,7 +433,7 @@ impl Channel {
         let last_tag = self.transfers.last_tag;
         let tag = |offset| last_tag.saturating_add_signed(ahead(first, delivery_id(last_tag)) + offset);
         let tags = Tags::Range(tag(0), tag(further));
-        let mut settle = |outcome| self.ledger.settle(&mut client.session, tags, outcome, |_| {});
+        let mut settle = |outcome| client.session.settle(self.id, tags, outcome, None);
         match state {
             State::Accepted(_) => settle(Outcome::Ack)?,
             State::Rejected(_) => settle(Outcome::Discard)?,
@@ -462,14 +456,13 @@ impl Channel {
         }
         let annotations = map.pairs().next().map(|_| Writer::collect(|out| out.put(map)));
         let modification = Modification {
-            is_failed: modified.delivery_failed,
-            is_undeliverable: modified.undeliverable_here,
             annotations: annotations.as_deref().unwrap_or_default(),
             delivery_time_ms: match map.get("x-opt-delivery-time") {
                 Some(Value::Timestamp(time_ms)) => time_ms.try_into().ok(),
                 other => other.and_then(|time_ms| time_ms.as_integer()?.try_into().ok()),
             },
         };
-        Ok(self.ledger.modify(session, tags, modification)?)
+        let outcome = Outcome::modified(modified.delivery_failed, modified.undeliverable_here);
+        Ok(session.settle(self.id, tags, outcome, Some(modification))?)
     }
 }

@@ -7,10 +7,10 @@ use warren_codec::amqp10::performative::{
 };
 use warren_core::amqp10::{Value, Writer, address, filter};
 use warren_core::metadata::Kind;
-use warren_core::model::{self, Table};
+use warren_core::model;
 use warren_core::queue::client::ChannelId;
+use warren_runtime::session::Session;
 use warren_runtime::session::consume::Consume;
-use warren_runtime::session::{Progress, Session};
 
 use super::attach::{bad_address, has_capability};
 use super::outgoing::{Feed, OutgoingLink};
@@ -33,7 +33,7 @@ pub(super) fn open(
     attach: &Attach<'_>,
     queue: Option<&str>,
     address: &mut Option<String>,
-) -> Result<(Feed, Option<Progress>), Failure> {
+) -> Result<Feed, Failure> {
     let source = attach.source.unwrap_or_default();
     let mut outcomes = source.outcomes.multiple().filter_map(Value::as_str);
     if let Some(unknown) = outcomes.find(|outcome| !OUTCOMES.contains(outcome)) {
@@ -42,25 +42,18 @@ pub(super) fn open(
     if wants_replies(attach) {
         let registration = session.consume_replies(channel);
         *address = Some(address::of_queue(&registration.token.name()));
-        return Ok((Feed::Replies(registration), None));
+        return Ok(Feed::Replies(registration));
     }
     let address = address.as_deref();
     if address == Some(management::ADDRESS) {
-        return Ok((Feed::Management, None));
+        return Ok(Feed::Management);
     }
     let Some(name) = queue.map(Into::into).or_else(|| address.and_then(address::queue)) else {
         return bad_address(address);
     };
-    let kind = session.find_queue(&name).map_or(Kind::Classic, |queue| queue.kind);
-    let mut consume = Consume {
-        no_ack: attach.snd_settle_mode == Some(SETTLED),
-        exclusive: false,
-        prefetch: 0,
-        has_link_credit: true,
-        is_mover: false,
-        arguments: Table::new(),
-        expressions: Bytes::new(),
-    };
+    let kind = session.catalog().queue(session.vhost(), &name).map_or(Kind::Classic, |queue| queue.kind);
+    let no_ack = attach.snd_settle_mode == Some(SETTLED);
+    let mut consume = Consume { no_ack, has_link_credit: true, ..Consume::default() };
     for (property, argument, applies) in [
         ("rabbitmq:priority", "x-priority", kind != Kind::Stream),
         ("rabbitmq:consumer-timeout", "x-consumer-timeout", kind == Kind::Quorum),
@@ -76,10 +69,8 @@ pub(super) fn open(
         }
         _ => Writer::collect(|out| out.map(|_| {})),
     };
-    let consumer = session.check_consumer(channel, &name, consume)?;
-    let feed = Feed::Queue { consumer: consumer.id, name: consumer.queue.name.clone(), kind, filter: filter.freeze() };
-    let progress = session.attach(channel, &attach.handle.to_string(), consumer, None);
-    Ok((feed, Some(progress)))
+    let consumer = session.consume(channel, &name, &attach.handle.to_string(), consume)?;
+    Ok(Feed::Queue { consumer, name: (&*name).into(), kind, filter: filter.freeze() })
 }
 
 /// Adds a stream's filters to `consume`, and writes those that are in force. A client notices which are left out.

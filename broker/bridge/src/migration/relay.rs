@@ -87,11 +87,11 @@ impl Relays {
             |reason, why: &str| Refusal::new(reason, format!("vhost '{vhost}' is still on its old broker, {why}"));
         let password = password.and_then(|password| String::from_utf8(password.into()).ok());
         let Some(password) = password.filter(|_| client.protocol_label == "amqp091") else {
-            return Err(refusal(Reason::NotAllowed, "and only clients of AMQP 0-9-1 with a password are relayed"));
+            return Err(refusal(Reason::NoVhostAccess, "and only clients of AMQP 0-9-1 with a password are relayed"));
         };
         let mut properties = client.client_properties.clone();
         if properties.contains(RELAYED) {
-            return Err(refusal(Reason::NotAllowed, "whose address leads to a relay"));
+            return Err(refusal(Reason::NoVhostAccess, "whose address leads to a relay"));
         }
         properties.insert(RELAYED, client.peer.to_string());
         let capabilities = properties.get("capabilities").and_then(Value::as_table);
@@ -115,7 +115,7 @@ impl Relays {
                 Ok(source) => return Ok(source),
                 Err(error) if error.is(ReplyCode::AccessRefused) || error.is(ReplyCode::NotAllowed) => {
                     let reason =
-                        if error.is(ReplyCode::NotAllowed) { Reason::NotAllowed } else { Reason::AccessRefused };
+                        if error.is(ReplyCode::NotAllowed) { Reason::NoVhostAccess } else { Reason::AccessRefused };
                     return Err(Refusal::new(
                         reason,
                         error.text.split_once(" - ").map_or(&*error.text, |(_, text)| text),

@@ -3,12 +3,11 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use warren_codec::amqp091::ShortStr;
 use warren_core::metadata::{Kind, Queue};
 use warren_proto::record::{Origin, Outcome as Settlement};
 use warren_runtime::internal::{Forwarded, Outgoing, Queues, Received, Reply, State};
-use warren_runtime::session::{Answer, Confirm, Refusal, Tags};
+use warren_runtime::session::{Answer, Confirm, Refusal, Request, Tags};
 
 use super::{Command, Consumer, Event, Message};
 
@@ -52,9 +51,7 @@ impl Local {
                 Ok(())
             }
             Command::Cancel(_) => state.cancel(),
-            Command::Count(queue) => {
-                state.start(|session, channel| session.inspect_queue(channel, queue.as_str().into(), true))
-            }
+            Command::Count(queue) => state.start(Request::InspectQueue { name: &queue, is_counted: true }),
             Command::Ack(tag, true) => state.settle(Tags::Through(tag), Settlement::Ack),
             Command::Ack(tag, false) => state.settle(Tags::One(tag), Settlement::Ack),
             Command::GiveBack(tag) => state.settle(Tags::Through(tag), Settlement::Release),
@@ -84,12 +81,6 @@ impl Local {
 fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
     let (content, delivery) = (received.content(), &received.delivery);
     let short = |name| ShortStr::try_from(delivery.payload.slice_ref(name)).unwrap_or_default();
-    let sections = || {
-        let mut sections = BytesMut::new();
-        let rest = content.amqp10(&mut sections);
-        sections.extend_from_slice(&rest);
-        sections.freeze()
-    };
     // A stream may be read again on purpose.
     let queue = queue.filter(|queue| queue.kind != Kind::Stream);
     Message {
@@ -103,7 +94,7 @@ fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
             Cow::Owned(properties) => properties.into(),
         },
         body: content.body(),
-        sections: content.is_amqp10().then(sections),
+        sections: content.own_sections(),
         is_repeat: delivery.redelivered,
         origin: queue.map(|queue| Origin::forwarded(queue.source_number(), delivery.seq)),
     }

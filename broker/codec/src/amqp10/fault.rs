@@ -62,7 +62,7 @@ impl From<Refusal> for Fault {
             Reason::NotFound => NOT_FOUND,
             Reason::Locked => RESOURCE_LOCKED,
             Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => PRECONDITION_FAILED,
-            Reason::NotAllowed => NOT_ALLOWED,
+            Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => NOT_ALLOWED,
             Reason::NotSupported => NOT_IMPLEMENTED,
             Reason::Exhausted => RESOURCE_LIMIT_EXCEEDED,
             Reason::InternalError => INTERNAL_ERROR,

@@ -2,31 +2,29 @@
 //!
 //! A message is stored as it came. A delivery gets a new header and new message annotations, and no delivery annotations.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use warren_proto::queue::Death;
-use warren_proto::record::{Format, Stored};
 
 use super::convert;
 use super::sections::{HEADER, MESSAGE_ANNOTATIONS};
 pub use super::sections::{Property, Sections};
 use super::value::{Value, Writer};
 use crate::message::annotations::{DeliveryAnnotation, first_and_last_death};
+pub use crate::message::content::Attempt;
+use crate::message::content::Content;
+use crate::message::format::{self, Head};
 use crate::message::interceptors::{RECEIVED_TIME, ROUTED_BY, SENT_TIME};
 use crate::message::{CONVERTED_LEN_MAX, Copies, DELAY, Message, MessageAttributes, expiration_ms};
-use crate::model::PropertySummary;
 use crate::model::short_str::LEN_MAX;
 
 /// A message from a client, in the parts that a session routes and stores.
 #[derive(Debug)]
 pub struct Incoming<'a> {
     pub sections: Sections<'a>,
-    pub attributes: MessageAttributes,
-    /// Has only the user id. Headers are converted if an exchange needs them.
-    pub summary: PropertySummary,
-    /// The sections before the body.
-    pub properties: Bytes,
+    pub head: Head,
     /// The body sections and the footer.
     pub body: Bytes,
 }
@@ -53,25 +51,11 @@ impl<'a> Incoming<'a> {
             Value::Binary(user) => payload.slice_ref(user).try_into().ok(),
             _ => return Err(Malformed::Field("the property user-id must be a binary".to_owned())),
         };
-        Ok(Self {
-            sections,
-            attributes: MessageAttributes {
-                note: None,
-                origin: None,
-                is_repeat: false,
-                persistent: header.durable,
-                priority: header.priority,
-                ttl_ms: header.ttl_ms.map(u64::from),
-                copies: routing_keys.map(|routing_keys| Copies {
-                    routing_keys,
-                    bcc: Vec::new(),
-                    properties: properties.clone(),
-                }),
-            },
-            summary: PropertySummary { user_id, ..PropertySummary::default() },
-            properties,
-            body: payload.slice(body_at..),
-        })
+        let copies =
+            routing_keys.map(|routing_keys| Copies { routing_keys, bcc: Vec::new(), properties: properties.clone() });
+        let (persistent, priority, ttl_ms) = (header.durable, header.priority, header.ttl_ms.map(u64::from));
+        let attributes = MessageAttributes { persistent, priority, ttl_ms, copies, ..MessageAttributes::default() };
+        Ok(Self { sections, head: Head::of_sections(properties, attributes, user_id), body: payload.slice(body_at..) })
     }
 }
 
@@ -92,15 +76,6 @@ fn routing_keys(cc: Value<'_>) -> Result<Vec<String>, Malformed> {
     }
 }
 
-/// What a queue says about one delivery.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Attempt {
-    pub is_redelivered: bool,
-    /// The number of failed deliveries, in this queue and earlier ones.
-    pub failed: u32,
-    pub annotation: Option<DeliveryAnnotation>,
-}
-
 /// Appends the first sections of a delivery to `head`. The others are the last bytes of the message's publish payload:
 /// returns their length.
 pub fn put_head(head: &mut BytesMut, message: &Message<'_>, attempt: Attempt) -> usize {
@@ -113,20 +88,29 @@ pub fn put_head(head: &mut BytesMut, message: &Message<'_>, attempt: Attempt) ->
         header.put(!attempt.is_redelivered && attempt.failed == 0 && message.annotations.deaths.is_empty());
         header.put(attempt.failed);
     });
-    let mut annotate = |published: &[u8]| {
-        let sections = Sections::of(published, &[]);
-        out.described(MESSAGE_ANNOTATIONS)
-            .map(|map| put_annotations(map, message, attempt.annotation, sections.annotations));
-        sections.bare_at
-    };
-    match stored.format {
-        Format::Amqp10 => stored.properties.len() - annotate(stored.properties) + stored.body.len(),
-        Format::Amqp091 => {
-            let (converted, rest) = convert::to_sections(stored.properties, stored.body);
-            let bare_at = annotate(&converted);
-            head.extend_from_slice(&converted[bare_at..]);
-            rest.len()
-        }
+    let (published, rest_len) = format::sections(stored);
+    let Sections { annotations, bare_at, .. } = Sections::of(&published, &[]);
+    out.described(MESSAGE_ANNOTATIONS).map(|map| put_annotations(map, message, attempt.annotation, annotations));
+    if let Cow::Borrowed(in_payload) = published {
+        return in_payload.len() - bare_at + rest_len;
+    }
+    head.extend_from_slice(&published[bare_at..]);
+    rest_len
+}
+
+impl Content<'_> {
+    /// The message as sections: appends its start to `head`, and returns the rest without copying it.
+    pub fn sections(&self, head: &mut BytesMut) -> Bytes {
+        let rest_len = put_head(head, &self.message, self.attempt);
+        self.payload.slice(self.payload.len() - rest_len..)
+    }
+
+    /// All sections, if the message was published in that form, so that it can be passed on without a conversion.
+    pub fn own_sections(&self) -> Option<Bytes> {
+        let mut all = format::own_sections(&self.message.stored).map(|_| BytesMut::new())?;
+        let rest = self.sections(&mut all);
+        all.extend_from_slice(&rest);
+        Some(all.freeze())
     }
 }
 
@@ -200,17 +184,6 @@ fn put_death(map: &mut Writer<'_>, death: &Death) {
     }
     map.symbol_key("exchange").put(death.exchange.as_str());
     map.symbol_key("routing-keys").strings(&death.routing_keys);
-}
-
-/// Calls `read` with the priority and the sections before the body of a publish payload, whatever its protocol. `None`
-/// if the payload is malformed.
-pub fn with_sections<T>(payload: &[u8], read: impl FnOnce(&Sections<'_>, Option<u8>) -> T) -> Option<T> {
-    let stored = Stored::decode(payload).ok()?;
-    let read = |head: &[u8]| read(&Sections::of(head, &[]), stored.priority);
-    Some(match stored.format {
-        Format::Amqp10 => read(stored.properties),
-        Format::Amqp091 => read(&convert::to_sections(stored.properties, stored.body).0),
-    })
 }
 
 /// Merges two encoded maps of annotations. Of equal keys, the one in `new` wins. No bytes stand for an empty map.

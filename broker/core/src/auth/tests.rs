@@ -78,7 +78,7 @@ fn hashes_are_imported_as_rabbitmq_reads_them() {
 #[test]
 fn plain_responses_are_parsed() {
     let parse = |response: &'static [u8]| {
-        let credentials = Credentials::parse(Mechanism::Plain, &Bytes::from_static(response)).ok()?;
+        let credentials = credentials_of("PLAIN", &Bytes::from_static(response)).ok()?;
         Some((credentials.user, credentials.password))
     };
     let login = |user: &str, password: &'static [u8]| Some((user.to_owned(), Bytes::from_static(password)));
@@ -103,11 +103,11 @@ fn amqplain_responses_are_parsed() {
         out.freeze().slice(4..)
     };
     let text = |text: &'static str| Value::LongStr(text.into());
-    let parse = |response: Bytes| Credentials::parse(Mechanism::Amqplain, &response);
+    let parse = |response: Bytes| credentials_of("AMQPLAIN", &response);
     let credentials = parse(response(vec![("LOGIN", text("guest")), ("PASSWORD", text("secret"))])).expect("a login");
     assert_eq!((credentials.user.as_str(), &credentials.password[..]), ("guest", &b"secret"[..]));
     assert!(!format!("{credentials:?}").contains("secret"));
-    let malformed = Err(Malformed(Mechanism::Amqplain));
+    let malformed = Err("malformed response for mechanism AMQPLAIN".to_owned());
     assert_eq!(parse(response(vec![("LOGIN", text("guest"))])), malformed);
     assert_eq!(parse(response(vec![("LOGIN", Value::I32(1)), ("PASSWORD", text("secret"))])), malformed);
     assert_eq!(parse(Bytes::from_static(b"\xFF")), malformed);
@@ -126,4 +126,9 @@ fn guest_may_log_in_only_from_loopback() {
     check("guest", Ipv4Addr::new(10, 0, 0, 1).to_ipv6_mapped().into(), false);
     check("other", Ipv4Addr::new(10, 0, 0, 1).into(), true);
     assert!(may_connect_from::<&str>("guest", Ipv4Addr::new(10, 0, 0, 1).into(), &[]));
+}
+
+fn credentials_of(mechanism: &str, response: &Bytes) -> Result<Credentials, String> {
+    let Identity::Password(_, credentials) = Identity::from_sasl(mechanism, response)? else { panic!("no password") };
+    Ok(credentials)
 }

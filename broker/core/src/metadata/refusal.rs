@@ -23,8 +23,12 @@ pub enum Reason {
     Conflict,
     /// There are as many queues, exchanges or virtual hosts as there may be.
     LimitReached,
-    /// The virtual host does not exist or the user has no access to it, or a connection or channel limit is reached.
-    NotAllowed,
+    /// The virtual host does not exist.
+    NoVhost,
+    /// The user may not use the virtual host.
+    NoVhostAccess,
+    /// There are as many connections, channels, consumers or client properties as there may be.
+    ClientLimit,
     /// The broker, or this type of queue, has no such feature.
     NotSupported,
     /// The client holds more of the node's memory than it may.
@@ -200,7 +204,7 @@ impl Refusal {
             | Self::ClusterQueueLimit { .. }
             | Self::ExchangeLimit { .. }
             | Self::VhostLimit { .. } => Reason::LimitReached,
-            Self::NoVhost(_) => Reason::NotAllowed,
+            Self::NoVhost(_) => Reason::NoVhost,
             Self::NodeDown
             | Self::Malformed(_)
             | Self::NodeExists(_)

@@ -20,14 +20,14 @@
 //! The client has no clock and no mailbox: the caller passes the time in and sends the batches. Channels are only known
 //! by their [`ChannelId`].
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionId, Speculation};
 
-use self::link::Link;
+use self::credit::Credit;
 pub use self::stream::Share;
 use self::stream::StreamReader;
 use super::machine::REFUSED_WINDOW;
@@ -71,8 +71,6 @@ pub enum RequestKind {
     Attach(u32),
     /// Cancel this consumer.
     Cancel(u32),
-    /// Change this consumer's allowance.
-    Allow(u32),
     /// Take one message (basic.get).
     Get,
     /// Remove all ready messages.
@@ -106,7 +104,7 @@ pub enum QueueNotice {
     /// The queue was deleted, and may not have stored these publishes.
     Lost(ChannelId, NumberRange),
     /// The reply to a request.
-    Answer(ChannelId, RequestKind, Reply),
+    Reply(ChannelId, RequestKind, Reply),
     /// The queue was deleted before it replied.
     Ended(ChannelId, RequestKind),
     /// The channel's request has failed, because the queue has crashed.
@@ -181,8 +179,7 @@ struct Consumer {
     prefetch: u32,
     /// The position and credit of a stream consumer, once it has started.
     reader: Option<StreamReader>,
-    /// Set if the consumer has link credit.
-    link: Option<Box<Link>>,
+    credit: Credit,
     /// The session has asked the queue to cancel the consumer and to requeue its messages.
     is_requeuing: bool,
 }
@@ -208,7 +205,7 @@ struct PendingResync {
 }
 
 /// The part of a session that talks to one queue: batches commands, resends them, and deduplicates deliveries.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct QueueClient {
     session: SessionId,
     group: u64,
@@ -230,15 +227,14 @@ pub struct QueueClient {
     pub speculates: bool,
     /// The latest term in which the queue has sent events.
     term: u64,
-    /// Requests to change a consumer's allowance, with their replies. The channel gets each reply only after the
-    /// deliveries that precede it have arrived.
-    allowed: Vec<(PendingRequest, queue::Allowed)>,
     consumers: FxHashMap<u32, Consumer>,
     ended_consumers: VecDeque<(u32, u64)>,
     /// The consumers whose latest grant is in no batch yet.
     unwritten_grants: BTreeSet<u32>,
-    /// The consumers with link credit for which the queue has sent something that is not reported yet.
-    unreported_links: BTreeSet<u32>,
+    /// Since when the latest allowance of each of these consumers waits for its answer.
+    unanswered_allowances: BTreeMap<u32, u64>,
+    /// The consumers about whose credit the queue has sent something that is not reported yet.
+    unreported: BTreeSet<u32>,
     /// Whether to send a resync request.
     needs_resync: bool,
     /// Whether deliveries were skipped or left out of a resync, and the session has not requested them again yet.
@@ -269,43 +265,7 @@ pub struct QueueClient {
 impl QueueClient {
     /// Creates the client for a queue that the session has not used before.
     pub fn new(session: SessionId, group: u64) -> Self {
-        Self {
-            session,
-            group,
-            next_seq: 1,
-            applied: 0,
-            current_batch: None,
-            settlements: None,
-            unapplied: VecDeque::new(),
-            unapplied_bytes: 0,
-            sent: 0,
-            sent_bytes: 0,
-            credit_bytes: SENT_BYTES_MAX,
-            unconfirmed: VecDeque::new(),
-            requests: VecDeque::new(),
-            reads: reads::Reads::default(),
-            speculates: false,
-            term: 0,
-            allowed: Vec::new(),
-            consumers: FxHashMap::default(),
-            ended_consumers: VecDeque::new(),
-            unwritten_grants: BTreeSet::new(),
-            unreported_links: BTreeSet::new(),
-            needs_resync: false,
-            is_behind: false,
-            pending_resync: None,
-            resyncs: 0,
-            is_stream: false,
-            refusals_received: false,
-            claims: Vec::new(),
-            fence: (0, 0),
-            fenced: (0, 0),
-            progress_ms: 0,
-            delivered_ms: 0,
-            rewound_ms: 0,
-            resynced_ms: 0,
-            forgotten_since_ms: None,
-        }
+        Self { session, group, next_seq: 1, credit_bytes: SENT_BYTES_MAX, ..Self::default() }
     }
 
     /// The queue's group.
@@ -421,7 +381,7 @@ impl QueueClient {
                 attached: None,
                 prefetch: attach.prefetch,
                 reader: None,
-                link: attach.upto.map(|_| Box::default()),
+                credit: Credit::new(attach),
                 is_requeuing: false,
             };
             self.consumers.insert(attach.consumer, consumer_state);
@@ -438,10 +398,10 @@ impl QueueClient {
 
     /// Tells the queue how many deliveries to a consumer were written to the client's socket.
     #[inline]
-    pub fn credit(&mut self, consumer: u32, written: u64, now_ms: u64) {
+    pub fn report_written(&mut self, consumer: u32, written: u64, now_ms: u64) {
         if let Some(state) = self.consumers.get(&consumer) {
-            let credit = queue::Credit { consumer, written: written + state.lost };
-            self.push_command(now_ms, 0, |batch| batch.push(&Command::Credit(credit)));
+            let written = queue::Written { consumer, written: written + state.lost };
+            self.push_command(now_ms, 0, |batch| batch.push(&Command::Written(written)));
         }
     }
 
@@ -542,6 +502,7 @@ impl QueueClient {
             }
             !is_late
         });
+        self.time_out_allowances(now_ms, timeout_ms, out);
         self.drop_applied();
         let silent = self.is_silent(self.progress_ms.max(self.rewound_ms), now_ms);
         let oldest_is_old = self.unapplied.front().is_some_and(|batch| now_ms >= batch.sealed_ms + SILENCE_MS);
@@ -587,9 +548,7 @@ impl QueueClient {
                 false => QueueNotice::Lost(range.channel, numbers),
             });
         }
-        for request in
-            self.allowed.into_iter().map(|(request, _)| request).chain(self.requests).chain(self.reads.pending)
-        {
+        for request in self.requests.into_iter().chain(self.reads.pending) {
             out.push(match has_crashed {
                 true => QueueNotice::Crashed(request.channel, request.asked),
                 false => QueueNotice::Ended(request.channel, request.asked),
@@ -599,7 +558,7 @@ impl QueueClient {
 
     /// Whether a request waits for its reply.
     pub fn has_requests(&self) -> bool {
-        !self.requests.is_empty() || !self.reads.pending.is_empty()
+        !self.requests.is_empty() || !self.reads.pending.is_empty() || !self.unanswered_allowances.is_empty()
     }
 
     /// Whether the session waits for the queue, or has consumers there.
@@ -661,8 +620,8 @@ impl QueueClient {
 }
 
 mod claims;
+mod credit;
 mod events;
-mod link;
 mod reads;
 mod resync;
 mod stream;

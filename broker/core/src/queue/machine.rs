@@ -36,6 +36,7 @@ mod browse;
 mod commands;
 mod configure;
 mod consumers;
+mod credit;
 mod dead_letters;
 mod delayed;
 mod details;
@@ -43,7 +44,6 @@ mod disposal;
 mod events;
 mod handover;
 mod invariants;
-mod links;
 mod live_entries;
 mod loss;
 mod messages;
@@ -574,12 +574,11 @@ impl QueueMachine {
             }
             Command::Settle { outcome, ranges } => self.settle(slot, outcome, &ranges),
             Command::Modify(modify) => self.modify(slot, &modify),
-            Command::Credit(credit) => {
-                if let Some(consumer) = self.sessions[slot].consumers.get(&credit.consumer) {
-                    self.consumers.credit(*consumer, credit.written);
+            Command::Written(report) => {
+                if let Some(consumer) = self.sessions[slot].consumers.get(&report.consumer) {
+                    self.consumers.written(*consumer, report.written);
                 }
             }
-            Command::Allow(allow) => self.set_allowance(slot, seq, &allow, out),
             Command::Grant(grant) => {
                 if let Some(consumer) = self.sessions[slot].consumers.get(&grant.consumer) {
                     self.consumers.grant(*consumer, &grant);
@@ -635,14 +634,14 @@ impl QueueMachine {
     }
 
     /// Runs after every command: delivers ready messages to consumers with credit, then removes expired messages and
-    /// those that exceed a limit. Last, it answers consumers with link credit.
+    /// those that exceed a limit. Last, it answers grants.
     #[inline]
     fn after_change(&mut self, out: &mut Vec<Effect>) {
         self.deliver_ready(out);
         self.expire();
         self.enforce_limits();
-        if self.consumers.has_link_reports() {
-            self.report_to_links(out);
+        if self.consumers.has_credit_reports() {
+            self.report_credits(out);
         }
     }
 

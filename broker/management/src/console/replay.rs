@@ -163,7 +163,7 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Answered {
     let permit = permit.map_err(|_| Answer::unavailable("too many replays are running"))?;
     let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
     let mut source = api.client(&call, &vhost).await?;
-    let counts = source.ask(|session, channel| session.inspect_queue(channel, queue.name.clone(), true));
+    let counts = source.ask(session::Request::InspectQueue { name: &queue.name, is_counted: true });
     let session::Answer::Queue { ready, .. } = counts.await? else {
         return Err(Answer::unavailable("the queue did not answer"));
     };

@@ -15,7 +15,7 @@ use warren_core::output::Output;
 use super::layer::Layered;
 use super::{ConnectionActor, READ_MIN};
 use crate::session::describe::ConnectionInfo;
-use crate::session::{Drive as _, Phase, Refusal, Session};
+use crate::session::{Drive as _, End, Phase, Refusal};
 
 /// Connects clients to the broker that still has their vhost.
 pub trait Relay: Send + Sync {
@@ -108,7 +108,7 @@ impl ConnectionActor {
                 let relay = actix_rt::spawn(run(socket, std::mem::take(&mut actor.input), stop_rx));
                 context.spawn(relay.into_actor(actor).map(|_, actor, context| {
                     drop(counted);
-                    actor.act(context, Session::hang_up);
+                    actor.act(context, |session| session.end(End::HangUp));
                 }));
             }
         }));

@@ -9,18 +9,18 @@ use crate::session::limits::{ADMISSION_POLL_MS, LARGE_MESSAGE_BYTES};
 use crate::session::publish::Message;
 use crate::session::replies::{no_reply_consumer, wants_reply};
 use crate::session::{
-    Answer, Buffered, Confirm, Event, Ledger, NackCause, Name, Progress, Protocol, PublishOutcome, Reason, Refusal,
-    Session, Tags,
+    Answer, Buffered, Confirm, End, Event, NackCause, Name, Parcel, Protocol, Reason, Refusal, Request, Session, Tags,
 };
-use bytes::Bytes;
+use crate::statistics::ClientGauges;
 use warren_core::amqp10::message::Incoming;
-use warren_core::message::{Invalid, MessageAttributes};
-use warren_core::metadata::Queue;
+use warren_core::message::Invalid;
+use warren_core::message::format::Head;
+use warren_core::metadata::{Kind, Queue};
 use warren_core::model::{Table, peek_properties};
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::queue::BridgeOwner;
-use warren_proto::record::{self, Delivery, Outcome as Settlement, Publish};
+use warren_proto::record::{Delivery, Outcome as Settlement, Publish};
 
 use super::{Outgoing, Queues, Received, unavailable};
 
@@ -31,7 +31,7 @@ const UNFLUSHED_BYTES_MAX: usize = 256 << 10;
 pub struct State {
     pub(super) session: Session,
     /// The session's only channel, while it is open.
-    ledger: Option<Ledger>,
+    channel: Option<ChannelId>,
     /// Why the broker has ended the session.
     failure: Option<Refusal>,
     /// The owner has ended the session.
@@ -41,13 +41,10 @@ pub struct State {
     confirms: VecDeque<Confirm>,
     /// The number of publishes so far, if they are forwarded ones.
     forwarded: u64,
-    /// See [`State::take_miss`].
-    misses: VecDeque<(u64, NackCause)>,
-    /// The consumer's id, if there is one.
-    consumer: Option<u32>,
-    /// Deliveries that the owner has not taken, and their size. They are not in the ledger yet.
+    /// The consumer's id and the kind of its queue, if there is one.
+    consumer: Option<(u32, Kind)>,
+    /// Deliveries that the owner has not taken. They are not in the ledger yet.
     deliveries: VecDeque<Delivery>,
-    untaken_bytes: usize,
     /// Untaken deliveries that are in the ledger, because their consumer is cancelled. They precede `deliveries`.
     recorded: VecDeque<Received>,
     is_cancelling: bool,
@@ -76,63 +73,43 @@ impl Protocol for State {
         &mut self.session
     }
 
-    fn on_input(&mut self, _: &mut bytes::BytesMut) {}
+    fn on_input(&mut self, _: &mut bytes::BytesMut) -> u64 {
+        0
+    }
 
     fn on_event(&mut self, event: Event) {
-        match (event, &mut self.ledger) {
-            (Event::Opened(result), _) => match result.and_then(|()| self.session.open_channel(1)) {
-                Ok((mut ledger, progress)) => {
-                    ledger.enable_confirms();
-                    let answer = self.session.wait_for(ledger.channel(), progress);
-                    self.ledger = Some(ledger);
-                    self.reply = answer.map(|answer| Ok(Reply::Answer(answer)));
-                }
+        match event {
+            Event::Opened(result) => match result.and_then(|()| self.session.open_channel(1, true)) {
+                Ok(channel) => self.channel = Some(channel),
                 Err(refusal) => self.fail(refusal),
             },
-            (Event::Answered(_, result), _) => self.on_answer(result),
-            (Event::Published(_, range, PublishOutcome::Refused(cause)), Some(ledger)) if self.forwarded > 0 => {
-                self.misses.extend(range.numbers().map(|number| (number, cause)));
-                ledger.on_publish_outcome(range, PublishOutcome::Stored);
+            Event::Answered(_, result) => self.reply = Some(result.map(Reply::Answer)),
+            Event::ConfirmsDue(channel) => {
+                let mut confirms = Vec::new();
+                self.session.take_confirms(channel, &mut confirms);
+                self.confirms.extend(confirms);
             }
-            (Event::Published(_, range, outcome), Some(ledger)) => ledger.on_publish_outcome(range, outcome),
-            (Event::Deliver(_, delivery), _) => {
-                self.set_untaken(self.untaken_bytes + delivery.payload.len());
+            Event::Deliver(_, Parcel::Delivery(delivery)) => {
+                self.session.count_untaken(delivery.payload.len(), 0);
                 self.deliveries.push_back(delivery);
                 self.record_if_cancelling();
             }
-            (Event::Got(_, got), Some(ledger)) => {
-                if let Some((delivery_tag, _)) = ledger.got(&mut self.session, &got) {
-                    self.reply = Some(Ok(Reply::Message(Box::new(Received {
-                        delivery_tag,
-                        message_count: got.ready,
-                        delivery: got.delivery,
-                        kind: got.kind,
-                    }))));
-                }
-            }
-            (Event::ConsumerEnded(_, _, timeout), _) => {
+            Event::Deliver(_, got) => self.reply = self.record(got).map(|got| Ok(Reply::Message(Box::new(got)))),
+            Event::ConsumerEnded(.., timeout) => {
                 self.fail(timeout.unwrap_or_else(|| Refusal::new(Reason::NotFound, "the queue was deleted")));
             }
-            (Event::Close(refusal), _) => self.fail(refusal),
-            (Event::Ended, ledger) => {
-                if let Some(ledger) = ledger.take() {
-                    self.session.drop_channel(ledger);
-                }
-                self.is_announced = false;
+            Event::Close(refusal) => self.fail(refusal),
+            Event::Ended => {
+                (self.channel, self.is_announced) = (None, false);
                 self.drop_deliveries();
                 self.fail(unavailable("the cluster does not answer in time"));
             }
-            // It has no login, no socket, no channel-wide prefetch limit and no direct replies.
+            // It has no login, no socket, no link credit and no transactions.
             _ => {}
         }
     }
 
     fn finish_work(&mut self) {
-        if let Some(ledger) = self.ledger.as_mut().filter(|ledger| ledger.has_confirms()) {
-            let mut confirms = Vec::new();
-            ledger.take_confirms(&mut self.session, &mut confirms);
-            self.confirms.extend(confirms);
-        }
         self.unflushed_bytes = 0;
     }
 
@@ -154,10 +131,8 @@ impl Protocol for State {
         Details::default()
     }
 
-    fn report(&mut self) {
-        if let Some(ledger) = &mut self.ledger {
-            ledger.report(&mut self.session, ledger.gauges(0));
-        }
+    fn gauges(&self, _: u16) -> ClientGauges {
+        ClientGauges::default()
     }
 }
 
@@ -166,16 +141,14 @@ impl State {
         session.act_for(user);
         Self {
             session,
-            ledger: None,
+            channel: None,
             failure: None,
             is_closed: false,
             reply: None,
             confirms: VecDeque::new(),
             forwarded: 0,
-            misses: VecDeque::new(),
             consumer: None,
             deliveries: VecDeque::new(),
-            untaken_bytes: 0,
             recorded: VecDeque::new(),
             is_cancelling: false,
             is_announced: false,
@@ -187,29 +160,13 @@ impl State {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    fn channel(&mut self) -> Result<(&mut Ledger, &mut Session), Refusal> {
-        let ledger = self.ledger.as_mut().ok_or_else(|| unavailable("the session has ended"))?;
-        Ok((ledger, &mut self.session))
+    fn channel(&self) -> Result<ChannelId, Refusal> {
+        self.channel.ok_or_else(|| unavailable("the session has ended"))
     }
 
     /// Starts a request. [`State::take_reply`] returns its result.
-    pub fn start(
-        &mut self,
-        request: impl FnOnce(&mut Session, ChannelId) -> Result<Progress, Refusal>,
-    ) -> Result<(), Refusal> {
-        let (ledger, session) = self.channel()?;
-        let progress = request(session, ledger.channel())?;
-        if let Some(answer) = session.wait_for(ledger.channel(), progress) {
-            self.on_answer(Ok(answer));
-        }
-        Ok(())
-    }
-
-    fn on_answer(&mut self, result: Result<Answer, Refusal>) {
-        if let (Ok(Answer::Empty(group, kind)), Some(ledger)) = (&result, &mut self.ledger) {
-            ledger.got_nothing(&mut self.session, *group, *kind);
-        }
-        self.reply = Some(result.map(Reply::Answer));
+    pub fn start(&mut self, request: Request<'_>) -> Result<(), Refusal> {
+        self.channel().map(|channel| self.session.request(channel, request))
     }
 
     pub fn take_reply(&mut self) -> Option<Result<Reply, Refusal>> {
@@ -222,7 +179,7 @@ impl State {
         if std::mem::replace(&mut self.is_announced, true) {
             return false;
         }
-        self.session.announce(size as u64);
+        self.session.expect_body(size as u64);
         if size as u64 > LARGE_MESSAGE_BYTES {
             self.unflushed_bytes = UNFLUSHED_BYTES_MAX;
         }
@@ -238,47 +195,41 @@ impl State {
     pub fn publish(&mut self, outgoing: &Outgoing) -> Result<bool, Refusal> {
         self.is_announced = false;
         self.session.check_body_size(outgoing.body.len() as u64)?;
-        let (format, properties, body, mut attributes, mut summary) = match &outgoing.properties {
+        let (mut head, body) = match &outgoing.properties {
             Some(properties) => {
                 let summary = peek_properties(properties).map_err(Invalid::from)?;
                 if wants_reply(&summary) {
                     return Err(no_reply_consumer());
                 }
-                let (attributes, body) = (MessageAttributes::read(properties, &summary)?, outgoing.body.clone());
-                (record::Format::Amqp091, properties.clone(), body, attributes, summary)
+                (Head::of_properties(properties.clone(), summary)?, outgoing.body.clone())
             }
             None => {
                 let read = Incoming::read(&outgoing.body);
                 let read = read.map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
-                (record::Format::Amqp10, read.properties, read.body, read.attributes, read.summary)
+                (read.head, read.body)
             }
         };
         let mut address = (outgoing.exchange.as_str(), outgoing.routing_key.as_str());
         if let Some(forwarded) = &outgoing.forwarded {
-            (attributes.origin, attributes.is_repeat) = (forwarded.origin, forwarded.is_repeat);
-            attributes.note.clone_from(&forwarded.note);
-            summary.user_id = None;
+            (head.attributes.origin, head.attributes.is_repeat) = (forwarded.origin, forwarded.is_repeat);
+            head.attributes.note.clone_from(&forwarded.note);
+            head.user_id = None;
             if let Some(queue) = &forwarded.queue {
-                (address, attributes.copies) = (("", queue.as_str()), None);
+                (address, head.attributes.copies) = (("", queue.as_str()), None);
             }
         }
-        self.unflushed_bytes += properties.len() + body.len();
-        let mut message = Message {
-            format,
-            exchange: address.0,
-            routing_key: address.1,
-            properties: &properties,
-            attributes: &attributes,
-            body: &[body],
-        };
-        let mut targets = self.session.route(&message, &summary)?;
+        self.unflushed_bytes += head.properties.len() + body.len();
+        let (exchange, routing_key, body) = (address.0.into(), address.1.into(), std::slice::from_ref(&body).into());
+        let mut message = Message { exchange, routing_key, head, body, is_mandatory: true, is_settled: false };
+        let mut targets = self.session.route(&message)?;
         if let Some(forwarded) = &outgoing.forwarded {
             self.forwarded += 1;
+            let misses = self.session.misses.get_or_insert_default();
             match &forwarded.queues {
                 Queues::All => {}
                 Queues::Except(full) => {
                     let (missed, others): (Vec<u64>, _) = targets.groups.iter().partition(|group| full.contains(group));
-                    self.misses.extend(missed.into_iter().map(|group| (self.forwarded, NackCause::Full(group))));
+                    misses.extend(missed.into_iter().map(|group| (self.forwarded, NackCause::Full(group))));
                     targets.groups = others.into();
                 }
                 Queues::Only(group) => {
@@ -287,23 +238,22 @@ impl State {
                 }
             }
         }
-        (message.exchange, message.routing_key) = (&outgoing.exchange, &outgoing.routing_key);
-        let (ledger, session) = self.channel()?;
-        Ok(ledger.publish(session, &message, &targets, true, None).is_routed)
+        (message.exchange, message.routing_key) =
+            (outgoing.exchange.as_str().into(), outgoing.routing_key.as_str().into());
+        Ok(self.session.send(self.channel()?, &message, &targets, None))
     }
 
     /// Writes the message whose size was given to [`State::announce`] straight into a queue.
     pub(super) fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
         self.is_announced = false;
         self.unflushed_bytes += message.payload_len();
-        let (ledger, session) = self.channel()?;
-        ledger.put(session, queue, message)
+        self.session.put(self.channel()?, queue, message)
     }
 
     /// The sequence number of a forwarded message that one of its queues has not taken. Such a message is still confirmed
     /// once all its queues have answered, so misses must be taken before confirms.
     pub fn take_miss(&mut self) -> Option<(u64, NackCause)> {
-        self.misses.pop_front()
+        self.session.misses.as_mut()?.pop_front()
     }
 
     pub fn take_confirm(&mut self) -> Option<Confirm> {
@@ -319,29 +269,18 @@ impl State {
         is_mover: bool,
         owner: Option<BridgeOwner>,
     ) -> Result<Arc<Queue>, Refusal> {
-        let consume = Consume {
-            has_link_credit: false,
-            no_ack: false,
-            exclusive: false,
-            prefetch: options.0,
-            is_mover,
-            arguments: options.1,
-            expressions: Bytes::new(),
-        };
-        let channel = self.channel()?.0.channel();
-        let mut consumer = self.session.check_consumer(channel, queue, consume)?;
-        consumer.owner = owner;
-        (self.consumer, self.is_cancelling) = (Some(consumer.id), false);
-        let queue = Arc::clone(&consumer.queue);
-        self.start(|session, channel| Ok(session.attach(channel, tag, consumer, None))).map(|()| queue)
+        let consume = Consume { prefetch: options.0, is_mover, arguments: options.1, owner, ..Consume::default() };
+        let id = self.session.consume(self.channel()?, queue, tag, consume)?;
+        let queue = Arc::clone(self.session.catalog().expect_queue(self.session.vhost(), queue)?);
+        (self.consumer, self.is_cancelling) = (Some((id, queue.kind)), false);
+        Ok(queue)
     }
 
     /// Ends the consumer. The deliveries that have arrived can still be taken and settled.
     pub fn cancel(&mut self) -> Result<(), Refusal> {
         self.is_cancelling = true;
         self.record_if_cancelling();
-        let consumer = self.consumer.unwrap_or_default();
-        self.start(|session, _| Ok(session.cancel(consumer).unwrap_or(Progress::Done(Answer::Changed))))
+        self.start(Request::Cancel(self.consumer.map_or(0, |(id, _)| id)))
     }
 
     /// The ledger only takes the deliveries of a consumer that exists.
@@ -359,34 +298,39 @@ impl State {
 
     fn record_next(&mut self) -> Option<Received> {
         loop {
-            let (delivery, mut recorded) = (self.deliveries.pop_front()?, None);
-            self.set_untaken(self.untaken_bytes - delivery.payload.len());
-            let ledger = self.ledger.as_mut()?;
-            ledger.deliver(&mut self.session, &delivery, |_, consumer, tag, _| recorded = Some((tag, consumer.kind)));
-            if let Some((delivery_tag, kind)) = recorded {
-                return Some(Received { delivery_tag, message_count: 0, delivery, kind });
+            let delivery = self.deliveries.pop_front()?;
+            self.session.count_untaken(0, delivery.payload.len());
+            if let Some(received) = self.record(Parcel::Delivery(delivery)) {
+                return Some(received);
             }
         }
     }
 
+    fn record(&mut self, parcel: Parcel) -> Option<Received> {
+        let (delivery, message_count, kind) = match &parcel {
+            Parcel::Delivery(delivery) => (delivery.clone(), 0, self.consumer?.1),
+            Parcel::Got { delivery, ready, kind, .. } => (delivery.clone(), *ready, *kind),
+            Parcel::Reply(_) => return None,
+        };
+        let delivery_tag = self.session.deliver(self.channel?, parcel, |_, _, tag, _| tag)?;
+        Some(Received { delivery_tag, message_count, delivery, kind })
+    }
+
     pub fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
-        let (ledger, session) = self.channel()?;
-        ledger.settle(session, tags, outcome, |_| {})
+        self.session.settle(self.channel()?, tags, outcome, None)
     }
 
     /// Ends the consumer, and requeues its messages with unchanged delivery counts.
     pub fn requeue_all(&mut self) -> Result<(), Refusal> {
         self.drop_deliveries();
-        let consumer = self.consumer.take();
-        let (ledger, session) = self.channel()?;
-        ledger.close(session, consumer, Settlement::Release);
+        self.session.close_channel(self.channel()?, Settlement::Release);
         Ok(())
     }
 
     /// Starts closing the session. The queues requeue its unsettled messages when they learn that it has ended.
     pub fn close(&mut self) {
         self.is_closed = true;
-        self.session.hang_up();
+        self.session.end(End::HangUp);
     }
 
     fn fail(&mut self, refusal: Refusal) {
@@ -396,15 +340,9 @@ impl State {
         }
     }
 
-    fn set_untaken(&mut self, bytes: usize) {
-        self.untaken_bytes = bytes;
-        self.session.set_untaken(bytes);
-    }
-
     fn drop_deliveries(&mut self) {
-        self.deliveries.clear();
+        self.session.count_untaken(0, self.deliveries.drain(..).map(|delivery| delivery.payload.len()).sum());
         self.recorded.clear();
-        self.set_untaken(0);
     }
 }
 
@@ -429,7 +367,7 @@ mod tests {
     struct Discard;
 
     impl BatchSender for Discard {
-        fn send(&mut self, _: u64, _: Bytes) -> Result<(), NotSent> {
+        fn send(&mut self, _: u64, _: bytes::Bytes) -> Result<(), NotSent> {
             Ok(())
         }
 
@@ -466,7 +404,7 @@ mod tests {
     fn queues_are_told_of_the_end_once_they_have_applied_everything_or_time_is_up() {
         for is_applied in [true, false] {
             let mut state = open(&Limits::default());
-            let channel = state.ledger.as_ref().expect("it is open").channel();
+            let channel = state.channel.expect("it is open");
             state.session.ask(GROUP, channel, RequestKind::Purge, &Command::Purge);
             state.close();
             state.end_turn(&mut Discard);

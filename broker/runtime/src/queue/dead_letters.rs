@@ -581,7 +581,7 @@ impl PublisherSession {
                 }
                 // The target was told that this node's process had ended, and accepts nothing more from this session.
                 QueueNotice::Forgotten => self.is_lost = true,
-                QueueNotice::Answer(..)
+                QueueNotice::Reply(..)
                 | QueueNotice::Ended(..)
                 | QueueNotice::Crashed(..)
                 | QueueNotice::Overdue(..)

@@ -6,9 +6,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use warren_core::amqp10::sections::Body;
+use warren_core::message::format;
 use warren_core::queue::machine::{BrowsedMessage, BrowsedPart, MessageState};
-use warren_proto::record::{Format, Stored, publishes};
+use warren_proto::record::{Stored, publishes};
 
 const IDLE_TIMEOUT_MS: u64 = 30_000;
 const SAMPLES_PER_SECOND: usize = 20;
@@ -62,10 +62,7 @@ impl Sampler {
         let Ok(stored) = Stored::decode(payload) else { return };
         // The body is the last part of the payload.
         let head = &payload[..payload.len() - stored.body.len()];
-        let (body, truncated_bytes) = match stored.body.split_at(stored.body.len().min(BODY_BYTES_MAX)) {
-            (_, [_, ..]) if stored.format == Format::Amqp10 => Body(stored.body).truncate(BODY_BYTES_MAX),
-            (kept, rest) => (kept.into(), rest.len()),
-        };
+        let (body, truncated_bytes) = format::truncated_body(&stored, BODY_BYTES_MAX);
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
         }

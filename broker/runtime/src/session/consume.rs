@@ -1,5 +1,6 @@
 //! Starts and ends consumers, and gets single messages. Requests are checked here before the queue is asked.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -8,15 +9,22 @@ use warren_core::amqp10::filter;
 use warren_core::metadata::{Access, Kind, Queue};
 use warren_core::model::Table;
 use warren_core::queue::client::{ChannelId, RequestKind};
+use warren_core::queue::machine::UNWRITTEN_BYTES_MAX;
 use warren_proto::queue;
-use warren_proto::record::Command;
+use warren_proto::record::{Command, Outcome};
 
+use super::io::Receipt;
 use super::limits::CONSUMER_BYTES;
+use super::operation::Asked;
 use super::stream::StreamOptions;
 use super::topology::check_arguments;
-use super::{Consumer, Event, Operation, Progress, Reason, Refusal, Session};
+use super::{DONE, Event, Operation, Reason, Refusal, Session, Step, precondition};
+
+/// A consumer without a prefetch limit reports its progress to its queue once per this many deliveries.
+const REPORT_STEP: u64 = 500;
 
 /// A client's request for a new consumer.
+#[derive(Default)]
 pub struct Consume {
     pub no_ack: bool,
     /// An exclusive consumer is refused if the queue has other consumers. Once it has started, others are refused.
@@ -30,66 +38,72 @@ pub struct Consume {
     pub arguments: Table,
     /// See [`queue::Attach::expressions`].
     pub expressions: Bytes,
-}
-
-/// A consumer that passed the checks, for [`Session::attach`].
-pub struct NewConsumer {
-    /// Consumer id, which the session assigns.
-    pub id: u32,
-    pub queue: Arc<Queue>,
     /// Set for the consumer of a bridge.
-    pub(crate) owner: Option<queue::BridgeOwner>,
-    consume: Consume,
-    stream: StreamOptions,
-    priority: i64,
-    timeout_ms: u64,
+    pub owner: Option<queue::BridgeOwner>,
 }
 
-impl NewConsumer {
+/// One consumer of a session.
+#[derive(Debug)]
+pub(super) struct Consumer {
+    pub(super) channel: ChannelId,
+    /// The consumer tag.
+    pub(super) tag: String,
+    /// Group id of its queue.
+    pub(super) group: u64,
+    pub(super) kind: Kind,
+    /// A message counts as acknowledged as soon as it is written to the client's socket.
+    pub(super) no_ack: bool,
+    /// Whether it has link credit. Then its client can settle nothing once it has ended.
+    pub(super) is_link: bool,
+    /// Maximum number of unacknowledged messages; 0: no limit.
+    prefetch: u16,
+    /// How long a message may stay unacknowledged before the queue cancels the consumer; 0: no limit.
+    pub(super) timeout_ms: u64,
+    /// Number of messages sent to the client.
+    sent: u64,
+    /// The value of `sent` that was last reported to the queue.
+    reported: u64,
+    /// The size of the largest message sent to the client.
+    largest: u64,
+    /// Number of deliveries that have timed out and that the client has not settled. They pause the consumer.
+    pub(super) timed_out: usize,
+    /// The consumer's estimated memory, in bytes.
+    bytes: usize,
+}
+
+impl Consumer {
     /// Whether the channel-wide prefetch limit (basic.qos with `global`) applies to this consumer.
-    pub fn is_limited(&self) -> bool {
-        !self.consume.no_ack && self.queue.kind != Kind::Stream
+    pub(super) fn is_limited(&self) -> bool {
+        !self.no_ack && self.kind != Kind::Stream
+    }
+
+    /// Whether the queue must be told now how many deliveries were written. The queue counts each unreported delivery
+    /// towards [`UNWRITTEN_BYTES_MAX`] with the size of the largest one.
+    fn must_report(&self) -> bool {
+        let unreported = self.sent - self.reported;
+        let is_unlimited = self.no_ack || self.prefetch == 0;
+        (is_unlimited && unreported >= REPORT_STEP) || unreported * self.largest >= UNWRITTEN_BYTES_MAX / 4
     }
 }
 
 impl Session {
-    /// Checks the channel's number of consumers, the user's permission and the consumer's arguments, and assigns its id.
-    pub fn check_consumer(
-        &mut self,
-        channel: ChannelId,
-        queue: &str,
-        consume: Consume,
-    ) -> Result<NewConsumer, Refusal> {
+    /// Checks the channel's number of consumers, the user's permission and the consumer's arguments, and asks the queue to
+    /// start the consumer. Returns the consumer's id. The channel then waits as after a [request](Session::request).
+    pub fn consume(&mut self, channel: ChannelId, queue: &str, tag: &str, consume: Consume) -> Result<u32, Refusal> {
         let max = self.limits.consumers_max;
-        if max > 0 && self.consumers.count_on(channel) >= max {
+        let Some(ledger) = self.ledgers.get(channel) else { return precondition("the channel is closed") };
+        if max > 0 && ledger.consumers.len() >= max {
             let text = format!("reached maximum ({max}) of consumers per channel");
-            return Err(Refusal::new(Reason::NotAllowed, text));
+            return Err(Refusal::new(Reason::ClientLimit, text));
         }
-        self.allow(Access::Read, "queue", queue)?;
         let queue = self.readable(queue)?;
         check_arguments(&consume.arguments)?;
         let stream = StreamOptions::of(&queue, &consume)?;
-        let priority = match consume.arguments.get("x-priority") {
-            None => 0,
-            Some(value) => value.as_i64().ok_or_else(|| {
-                let text = format!(
-                    "invalid arg 'x-priority' for {}: \"expected integer, got {}\"",
-                    queue.resource(),
-                    value.type_name()
-                );
-                Refusal::new(Reason::PreconditionFailed, text)
-            })?,
-        };
+        let priority = integer(&queue, &consume, "x-priority")?.unwrap_or(0);
         let timeout_ms = self.consumer_timeout_ms(&queue, &consume)?;
         let id = self.next_consumer;
         self.next_consumer = self.next_consumer.wrapping_add(1).max(1);
-        Ok(NewConsumer { id, queue, owner: None, consume, stream, priority, timeout_ms })
-    }
-
-    /// Asks the queue to start the consumer. `allowance` is its share of the channel-wide limit, if there is one.
-    pub fn attach(&mut self, channel: ChannelId, tag: &str, consumer: NewConsumer, allowance: Option<u32>) -> Progress {
-        let NewConsumer { id, queue, owner, consume, stream, priority, timeout_ms } = consumer;
-        let attach = queue::Attach {
+        let mut attach = queue::Attach {
             consumer: id,
             channel: u32::from(channel.number),
             tag: tag.to_owned(),
@@ -104,10 +118,9 @@ impl Session {
             filter: stream.filter,
             match_unfiltered: stream.match_unfiltered,
             expressions: consume.expressions,
-            allowance,
             upto: consume.has_link_credit.then_some(0),
             is_mover: consume.is_mover,
-            owner,
+            owner: consume.owner,
             speculates: self.queues.speculates,
             ..queue::Attach::default()
         };
@@ -115,43 +128,84 @@ impl Session {
         let stored = tag.len() + attach.arguments.len() + attach.expressions.len();
         let parsed = attach.expressions.len() * filter::MEMORY_PER_BYTE;
         let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored + parsed;
-        let own = (consume.no_ack, consume.has_link_credit, consume.prefetch, timeout_ms);
-        self.consumers.insert(id, Consumer::new(channel, tag.to_owned(), &queue, own, bytes));
+        let consumer = Consumer {
+            channel,
+            tag: tag.to_owned(),
+            group: queue.group,
+            kind: queue.kind,
+            no_ack: consume.no_ack,
+            is_link: consume.has_link_credit,
+            prefetch: consume.prefetch,
+            timeout_ms,
+            sent: 0,
+            reported: 0,
+            largest: 0,
+            timed_out: 0,
+            bytes,
+        };
+        let ledger = self.ledgers.requesting(channel);
+        ledger.consumers.insert(id);
+        if consumer.is_limited() && ledger.prefetch.limit() > 0 {
+            attach.allowance = Some(ledger.prefetch.add_consumer(id, queue.group));
+        }
+        self.memory.consumers += bytes;
+        self.consumers.insert(id, consumer);
         self.ask(queue.group, channel, RequestKind::Attach(id), &Command::Attach(attach));
-        Progress::Pending(Operation::Attach { consumer: id, queue })
+        self.operations.insert(channel, Operation::Queue(queue, Asked::Attach(id)));
+        Ok(id)
     }
 
-    /// Ends a consumer, whose messages the client may still settle. `None` if there is no such consumer.
-    pub fn cancel(&mut self, consumer: u32) -> Option<Progress> {
-        let &Consumer { channel, group, .. } = self.consumer(consumer)?;
-        self.ask_to_cancel(channel, group, consumer, false);
-        Some(Progress::Pending(Operation::Cancel { consumer }))
+    /// The ids of the consumers of one queue or of all, each with the group id of its queue.
+    pub(super) fn consumer_queues(&self, only: Option<u64>) -> BTreeMap<u32, u64> {
+        let all = self.consumers.iter().map(|(id, consumer)| (*id, consumer.group));
+        all.filter(|(_, group)| only.is_none_or(|only| only == *group)).collect()
     }
 
-    /// Ends a consumer whose user may no longer read from its queue, or whose stream has lost its data.
+    /// Forgets a consumer without telling its queue, and frees its share of the channel's prefetch limit.
+    pub(super) fn remove_consumer(&mut self, id: u32) -> Option<Consumer> {
+        let consumer = self.consumers.remove(&id)?;
+        self.memory.consumers -= consumer.bytes;
+        let ledger = self.ledgers.get(consumer.channel)?;
+        ledger.consumers.remove(&id);
+        ledger.prefetch.remove(id);
+        Some(consumer)
+    }
+
+    pub(super) fn cancel(&mut self, consumer: u32) -> Step {
+        let Some(&Consumer { channel, group, .. }) = self.consumers.get(&consumer) else { return DONE };
+        let cancel = Command::Cancel(queue::Cancel { consumer, requeue: false });
+        self.ask(group, channel, RequestKind::Cancel(consumer), &cancel);
+        Operation::Cancel(consumer).wait()
+    }
+
+    /// Ends a consumer whose user may no longer read from its queue.
     pub(super) fn end_consumer(&mut self, id: u32) {
         // Leave a consumer that its channel is starting or cancelling. A starting one has just been checked.
-        let operation = self.consumer(id).and_then(|known| self.operations.get(&known.channel));
-        if !matches!(operation, Some(Operation::Attach { consumer, .. } | Operation::Cancel { consumer }) if *consumer == id)
-            && let Some(consumer) = self.consumers.remove(&id)
+        let operation = self.consumers.get(&id).and_then(|known| self.operations.get(&known.channel));
+        if !matches!(operation, Some(Operation::Queue(_, Asked::Attach(of)) | Operation::Cancel(of)) if *of == id)
+            && let Some(consumer) = self.stop_consumer(id, false)
         {
-            self.cancel_removed(id, &consumer);
-            self.events.push_back(Event::ConsumerEnded(id, consumer, None));
+            self.events.push_back(Event::ConsumerEnded(consumer.channel, id, consumer.tag, None));
         }
     }
 
-    /// Cancels a consumer that the session has removed. The queue requeues all that a link holds.
-    pub(super) fn cancel_removed(&mut self, id: u32, consumer: &Consumer) {
-        self.ack_unwritten(id, consumer);
-        // The reply goes to no channel, because the consumer's may wait for another request by then.
-        self.ask_to_cancel(ChannelId::default(), consumer.group, id, consumer.is_link);
+    /// Removes a consumer and tells its queue, without waiting. With `requeue`, and for a link, the queue takes back all
+    /// that the consumer holds.
+    pub(super) fn stop_consumer(&mut self, id: u32, requeue: bool) -> Option<Consumer> {
+        let consumer = self.remove_consumer(id)?;
+        self.ack_unwritten(id, &consumer);
+        let cancel = Command::Cancel(queue::Cancel { consumer: id, requeue: requeue || consumer.is_link });
+        if let Some(queue) = self.queues.known(consumer.group) {
+            // The reply goes to no channel, because the consumer's may wait for another request by then.
+            queue.ask(ChannelId::default(), RequestKind::Cancel(id), &cancel, self.now_ms);
+        }
+        Some(consumer)
     }
 
-    /// Sets a consumer's share of its channel's prefetch limit; `None`: no limit. [`Event::Allowed`] follows.
-    pub fn set_allowance(&mut self, consumer: u32, allowance: Option<u32>) {
-        if let Some(&Consumer { channel, group, .. }) = self.consumer(consumer) {
-            let allow = Command::Allow(queue::Allow { consumer, allowance });
-            self.ask(group, channel, RequestKind::Allow(consumer), &allow);
+    /// Sets how many unsettled messages a consumer may hold, within its own prefetch limit; `None`: no further limit.
+    pub(super) fn set_allowance(&mut self, consumer: u32, allowance: Option<u32>) {
+        if let Some(queue) = self.consumers.get(&consumer).and_then(|known| self.queues.known(known.group)) {
+            queue.set_allowance(consumer, allowance, self.now_ms);
         }
     }
 
@@ -161,36 +215,30 @@ impl Session {
     /// With `drain` or `echo`, [`Event::Granted`] follows those deliveries, unless the consumer ends or gets another grant
     /// first. A drain is answered once the credit is used or nothing is ready, and leaves no credit.
     pub fn grant(&mut self, consumer: u32, upto: u64, drain: bool, echo: bool) {
-        if let Some(&Consumer { group, .. }) = self.consumer(consumer)
-            && let Some(queue) = self.queues.known(group)
-        {
+        if let Some(queue) = self.consumers.get(&consumer).and_then(|known| self.queues.known(known.group)) {
             queue.grant(consumer, upto, drain, echo, self.now_ms);
         }
     }
 
-    /// Whether the queue with this group id has applied everything that the session has sent it.
-    pub fn has_applied_all(&self, group: u64) -> bool {
-        self.queues.has_applied_all(group)
-    }
-
-    /// Has a queue confirm the settlements so far like a publish, with the sequence number that `number` returns. Does
-    /// nothing if the queue has ended.
-    pub fn confirm_settled(&mut self, channel: ChannelId, group: u64, number: impl FnOnce() -> u64) {
-        if let Some(queue) = self.queues.known(group) {
-            queue.confirm_settled((channel, number()), self.now_ms);
+    /// Records that a delivery was written to the client: settles it if it needs no ack, and lets its queue send more.
+    pub(super) fn delivered(&mut self, Receipt { consumer, group, message, len }: Receipt) {
+        if let Some(message) = message {
+            self.queues.settle(Outcome::Ack, group, message, consumer, self.now_ms);
+        }
+        let Some(known) = self.consumers.get_mut(&consumer) else { return };
+        (known.sent, known.largest) = (known.sent + 1, known.largest.max(u64::from(len)));
+        if (known.kind == Kind::Stream || known.must_report())
+            && let Some(queue) = self.queues.known(group)
+        {
+            known.reported = known.sent;
+            match known.kind {
+                Kind::Stream => queue.wrote(consumer),
+                Kind::Classic | Kind::Quorum => queue.report_written(consumer, known.sent, self.now_ms),
+            }
         }
     }
 
-    /// Tells a queue that a consumer has ended. With `requeue`, messages that the session has not received yet return
-    /// to the queue.
-    pub(crate) fn ask_to_cancel(&mut self, channel: ChannelId, group: u64, consumer: u32, requeue: bool) {
-        let cancel = Command::Cancel(queue::Cancel { consumer, requeue });
-        self.ask(group, channel, RequestKind::Cancel(consumer), &cancel);
-    }
-
-    /// Gets one message, if there is one.
-    pub fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) -> Result<Progress, Refusal> {
-        self.allow(Access::Read, "queue", queue)?;
+    pub(super) fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) -> Step {
         let queue = self.readable(queue)?;
         refuse_stream("basic.get", &queue)?;
         if queue.kind == Kind::Quorum && queue.settings.single_active_consumer {
@@ -202,7 +250,7 @@ impl Session {
             return Err(Refusal::new(Reason::Locked, text));
         }
         let publish_count = Some(self.queues.publish_counts.count(queue.group));
-        Ok(Progress::Pending(self.ask_for_one(channel, queue, no_ack, publish_count)))
+        self.ask_for_one(channel, queue, no_ack, publish_count)
     }
 
     pub(super) fn ask_for_one(
@@ -211,15 +259,16 @@ impl Session {
         queue: Arc<Queue>,
         no_ack: bool,
         publish_count: Option<u64>,
-    ) -> Operation {
+    ) -> Step {
         let is_acked_by_session = no_ack && !queue.is_transient();
         let get = queue::Get { no_ack: no_ack && !is_acked_by_session, peek_position: 0, is_acked_by_session };
         self.read(&queue, channel, Some(get));
-        Operation::Get { queue, no_ack, publish_count }
+        Operation::Queue(queue, Asked::Get { no_ack, publish_count }).wait()
     }
 
-    /// The queue, unless it does not exist or is exclusive to another session.
-    fn readable(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
+    /// The queue, unless the user may not read from it, or it does not exist or is exclusive to another session.
+    pub(super) fn readable(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
+        self.allow(Access::Read, "queue", name)?;
         let catalog = self.catalog();
         let queue = catalog.expect_queue(&self.vhost, name)?;
         queue.check_access(self.id)?;
@@ -229,33 +278,37 @@ impl Session {
     /// How long a message may stay unacknowledged at the new consumer; 0: no limit, as always in classic queues.
     fn consumer_timeout_ms(&self, queue: &Queue, consume: &Consume) -> Result<u64, Refusal> {
         const KEY: &str = "x-consumer-timeout";
-        let refuse = |text: String| Err(Refusal::new(Reason::PreconditionFailed, text));
-        let own = consume.arguments.get(KEY);
-        if queue.kind != Kind::Quorum {
-            return match own {
-                None => Ok(0),
-                Some(_) => refuse(format!(
-                    "invalid arg '{KEY}' for {} of queue type {}",
-                    queue.resource(),
-                    queue.kind.module()
-                )),
-            };
+        if queue.kind != Kind::Quorum && consume.arguments.contains(KEY) {
+            return refuse_argument(KEY, queue);
         }
         // A mover holds messages for as long as the operator's pace requires.
-        if consume.no_ack || consume.is_mover {
+        if queue.kind != Kind::Quorum || consume.no_ack || consume.is_mover {
             return Ok(0);
         }
-        let Some(own) = own else {
-            let of_queue = queue.settings.consumer_timeout_ms;
-            return Ok(of_queue.unwrap_or_else(|| self.limits.consumer_timeout_ms.load(Ordering::Relaxed)));
-        };
-        let invalid = |term: String| refuse(format!("invalid arg '{KEY}' for {}: {term}", queue.resource()));
-        match own.as_i64().map(u64::try_from) {
-            None => invalid(format!("\"expected integer, got {}\"", own.type_name())),
-            Some(Err(_)) => invalid(format!("{{value_negative,{}}}", own.as_i64().unwrap_or_default())),
-            Some(Ok(timeout_ms)) => Ok(timeout_ms),
+        let of_node = self.limits.consumer_timeout_ms.load(Ordering::Relaxed);
+        match integer(queue, consume, KEY)? {
+            None => Ok(queue.settings.consumer_timeout_ms.unwrap_or(of_node)),
+            Some(own @ 0..) => Ok(own.unsigned_abs()),
+            Some(own) => {
+                precondition(format!("invalid arg '{KEY}' for {}: {{value_negative,{own}}}", queue.resource()))
+            }
         }
     }
+}
+
+/// A consumer's argument that must be an integer.
+fn integer(queue: &Queue, consume: &Consume, key: &str) -> Result<Option<i64>, Refusal> {
+    let Some(value) = consume.arguments.get(key) else { return Ok(None) };
+    let (resource, kind) = (queue.resource(), value.type_name());
+    match value.as_i64() {
+        None => precondition(format!("invalid arg '{key}' for {resource}: \"expected integer, got {kind}\"")),
+        number => Ok(number),
+    }
+}
+
+/// Refuses a consumer's argument that the queue's type does not know.
+pub(super) fn refuse_argument<T>(key: &str, queue: &Queue) -> Result<T, Refusal> {
+    precondition(format!("invalid arg '{key}' for {} of queue type {}", queue.resource(), queue.kind.module()))
 }
 
 /// Refuses a request that streams do not support. `request` is its name in RabbitMQ's error text.

@@ -1,58 +1,42 @@
 //! Sends a large message that was routed to many queues to a few of them at a time.
 //!
 //! Each queue gets a copy of the message. Sending all copies at once could exceed the limit on the bytes that queues
-//! have not applied yet. Until all copies are sent, the client's socket is not read and further requests of the channel
-//! are held. [`Session::flush`] sends the copies.
+//! have not applied yet. Until all copies are sent, the client's socket is not read and its further requests
+//! wait. [`Session::flush`] sends the copies.
 //!
 //! Copies of an exchange's history and copies for the firehose take the same path.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::{Publish, Stored};
 
-use super::Session;
+use super::publish::Targets;
+use super::{BatchSender, Session};
 
-/// The TTL of a message in each hidden queue among its targets. A delayed exchange's queue keeps the message until it
-/// is due; an exchange's history queue keeps it without a time limit.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct HiddenQueueTtls(Option<Arc<[HiddenQueueTtl]>>);
-
-#[derive(Clone, Copy, Debug)]
-struct HiddenQueueTtl {
-    group: u64,
-    ttl_ms: Option<u64>,
+/// A session's messages that were not yet sent to all their queues.
+#[derive(Debug, Default)]
+pub(super) struct Deferred {
+    /// Oldest first. One channel can have several of them, from a transaction.
+    messages: VecDeque<DeferredPublish>,
+    /// Their total size.
+    pub(super) bytes: usize,
+    /// The total size of the copies made since the last flush: of messages that were routed to several queues, of
+    /// histories, and for the firehose.
+    copied_bytes: usize,
 }
 
-impl HiddenQueueTtls {
-    pub(crate) fn new(groups: impl Iterator<Item = (u64, Option<u64>)>) -> Self {
-        let groups: Arc<[_]> = groups.map(|(group, ttl_ms)| HiddenQueueTtl { group, ttl_ms }).collect();
-        Self((!groups.is_empty()).then_some(groups))
-    }
-
-    /// The TTL of the message in that queue. `own_ms` is the message's own TTL, which applies in all queues that are
-    /// not hidden.
-    pub(crate) fn ttl_ms(&self, group: u64, own_ms: Option<u64>) -> Option<u64> {
-        let mut hidden_ttls = self.0.iter().flat_map(|groups| groups.iter());
-        hidden_ttls.find(|hidden| hidden.group == group).map_or(own_ms, |hidden| hidden.ttl_ms)
-    }
-}
-
-/// A message that was not yet sent to all its queues.
 #[derive(Debug)]
-pub(crate) struct DeferredPublish {
-    pub(crate) channel: ChannelId,
-    /// The message's sequence number for publisher confirms.
-    pub(crate) confirm: Option<u64>,
-    pub(crate) groups: Arc<[u64]>,
-    pub(crate) hidden_ttls: HiddenQueueTtls,
+struct DeferredPublish {
+    message: OwnedPublish,
+    targets: Targets,
+    /// The channel and the sequence number under which each queue confirms the message.
+    confirm: Option<(ChannelId, u64)>,
     /// How many of the target queues the message has been sent to so far.
-    pub(crate) done: usize,
+    done: usize,
     /// The message's number as a broadcast, if its queues share it.
-    pub(crate) broadcast: Option<u64>,
-    pub(crate) message: OwnedPublish,
+    broadcast: Option<u64>,
 }
 
 /// Like [`Publish`], but owns its data.
@@ -68,68 +52,88 @@ impl OwnedPublish {
         let without_body = Publish { body: &[], ..*publish };
         let mut head = BytesMut::with_capacity(without_body.payload_len());
         without_body.encode(&mut head);
-        let body = publish.body.to_vec();
-        Self { head, body }
+        Self { head, body: publish.body.to_vec() }
     }
 
     pub(crate) fn as_publish(&self) -> Publish<'_> {
-        let head = Stored::decode(&self.head).expect("`of` has encoded it");
-        head.with_body(&self.body)
+        Stored::decode(&self.head).expect("`of` has encoded it").with_body(&self.body)
     }
 }
 
-/// A session's messages that were not yet sent to all their queues, oldest first. One channel can have several of them,
-/// from a transaction.
-pub(crate) type DeferredPublishes = VecDeque<DeferredPublish>;
-
 impl Session {
-    /// Sends a message that needs no confirm to these queues: at once if it fits into the session's limit on unapplied
-    /// bytes, otherwise in later flushes.
-    pub(super) fn send_copies(
+    /// Sends a message that the session has copied itself, and that needs no confirm.
+    pub(super) fn send_copies(&mut self, publish: Publish<'_>, targets: &Targets) {
+        self.send_to_queues(publish, targets, None, true);
+    }
+
+    /// Sends a message to its queues: at once, or in later flushes if `is_copied` and the copies do not fit into the
+    /// session's limit on unapplied bytes.
+    #[inline]
+    pub(super) fn send_to_queues(
         &mut self,
-        channel: ChannelId,
         mut publish: Publish<'_>,
-        groups: Arc<[u64]>,
-        hidden_ttls: HiddenQueueTtls,
+        targets: &Targets,
+        confirm: Option<(ChannelId, u64)>,
+        is_copied: bool,
     ) {
+        let (groups, own_ttl_ms) = (&targets.groups, publish.ttl_ms);
         if groups.is_empty() {
             return;
         }
         let broadcast = self.queues.next_broadcast(&publish, groups.len());
-        self.copied_bytes += publish.payload_len() * groups.len();
-        let is_large = self.queues.unapplied_bytes() + self.copied_bytes > self.limits.unapplied_bytes_max;
-        // A message must not overtake earlier deferred publishes.
+        let is_large = is_copied && {
+            self.deferred.copied_bytes += publish.payload_len() * groups.len();
+            self.queues.unapplied_bytes() + self.deferred.copied_bytes > self.limits.unapplied_bytes_max
+        };
+        // A message must not overtake earlier deferred ones.
         if is_large || self.has_deferred_publishes() {
-            return self.defer_publish(DeferredPublish {
-                channel,
-                confirm: None,
-                groups,
-                hidden_ttls,
-                done: 0,
-                broadcast,
-                message: OwnedPublish::of(&publish),
-            });
+            let (message, targets) = (OwnedPublish::of(&publish), targets.clone());
+            self.deferred.bytes += publish.payload_len();
+            self.deferred.messages.push_back(DeferredPublish { message, targets, confirm, done: 0, broadcast });
+            return;
         }
-        let (own_ttl_ms, now_ms) = (publish.ttl_ms, self.now_ms);
+        self.add_work(groups.len());
         for group in groups.iter() {
-            publish.ttl_ms = hidden_ttls.ttl_ms(*group, own_ttl_ms);
-            self.queues.client(*group).publish_copy(&publish, broadcast, None, now_ms);
+            publish.ttl_ms = targets.ttl_ms(*group, own_ttl_ms);
+            self.queues.client(*group).publish_copy(&publish, broadcast, confirm, self.now_ms);
         }
     }
 
-    /// Keeps a message until [`Session::flush`] has sent it to all its queues.
-    pub(super) fn defer_publish(&mut self, deferred: DeferredPublish) {
-        self.deferred_bytes += deferred.message.as_publish().payload_len();
-        self.deferred_publishes.push_back(deferred);
-    }
-
-    /// Whether a message of the channel was not yet sent to all its queues.
-    pub(super) fn has_deferred_publish(&self, channel: ChannelId) -> bool {
-        self.deferred_publishes.iter().any(|deferred| deferred.channel == channel)
+    /// Sends waiting batches to the queues' leaders. Then sends deferred copies of large messages and requests for
+    /// exchange histories, up to the session's limit on unapplied bytes.
+    pub(super) fn flush(&mut self, sender: &mut impl BatchSender) {
+        let (max, now_ms, unwritten) = (self.limits.unapplied_bytes_max, self.now_ms, self.backlog());
+        self.queues.flush(unwritten, now_ms, sender);
+        self.deferred.copied_bytes = 0;
+        while let Some(next) = self.deferred.messages.front_mut()
+            && self.queues.unapplied_bytes() < max
+        {
+            let mut publish = next.message.as_publish();
+            let (own_ttl_ms, len) = (publish.ttl_ms, publish.payload_len());
+            // Send at least one copy, or a message larger than `unapplied_bytes_max` would never be sent.
+            let count = ((max - self.queues.unapplied_bytes()) / len).max(1);
+            for group in next.targets.groups[next.done..].iter().take(count) {
+                publish.ttl_ms = next.targets.ttl_ms(*group, own_ttl_ms);
+                self.queues.client(*group).publish_copy(&publish, next.broadcast, next.confirm, now_ms);
+                next.done += 1;
+            }
+            if next.done == next.targets.groups.len() {
+                self.deferred.messages.pop_front();
+                self.deferred.bytes -= len;
+            }
+            self.history_rounds.progress_ms = now_ms;
+            // Flush now, so that `unapplied_bytes` includes the copies that were just added.
+            self.queues.flush(unwritten, now_ms, sender);
+        }
+        if self.start_history_round() {
+            self.queues.flush(unwritten, now_ms, sender);
+        }
+        self.continue_ending();
     }
 
     /// Whether any message was not yet sent to all its queues.
-    pub fn has_deferred_publishes(&self) -> bool {
-        !self.deferred_publishes.is_empty()
+    #[inline]
+    pub(super) fn has_deferred_publishes(&self) -> bool {
+        !self.deferred.messages.is_empty()
     }
 }

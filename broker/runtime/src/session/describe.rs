@@ -131,6 +131,8 @@ pub struct LinkInfo {
     pub queue: Option<QueueName>,
     pub filter: Bytes,
     pub has_timed_out: bool,
+    /// The id of its consumer, by which the session finds that out.
+    pub consumer: Option<u32>,
 }
 
 /// The result of the TLS handshake.
@@ -151,6 +153,7 @@ pub struct TlsInfo {
 impl Session {
     pub(super) fn describe(&self, protocol: &'static Name, mut details: Details) -> ConnectionInfo {
         details.channels.sort_unstable_by_key(|channel| channel.number);
+        details.channels.iter_mut().for_each(|channel| self.describe_channel(channel));
         let (hold, memory) = (self.io.holding.get(), &self.memory);
         let state = match self.phase.name() {
             _ if self.is_blocked() => "blocked",
@@ -188,13 +191,29 @@ impl Session {
         }
     }
 
+    /// Adds what the session knows of a channel to what its protocol has said.
+    fn describe_channel(&self, info: &mut ChannelInfo) {
+        let Some(ledger) = self.ledgers.by_number.get(&info.number) else { return };
+        info.gauges = ledger.gauges(info.gauges);
+        (info.confirm, info.transactional) = (ledger.confirms.is_some(), ledger.transaction.is_some());
+        for link in info.amqp10.iter_mut().flat_map(|session| &mut session.outgoing_links) {
+            let consumer = link.consumer.and_then(|id| self.consumers.get(&id));
+            link.has_timed_out = consumer.is_some_and(|consumer| consumer.timed_out > 0);
+        }
+    }
+
     pub(super) fn is_report_due(&mut self) -> bool {
         let is_due = self.tally.pace.is_due(self.now_ms) || self.is_over();
         // Without a socket, the traffic does not show whether anything has happened.
         is_due && (self.login.is_internal || self.tally.has_changed(self.io.traffic, self.io.output.len() as u64))
     }
 
-    pub(super) fn take_report(&mut self) -> SessionReport {
+    /// `of_protocol` has the gauges of each channel, in the order of the ledgers.
+    pub(super) fn take_report(&mut self, of_protocol: Vec<ClientGauges>) -> SessionReport {
+        for (ledger, gauges) in self.ledgers.by_number.values_mut().zip(of_protocol) {
+            let gauges = ledger.gauges(gauges);
+            ledger.tally.report(&mut self.tally, ledger.channel, gauges);
+        }
         let report = self.tally.take_report(self.io.traffic, self.io.output.len() as u64);
         SessionReport { user: self.user.clone(), vhost: self.vhost.clone(), ..report }
     }

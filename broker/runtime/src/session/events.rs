@@ -2,75 +2,78 @@
 
 use std::time::Duration;
 
-use warren_core::metadata::{Kind, Outcome};
+use warren_core::metadata::Outcome;
 use warren_core::queue::client::{Accepted, ChannelId, QueueNotice, RequestKind};
 use warren_proto::queue::reply::Kind as Reply;
-use warren_proto::record::{Delivery, Events, NumberRange, Outcome as Settlement, Stored};
+use warren_proto::record::{Delivery, Events, Outcome as Settlement, Stored};
 
 use super::counts::LimitUsage;
-use super::{Answer, Consumer, Operation, OutputBacklog, PublishOutcome, Reason, Refusal, Session};
-use crate::direct_reply::AcceptedReply;
+use super::ledger::PublishOutcome;
+use super::operation::Asked;
+use super::publish::Message;
+use super::{Answer, Operation, OutputBacklog, Parcel, Reason, Refusal, Session};
 use crate::directory::{Deleted, SessionEvent};
 use crate::metrics::METRICS;
 
 /// What a session tells its protocol. An event for a channel that has closed meanwhile is ignored.
 #[derive(Debug)]
 pub enum Event {
-    /// [`Session::log_in`] has succeeded.
-    LoggedIn,
-    /// [`Session::log_in`] has failed, and the session is [refused](Session::refuse).
+    /// [`Session::log_in`] has succeeded. A protocol whose clients can be relayed offers at most these limits.
+    LoggedIn { channel_max: u16, frame_max: u32 },
+    /// [`Session::log_in`] has failed, and the session is [refused](super::End::Refuse).
     LoginRefused(Refusal),
     /// The result of [`Session::open`]. After a refusal the protocol closes the connection.
     Opened(Result<(), Refusal>),
-    /// The result of the request that the channel [waits for](Session::wait_for).
+    /// The result of the channel's [request](Session::request).
     Answered(ChannelId, Result<Answer, Refusal>),
-    /// One queue's outcome for the publishes with these sequence numbers.
-    Published(ChannelId, NumberRange, PublishOutcome),
-    /// The channel's large message has gone to all its queues: see [`Sent`](super::publish::Sent).
-    Sent(ChannelId),
-    /// A message for [`Ledger::deliver`](super::Ledger::deliver).
-    Deliver(ChannelId, Delivery),
-    /// A message for [`Ledger::got`](super::Ledger::got).
-    Got(ChannelId, Got),
-    /// A direct reply.
-    Reply(Box<AcceptedReply>),
-    /// The consumer with this id has ended, because of its queue or its user's permissions, or with this error because it
-    /// has not settled a message in time. The client can still settle what it has.
-    ConsumerEnded(u32, Consumer, Option<Refusal>),
-    /// This link's consumer has held these messages for too long: for [`Ledger::time_out`](super::Ledger::time_out).
-    TimedOut(ChannelId, u32, Vec<u64>),
-    /// This consumer has used up its allowance, and its queue has more for it.
-    Backlog(ChannelId, u32),
-    /// This consumer's queue has applied an allowance, was deleted, or did not answer in time.
-    Allowed(ChannelId, u32),
+    /// The turn ends, and the channel has confirms to [take](Session::take_confirms).
+    ConfirmsDue(ChannelId),
+    /// A mandatory message of the transaction that is being committed has no queue.
+    Returned(ChannelId, Box<Message<'static>>),
+    /// A message for the client.
+    Deliver(ChannelId, Parcel),
+    /// The consumer with this id and tag has ended, because of its queue or its user's permissions, or with this error
+    /// because it has not settled a message in time. The client can still settle what it has.
+    ConsumerEnded(ChannelId, u32, String, Option<Refusal>),
+    /// A consumer with link credit has held the deliveries with these tags for too long, and their messages are requeued.
+    /// It is paused until the client has settled them.
+    TimedOut(ChannelId, Vec<u64>),
     /// The answer to this consumer's [grant](Session::grant), with about how many messages are ready.
     Granted(ChannelId, u32, u64),
     /// Whether this consumer with link credit is a quorum queue's single active consumer. A state may be repeated.
     Active(ChannelId, u32, bool),
     /// The alarm that has [blocked](Session::block) the client is over.
     Unblocked,
+    /// The protocol must send a heartbeat.
     HeartbeatDue,
     /// The client has missed its heartbeats. The protocol must end the connection.
     Silent,
     /// The queue with this group id, which the session has used, was deleted.
     QueueGone(u64),
-    /// The protocol must [close](Session::close) the connection with this error.
+    /// The protocol must [close](super::End::Fault) the connection with this error.
     Close(Refusal),
-    /// The session is ending. The protocol [drops](Session::drop_channel) its channels.
+    /// The session is ending, and has dropped all channels.
     Ended,
     /// The protocol answers the client's close now.
     CloseAnswerDue,
 }
 
-/// The message that answers a get.
-#[derive(Debug)]
-pub struct Got {
-    pub delivery: Delivery,
-    /// The number of ready messages left in the queue.
-    pub ready: u64,
-    pub(super) group: u64,
-    pub(crate) kind: Kind,
-    pub(super) no_ack: bool,
+impl Event {
+    /// The channel that the event is for; `None`: the connection.
+    #[inline]
+    pub fn channel(&self) -> Option<ChannelId> {
+        match *self {
+            Self::Answered(channel, _)
+            | Self::ConfirmsDue(channel)
+            | Self::Returned(channel, _)
+            | Self::Deliver(channel, _)
+            | Self::ConsumerEnded(channel, ..)
+            | Self::TimedOut(channel, _)
+            | Self::Granted(channel, ..)
+            | Self::Active(channel, ..) => Some(channel),
+            _ => None,
+        }
+    }
 }
 
 /// The result of the [`Effect`](super::Effect) with the same name.
@@ -118,7 +121,7 @@ impl Session {
             SessionEvent::Close { reason } => self.fail(Refusal::new(Reason::Forced, reason)),
             // A direct reply is delivered at most once, and cannot be fetched from a log later.
             SessionEvent::Reply(_) if self.backlog().is_overflowing() => {}
-            SessionEvent::Reply(accepted) => self.events.push_back(Event::Reply(accepted)),
+            SessionEvent::Reply(reply) => self.events.push_back(Event::Deliver(reply.channel, Parcel::Reply(reply))),
             SessionEvent::ReplyQueueStatus { channel, queue, exists } => self.on_requester(channel, &queue, exists),
         }
     }
@@ -134,7 +137,7 @@ impl Session {
             Completion::CountConnections(channel, others) => self.on_other_counts(channel, others),
             Completion::CheckPassword(is_right) => self.on_password_checked(is_right),
             Completion::CatchUp(channel) => {
-                self.resume(channel, |session, operation| Ok(session.on_caught_up(channel, operation)));
+                self.resume(channel, |session, operation| session.on_caught_up(channel, operation));
             }
         }
     }
@@ -199,18 +202,23 @@ impl Session {
         }
         match self.queues.known(group)?.accept(events, &delivery, now_ms) {
             // If the consumer has ended, its queue takes the message back.
-            Accepted::Deliver => return Some(Event::Deliver(self.consumer(delivery.consumer)?.channel, delivery)),
+            Accepted::Deliver => {
+                return Some(Event::Deliver(
+                    self.consumers.get(&delivery.consumer)?.channel,
+                    Parcel::Delivery(delivery),
+                ));
+            }
             Accepted::Got(channel, ready) => match self.operations.remove(&channel) {
-                Some(Operation::Get { queue, no_ack, .. }) => {
+                Some(Operation::Queue(queue, Asked::Get { no_ack, .. })) => {
                     if no_ack && !queue.is_transient() {
-                        self.settle(Settlement::Ack, group, delivery.seq, 0);
+                        self.queues.settle(Settlement::Ack, group, delivery.seq, 0, self.now_ms);
                     }
-                    let got = Got { delivery, ready, group, kind: queue.kind, no_ack };
-                    return Some(Event::Got(channel, got));
+                    let got = Parcel::Got { delivery, ready, group, kind: queue.kind, no_ack };
+                    return Some(Event::Deliver(channel, got));
                 }
                 Some(Operation::CopyHistory(history)) => {
                     let progress = self.copy_history(channel, history, &delivery);
-                    self.proceed(channel, Ok(progress));
+                    self.proceed(channel, progress);
                 }
                 other => {
                     self.operations.extend(other.map(|operation| (channel, operation)));
@@ -225,18 +233,15 @@ impl Session {
 
     /// Requeues a message that nobody waits for any more. That does not count as a failed delivery.
     pub(super) fn give_back(&mut self, group: u64, delivery: &Delivery) {
-        self.settle(Settlement::Release, group, delivery.seq, delivery.consumer);
+        self.queues.settle(Settlement::Release, group, delivery.seq, delivery.consumer, self.now_ms);
     }
 
     fn on_queue_gone(&mut self, group: u64) {
         self.notify(|session, out| session.queues.remove(group, out));
         self.events.push_back(Event::QueueGone(group));
-        let of_queue = self.consumers.iter().filter(|(_, consumer)| consumer.group == group);
-        let mut ids: Vec<u32> = of_queue.map(|(id, _)| *id).collect();
-        ids.sort_unstable();
-        for id in ids {
-            let ended = self.consumers.remove(&id);
-            self.events.extend(ended.map(|consumer| Event::ConsumerEnded(id, consumer, None)));
+        for (id, _) in self.consumer_queues(Some(group)) {
+            let ended = self.remove_consumer(id);
+            self.events.extend(ended.map(|consumer| Event::ConsumerEnded(consumer.channel, id, consumer.tag, None)));
         }
     }
 
@@ -253,44 +258,41 @@ impl Session {
     }
 
     fn on_notice(&mut self, notice: QueueNotice) -> Option<Event> {
+        let channel_of = |id| self.consumers.get(&id).map(|consumer| consumer.channel);
         match notice {
-            QueueNotice::Confirmed(channel, range) => {
-                return Some(Event::Published(channel, range, PublishOutcome::Stored));
+            QueueNotice::Confirmed(channel, range) => self.on_published(channel, range, PublishOutcome::Stored),
+            QueueNotice::Refused(channel, range, why) => {
+                self.on_published(channel, range, PublishOutcome::Refused(why))
             }
-            QueueNotice::Refused(channel, range, cause) => {
-                return Some(Event::Published(channel, range, PublishOutcome::Refused(cause)));
+            QueueNotice::Lost(channel, range) => self.on_published(channel, range, PublishOutcome::Lost),
+            QueueNotice::Granted(id, ready) if self.consumers.get(&id)?.is_link => {
+                return Some(Event::Granted(channel_of(id)?, id, ready));
             }
-            QueueNotice::Lost(channel, range) => return Some(Event::Published(channel, range, PublishOutcome::Lost)),
-            QueueNotice::Granted(id, ready) => return Some(Event::Granted(self.consumer(id)?.channel, id, ready)),
-            QueueNotice::Active(id, is_active) => {
-                return Some(Event::Active(self.consumer(id)?.channel, id, is_active));
-            }
-            QueueNotice::Overdue(id, seqs) => return Some(Event::TimedOut(self.consumer(id)?.channel, id, seqs)),
-            QueueNotice::MoreWaits(id) => return Some(Event::Backlog(self.consumer(id)?.channel, id)),
+            QueueNotice::Granted(id, _) => self.ledgers.get(channel_of(id)?)?.prefetch.on_applied(id),
+            QueueNotice::MoreWaits(id) => self.ledgers.get(channel_of(id)?)?.prefetch.on_backlog(id),
+            QueueNotice::Active(id, is_active) => return Some(Event::Active(channel_of(id)?, id, is_active)),
+            QueueNotice::Overdue(id, seqs) => return self.time_out(id, &seqs),
             QueueNotice::ConsumerTimedOut(id) => {
-                let consumer = self.consumers.remove(&id)?;
-                // The queue has only requeued the messages that have timed out.
-                if consumer.is_link {
-                    self.cancel_removed(id, &consumer);
-                }
+                // The queue has only requeued the messages that have timed out, and a link can settle no others.
+                let is_link = self.consumers.get(&id)?.is_link;
+                let consumer = if is_link { self.stop_consumer(id, true) } else { self.remove_consumer(id) }?;
                 let text = format!(
                     "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \
                      This timeout value can be configured, see consumers doc guide to learn more",
                     consumer.channel.number, consumer.timeout_ms
                 );
                 let refusal = Refusal::new(Reason::PreconditionFailed, text);
-                return Some(Event::ConsumerEnded(id, consumer, Some(refusal)));
+                return Some(Event::ConsumerEnded(consumer.channel, id, consumer.tag, Some(refusal)));
             }
             QueueNotice::Forgotten => {
                 self.fail(Refusal::new(Reason::Forced, "the node was cut off from a queue's leader"))
             }
-            QueueNotice::Answer(channel, asked, _)
+            QueueNotice::Reply(channel, asked, _)
             | QueueNotice::Ended(channel, asked)
             | QueueNotice::Crashed(channel, asked)
             | QueueNotice::TimedOut(channel, asked) => match asked {
                 RequestKind::Use => {}
-                RequestKind::Allow(consumer) => return Some(Event::Allowed(channel, consumer)),
-                _ => self.resume(channel, |session, operation| session.on_answer(channel, operation, &notice)),
+                _ => self.resume(channel, |session, operation| session.on_queue_notice(channel, operation, &notice)),
             },
         }
         None

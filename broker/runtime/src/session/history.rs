@@ -22,15 +22,15 @@ use warren_core::queue::client::{ChannelId, QueueNotice, RequestKind};
 use warren_proto::queue::{self, reply::Kind as Reply};
 use warren_proto::record::{Command, Delivery, Publish};
 
-use super::deferred::HiddenQueueTtls;
-use super::{Answer, Operation, Progress, Session};
+use super::publish::Targets;
+use super::{DONE, Operation, Session, Step};
 
 /// Maximum number of history messages in one batch of requests. The history's queue answers a batch with one log entry.
 const REQUESTS_MAX: u64 = 64;
 
 /// The progress of copying an exchange's history to a new target.
 #[derive(Debug)]
-pub struct History {
+pub(super) struct History {
     /// Group id of the hidden queue with the history.
     group: u64,
     target: Destination,
@@ -51,7 +51,7 @@ pub struct History {
 /// A session's batches of requests for exchange histories. They wait until the session may send more to its queues.
 #[derive(Debug, Default)]
 pub(super) struct HistoryRounds {
-    waiting: VecDeque<(ChannelId, Vec<Request>)>,
+    waiting: VecDeque<(ChannelId, Vec<Read>)>,
     /// Group id of the history queue that the latest batch of requests reads from.
     reading: Option<u64>,
     /// When the session last sent a waiting batch or a deferred copy, or when `waiting` became non-empty. The timeout
@@ -60,7 +60,7 @@ pub(super) struct HistoryRounds {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Request {
+enum Read {
     /// Read the message at this position of a history, counted from 1.
     Get { group: u64, position: u64 },
     /// Wait until a target queue has applied its copies.
@@ -68,7 +68,7 @@ enum Request {
 }
 
 impl HistoryRounds {
-    fn push(&mut self, channel: ChannelId, requests: Vec<Request>, now_ms: u64) {
+    fn push(&mut self, channel: ChannelId, requests: Vec<Read>, now_ms: u64) {
         if self.waiting.is_empty() {
             self.progress_ms = now_ms;
         }
@@ -100,30 +100,30 @@ impl History {
     /// The next batch of requests for a history of `count` messages; empty if there are none left. A batch asks for as
     /// many messages as fit into `bytes_max`, judging by the largest so far. If later ones are larger, the size limit
     /// of the history still bounds the batch.
-    fn next_round(&mut self, count: u64, bytes_max: usize) -> Vec<Request> {
+    fn next_round(&mut self, count: u64, bytes_max: usize) -> Vec<Read> {
         if self.requested >= count {
             // A queue applies a session's commands in order, so its answer to `Stat` proves that it has the copies.
             let groups = std::mem::take(&mut self.copied_to);
-            return groups.into_iter().map(|group| Request::Stat { group }).collect();
+            return groups.into_iter().map(|group| Read::Stat { group }).collect();
         }
         let group = self.group;
         // The first request fetches the oldest message only to learn its size; it is not copied. The next batch starts
         // at position 1 again, so a short history of small messages is read all at once. That avoids gaps: between two
         // batches, a publish can push out the oldest message and shift the positions of the rest.
         let Some(largest) = self.largest else {
-            return vec![Request::Get { group, position: 1 }];
+            return vec![Read::Get { group, position: 1 }];
         };
         let len = ((bytes_max / largest.max(1)) as u64).clamp(1, REQUESTS_MAX);
         let first = self.requested + 1;
         self.requested = count.min(self.requested + len);
-        (first..=self.requested).map(|position| Request::Get { group, position }).collect()
+        (first..=self.requested).map(|position| Read::Get { group, position }).collect()
     }
 }
 
 impl Session {
     /// Continues copying an exchange's history: issues the next requests once all earlier ones are answered. The
     /// operation is done when there are none left.
-    pub(super) fn continue_history(&mut self, channel: ChannelId, mut history: Box<History>) -> Progress {
+    pub(super) fn continue_history(&mut self, channel: ChannelId, mut history: Box<History>) -> Step {
         if history.unanswered == 0 && !history.has_failed {
             match history.count {
                 None => {
@@ -139,11 +139,7 @@ impl Session {
                 }
             }
         }
-        if history.unanswered > 0 {
-            Progress::Pending(Operation::CopyHistory(history))
-        } else {
-            Progress::Done(Answer::Changed)
-        }
+        if history.unanswered > 0 { Operation::CopyHistory(history).wait() } else { DONE }
     }
 
     /// Sends the oldest waiting batch of history requests, if the session may send more to its queues and no earlier
@@ -162,7 +158,7 @@ impl Session {
         self.history_rounds.progress_ms = self.now_ms;
         for request in requests {
             match request {
-                Request::Get { group, position } => {
+                Read::Get { group, position } => {
                     let get = Command::Get(queue::Get {
                         no_ack: true,
                         peek_position: u32::try_from(position).unwrap_or(u32::MAX),
@@ -171,7 +167,7 @@ impl Session {
                     self.history_rounds.reading = Some(group);
                     self.ask(group, channel, RequestKind::Get, &get);
                 }
-                Request::Stat { group } => self.ask(group, channel, RequestKind::Stat, &Command::Stat),
+                Read::Stat { group } => self.ask(group, channel, RequestKind::Stat, &Command::Stat),
             }
         }
         true
@@ -184,8 +180,8 @@ impl Session {
         }
         for (channel, requests) in self.history_rounds.waiting.drain(..) {
             out.extend(requests.into_iter().map(|request| match request {
-                Request::Get { .. } => QueueNotice::TimedOut(channel, RequestKind::Get),
-                Request::Stat { .. } => QueueNotice::TimedOut(channel, RequestKind::Stat),
+                Read::Get { .. } => QueueNotice::TimedOut(channel, RequestKind::Get),
+                Read::Stat { .. } => QueueNotice::TimedOut(channel, RequestKind::Stat),
             }));
         }
     }
@@ -197,7 +193,7 @@ impl Session {
         channel: ChannelId,
         mut history: Box<History>,
         reply: Option<&Reply>,
-    ) -> Progress {
+    ) -> Step {
         history.unanswered = history.unanswered.saturating_sub(1);
         match reply {
             None => history.has_failed = true,
@@ -210,24 +206,19 @@ impl Session {
     }
 
     /// Copies a message of the history to the target's queues.
-    pub(crate) fn copy_history(
-        &mut self,
-        channel: ChannelId,
-        mut history: Box<History>,
-        delivery: &Delivery,
-    ) -> Progress {
+    pub(super) fn copy_history(&mut self, channel: ChannelId, mut history: Box<History>, delivery: &Delivery) -> Step {
         history.unanswered = history.unanswered.saturating_sub(1);
         history.largest = history.largest.max(Some(delivery.payload.len()));
         // The first message is fetched only to learn its size, so it is not copied: see `History::next_round`.
         if history.requested > 0
             && let Ok(message) = Message::read(&delivery.payload)
         {
-            self.copy(channel, &mut history, &message, delivery);
+            self.copy(&mut history, &message, delivery);
         }
         self.continue_history(channel, history)
     }
 
-    fn copy(&mut self, channel: ChannelId, history: &mut History, message: &Message<'_>, delivery: &Delivery) {
+    fn copy(&mut self, history: &mut History, message: &Message<'_>, delivery: &Delivery) {
         let Some(properties) = message.properties() else { return };
         let stored = message.stored;
         let routing_key = String::from_utf8_lossy(stored.routing_key);
@@ -240,13 +231,11 @@ impl Session {
             work: Work::default(),
         };
         let catalog = self.catalog();
-        let targets: Vec<Arc<Queue>> = match &history.target {
+        let queues: Vec<Arc<Queue>> = match &history.target {
             Destination::Queue(name) => catalog.queue(&self.vhost, name).cloned().into_iter().collect(),
             Destination::Exchange(name) => catalog.route(&self.vhost, name, &arrival).unwrap_or_default(),
         };
-        let hidden = targets.iter().filter(|queue| queue.is_hidden());
-        let due_ms = |queue: &Queue| arrival.delay_ms().filter(|_| queue.is_delay());
-        let hidden_ttls = HiddenQueueTtls::new(hidden.map(|queue| (queue.group, due_ms(queue))));
+        let targets = Targets::of(&queues, &arrival);
         let body = [delivery.payload.slice_ref(stored.body)];
         let copy = Publish {
             ttl_ms: properties.expiration.as_ref().and_then(|text| expiration_ms(text).ok()),
@@ -255,8 +244,7 @@ impl Session {
             is_repeat: false,
             ..stored.with_body(&body)
         };
-        let groups: Arc<[u64]> = targets.iter().map(|queue| queue.group).collect();
-        history.copied_to.extend(groups.iter().copied());
-        self.send_copies(channel, copy, groups, hidden_ttls);
+        history.copied_to.extend(targets.groups.iter());
+        self.send_copies(copy, &targets);
     }
 }

@@ -5,14 +5,26 @@ use std::collections::VecDeque;
 use bytes::BytesMut;
 use warren_core::exchange::TURN_STEPS_MAX;
 use warren_core::output::Output;
+use warren_proto::record::Outcome;
 
 use super::events::Event;
 use super::hold::{Hold, Holding};
-use super::ledger::{ENTRIES_PER_STEP, Receipt};
+use super::settle::ENTRIES_PER_STEP;
 use super::{Consumer, Phase, Session};
 use crate::alarms::ActiveAlarms;
 use crate::direct_reply::CountGuard;
 use crate::statistics::Traffic;
+
+/// A delivery on its way to the client.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Receipt {
+    pub(super) consumer: u32,
+    pub(super) group: u64,
+    /// The message's number in the queue. Only set if writing it to the socket acknowledges it (no-ack).
+    pub(super) message: Option<u64>,
+    /// The message's size as the queue counts it.
+    pub(super) len: u32,
+}
 
 /// What a session knows of its socket.
 #[derive(Debug, Default)]
@@ -56,12 +68,6 @@ impl Session {
         }
     }
 
-    /// Counts a frame that the protocol has received.
-    #[inline]
-    pub fn count_frame(&mut self) {
-        self.io.traffic.recv_cnt += 1;
-    }
-
     /// Whether the protocol may handle the next frame of `input` now. Discards the input of a closed connection.
     /// On a node that lags, `needs_metadata` is asked whether that frame must wait for changes made on other nodes.
     #[inline]
@@ -90,10 +96,11 @@ impl Session {
         self.io.needs_metadata && self.io.reached < self.io.required && self.phase == Phase::Running
     }
 
-    /// Whether this turn is still within its limit of work.
+    /// Whether the protocol may handle a frame that it has held back: it has had all events, no large message is on its
+    /// way to many queues, and this turn is still within its limit of work.
     #[inline]
     pub fn may_work(&self) -> bool {
-        self.work < TURN_STEPS_MAX
+        self.events.is_empty() && !self.has_deferred_publishes() && self.work < TURN_STEPS_MAX
     }
 
     pub(crate) fn has_input_left(&self) -> bool {
@@ -210,16 +217,14 @@ impl Session {
         }
         self.add_work(self.io.deliveries.len() / ENTRIES_PER_STEP);
         for (_, receipt) in &mut self.io.deliveries {
-            if let Some(message) = receipt.message.take_if(|_| receipt.consumer == id)
-                && let Some(queue) = self.queues.known(receipt.group)
-            {
-                queue.settle(warren_proto::record::Outcome::Ack, message, id, self.now_ms);
+            if let Some(message) = receipt.message.take_if(|_| receipt.consumer == id) {
+                self.queues.settle(Outcome::Ack, receipt.group, message, id, self.now_ms);
             }
         }
     }
 
     /// Counts the direct reply at the end of the output as unread until it is written.
-    pub fn track_reply(&mut self, guard: CountGuard) {
+    pub(super) fn track_reply(&mut self, guard: CountGuard) {
         self.io.replies.push_back((self.output_end(), guard));
     }
 

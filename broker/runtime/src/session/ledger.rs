@@ -1,49 +1,87 @@
-//! The bookkeeping of one channel: publishes that wait for their confirms, deliveries that wait for their settlement,
-//! and the statistics of both.
-//!
-//! Publishes and deliveries are each numbered from 1. The protocol owns one [`Ledger`] for each channel and passes the
-//! session in, so that the message path needs no lookup to find it.
+//! The bookkeeping of each channel: publishes that wait for their confirms, deliveries that wait for their settlement,
+//! and the statistics of both. Publishes and deliveries are each numbered from 1.
 
-use bytes::Bytes;
-use warren_core::metadata::{Access, Kind};
+use std::collections::BTreeSet;
+
+use rustc_hash::FxHashMap;
+use warren_core::message::content::Content;
+use warren_core::metadata::Kind;
 use warren_core::output::Output;
 use warren_core::queue::client::ChannelId;
-use warren_proto::record::{Delivery, NumberRange, Outcome as Settlement, Publish};
+use warren_proto::record::{Delivery, NumberRange, Outcome};
 
-pub use self::links::Modification;
 use super::confirm::{Confirm, Confirms};
-use super::content::Content;
-use super::publish::{Message, Sent, Targets};
+use super::io::Receipt;
+use super::prefetch::SharedPrefetch;
+use super::transaction::Transaction;
 use super::unacked::{Unacked, UnackedMessage};
-use super::{Answer, Consumer, Event, Got, NackCause, Reason, Refusal, Session};
-use crate::statistics::{ChannelTally, ClientGauges, RoutingOutcome};
+use super::{DONE, Event, KEPT_SLOTS, NackCause, Operation, Session, Tags};
+use crate::direct_reply::AcceptedReply;
+use crate::statistics::{ChannelTally, ClientGauges};
 
-mod links;
-
-/// Visiting this many unsettled deliveries counts as one step of [`Session::work`].
-pub(super) const ENTRIES_PER_STEP: usize = 16;
-/// The bytes that the caller of [`Ledger::take`] needs to store one delivery with its tag and outcome.
-const TAKEN_BYTES: usize = size_of::<(Settlement, u64, UnackedMessage)>();
-
-/// One channel's unconfirmed publishes and unsettled deliveries.
-#[derive(Debug)]
-pub struct Ledger {
-    channel: ChannelId,
+/// What the session knows of one channel.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pub(super) channel: ChannelId,
     /// The publishes that wait for confirms; `None` unless the channel is in confirm mode.
-    confirms: Option<Confirms>,
+    pub(super) confirms: Option<Confirms>,
+    /// The open transaction; `None` unless the channel is in transaction mode.
+    pub(super) transaction: Option<Transaction>,
+    /// The ids of the channel's consumers.
+    pub(super) consumers: BTreeSet<u32>,
+    pub(super) prefetch: SharedPrefetch,
     /// The delivery tag of the last delivery.
     last_tag: u64,
-    unacked: Unacked,
-    /// Number of deliveries that [`Ledger::take`] has removed, and that are neither settled nor restored yet.
-    taken: usize,
-    /// This channel's part of [`Session::unsettled_bytes`].
+    pub(super) unacked: Unacked,
+    pub(super) tally: ChannelTally,
+    /// This channel's part of [`Ledgers::unsettled_bytes`].
     counted_bytes: usize,
-    tally: ChannelTally,
+    /// Whether the channel is in [`Ledgers::touched`].
+    is_touched: bool,
+}
+
+/// The ledgers of a session's open channels.
+#[derive(Debug, Default)]
+pub(super) struct Ledgers {
+    pub(super) by_number: FxHashMap<u16, Box<Ledger>>,
+    /// The channels that [`Session::finish_channels`] has to look at.
+    touched: Vec<ChannelId>,
+    /// The number of channels that were ever opened.
+    openings: u32,
+    /// The memory in which the ledgers track unsettled deliveries, including those whose settlement is not committed.
+    pub(super) unsettled_bytes: usize,
+    /// The memory of the messages in open transactions.
+    pub(super) transaction_bytes: usize,
+}
+
+impl Ledgers {
+    pub(super) fn add(&mut self, number: u16, confirms: Option<Confirms>) -> ChannelId {
+        self.openings = self.openings.wrapping_add(1);
+        let channel = ChannelId { number, opening: self.openings };
+        let before = self.by_number.insert(number, Box::new(Ledger { channel, confirms, ..Ledger::default() }));
+        assert!(before.is_none(), "a channel is dropped before its number is used again");
+        channel
+    }
+
+    /// The ledger of a channel, to change it; `None` if the channel was dropped.
+    #[inline]
+    pub(super) fn get(&mut self, channel: ChannelId) -> Option<&mut Ledger> {
+        let ledger = self.by_number.get_mut(&channel.number).filter(|ledger| ledger.channel == channel)?;
+        if !std::mem::replace(&mut ledger.is_touched, true) {
+            self.touched.push(channel);
+        }
+        Some(ledger)
+    }
+
+    /// The ledger of a channel that is making a request.
+    pub(super) fn requesting(&mut self, channel: ChannelId) -> &mut Ledger {
+        self.get(channel).expect("the requests of a dropped channel are ignored")
+    }
 }
 
 /// The outcome of publishes in one of their target queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PublishOutcome {
+pub(super) enum PublishOutcome {
     Stored,
     /// The queue has refused the publishes, or has not answered in time.
     Refused(NackCause),
@@ -51,105 +89,94 @@ pub enum PublishOutcome {
     Lost,
 }
 
-/// Selects unsettled deliveries by their delivery tags.
-#[derive(Clone, Copy, Debug)]
-pub enum Tags {
-    One(u64),
-    /// The delivery with this tag and all earlier ones.
-    Through(u64),
-    /// The deliveries from the first tag to the second, both included, as far as they are unsettled.
-    Range(u64, u64),
-    All,
+/// A message for the client, which the protocol passes to [`Session::deliver`] when the client is ready for it.
+#[derive(Debug)]
+pub enum Parcel {
+    /// A delivery to a consumer.
+    Delivery(Delivery),
+    /// The answer to a get from the queue with this group id and kind, which has `ready` messages left.
+    Got { delivery: Delivery, ready: u64, group: u64, kind: Kind, no_ack: bool },
+    /// A direct reply.
+    Reply(Box<AcceptedReply>),
 }
 
-/// A delivery on its way to the client.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Receipt {
-    pub(super) consumer: u32,
-    pub(super) group: u64,
-    /// The message's number in the queue. Only set if writing it to the socket acknowledges it (no-ack).
-    pub(super) message: Option<u64>,
-    /// The message's size as the queue counts it.
-    pub(super) len: u32,
-}
-
-impl Ledger {
-    pub(super) fn new(channel: ChannelId) -> Self {
-        Self {
-            channel,
-            confirms: None,
-            last_tag: 0,
-            unacked: Unacked::default(),
-            taken: 0,
-            counted_bytes: 0,
-            tally: ChannelTally::default(),
-        }
-    }
-
+impl Session {
+    /// Records that the client gets a message, and calls `write` with the consumer tag, if there is a consumer, the
+    /// delivery tag and the content. `None` if the consumer has ended or the message is unreadable.
     #[inline]
-    pub fn channel(&self) -> ChannelId {
-        self.channel
-    }
-
-    /// Every publish from now on gets a sequence number and a confirm.
-    pub fn enable_confirms(&mut self) {
-        self.confirms.get_or_insert_default();
-    }
-
-    pub fn is_confirming(&self) -> bool {
-        self.confirms.is_some()
-    }
-
-    /// Sends a routed message to its queues. If it is `mandatory` and has no queue, the caller must tell the publisher.
-    /// A caller that collects the queues' outcomes itself, as a transaction does, passes its own sequence number in
-    /// `own_number` and must not enable confirms.
-    #[inline]
-    pub fn publish(
+    pub fn deliver<T>(
         &mut self,
-        session: &mut Session,
-        message: &Message<'_>,
-        targets: &Targets,
-        mandatory: bool,
-        own_number: Option<u64>,
-    ) -> Sent {
-        let number = self.confirms.as_mut().map(|confirms| confirms.publish(targets.queue_count()));
-        let sent = session.send(self.channel, message, targets, own_number.or(number));
-        let outcome = match sent.is_routed {
-            true => RoutingOutcome::Routed(targets.groups.len()),
-            false if mandatory => RoutingOutcome::Returned,
-            false => RoutingOutcome::Dropped,
+        channel: ChannelId,
+        parcel: Parcel,
+        write: impl FnOnce(&mut Output, &str, u64, &Content<'_>) -> T,
+    ) -> Option<T> {
+        let ledger = self.ledgers.get(channel)?;
+        let sent_ms = self.limits.interceptors.sent_time.then(self.limits.wall_ms);
+        let (delivery, consumer_tag, group, kind, no_ack) = match parcel {
+            Parcel::Delivery(delivery) => {
+                let consumer = self.consumers.get(&delivery.consumer)?;
+                (delivery, &*consumer.tag, consumer.group, consumer.kind, consumer.no_ack)
+            }
+            Parcel::Got { delivery, group, kind, no_ack, .. } => (delivery, "", group, kind, no_ack),
+            Parcel::Reply(accepted) => {
+                let content = Content::read(&accepted.reply.payload, sent_ms).ok()?;
+                let written = write(&mut self.io.output, "", ledger.next_tag(), &content);
+                self.track_reply(accepted.guard);
+                return Some(written);
+            }
         };
-        let size = message.body.iter().map(Bytes::len).sum();
-        self.tally.publish(&mut session.tally, message.exchange, &targets.groups, size, outcome, number);
-        sent
+        let Delivery { seq, consumer, redelivered, .. } = delivery;
+        let content = match Content::of(&delivery, kind, sent_ms) {
+            Ok(content) => content,
+            // Queues only store valid messages, so this is a bug of the node that wrote it.
+            Err(error) => {
+                tracing::error!(message = seq, %error, "a stored message cannot be read");
+                self.queues.settle(Outcome::Discard, group, seq, consumer, self.now_ms);
+                if consumer == 0 {
+                    let empty = self.got_nothing(channel, group, kind);
+                    self.proceed(channel, empty);
+                }
+                return None;
+            }
+        };
+        let tag = ledger.next_tag();
+        let written = write(&mut self.io.output, consumer_tag, tag, &content);
+        if !no_ack {
+            ledger.unacked.push(tag, UnackedMessage { group, seq, consumer, kind, is_timed_out: false });
+            ledger.prefetch.delivered(consumer);
+        }
+        let counted = ledger.tally.queue(&mut self.tally, group, kind);
+        counted.redeliver += u64::from(redelivered);
+        match (consumer, no_ack) {
+            (0, false) => counted.get += 1,
+            (0, true) => counted.get_no_ack += 1,
+            (_, false) => counted.deliver += 1,
+            (_, true) => counted.deliver_no_ack += 1,
+        }
+        if consumer > 0 {
+            let len = u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX);
+            self.track_delivery(Receipt { consumer, group, message: no_ack.then_some(seq), len });
+        }
+        if self.is_traced {
+            self.trace_delivery(channel, group, &delivery.payload, redelivered);
+        }
+        Some(written)
     }
 
-    /// Sends a routed message that gets no sequence number and no confirm, even in confirm mode.
-    pub fn publish_unconfirmed(&mut self, session: &mut Session, message: &Message<'_>, targets: &Targets) -> Sent {
-        let confirms = self.confirms.take();
-        let sent = self.publish(session, message, targets, false, None);
-        self.confirms = confirms;
-        sent
-    }
-
-    /// Writes a message from another queue straight into `queue`, as it is: no exchange routes it, and none of its
-    /// properties is interpreted. Needs the permission that publishing to the queue by its name needs. The caller must
-    /// keep the original until the confirm has arrived.
-    pub fn put(&mut self, session: &mut Session, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
-        session.allow(Access::Write, "exchange", "")?;
-        let group = session.catalog().expect_queue(&session.vhost, queue)?.group;
-        let number = self.confirms.as_mut().map(|confirms| confirms.publish(1));
-        let size = message.body.iter().map(Bytes::len).sum();
-        let message = Publish { is_moved: true, ..message };
-        let (confirm, now_ms) = (number.map(|number| (self.channel, number)), session.now_ms);
-        session.queues.client(group).publish(&message, confirm, now_ms);
-        self.tally.publish(&mut session.tally, "", &[group].into(), size, RoutingOutcome::Routed(1), number);
-        Ok(())
+    /// Assigns the next delivery tag to a message that the protocol has made itself.
+    pub fn next_tag(&mut self, channel: ChannelId) -> u64 {
+        self.ledgers.get(channel).map_or(0, Ledger::next_tag)
     }
 
     /// Records one queue's outcome for the publishes with these sequence numbers.
-    pub fn on_publish_outcome(&mut self, range: NumberRange, outcome: PublishOutcome) {
-        let Some(confirms) = &mut self.confirms else { return };
+    pub(super) fn on_published(&mut self, channel: ChannelId, range: NumberRange, mut outcome: PublishOutcome) {
+        let Some(Ledger { confirms: Some(confirms), .. }) = self.ledgers.get(channel) else {
+            return self.on_committed(channel, range, outcome);
+        };
+        if let (Some(misses), PublishOutcome::Refused(cause)) = (&mut self.misses, outcome) {
+            misses.extend(range.numbers().map(|number| (number, cause)));
+            outcome = PublishOutcome::Stored;
+        }
         for number in range.numbers() {
             match outcome {
                 PublishOutcome::Stored => confirms.confirmed(number),
@@ -159,257 +186,104 @@ impl Ledger {
         }
     }
 
-    /// Whether [`Ledger::take_confirms`] would return any confirms.
-    pub fn has_confirms(&self) -> bool {
-        self.confirms.as_ref().is_some_and(Confirms::is_ready)
-    }
-
     /// Appends the confirms that have become due to `out`. The client must get them in this order.
-    pub fn take_confirms(&mut self, session: &mut Session, out: &mut Vec<Confirm>) {
-        let Some(confirms) = &mut self.confirms else { return };
-        self.tally.confirm(&mut session.tally, confirms.acked(), confirms.lowest());
-        confirms.drain(out);
+    pub fn take_confirms(&mut self, channel: ChannelId, out: &mut Vec<Confirm>) {
+        if let Some(Ledger { confirms: Some(confirms), tally, .. }) = self.ledgers.get(channel)
+            && confirms.is_ready()
+        {
+            tally.confirm(&mut self.tally, confirms.acked(), confirms.lowest());
+            confirms.drain(out);
+        }
     }
 
-    /// Assigns the next delivery tag.
-    pub fn next_tag(&mut self) -> u64 {
-        self.last_tag += 1;
-        self.last_tag
-    }
-
-    /// Records a delivery to a consumer, and calls `write` with its delivery tag and content, unless the consumer has
-    /// ended or the message is unreadable. Returns whether the client has to settle a delivery.
-    #[inline]
-    pub fn deliver(
-        &mut self,
-        session: &mut Session,
-        delivery: &Delivery,
-        write: impl FnOnce(&mut Output, &Consumer, u64, &Content<'_>),
-    ) -> bool {
-        let Some(consumer) = session.consumers.by_id.get(&delivery.consumer) else {
-            return false;
-        };
-        let (group, kind, no_ack) = (consumer.group, consumer.kind, consumer.no_ack);
-        let Some(content) = Content::of(delivery, kind, session.sent_ms()) else {
-            session.settle(Settlement::Discard, group, delivery.seq, delivery.consumer);
-            return false;
-        };
-        write(&mut session.io.output, consumer, self.next_tag(), &content);
-        let counted = self.tally.queue(&mut session.tally, group, kind);
-        counted.deliver += u64::from(!no_ack);
-        counted.deliver_no_ack += u64::from(no_ack);
-        counted.redeliver += u64::from(delivery.redelivered);
-        self.record(session, delivery, group, kind, no_ack);
-        session.track_delivery(Receipt {
-            consumer: delivery.consumer,
-            group,
-            message: no_ack.then_some(delivery.seq),
-            len: u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX),
+    /// Does once for each changed channel what would be too costly for each message: counts its memory, announces its
+    /// confirms, and divides its prefetch limit again.
+    pub(super) fn finish_channels(&mut self) {
+        let mut touched = std::mem::take(&mut self.ledgers.touched);
+        touched.retain(|&channel| {
+            self.rebalance(channel);
+            let Some(ledger) = self.ledgers.get(channel) else { return false };
+            if ledger.confirms.as_ref().is_some_and(Confirms::is_ready) {
+                self.events.push_back(Event::ConfirmsDue(channel));
+            }
+            let is_in_force =
+                matches!(self.operations.get(&channel), Some(Operation::Prefetch)) && !ledger.prefetch.is_lowering();
+            // A queue does not report that it has become empty, so every turn rebalances while a consumer has a backlog.
+            let stays = ledger.prefetch.may_rebalance();
+            ledger.is_touched = stays;
+            let bytes = ledger.unacked.bytes() + ledger.transaction.as_ref().map_or(0, Transaction::settled_bytes);
+            let before = std::mem::replace(&mut ledger.counted_bytes, bytes);
+            self.ledgers.unsettled_bytes = self.ledgers.unsettled_bytes + bytes - before;
+            if is_in_force {
+                self.resume(channel, |_, _| DONE);
+            }
+            stays
         });
-        !no_ack
+        touched.shrink_to(KEPT_SLOTS);
+        self.ledgers.touched = touched;
     }
 
-    /// Records the message that answers a get, and returns its delivery tag and content. If it is unreadable,
-    /// [`Answer::Empty`] follows.
-    pub fn got<'a>(&mut self, session: &mut Session, got: &'a Got) -> Option<(u64, Content<'a>)> {
-        let &Got { ref delivery, group, kind, no_ack, .. } = got;
-        let Some(content) = Content::of(delivery, kind, session.sent_ms()) else {
-            session.settle(Settlement::Discard, group, delivery.seq, 0);
-            session.events.push_back(Event::Answered(self.channel, Ok(Answer::Empty(group, kind))));
-            return None;
-        };
-        let tag = self.next_tag();
-        let counted = self.tally.queue(&mut session.tally, group, kind);
-        counted.get += u64::from(!no_ack);
-        counted.get_no_ack += u64::from(no_ack);
-        counted.redeliver += u64::from(delivery.redelivered);
-        self.record(session, delivery, group, kind, no_ack);
-        Some((tag, content))
-    }
-
-    /// Counts a get that found its queue empty, for the statistics.
-    pub fn got_nothing(&mut self, session: &mut Session, group: u64, kind: Kind) {
-        self.tally.queue(&mut session.tally, group, kind).get_empty += 1;
-    }
-
-    /// Keeps a delivery under the last delivery tag until it is settled, and copies it to the firehose.
-    #[inline]
-    fn record(&mut self, session: &mut Session, delivery: &Delivery, group: u64, kind: Kind, no_ack: bool) {
-        if !no_ack {
-            let message =
-                UnackedMessage { group, seq: delivery.seq, consumer: delivery.consumer, kind, is_timed_out: false };
-            self.unacked.push(self.last_tag, message);
-            self.count_memory(session);
-        }
-        if session.is_traced {
-            session.trace_delivery(self.channel, group, &delivery.payload, delivery.redelivered);
-        }
-    }
-
-    /// Updates [`Session::unsettled_bytes`]. Must follow each change of `unacked` or `taken`.
-    #[inline]
-    fn count_memory(&mut self, session: &mut Session) {
-        let bytes = self.unacked.bytes() + self.taken * TAKEN_BYTES;
-        if bytes != self.counted_bytes {
-            session.unsettled_bytes = session.unsettled_bytes + bytes - self.counted_bytes;
-            self.counted_bytes = bytes;
-        }
-    }
-
-    /// Settles deliveries with their queues, and calls `each` with the consumer id of each.
-    #[inline]
-    pub fn settle(
-        &mut self,
-        session: &mut Session,
-        tags: Tags,
-        outcome: Settlement,
-        mut each: impl FnMut(u32),
-    ) -> Result<(), Refusal> {
-        let steps = take(&mut self.unacked, tags, |_, message| {
-            settle(&mut self.tally, session, outcome, message);
-            each(message.consumer);
-        })?;
-        session.add_work(steps);
-        self.count_memory(session);
-        Ok(())
-    }
-
-    /// Removes deliveries without telling their queues. [`Ledger::settle_taken`] or [`Ledger::restore`] must follow.
-    pub fn take(
-        &mut self,
-        session: &mut Session,
-        tags: Tags,
-        mut each: impl FnMut(u64, UnackedMessage),
-    ) -> Result<(), Refusal> {
-        let steps = take(&mut self.unacked, tags, |tag, message| {
-            self.taken += 1;
-            each(tag, message);
-        })?;
-        session.add_work(steps);
-        self.count_memory(session);
-        Ok(())
-    }
-
-    /// Settles a delivery that [`Ledger::take`] has removed. Returns whether its queue will be told.
-    pub fn settle_taken(&mut self, session: &mut Session, outcome: Settlement, message: UnackedMessage) -> bool {
-        self.taken -= 1;
-        self.count_memory(session);
-        settle(&mut self.tally, session, outcome, message)
-    }
-
-    /// Puts back all deliveries that [`Ledger::take`] has removed and that were not settled.
-    pub fn restore(&mut self, session: &mut Session, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
-        self.unacked.restore(taken);
-        session.add_work(std::mem::take(&mut self.taken));
-        self.count_memory(session);
-    }
-
-    /// Ends the channel's consumers, settles its unsettled deliveries with `outcome`, and forgets its publishes and its
-    /// request.
-    pub fn close(&mut self, session: &mut Session, consumers: impl IntoIterator<Item = u32>, outcome: Settlement) {
-        self.confirms = None;
-        session.operations.remove(&self.channel);
-        let consumers: Vec<u32> = consumers.into_iter().collect();
-        if self.unacked.len() > 0 {
+    /// Ends the channel's consumers, rolls its transaction back, settles its unsettled deliveries with `outcome`, and
+    /// forgets its publishes and its request. The channel counts for the limits until it is dropped.
+    pub fn close_channel(&mut self, channel: ChannelId, outcome: Outcome) {
+        self.undo_transaction(channel);
+        self.operations.remove(&channel);
+        let Some(ledger) = self.ledgers.get(channel) else { return };
+        (ledger.confirms, ledger.transaction, ledger.prefetch) = (None, None, SharedPrefetch::default());
+        let (consumers, mut unacked) = (ledger.consumers.clone(), std::mem::take(&mut ledger.unacked));
+        if unacked.len() > 0 {
             // The consumers are stopped first, or the queues would deliver requeued messages to them again.
             for consumer in &consumers {
-                session.set_allowance(*consumer, Some(0));
+                self.set_allowance(*consumer, Some(0));
             }
-            self.unacked.take_all(|_, message| {
+            unacked.take(Tags::All, |_, message| {
                 if !message.is_timed_out {
-                    session.settle(outcome, message.group, message.seq, message.consumer);
+                    self.queues.settle(outcome, message.group, message.seq, message.consumer, self.now_ms);
                 }
             });
         }
-        self.unacked = Unacked::default();
-        self.count_memory(session);
         // Messages that the client was not sent return to their queues with an unchanged delivery count.
-        for id in consumers {
-            if let Some(consumer) = session.consumers.remove(&id) {
-                session.ack_unwritten(id, &consumer);
-                session.ask_to_cancel(self.channel, consumer.group, id, true);
-            }
+        for consumer in consumers {
+            self.stop_consumer(consumer, true);
         }
     }
 
-    /// The consumer id of each unsettled delivery to a consumer.
-    pub fn unsettled_consumers(&self) -> impl Iterator<Item = u32> {
-        self.unacked.consumers()
-    }
-
-    /// Number of deliveries that the client has not settled.
-    pub fn unsettled(&self) -> u64 {
-        self.unacked.len() as u64
-    }
-
-    /// Number of publishes that wait for their confirms.
-    pub fn unconfirmed(&self) -> u64 {
-        self.confirms.as_ref().map_or(0, Confirms::unfinished_len) as u64
-    }
-
-    /// The gauges of a channel with so many consumers, as far as its ledger tracks them.
-    pub fn gauges(&self, consumers: usize) -> ClientGauges {
-        ClientGauges {
-            channels: 1,
-            consumers: consumers as u64,
-            publishers: self.tally.has_published.into(),
-            messages_unacknowledged: self.unsettled(),
-            messages_unconfirmed: self.unconfirmed(),
-            ..ClientGauges::default()
-        }
-    }
-
-    /// Adds the channel to the session's report for the node's statistics.
-    pub fn report(&mut self, session: &mut Session, gauges: ClientGauges) {
-        self.tally.report(&mut session.tally, self.channel, gauges);
-    }
-}
-
-impl Session {
-    /// Forgets a channel, after [`Ledger::close`] or [`Event::Ended`].
-    pub fn drop_channel(&mut self, ledger: Ledger) {
-        self.unsettled_bytes -= ledger.counted_bytes;
-        self.tally.end_channel(ledger.tally);
-        self.set_channels(self.channels - 1);
+    /// Forgets a closed channel. The session drops all channels itself when it ends.
+    pub fn drop_channel(&mut self, channel: ChannelId) {
+        let Some(ledger) = self.ledgers.get(channel) else { return };
+        self.tally.end_channel(std::mem::take(&mut ledger.tally));
+        self.ledgers.unsettled_bytes -= ledger.counted_bytes;
+        self.ledgers.by_number.remove(&channel.number);
+        // Dropped channels are no longer counted, so their slots must not stay allocated.
+        self.ledgers.by_number.shrink_to(4 * self.ledgers.by_number.len());
+        self.operations.remove(&channel);
+        self.count_channels();
     }
 
     /// The memory in which the ledgers track unsettled deliveries.
     pub fn unsettled_bytes(&self) -> usize {
-        self.unsettled_bytes
+        self.ledgers.unsettled_bytes
     }
 }
 
-/// Removes deliveries, and returns the steps of work that the search for them has taken.
-fn take(unacked: &mut Unacked, tags: Tags, mut each: impl FnMut(u64, UnackedMessage)) -> Result<usize, Refusal> {
-    let unknown = |tag: u64| Refusal::new(Reason::PreconditionFailed, format!("unknown delivery tag {tag}"));
-    match tags {
-        Tags::One(tag) => each(tag, unacked.take(tag).ok_or_else(|| unknown(tag))?),
-        Tags::Through(tag) => {
-            let is_known = unacked.take_through(tag, each);
-            if !is_known {
-                return Err(unknown(tag));
-            }
-        }
-        Tags::Range(first, last) => {
-            let visited = unacked.take_if(first, last, |tag, message| {
-                each(tag, *message);
-                true
-            });
-            return Ok(visited / ENTRIES_PER_STEP);
-        }
-        Tags::All => unacked.take_all(each),
+impl Ledger {
+    fn next_tag(&mut self) -> u64 {
+        self.last_tag += 1;
+        self.last_tag
     }
-    Ok(0)
-}
 
-#[inline]
-fn settle(tally: &mut ChannelTally, session: &mut Session, outcome: Settlement, message: UnackedMessage) -> bool {
-    if message.is_timed_out {
-        session.settle_timed_out(message.consumer);
-        return false;
+    /// Completes the gauges that only the protocol knows.
+    pub(super) fn gauges(&self, of_protocol: ClientGauges) -> ClientGauges {
+        let (messages_uncommitted, acks_uncommitted) = self.transaction.as_ref().map_or((0, 0), Transaction::len);
+        ClientGauges {
+            channels: 1,
+            publishers: self.tally.has_published.into(),
+            messages_unacknowledged: self.unacked.len() as u64,
+            messages_unconfirmed: self.confirms.as_ref().map_or(0, Confirms::unfinished_len) as u64,
+            messages_uncommitted,
+            acks_uncommitted,
+            global_prefetch_count: self.prefetch.limit().into(),
+            ..of_protocol
+        }
     }
-    if outcome == Settlement::Ack {
-        tally.queue(&mut session.tally, message.group, message.kind).ack += 1;
-    }
-    session.settle(outcome, message.group, message.seq, message.consumer)
 }

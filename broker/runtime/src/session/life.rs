@@ -61,6 +61,12 @@ impl Phase {
         matches!(self, Self::CheckingPassword | Self::CheckingLimits | Self::Switching | Self::Dialing | Self::Relayed)
     }
 
+    /// Whether the protocol must tell the client of an [`End::Fault`].
+    pub fn is_told_of_faults(self) -> bool {
+        let is_opening = matches!(self, Self::Opening | Self::CheckingLimits | Self::Switching | Self::Dialing);
+        is_opening || matches!(self, Self::Tuning | Self::Running)
+    }
+
     /// The state in listings.
     pub fn name(self) -> &'static str {
         match self {
@@ -73,6 +79,23 @@ impl Phase {
             Self::Closed { .. } | Self::Lost => "closed",
         }
     }
+}
+
+/// How a connection ends.
+#[derive(Clone, Copy, Debug)]
+pub enum End<'a> {
+    /// The broker closes it because of a fault. A client that has logged in is told, and has to answer.
+    Fault,
+    /// The client closes it, with this text. [`Event::CloseAnswerDue`] follows.
+    ByClient(&'a str),
+    /// All further input is discarded, and the socket is closed after a delay.
+    Refuse,
+    /// After [`Event::LoginRefused`]: the protocol has told the client, and reads its answer.
+    AwaitAnswer,
+    /// The socket is closed once the output is written.
+    AfterOutput,
+    /// The socket is closed without writing the rest of the output.
+    HangUp,
 }
 
 /// The steps in which a session ends.
@@ -96,59 +119,35 @@ impl Session {
         self.phase
     }
 
-    /// The broker closes the connection. Returns whether the protocol must tell the client, which one that has not
-    /// logged in is not.
-    pub fn close(&mut self) -> bool {
-        match self.phase {
-            Phase::Starting | Phase::CheckingPassword => self.refuse(),
-            Phase::Tuning
-            | Phase::Opening
-            | Phase::CheckingLimits
-            | Phase::Switching
-            | Phase::Dialing
-            | Phase::Running => {
-                self.end(Phase::Closing, Some(CLOSE_MS));
-                return true;
+    /// Begins to end the session. [`Event::Ended`] follows, unless it is ending already.
+    pub fn end(&mut self, how: End<'_>) {
+        match (how, self.phase) {
+            (End::Refuse, _) | (End::Fault, Phase::Starting | Phase::CheckingPassword) => {
+                self.enter_end(Phase::Refused, Some(REFUSED_MS));
             }
-            Phase::Relayed
-            | Phase::Closing
-            | Phase::Refused
-            | Phase::Answering
-            | Phase::Closed { .. }
-            | Phase::Lost => {}
+            (End::Fault, phase) if phase.is_told_of_faults() => self.enter_end(Phase::Closing, Some(CLOSE_MS)),
+            (End::Fault, _) => {}
+            (End::ByClient(text), _) => {
+                let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
+                tracing::info!(%peer, %user, %vhost, reply_text = %text, "connection closed by its client");
+                self.enter_end(Phase::Answering, None);
+            }
+            (End::AwaitAnswer, _) => self.enter_end(Phase::Closing, Some(REFUSED_MS)),
+            (End::AfterOutput, _) => self.enter_end(Phase::Closed { by_client: false }, Some(CLOSE_MS)),
+            (End::HangUp, _) => {
+                self.io.output.clear();
+                self.enter_end(Phase::Lost, None);
+            }
         }
-        false
     }
 
     /// Has the protocol close the connection with this error.
     pub(super) fn fail(&mut self, refusal: Refusal) {
         match self.phase {
-            Phase::Starting | Phase::CheckingPassword => self.close_now(),
+            Phase::Starting | Phase::CheckingPassword => self.end(End::AfterOutput),
             Phase::Relayed => self.relay_end = Some(refusal.text),
             _ => self.events.push_back(Event::Close(refusal)),
         }
-    }
-
-    /// The client closes the connection. [`Event::CloseAnswerDue`] follows.
-    pub fn on_client_close(&mut self, text: &str) {
-        let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
-        tracing::info!(%peer, %user, %vhost, reply_text = %text, "connection closed by its client");
-        self.end(Phase::Answering, None);
-    }
-
-    /// Discards all further input, and closes the socket after a delay.
-    pub fn refuse(&mut self) {
-        self.end(Phase::Refused, Some(REFUSED_MS));
-    }
-
-    /// After [`Event::LoginRefused`]: the protocol has told the client, and reads its answer.
-    pub fn await_close_answer(&mut self) {
-        self.end(Phase::Closing, Some(REFUSED_MS));
-    }
-
-    /// Closes the socket once the output is written.
-    pub fn close_now(&mut self) {
-        self.end(Phase::Closed { by_client: false }, Some(CLOSE_MS));
     }
 
     /// The client has closed the socket, or it failed.
@@ -157,24 +156,21 @@ impl Session {
             let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
             tracing::warn!(%peer, %user, %vhost, "connection lost: its client did not close it");
         }
-        self.hang_up();
-    }
-
-    /// Closes the socket without writing the rest of the output.
-    pub fn hang_up(&mut self) {
-        self.io.output.clear();
-        self.end(Phase::Lost, None);
+        self.end(End::HangUp);
     }
 
     /// Enters one of the last phases, for at most `within_ms`. Each queue releases the session's messages and consumers
     /// when it is told that the session has ended.
-    fn end(&mut self, phase: Phase, within_ms: Option<u64>) {
+    fn enter_end(&mut self, phase: Phase, within_ms: Option<u64>) {
         self.phase = phase;
         self.deadline_ms = within_ms.map(|within_ms| self.now_ms + within_ms);
         if self.ending == Ending::No {
             let until_ms = self.now_ms + LINGER_MS;
             self.ending = Ending::Draining { until_ms };
-            self.consumers.clear();
+            (self.consumers, self.memory.consumers) = Default::default();
+            for ledger in std::mem::take(&mut self.ledgers).by_number.into_values() {
+                self.tally.end_channel(ledger.tally);
+            }
             self.operations.clear();
             self.counted = None;
             self.events.push_front(Event::Ended);
@@ -218,7 +214,7 @@ impl Session {
         self.ending = Ending::Done;
         if self.phase == Phase::Answering {
             self.events.push_back(Event::CloseAnswerDue);
-            self.end(Phase::Closed { by_client: true }, Some(CLOSE_MS));
+            self.enter_end(Phase::Closed { by_client: true }, Some(CLOSE_MS));
         }
     }
 
@@ -241,7 +237,7 @@ impl Session {
             if self.ending == Ending::No {
                 tracing::warn!(%peer, state = self.phase.name(), "handshake timed out");
             }
-            self.hang_up();
+            self.end(End::HangUp);
         } else if self.phase == Phase::Switching {
             self.try_open(&self.vhost.clone());
         } else if self.phase == Phase::Running {

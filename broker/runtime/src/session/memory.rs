@@ -2,7 +2,7 @@
 
 use super::back_pressure::BackPressure;
 use super::limits::{CHANNEL_BYTES, LARGE_MESSAGE_BYTES, MODEST_OPENED_BYTES, REQUESTS_MAX, SEND_TIMEOUT_MS};
-use super::{Limits, OutputBacklog, Phase, Reason, Refusal, Session};
+use super::{End, Limits, OutputBacklog, Phase, Reason, Refusal, Session};
 use crate::budget::HeldMemory;
 
 /// The bytes of a client's input that its protocol keeps.
@@ -10,8 +10,6 @@ use crate::budget::HeldMemory;
 pub struct Buffered {
     /// In partly received messages.
     pub unfinished: usize,
-    /// In open transactions.
-    pub transactions: usize,
     /// In frames of channels that wait for an answer.
     pub held: usize,
     /// In what the client has opened within its channels, such as links.
@@ -29,10 +27,12 @@ pub(super) struct Memory {
     pub(super) unread: HeldMemory,
     /// When nothing was unread last.
     unread_since_ms: u64,
-    /// See [`Session::set_untaken`].
+    /// See [`Session::count_untaken`].
     pub(super) untaken: usize,
     /// When `untaken` has last fallen, or risen from 0.
     taken_ms: u64,
+    /// The estimated memory of all consumers.
+    pub(super) consumers: usize,
     /// [`Buffered::held`] after the last turn.
     pub(super) held: usize,
     /// [`Buffered::declared`] after the last turn.
@@ -53,6 +53,7 @@ impl Memory {
             unread_since_ms: 0,
             untaken: 0,
             taken_ms: 0,
+            consumers: 0,
             held: 0,
             of_protocol: 0,
             opened: 0,
@@ -63,23 +64,25 @@ impl Memory {
 
 impl Session {
     /// The client begins a message whose body has `size` bytes. If that is large, further input may have to wait for room.
+    /// Refuses a body that is larger than the configuration allows.
     #[inline]
-    pub fn announce(&mut self, size: u64) {
+    pub fn announce(&mut self, size: u64) -> Result<(), Refusal> {
+        self.check_body_size(size).map(|()| self.expect_body(size))
+    }
+
+    #[inline]
+    pub(crate) fn expect_body(&mut self, size: u64) {
         if size > LARGE_MESSAGE_BYTES {
             self.memory.large_message = self.memory.large_message.max(usize::try_from(size).ok());
         }
     }
 
-    pub fn untaken(&self) -> usize {
-        self.memory.untaken
-    }
-
-    /// The protocol keeps deliveries of this size outside the output, until its client is ready for them.
-    pub fn set_untaken(&mut self, bytes: usize) {
-        if bytes < self.memory.untaken || self.memory.untaken == 0 {
+    /// The protocol keeps deliveries outside the output until its client is ready for them, and their size has changed.
+    pub fn count_untaken(&mut self, added: usize, removed: usize) {
+        if removed > added || self.memory.untaken == 0 {
             self.memory.taken_ms = self.now_ms;
         }
-        self.memory.untaken = bytes;
+        self.memory.untaken = self.memory.untaken + added - removed;
     }
 
     /// Whether so much waits for the client to be ready that the protocol must not add to it.
@@ -108,7 +111,7 @@ impl Session {
         memory.back_pressure.update(unapplied, buffered.unfinished, self.now_ms);
         (memory.held, memory.of_protocol) = (buffered.held, buffered.declared);
         // Only further input from the client frees these.
-        let needs_input = buffered.unfinished + buffered.transactions;
+        let needs_input = buffered.unfinished + self.ledgers.transaction_bytes;
         memory.buffers.set(needs_input + buffered.held + unapplied);
         match memory.buffers.exceeded_limit() {
             Some(max) if needs_input > memory.buffers.bytes() / 2 => {
@@ -124,7 +127,8 @@ impl Session {
 
     pub(super) fn count_declared(&mut self) -> Result<(), Refusal> {
         let memory = &mut self.memory;
-        let opened = self.channels * CHANNEL_BYTES + self.consumers.bytes + self.unsettled_bytes + memory.of_protocol;
+        let channels = self.ledgers.by_number.len() * CHANNEL_BYTES + self.ledgers.unsettled_bytes;
+        let opened = channels + memory.consumers + memory.of_protocol;
         let has_opened_more = opened > std::mem::replace(&mut memory.opened, opened);
         let bytes = opened + self.login.client_properties.encoded_len() + self.queues.own_bytes();
         let mut share = memory.declared.share().unwrap_or(usize::MAX);
@@ -163,7 +167,7 @@ impl Session {
             let (peer, limit) = (self.endpoints.peer, "limits.client_memory_max");
             tracing::warn!(%peer, bytes, limit, "connection closed: its client does not read, and the node needs the memory");
             memory.unread.set(0);
-            self.hang_up();
+            self.end(End::HangUp);
         }
     }
 

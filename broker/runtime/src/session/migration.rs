@@ -11,7 +11,7 @@ const WAIT_MS_MAX: u64 = 60_000;
 impl Session {
     /// The `channel_max` and `frame_max` to offer. The client has not named its vhost yet, so every broker that it may be
     /// relayed to must accept them.
-    pub fn offered_limits(&mut self) -> (u16, u32) {
+    pub(super) fn offered_limits(&mut self) -> (u16, u32) {
         fn lower<T: Ord + Default>(one: T, other: T) -> T {
             [one, other].into_iter().filter(|limit| *limit != T::default()).min().unwrap_or_default()
         }

@@ -1,7 +1,8 @@
 //! Who may log in, open a virtual host, and open a channel in it.
 
 use bytes::Bytes;
-use warren_core::auth::{Credentials, Mechanism, may_connect_from};
+use warren_core::auth::{Credentials, Identity, Mechanism, may_connect_from};
+use warren_core::metadata;
 use warren_core::model::Table;
 use warren_core::model::table::PackedTable;
 use warren_core::name::{UserName, VhostName};
@@ -12,7 +13,7 @@ use super::counts::LimitUsage;
 use super::describe::TlsInfo;
 use super::events::Event;
 use super::limits::TABLE_VALUES_MAX;
-use super::{Answer, Effect, Ledger, Operation, Phase, Progress, Reason, Refusal, Session};
+use super::{DONE, Effect, End, Operation, Phase, Reason, Refusal, Session};
 
 /// Maximum length of a refused user name in the log. No valid name is longer.
 const LOGGED_NAME_MAX: usize = 255;
@@ -41,8 +42,17 @@ pub(super) struct Login {
     pub(super) is_unrestricted: bool,
 }
 
-fn not_allowed<T>(text: String) -> Result<T, Refusal> {
-    Err(Refusal::new(Reason::NotAllowed, text))
+/// What the broker says of itself to a new client.
+pub struct Greeting {
+    /// The ways in which this client can log in.
+    pub mechanisms: Vec<Mechanism>,
+    pub cluster_name: String,
+    /// Client libraries enable features by product and version, so those are of the RabbitMQ that it is compatible with.
+    pub properties: [(&'static str, String); 6],
+}
+
+fn over_limit<T>(text: String) -> Result<T, Refusal> {
+    Err(Refusal::new(Reason::ClientLimit, text))
 }
 
 impl Session {
@@ -66,35 +76,29 @@ impl Session {
     }
 
     /// The SASL mechanisms that this client can use.
-    pub fn mechanisms(&self) -> impl Iterator<Item = Mechanism> {
+    fn mechanisms(&self) -> impl Iterator<Item = Mechanism> {
         let usable = Mechanism::offer(self.certificate().is_some(), self.limits.anonymous.is_some());
         usable.filter(|mechanism| self.limits.mechanisms.contains(mechanism))
     }
 
-    /// The name that clients are told.
-    pub fn cluster_name(&mut self) -> String {
-        let named = self.catalog().cluster_name();
-        named.unwrap_or_else(|| self.limits.cluster_name.clone())
-    }
-
-    /// What the broker says of itself. Client libraries enable features by product and version, so those are of the
-    /// RabbitMQ that it is compatible with.
-    pub fn server_properties(&mut self) -> [(&'static str, String); 6] {
+    pub fn greeting(&mut self) -> Greeting {
+        let cluster_name = self.catalog().cluster_name().unwrap_or_else(|| self.limits.cluster_name.clone());
         let platform = concat!("Warren ", env!("CARGO_PKG_VERSION"));
-        [
-            ("cluster_name", self.cluster_name()),
+        let properties = [
+            ("cluster_name", cluster_name.clone()),
             ("copyright", "The Warren authors".to_owned()),
             ("information", format!("{platform}, an AMQP broker; Apache-2.0")),
             ("platform", platform.to_owned()),
             ("product", "RabbitMQ".to_owned()),
             ("version", warren_core::RABBITMQ_VERSION.to_owned()),
-        ]
+        ];
+        Greeting { mechanisms: self.mechanisms().collect(), cluster_name, properties }
     }
 
     /// Keeps what the client says of itself, for listings.
-    pub fn set_client_properties(&mut self, properties: &Table) -> Result<(), Refusal> {
+    pub fn introduce(&mut self, properties: &Table) -> Result<(), Refusal> {
         if properties.count_values() > TABLE_VALUES_MAX {
-            return not_allowed(format!("the client properties have more than {TABLE_VALUES_MAX} values"));
+            return over_limit(format!("the client properties have more than {TABLE_VALUES_MAX} values"));
         }
         self.login.client_properties = properties.into();
         Ok(())
@@ -105,30 +109,30 @@ impl Session {
         !self.login.mechanism.is_empty()
     }
 
-    /// Logs the client in by SASL. [`Event::LoggedIn`] or [`Event::LoginRefused`] follows, unless the attempt is
-    /// malformed. The reasons go to the log and not to the client.
-    pub fn log_in(&mut self, client_properties: &Table, mechanism: &str, response: &Bytes) {
-        if let Err(reason) = self.identify(client_properties, mechanism, response) {
+    /// Logs the client in. [`Event::LoggedIn`] or [`Event::LoginRefused`] follows, unless the protocol passes why the
+    /// attempt is malformed, or its mechanism was not offered. The reasons go to the log and not to the client.
+    pub fn log_in(&mut self, identity: Result<Identity, String>) {
+        if let Err(reason) = identity.and_then(|identity| self.identify(identity)) {
             tracing::warn!(peer = %self.endpoints.peer, %reason, "a handshake was refused");
-            self.refuse();
+            self.end(End::Refuse);
         }
     }
 
-    fn identify(&mut self, client_properties: &Table, name: &str, response: &Bytes) -> Result<(), String> {
-        self.set_client_properties(client_properties).map_err(|refusal| refusal.text)?;
-        let mechanism = self.mechanisms().find(|mechanism| mechanism.name() == name);
-        let mechanism = mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
-        if let Some(certificate) = self.certificate().filter(|_| mechanism == Mechanism::External) {
-            match certificate.login(self.limits.cert_name).map(str::to_owned) {
+    fn identify(&mut self, identity: Identity) -> Result<(), String> {
+        let (mechanism, credentials) = match identity {
+            Identity::Password(mechanism, credentials) => (mechanism, Some(credentials)),
+            Identity::Certificate => (Mechanism::External, None),
+            Identity::Anonymous => (Mechanism::Anonymous, self.limits.anonymous.clone()),
+        };
+        if !self.mechanisms().any(|offered| offered == mechanism) {
+            return Err(format!("unsupported authentication mechanism '{}'", mechanism.name()));
+        }
+        let Some(Credentials { user, password }) = credentials else {
+            match self.certificate().and_then(|known| known.login(self.limits.cert_name)).map(str::to_owned) {
                 Some(user) => self.admit(&user, mechanism, true),
                 None => self.refuse_login(mechanism, "the client's certificate names nobody"),
             }
             return Ok(());
-        }
-        let anonymous = self.limits.anonymous.clone();
-        let Credentials { user, password } = match anonymous.filter(|_| mechanism == Mechanism::Anonymous) {
-            Some(anonymous) => anonymous,
-            None => Credentials::parse(mechanism, response).map_err(|error| error.to_string())?,
         };
         let attempt = self.catalog().login_attempt(self.endpoints.peer.ip(), &user, &password);
         self.login.password = Some(password);
@@ -168,13 +172,14 @@ impl Session {
         (self.login.mechanism, self.login.password_epoch) = (mechanism.name(), user.password_epoch);
         self.user = user.name.clone();
         self.phase = Phase::Tuning;
-        self.events.push_back(Event::LoggedIn);
+        let (channel_max, frame_max) = self.offered_limits();
+        self.events.push_back(Event::LoggedIn { channel_max, frame_max });
     }
 
     fn refuse_login(&mut self, mechanism: Mechanism, reason: &str) {
         self.tally.report.logins.failed += 1;
         tracing::warn!(peer = %self.endpoints.peer, %reason, "a login was refused");
-        self.refuse();
+        self.end(End::Refuse);
         let text = format!(
             "Login was refused using authentication mechanism {}. For details see the broker logfile.",
             mechanism.name()
@@ -187,7 +192,7 @@ impl Session {
     /// Without a user, the client has every permission.
     pub(crate) fn act_for(&mut self, user: Option<UserName>) {
         (self.login.is_internal, self.login.is_unrestricted) = (true, user.is_none());
-        self.user = user.unwrap_or_default();
+        (self.user, self.queues.speculates) = (user.unwrap_or_default(), false);
         self.phase = Phase::Opening;
     }
 
@@ -246,53 +251,42 @@ impl Session {
         self.events.push_back(Event::Opened(result));
     }
 
-    /// Checks access to the virtual host again, and ends the consumers that may no longer read from their queues.
-    pub fn check_access(&mut self) -> Result<(), Refusal> {
-        self.check_vhost(&self.vhost.clone())?;
-        for consumer in self.unreadable_consumers() {
-            self.end_consumer(consumer);
-        }
-        Ok(())
-    }
-
-    fn check_vhost(&mut self, vhost: &str) -> Result<VhostName, Refusal> {
+    pub(super) fn check_vhost(&mut self, vhost: &str) -> Result<VhostName, Refusal> {
         let (catalog, user) = (self.catalog(), &self.user);
         let Some(known) = catalog.vhost(vhost) else {
-            return not_allowed(format!("vhost {vhost} not found"));
+            return Err(metadata::Refusal::NoVhost(vhost.into()).into());
         };
         if catalog.permission(user, vhost).is_none() && !self.login.is_unrestricted {
-            return not_allowed(format!("access to vhost '{vhost}' refused for user '{user}'"));
+            let text = format!("access to vhost '{vhost}' refused for user '{user}'");
+            return Err(Refusal::new(Reason::NoVhostAccess, text));
         }
         Ok(known.name.clone())
     }
 
-    /// Opens a channel, which may be used once the request is done. Panics unless the phase is [`Phase::Running`].
-    pub fn open_channel(&mut self, number: u16) -> Result<(Ledger, Progress), Refusal> {
+    /// Opens a channel, in confirm mode if `confirms`. It then waits as after a [request](Session::request).
+    /// Panics unless the phase is [`Phase::Running`].
+    pub fn open_channel(&mut self, number: u16, confirms: bool) -> Result<ChannelId, Refusal> {
         assert_eq!(self.phase, Phase::Running);
         let (node, max) = (&self.limits.node_name, self.limits.channels_max);
         if max > 0 && self.counts.channels() >= max {
-            return not_allowed(format!(
+            return over_limit(format!(
                 "number of channels opened on node '{node}' has reached the maximum allowed limit of {max}"
             ));
         }
         self.count_declared()?;
         self.add_work(CHANNEL_OPEN_STEPS);
-        self.openings = self.openings.wrapping_add(1);
-        let opening = self.openings;
-        let channel = ChannelId { number, opening };
+        let channel = self.ledgers.add(number, confirms.then(Default::default));
         self.tally.report.churn.channel_created += 1;
-        self.set_channels(self.channels + 1);
-        if self.channels_max().is_none() {
-            return Ok((Ledger::new(channel), Progress::Done(Answer::Changed)));
-        }
-        self.effects.push(Effect::CountConnections(Some(channel)));
-        Ok((Ledger::new(channel), Progress::Pending(Operation::OpenChannel)))
+        self.count_channels();
+        let is_limited = self.channels_max().is_some();
+        self.effects.extend(is_limited.then_some(Effect::CountConnections(Some(channel))));
+        self.proceed(channel, if is_limited { Operation::OpenChannel.wait() } else { DONE });
+        Ok(channel)
     }
 
-    pub(super) fn set_channels(&mut self, channels: usize) {
-        self.channels = channels;
+    pub(super) fn count_channels(&mut self) {
         if let Some(counted) = &mut self.counted {
-            counted.set_channels(channels);
+            counted.set_channels(self.ledgers.by_number.len());
         }
     }
 
@@ -306,11 +300,11 @@ impl Session {
                 self.on_opened(result);
             }
             Some(channel) => self.resume(channel, |session, _| match session.channels_max() {
-                Some(max) if count.channels > max => not_allowed(format!(
+                Some(max) if count.channels > max => over_limit(format!(
                     "number of channels opened for user '{}' has reached the maximum allowed user limit of {max}",
                     session.user
                 )),
-                _ => Ok(Progress::Done(Answer::Changed)),
+                _ => DONE,
             }),
         }
     }
@@ -319,12 +313,12 @@ impl Session {
     fn check_connection_limits(&mut self, count: LimitUsage) -> Result<(), Refusal> {
         let ((of_vhost, of_user), user, vhost) = (self.connections_max(), &self.user, &self.vhost);
         if let Some(max) = of_vhost.filter(|max| count.vhost > *max) {
-            return not_allowed(format!(
+            return over_limit(format!(
                 "access to vhost '{vhost}' refused for user '{user}': connection limit ({max}) is reached"
             ));
         }
         if let Some(max) = of_user.filter(|max| count.user > *max) {
-            return not_allowed(format!(
+            return over_limit(format!(
                 "connection refused for user '{user}': user connection limit ({max}) is reached"
             ));
         }

@@ -8,35 +8,24 @@ use warren_core::queue::client::{ChannelId, QueueNotice};
 use warren_proto::queue::reply::Kind as Reply;
 
 use super::history::History;
-use super::{Effect, Event, Reason, Refusal, Session};
+use super::transaction::Commit;
+use super::{Answer, Effect, Event, Reason, Refusal, Session, precondition};
 
 /// What a request waits for.
 #[derive(Debug)]
-pub enum Operation {
-    /// Waits for the message and consumer counts of an existing queue. `declare` is set for a queue.declare that is not
-    /// passive: the queue is declared again if it turns out to be deleted.
-    Count { queue: QueueName, declare: Option<Box<DeclareQueue>> },
+pub(super) enum Operation {
+    /// Waits for this queue's reply.
+    Queue(Arc<Queue>, Asked),
+    /// Waits until a queue has ended the consumer with this id.
+    Cancel(u32),
+    /// Waits until all queues have applied their lower shares of the channel's prefetch limit.
+    Prefetch,
+    /// Waits until the queues have confirmed a transaction.
+    Commit(Commit),
     /// Waits until the metadata group has added a queue.
     Declare,
-    /// First step of queue.delete: waits until the queue has refused it or has shut down. After a shutdown, `Remove`
-    /// removes the queue from the metadata.
-    Delete { queue: Arc<Queue> },
     /// Waits until the metadata group has removed the queue, which had this many messages.
     Remove { messages: u64 },
-    /// Waits until the queue has dropped its ready messages.
-    Purge { queue: QueueName },
-    /// Waits for one message.
-    Get {
-        queue: Arc<Queue>,
-        no_ack: bool,
-        /// The queue's [`PublishCounts`](super::catch_up::PublishCounts) value before the get was sent. `None` for the
-        /// second attempt, whose answer "empty" is final.
-        publish_count: Option<u64>,
-    },
-    /// Waits until the queue has started a consumer.
-    Attach { consumer: u32, queue: Arc<Queue> },
-    /// Waits until the queue has ended a consumer.
-    Cancel { consumer: u32 },
     /// Waits until the metadata group has changed an exchange or a binding.
     Change,
     /// Waits until the metadata group has added a binding to an exchange with a history. `CopyHistory` follows.
@@ -49,36 +38,38 @@ pub enum Operation {
     FindRequester { name: QueueName, until_ms: u64 },
 }
 
+/// What a queue was asked for.
+#[derive(Debug)]
+pub(super) enum Asked {
+    /// Its message and consumer counts. A declaration that has asked is repeated if the queue turns out to be deleted.
+    Count(Option<Box<DeclareQueue>>),
+    /// To shut down, which it may refuse. [`Operation::Remove`] then removes it from the metadata.
+    Delete,
+    /// To drop its ready messages.
+    Purge,
+    /// One message. `publish_count` is its [`PublishCounts`](super::catch_up::PublishCounts) value before the get was
+    /// sent; `None` for the second attempt, whose answer "empty" is final.
+    Get { no_ack: bool, publish_count: Option<u64> },
+    /// To start the consumer with this id.
+    Attach(u32),
+}
+
 /// Whether a request is done.
 #[derive(Debug)]
-pub enum Progress {
+pub(super) enum Progress {
     Pending(Operation),
     Done(Answer),
 }
 
-/// The result of a successful request.
-#[derive(Debug, PartialEq)]
-pub enum Answer {
-    /// The queue exists.
-    Queue {
-        name: QueueName,
-        /// The number of messages that are ready for delivery.
-        ready: u64,
-        consumers: u64,
-    },
-    /// The queue has dropped this many messages.
-    Purged(u64),
-    /// The queue was deleted with this many messages, or did not exist.
-    Deleted(u64),
-    /// basic.get found no message. If there is one, it comes as a delivery and not as an answer. The group id and
-    /// kind are the queue's.
-    Empty(u64, Kind),
-    /// The consumer has started.
-    Attached,
-    /// The consumer has ended.
-    Cancelled { consumer: u32, tag: String },
-    /// The exchange, binding or channel is as requested.
-    Changed,
+/// Where a request stands after one of its steps.
+pub(super) type Step = Result<Progress, Refusal>;
+
+pub(super) const DONE: Step = Ok(Progress::Done(Answer::Done));
+
+impl Operation {
+    pub(super) fn wait(self) -> Step {
+        Ok(Progress::Pending(self))
+    }
 }
 
 /// RabbitMQ's text for a queue whose process is gone.
@@ -86,148 +77,31 @@ fn has_crashed(queue: &Resource) -> String {
     format!("{queue} has crashed and failed to restart")
 }
 
-fn unavailable(text: &str) -> Refusal {
-    Refusal::new(Reason::InternalError, text)
+fn no_leader(request: &str) -> Step {
+    Err(Refusal::new(Reason::InternalError, format!("cannot {request}: the queue has no available leader")))
 }
 
 impl Session {
-    /// The answer to a channel's request, if it is done. Otherwise [`Event::Answered`] or [`Event::Got`] follows, and the
-    /// channel must make no other request until then.
-    pub fn wait_for(&mut self, channel: ChannelId, progress: Progress) -> Option<Answer> {
-        match progress {
-            Progress::Done(answer) => Some(answer),
-            Progress::Pending(operation) => {
-                self.operations.insert(channel, operation);
-                None
-            }
-        }
-    }
-
     /// Continues the request that a channel waits for, if there is one.
-    pub(super) fn resume(
-        &mut self,
-        channel: ChannelId,
-        step: impl FnOnce(&mut Self, Operation) -> Result<Progress, Refusal>,
-    ) {
+    pub(super) fn resume(&mut self, channel: ChannelId, step: impl FnOnce(&mut Self, Operation) -> Step) {
         if let Some(operation) = self.operations.remove(&channel) {
-            let progress = step(self, operation);
-            self.proceed(channel, progress);
+            let step = step(self, operation);
+            self.proceed(channel, step);
         }
     }
 
-    pub(super) fn proceed(&mut self, channel: ChannelId, progress: Result<Progress, Refusal>) {
-        let result = progress.map(|progress| self.wait_for(channel, progress)).transpose();
-        self.events.extend(result.map(|result| Event::Answered(channel, result)));
+    /// Makes the channel wait, or answers it.
+    pub(super) fn proceed(&mut self, channel: ChannelId, step: Step) {
+        match step {
+            Ok(Progress::Pending(operation)) => drop(self.operations.insert(channel, operation)),
+            Ok(Progress::Done(answer)) => self.events.push_back(Event::Answered(channel, Ok(answer))),
+            Err(refusal) => self.events.push_back(Event::Answered(channel, Err(refusal))),
+        }
     }
 
     /// The refusal for a queue that does not exist.
     pub(crate) fn no_queue(&self, queue: &str) -> Refusal {
         metadata::Refusal::NoQueue(Resource::queue(&self.vhost, queue)).into()
-    }
-
-    /// Continues an operation whose queue has answered, was deleted, or did not answer in time. Answers that do not
-    /// belong to the operation leave it pending.
-    pub(super) fn on_answer(
-        &mut self,
-        channel: ChannelId,
-        operation: Operation,
-        notice: &QueueNotice,
-    ) -> Result<Progress, Refusal> {
-        match notice {
-            QueueNotice::Answer(_, _, reply) => self.on_reply(channel, operation, reply),
-            QueueNotice::Ended(..) => self.on_queue_ended(channel, operation),
-            QueueNotice::Crashed(..) => self.on_queue_crashed(channel, operation),
-            QueueNotice::TimedOut(..) => self.on_timeout(channel, operation),
-            _ => Ok(Progress::Pending(operation)),
-        }
-    }
-
-    fn on_reply(&mut self, channel: ChannelId, operation: Operation, reply: &Reply) -> Result<Progress, Refusal> {
-        let answer = match (operation, reply) {
-            (Operation::Count { queue, .. }, Reply::Stats(stats)) => {
-                Answer::Queue { name: queue, ready: stats.ready, consumers: stats.consumers }
-            }
-            (Operation::Delete { queue }, Reply::Deleted(deleted)) => {
-                let remove = Operation::Remove { messages: deleted.count };
-                return Ok(self.change(channel, Change::DeleteQueue { group: queue.group }, remove));
-            }
-            (Operation::Delete { queue }, Reply::DeleteRefused(refused)) => {
-                let reason = if refused.in_use { "in use" } else { "not empty" };
-                let text = format!("{} {reason}", queue.resource());
-                return Err(Refusal::new(Reason::PreconditionFailed, text));
-            }
-            (Operation::Purge { .. }, Reply::Purged(purged)) => Answer::Purged(purged.count),
-            (operation @ Operation::Get { publish_count: Some(_), .. }, Reply::GetEmpty(_)) => {
-                self.effects.push(Effect::CatchUp(channel));
-                return Ok(Progress::Pending(operation));
-            }
-            (Operation::Get { queue, .. }, Reply::GetEmpty(_)) => Answer::Empty(queue.group, queue.kind),
-            (Operation::Attach { .. }, Reply::Attached(_)) => Answer::Attached,
-            (Operation::Attach { consumer, queue }, answer) => {
-                self.consumers.remove(&consumer);
-                // A queue refuses a consumer only for exclusive use, or because the queue is ending.
-                if let Reply::AttachRefused(refusal) = answer
-                    && !refusal.exclusive
-                {
-                    return Err(self.no_queue(&queue.name));
-                }
-                let text = format!("{} in exclusive use", queue.resource());
-                return Err(Refusal::new(Reason::Forbidden, text));
-            }
-            (Operation::Cancel { consumer }, _) => self.cancelled(consumer),
-            (Operation::CopyHistory(history), reply) => {
-                return Ok(self.history_answered(channel, history, Some(reply)));
-            }
-            // Ignore a late answer to an earlier operation of the channel.
-            (operation, _) => return Ok(Progress::Pending(operation)),
-        };
-        Ok(Progress::Done(answer))
-    }
-
-    fn cancelled(&mut self, consumer: u32) -> Answer {
-        let known = self.consumers.remove(&consumer);
-        let tag = known.map(|known| known.tag).unwrap_or_default();
-        Answer::Cancelled { consumer, tag }
-    }
-
-    /// Continues an operation whose queue was deleted before it could answer.
-    fn on_queue_ended(&mut self, channel: ChannelId, operation: Operation) -> Result<Progress, Refusal> {
-        let answer = match operation {
-            // The queue was deleted after the declaration had found it, so it has to be created.
-            Operation::Count { declare: Some(declare), .. } => return self.declare(channel, *declare, true),
-            Operation::Count { queue, .. } | Operation::Purge { queue } => return Err(self.no_queue(&queue)),
-            Operation::Get { queue, .. } => return Err(self.no_queue(&queue.name)),
-            Operation::Attach { consumer, queue } => {
-                self.consumers.remove(&consumer);
-                return Err(self.no_queue(&queue.name));
-            }
-            Operation::Delete { .. } => Answer::Deleted(0),
-            Operation::Cancel { consumer } => self.cancelled(consumer),
-            Operation::CopyHistory(history) => return Ok(self.history_answered(channel, history, None)),
-            other => return Ok(Progress::Pending(other)),
-        };
-        Ok(Progress::Done(answer))
-    }
-
-    /// Continues an operation whose queue has crashed and stays down until an operator resumes it. Deleting the queue
-    /// still works.
-    fn on_queue_crashed(&mut self, channel: ChannelId, operation: Operation) -> Result<Progress, Refusal> {
-        let queue = match operation {
-            Operation::Delete { queue } => {
-                let remove = Operation::Remove { messages: 0 };
-                return Ok(self.change(channel, Change::DeleteQueue { group: queue.group }, remove));
-            }
-            Operation::CopyHistory(history) => return Ok(self.history_answered(channel, history, None)),
-            Operation::Cancel { consumer } => return Ok(Progress::Done(self.cancelled(consumer))),
-            Operation::Attach { consumer, queue } => {
-                self.consumers.remove(&consumer);
-                queue.name.clone()
-            }
-            Operation::Get { queue, .. } => queue.name.clone(),
-            Operation::Count { queue, .. } | Operation::Purge { queue } => queue,
-            other => return Ok(Progress::Pending(other)),
-        };
-        Err(Refusal::new(Reason::NotFound, has_crashed(&Resource::queue(&self.vhost, &queue))))
     }
 
     /// Why the session cannot go on after this queue has crashed.
@@ -236,61 +110,112 @@ impl Session {
         queue.map_or_else(|| "a queue has crashed".to_owned(), |queue| has_crashed(&queue.resource()))
     }
 
-    /// Continues or fails an operation whose queue did not answer in time, because it has no leader.
-    fn on_timeout(&mut self, channel: ChannelId, operation: Operation) -> Result<Progress, Refusal> {
-        let text = match operation {
-            // The queue exists in the metadata, so the declaration succeeds. Only its counts are unknown.
-            Operation::Count { queue: name, .. } => {
-                let (ready, consumers) = (0, 0);
-                return Ok(Progress::Done(Answer::Queue { name, ready, consumers }));
+    pub(super) fn queue_found(&self, queue: &Queue, ready: u64, consumers: u64) -> Step {
+        let (name, leader) = (queue.name.clone(), self.queues.leader(queue.group));
+        Ok(Progress::Done(Answer::Queue { name, ready, consumers, leader }))
+    }
+
+    /// Answers and counts a get that has found its queue empty.
+    pub(super) fn got_nothing(&mut self, channel: ChannelId, group: u64, kind: Kind) -> Step {
+        self.ledgers.requesting(channel).tally.queue(&mut self.tally, group, kind).get_empty += 1;
+        Ok(Progress::Done(Answer::Empty))
+    }
+
+    /// Continues an operation whose queue has replied, was deleted, has crashed, or did not reply in time.
+    pub(super) fn on_queue_notice(&mut self, channel: ChannelId, operation: Operation, notice: &QueueNotice) -> Step {
+        let reply = if let QueueNotice::Reply(_, _, reply) = notice { Some(reply) } else { None };
+        match operation {
+            Operation::Queue(queue, asked) => {
+                if let Asked::Attach(consumer) = asked
+                    && !matches!(notice, QueueNotice::Reply(_, _, Reply::Attached(_)) | QueueNotice::TimedOut(..))
+                {
+                    self.remove_consumer(consumer);
+                }
+                match reply {
+                    Some(reply) => self.on_reply(channel, queue, asked, reply),
+                    None => self.on_no_reply(channel, &queue, asked, notice),
+                }
             }
-            // The binding exists, so the bind succeeds even though part of the exchange's history was not copied.
-            Operation::CopyHistory(history) => return Ok(self.history_answered(channel, history, None)),
-            Operation::Get { .. } => "cannot get a message: the queue has no available leader",
-            Operation::Purge { .. } => "cannot purge: the queue has no available leader",
-            Operation::Delete { .. } => "cannot delete: the queue has no available leader",
-            Operation::Attach { .. } => "cannot consume: the queue has no available leader",
-            Operation::Cancel { .. } => "cannot cancel: the queue has no available leader",
-            other => return Ok(Progress::Pending(other)),
-        };
-        Err(unavailable(text))
+            Operation::Cancel(_) if matches!(notice, QueueNotice::TimedOut(..)) => no_leader("cancel"),
+            Operation::Cancel(consumer) => {
+                self.remove_consumer(consumer);
+                DONE
+            }
+            // The binding exists, so the bind succeeds even if part of the exchange's history was not copied.
+            Operation::CopyHistory(history) => self.history_answered(channel, history, reply),
+            other => other.wait(),
+        }
+    }
+
+    fn on_reply(&mut self, channel: ChannelId, queue: Arc<Queue>, asked: Asked, reply: &Reply) -> Step {
+        match (&asked, reply) {
+            (Asked::Count(_), Reply::Stats(stats)) => self.queue_found(&queue, stats.ready, stats.consumers),
+            (Asked::Delete, Reply::Deleted(deleted)) => self.remove_queue(channel, &queue, deleted.count),
+            (Asked::Delete, Reply::DeleteRefused(refused)) => {
+                precondition(format!("{} {}", queue.resource(), if refused.in_use { "in use" } else { "not empty" }))
+            }
+            (Asked::Purge, Reply::Purged(purged)) => Ok(Progress::Done(Answer::Purged(purged.count))),
+            (Asked::Get { publish_count: Some(_), .. }, Reply::GetEmpty(_)) => {
+                self.effects.push(Effect::CatchUp(channel));
+                Operation::Queue(queue, asked).wait()
+            }
+            (Asked::Get { .. }, Reply::GetEmpty(_)) => self.got_nothing(channel, queue.group, queue.kind),
+            (Asked::Attach(_), Reply::Attached(_)) => DONE,
+            // A queue refuses a consumer only for exclusive use, or because the queue is ending.
+            (Asked::Attach(_), Reply::AttachRefused(refused)) if !refused.exclusive => Err(self.no_queue(&queue.name)),
+            (Asked::Attach(_), _) => {
+                Err(Refusal::new(Reason::Forbidden, format!("{} in exclusive use", queue.resource())))
+            }
+            // Ignore a late answer to an earlier operation of the channel.
+            _ => Operation::Queue(queue, asked).wait(),
+        }
+    }
+
+    fn on_no_reply(&mut self, channel: ChannelId, queue: &Queue, asked: Asked, cause: &QueueNotice) -> Step {
+        match (cause, asked) {
+            // The queue was deleted after the declaration had found it, so it has to be created.
+            (QueueNotice::Ended(..), Asked::Count(Some(declare))) => self.declare(channel, *declare, true),
+            (QueueNotice::Ended(..), Asked::Delete) => Ok(Progress::Done(Answer::Deleted(0))),
+            (QueueNotice::Ended(..), _) => Err(self.no_queue(&queue.name)),
+            // A crashed queue stays down until an operator resumes it. Deleting it still works.
+            (QueueNotice::Crashed(..), Asked::Delete) => self.remove_queue(channel, queue, 0),
+            (QueueNotice::Crashed(..), _) => Err(Refusal::new(Reason::NotFound, has_crashed(&queue.resource()))),
+            // The queue has no leader. It exists in the metadata, so a declaration succeeds. Only its counts are unknown.
+            (_, Asked::Count(_)) => self.queue_found(queue, 0, 0),
+            (_, Asked::Get { .. }) => no_leader("get a message"),
+            (_, Asked::Purge) => no_leader("purge"),
+            (_, Asked::Delete) => no_leader("delete"),
+            (_, Asked::Attach(_)) => no_leader("consume"),
+        }
+    }
+
+    fn remove_queue(&mut self, channel: ChannelId, queue: &Queue, messages: u64) -> Step {
+        self.change(channel, Change::DeleteQueue { group: queue.group }, Operation::Remove { messages })
     }
 
     /// Continues an operation with the outcome of a metadata change. `None`: the metadata group did not answer in time.
-    pub(super) fn on_outcome(
-        &mut self,
-        channel: ChannelId,
-        operation: Operation,
-        outcome: Option<Outcome>,
-    ) -> Result<Progress, Refusal> {
-        let queue = match outcome {
-            None => return Err(unavailable("the cluster's metadata are not available at present")),
-            Some(Outcome::Refused(refusal)) => return Err(refusal.into()),
-            Some(Outcome::Done) => None,
-            Some(Outcome::Queue(queue)) => Some(queue),
-        };
-        let answer = match (operation, queue) {
-            (Operation::Declare, Some(queue)) => Answer::Queue { name: queue.name.clone(), ready: 0, consumers: 0 },
-            (Operation::Remove { messages }, _) => Answer::Deleted(messages),
-            (Operation::Change, _) => Answer::Changed,
-            (Operation::Bind(history), _) => return Ok(self.continue_history(channel, history)),
-            (operation, _) => return Ok(Progress::Pending(operation)),
-        };
-        Ok(Progress::Done(answer))
+    pub(super) fn on_outcome(&mut self, channel: ChannelId, operation: Operation, outcome: Option<Outcome>) -> Step {
+        match (operation, outcome) {
+            (_, None) => {
+                Err(Refusal::new(Reason::InternalError, "the cluster's metadata are not available at present"))
+            }
+            (_, Some(Outcome::Refused(refusal))) => Err(refusal.into()),
+            (Operation::Declare, Some(Outcome::Queue(queue))) => self.queue_found(&queue, 0, 0),
+            (Operation::Remove { messages }, _) => Ok(Progress::Done(Answer::Deleted(messages))),
+            (Operation::Change, _) => DONE,
+            (Operation::Bind(history), _) => self.continue_history(channel, history),
+            (other, _) => other.wait(),
+        }
     }
 
     /// Continues a get that has found its queue empty, after all connections of this node have read what their clients
     /// had sent. If they have published to the queue meanwhile, it is asked once more. See
     /// [`catch_up`](super::catch_up).
-    pub(super) fn on_caught_up(&mut self, channel: ChannelId, operation: Operation) -> Progress {
-        match operation {
-            Operation::Get { queue, no_ack, publish_count: Some(before) }
-                if self.queues.publish_counts.count(queue.group) != before =>
-            {
-                Progress::Pending(self.ask_for_one(channel, queue, no_ack, None))
-            }
-            Operation::Get { queue, .. } => Progress::Done(Answer::Empty(queue.group, queue.kind)),
-            operation => Progress::Pending(operation),
+    pub(super) fn on_caught_up(&mut self, channel: ChannelId, operation: Operation) -> Step {
+        let Operation::Queue(queue, Asked::Get { no_ack, publish_count }) = operation else { return operation.wait() };
+        match publish_count.is_some_and(|before| self.queues.publish_counts.count(queue.group) != before) {
+            true => self.ask_for_one(channel, queue, no_ack, None),
+            false => self.got_nothing(channel, queue.group, queue.kind),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How many messages a publisher with credit, such as an AMQP 1.0 link, may send.
+//! How many messages a publisher with credit may send.
 //!
 //! At its limits on unapplied commands, a whole connection is no longer read. So a publisher's queue may only fill half
 //! of the room that the session's other queues leave, and a queue that takes nothing stops only its own publishers.
@@ -25,7 +25,7 @@ impl Outflow {
 
     /// Records that a message of `size` bytes was sent.
     #[inline]
-    pub fn sent(&mut self, session: &Session, targets: &Targets, size: usize) {
+    pub(super) fn sent(&mut self, session: &Session, targets: &Targets, size: usize) {
         (self.size, self.copies) = (self.size.max(size), self.copies.max(targets.groups.len()));
         if *targets.groups != *self.slowest.as_slice() {
             let groups = targets.groups.iter().copied().chain(self.slowest);

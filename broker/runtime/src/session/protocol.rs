@@ -12,7 +12,7 @@ use super::describe::{ConnectionInfo, Details};
 use super::events::Event;
 use super::memory::Buffered;
 use super::{BatchSender, Session};
-use crate::statistics::SessionReport;
+use crate::statistics::{ClientGauges, SessionReport};
 
 /// What operators call a protocol.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,13 +33,14 @@ pub trait Protocol: std::any::Any {
 
     fn session_mut(&mut self) -> &mut Session;
 
-    /// Turns frames into requests, as long as [`Session::takes_input`] says so. Leaves the rest in `input`.
-    fn on_input(&mut self, input: &mut BytesMut);
+    /// Turns frames into requests, as long as [`Session::takes_input`] says so. Leaves the rest in `input`, and
+    /// returns the number of frames.
+    fn on_input(&mut self, input: &mut BytesMut) -> u64;
 
     /// Tells the client of an event, in [`Session::output_mut`].
     fn on_event(&mut self, event: Event);
 
-    /// Does what it has put off until the turn's end, such as writing confirms.
+    /// Does what it has put off until the turn's end, such as handling held frames while [`Session::may_work`].
     fn finish_work(&mut self);
 
     /// Whether [`Protocol::finish_work`] has more to do at once.
@@ -54,8 +55,8 @@ pub trait Protocol: std::any::Any {
     /// What it adds to the connection's listing.
     fn details(&self) -> Details;
 
-    /// Calls [`Ledger::report`](super::Ledger::report) for each channel.
-    fn report(&mut self);
+    /// What it adds to a channel's statistics: the number of consumers, and their prefetch limit.
+    fn gauges(&self, channel: u16) -> ClientGauges;
 }
 
 /// A protocol that a port serves.
@@ -101,17 +102,22 @@ pub trait Drive: Protocol {
     /// Handles input from the socket, of which `read` bytes are new.
     fn receive(&mut self, input: &mut BytesMut, read: usize) {
         self.session_mut().on_received(read);
-        self.on_input(input);
+        let mut frames = self.on_input(input);
         while self.act(|_| {}) {
-            self.on_input(input);
+            frames += self.on_input(input);
         }
+        self.session_mut().io.traffic.recv_cnt += frames;
     }
 
     /// Ends a turn: sends its batches to the queues, and enforces the limits on memory.
     fn end_turn(&mut self, sender: &mut impl BatchSender) {
         loop {
             self.finish_work();
-            // Sending the last copy of a large message lets its channel go on.
+            if self.act(|_| {}) {
+                continue;
+            }
+            self.act(Session::finish_channels);
+            // Sending the last copy of a large message lets the channels go on.
             self.flush(sender);
             if !(self.has_work() && self.session().may_work()) {
                 break;
@@ -131,7 +137,7 @@ pub trait Drive: Protocol {
 
     /// Whether the last turn has left work. The shell calls [`Drive::receive`] again after other clients' turns.
     fn has_unfinished_work(&self) -> bool {
-        self.has_work() || self.session().can_continue_input()
+        (self.has_work() && !self.session().has_deferred_publishes()) || self.session().can_continue_input()
     }
 
     /// When [`Session::on_tick`] has to be called next.
@@ -144,8 +150,8 @@ pub trait Drive: Protocol {
     /// The counters since the last report. `None` if a report is not due yet or nothing has changed.
     fn take_report(&mut self) -> Option<SessionReport> {
         self.session_mut().is_report_due().then(|| {
-            self.report();
-            SessionReport { protocol: self.name().label, ..self.session_mut().take_report() }
+            let gauges = self.session().ledgers.by_number.keys().map(|number| self.gauges(*number)).collect();
+            SessionReport { protocol: self.name().label, ..self.session_mut().take_report(gauges) }
         })
     }
 

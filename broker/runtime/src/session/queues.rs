@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 use warren_core::queue::client::{QueueClient, QueueNotice, Share};
 use warren_proto::queue::Resync;
-use warren_proto::record::{self, Delivery, Events, Publish, SessionId};
+use warren_proto::record::{self, Delivery, Events, Outcome, Publish, SessionId};
 
 use super::Limits;
 use super::catch_up::PublishCounts;
@@ -86,6 +86,7 @@ struct Counted {
 }
 
 /// The queues that a session uses, with a [`QueueClient`] for each.
+#[derive(Default)]
 pub(crate) struct Queues {
     session: SessionId,
     pub(super) publish_counts: Arc<PublishCounts>,
@@ -103,7 +104,8 @@ pub(crate) struct Queues {
     /// A delivery was skipped because the node's memory for unread output was used up
     /// ([`OutputBacklog::is_node_full`]), and it still is.
     awaits_node: bool,
-    /// See [`Session::set_speculation`](super::Session::set_speculation).
+    /// Whether classic queues may deliver this session's messages, and deliver to its new consumers, before the publishes
+    /// are committed. A failure can then duplicate a message, so this is not for transactions or for moving messages.
     pub(super) speculates: bool,
     unapplied_bytes: usize,
     unapplied_commands: u64,
@@ -117,23 +119,7 @@ pub(crate) struct Queues {
 
 impl Queues {
     pub(crate) fn new(session: SessionId) -> Self {
-        Self {
-            session,
-            publish_counts: Arc::default(),
-            entries: FxHashMap::default(),
-            dirty: Vec::new(),
-            has_unsent: false,
-            held_back: Vec::new(),
-            behind: VecDeque::new(),
-            fetching: None,
-            awaits_node: false,
-            unapplied_bytes: 0,
-            unapplied_commands: 0,
-            needing_tick: 0,
-            stream_consumers: 0,
-            speculates: false,
-            broadcasts: 0,
-        }
+        Self { session, ..Self::default() }
     }
 
     /// Numbers a message for this many queues as a broadcast, if they should share it.
@@ -165,6 +151,12 @@ impl Queues {
     /// The client of a queue that the session has used and that still exists.
     pub(crate) fn known(&mut self, group: u64) -> Option<&mut QueueClient> {
         if self.entries.contains_key(&group) { Some(self.client(group)) } else { None }
+    }
+
+    /// Settles a message with its queue, if that still exists. `consumer` is 0 for a message from a get. Returns whether the
+    /// queue will be told, see [`QueueClient::settle`].
+    pub(super) fn settle(&mut self, outcome: Outcome, group: u64, message: u64, consumer: u32, now_ms: u64) -> bool {
+        self.known(group).is_some_and(|client| client.settle(outcome, message, consumer, now_ms))
     }
 
     /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.

@@ -10,7 +10,7 @@ use warren_core::queue::client::ChannelId;
 use warren_proto::record::Publish;
 
 use super::limits::{REPLY_BYTES_MAX, REPLY_POLL_MS, REPLY_STALLED_MS};
-use super::{Answer, Effect, Operation, Progress, Reason, Refusal, Session};
+use super::{Answer, Effect, Operation, Progress, Reason, Refusal, Session, Step, precondition};
 use crate::direct_reply::{CountGuard, QUEUE, Registration, Reply, Token, is_reply_name};
 
 /// Copying this many bytes of a reply counts as one step of [`Session::work`].
@@ -98,7 +98,7 @@ impl Session {
     }
 
     /// Answers like [`Session::inspect_queue`] for [`QUEUE`] or a reply-to name, if the requester is still there.
-    pub fn inspect_requester(&mut self, channel: ChannelId, name: QueueName) -> Result<Progress, Refusal> {
+    pub(super) fn inspect_requester(&mut self, channel: ChannelId, name: QueueName) -> Step {
         let Some(token) = Token::parse(&name) else {
             return self.requester_found(&name, &*name == QUEUE);
         };
@@ -107,24 +107,23 @@ impl Session {
                 let until_ms = self.now_ms + REQUESTER_TIMEOUT_MS;
                 self.requester_deadline_ms.get_or_insert(until_ms);
                 self.effects.push(Effect::AskReply(channel, token));
-                Ok(Progress::Pending(Operation::FindRequester { name, until_ms }))
+                Operation::FindRequester { name, until_ms }.wait()
             }
             requester => self.requester_found(&name, requester == Requester::Here),
         }
     }
 
-    fn requester_found(&self, name: &QueueName, exists: bool) -> Result<Progress, Refusal> {
-        let (name, ready, consumers) = (name.clone(), 0, 1);
+    fn requester_found(&self, name: &QueueName, exists: bool) -> Step {
         match exists {
-            true => Ok(Progress::Done(Answer::Queue { name, ready, consumers })),
-            false => Err(self.no_queue(&name)),
+            true => Ok(Progress::Done(Answer::Queue { name: name.clone(), ready: 0, consumers: 1, leader: None })),
+            false => Err(self.no_queue(name)),
         }
     }
 
     pub(super) fn on_requester(&mut self, channel: ChannelId, asked: &str, exists: bool) {
         self.resume(channel, |session, operation| match operation {
             Operation::FindRequester { name, .. } if *name == *asked => session.requester_found(&name, exists),
-            other => Ok(Progress::Pending(other)),
+            other => other.wait(),
         });
     }
 
@@ -165,7 +164,7 @@ impl Session {
         let (bytes, max) = (len.saturating_mul(requesters) as u64, self.limits.message_size_max);
         if requesters > 1 && bytes > max {
             let text = format!("{requesters} copies of a reply take {bytes} bytes, more than the max size {max}");
-            return Err(Refusal::new(Reason::PreconditionFailed, text));
+            return precondition(text);
         }
         Ok(())
     }

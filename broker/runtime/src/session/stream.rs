@@ -6,8 +6,8 @@ use warren_core::metadata::{Kind, Queue};
 use warren_core::model::Value;
 use warren_proto::queue::{StreamFrom, stream_from::At};
 
-use super::consume::Consume;
-use super::{Reason, Refusal};
+use super::consume::{Consume, refuse_argument};
+use super::{Reason, Refusal, precondition};
 
 const OFFSET: &str = "x-stream-offset";
 const FILTER: &str = "x-stream-filter";
@@ -33,9 +33,7 @@ impl StreamOptions {
             Kind::Stream => &["x-priority", "x-consumer-timeout"],
         };
         if let Some(key) = unknown.iter().find(|key| arguments.contains(key)) {
-            let module = queue.kind.module();
-            let text = format!("invalid arg '{key}' for {} of queue type {module}", queue.resource());
-            return Err(Refusal::new(Reason::PreconditionFailed, text));
+            return refuse_argument(key, queue);
         }
         if queue.kind != Kind::Stream {
             return Ok(Self::default());
@@ -51,8 +49,7 @@ impl StreamOptions {
             })?,
         };
         if consume.prefetch == 0 && !consume.has_link_credit {
-            let text = format!("consumer prefetch count is not set for stream {}", queue.resource());
-            return Err(Refusal::new(Reason::PreconditionFailed, text));
+            return precondition(format!("consumer prefetch count is not set for stream {}", queue.resource()));
         }
         if consume.no_ack && !consume.has_link_credit {
             let text = format!("automatic acknowledgement not supported by stream {}", queue.resource());

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use warren_core::exchange::Kind;
 use warren_core::metadata::{
-    Access, Bind, Binding, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, NodeIncarnation,
-    Placement, Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
+    Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, NodeIncarnation, Placement,
+    Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
     place_hidden_queue, place_replicas,
 };
 use warren_core::model::{Table, Value};
@@ -21,10 +21,11 @@ use warren_proto::record::Command;
 use super::consume::refuse_stream;
 use super::history::History;
 use super::limits::{FEW_DECLARATIONS, TABLE_VALUES_MAX};
-use super::{Answer, Operation, Progress, Reason, Refusal, Session};
-use crate::direct_reply::is_reply_name;
+use super::operation::Asked;
+use super::{Answer, DONE, Effect, Operation, Progress, Reason, Refusal, Session, Step, precondition};
+use crate::direct_reply::{QUEUE, is_reply_name};
 
-/// The start of the names from [`Session::declare_temporary`].
+/// The start of the names from [`Request::DeclareTemporary`](super::Request).
 pub const TEMPORARY_PREFIX: &str = "amq.dyn-";
 
 /// An exchange as a client declares it.
@@ -57,22 +58,19 @@ pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
     if count <= TABLE_VALUES_MAX {
         return Ok(());
     }
-    let text = format!("the arguments have {count} values, more than {TABLE_VALUES_MAX}");
-    Err(Refusal::new(Reason::PreconditionFailed, text))
+    precondition(format!("the arguments have {count} values, more than {TABLE_VALUES_MAX}"))
 }
 
 impl Session {
-    /// Refuses unless the exchange exists.
-    pub fn inspect_exchange(&mut self, name: &str) -> Result<(), Refusal> {
+    pub(super) fn inspect_exchange(&mut self, name: &str) -> Step {
         let name = without_line_breaks(name);
         check_exchange_name(&name)?;
         self.allow_any("exchange", &name)?;
         self.catalog().expect_exchange(&self.vhost, &name)?;
-        Ok(())
+        DONE
     }
 
-    /// Declares an exchange, or checks that the existing one is the same.
-    pub fn declare_exchange(&mut self, channel: ChannelId, new: &NewExchange<'_>) -> Result<Progress, Refusal> {
+    pub(super) fn declare_exchange(&mut self, channel: ChannelId, new: &NewExchange<'_>) -> Step {
         check_arguments(new.arguments)?;
         let mut declare = DeclareExchange {
             vhost: self.vhost.clone(),
@@ -88,7 +86,7 @@ impl Session {
         self.allow(Access::Configure, "exchange", &declare.name)?;
         let catalog = self.catalog();
         if catalog.check_exchange_declare(&declare)?.is_some() {
-            return Ok(Progress::Done(Answer::Changed));
+            return DONE;
         }
         if let Some(Value::LongStr(alternate)) = declare.arguments.get("alternate-exchange") {
             self.allow(Access::Read, "exchange", &declare.name)?;
@@ -100,11 +98,10 @@ impl Session {
             let limits = &self.limits;
             declare.delays = Some(place_hidden_queue(&catalog, self.id.node, &limits.members, limits.group_size));
         }
-        Ok(self.change(channel, Change::DeclareExchange(declare), Operation::Change))
+        self.change(channel, Change::DeclareExchange(declare), Operation::Change)
     }
 
-    /// Deletes an exchange, if it exists.
-    pub fn delete_exchange(&mut self, channel: ChannelId, name: &str, if_unused: bool) -> Result<Progress, Refusal> {
+    pub(super) fn delete_exchange(&mut self, channel: ChannelId, name: &str, if_unused: bool) -> Step {
         let delete = DeleteExchange {
             vhost: self.vhost.clone(),
             name: ExchangeName::from(&*without_line_breaks(name)),
@@ -113,20 +110,19 @@ impl Session {
         check_exchange_name(&delete.name)?;
         self.allow(Access::Configure, "exchange", &delete.name)?;
         if self.catalog().check_exchange_delete(&delete)?.is_none() {
-            return Ok(Progress::Done(Answer::Changed));
+            return DONE;
         }
-        Ok(self.change(channel, Change::DeleteExchange(delete), Operation::Change))
+        self.change(channel, Change::DeleteExchange(delete), Operation::Change)
     }
 
-    /// Adds a binding, or removes it if `is_bound` is false. Succeeds if nothing needs to change.
-    pub fn bind(
+    pub(super) fn bind(
         &mut self,
         channel: ChannelId,
         source: &str,
         destination: Destination,
         (routing_key, arguments): (&str, &Table),
         is_bound: bool,
-    ) -> Result<Progress, Refusal> {
+    ) -> Step {
         check_arguments(arguments)?;
         let source = without_line_breaks(source);
         self.allow_binding(&source, &destination, routing_key)?;
@@ -141,105 +137,31 @@ impl Session {
         let catalog = self.catalog();
         let existing = if is_bound { catalog.check_bind(&bind)? } else { catalog.check_unbind(&bind)? };
         if existing.is_some() == is_bound {
-            return Ok(Progress::Done(Answer::Changed));
+            return DONE;
         }
         if !is_bound {
-            return Ok(self.change(channel, Change::Unbind(bind), Operation::Change));
+            return self.change(channel, Change::Unbind(bind), Operation::Change);
         }
         self.count_declaration(arguments)?;
         let operation = History::of(self, &bind).map_or(Operation::Change, Operation::Bind);
-        Ok(self.change(channel, Change::Bind(bind), operation))
+        self.change(channel, Change::Bind(bind), operation)
     }
 
-    fn allow_binding(&mut self, source: &str, destination: &Destination, routing_key: &str) -> Result<(), Refusal> {
-        match destination {
-            Destination::Queue(name) if is_reply_name(name) => {
-                let text = "cannot bind or unbind to a volatile (direct reply-to) queue";
-                return Err(Refusal::new(Reason::Forbidden, text));
-            }
-            Destination::Queue(name) => self.allow(Access::Write, "queue", name)?,
-            Destination::Exchange(name) => {
-                check_exchange_name(name)?;
-                check_exchange_name(source)?;
-                self.allow(Access::Write, "exchange", name)?;
-            }
+    /// `is_to_use`: a queue that is exclusive to another session is refused.
+    pub(super) fn inspect_queue(&mut self, channel: ChannelId, name: &str, is_counted: bool, is_to_use: bool) -> Step {
+        if (is_reply_name(name) || (is_to_use && name == QUEUE)) && !self.login.is_internal {
+            return self.inspect_requester(channel, name.into());
         }
-        self.allow(Access::Read, "exchange", source)?;
-        self.allow_topic(Access::Read, source, routing_key)
-    }
-
-    /// The bindings that differ only in their arguments. Needs the permissions to add one.
-    pub fn bindings(
-        &mut self,
-        source: &str,
-        destination: &Destination,
-        key: &str,
-    ) -> Result<Vec<Arc<Binding>>, Refusal> {
-        check_exchange_name(source)?;
-        self.allow_binding(source, destination, key)?;
-        let (catalog, mut steps) = (self.catalog(), 0);
-        let all = catalog.bindings_to(&self.vhost, destination).inspect(|_| steps += 1);
-        let found = all.filter(|binding| *binding.source == *source && *binding.routing_key == *key).cloned().collect();
-        self.add_work(steps);
-        Ok(found)
-    }
-
-    /// Looks a queue up, without checking any permission.
-    pub fn find_queue(&mut self, name: &str) -> Option<Arc<Queue>> {
-        self.catalog().queue(&self.vhost, name).cloned()
-    }
-
-    /// The name of the queue with this group id; empty if it was deleted.
-    pub fn queue_name(&mut self, group: u64) -> QueueName {
-        self.catalog().queue_by_group(group).map(|queue| queue.name.clone()).unwrap_or_default()
-    }
-
-    /// The names of a queue's nodes: the leader that the session's last request went to, and all. Without a queue,
-    /// this node.
-    pub fn queue_nodes(&mut self, queue: Option<&Queue>) -> (String, Vec<String>) {
-        let (leader, replicas) = match queue.map(|queue| (self.queues.leader(queue.group), &queue.placement)) {
-            Some((known, Placement::Replicated { leader, replicas, .. })) => {
-                (known.unwrap_or(*leader), replicas.clone())
-            }
-            Some((_, Placement::Transient { home })) => (home.node, vec![home.node]),
-            None => (self.id.node, vec![self.id.node]),
-        };
+        self.allow_any("queue", name)?;
         let catalog = self.catalog();
-        let name = |node| Some(catalog.node(node)?.name.clone());
-        (name(leader).unwrap_or_default(), replicas.into_iter().filter_map(name).collect())
+        let queue = catalog.expect_queue(&self.vhost, name)?;
+        if is_to_use {
+            queue.check_access(self.id)?;
+        }
+        self.count_queue(channel, queue, None, is_counted)
     }
 
-    /// Asks for a queue's message and consumer counts, even if it is exclusive to another session.
-    pub fn observe_queue(&mut self, channel: ChannelId, name: QueueName) -> Result<Progress, Refusal> {
-        self.allow_any("queue", &name)?;
-        let catalog = self.catalog();
-        let queue = catalog.expect_queue(&self.vhost, &name)?;
-        Ok(self.count_queue(channel, queue, name, None, true))
-    }
-
-    /// Refuses unless the queue exists. The answer has the queue's message and consumer counts if `is_counted`,
-    /// otherwise zeros.
-    pub fn inspect_queue(
-        &mut self,
-        channel: ChannelId,
-        name: QueueName,
-        is_counted: bool,
-    ) -> Result<Progress, Refusal> {
-        self.allow_any("queue", &name)?;
-        let catalog = self.catalog();
-        let queue = catalog.expect_queue(&self.vhost, &name)?;
-        queue.check_access(self.id)?;
-        Ok(self.count_queue(channel, queue, name, None, is_counted))
-    }
-
-    /// Declares a queue, or checks that an existing one has the same settings. The answer has an existing queue's
-    /// message and consumer counts if `is_counted`, otherwise zeros.
-    pub fn declare_queue(
-        &mut self,
-        channel: ChannelId,
-        new: &NewQueue<'_>,
-        is_counted: bool,
-    ) -> Result<Progress, Refusal> {
+    pub(super) fn declare_queue(&mut self, channel: ChannelId, new: &NewQueue<'_>, is_counted: bool) -> Step {
         self.tally.report.churn.queue_declared += 1;
         check_arguments(new.arguments)?;
         let name = if new.name.is_empty() {
@@ -253,29 +175,19 @@ impl Session {
         self.declare_as(channel, name, new, is_counted)
     }
 
-    /// Declares an exclusive queue with a generated name, for [`Session::delete_temporary`].
-    pub fn declare_temporary(&mut self, channel: ChannelId) -> Result<Progress, Refusal> {
+    pub(super) fn declare_temporary(&mut self, channel: ChannelId) -> Step {
         self.tally.report.churn.queue_declared += 1;
         let name = QueueName::from(self.random_name(TEMPORARY_PREFIX));
         let new = NewQueue { name: "", durable: false, exclusive: true, auto_delete: false, arguments: &Table::new() };
         self.declare_as(channel, name, &new, false)
     }
 
-    /// Deletes a queue from [`Session::declare_temporary`]. A channel that ends need not wait for that.
-    pub fn delete_temporary(&mut self, channel: ChannelId, name: &str) -> Progress {
-        match self.find_queue(name).map(|queue| queue.group) {
-            Some(group) => self.change(channel, Change::DeleteQueue { group }, Operation::Change),
-            None => Progress::Done(Answer::Changed),
-        }
+    pub(super) fn delete_temporary(&mut self, channel: ChannelId, name: &str) -> Step {
+        let Some(group) = self.catalog().queue(&self.vhost, name).map(|queue| queue.group) else { return DONE };
+        self.change(channel, Change::DeleteQueue { group }, Operation::Change)
     }
 
-    fn declare_as(
-        &mut self,
-        channel: ChannelId,
-        name: QueueName,
-        new: &NewQueue<'_>,
-        is_counted: bool,
-    ) -> Result<Progress, Refusal> {
+    fn declare_as(&mut self, channel: ChannelId, name: QueueName, new: &NewQueue<'_>, is_counted: bool) -> Step {
         self.allow(Access::Configure, "queue", &name)?;
         let declare = DeclareQueue {
             vhost: self.vhost.clone(),
@@ -292,12 +204,7 @@ impl Session {
     }
 
     /// Declares a queue whose name was checked. The nodes for the replicas of a durable queue are chosen here.
-    pub(super) fn declare(
-        &mut self,
-        channel: ChannelId,
-        mut declare: DeclareQueue,
-        is_counted: bool,
-    ) -> Result<Progress, Refusal> {
+    pub(super) fn declare(&mut self, channel: ChannelId, mut declare: DeclareQueue, is_counted: bool) -> Step {
         let catalog = self.catalog();
         if let Some(vhost) = catalog.vhost(&declare.vhost) {
             fill_in_type(&vhost.default_queue_type, self.limits.default_queue_type, &mut declare);
@@ -305,8 +212,7 @@ impl Session {
         let rules = &self.limits.queue_rules;
         let relaxed = catalog.queue(&declare.vhost, &declare.name).and_then(|existing| rules.relax(existing, &declare));
         if let Some(existing) = catalog.check_queue_declare(relaxed.as_ref().unwrap_or(&declare))? {
-            let name = declare.name.clone();
-            return Ok(self.count_queue(channel, &existing, name, Some(Box::new(declare)), is_counted));
+            return self.count_queue(channel, &existing, Some(Box::new(declare)), is_counted);
         }
         rules.check_new(&declare).map_err(|text| Refusal::new(Reason::PreconditionFailed, text))?;
         catalog.check_queues_max(&declare, self.limits.queues_max)?;
@@ -322,7 +228,7 @@ impl Session {
             declare.placement = place_replicas(&catalog, local, &limits.members, &lagging, size, locator, &declare);
         }
         self.owns_exclusive |= declare.exclusive_owner.is_some();
-        Ok(self.change(channel, Change::DeclareQueue(declare), Operation::Declare))
+        self.change(channel, Change::DeclareQueue(declare), Operation::Declare)
     }
 
     /// Refuses a new queue, exchange or binding if those that exist take too much memory. Connections with many
@@ -340,41 +246,35 @@ impl Session {
              up to {max}",
             memory.total
         );
-        Err(Refusal::new(Reason::PreconditionFailed, text))
+        precondition(text)
     }
 
     fn count_queue(
         &mut self,
         channel: ChannelId,
-        existing: &Queue,
-        name: QueueName,
+        existing: &Arc<Queue>,
         declare: Option<Box<DeclareQueue>>,
         is_counted: bool,
-    ) -> Progress {
+    ) -> Step {
         if is_counted {
             self.read(existing, channel, None);
-            return Progress::Pending(Operation::Count { queue: name, declare });
+            return Operation::Queue(Arc::clone(existing), Asked::Count(declare)).wait();
         }
         // A declaration counts as use of the queue and restarts its expiry (`x-expires`).
         if existing.settings.expires_ms.is_some() {
             self.ask(existing.group, channel, RequestKind::Use, &Command::Stat);
         }
-        Progress::Done(Answer::Queue { name, ready: 0, consumers: 0 })
+        self.queue_found(existing, 0, 0)
     }
 
-    /// Deletes the queue's ready messages.
-    pub fn purge(&mut self, channel: ChannelId, name: QueueName) -> Result<Progress, Refusal> {
-        self.allow(Access::Read, "queue", &name)?;
-        let catalog = self.catalog();
-        let queue = catalog.expect_queue(&self.vhost, &name)?;
-        queue.check_access(self.id)?;
-        refuse_stream("queue.purge", queue)?;
+    pub(super) fn purge(&mut self, channel: ChannelId, name: &str) -> Step {
+        let queue = self.readable(name)?;
+        refuse_stream("queue.purge", &queue)?;
         self.ask(queue.group, channel, RequestKind::Purge, &Command::Purge);
-        Ok(Progress::Pending(Operation::Purge { queue: name }))
+        Operation::Queue(queue, Asked::Purge).wait()
     }
 
-    /// Deletes a queue, if it exists.
-    pub fn delete_queue(&mut self, channel: ChannelId, name: &str, delete: Delete) -> Result<Progress, Refusal> {
+    pub(super) fn delete_queue(&mut self, channel: ChannelId, name: &str, delete: Delete) -> Step {
         self.allow(Access::Configure, "queue", name)?;
         let catalog = self.catalog();
         let Some(queue) = catalog.queue(&self.vhost, name) else {
@@ -382,12 +282,14 @@ impl Session {
         };
         queue.check_access(self.id)?;
         self.ask(queue.group, channel, RequestKind::Delete, &Command::Delete(delete));
-        Ok(Progress::Pending(Operation::Delete { queue: Arc::clone(queue) }))
+        Operation::Queue(Arc::clone(queue), Asked::Delete).wait()
     }
 
-    pub(super) fn change(&mut self, channel: ChannelId, change: Change, operation: Operation) -> Progress {
-        self.submit(channel, change);
-        Progress::Pending(operation)
+    /// Proposes a change to the metadata group. The operation gets its outcome.
+    pub(super) fn change(&mut self, channel: ChannelId, change: Change, operation: Operation) -> Step {
+        self.submitted += 1;
+        self.effects.push(Effect::Submit(channel, Box::new(change)));
+        operation.wait()
     }
 }
 

@@ -10,14 +10,14 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use warren_core::exchange::RoutingInput;
-use warren_core::message::{CONVERTED_LEN_MAX, Message};
+use warren_core::message::{CONVERTED_LEN_MAX, Message, format};
 use warren_core::model::{Properties, ShortStr, Table, Value};
 use warren_core::name::VhostName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::record::{Publish, short_strings};
 
 use super::Session;
-use super::deferred::HiddenQueueTtls;
+use super::publish::{self, Targets};
 
 /// The exchange that the copies are published to.
 const EXCHANGE: &str = "amq.rabbitmq.trace";
@@ -70,19 +70,15 @@ struct Traced<'a> {
 impl Session {
     /// Copies a message that a client has published. `groups` are the group ids of the queues that it was routed to.
     #[cold]
-    pub(crate) fn trace_publish(
-        &mut self,
-        channel: ChannelId,
-        (exchange, routing_keys): (&str, &[&str]),
-        properties: Properties,
-        body: &[Bytes],
-        groups: &[u64],
-    ) {
+    pub(super) fn trace_publish(&mut self, channel: ChannelId, message: &publish::Message<'_>, groups: &[u64]) {
         let catalog = self.catalog();
         let names = groups.iter().filter_map(|group| catalog.queue_by_group(*group));
         let names = names.map(|queue| text(&queue.name)).collect();
-        let traced =
-            Traced { exchange, routing_keys: routing_keys.iter().map(|key| text(key)).collect(), properties, body };
+        let (exchange, head) = (&*message.exchange, &message.head);
+        let copied = head.attributes.copies.iter().flat_map(|copies| &copies.routing_keys).map(String::as_str);
+        let routing_keys = std::iter::once(&*message.routing_key).chain(copied).map(text).collect();
+        let body: Vec<Bytes> = message.body.iter().map(|part| format::body(head.format, part.clone())).collect();
+        let traced = Traced { exchange, routing_keys, properties: head.decode(&message.body), body: &body };
         self.trace(&format!("publish.{exchange}"), channel, &traced, ("routed_queues", Value::Array(names)));
     }
 
@@ -91,7 +87,7 @@ impl Session {
     pub(crate) fn trace_delivery(&mut self, channel: ChannelId, group: u64, payload: &Bytes, redelivered: bool) {
         // Drop the trace copy if too many copies are deferred. Deferred copies pause the client's publishes but not its
         // deliveries, so they would pile up without a bound.
-        if self.deferred_bytes >= self.limits.unread_bytes_max {
+        if self.deferred.bytes >= self.limits.unread_bytes_max {
             return;
         }
         let Ok(message) = Message::read(payload) else { return };
@@ -129,7 +125,7 @@ impl Session {
         headers.insert("user", text(&self.user));
         headers.insert(name, value);
         let mut properties = Properties { headers: Some(headers), ..Properties::default() };
-        // The properties of an AMQP 1.0 message can be much larger than a frame.
+        // The properties of a converted message can be much larger than a frame.
         properties.shrink_to(CONVERTED_LEN_MAX.max(self.limits.frame_max as usize));
         let properties = properties.to_bytes();
         let routing_keys = [&*routing_key];
@@ -150,8 +146,7 @@ impl Session {
             body: traced.body,
             ..Publish::default()
         };
-        let groups = queues.iter().map(|queue| queue.group).collect();
-        self.send_copies(channel, publish, groups, HiddenQueueTtls::default());
+        self.send_copies(publish, &Targets::of(&queues, &arrival));
     }
 }
 

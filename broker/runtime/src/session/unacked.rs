@@ -13,15 +13,26 @@ const HOLES_MIN: usize = 64;
 /// The deque does not shrink below this many entries, so that a consumer with a usual prefetch limit never reallocates.
 const CAPACITY_KEPT: usize = 4_096;
 
+/// Selects unsettled deliveries by their delivery tags.
+#[derive(Clone, Copy, Debug)]
+pub enum Tags {
+    One(u64),
+    /// The delivery with this tag and all earlier ones.
+    Through(u64),
+    /// The deliveries from the first tag to the second, both included, as far as they are unsettled.
+    Range(u64, u64),
+    All,
+}
+
 /// A message that was delivered to the client and not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UnackedMessage {
+pub(super) struct UnackedMessage {
     /// Group id of the message's queue.
-    pub group: u64,
+    pub(super) group: u64,
     /// The message's number in the queue.
     pub(super) seq: u64,
     /// The consumer's id; 0 for a get.
-    pub consumer: u32,
+    pub(super) consumer: u32,
     /// The queue's type.
     pub(super) kind: Kind,
     /// The message has gone back to its queue already, so the queue must not hear of its settlement.
@@ -60,35 +71,31 @@ impl Unacked {
         self.entries.push_back((tag, Some(message)));
     }
 
-    /// Removes the message with this delivery tag.
-    pub(super) fn take(&mut self, tag: u64) -> Option<UnackedMessage> {
-        let at = match self.entries.front() {
-            Some((first, _)) if *first == tag => 0,
-            _ => self.entries.binary_search_by_key(&tag, |(tag, _)| *tag).ok()?,
-        };
-        let message = self.entries[at].1.take()?;
-        self.holes += 1;
-        self.trim();
-        Some(message)
+    /// Where the entries from this delivery tag on begin. Most clients settle in order, which needs no search.
+    fn start(&self, first: u64) -> usize {
+        match self.entries.front() {
+            Some((tag, _)) if *tag >= first => 0,
+            _ => self.entries.partition_point(|(tag, _)| *tag < first),
+        }
     }
 
-    /// Removes all messages up to and including `tag`, oldest first. If `tag` itself is not there, returns false and
-    /// removes nothing.
-    pub(super) fn take_through(&mut self, tag: u64, mut each: impl FnMut(u64, UnackedMessage)) -> bool {
-        let Ok(at) = self.entries.binary_search_by_key(&tag, |(tag, _)| *tag) else {
-            return false;
+    /// Whether the delivery with this tag is unsettled.
+    pub(super) fn contains(&self, tag: u64) -> bool {
+        matches!(self.entries.get(self.start(tag)), Some((found, Some(_))) if *found == tag)
+    }
+
+    /// Removes messages, oldest first. Returns how many entries it has visited, holes included.
+    pub(super) fn take(&mut self, tags: Tags, mut each: impl FnMut(u64, UnackedMessage)) -> usize {
+        let (first, last) = match tags {
+            Tags::One(tag) => (tag, tag),
+            Tags::Through(last) => (0, last),
+            Tags::Range(first, last) => (first, last),
+            Tags::All => (0, u64::MAX),
         };
-        if self.entries[at].1.is_none() {
-            return false;
-        }
-        for (tag, message) in self.entries.drain(..=at) {
-            match message {
-                Some(message) => each(tag, message),
-                None => self.holes -= 1,
-            }
-        }
-        self.trim();
-        true
+        self.take_if(first, last, |tag, message| {
+            each(tag, *message);
+            true
+        })
     }
 
     /// Removes those messages with tags in `first..=last` for which `take` returns true. Returns how many entries it has
@@ -99,7 +106,7 @@ impl Unacked {
         last: u64,
         mut take: impl FnMut(u64, &mut UnackedMessage) -> bool,
     ) -> usize {
-        let start = self.entries.partition_point(|(tag, _)| *tag < first);
+        let start = self.start(first);
         let mut visited = 0;
         for (tag, message) in self.entries.range_mut(start..).take_while(|(tag, _)| *tag <= last) {
             self.holes += usize::from(message.take_if(|message| take(*tag, message)).is_some());
@@ -107,17 +114,6 @@ impl Unacked {
         }
         self.trim();
         visited
-    }
-
-    /// Removes all messages, oldest first.
-    pub(super) fn take_all(&mut self, mut each: impl FnMut(u64, UnackedMessage)) {
-        for (tag, message) in self.entries.drain(..) {
-            if let Some(message) = message {
-                each(tag, message);
-            }
-        }
-        self.holes = 0;
-        self.trim();
     }
 
     /// Puts removed messages back, in any order. The other messages are only visited if holes were compacted meanwhile.

@@ -222,7 +222,7 @@ fn methods_that_visit_deliveries_or_consumers_count_as_work() {
     assert_eq!(work(Method::TxRollback {}), 1_000);
     let qos = Method::BasicQos { prefetch_size: 0, prefetch_count: 2_000, global: true };
     assert!(work(qos) > 1_000);
-    assert_eq!(work(ack_all()), 1);
+    assert_eq!(work(ack_all()), 1_000 / 16);
 }
 
 #[test]

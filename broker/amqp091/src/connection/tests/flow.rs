@@ -12,7 +12,7 @@ use super::harness::{Broker, Received, bind_to_fanout, consume, declare, get, pu
 use warren_runtime::alarms::ActiveAlarms;
 use warren_runtime::session::consume::Consume;
 use warren_runtime::session::hold::Hold;
-use warren_runtime::session::{Drive as _, Protocol as _, Session};
+use warren_runtime::session::{Drive as _, Need, Protocol as _, Session};
 
 fn delivered(received: &[Received]) -> Vec<(u64, Bytes)> {
     received
@@ -565,12 +565,12 @@ fn the_end_of_a_consumer_is_not_taken_for_the_answer_to_the_next_request() {
     broker.call(at, 1, &declare("b"));
     broker.call(at, 1, &consume("a", "a", false));
     broker.permit(".*", ".*", "b");
-    broker.clients[at].core.act(|session| session.check_access().expect("access to the virtual host"));
+    broker.clients[at].core.act(|session| session.check(Need::Vhost).expect("access to the virtual host"));
     let answers = broker.call(at, 1, &consume("b", "b", false));
     assert!(matches!(answers[..], [Method::BasicCancel { .. }, Method::BasicConsumeOk { .. }]), "{answers:?}");
 }
 
-/// This protocol ignores reports of overdue messages, as AMQP 1.0 does for those behind a closed window.
+/// The protocol does not know the channel, so it takes no deliveries, like AMQP 1.0 behind a closed window.
 #[test]
 fn a_link_that_its_queue_cancels_gives_back_all_its_messages() {
     let mut broker = Broker::new();
@@ -581,21 +581,10 @@ fn a_link_that_its_queue_cancels_gives_back_all_its_messages() {
         arguments.insert("x-consumer-timeout", Value::I64(60_000));
     }
     broker.call(at, 1, &quorum);
-    let wanted = Consume {
-        has_link_credit: true,
-        no_ack: false,
-        exclusive: false,
-        prefetch: 0,
-        is_mover: false,
-        arguments: Table::new(),
-        expressions: Bytes::new(),
-    };
-    let core = &mut broker.clients[at].core;
-    let (channel, session) = (core.channels[&1].id(), &mut core.client.session);
-    let link = session.check_consumer(channel, "q", wanted).expect("a valid consumer");
-    let id = link.id;
-    let progress = session.attach(channel, "link", link, None);
-    session.wait_for(channel, progress);
+    let wanted = Consume { has_link_credit: true, ..Consume::default() };
+    let session = broker.clients[at].core.session_mut();
+    let channel = session.open_channel(2, true).expect("a channel");
+    let id = session.consume(channel, "q", "link", wanted).expect("a valid consumer");
     session.grant(id, 9, false, false);
     for (passed_ms, ready) in [(0, 0), (60_000, 0), (10_000, 3)] {
         broker.now_ms += passed_ms;

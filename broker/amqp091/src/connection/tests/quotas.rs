@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use warren_codec::amqp091::frame::PROTOCOL_HEADER;
-use warren_codec::amqp091::{Method, Table, put_method};
+use warren_codec::amqp091::{Method, put_method};
 use warren_core::metadata::{Change, Limits};
 
 use super::harness::{Broker, consume, declare, short, start_ok};
@@ -108,18 +108,9 @@ fn the_session_limits_the_consumers_of_each_channel() {
         broker.call(at, channel, &consume("q", tag, false));
     }
     let refusal = |broker: &mut Broker, number: u16| {
-        let wanted = Consume {
-            has_link_credit: false,
-            no_ack: false,
-            exclusive: false,
-            prefetch: 0,
-            is_mover: false,
-            arguments: Table::new(),
-            expressions: bytes::Bytes::new(),
-        };
         let core = &mut broker.clients[at].core;
         let channel = core.channels[&number].id();
-        let checked = core.client.session.check_consumer(channel, "q", wanted);
+        let checked = core.client.session.consume(channel, "q", "new", Consume::default());
         checked.err().map(|refusal| refusal.text)
     };
     let text = "reached maximum (2) of consumers per channel";

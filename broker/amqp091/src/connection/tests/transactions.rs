@@ -174,16 +174,18 @@ fn a_message_with_cc_does_not_keep_the_read_buffer() {
     core.begin(1);
     core.receive(&mut input, len);
     drop(input);
-    assert!(core.client.transaction_bytes > 0);
     assert!(rest.is_unique());
+    broker.call(at, 1, &Method::TxCommit {});
+    assert_eq!(broker.stats("q").ready, 1);
 }
 
 #[test]
 fn the_keys_of_cc_count_towards_the_size_of_a_transaction() {
     let mut broker = Broker::new();
+    broker.limits.transaction_bytes_max = 1_000 * size_of::<String>();
     let at = with_transaction(&mut broker);
     broker.bytes(at, &with_cc(1_000));
-    assert!(broker.clients[at].core.client.transaction_bytes > 1_000 * size_of::<String>());
+    assert!(matches!(broker.clients[at].methods()[..], [Method::ChannelClose { reply_code: 406, .. }]));
 }
 
 #[test]

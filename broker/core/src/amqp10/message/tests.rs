@@ -1,5 +1,6 @@
 use prost::Message as _;
 use warren_proto::queue::Annotations;
+use warren_proto::record::Format;
 use warren_proto::record::Publish;
 
 use super::*;
@@ -38,11 +39,11 @@ fn store(sections: &[&[u8]], added: &Annotations) -> Bytes {
     let incoming = Incoming::read(&message).expect("a message");
     encode(Publish {
         format: Format::Amqp10,
-        persistent: incoming.attributes.persistent,
-        priority: incoming.attributes.priority,
-        ttl_ms: incoming.attributes.ttl_ms,
+        persistent: incoming.head.attributes.persistent,
+        priority: incoming.head.attributes.priority,
+        ttl_ms: incoming.head.attributes.ttl_ms,
         annotations: &added.encode_to_vec(),
-        properties: &incoming.properties,
+        properties: &incoming.head.properties,
         body: &[incoming.body],
         ..Publish::default()
     })

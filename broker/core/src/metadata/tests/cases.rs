@@ -146,7 +146,7 @@ fn describe(effect: &Effect) -> Option<String> {
                 Reason::Locked => 405,
                 Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => 406,
                 Reason::Exhausted => 506,
-                Reason::NotAllowed => 530,
+                Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => 530,
                 Reason::NotSupported => 540,
                 Reason::InternalError => 541,
             };

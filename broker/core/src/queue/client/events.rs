@@ -43,12 +43,7 @@ impl QueueClient {
                 Some(Reply::Handover(handover)) => self.fence(events, handover.term, now_ms),
                 Some(Reply::Forgotten(_)) => out.push(QueueNotice::Forgotten),
                 Some(
-                    Reply::Cancelled(_)
-                    | Reply::GetAgain(_)
-                    | Reply::GetOk(_)
-                    | Reply::Resynced(_)
-                    | Reply::Allowed(_)
-                    | Reply::Read(_),
+                    Reply::Cancelled(_) | Reply::GetAgain(_) | Reply::GetOk(_) | Reply::Resynced(_) | Reply::Read(_),
                 ) => {}
                 _ => self.answer(events, *seq, reply, now_ms, out),
             }
@@ -64,14 +59,6 @@ impl QueueClient {
                 Some(Reply::Cancelled(_)) => self.answer(events, *seq, reply, now_ms, out),
                 Some(Reply::Read(answer)) => self.on_read(answer, now_ms, out),
                 Some(Reply::GetAgain(_)) => self.get_again(*seq, now_ms),
-                Some(Reply::Allowed(allowed)) => {
-                    if let Some(request) = self.find_request(*seq).and_then(|at| self.requests.remove(at)) {
-                        self.progress_ms = now_ms;
-                        self.allowed.push((request, *allowed));
-                    }
-                    self.answer_allowed(out);
-                    self.needs_resync |= !self.allowed.is_empty();
-                }
                 Some(Reply::MoreWaits(more)) if self.consumers.contains_key(&more.consumer) => {
                     out.push(QueueNotice::MoreWaits(more.consumer));
                 }
@@ -88,8 +75,7 @@ impl QueueClient {
                 _ => {}
             }
         }
-        self.answer_allowed(out);
-        self.report_links(out);
+        self.report_credits(out);
         if !overdue.is_empty() {
             out.extend(overdue.into_iter().map(|(consumer, messages)| QueueNotice::Overdue(consumer, messages)));
         }
@@ -120,7 +106,8 @@ impl QueueClient {
         state.lost += lost.end - std::mem::replace(&mut state.next, lost.end);
         self.needs_resync = true;
         // The lost deliveries have used up link credit in the queue, but not in the client.
-        if let Some(grant) = state.link.as_ref().map(|link| link.grant) {
+        if state.credit.is_link {
+            let grant = state.credit.grant;
             self.grant(lost.consumer, grant.upto.saturating_sub(lost_before), grant.drain, grant.echo > 0, now_ms);
         }
     }
@@ -169,8 +156,7 @@ impl QueueClient {
             if is_old {
                 return Accepted::Drop;
             }
-            let is_allowed = consumer_state.link.as_ref().is_none_or(|link| link.allows(delivery));
-            let is_next = is_allowed && delivery.delivery_id == consumer_state.next;
+            let is_next = consumer_state.credit.allows(delivery) && delivery.delivery_id == consumer_state.next;
             let follows = match &mut consumer_state.reader {
                 Some(reader) => is_next && reader.accept(delivery),
                 None => is_next,
@@ -256,20 +242,6 @@ impl QueueClient {
         }
     }
 
-    /// Reports the reply to each allowance change once its consumer has received all deliveries that preceded the
-    /// change.
-    fn answer_allowed(&mut self, out: &mut Vec<QueueNotice>) {
-        let is_complete = |(request, allowed): &mut (PendingRequest, queue::Allowed)| {
-            let RequestKind::Allow(consumer) = request.asked else {
-                return true;
-            };
-            self.consumers.get(&consumer).is_none_or(|consumer| consumer.next > allowed.last)
-        };
-        for (request, allowed) in self.allowed.extract_if(.., is_complete) {
-            out.push(QueueNotice::Answer(request.channel, request.asked, Reply::Allowed(allowed)));
-        }
-    }
-
     /// Repeats a basic.get that still waits for its answer, as a new command.
     fn get_again(&mut self, seq: u64, now_ms: u64) {
         if let Some(request) = self.find_request(seq).and_then(|at| self.requests.remove(at)) {
@@ -295,7 +267,7 @@ impl QueueClient {
                     let leader = (events.recovery_epoch, events.term);
                     consumer_state.attached = Some(Attached { leader, seq });
                     consumer_state.reader = attached.offset.map(|offset| {
-                        StreamReader::new(offset, consumer_state.prefetch, consumer_state.link.is_some())
+                        StreamReader::new(offset, consumer_state.prefetch, consumer_state.credit.is_link)
                     });
                 }
             }
@@ -304,11 +276,8 @@ impl QueueClient {
             }
             (RequestKind::Cancel(consumer), _) => self.end_consumer(consumer),
             (RequestKind::Get, _) => self.reads.expects_messages = false,
-            (
-                RequestKind::Allow(_) | RequestKind::Purge | RequestKind::Stat | RequestKind::Use | RequestKind::Delete,
-                _,
-            ) => {}
+            (RequestKind::Purge | RequestKind::Stat | RequestKind::Use | RequestKind::Delete, _) => {}
         }
-        out.push(QueueNotice::Answer(request.channel, request.asked, *kind));
+        out.push(QueueNotice::Reply(request.channel, request.asked, *kind));
     }
 }

@@ -56,7 +56,7 @@ impl QueueClient {
         let request = self.reads.pending.remove(at);
         let Some(stats) = answer.stats else { return self.ask_again(request, now_ms) };
         let reply = request.get.map_or(Reply::Stats(stats), |_| Reply::GetEmpty(queue::GetEmpty {}));
-        out.push(QueueNotice::Answer(request.channel, request.asked, reply));
+        out.push(QueueNotice::Reply(request.channel, request.asked, reply));
     }
 
     /// Turns the reads into commands, those that were sent or else all.

@@ -222,7 +222,7 @@ fn a_batch_is_kept_until_its_requests_are_answered() {
     assert_eq!(numbers(&sent(&mut client)), [(1, 1)]);
     let stats = Reply::Stats(queue::Stats { ready: 3, consumers: 0 });
     let answered = Events { replies: vec![(1, reply(stats))], ..applied(1) };
-    assert_eq!(receive(&mut client, &answered, 1_200), [QueueNotice::Answer(CHANNEL, RequestKind::Stat, stats)]);
+    assert_eq!(receive(&mut client, &answered, 1_200), [QueueNotice::Reply(CHANNEL, RequestKind::Stat, stats)]);
     assert_eq!(receive(&mut client, &answered, 1_200), []);
     assert!(!client.needs_tick());
 }
@@ -558,4 +558,21 @@ fn an_earlier_leader_does_not_say_who_is_active() {
     };
     assert_eq!(receive(&mut client, &active(2, true), 0), [QueueNotice::Active(1, true)]);
     assert_eq!(receive(&mut client, &active(1, false), 0), []);
+}
+
+#[test]
+fn an_allowance_without_an_answer_is_asked_for_again_and_then_given_up() {
+    let mut client = QueueClient::new(SessionId::default(), 5);
+    let attach = queue::Attach { consumer: 1, ..queue::Attach::default() };
+    client.ask(CHANNEL, RequestKind::Attach(1), &Command::Attach(attach), 0);
+    client.set_allowance(1, Some(3), 0);
+    client.seal(0);
+    let replies = vec![(1, reply(Reply::Attached(queue::Attached::default())))];
+    receive(&mut client, &Events { replies, ..applied(2) }, 0);
+    assert!(client.needs_tick());
+    let mut notices = Vec::new();
+    client.tick(SILENCE_MS, 30_000, &mut notices);
+    assert!(notices.is_empty() && client.take_resync(Share::of(0), SILENCE_MS).is_some());
+    client.tick(30_000, 30_000, &mut notices);
+    assert_eq!(notices, [QueueNotice::Granted(1, 0)]);
 }

@@ -143,19 +143,6 @@ impl QueueMachine {
         }
     }
 
-    pub(super) fn set_allowance(&mut self, slot: u32, seq: u64, allow: &queue::Allow, out: &mut Vec<Effect>) {
-        if let Some(&consumer) = self.sessions[slot].consumers.get(&allow.consumer) {
-            self.consumers.set_allowance(consumer, allow.allowance);
-        }
-        self.reply_allowed(slot, seq, allow, out);
-    }
-
-    fn reply_allowed(&self, slot: u32, seq: u64, allow: &queue::Allow, out: &mut Vec<Effect>) {
-        let consumer = self.sessions[slot].consumers.get(&allow.consumer);
-        let last = consumer.map_or(0, |consumer| self.consumers.get(*consumer).last_id);
-        self.reply(slot, seq, ReplyKind::Allowed(queue::Allowed { last }), out);
-    }
-
     /// Replies with the ready message at `position`, counted from 1, as for a basic.get without acknowledgement, but
     /// leaves it in the queue.
     pub(super) fn peek(&self, slot: u32, seq: u64, position: u32, out: &mut Vec<Effect>) {
@@ -315,7 +302,7 @@ impl QueueMachine {
             }
             Command::Settle { .. }
             | Command::Modify(_)
-            | Command::Credit(_)
+            | Command::Written(_)
             | Command::Grant(_)
             | Command::Claims(_)
             | Command::Fenced(_)
@@ -348,7 +335,6 @@ impl QueueMachine {
                 }
             }
             Command::Purge => self.reply(slot, seq, ReplyKind::Purged(queue::Purged { count: 0 }), out),
-            Command::Allow(allow) => self.reply_allowed(slot, seq, allow, out),
             Command::Stat => self.stat(slot, seq, out),
             Command::Delete(delete) => {
                 let kind = if self.ended {
@@ -380,7 +366,7 @@ impl QueueMachine {
 
     /// Repeats what a session may have missed: the unacked deliveries of each named consumer from the given delivery
     /// number on, in order, and the replies to all its unacked basic.gets. Also repeats that more messages are ready
-    /// than a consumer's allowance lets through, and the state of consumers with link credit.
+    /// than a consumer's allowance lets through, and the answers to grants.
     /// Ends with [`ReplyKind::Resynced`] if the request has a number.
     ///
     /// Each named consumer that does not exist here is reported as timed out. The session ignores this for consumers

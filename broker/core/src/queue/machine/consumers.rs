@@ -59,7 +59,7 @@ impl Consumer {
         !self.cancelled && !self.attach.is_mover
     }
 
-    /// Whether the consumer is an AMQP 1.0 link.
+    /// Whether the consumer has link credit.
     pub(super) fn is_link(&self) -> bool {
         self.attach.upto.is_some()
     }
@@ -310,20 +310,6 @@ impl Consumers {
         slot
     }
 
-    /// Changes a consumer's share of its channel's prefetch limit.
-    pub(super) fn set_allowance(&mut self, slot: u32, allowance: Option<u32>) {
-        let consumer = &mut self.all[slot];
-        consumer.attach.allowance = allowance;
-        consumer.attach.more_waits_sent = false;
-        if !self.unnotified.contains(&slot) {
-            self.unnotified.push(slot);
-        }
-        self.credit_changed(slot);
-        if self.all[slot].is_link() {
-            self.choose_active();
-        }
-    }
-
     fn credit_changed(&mut self, slot: u32) {
         let consumer = &self.all[slot];
         if consumer.in_rotation && !consumer.has_credit() {
@@ -332,26 +318,36 @@ impl Consumers {
         self.join_rotation(slot);
     }
 
-    /// Replaces a consumer's link credit. An earlier grant is no longer answered.
+    /// Replaces a consumer's credit. An earlier grant is no longer answered.
     pub(super) fn grant(&mut self, slot: u32, grant: &Grant) {
         let consumer = &mut self.all[slot];
-        let attach = &mut consumer.attach;
-        if consumer.cancelled || attach.upto.is_none() {
+        let (is_link, attach) = (consumer.is_link(), &mut consumer.attach);
+        if consumer.cancelled {
             return;
         }
-        (attach.upto, attach.echo, attach.drain) = (Some(grant.upto), grant.echo, grant.drain);
-        attach.is_echo_due = grant.echo > 0;
-        if attach.is_echo_due {
-            self.echoes_due.insert(consumer.order, slot);
-        } else {
-            self.echoes_due.remove(&consumer.order);
+        // A grant that only changes the allowance must not bring back what a finished drain has dropped.
+        if grant.echo == 0 || grant.echo != attach.echo {
+            (attach.upto, attach.echo) = (is_link.then_some(grant.upto), grant.echo);
+            (attach.drain, attach.is_echo_due) = (is_link && grant.drain, grant.echo > 0);
+            match attach.is_echo_due {
+                true => self.echoes_due.insert(consumer.order, slot),
+                false => self.echoes_due.remove(&consumer.order),
+            };
+        }
+        let has_new_allowance = std::mem::replace(&mut attach.allowance, grant.allowance) != grant.allowance;
+        attach.more_waits_sent = false;
+        if grant.allowance.is_some() && !self.unnotified.contains(&slot) {
+            self.unnotified.push(slot);
         }
         self.credit_changed(slot);
+        if is_link && has_new_allowance {
+            self.choose_active();
+        }
     }
 
     /// Whether [`Consumers::finish_grants`] or [`Consumers::take_active_changes`] may return anything.
     #[inline]
-    pub(super) fn has_link_reports(&self) -> bool {
+    pub(super) fn has_credit_reports(&self) -> bool {
         !self.echoes_due.is_empty() || !self.active_changes.is_empty()
     }
 
@@ -560,7 +556,7 @@ impl Consumers {
     }
 
     /// Records that the session has written `written` of the consumer's deliveries to the client's socket in total.
-    pub(super) fn credit(&mut self, slot: u32, written: u64) {
+    pub(super) fn written(&mut self, slot: u32, written: u64) {
         let consumer = &mut self.all[slot];
         consumer.written = consumer.written.max(written.min(consumer.last_id));
         self.join_rotation(slot);

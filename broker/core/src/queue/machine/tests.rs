@@ -256,7 +256,7 @@ fn large_messages_wait_until_earlier_ones_are_written() {
     }
     assert_eq!(apply(&mut machine, batch), 8);
     let mut batch = BatchWriter::new(session, 22);
-    batch.push(&Command::Credit(queue::Credit { consumer: 1, written: 5 }));
+    batch.push(&Command::Written(queue::Written { consumer: 1, written: 5 }));
     assert_eq!(apply(&mut machine, batch), 5);
 }
 

@@ -13,6 +13,12 @@ enum Step {
     Restore,
 }
 
+fn take(unacked: &mut Unacked, tag: u64) -> Option<UnackedMessage> {
+    let mut taken = None;
+    unacked.take(Tags::One(tag), |_, message| taken = Some(message));
+    taken
+}
+
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         40 => (1_u64..3).prop_map(Step::Push),
@@ -32,17 +38,17 @@ fn restoring_only_compacts_or_sorts_if_the_holes_are_gone() {
         unacked.push(tag, message);
     }
     for tag in [1, 3, 200] {
-        unacked.take(tag);
+        take(&mut unacked, tag);
     }
     unacked.restore([(1, message), (3, message)].into_iter());
     assert_eq!((unacked.len(), unacked.holes), (199, 1));
     for tag in 2..190 {
-        unacked.take(tag);
+        take(&mut unacked, tag);
     }
     assert!(unacked.entries.len() < 200, "holes were compacted");
     unacked.restore((2..190).map(|tag| (tag, message)));
     let mut tags = Vec::new();
-    unacked.take_all(|tag, _| tags.push(tag));
+    unacked.take(Tags::All, |tag, _| tags.push(tag));
     assert!(tags.into_iter().eq(1..200));
 }
 
@@ -60,11 +66,12 @@ proptest! {
                     unacked.push(tag, message);
                     model.insert(tag, message);
                 }
-                Step::Take(tag) => prop_assert_eq!(unacked.take(tag), model.remove(&tag)),
+                Step::Take(tag) => prop_assert_eq!(take(&mut unacked, tag), model.remove(&tag)),
                 Step::Through(tag) => {
                     let mut taken = Vec::new();
-                    prop_assert_eq!(unacked.take_through(tag, |tag, message| taken.push((tag, message))), model.contains_key(&tag));
+                    prop_assert_eq!(unacked.contains(tag), model.contains_key(&tag));
                     if model.contains_key(&tag) {
+                        unacked.take(Tags::Through(tag), |tag, message| taken.push((tag, message)));
                         let later = model.split_off(&(tag + 1));
                         prop_assert!(taken.iter().copied().eq(model.iter().map(|(tag, message)| (*tag, *message))));
                         model = later;
@@ -72,14 +79,14 @@ proptest! {
                 }
                 Step::All => {
                     let mut taken = Vec::new();
-                    unacked.take_all(|tag, message| taken.push((tag, message)));
+                    unacked.take(Tags::All, |tag, message| taken.push((tag, message)));
                     prop_assert!(taken.iter().copied().eq(model.iter().map(|(tag, message)| (*tag, *message))));
                     model.clear();
                 }
                 Step::Restore => {
                     let gone: Vec<_> = model.iter().step_by(2).map(|(tag, message)| (*tag, *message)).rev().collect();
                     for (tag, message) in &gone {
-                        prop_assert_eq!(unacked.take(*tag), Some(*message));
+                        prop_assert_eq!(take(&mut unacked, *tag), Some(*message));
                     }
                     unacked.restore(gone.into_iter());
                 }

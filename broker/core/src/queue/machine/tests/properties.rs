@@ -101,8 +101,9 @@ impl World {
                 self.queue(session, Sent::Other(Command::Attach(attach)));
             }
             &Step::Allow { number, allowance } => {
-                let allow = queue::Allow { consumer: number, allowance };
-                self.queue(session, Sent::Other(Command::Allow(allow)));
+                let echo = 1 + u64::from(allowance.unwrap_or(0));
+                let grant = queue::Grant { consumer: number, allowance, echo, ..queue::Grant::default() };
+                self.queue(session, Sent::Other(Command::Grant(grant)));
             }
             &Step::Cancel { number, requeue } => {
                 let cancel = queue::Cancel { consumer: number, requeue };
@@ -119,8 +120,8 @@ impl World {
                 self.queue(session, Sent::Other(Command::Delete(delete)));
             }
             &Step::Credit { number, written } => {
-                let credit = queue::Credit { consumer: number, written };
-                self.queue(session, Sent::Other(Command::Credit(credit)));
+                let credit = queue::Written { consumer: number, written };
+                self.queue(session, Sent::Other(Command::Written(credit)));
             }
             Step::Send { repeat } => {
                 let Some((commands, sent)) = self.sessions.get_mut(&session) else {

@@ -11,7 +11,7 @@
 //!                                      get [no-ack] · peek POSITION · purge · stat · delete [if-unused] [if-empty]
 //!                                      attach C [prefetch=N] [priority=N] [no-ack] [exclusive] [timeout=MS]
 //!                                               [allowance=N] [link]
-//!                                      allow C [allowance=N] · credit C N · grant C UPTO [echo=N] [drain]
+//!                                      credit C N · grant C UPTO [allowance=N] [echo=N] [drain]
 //!                                      cancel C [requeue]
 //!                                      claim C DELIVERY RANGE [acquired=N] [settled] · fenced TERM
 //!                                      received N (the replies to all commands up to number N)
@@ -394,11 +394,10 @@ fn push(batch: &mut BatchWriter, command: &str) {
         "grant" => batch.push(&Command::Grant(queue::Grant {
             consumer: number(words[1]),
             upto: number(words[2]),
+            allowance: option(&words, "allowance"),
             echo: option(&words, "echo").unwrap_or(0),
             drain: flag("drain"),
         })),
-        "allow" => batch
-            .push(&Command::Allow(queue::Allow { consumer: number(words[1]), allowance: option(&words, "allowance") })),
         "cancel" => {
             batch.push(&Command::Cancel(queue::Cancel { consumer: number(words[1]), requeue: flag("requeue") }));
         }
@@ -416,7 +415,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
         }
         "fenced" => batch.push(&Command::Fenced(queue::Fenced { term: number(words[1]) })),
         "credit" => {
-            batch.push(&Command::Credit(queue::Credit { consumer: number(words[1]), written: number(words[2]) }));
+            batch.push(&Command::Written(queue::Written { consumer: number(words[1]), written: number(words[2]) }));
         }
         "down" => batch.push(&Command::SessionDown(session(words[1]))),
         unknown => panic!("no command {unknown:?}"),

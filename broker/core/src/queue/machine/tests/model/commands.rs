@@ -27,6 +27,7 @@ impl Model {
             if seq > last_seq {
                 self.command(session, seq, command, *log_ref);
                 self.deliver_ready();
+                self.answer_grant();
             } else {
                 self.repeat_reply(session, seq, command);
             }
@@ -138,7 +139,7 @@ impl Model {
                     self.end();
                 }
             }
-            Command::Credit(credit) => {
+            Command::Written(credit) => {
                 let mine = |consumer: &&mut ModelConsumer| {
                     (consumer.session, consumer.attach.consumer) == (session, credit.consumer)
                 };
@@ -146,15 +147,15 @@ impl Model {
                     consumer.written = consumer.written.max(credit.written.min(consumer.last_id));
                 }
             }
-            Command::Allow(allow) => {
+            Command::Grant(grant) => {
                 let mine = |consumer: &&mut ModelConsumer| {
-                    (consumer.session, consumer.attach.consumer) == (session, allow.consumer)
+                    (consumer.session, consumer.attach.consumer) == (session, grant.consumer) && !consumer.cancelled
                 };
                 if let Some(consumer) = self.consumers.iter_mut().find(mine) {
-                    (consumer.attach.allowance, consumer.attach.more_waits_sent) = (allow.allowance, false);
+                    (consumer.attach.allowance, consumer.attach.more_waits_sent) = (grant.allowance, false);
+                    consumer.attach.is_echo_due =
+                        std::mem::replace(&mut consumer.attach.echo, grant.echo) != grant.echo;
                 }
-                let kind = self.allowed(session, allow.consumer);
-                self.reply(session, seq, kind);
             }
             Command::SessionDown(_)
             | Command::NodeDown { .. }
@@ -164,7 +165,6 @@ impl Model {
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
             | Command::ChangeCut(_)
-            | Command::Grant(_)
             | Command::Claims(_)
             | Command::Fenced(_)
             | Command::Modify(_)
@@ -178,9 +178,17 @@ impl Model {
         }
     }
 
-    pub(super) fn allowed(&self, session: SessionId, consumer: u32) -> ReplyKind {
-        let last = self.consumer(session, consumer).map_or(0, |consumer| consumer.last_id);
-        ReplyKind::Allowed(queue::Allowed { last })
+    fn answer_grant(&mut self) {
+        if let Some(at) = self.consumers.iter().position(|consumer| consumer.attach.is_echo_due) {
+            self.consumers[at].attach.is_echo_due = false;
+            self.effects.push(self.granted(&self.consumers[at]));
+        }
+    }
+
+    pub(super) fn granted(&self, of: &ModelConsumer) -> Effect {
+        let ready = self.ready();
+        let granted = queue::Granted { consumer: of.attach.consumer, echo: of.attach.echo, last: of.last_id, ready };
+        Effect::Reply { session: of.session, seq: 0, reply: queue::Reply { kind: Some(ReplyKind::Granted(granted)) } }
     }
 
     fn get(&mut self, session: SessionId, seq: u64) -> Option<u64> {

@@ -5,7 +5,11 @@ use super::*;
 impl Model {
     pub(super) fn repeat_reply(&mut self, session: SessionId, seq: u64, command: &Command<'_>) {
         let kind = match command {
-            Command::Publish { .. } | Command::Settle { .. } | Command::Credit(_) | Command::RepliesReceived(_) => {
+            Command::Publish { .. }
+            | Command::Settle { .. }
+            | Command::Written(_)
+            | Command::Grant(_)
+            | Command::RepliesReceived(_) => {
                 return;
             }
             Command::Get(_) | Command::Purge | Command::Stat if self.ended => return,
@@ -33,7 +37,6 @@ impl Model {
                 }
             }
             Command::Purge => ReplyKind::Purged(queue::Purged { count: 0 }),
-            Command::Allow(allow) => self.allowed(session, allow.consumer),
             Command::Stat => return self.stat(session, seq),
             Command::Delete(_) if self.ended => ReplyKind::Deleted(queue::Deleted { count: 0 }),
             Command::Delete(delete) => {
@@ -55,7 +58,6 @@ impl Model {
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
             | Command::ChangeCut(_)
-            | Command::Grant(_)
             | Command::Claims(_)
             | Command::Fenced(_)
             | Command::Modify(_)

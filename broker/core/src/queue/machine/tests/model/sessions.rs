@@ -116,6 +116,9 @@ impl Model {
         }
         for (number, _) in consumers {
             let consumer = *number;
+            out.extend(
+                self.consumer(session, consumer).filter(|known| known.attach.echo > 0).map(|known| self.granted(known)),
+            );
             match self.consumer(session, consumer).filter(|known| !known.cancelled) {
                 None => out.push(Effect::ConsumerTimedOut { session, consumer }),
                 Some(known) if known.attach.more_waits_sent => {

@@ -11,6 +11,8 @@ struct Queue {
     allowance: u32,
     unsettled: u32,
     has_reported: bool,
+    /// The number of allowances without an answer. Only the answer to the latest is reported.
+    unanswered: u32,
     /// Commands in transit from the channel to the queue: a new allowance, or `None` for a settled message.
     commands: VecDeque<Option<u32>>,
     /// Events in transit from the queue to the channel.
@@ -20,7 +22,7 @@ struct Queue {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Delivered,
-    Allowed,
+    Granted,
     MoreWaits,
 }
 
@@ -43,7 +45,8 @@ impl Queue {
             Some(None) => self.unsettled -= 1,
             Some(Some(allowance)) => {
                 (self.allowance, self.has_reported) = (allowance, false);
-                self.events.push_back(Event::Allowed);
+                self.deliver();
+                self.events.push_back(Event::Granted);
             }
         }
         self.deliver();
@@ -52,7 +55,7 @@ impl Queue {
 
 /// A channel with one consumer on each queue.
 struct World {
-    window: ChannelPrefetch,
+    prefetch: SharedPrefetch,
     queues: Vec<Queue>,
     /// The queue of each unsettled message that the client has.
     held: Vec<usize>,
@@ -63,10 +66,10 @@ struct World {
 impl World {
     fn new(limit: u16, queues: usize) -> Self {
         let mut world =
-            Self { window: ChannelPrefetch::default(), queues: Vec::new(), held: Vec::new(), done: vec![0; queues] };
-        world.window.set_limit(limit, std::iter::empty(), std::iter::empty());
+            Self { prefetch: SharedPrefetch::default(), queues: Vec::new(), held: Vec::new(), done: vec![0; queues] };
+        world.prefetch.set_limit(limit, std::iter::empty(), std::iter::empty());
         for number in 0..queues {
-            let allowance = world.window.add_consumer(number as u32 + 1, number as u64);
+            let allowance = world.prefetch.add_consumer(number as u32 + 1, number as u64);
             world.queues.push(Queue { allowance, ..Queue::default() });
         }
         world
@@ -82,11 +85,16 @@ impl World {
         let id = queue as u32 + 1;
         match self.queues[queue].events.pop_front() {
             Some(Event::Delivered) => {
-                self.window.delivered(id);
+                self.prefetch.delivered(id);
                 self.held.push(queue);
             }
-            Some(Event::Allowed) => self.window.on_applied(id),
-            Some(Event::MoreWaits) => self.window.on_backlog(id),
+            Some(Event::Granted) => {
+                self.queues[queue].unanswered -= 1;
+                if self.queues[queue].unanswered == 0 {
+                    self.prefetch.on_applied(id);
+                }
+            }
+            Some(Event::MoreWaits) => self.prefetch.on_backlog(id),
             None if self.queues[queue].commands.is_empty() => return false,
             None => self.queues[queue].apply(),
         }
@@ -97,20 +105,21 @@ impl World {
     fn settle(&mut self, at: usize) {
         let queue = self.held.remove(at);
         self.done[queue] += 1;
-        self.window.settled(queue as u32 + 1);
+        self.prefetch.settled(queue as u32 + 1);
         self.queues[queue].commands.push_back(None);
         self.balance();
     }
 
     fn balance(&mut self) {
-        if !self.window.may_rebalance() {
+        if !self.prefetch.may_rebalance() {
             return;
         }
         let queues = &self.queues;
         let is_idle =
             |group: u64| queues[group as usize].commands.is_empty() && queues[group as usize].events.is_empty();
-        for (id, allowance) in self.window.rebalance(is_idle) {
+        for (id, allowance) in self.prefetch.rebalance(is_idle) {
             self.queues[id as usize - 1].commands.push_back(Some(allowance));
+            self.queues[id as usize - 1].unanswered += 1;
         }
     }
 
@@ -125,7 +134,7 @@ impl World {
                 return;
             }
         }
-        panic!("allowances change without end: {:?}", self.window);
+        panic!("allowances change without end: {:?}", self.prefetch);
     }
 }
 
@@ -136,11 +145,11 @@ fn a_single_consumer_gets_the_whole_limit() {
     world.run_until_idle();
     assert_eq!(world.held.len(), 2);
     for (limit, held) in [(3, 3), (5, 5), (2, 5)] {
-        world.window.set_limit(limit, std::iter::empty(), std::iter::empty());
+        world.prefetch.set_limit(limit, std::iter::empty(), std::iter::empty());
         world.balance();
-        assert_eq!(world.window.is_lowering(), limit == 2);
+        assert_eq!(world.prefetch.is_lowering(), limit == 2);
         world.run_until_idle();
-        assert_eq!((world.held.len(), world.window.is_lowering()), (held, false), "{limit}");
+        assert_eq!((world.held.len(), world.prefetch.is_lowering()), (held, false), "{limit}");
     }
     for held in [4, 3, 2, 2, 2] {
         world.settle(0);
@@ -188,7 +197,7 @@ fn unsettled_messages_of_ended_consumers_count() {
     let mut world = World::new(3, 2);
     world.publish(0, 2);
     world.run_until_idle();
-    world.window.remove(1);
+    world.prefetch.remove(1);
     world.publish(1, 9);
     world.run_until_idle();
     assert_eq!(world.held, [0, 0, 1]);
@@ -199,22 +208,22 @@ fn unsettled_messages_of_ended_consumers_count() {
 
 #[test]
 fn a_new_limit_applies_to_existing_consumers() {
-    let mut window = ChannelPrefetch::default();
+    let mut prefetch = SharedPrefetch::default();
     let existing = || [(7, 1), (8, 2)].into_iter();
-    assert!(window.set_limit(4, existing(), [7, 7, 7, 9].into_iter()).is_empty());
-    let allowances = window.rebalance(|_| false);
+    assert!(prefetch.set_limit(4, existing(), [7, 7, 7, 9].into_iter()).is_empty());
+    let allowances = prefetch.rebalance(|_| false);
     assert_eq!(
         allowances.iter().map(|(_, allowance)| allowance).sum::<u32>(),
         3,
         "one message of an ended consumer is unsettled"
     );
-    assert!(window.is_lowering());
-    window.on_applied(7);
-    assert!(window.is_lowering());
-    window.on_applied(8);
-    assert!(!window.is_lowering());
-    assert_eq!(window.set_limit(0, existing(), std::iter::empty()), [7, 8]);
-    assert!(!window.is_on() && !window.may_rebalance());
+    assert!(prefetch.is_lowering());
+    prefetch.on_applied(7);
+    assert!(prefetch.is_lowering());
+    prefetch.on_applied(8);
+    assert!(!prefetch.is_lowering());
+    assert_eq!(prefetch.set_limit(0, existing(), std::iter::empty()), [7, 8]);
+    assert!(prefetch.limit() == 0 && !prefetch.may_rebalance());
 }
 
 proptest! {
@@ -238,7 +247,7 @@ proptest! {
         }
         world.run_until_idle();
         let ready: u32 = world.queues.iter().map(|queue| queue.ready).sum();
-        prop_assert!(ready == 0 || world.held.len() == usize::from(limit), "{ready} wait: {:?}", world.window);
+        prop_assert!(ready == 0 || world.held.len() == usize::from(limit), "{ready} wait: {:?}", world.prefetch);
         while !world.held.is_empty() {
             world.settle(0);
             world.run_until_idle();

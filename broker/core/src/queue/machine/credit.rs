@@ -1,6 +1,8 @@
-//! What the queue tells consumers with link credit (AMQP 1.0): the answer to a grant, and whether they are active.
+//! What the queue tells consumers about their credit: the answer to a grant, and whether they are active.
 //!
-//! Link credit is the number of the last delivery that a consumer may get. Settlements do not change it.
+//! A grant bounds the number of the last delivery that a consumer may get, in two ways. Link credit names that number. An
+//! allowance, like a prefetch limit, names its distance from the settled deliveries, so that a worker's acknowledgement
+//! needs no further command.
 //!
 //! An answer can be due long after its grant was applied: a drain waits while ready messages are held up, by a handover
 //! or by the bound on unwritten deliveries. So it is not the reply to a command. Like a delivery, it is sent when it is
@@ -12,7 +14,7 @@ use super::{Effect, QueueMachine};
 
 impl QueueMachine {
     /// Reports changes of the single active consumer, and sends the answers that are due.
-    pub(super) fn report_to_links(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn report_credits(&mut self, out: &mut Vec<Effect>) {
         for slot in self.consumers.take_active_changes() {
             self.report_active(slot, out);
         }

@@ -76,5 +76,5 @@ fn a_new_cluster_has_the_users_of_its_definitions() {
         "permissions": [{"user": "guest", "vhost": "/", "configure": "", "write": "", "read": ".*"}],
     });
     let plan = World::new_with(None).whole_plan(&file, None, Some(&first));
-    assert!(plan.expect("the file is valid").phases[&Phase::First].is_empty());
+    assert!(plan.expect("the file is valid").phases.get(&Phase::First).is_none_or(Vec::is_empty));
 }

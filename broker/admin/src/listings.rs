@@ -38,7 +38,10 @@ impl Inner {
         let mut found: BTreeMap<u64, Vec<Replica>> = BTreeMap::new();
         for row in self.rows_of_all(question).await {
             if let Ok(replica) = warren_admin_api::json::read::<Replica>(&row) {
-                found.entry(replica.group).or_default().push(replica);
+                // A vector would reserve room for four replicas, which adds up over thousands of queues.
+                let replicas = found.entry(replica.group).or_default();
+                replicas.reserve_exact(1);
+                replicas.push(replica);
             }
         }
         found

@@ -109,8 +109,8 @@ impl<'a> QueueRow<'a> {
         }
     }
 
-    /// The fields that are wanted, as a JSON object. With `has_nulls`, absent names and tags are written as null instead
-    /// of omitted. RabbitMQ omits them in lists, and rabbitmqadmin 1 relies on that.
+    /// The fields that are wanted, as a JSON object. With `has_nulls`, absent names and tags are written as null
+    /// instead of omitted. RabbitMQ omits them in lists, and rabbitmqadmin 1 relies on that.
     pub fn to_json(&self, nodes: &Nodes, extent: Extent, has_nulls: bool, is_wanted: &dyn Fn(&str) -> bool) -> String {
         let (queue, mut row) = (self.queue, Object { text: Vec::with_capacity(1_024), has_nulls, is_wanted });
         row.put("name", queue.name.as_str());
@@ -119,15 +119,15 @@ impl<'a> QueueRow<'a> {
         row.put("durable", queue.durable);
         row.put("auto_delete", queue.auto_delete);
         row.put("exclusive", queue.exclusive_owner.is_some());
-        row.put("arguments", to_json(&queue.arguments.unpack()));
+        row.put_with("arguments", || to_json(&queue.arguments.unpack()));
         row.put_name("policy", queue.policies.user.as_ref().map(|policy| &policy.set.name));
         row.put_name("operator_policy", queue.policies.operator.as_ref().map(|policy| &policy.set.name));
-        row.put("effective_policy_definition", queue.policies.definition());
-        let (leader, members) = (self.leader.map(|node| nodes.name(node)), nodes.sorted_names(queue.nodes()));
-        row.put("node", leader.iter().chain(&members).next().map_or("", |name| name));
-        row.put("state", self.state(nodes));
-        row.put("members", members);
-        row.put("online", nodes.sorted_names(queue.nodes().iter().filter(|node| nodes.running.contains(node))));
+        row.put_with("effective_policy_definition", || queue.policies.definition());
+        let (leader, members) = (self.leader.map(|node| nodes.name(node)), || nodes.sorted_names(queue.nodes()));
+        row.put_with("node", || leader.clone().or_else(|| members().into_iter().next()).unwrap_or_default());
+        row.put_with("state", || self.state(nodes));
+        row.put_with("members", members);
+        row.put_with("online", || nodes.sorted_names(queue.nodes().iter().filter(|node| nodes.running.contains(node))));
         row.put_some("leader", leader.as_deref());
         let Some(figures) = self.figures.as_ref().filter(|_| extent != Extent::Identity) else { return row.end() };
         figures.lengths.fields().for_each(|(name, field)| row.put(name, field));
@@ -202,8 +202,13 @@ impl Object<'_> {
     }
 
     fn put(&mut self, name: &str, value: impl Serialize) {
+        self.put_with(name, || value);
+    }
+
+    /// For a value that takes work to compute.
+    fn put_with<T: Serialize>(&mut self, name: &str, value: impl FnOnce() -> T) {
         if self.begin(name) {
-            serde_json::to_writer(&mut self.text, &value).expect("a row is written to memory");
+            serde_json::to_writer(&mut self.text, &value()).expect("a row is written to memory");
         }
     }
 

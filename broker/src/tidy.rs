@@ -68,7 +68,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("recovery", "cluster_port metadata name replicas"),
     ("replicas", "clock contain directory exchange fatal mailbox metadata queue"),
     ("reset", "stage"),
-    ("statistics", "alarms clock metadata name"),
+    ("statistics", "alarms clock metadata name queue/client"),
     ("stopped", "joining metadata process recovery reset stage"),
 ];
 

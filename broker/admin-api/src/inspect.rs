@@ -19,13 +19,13 @@ pub struct Scan {
     /// Case-insensitive search terms. Each must occur in the exchange, routing key, properties, headers or body.
     pub search: String,
     /// Matches only dead letters with this origin.
-    pub origin: Option<Origin>,
+    pub origin: Option<FirstDeath>,
 }
 
 /// The origin of dead letters: the queue that first dead-lettered them, and why.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Origin {
+pub struct FirstDeath {
     /// `rejected`, `expired`, `maxlen` or `delivery_limit`; empty for messages that were never dead-lettered.
     pub reason: String,
     pub queue: String,
@@ -127,7 +127,7 @@ pub struct ReplayRow {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeadLetterGroup {
-    pub origin: Origin,
+    pub origin: FirstDeath,
     pub count: u64,
     /// The earliest and the latest time of first dead-lettering, in seconds since 1970.
     pub oldest: u64,

@@ -11,7 +11,7 @@
 //! added: a reader ignores unknown ones and uses defaults for missing ones, so the tool and the node may have different
 //! versions.
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use serde_json::Value;
 
 pub mod arguments;
@@ -37,7 +37,7 @@ pub use self::columns::Front;
 pub use self::deprecated::{deprecated, is_permitted};
 pub use self::failure::{Cause, Failure};
 pub use self::inspect::{
-    BrowsedRow, DeadLetterGroup, DeadLettersRow, EventRow, FindingRow, MessageRow, Origin, OverruledRow, ReplayRow,
+    BrowsedRow, DeadLetterGroup, DeadLettersRow, EventRow, FindingRow, FirstDeath, MessageRow, OverruledRow, ReplayRow,
     ReplayState, Scan, SettingRow, Severity,
 };
 pub use self::join::{JoinedRow, MemberRow, NoAddress};
@@ -49,7 +49,7 @@ pub use self::request::{Fields, Request};
 pub type Rows = Result<Vec<String>, Failure>;
 
 /// A row type of a listing. Its field names, in declaration order, are the columns that an operator can ask for.
-pub trait Row: Default + Serialize + DeserializeOwned {
+pub trait Row: Default + Serialize {
     fn columns() -> Vec<String> {
         match serde_json::to_value(Self::default()) {
             Ok(Value::Object(fields)) => fields.into_iter().map(|(name, _)| name).collect(),

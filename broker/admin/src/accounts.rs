@@ -15,7 +15,7 @@ use warren_core::metadata::{
 use warren_runtime::passwords::Passwords;
 
 use super::settings::{limits_of, limits_row};
-use super::{Failure, Inner, Rows, json};
+use super::{Admin, Failure, Rows, json};
 
 pub(super) const USERS: &[Column<User>] = &[
     tool("user", |user| user.name.as_str().into()),
@@ -28,7 +28,7 @@ pub(super) const USERS: &[Column<User>] = &[
     http("limits", |user| json!(user.limits.0)),
 ];
 
-impl Inner {
+impl Admin {
     /// Fails as rabbitmqctl does for listings of a missing user.
     fn known_user(&self, user: &str) -> Result<Arc<User>, Failure> {
         self.view.user(user).ok_or_else(|| Failure::refused(format!("User \"{user}\" does not exist (no_such_user)")))
@@ -75,7 +75,7 @@ impl Inner {
     }
 
     /// The hash of a new password, unless it breaks the rules for passwords.
-    pub(super) async fn hash_password(&self, password: &str) -> Result<PasswordHash, Failure> {
+    pub async fn hash_password(&self, password: &str) -> Result<PasswordHash, Failure> {
         self.info.rules.passwords.check(password).map_err(Failure::invalid)?;
         Ok(Passwords::hash(self.info.password_hashing, password.as_bytes().to_vec()).await)
     }

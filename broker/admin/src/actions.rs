@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use tokio::sync::{mpsc, oneshot};
 use warren_admin_api::{Cause, Request};
 
-use super::{Failure, Inner, Rows};
+use super::{Admin, Failure, Rows};
 
 const WAITING_MAX: usize = 64;
 
@@ -21,7 +21,7 @@ pub fn channel() -> (Sender, Receiver) {
     mpsc::channel(WAITING_MAX)
 }
 
-impl Inner {
+impl Admin {
     pub(super) async fn act(&self, request: &Request) -> Rows {
         let not_serving = || Failure::new(Cause::Temporary, "the node does not serve clients");
         // Refuse calls while the node starts: a queued call could run long after the operator has given up.

@@ -1,7 +1,6 @@
 //! Queries for the HTTP API beyond the requests of [`protocol`](warren_admin_api). They return the same data as structs
 //! instead of text.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -9,13 +8,13 @@ use serde::{Deserialize, Serialize};
 use warren_admin_api::{Listener, MemoryPart};
 use warren_cluster::NodeId;
 use warren_cluster::metrics::METRICS;
-use warren_core::metadata::{Catalog, Change, GROUP, Queue, View};
+use warren_core::metadata::{Catalog, GROUP, Queue, View};
 use warren_host::resources;
 use warren_runtime::budget::Budget;
 use warren_runtime::statistics::Statistics;
 
 use super::local::{Question, Replica};
-use super::{Admin, Failure, Inner, shrink};
+use super::{Admin, shrink};
 
 /// A node's status and resource usage. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -51,8 +50,9 @@ pub struct NodeFacts {
     pub listeners: Vec<Listener>,
 }
 
-impl Inner {
-    pub(super) fn node_facts(&self) -> NodeFacts {
+impl Admin {
+    /// This node's status.
+    pub fn own_facts(&self) -> NodeFacts {
         let own = self.directory.node();
         let (usage, disk_free_min) = self.alarms.usage();
         let nodes = self.alarms.nodes();
@@ -96,6 +96,100 @@ impl Inner {
         let rows = self.rows_of_all(question).await;
         rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok()).collect()
     }
+
+    /// Whether every replica of the metadata and of the queues answers, and has its vote.
+    pub async fn can_all_replicas_vote(&self) -> bool {
+        let mut found = self.replicas_of(Vec::new()).await;
+        found.extend(self.replicas_of(vec![GROUP]).await);
+        let catalog = self.catalog();
+        let queues = catalog.all_queues().map(|queue| (queue.group, queue.replicas().len()));
+        queues.chain([(GROUP, catalog.nodes().count())]).all(|(group, count)| {
+            let replicas = found.get(&group).into_iter().flatten();
+            replicas.filter(|replica| !replica.may_have_lost_log).count() >= count
+        })
+    }
+
+    /// Whether the metadata have stopped advancing on this node.
+    pub fn is_metadata_stalled(&self) -> bool {
+        self.metadata.is_stalled(warren_runtime::clock::now_ms())
+    }
+
+    /// Waits until this node shows the changes that other nodes have answered so far.
+    pub async fn catch_up(&self) {
+        self.metadata.catch_up().await;
+    }
+
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    pub fn catalog(&self) -> Arc<Catalog> {
+        self.view.catalog()
+    }
+
+    /// This node's name.
+    pub fn own_name(&self) -> &str {
+        &self.info.name
+    }
+
+    /// How many nodes the cluster has, or is meant to have if that is more.
+    pub fn target_size(&self) -> usize {
+        self.nodes().len().max(self.info.target_size)
+    }
+
+    /// The names of the reachable nodes, including this one.
+    pub fn running(&self) -> Vec<String> {
+        let running = self.running_ids();
+        running.into_iter().map(|node| self.name_of(node)).collect()
+    }
+
+    /// How many replicated queues have no majority among the nodes that this one reaches.
+    pub fn queues_without_majority(&self) -> usize {
+        let running = self.running_ids();
+        if running.len() == self.nodes().len() {
+            return 0;
+        }
+        let lacks_majority =
+            |queue: &&Arc<Queue>| !queue.is_transient() && !shrink::reaches_majority(queue.replicas(), &running);
+        self.catalog().all_queues().filter(lacks_majority).count()
+    }
+
+    /// Whether this node's clock is far from those of most others.
+    pub fn is_clock_skewed(&self) -> bool {
+        self.directory.is_skewed(self.directory.node())
+    }
+
+    /// Whether this node reaches more than half of the cluster, itself included.
+    pub fn has_majority(&self) -> bool {
+        let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
+        shrink::reaches_majority(&nodes, &self.running_ids())
+    }
+
+    /// The queue type to use if neither the declaration nor the virtual host specifies one.
+    pub fn default_queue_type(&self) -> &'static str {
+        self.info.default_queue_type.name()
+    }
+
+    /// This node's statistics.
+    pub fn own_statistics(&self) -> &Arc<Statistics> {
+        self.directory.statistics()
+    }
+
+    /// This node's replica of the metadata.
+    pub async fn own_metadata_replica(&self) -> Option<Replica> {
+        self.own_replicas(&[GROUP], false).await.pop()
+    }
+
+    /// The status of each node that answers in time.
+    pub async fn node_facts(&self) -> Vec<NodeFacts> {
+        self.read_all(Question::Node).await
+    }
+
+    /// Starts or stops tracing of a virtual host on every running node.
+    pub async fn trace(&self, vhost: &str, on: bool) {
+        let vhost = vhost.to_owned();
+        self.rows_of_all(Question::Trace { vhost, on }).await;
+    }
 }
 
 /// Divides the resident memory into what is used of the node's budgets, and the rest.
@@ -111,133 +205,4 @@ pub(super) fn memory_parts(resident: u64) -> Vec<MemoryPart> {
     let rest = resident.saturating_sub(parts.iter().map(|part| part.bytes).sum());
     parts.push(part("other_system", rest, None));
     parts
-}
-
-impl Admin {
-    /// Whether every replica of the metadata and of the queues answers, and has its vote.
-    pub async fn can_all_replicas_vote(&self) -> bool {
-        let mut found = self.inner.replicas_of(Vec::new()).await;
-        found.extend(self.inner.replicas_of(vec![GROUP]).await);
-        let catalog = self.catalog();
-        let queues = catalog.all_queues().map(|queue| (queue.group, queue.replicas().len()));
-        queues.chain([(GROUP, catalog.nodes().count())]).all(|(group, count)| {
-            let replicas = found.get(&group).into_iter().flatten();
-            replicas.filter(|replica| !replica.may_have_lost_log).count() >= count
-        })
-    }
-
-    /// Whether the metadata have stopped advancing on this node.
-    pub fn is_metadata_stalled(&self) -> bool {
-        self.inner.metadata.is_stalled(warren_runtime::clock::now_ms())
-    }
-
-    /// Waits until this node shows the changes that other nodes have answered so far.
-    pub async fn catch_up(&self) {
-        self.inner.metadata.catch_up().await;
-    }
-
-    pub fn view(&self) -> &View {
-        &self.inner.view
-    }
-
-    pub fn catalog(&self) -> Arc<Catalog> {
-        self.inner.view.catalog()
-    }
-
-    /// This node's name.
-    pub fn own_name(&self) -> &str {
-        &self.inner.info.name
-    }
-
-    pub fn name_of(&self, node: NodeId) -> String {
-        self.inner.name_of(node)
-    }
-
-    /// The cluster's nodes.
-    pub fn nodes(&self) -> BTreeMap<NodeId, String> {
-        self.inner.names()
-    }
-
-    /// How many nodes the cluster has, or is meant to have if that is more.
-    pub fn target_size(&self) -> usize {
-        self.nodes().len().max(self.inner.info.target_size)
-    }
-
-    /// The names of the reachable nodes, including this one.
-    pub fn running(&self) -> Vec<String> {
-        let running = self.inner.running();
-        running.into_iter().map(|node| self.inner.name_of(node)).collect()
-    }
-
-    /// How many replicated queues have no majority among the nodes that this one reaches.
-    pub fn queues_without_majority(&self) -> usize {
-        let running = self.inner.running();
-        if running.len() == self.nodes().len() {
-            return 0;
-        }
-        let lacks_majority =
-            |queue: &&Arc<Queue>| !queue.is_transient() && !shrink::reaches_majority(queue.replicas(), &running);
-        self.catalog().all_queues().filter(lacks_majority).count()
-    }
-
-    /// Whether this node's clock is far from those of most others.
-    pub fn is_clock_skewed(&self) -> bool {
-        self.inner.directory.is_skewed(self.inner.directory.node())
-    }
-
-    /// Whether this node reaches more than half of the cluster, itself included.
-    pub fn has_majority(&self) -> bool {
-        let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
-        shrink::reaches_majority(&nodes, &self.inner.running())
-    }
-
-    pub fn cluster_name(&self) -> String {
-        self.inner.cluster_name()
-    }
-
-    /// The queue type to use if neither the declaration nor the virtual host specifies one.
-    pub fn default_queue_type(&self) -> &'static str {
-        self.inner.info.default_queue_type.name()
-    }
-
-    /// This node's status.
-    pub fn own_facts(&self) -> NodeFacts {
-        self.inner.node_facts()
-    }
-
-    /// This node's statistics.
-    pub fn own_statistics(&self) -> &Arc<Statistics> {
-        self.inner.directory.statistics()
-    }
-
-    /// This node's replica of the metadata.
-    pub async fn own_metadata_replica(&self) -> Option<Replica> {
-        self.inner.replicas(&[GROUP], false).await.pop()
-    }
-
-    /// The status of each node that answers in time.
-    pub async fn node_facts(&self) -> Vec<NodeFacts> {
-        self.inner.read_all(Question::Node).await
-    }
-
-    /// The replicas that the nodes report for these groups, by group. An empty list means all queues.
-    pub async fn replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
-        self.inner.ask_replicas(groups, in_detail).await
-    }
-
-    /// The queues that would lose their quorum without this node.
-    pub async fn critical_queues(&self) -> Vec<Arc<Queue>> {
-        self.inner.critical_queues().await
-    }
-
-    /// Submits a change to the metadata.
-    pub async fn submit(&self, change: Change) -> Result<(), Failure> {
-        self.inner.submit(change).await.map(drop)
-    }
-
-    /// Starts or stops tracing of a virtual host on every running node.
-    pub async fn trace(&self, vhost: &str, on: bool) {
-        let vhost = vhost.to_owned();
-        self.inner.rows_of_all(Question::Trace { vhost, on }).await;
-    }
 }

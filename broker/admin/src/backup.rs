@@ -21,7 +21,7 @@ use warren_runtime::directory::Inbound;
 
 use super::definitions::export;
 use super::local::Question;
-use super::{Failure, Inner, NODES_TIMEOUT, Rows, json};
+use super::{Admin, Failure, NODES_TIMEOUT, Rows, json};
 
 mod restore;
 
@@ -30,7 +30,7 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(PATIENCE_MS / 2);
 /// The pause before a question is repeated that a full link has refused.
 const PAUSE: Duration = Duration::from_millis(50);
 
-impl Inner {
+impl Admin {
     /// Answers the tool's calls until it disconnects.
     pub(super) async fn backup(&self, vhost: Option<String>, tool: &mut AdminAnswer) -> Rows {
         self.greet(tool).await?;
@@ -124,7 +124,7 @@ impl Inner {
         }
         let (request, mut answers) = self.begin_round();
         let deadline = Instant::now() + STEP_TIMEOUT;
-        while Instant::now() < deadline && self.running().contains(&node) {
+        while Instant::now() < deadline && self.running_ids().contains(&node) {
             let call = json(question);
             let forward = node_message::Kind::AdminForward(AdminForward { request, call });
             let is_sent = self.directory.tell(node, forward);

@@ -13,7 +13,7 @@ use warren_core::metadata::{Change, Parameter};
 use warren_runtime::clock;
 
 use super::local::Question;
-use super::{Admin, Failure, Inner, Rows, utc};
+use super::{Admin, Failure, Rows, utc};
 
 const NO_SHOVEL: &str = "Shovel with the given name was not found on the target node and/or virtual host";
 const NO_LINK: &str = "Link with the given ID was not found";
@@ -184,7 +184,7 @@ fn join(bridges: Vec<Bridge>, mut reports: Vec<(String, Status)>) -> Vec<Listed>
     bridges.into_iter().map(listed).collect()
 }
 
-impl Inner {
+impl Admin {
     /// Lists the shovels, or else the federation links.
     pub(super) async fn bridge_status(&self, request: &Request, of_shovels: bool) -> Rows {
         let mut listed = self.list_bridges().await;
@@ -229,7 +229,8 @@ impl Inner {
         Ok(())
     }
 
-    pub(super) async fn list_bridges(&self) -> Vec<Listed> {
+    /// All bridges of the cluster.
+    pub async fn list_bridges(&self) -> Vec<Listed> {
         let bridges = bridges(&self.view.catalog());
         let mut reports = Vec::new();
         if !bridges.is_empty() {
@@ -257,17 +258,10 @@ impl Inner {
             }
         }
     }
-}
 
-impl Admin {
     /// The bridges that this node runs.
     pub fn bridges(&self) -> &Bridges {
-        &self.inner.bridges
-    }
-
-    /// All bridges of the cluster.
-    pub async fn list_bridges(&self) -> Vec<Listed> {
-        self.inner.list_bridges().await
+        &self.bridges
     }
 
     /// The bridges that this node runs, without asking other nodes.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, oneshot};
-use warren_admin_api::{BrowsedRow, Cause, DeadLetterGroup, DeadLettersRow, MessageRow, Origin, Scan};
+use warren_admin_api::{BrowsedRow, Cause, DeadLetterGroup, DeadLettersRow, FirstDeath, MessageRow, Scan};
 use warren_core::message::Message;
 use warren_core::message::format::own_sections;
 use warren_core::model::{Properties, Table, Value};
@@ -26,7 +26,7 @@ use warren_runtime::session::{Reason, Refusal};
 
 use super::definitions::arguments::properties_to_json;
 use super::local::Question;
-use super::{Failure, Inner, Rows, json};
+use super::{Admin, Failure, Rows, json};
 
 /// After this time a scan returns its results so far. The requesting node does not wait much longer.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -94,8 +94,8 @@ impl Contents {
     }
 
     /// Where the message was first dead-lettered; empty if it never was.
-    pub fn origin(&self) -> Origin {
-        Origin {
+    pub fn origin(&self) -> FirstDeath {
+        FirstDeath {
             reason: self.header("x-first-death-reason"),
             queue: self.header("x-first-death-queue"),
             exchange: self.header("x-first-death-exchange"),
@@ -103,7 +103,7 @@ impl Contents {
     }
 
     /// When the message was first dead-lettered, in seconds since 1970; 0 if it never was.
-    fn died_at(&self, origin: &Origin) -> u64 {
+    fn died_at(&self, origin: &FirstDeath) -> u64 {
         let headers = self.properties.headers.as_ref();
         let deaths = headers.and_then(|headers| headers.get("x-death")?.as_array());
         let mut deaths = deaths.unwrap_or_default().iter().rev().filter_map(Value::as_table);
@@ -317,7 +317,7 @@ impl Worker {
     }
 }
 
-impl Inner {
+impl Admin {
     /// Scans a queue's messages. Queries all nodes; only the node of the queue's leader returns a row.
     pub(super) async fn browse(&self, vhost: &str, queue: &str, scan: Scan, projection: Projection) -> Rows {
         let group = self.queue(vhost, queue, Cause::Invalid)?.group;
@@ -402,7 +402,7 @@ mod tests {
             assert_eq!(contents.is_meant(&scan, &words(&scan)), is_found, "{search}");
         }
         for (queue, is_found) in [("orders", true), ("others", false)] {
-            let origin = Origin { queue: queue.to_owned(), ..Origin::default() };
+            let origin = FirstDeath { queue: queue.to_owned(), ..FirstDeath::default() };
             let scan = Scan { origin: Some(origin), ..Scan::default() };
             assert_eq!(contents.is_meant(&scan, &[]), is_found, "{queue}");
         }

@@ -9,10 +9,11 @@ use warren_proto::record::Command;
 
 use super::local::Replica;
 use super::one_shot::ask_queue;
-use super::{Failure, Inner, Rows};
+use super::{Admin, Failure, Rows};
 
-impl Inner {
-    pub(super) fn submit(&self, change: Change) -> BoxFuture<'_, Rows> {
+impl Admin {
+    /// Submits a change to the metadata.
+    pub fn submit(&self, change: Change) -> BoxFuture<'_, Rows> {
         Box::pin(self.metadata.submit(change).map(|outcome| match outcome {
             Ok(Outcome::Done | Outcome::Queue(_)) => Ok(Vec::new()),
             Ok(Outcome::Refused(refusal)) => Err(match refusal {

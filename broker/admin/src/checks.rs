@@ -7,20 +7,20 @@ use warren_admin_api::{Cause, MemberRow, Request, naming};
 use warren_core::metadata::{Kind, Queue};
 
 use super::members::{leader_of, pattern};
-use super::{Failure, Inner, Rows, json};
+use super::{Admin, Failure, Rows, json};
 
 /// Maximum number of queues that a failed check lists by name.
 const NAMED_MAX: usize = 20;
 /// Unit of CPU times in `/proc` (`USER_HZ`).
 const TICKS_PER_S: u64 = 100;
 
-impl Inner {
+impl Admin {
     /// Finds a cluster member by name; [`naming`] has the matching rules. The address is empty for this node.
     pub(super) fn find_node(&self, wanted: &str) -> Result<MemberRow, Failure> {
         let mut others = MemberRow::all(&self.view.catalog());
         others.retain(|member| member.name != self.info.name);
         naming::find_member(wanted, &self.info.name, &others).ok_or_else(|| {
-            let all: Vec<String> = self.names().into_values().collect();
+            let all: Vec<String> = self.nodes().into_values().collect();
             Failure::new(Cause::Unavailable, format!("{wanted} is not a node of the cluster of {}", all.join(", ")))
         })
     }

@@ -15,7 +15,7 @@ use warren_runtime::statistics::{Reading, Spans};
 
 use super::local::Question;
 use super::members::leader_of;
-use super::{Admin, Inner, Rows, json};
+use super::{Admin, Rows, json};
 
 /// A connection's `state` in the HTTP API while its node does not answer.
 pub const DOWN: &str = "down";
@@ -110,7 +110,7 @@ pub fn consumer_fields(consumer: &Consumer) -> (Value, Table) {
     (fields, Table::decode(&Bytes::from(consumer.arguments.clone())).unwrap_or_default())
 }
 
-impl Inner {
+impl Admin {
     pub(super) fn pid(&self, session: SessionId) -> String {
         pid(&self.name_of(session.node), session.id)
     }
@@ -137,7 +137,7 @@ impl Inner {
     }
 
     /// The connections of the nodes that answer.
-    pub(super) async fn connections(&self, with_channels: bool) -> Vec<ConnectionInfo> {
+    pub(super) async fn reachable_connections(&self, with_channels: bool) -> Vec<ConnectionInfo> {
         self.read_all(Question::Connections { with_channels, spans: Spans::default() }).await
     }
 
@@ -153,12 +153,12 @@ impl Inner {
             row["memory"] = connection.memory.into();
             row.to_string()
         };
-        Ok(self.connections(false).await.into_iter().map(row).collect())
+        Ok(self.reachable_connections(false).await.into_iter().map(row).collect())
     }
 
     pub(super) async fn list_channels(&self) -> Rows {
         let mut rows = Vec::new();
-        for connection in self.connections(true).await {
+        for connection in self.reachable_connections(true).await {
             for channel in &connection.channels {
                 let mut row = channel_fields(&connection, channel);
                 row["pid"] = channel_pid(&connection.node, connection.session.id, channel.number.into()).into();
@@ -184,21 +184,19 @@ impl Inner {
         }
         Ok(rows)
     }
-}
 
-impl Admin {
     /// The cluster's connections. Includes the last known connections of nodes that do not answer, in the state
     /// [`DOWN`] and without statistics.
     pub fn connections(&self, with_channels: bool, spans: Spans) -> BoxFuture<'_, Vec<ConnectionInfo>> {
         Box::pin(async move {
-            let mut answers = self.inner.ask_all(Question::Connections { with_channels, spans }).await;
+            let mut answers = self.ask_all(Question::Connections { with_channels, spans }).await;
             let read = |row: &String| warren_admin_api::json::read::<ConnectionInfo>(row).ok();
             let mut all: Vec<_> = answers.iter().flat_map(|(_, rows)| rows).filter_map(read).collect();
-            answers.retain(|(node, _)| *node != self.inner.directory.node());
-            let (catalog, now) = (self.inner.view.catalog(), Instant::now());
+            answers.retain(|(node, _)| *node != self.directory.node());
+            let (catalog, now) = (self.view.catalog(), Instant::now());
             let is_live = |node| catalog.node(node).is_some_and(|known| known.live);
-            let stale_channels = with_channels.then(|| self.inner.last_channels.update(answers.clone(), is_live, now));
-            let stale = self.inner.last_connections.update(answers, is_live, now);
+            let stale_channels = with_channels.then(|| self.last_channels.update(answers.clone(), is_live, now));
+            let stale = self.last_connections.update(answers, is_live, now);
             for mut connection in stale_channels.unwrap_or(stale).iter().filter_map(read) {
                 for channel in &mut connection.channels {
                     (channel.messages, channel.idle_since_ms) = Default::default();
@@ -212,6 +210,6 @@ impl Admin {
 
     /// The AMQP 1.0 sessions of a connection.
     pub fn sessions(&self, connection: SessionId) -> BoxFuture<'_, Vec<Value>> {
-        Box::pin(self.inner.read_all(Question::Sessions { connection: Some(connection) }))
+        Box::pin(self.read_all(Question::Sessions { connection: Some(connection) }))
     }
 }

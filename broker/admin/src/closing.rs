@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use warren_admin_api::Request;
 
 use super::local::Question;
-use super::{Failure, Inner, Rows};
+use super::{Admin, Failure, Rows};
 
 /// Selects the connections to close. A field that is `None` matches all.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ pub(super) struct ConnectionFilter {
     pub(super) limit: Option<u64>,
 }
 
-impl Inner {
+impl Admin {
     /// Closes the matching connections: with a limit only on this node, as rabbitmqctl does; otherwise on all nodes.
     pub(super) async fn close_connections(&self, request: &Request) -> Rows {
         let [pid, vhost, user] = ["pid", "vhost", "user"].map(|key| request.optional(key).map(str::to_owned));

@@ -7,12 +7,12 @@ use warren_core::metadata::{Change, Queue};
 
 use super::local::Question;
 use super::members::{Polling, leader_of};
-use super::{Failure, Inner, Rows};
+use super::{Admin, Failure, Rows};
 
 /// How long to wait for the leader of a resumed queue.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Inner {
+impl Admin {
     /// Starts the crashed replicas again, and waits until the queue has a leader.
     pub(super) async fn resume_queue(&self, vhost: &str, name: &str, skipped_entry: Option<u64>) -> Rows {
         let queue = self.replicated(vhost, name)?;

@@ -21,7 +21,7 @@ use warren_core::metadata::{Catalog, Change, NodeIncarnation, Outcome, Parameter
 use warren_runtime::contain::contain;
 
 use super::settings::no_vhost;
-use super::{Admin, Failure, Inner, Rows, Rules, json};
+use super::{Admin, Failure, Rows, Rules, json};
 
 pub use warren_admin_api::arguments;
 
@@ -80,7 +80,7 @@ pub(super) struct PlannedChange {
     may_exist: bool,
 }
 
-impl Inner {
+impl Admin {
     pub(super) fn export_definitions(&self, vhost: Option<&str>) -> Rows {
         let catalog = self.view.catalog();
         let document = match vhost {
@@ -136,7 +136,7 @@ impl Inner {
         let refused = |text: String| Failure::new(Cause::Invalid, text);
         let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
         let home = NodeIncarnation { node: self.directory.node(), incarnation: self.directory.incarnation() };
-        let members: Vec<_> = self.names().into_keys().collect();
+        let members: Vec<_> = self.nodes().into_keys().collect();
         let (group_size, default_queue_type) = (self.info.group_size, self.info.default_queue_type);
         let password_hashing = self.info.password_hashing;
         // A backup is restored as it was: a default length limit, for example, would drop its messages.
@@ -180,6 +180,53 @@ impl Inner {
         }
         Ok(())
     }
+
+    /// Imports a file, or a directory's JSON files in name order, at boot before clients are accepted. Retries while
+    /// there is no majority. `first` holds a new cluster's default user and vhost.
+    pub async fn import_file(
+        &self,
+        path: &Path,
+        first: &DefaultAccount,
+        skip_if_unchanged: bool,
+    ) -> anyhow::Result<()> {
+        let (mut documents, mut hash) = (Vec::new(), Sha256::new());
+        for path in files(path).map_err(|error| failed(path, &error))? {
+            let text = std::fs::read_to_string(&path).map_err(|error| failed(&path, &error))?;
+            hash.update(&text);
+            documents.push((path, text));
+        }
+        let value = format!("\"{}\"", BASE64_STANDARD.encode(hash.finalize()));
+        let is_unchanged = || self.view.catalog().parameter("", "", HASH).is_some_and(|known| known.value == value);
+        for (path, text) in &documents {
+            // Each attempt compares anew, because another node may have finished the import and serve operators by now.
+            let attempt = || async {
+                match skip_if_unchanged && is_unchanged() {
+                    true => Ok(None),
+                    false => self.import(None, text, Some(first), false).await.map(Some),
+                }
+            };
+            let Some(row) = retry(path, attempt).await? else {
+                tracing::info!("the definitions are unchanged, and are not imported again");
+                return Ok(());
+            };
+            for note in row.notes {
+                tracing::warn!(path = %path.display(), "{note}");
+            }
+            tracing::info!(path = %path.display(), changed = row.changed, "definitions imported");
+        }
+        if skip_if_unchanged {
+            let parameter = Parameter { name: HASH.to_owned(), value, ..Parameter::default() };
+            retry(path, || self.submit(Change::SetParameter(parameter.clone()))).await?;
+        }
+        let catalog = self.view.catalog();
+        if catalog.users().all(|user| user.password.is_none()) {
+            tracing::warn!(
+                "no user can log in with a password: with definitions.path there is no default user, so add one to \
+                 the definitions or with `warrenctl add_user`"
+            );
+        }
+        Ok(())
+    }
 }
 
 /// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial import.
@@ -209,56 +256,6 @@ impl PlannedChange {
             _ => Cause::Invalid,
         };
         Err(Failure::new(cause, format!("{}: {refusal}", self.entry)))
-    }
-}
-
-impl Admin {
-    /// Imports a file, or a directory's JSON files in name order, at boot before clients are accepted. Retries while
-    /// there is no majority. `first` holds a new cluster's default user and vhost.
-    pub async fn import_file(
-        &self,
-        path: &Path,
-        first: &DefaultAccount,
-        skip_if_unchanged: bool,
-    ) -> anyhow::Result<()> {
-        let (mut documents, mut hash) = (Vec::new(), Sha256::new());
-        for path in files(path).map_err(|error| failed(path, &error))? {
-            let text = std::fs::read_to_string(&path).map_err(|error| failed(&path, &error))?;
-            hash.update(&text);
-            documents.push((path, text));
-        }
-        let value = format!("\"{}\"", BASE64_STANDARD.encode(hash.finalize()));
-        let is_unchanged =
-            || self.inner.view.catalog().parameter("", "", HASH).is_some_and(|known| known.value == value);
-        for (path, text) in &documents {
-            // Each attempt compares anew, because another node may have finished the import and serve operators by now.
-            let attempt = || async {
-                match skip_if_unchanged && is_unchanged() {
-                    true => Ok(None),
-                    false => self.inner.import(None, text, Some(first), false).await.map(Some),
-                }
-            };
-            let Some(row) = retry(path, attempt).await? else {
-                tracing::info!("the definitions are unchanged, and are not imported again");
-                return Ok(());
-            };
-            for note in row.notes {
-                tracing::warn!(path = %path.display(), "{note}");
-            }
-            tracing::info!(path = %path.display(), changed = row.changed, "definitions imported");
-        }
-        if skip_if_unchanged {
-            let parameter = Parameter { name: HASH.to_owned(), value, ..Parameter::default() };
-            retry(path, || self.inner.submit(Change::SetParameter(parameter.clone()))).await?;
-        }
-        let catalog = self.inner.view.catalog();
-        if catalog.users().all(|user| user.password.is_none()) {
-            tracing::warn!(
-                "no user can log in with a password: with definitions.path there is no default user, so add one to \
-                 the definitions or with `warrenctl add_user`"
-            );
-        }
-        Ok(())
     }
 }
 

@@ -6,7 +6,7 @@ use serde_json::json;
 use warren_admin_api::{Request, Rows};
 use warren_runtime::statistics::{Figures as _, LoginSource, Logins, RowKind, SIZES, Spans};
 
-use super::{Inner, login_row};
+use super::{Admin, login_row};
 
 /// A variable whose name contains one of these may hold a credential.
 const SECRET_WORDS: [&str; 8] = ["ARGS", "COOKIE", "KEY", "PASS", "SECRET", "TOKEN", "URI", "URL"];
@@ -29,7 +29,7 @@ pub async fn resolve(request: &Request) -> Rows {
     Ok(found.collect::<BTreeSet<_>>().iter().map(super::json).collect())
 }
 
-impl Inner {
+impl Admin {
     pub(super) fn login_attempts(&self, by_source: bool) -> Vec<String> {
         let mut sums = BTreeMap::<_, Logins>::new();
         for (source, logins) in self.directory.statistics().logins() {

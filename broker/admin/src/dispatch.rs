@@ -13,7 +13,7 @@ use warren_runtime::contain::contain_future;
 
 use super::browse::Projection;
 use super::local::Question;
-use super::{Admin, Failure, Inner, Rows, checks, diagnostics, json, log_line, node};
+use super::{Admin, Failure, Rows, checks, diagnostics, json, log_line, node};
 
 /// A handler at work. It is boxed, because every caller of an `async fn` compiles that function again.
 type Handling<'a> = BoxFuture<'a, Rows>;
@@ -26,7 +26,7 @@ fn row<'a>(row: &impl serde::Serialize) -> Handling<'a> {
     rows(vec![json(row)])
 }
 
-impl Inner {
+impl Admin {
     /// The verbs that must not wait for a node whose metadata lag.
     fn probe<'a>(&'a self, request: &'a Request) -> Result<Option<Handling<'a>>, Failure> {
         Ok(Some(match request.verb.as_str() {
@@ -37,7 +37,7 @@ impl Inner {
             "await_startup" => rows(self.check_started()?),
             "check_leaders" => self.check_leaders(request).boxed(),
             "check_synced" => self.check_synced().boxed(),
-            "metadata_store_status" => self.replica_rows(GROUP, self.names().into_keys().collect(), request).boxed(),
+            "metadata_store_status" => self.replica_rows(GROUP, self.nodes().into_keys().collect(), request).boxed(),
             "stream_status" => self.stream_status(request.name("vhost"), request.name("queue")).boxed(),
             "log_tail" => rows(log_line::recent(request.parse("number")?).iter().map(json).collect()),
             // The row is a pair: the position for the next request, and the lines that the node still has in memory.
@@ -170,13 +170,13 @@ impl Inner {
             "set_disk_free_limit" => rows(self.set_disk_free_limit(request)?),
             "set_consumer_timeout" => rows(self.set_consumer_timeout(request.parse("timeout_ms")?)?),
             "force_alarm" => rows(self.force_alarm(request.is_set("is_disk"), request.is_set("on"))?),
-            "trace_on" => rows(self.trace(vhost, true)?),
-            "trace_off" => rows(self.trace(vhost, false)?),
+            "trace_on" => rows(self.trace_here(vhost, true)?),
+            "trace_off" => rows(self.trace_here(vhost, false)?),
             verb => return Err(Failure::new(Cause::Usage, format!("the node does not understand the call: {verb}"))),
         })
     }
 
-    pub(super) fn perform<'a>(&'a self, request: &'a Request) -> Handling<'a> {
+    pub(super) fn dispatch<'a>(&'a self, request: &'a Request) -> Handling<'a> {
         Box::pin(async move {
             if let Some(probe) = self.probe(request)? {
                 return probe.await;
@@ -194,16 +194,14 @@ impl Inner {
             // These two exchange data with the tool while they run.
             "backup" => self.backup(request.parse("vhost")?, tool).boxed().await,
             "restore" => self.restore(request.parse("what")?, tool).boxed().await,
-            _ => self.perform(&request).await,
+            _ => self.dispatch(&request).await,
         }
     }
-}
 
-impl Admin {
     /// Performs a request of the HTTP API, and parses its rows.
     pub fn perform(&self, request: Request) -> BoxFuture<'_, Result<Vec<Value>, Failure>> {
         Box::pin(async move {
-            let rows = self.inner.perform(&request).await?;
+            let rows = self.dispatch(&request).await?;
             Ok(rows.into_iter().filter_map(|row| warren_admin_api::json::read(&row).ok()).collect())
         })
     }
@@ -211,11 +209,11 @@ impl Admin {
 
 impl AdminHandler for Admin {
     fn call(&self, call: String, mut tool: AdminAnswer) {
-        let inner = self.inner.clone();
+        let admin = self.clone();
         // A call can be large, so it is decoded before it reaches the metadata's thread.
         let request = Request::decode(&call);
-        self.inner.arbiter.spawn(async move {
-            let performed = contain_future(async { inner.answer_tool(request?, &mut tool).await }).await;
+        self.arbiter.spawn(async move {
+            let performed = contain_future(async { admin.answer_tool(request?, &mut tool).await }).await;
             let rows = performed.unwrap_or_else(|panic| {
                 tracing::error!(%panic, "an operator's request has crashed");
                 Err(Failure::new(Cause::Failed, format!("the request has crashed: {panic}")))

@@ -16,7 +16,7 @@ use warren_runtime::clock;
 use warren_runtime::statistics::Spans;
 
 use super::local::Question;
-use super::{Admin, Inner, Rows, json};
+use super::{Admin, Rows, json};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events that a node keeps.
@@ -170,7 +170,7 @@ fn merge(histories: Vec<(NodeId, Vec<EventRow>)>) -> Vec<EventRow> {
     merged.into_iter().map(|(_, event)| event).collect()
 }
 
-impl Inner {
+impl Admin {
     fn observe(&self, declared: Arc<Declared>) -> Observation {
         let mut alarms = BTreeSet::new();
         for (node, active) in self.alarms.nodes() {
@@ -181,10 +181,11 @@ impl Inner {
                 }
             }
         }
-        Observation { running: self.running().into_iter().map(|node| self.name_of(node)).collect(), alarms, declared }
+        Observation { running: self.running().into_iter().collect(), alarms, declared }
     }
 
-    async fn watch_events(&self) {
+    /// Records events for as long as the node runs.
+    pub async fn watch_events(self) {
         let led = || -> FxHashSet<GroupId> { self.directory.statistics().led().into_iter().collect() };
         let mut catalog = self.view.catalog();
         let mut seen = self.observe(Arc::new(declared(&catalog)));
@@ -244,13 +245,6 @@ impl Inner {
         let histories = self.ask_all(Question::Events).await;
         let histories = histories.into_iter().map(|(node, rows)| (node, read(rows))).collect();
         Ok(merge(histories).iter().map(json).collect())
-    }
-}
-
-impl Admin {
-    /// Records events for as long as the node runs.
-    pub async fn watch_events(self) {
-        self.inner.watch_events().await;
     }
 }
 

@@ -11,7 +11,7 @@ use super::definitions::arguments::to_json;
 use super::local::Replica;
 use super::members::leader_of;
 use super::votes::QuorumLoss;
-use super::{Inner, Rows, json};
+use super::{Admin, Rows, json};
 
 /// The state of a consumer that may explain a backlog.
 #[derive(Clone, Debug, Default)]
@@ -331,7 +331,7 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
     queue.settings.effective(queue.kind).into_iter().map(row).collect()
 }
 
-impl Inner {
+impl Admin {
     pub(super) async fn explain_queue(&self, vhost: &str, name: &str) -> Rows {
         let queue = self.queue(vhost, name, Cause::Invalid)?;
         Ok(findings(&self.diagnostics_of(&queue).await).iter().map(json).collect())
@@ -400,7 +400,7 @@ impl Inner {
         if leader.consumers.is_empty() {
             return Vec::new();
         }
-        let connections = self.connections(false).await;
+        let connections = self.reachable_connections(false).await;
         let facts = leader.consumers.iter().map(|consumer| {
             let connection = connections.iter().find(|connection| connection.session == consumer.session);
             let place = connection.map_or("an ended connection", |connection| connection.name.as_str());

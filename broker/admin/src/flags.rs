@@ -3,7 +3,7 @@
 use warren_admin_api::{Cause, FeatureFlag};
 use warren_cluster::version;
 
-use super::{Failure, Inner, Rows};
+use super::{Admin, Failure, Rows};
 
 /// RabbitMQ's flags, with their meaning here. Tools and playbooks check them before they use a feature.
 const RABBITMQ: [(&str, &str); 33] = [
@@ -51,7 +51,7 @@ const STABLE: [&str; 5] = [
     "track_qq_members_uids",
 ];
 
-impl Inner {
+impl Admin {
     /// RabbitMQ's flags, plus one for each entry version after the first, enabled once the cluster uses that version.
     pub(super) fn feature_flags(&self) -> Vec<FeatureFlag> {
         let flag = |name: String, is_enabled: bool, by: &str, desc: &str| FeatureFlag {

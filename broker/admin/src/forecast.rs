@@ -10,7 +10,7 @@ use warren_core::model::Properties;
 
 use super::definitions::arguments::from_json;
 use super::members::{has_quorum_without, leader_of};
-use super::{Failure, Inner, Rows, json};
+use super::{Admin, Failure, Rows, json};
 
 /// Maximum number of queue names in a list.
 const NAMED_MAX: usize = 100;
@@ -40,11 +40,11 @@ fn name(queue: &Queue, names: &mut Vec<Value>) {
     }
 }
 
-impl Inner {
+impl Admin {
     pub(super) async fn node_loss(&self, node: &str) -> Rows {
         let node = self.node_named(node)?;
         let (replicas, connections) =
-            futures_util::future::join(self.replicas_of(Vec::new()), self.connections(false)).await;
+            futures_util::future::join(self.replicas_of(Vec::new()), self.reachable_connections(false)).await;
         let catalog = self.view.catalog();
         let mut row = NodeLossRow::default();
         let mut successors: BTreeMap<u64, u64> = BTreeMap::new();

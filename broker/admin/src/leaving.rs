@@ -10,13 +10,13 @@ use warren_runtime::directory::Inbound;
 
 use super::local::Question;
 use super::members::{MOVE_TIMEOUT, POLL_INTERVAL};
-use super::{Failure, Inner, Rows};
+use super::{Admin, Failure, Rows};
 
 /// How often the metadata's leader is told that the node leaves. Without these reminders, the leader would add the node
 /// to the Raft group again.
 const REMINDER_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Inner {
+impl Admin {
     /// Moves the node's replicas to other nodes, removes it from the metadata's Raft group, then from the cluster.
     pub(super) async fn remove_running_node(&self, node: NodeId, name: &str) -> Rows {
         tracing::warn!(node = name, "a node leaves the cluster");

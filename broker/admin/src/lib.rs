@@ -18,7 +18,7 @@ use warren_cluster::NodeId;
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::Transport;
 use warren_config::Config;
-use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::auth::Algorithm;
 use warren_core::metadata::View;
 use warren_core::name::{UserName, VhostName};
 use warren_proto::node::{AdminForward, AdminRows, node_message::Kind};
@@ -151,7 +151,15 @@ struct NodeInfo {
 /// Handles admin requests. Clones share their state.
 #[derive(Clone)]
 pub struct Admin {
-    inner: Arc<Inner>,
+    state: Arc<State>,
+}
+
+impl std::ops::Deref for Admin {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
 }
 
 /// An operator's order to this process.
@@ -163,7 +171,8 @@ pub enum Order {
     Stop,
 }
 
-struct Inner {
+/// What the clones of an [`Admin`] share.
+pub struct State {
     directory: Arc<Directory>,
     metadata: MetadataClient,
     transport: Arc<dyn Transport>,
@@ -226,7 +235,7 @@ impl Admin {
             started: Instant::now(),
         };
         Self {
-            inner: Arc::new(Inner {
+            state: Arc::new(State {
                 directory,
                 view: metadata.view().clone(),
                 migrations: migration::Migrations::new(metadata.view().clone(), config.bridge.tls.clone()),
@@ -258,32 +267,27 @@ impl Admin {
 
     /// The virtual hosts that this node traces.
     pub fn traces(&self) -> Traces {
-        self.inner.info.traces.clone()
+        self.info.traces.clone()
     }
 
     /// The password checker for all logins on this node.
     pub fn passwords(&self) -> Arc<Passwords> {
-        self.inner.passwords.clone()
+        self.passwords.clone()
     }
 
     /// This node's client connections.
     pub fn registry(&self) -> Registry {
-        self.inner.registry.clone()
-    }
-
-    /// The hash of a new password, unless it breaks the rules for passwords.
-    pub async fn hash_password(&self, password: &str) -> Result<PasswordHash, Failure> {
-        self.inner.hash_password(password).await
+        self.registry.clone()
     }
 
     /// This node's current consumer timeout. It applies unless the queue or the consumer sets its own.
     pub fn consumer_timeout_ms(&self) -> Arc<AtomicU64> {
-        self.inner.info.consumer_timeout_ms.clone()
+        self.info.consumer_timeout_ms.clone()
     }
 
     /// Waits for an operator's order to this process.
     pub async fn order(&self) -> Order {
-        let mut orders = self.inner.orders.subscribe();
+        let mut orders = self.orders.subscribe();
         match orders.wait_for(Option::is_some).await.map(|order| *order) {
             Ok(Some(order)) => order,
             // Unreachable: the watch cannot close while `self` owns its sender.
@@ -293,21 +297,19 @@ impl Admin {
 
     /// This node's open listeners.
     pub fn listeners(&self) -> &listeners::Listeners {
-        &self.inner.listeners
+        &self.listeners
     }
 
     /// Records that the node has begun to accept clients.
     pub fn mark_started(&self) {
-        self.inner.started.store(true, Ordering::Release);
+        self.started.store(true, Ordering::Release);
     }
-}
 
-impl Inner {
     fn rounds(&self) -> MutexGuard<'_, Rounds> {
         self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn name_of(&self, node: NodeId) -> String {
+    pub fn name_of(&self, node: NodeId) -> String {
         let catalog = self.view.catalog();
         let known = catalog.node(node).map(|known| known.name.clone());
         known
@@ -317,7 +319,7 @@ impl Inner {
     }
 
     /// The cluster's members, plus the configured seeds that have not been removed from it.
-    fn names(&self) -> BTreeMap<NodeId, String> {
+    pub fn nodes(&self) -> BTreeMap<NodeId, String> {
         let catalog = self.view.catalog();
         let mut names = self.info.names.clone();
         names.retain(|node, _| !catalog.is_gone(*node));
@@ -326,7 +328,7 @@ impl Inner {
     }
 
     /// The reachable nodes, including this one.
-    fn running(&self) -> Vec<NodeId> {
+    fn running_ids(&self) -> Vec<NodeId> {
         let mut running = vec![self.directory.node()];
         let peers = self.transport.peers().into_iter();
         running.extend(peers.filter(|(_, state)| state.is_up()).map(|(node, _)| node));
@@ -352,7 +354,7 @@ impl Inner {
 
     async fn gather(&self, question: local::Question) -> Vec<(NodeId, Vec<String>)> {
         let own = self.directory.node();
-        let others: Vec<NodeId> = self.running().into_iter().filter(|node| *node != own).collect();
+        let others: Vec<NodeId> = self.running_ids().into_iter().filter(|node| *node != own).collect();
         let (request, mut answers) = self.begin_round();
         let call = json(&question);
         for node in &others {
@@ -378,18 +380,19 @@ impl Inner {
         gathered
     }
 
-    async fn rows_of_all(&self, question: local::Question) -> Vec<String> {
-        self.ask_all(question).await.into_iter().flat_map(|(_, rows)| rows).collect()
+    /// The future is boxed, so that the many callers do not each hold and compile the answers to all questions.
+    fn rows_of_all(&self, question: local::Question) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async { self.ask_all(question).await.into_iter().flat_map(|(_, rows)| rows).collect() })
     }
 }
 
 impl OtherNodes for Admin {
     fn count(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage> {
-        let inner = self.inner.clone();
+        let admin = self.clone();
         let question = local::Question::Count { vhost: (&vhost).into(), user: (&user).into() };
         Box::pin(async move {
-            let own = inner.directory.node();
-            let answers = inner.ask_all(question).await;
+            let own = admin.directory.node();
+            let answers = admin.ask_all(question).await;
             let others = answers.into_iter().filter(|(node, _)| *node != own);
             let counts = others.flat_map(|(_, rows)| rows);
             let read = |row: String| serde_json::from_str::<LimitUsage>(&row).unwrap_or_default();
@@ -404,20 +407,20 @@ impl Forwarded for Admin {
             tracing::warn!(from, "another node sent an unknown request");
             return;
         };
-        let inner = self.inner.clone();
-        self.inner.arbiter.spawn(async move {
-            let answer = contain_future(inner.answer_with_data(&question)).await;
+        let admin = self.clone();
+        self.arbiter.spawn(async move {
+            let answer = contain_future(admin.answer_with_data(&question)).await;
             let (rows, data) = answer.unwrap_or_else(|panic| {
                 tracing::error!(%panic, from, "a request from another node has crashed");
                 Default::default()
             });
             let request = forward.request;
-            inner.directory.tell(from, Kind::AdminRows(AdminRows { request, rows, data }));
+            admin.directory.tell(from, Kind::AdminRows(AdminRows { request, rows, data }));
         });
     }
 
     fn answered(&self, from: NodeId, rows: AdminRows) {
-        if let Some(round) = self.inner.rounds().get(&rows.request) {
+        if let Some(round) = self.rounds().get(&rows.request) {
             // A send error is ignored: the caller may have stopped waiting.
             let _ = round.send((from, rows));
         }

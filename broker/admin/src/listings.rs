@@ -16,12 +16,12 @@ use warren_runtime::session::Certificate;
 
 use super::local::{Question, Replica};
 use super::members::leader_of;
-use super::{Admin, Failure, Inner, Rows, json};
+use super::{Admin, Failure, Rows, json};
 
 /// The product name in status rows.
 const PRODUCT: &str = "Warren";
 
-impl Inner {
+impl Admin {
     pub(super) fn queue(&self, vhost: &str, name: &str, cause: Cause) -> Result<Arc<Queue>, Failure> {
         let missing = || Failure::new(cause, format!("queue '{name}' in vhost '{vhost}' does not exist"));
         self.view.queue(vhost, name).ok_or_else(missing)
@@ -29,11 +29,11 @@ impl Inner {
 
     /// The replicas that the nodes report for these groups, by group. An empty list means all queues.
     pub(super) async fn replicas_of(&self, groups: Vec<u64>) -> BTreeMap<u64, Vec<Replica>> {
-        self.ask_replicas(groups, false).await
+        self.replicas(groups, false).await
     }
 
     /// Like `replicas_of`. With `in_detail`, includes the statistics that require a scan of the queue's messages.
-    pub(super) async fn ask_replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
+    pub async fn replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
         let question = Question::Replicas { groups, in_detail };
         let mut found: BTreeMap<u64, Vec<Replica>> = BTreeMap::new();
         for row in self.rows_of_all(question).await {
@@ -149,14 +149,14 @@ impl Inner {
         self.view.catalog().vhosts().map(|vhost| json(&Front::Tool.row(VHOSTS, &self.listed_vhost(vhost)))).collect()
     }
 
-    fn listed_vhost(&self, vhost: &Arc<Vhost>) -> ListedVhost {
+    pub fn listed_vhost(&self, vhost: &Arc<Vhost>) -> ListedVhost {
         let own_type = Some(vhost.default_queue_type.as_str()).filter(|name| !name.is_empty());
         ListedVhost {
             vhost: vhost.clone(),
             default_queue_type: own_type.unwrap_or_else(|| self.info.default_queue_type.name()).to_owned(),
             is_traced: self.info.traces.contains(&vhost.name),
-            nodes: self.names().into_values().collect(),
-            running: self.running().into_iter().map(|node| self.name_of(node)).collect(),
+            nodes: self.nodes().into_values().collect(),
+            running: self.running(),
         }
     }
 
@@ -195,8 +195,8 @@ impl Inner {
         let catalog = self.view.catalog();
         let (usage, disk_free_limit) = self.alarms.usage();
         let memory_used = usage.memory.or_else(resident_bytes).unwrap_or(0);
-        let running = self.running();
-        let away = self.names().into_iter().filter(|(node, _)| !running.contains(node));
+        let running = self.running_ids();
+        let away = self.nodes().into_iter().filter(|(node, _)| !running.contains(node));
         let own = catalog.node(self.directory.node());
         let load = resources::load();
         let is_running = self.started.load(Ordering::Acquire);
@@ -247,8 +247,8 @@ impl Inner {
 
     pub(super) async fn cluster_status(&self) -> Rows {
         let quorum_loss = self.metadata_quorum_loss().await;
-        let running: Vec<String> = self.running().into_iter().map(|node| self.name_of(node)).collect();
-        let mut members: Vec<String> = self.names().into_values().collect();
+        let running: Vec<String> = self.running();
+        let mut members: Vec<String> = self.nodes().into_values().collect();
         members.sort();
         let unheard: Vec<String> = members.iter().filter(|name| !running.contains(name)).cloned().collect();
         let (name, catalog) = (&self.info.name, self.view.catalog());
@@ -276,11 +276,5 @@ impl Inner {
             "cpu_cores": {name: std::thread::available_parallelism().map_or(1, usize::from)},
             "feature_flags": self.feature_flags(),
         }))])
-    }
-}
-
-impl Admin {
-    pub fn listed_vhost(&self, vhost: &Arc<Vhost>) -> ListedVhost {
-        self.inner.listed_vhost(vhost)
     }
 }

@@ -14,7 +14,7 @@ use warren_runtime::statistics::{RowKind, Spans};
 
 use super::browse::Projection;
 use super::closing::ConnectionFilter;
-use super::{Inner, NODES_TIMEOUT, json, sessions};
+use super::{Admin, NODES_TIMEOUT, json, sessions};
 
 /// A question from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ pub(super) enum Question {
     Count { vhost: String, user: String },
 }
 
-impl Inner {
+impl Admin {
     /// The rows that answer a question, and the record that a backup has asked for.
     pub(super) async fn answer_with_data(&self, question: &Question) -> (Vec<String>, Bytes) {
         match question {
@@ -84,7 +84,7 @@ impl Inner {
     pub(super) async fn answer_locally(&self, question: &Question) -> Vec<String> {
         match question {
             Question::Replicas { groups, in_detail } => {
-                self.replicas(groups, *in_detail).await.iter().map(json).collect()
+                self.own_replicas(groups, *in_detail).await.iter().map(json).collect()
             }
             Question::Leaves { node } => {
                 self.note_leaving(*node);
@@ -96,7 +96,7 @@ impl Inner {
                 Vec::new()
             }
             Question::Peers => vec![self.heard_peers()],
-            Question::Node => vec![json(&self.node_facts())],
+            Question::Node => vec![json(&self.own_facts())],
             Question::Connections { with_channels, spans } => self.own_connections(*with_channels, *spans).await,
             Question::Close { meant, reason } => self.close_here(meant, reason).await,
             Question::Trace { vhost, on } => {
@@ -140,7 +140,7 @@ impl Inner {
         }
     }
 
-    pub(super) async fn replicas(&self, groups: &[u64], in_detail: bool) -> Vec<Replica> {
+    pub(super) async fn own_replicas(&self, groups: &[u64], in_detail: bool) -> Vec<Replica> {
         let mailboxes: Vec<MailboxRef<Inbound>> = if groups.is_empty() {
             self.directory.mailboxes()
         } else {

@@ -14,7 +14,7 @@ use warren_core::metadata::{Change, Kind, Queue};
 use warren_core::pattern::Pattern;
 
 use super::local::Replica;
-use super::{Failure, Inner, Rows, json};
+use super::{Admin, Failure, Rows, json};
 
 /// How long a call waits for a queue to move. The move continues after the timeout.
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,10 +82,10 @@ pub(super) struct Move {
     pub(super) leader: NodeId,
 }
 
-impl Inner {
+impl Admin {
     /// Resolves a name to a cluster member. Also accepts `rabbit@HOST`.
     pub(super) fn node_named(&self, name: &str) -> Result<NodeId, Failure> {
-        let names = self.names();
+        let names = self.nodes();
         let named = |name: &str| names.iter().find(|(_, own)| *own == name).map(|(node, _)| *node);
         let found = named(name).or_else(|| named(&self.find_node(name).ok()?.name));
         found.ok_or_else(|| Failure::new(Cause::Usage, format!("node {name} is not a member of the cluster")))
@@ -93,7 +93,7 @@ impl Inner {
 
     fn running_node(&self, name: &str) -> Result<NodeId, Failure> {
         let node = self.node_named(name)?;
-        if self.running().contains(&node) {
+        if self.running_ids().contains(&node) {
             return Ok(node);
         }
         Err(Failure::refused(format!("node '{name}' is not running")))
@@ -200,7 +200,7 @@ impl Inner {
         let _guard = RebalanceGuard(&self.balancing);
         let (selection, kind) = (Selection::of(request)?, Kind::from_name(request.name("kind")));
         let catalog = self.view.catalog();
-        let running = self.running();
+        let running = self.running_ids();
         let nodes: Vec<NodeId> = running.into_iter().filter(|node| self.may_lead(*node)).collect();
         let replicas = self.replicas_of(Vec::new()).await;
         let chosen = |queue: &&Arc<Queue>| selection.holds(queue) && kind.is_none_or(|kind| kind == queue.kind);
@@ -266,7 +266,7 @@ impl Inner {
 
     /// The number of queues led by this node that another node could take over.
     async fn led_here(&self) -> usize {
-        let here = self.replicas(&[], false).await;
+        let here = self.own_replicas(&[], false).await;
         let own = self.directory.node();
         let may_lead = |node: &NodeId| *node != own && self.may_lead(*node);
         let goes = |replica: &&Replica| replica.role == "leader" && replica.caught_up_voters.iter().any(may_lead);
@@ -274,7 +274,7 @@ impl Inner {
     }
 
     /// The queues that would lose their quorum without this node.
-    pub(super) async fn critical_queues(&self) -> Vec<Arc<Queue>> {
+    pub async fn critical_queues(&self) -> Vec<Arc<Queue>> {
         let own = self.directory.node();
         let replicas = self.replicas_of(Vec::new()).await;
         let catalog = self.view.catalog();

@@ -31,7 +31,7 @@ use warren_runtime::session::describe::ConnectionInfo;
 use self::source::{Api, items, shown, text};
 use self::survey::{Listing, describe_own, setting};
 use super::local::Question;
-use super::{Admin, Failure, Inner, NodeFacts, Rows, json};
+use super::{Admin, Failure, NodeFacts, Rows, json};
 
 mod findings;
 mod shell;
@@ -51,7 +51,7 @@ pub(super) struct Migrations {
     relays: Relays,
     tls: Settings,
     /// Where they run, once the node has started.
-    thread: OnceLock<(ArbiterHandle, Weak<Inner>)>,
+    thread: OnceLock<(ArbiterHandle, Weak<super::State>)>,
     /// Those that this node drives, by vhost.
     progress: Mutex<BTreeMap<String, Progress>>,
 }
@@ -76,49 +76,20 @@ impl Migrations {
 
 impl Admin {
     pub fn relays(&self) -> Relays {
-        self.inner.migrations.relays.clone()
+        self.migrations.relays.clone()
     }
 
     /// Lets migrations go on, on this thread.
     pub fn start_migrations(&self, thread: &ArbiterHandle) {
-        let node = Arc::clone(&self.inner);
-        node.migrations.thread.get_or_init(|| (thread.clone(), Arc::downgrade(&node)));
+        let node = self.clone();
+        node.migrations.thread.get_or_init(|| (thread.clone(), Arc::downgrade(&self.state)));
         thread.spawn_fn(|| drop(actix_rt::spawn(shell::supervise(node))));
     }
-}
 
-pub(super) fn refused(text: impl Into<String>) -> Failure {
-    Failure::new(Cause::Invalid, text)
-}
-
-async fn open_probe(api: &Api, vhost: &str, record: &Migration) -> Result<Probe, Failure> {
-    Probe::open(record, vhost, &api.tls).await.map_err(|reason| Failure::new(Cause::Unavailable, reason))
-}
-
-/// Makes a listing's figures exact, as far as that changes nothing.
-async fn count(api: &Api, (vhost, record): (&str, &Migration), listing: &mut Listing) -> Result<(), Failure> {
-    let mut probe = open_probe(api, vhost, record).await?;
-    listing.count(&mut probe, |queue| setting(queue, "expires").is_none()).await?;
-    drop(timeout(source::TIMEOUT, probe.close()).await);
-    Ok(())
-}
-
-/// Refuses unless the migration's administrator may read all queues of the vhost.
-fn check_rights(export: &Value, vhost: &str, user: &str) -> Result<(), Failure> {
-    let own = |section: &str| items(&export[section]).iter().filter(move |entry| entry["vhost"] == vhost);
-    let read = own("permissions").find(|set| set["user"] == user).map(|set| Permission::new("", "", text(set, "read")));
-    if read.is_some_and(|read| own("queues").all(|queue| read.allows(Access::Read, text(queue, "name")))) {
-        return Ok(());
-    }
-    Err(refused(format!(
-        "user '{user}' lacks permissions in vhost '{vhost}' of the source: rabbitmqctl set_permissions -p '{vhost}' '{user}' '.*' '.*' '.*'"
-    )))
-}
-
-impl Inner {
     /// Without a `vhost`, the call is about all of them.
     pub(super) async fn migrate(&self, request: Request) -> Rows {
-        let started = self.migrations.thread.get().and_then(|(thread, node)| Some((thread, node.upgrade()?)));
+        let started =
+            self.migrations.thread.get().and_then(|(thread, node)| Some((thread, Self { state: node.upgrade()? })));
         let (thread, node) = started.ok_or_else(|| Failure::new(Cause::Temporary, "the node has not started yet"))?;
         let (rows_tx, rows_rx) = oneshot::channel();
         thread.spawn_fn(|| drop(actix_rt::spawn(async move { rows_tx.send(Box::pin(node.command(&request)).await) })));
@@ -351,7 +322,7 @@ impl Inner {
 
     /// Refuses unless each node has room for its share of a backlog of this size.
     async fn check_disks(&self, bytes: u64) -> Result<(), Failure> {
-        let nodes = self.names().len();
+        let nodes = self.nodes().len();
         // A message is in the write-ahead log and in a table for a while.
         let needed = 2 * bytes * self.info.group_size.min(nodes) as u64 / nodes as u64;
         for NodeFacts { name, disk_free, disk_free_min, disk_alarm, memory_alarm, .. } in
@@ -422,7 +393,7 @@ impl Inner {
     }
 
     async fn clients_of(&self, vhost: &str) -> Vec<ConnectionInfo> {
-        let mut rows = self.connections(false).await;
+        let mut rows = self.reachable_connections(false).await;
         rows.retain(|row| row.vhost == vhost && !["closing", "closed"].contains(&row.state.as_str()));
         rows
     }
@@ -464,6 +435,34 @@ impl Inner {
         }
         rows
     }
+}
+
+pub(super) fn refused(text: impl Into<String>) -> Failure {
+    Failure::new(Cause::Invalid, text)
+}
+
+async fn open_probe(api: &Api, vhost: &str, record: &Migration) -> Result<Probe, Failure> {
+    Probe::open(record, vhost, &api.tls).await.map_err(|reason| Failure::new(Cause::Unavailable, reason))
+}
+
+/// Makes a listing's figures exact, as far as that changes nothing.
+async fn count(api: &Api, (vhost, record): (&str, &Migration), listing: &mut Listing) -> Result<(), Failure> {
+    let mut probe = open_probe(api, vhost, record).await?;
+    listing.count(&mut probe, |queue| setting(queue, "expires").is_none()).await?;
+    drop(timeout(source::TIMEOUT, probe.close()).await);
+    Ok(())
+}
+
+/// Refuses unless the migration's administrator may read all queues of the vhost.
+fn check_rights(export: &Value, vhost: &str, user: &str) -> Result<(), Failure> {
+    let own = |section: &str| items(&export[section]).iter().filter(move |entry| entry["vhost"] == vhost);
+    let read = own("permissions").find(|set| set["user"] == user).map(|set| Permission::new("", "", text(set, "read")));
+    if read.is_some_and(|read| own("queues").all(|queue| read.allows(Access::Read, text(queue, "name")))) {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "user '{user}' lacks permissions in vhost '{vhost}' of the source: rabbitmqctl set_permissions -p '{vhost}' '{user}' '.*' '.*' '.*'"
+    )))
 }
 
 fn backlogs(listing: &Listing) -> Vec<MovedRow> {

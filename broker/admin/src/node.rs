@@ -9,10 +9,10 @@ use warren_host::resources::Watermark;
 use warren_host::resources::memory_bytes;
 use warren_runtime::stage::Stage;
 
-use super::{Failure, Inner, Order, Rows, json};
+use super::{Admin, Failure, Order, Rows, json};
 use crate::log_level;
 
-impl Inner {
+impl Admin {
     pub(super) fn check_started(&self) -> Rows {
         let waiting = || Failure::new(Cause::Temporary, "the node is waiting for its cluster");
         self.started.load(Ordering::Acquire).then(Vec::new).ok_or_else(waiting)
@@ -73,7 +73,7 @@ impl Inner {
     }
 
     /// Starts or stops the firehose for the node's clients in this virtual host.
-    pub(super) fn trace(&self, vhost: &str, on: bool) -> Rows {
+    pub(super) fn trace_here(&self, vhost: &str, on: bool) -> Rows {
         tracing::warn!(vhost, on, "an operator has set whether messages are traced");
         self.info.traces.set(vhost.into(), on);
         Ok(Vec::new())
@@ -104,7 +104,7 @@ impl Inner {
     }
 
     /// The name that was set with `set_cluster_name`, or else the configured one.
-    pub(super) fn cluster_name(&self) -> String {
+    pub fn cluster_name(&self) -> String {
         let catalog = self.view.catalog();
         catalog.cluster_name().unwrap_or_else(|| self.info.cluster.clone())
     }

@@ -13,12 +13,12 @@ use warren_core::name::node_id;
 use warren_runtime::directory::{Inbound, Replica};
 
 use super::members::{MOVE_TIMEOUT, Move, Polling, leader_of, move_rows};
-use super::{Failure, Inner, Rows, json, shrink};
+use super::{Admin, Failure, Rows, json, shrink};
 
 /// How long to wait for a node to be marked as down. A node that was just killed is still marked alive.
 const END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-impl Inner {
+impl Admin {
     /// Adds a new node to the cluster, or readmits a member that has lost its data.
     pub(super) async fn admit_node(&self, request: &Request) -> Rows {
         let (name, address): (String, String) = (request.parse("name")?, request.parse("address")?);
@@ -36,7 +36,7 @@ impl Inner {
         if address.parse::<Address>().map_or(true, |address| address.is_unspecified()) {
             return refused(format!("{address} is not an address that other nodes can reach"));
         }
-        let names = self.names();
+        let names = self.nodes();
         if let Some(known) = names.get(&node).filter(|known| **known != name) {
             return refused(format!("the name {name} has the id of node '{known}': choose another one"));
         }
@@ -58,7 +58,7 @@ impl Inner {
             let text = "a forced recovery is in progress, and the cluster's members are not known yet";
             return Err(Failure::new(Cause::Temporary, text));
         }
-        if self.running().contains(&node) {
+        if self.running_ids().contains(&node) {
             let text = format!("node '{name}' is part of the cluster already, and runs");
             return Err(Failure::new(Cause::Temporary, text));
         }
@@ -100,7 +100,7 @@ impl Inner {
         if leaves {
             return self.remove_running_node(node, name).await;
         }
-        if self.running().contains(&node) {
+        if self.running_ids().contains(&node) {
             return refused(format!("Warren on node {name} must be stopped before it can be removed"));
         }
         let group = self.describe_group().await;
@@ -182,7 +182,7 @@ impl Inner {
 
     /// The number of replicas on each node that is eligible for new ones: running and not draining.
     pub(super) fn replica_counts(&self, catalog: &Catalog) -> BTreeMap<NodeId, usize> {
-        self.running()
+        self.running_ids()
             .into_iter()
             .filter(|other| catalog.node(*other).is_some_and(|known| known.live && !known.draining))
             .map(|other| (other, catalog.load(other).replicas))
@@ -191,7 +191,7 @@ impl Inner {
 
     /// Whether this node can reach a majority of the queue's replicas.
     fn reaches_majority_of(&self, queue: &Queue) -> bool {
-        shrink::reaches_majority(queue.replicas(), &self.running())
+        shrink::reaches_majority(queue.replicas(), &self.running_ids())
     }
 
     /// Forces the recovery of a queue from the local replica alone, after a permanent quorum loss.
@@ -199,7 +199,7 @@ impl Inner {
         let queue = self.queue(vhost, name, Cause::Invalid)?;
         let own = self.directory.node();
         let text = |why: &str| format!("queue '{name}' in vhost '{vhost}': {why}");
-        let running = self.running();
+        let running = self.running_ids();
         let replicas = self.replicas_of(vec![queue.group]).await.remove(&queue.group);
         let replicas = replicas.unwrap_or_default();
         shrink::check(own, queue.replicas(), &running, &replicas).map_err(|refusal| {

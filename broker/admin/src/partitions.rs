@@ -6,7 +6,7 @@ use warren_cluster::NodeId;
 use warren_proto::record::SessionId;
 
 use super::local::Question;
-use super::{Inner, json};
+use super::{Admin, json};
 
 /// For each node that has answered: the peers that it hears, and whether its queues accept their new sessions.
 #[derive(Default)]
@@ -22,7 +22,7 @@ impl Partitions {
     }
 }
 
-impl Inner {
+impl Admin {
     /// Asks all nodes which peers they hear.
     pub(super) async fn partitions(&self) -> Partitions {
         let answers = self.ask_all(Question::Peers).await.into_iter();

@@ -9,12 +9,12 @@ use warren_proto::record::{Command, Delivery};
 
 use super::definitions::arguments::properties_to_json;
 use super::one_shot::ask_for_message;
-use super::{Failure, Inner, Rows, json};
+use super::{Admin, Failure, Rows, json};
 
 /// Bytes of the body that are shown.
 const SHOWN: usize = 64;
 
-impl Inner {
+impl Admin {
     pub(super) async fn peek(&self, vhost: &str, name: &str, position: u32) -> Rows {
         let refused = |text: &str| Failure::new(Cause::Refused, text);
         let queue = self.view.queue(vhost, name);

@@ -11,7 +11,7 @@ use warren_runtime::directory::{Consumer, Details, Replica};
 use warren_runtime::statistics::{QueueFigures, QueueGauges};
 
 use super::definitions::arguments::to_json;
-use super::{Admin, Inner, Partitions, Votes, leader_of, utc};
+use super::{Admin, Partitions, Votes, leader_of, utc};
 
 /// The status of each queue's replicas, by the queue's group id.
 pub type Replicas = BTreeMap<GroupId, Vec<Replica>>;
@@ -26,14 +26,14 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    pub(super) fn new(admin: &Inner, partitions: &Partitions) -> Self {
-        let names = admin.names();
+    pub(super) fn new(admin: &Admin, partitions: &Partitions) -> Self {
+        let names = admin.nodes();
         let partitioned = names.keys().copied().filter(|node| !partitions.cut_off_from(*node).is_empty()).collect();
-        Self { names, running: admin.running(), partitioned }
+        Self { names, running: admin.running_ids(), partitioned }
     }
 
     pub async fn query(admin: &Admin) -> Self {
-        Self::new(&admin.inner, &admin.inner.partitions().await)
+        Self::new(admin, &admin.partitions().await)
     }
 
     pub fn name(&self, node: NodeId) -> Cow<'_, str> {

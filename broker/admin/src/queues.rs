@@ -10,7 +10,7 @@ use warren_cluster::NodeId;
 use super::clients::pid;
 use super::local::Replica;
 use super::queue_row::{DETAIL_FIELDS, Extent, Nodes, QueueRow};
-use super::{Inner, NODES_TIMEOUT, Rows, leader_of};
+use super::{Admin, NODES_TIMEOUT, Rows, leader_of};
 
 /// Columns that come from the metadata. For the others the leaders must be asked.
 const METADATA_COLUMNS: &str = "name durable auto_delete exclusive arguments type policy operator_policy \
@@ -25,12 +25,12 @@ fn asks_in_detail(columns: &[String]) -> bool {
     columns.iter().any(|column| DETAIL_FIELDS.iter().any(|(name, _)| name == column))
 }
 
-impl Inner {
+impl Admin {
     pub(super) async fn list_queues(&self, request: &Request) -> Rows {
         let (catalog, vhost, columns) = (self.view.catalog(), request.name("vhost"), &request.names("columns"));
         let [local, online, offline] = ["local", "online", "offline"].map(|flag| request.is_set(flag));
         let (replicas, partitions) = match local || online != offline || asks_leaders(columns) {
-            true => join(self.ask_replicas(Vec::new(), asks_in_detail(columns)), self.partitions()).await,
+            true => join(self.replicas(Vec::new(), asks_in_detail(columns)), self.partitions()).await,
             false => Default::default(),
         };
         let mut nodes = Nodes::new(self, &partitions);

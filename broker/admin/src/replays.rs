@@ -10,7 +10,7 @@ use std::time::Duration;
 use warren_admin_api::{ReplayRow, ReplayState};
 
 use super::local::Question;
-use super::{Admin, Inner, Rows, json};
+use super::{Admin, Rows, json};
 
 /// How many replays a node remembers, besides those that it is running.
 const HISTORY_MAX: usize = 50;
@@ -74,7 +74,7 @@ fn merge(mut rows: Vec<ReplayRow>) -> Vec<ReplayRow> {
     rows
 }
 
-impl Inner {
+impl Admin {
     pub(super) async fn list_replays(&self) -> Rows {
         let rows = self.rows_of_all(Question::Replays).await;
         let rows = rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok());
@@ -85,17 +85,15 @@ impl Inner {
         self.rows_of_all(Question::StopReplay { id }).await;
         Ok(Vec::new())
     }
-}
 
-impl Admin {
     /// Registers a replay that starts on this node, and broadcasts its progress until it ends.
     pub fn add_replay(&self, row: ReplayRow) {
-        let (id, inner) = (row.id, self.inner.clone());
-        inner.replays.insert(row);
+        let (id, admin) = (row.id, self.clone());
+        admin.replays.insert(row);
         actix_rt::spawn(async move {
-            while let Some(row) = inner.replays.row(id) {
+            while let Some(row) = admin.replays.row(id) {
                 let has_ended = row.state != ReplayState::Running;
-                inner.rows_of_all(Question::ReplayProgress { row: Box::new(row) }).await;
+                admin.rows_of_all(Question::ReplayProgress { row: Box::new(row) }).await;
                 if has_ended {
                     break;
                 }
@@ -106,7 +104,7 @@ impl Admin {
 
     /// Records a replay's progress. Returns false if it has been asked to stop.
     pub fn note_replay(&self, row: &ReplayRow) -> bool {
-        let mut all = self.inner.replays.all();
+        let mut all = self.replays.all();
         let Some(replay) = all.get_mut(&row.id) else {
             return false;
         };

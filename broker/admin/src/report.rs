@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use warren_admin_api::{Request, listed};
 use warren_codec::uri::without_secrets;
 
-use super::{Inner, Rows};
+use super::{Admin, Rows};
 
 /// A listing's verb, its title, and its columns unless it has all.
 type Listing = (&'static str, &'static str, &'static str);
@@ -47,7 +47,7 @@ fn masked(value: Value) -> Value {
     }
 }
 
-impl Inner {
+impl Admin {
     pub(super) async fn report(&self) -> Rows {
         let mut parts = Vec::new();
         for verb in ["status", "cluster_status", "environment"] {
@@ -69,7 +69,7 @@ impl Inner {
 
     /// A part that fails is left out, because reports are needed when something does not work.
     async fn report_part(&self, field: &str, request: Request) -> Vec<String> {
-        let rows = self.perform(&request).await.unwrap_or_default();
+        let rows = self.dispatch(&request).await.unwrap_or_default();
         let rows = rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok());
         rows.map(|row| json!({field: masked(row)}).to_string()).collect()
     }

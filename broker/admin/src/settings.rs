@@ -8,12 +8,12 @@ use warren_core::metadata::{
 };
 use warren_core::name::VhostName;
 
-use super::{Failure, Inner, Rows, json};
+use super::{Admin, Failure, Rows, json};
 
 /// Component and name of the runtime parameter that holds a vhost's limits in RabbitMQ.
 const LIMITS_OF_VHOST: (&str, &str) = ("vhost-limits", "limits");
 
-impl Inner {
+impl Admin {
     /// Succeeds whether or not the vhost is new.
     pub(super) async fn add_vhost(&self, request: &Request) -> Rows {
         let vhost = request.name("vhost");

@@ -5,23 +5,17 @@ use serde_json::{Value, json};
 use warren_cluster::NodeId;
 use warren_runtime::statistics::{LoginSource, Logins, RowKind, Spans};
 
+use super::Admin;
 use super::local::Question;
-use super::{Admin, Inner};
 
 impl Admin {
-    /// The rows of all nodes that answer in time, each with its node. [`RowKind`] specifies their type.
-    pub async fn statistics<T: DeserializeOwned>(&self, kind: RowKind, spans: Spans) -> Vec<(NodeId, T)> {
-        self.inner.statistics(kind, spans).await
-    }
-
     /// Resets the counters of login attempts on `node`.
     pub async fn reset_login_counts(&self, node: NodeId) {
-        self.inner.rows_of_all(Question::ForgetLogins { node }).await;
+        self.rows_of_all(Question::ForgetLogins { node }).await;
     }
-}
 
-impl Inner {
-    pub(super) async fn statistics<T: DeserializeOwned>(&self, kind: RowKind, spans: Spans) -> Vec<(NodeId, T)> {
+    /// The rows of all nodes that answer in time, each with its node. [`RowKind`] specifies their type.
+    pub async fn statistics<T: DeserializeOwned>(&self, kind: RowKind, spans: Spans) -> Vec<(NodeId, T)> {
         let mut answers = self.ask_all(Question::Statistics(kind, spans)).await;
         answers.sort_by_key(|(node, _)| *node);
         let mut all = Vec::with_capacity(answers.iter().map(|(_, rows)| rows.len()).sum());

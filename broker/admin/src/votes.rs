@@ -5,8 +5,8 @@
 use warren_cluster::NodeId;
 use warren_core::metadata::GROUP;
 
+use super::Admin;
 use super::local::Replica;
-use super::{Admin, Inner};
 
 /// The voters of a group, by whether they can vote.
 pub(super) struct Votes {
@@ -43,7 +43,7 @@ impl Votes {
     }
 }
 
-impl Inner {
+impl Admin {
     /// `None` if the replicas that have answered have a majority of votes. `last_resort` gets the name of the node with
     /// the most recent intact replica, if there is one, and says how to go on without the others.
     pub(super) fn quorum_loss(
@@ -87,10 +87,10 @@ impl Inner {
         Some(QuorumLoss { finding, advice })
     }
 
-    /// See [`Admin::metadata_quorum_loss`].
-    pub(super) async fn metadata_quorum_loss(&self) -> Option<String> {
+    /// Says why the metadata have no majority of votes, and how to go on; `None` if they have one.
+    pub async fn metadata_quorum_loss(&self) -> Option<String> {
         let known = self.replicas_of(vec![GROUP]).await.remove(&GROUP)?;
-        let nodes: Vec<NodeId> = self.names().into_keys().collect();
+        let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
         let last_resort = |survivor| match survivor {
             Some(name) => format!(
                 "stop all nodes and run `warrenctl recover_lost_majority --survivors {name}` on {name}, which says what \
@@ -100,12 +100,5 @@ impl Inner {
         };
         let QuorumLoss { finding, advice } = self.quorum_loss(&nodes, &known, last_resort)?;
         Some(format!("The cluster's metadata have no majority: {finding}. {advice}"))
-    }
-}
-
-impl Admin {
-    /// Says why the metadata have no majority of votes, and how to go on; `None` if they have one.
-    pub async fn metadata_quorum_loss(&self) -> Option<String> {
-        self.inner.metadata_quorum_loss().await
     }
 }

@@ -16,12 +16,12 @@ use warren_proto::record::{BatchWriter, Command, SessionId};
 
 use super::{STEP_TIMEOUT, keep, keep_vhost, listed, role, send};
 use crate::members::leader_of;
-use crate::{Failure, Inner, Rows, one_shot};
+use crate::{Admin, Failure, Rows, one_shot};
 
 /// The global parameter that names a cluster.
 const CLUSTER_NAME: &str = "cluster_name";
 
-impl Inner {
+impl Admin {
     /// Restores what `call` selects from the records that the tool sends.
     pub(crate) async fn restore(&self, call: RestoreCall, tool: &mut AdminAnswer) -> Rows {
         self.greet(tool).await?;

@@ -13,12 +13,12 @@ use super::{HASH, PlannedChange, Purpose};
 use crate::migration::refused;
 use crate::migration::source::{items, text};
 use crate::migration::survey::{Listing, setting};
-use crate::{Failure, Inner};
+use crate::{Admin, Failure};
 
 /// The global parameters that describe the source itself.
 const OF_SOURCE: [&str; 4] = ["cluster_name", "cluster_tags", "internal_cluster_id", HASH];
 
-impl Inner {
+impl Admin {
     /// Copies the vhost's part of the source's `export`, as a step of the migration that has the record's revision. Notes
     /// the users in the record. Returns what is left out or replaced. With `is_trial`, changes nothing in the metadata.
     pub(crate) async fn copy_definitions(

@@ -1,7 +1,6 @@
 //! Runs a [`Driver`] for each migration that needs one, on the node that leads the metadata, and performs its steps.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix_rt::task::JoinHandle;
@@ -18,14 +17,14 @@ use warren_runtime::clock;
 use super::source::{Api, TIMEOUT, all, path};
 use super::survey::Listing;
 use super::{Progress, TICK, open_probe};
-use crate::{Failure, Inner};
+use crate::{Admin, Failure};
 
 /// The pause between surveys while no client waits, and after a failure.
 const SLOW_TICK: Duration = Duration::from_millis(500);
 /// How long a listing of the source is used once the vhost is open. The driver's quiet time spans several.
 const LISTING_AGE_MAX: Duration = Duration::from_secs(2);
 
-pub(super) async fn supervise(node: Arc<Inner>) {
+pub(super) async fn supervise(node: Admin) {
     let (mut tasks, mut known) = (BTreeMap::<VhostName, JoinHandle<()>>::new(), Vec::new());
     loop {
         let stages: Vec<_> =
@@ -37,7 +36,7 @@ pub(super) async fn supervise(node: Arc<Inner>) {
         for (vhost, _) in stages.iter().filter(|(_, stage)| Driver::is_needed(*stage) && node.metadata.leads()) {
             tasks.entry(vhost.clone()).or_insert_with(|| {
                 let api = Api::new(Default::default(), &node.migrations.tls);
-                let shell = Shell { node: Arc::clone(&node), vhost: vhost.clone(), api, probe: None, listing: None };
+                let shell = Shell { node: node.clone(), vhost: vhost.clone(), api, probe: None, listing: None };
                 actix_rt::spawn(Box::pin(shell.run()))
             });
         }
@@ -47,7 +46,7 @@ pub(super) async fn supervise(node: Arc<Inner>) {
 }
 
 struct Shell {
-    node: Arc<Inner>,
+    node: Admin,
     vhost: VhostName,
     api: Api,
     probe: Option<Probe>,
@@ -56,7 +55,7 @@ struct Shell {
 
 impl Shell {
     async fn run(mut self) {
-        let (mut driver, node) = (Driver::default(), Arc::clone(&self.node));
+        let (mut driver, node) = (Driver::default(), self.node.clone());
         while let Some(record) = node.migration(&self.vhost)
             && Driver::is_needed(record.stage)
             && node.metadata.leads()

@@ -16,7 +16,7 @@ use warren_core::metadata::migration::Migration;
 use warren_runtime::session::describe::ConnectionInfo;
 
 use super::source::{Api, TIMEOUT, all, items, path, text};
-use crate::{Failure, Inner};
+use crate::{Admin, Failure};
 
 /// A vhost as the source's HTTP API lists it.
 pub(crate) struct Listing {
@@ -138,7 +138,7 @@ impl Listing {
     }
 }
 
-impl Inner {
+impl Admin {
     /// `probe` was opened before the `listing` was made.
     pub(super) async fn survey(
         &self,

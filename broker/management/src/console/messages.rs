@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::json;
 use warren_admin::browse::check_search;
-use warren_admin_api::{Origin, Request, Scan};
+use warren_admin_api::{FirstDeath, Request, Scan};
 use warren_core::exchange::{RoutingInput, Work};
 use warren_core::metadata::{Access, Catalog, Destination, Queue};
 use warren_core::name::QueueName;
@@ -51,7 +51,7 @@ fn scan(call: &Call) -> Result<Scan, Answer> {
         since: number(call, "since")?.unwrap_or(0),
         tail: call.is_set("tail"),
         search: check_search(call.query("search").unwrap_or_default())?.to_owned(),
-        origin: origin.map(|reason| Origin {
+        origin: origin.map(|reason| FirstDeath {
             reason: reason.to_owned(),
             queue: text("died_in"),
             exchange: text("exchange"),

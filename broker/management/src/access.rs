@@ -13,8 +13,8 @@ use warren_runtime::clock::wall_ms;
 use warren_runtime::passwords::Passwords;
 use warren_runtime::statistics::Statistics;
 
-use super::answer::Answer;
 use super::request::{Call, Login};
+use super::response::Response;
 use super::sign_in;
 
 /// The access level that a route requires.
@@ -57,9 +57,9 @@ impl Access {
     }
 
     /// Whether the user's tags and permissions suffice for the call.
-    pub(super) fn check(self, user: &User, call: &Call, catalog: &Catalog) -> Result<(), Answer> {
+    pub(super) fn check(self, user: &User, call: &Call, catalog: &Catalog) -> Result<(), Response> {
         if self != Self::Authenticated && !is_manager(user) {
-            return Err(Answer::not_authorised("Not management user"));
+            return Err(Response::not_authorised("Not management user"));
         }
         let refused = match self {
             Self::Monitoring if !is_monitor(user) => Some("Not monitor user"),
@@ -69,7 +69,7 @@ impl Access {
             _ => None,
         };
         if let Some(reason) = refused {
-            return Err(Answer::not_authorised(reason));
+            return Err(Response::not_authorised(reason));
         }
         let needs_vhost = match self {
             Self::Vhost | Self::Policymaker | Self::PolicymakerOrMonitoring => true,
@@ -81,7 +81,7 @@ impl Access {
             let named = named.map(|(_, vhost)| vhost.as_str()).chain(call.header("x-vhost"));
             for vhost in named {
                 if !may_see(user, vhost, catalog) {
-                    return Err(Answer::missing("Not Found"));
+                    return Err(Response::missing("Not Found"));
                 }
             }
         }
@@ -136,8 +136,8 @@ impl Logins {
     }
 
     /// Authenticates a request by its `Authorization` header.
-    pub(super) async fn login(&self, peer: IpAddr, authorization: Option<&str>) -> Result<Login, Answer> {
-        let challenge = |answer: Answer| answer.with("www-authenticate", r#"Basic realm="RabbitMQ Management""#);
+    pub(super) async fn login(&self, peer: IpAddr, authorization: Option<&str>) -> Result<Login, Response> {
+        let challenge = |answer: Response| answer.with("www-authenticate", r#"Basic realm="RabbitMQ Management""#);
         let Some(authorization) = authorization else {
             return Err(challenge(refused()));
         };
@@ -164,16 +164,16 @@ impl Logins {
         Ok(Login { user })
     }
 
-    fn check_address(&self, user: &str, peer: IpAddr) -> Result<(), Answer> {
+    fn check_address(&self, user: &str, peer: IpAddr) -> Result<(), Response> {
         if !may_connect_from(user, peer, &self.loopback_users) {
-            return Err(Answer::not_authorised("User can only log in via localhost"));
+            return Err(Response::not_authorised("User can only log in via localhost"));
         }
         Ok(())
     }
 }
 
-fn refused() -> Answer {
-    Answer::error(401, "not_authorized", "Not_Authorized")
+fn refused() -> Response {
+    Response::error(401, "not_authorized", "Not_Authorized")
 }
 
 /// User and password of Basic authentication.
@@ -188,7 +188,7 @@ fn credentials(authorization: &str) -> Option<(String, String)> {
 }
 
 /// The authenticated user, or 401.
-pub(super) fn user_of(call: &Call) -> Result<&Arc<User>, Answer> {
+pub(super) fn user_of(call: &Call) -> Result<&Arc<User>, Response> {
     let login = call.login.as_ref();
-    login.map(|login| &login.user).ok_or_else(|| Answer::not_authorised("Not management user"))
+    login.map(|login| &login.user).ok_or_else(|| Response::not_authorised("Not management user"))
 }

@@ -8,16 +8,16 @@ use warren_core::metadata::{AddUser, Change, USER_LIMITS};
 use warren_core::name::UserName;
 
 use super::access::{is_administrator, is_monitor, user_of};
-use super::answer::{Answer, Answered};
 use super::request::{Call, Fields};
+use super::response::{Handled, Response};
 use super::vhosts::limit_value;
 use super::{Api, verbs};
 
 /// The password hash that the request body sets, through `password` or `password_hash`. `None` clears the user's
 /// password.
-async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, Answer> {
+async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, Response> {
     match (fields.get("password"), fields.get("password_hash")) {
-        (Some(_), Some(_)) => Err(Answer::bad_request("both_password_and_password_hash_are_provided")),
+        (Some(_), Some(_)) => Err(Response::bad_request("both_password_and_password_hash_are_provided")),
         (None, None) => Ok(None),
         (Some(_), None) => {
             let password = fields.text("password")?;
@@ -34,20 +34,20 @@ async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, An
                 "" => None,
                 name => Some(
                     Algorithm::from_name(name)
-                        .ok_or_else(|| Answer::bad_request(format!("{name} is not a known hashing_algorithm")))?,
+                        .ok_or_else(|| Response::bad_request(format!("{name} is not a known hashing_algorithm")))?,
                 ),
             };
             let read = PasswordHash::imported(algorithm, hash);
-            read.map_err(|_| Answer::bad_request("password_hash is not base64"))
+            read.map_err(|_| Response::bad_request("password_hash is not base64"))
         }
     }
 }
 
-pub(super) async fn put_user(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn put_user(api: Rc<Api>, call: Call) -> Handled {
     let name = UserName::from(call.name("user"));
     let fields = call.fields()?;
     if fields.get("tags").is_none() {
-        return Err(Answer::bad_request("tags_not_present"));
+        return Err(Response::bad_request("tags_not_present"));
     }
     let (tags, password) = (fields.list("tags")?, password(&api, &fields).await?);
     let is_new = api.admin.view().user(&name).is_none();
@@ -60,40 +60,40 @@ pub(super) async fn put_user(api: Rc<Api>, call: Call) -> Answered {
     if fields.get("limits").is_some() {
         api.admin.perform(call.request("set_user_limits").with("definition", fields.object("limits")?)).await?;
     }
-    Ok(Answer::put(is_new))
+    Ok(Response::put(is_new))
 }
 
-pub(super) async fn delete_users(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn delete_users(api: Rc<Api>, call: Call) -> Handled {
     let fields = call.fields()?;
     fields.need(&["users"])?;
     for user in fields.list("users")? {
         api.admin.perform(call.request("delete_user").with("user", user)).await?;
     }
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
 /// Responds with a user's topic permissions in a virtual host: a list, with one entry per exchange.
-pub(super) async fn topic_permission(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn topic_permission(api: Rc<Api>, call: Call) -> Handled {
     let rows = api.rows(&call, call.request("list_topic_permissions")).await?;
     if rows.is_empty() {
-        return Err(Answer::not_found());
+        return Err(Response::not_found());
     }
     verbs::listed(&call, rows, "user").await
 }
 
 /// Administrators may list the limits of all users. Monitors may query any single user, others only themselves.
-pub(super) async fn limits(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn limits(api: Rc<Api>, call: Call) -> Handled {
     let (asking, named) = (user_of(&call)?, call.name("user"));
     if named.is_empty() && !is_administrator(asking) {
-        return Err(Answer::not_authorised("Not administrator user"));
+        return Err(Response::not_authorised("Not administrator user"));
     }
     if !named.is_empty() && !is_monitor(asking) && *asking.name != *named {
-        return Err(Answer::not_authorised("User not authorised to access object"));
+        return Err(Response::not_authorised("User not authorised to access object"));
     }
     verbs::list(api, call, "list_user_limits", "user").await
 }
 
-pub(super) async fn set_limit(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn set_limit(api: Rc<Api>, call: Call) -> Handled {
     api.check_path(&call)?;
     let limits = json!({call.name("limit"): limit_value(&call, USER_LIMITS)?});
     api.change(&call, call.request("set_user_limits").with("definition", limits)).await

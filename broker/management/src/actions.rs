@@ -10,10 +10,10 @@ use warren_admin::actions::Receiver;
 use warren_admin_api::{Cause, Failure, Request, Rows};
 use warren_runtime::contain::contain_future;
 
-use super::answer::Answered;
 use super::body::ChunkSink;
 use super::console::replay;
 use super::request::{Call, Login};
+use super::response::Handled;
 use super::{Api, bindings, exchanges, messages, outage, queues};
 
 /// Performs the actions that `warrenctl` requests, for as long as the HTTP API runs.
@@ -44,7 +44,7 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
         login: Some(Login { user: api.admin.view().user(name).ok_or_else(no_user)? }),
         outlet: ChunkSink::default(),
     };
-    let handler: LocalBoxFuture<'static, Answered> = match request.name("action") {
+    let handler: LocalBoxFuture<'static, Handled> = match request.name("action") {
         "declare_queue" => Box::pin(queues::put(api.clone(), call)),
         "declare_exchange" => Box::pin(exchanges::put(api.clone(), call)),
         "delete_exchange" => Box::pin(exchanges::delete(api.clone(), call)),

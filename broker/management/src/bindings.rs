@@ -22,9 +22,9 @@ use warren_core::name::{ExchangeName, QueueName};
 use warren_runtime::session::Request;
 use warren_runtime::session::topology::without_line_breaks;
 
-use super::answer::{Answer, Answered};
 use super::client::short;
 use super::request::Call;
+use super::response::{Handled, Response};
 use super::{Api, list, queues};
 
 fn row(bound: &Bound) -> Value {
@@ -62,17 +62,17 @@ fn properties_key(routing_key: &str, arguments: &Table) -> String {
     format!("{}~{}", escaped(routing_key), URL_SAFE_NO_PAD.encode(&digest[..4]))
 }
 
-async fn answer(call: &Call, rows: Vec<Bound>) -> Answered {
+async fn answer(call: &Call, rows: Vec<Bound>) -> Handled {
     list::answer(call, rows, Bound::destination, row).await
 }
 
-pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let rows = queues::vhosts(&catalog, &call)?.iter().flat_map(|vhost| Bound::all(&catalog, vhost)).collect();
     answer(&call, rows).await
 }
 
-pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     // RabbitMQ answers 200 for a missing queue, and `rabbitmqadmin bindings delete --idempotently` relies on that.
     let Ok(queue) = queues::known(&catalog, &call) else {
@@ -84,7 +84,7 @@ pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Answered {
     answer(&call, rows.collect()).await
 }
 
-pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let rows = match exchange {
@@ -94,7 +94,7 @@ pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Answered {
     answer(&call, rows).await
 }
 
-pub(super) async fn of_exchange(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn of_exchange(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let destination = Destination::Exchange(ExchangeName::from(call.exchange("exchange")));
     let rows = catalog.bindings_to(call.name("vhost"), &destination);
@@ -122,36 +122,36 @@ fn found(api: &Api, call: &Call) -> Vec<Bound> {
     all.filter(|binding| *binding.source == *source).cloned().map(Bound::Declared).collect()
 }
 
-pub(super) async fn between(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn between(api: Rc<Api>, call: Call) -> Handled {
     let rows = found(&api, &call);
     answer(&call, rows).await
 }
 
-fn named(api: &Api, call: &Call) -> Result<Bound, Answer> {
+fn named(api: &Api, call: &Call) -> Result<Bound, Response> {
     let wanted = call.name("properties");
     let found = found(api, call).into_iter().find(|bound| key_of(bound) == wanted);
-    found.ok_or_else(Answer::not_found)
+    found.ok_or_else(Response::not_found)
 }
 
 /// Like [`unbind`], but the body has the routing key and arguments, as for [`bind`]. They are compared as JSON, which
 /// does not keep the types that a `properties_key` depends on.
-pub(super) async fn unbind_by_body(api: Rc<Api>, mut call: Call) -> Answered {
+pub(super) async fn unbind_by_body(api: Rc<Api>, mut call: Call) -> Handled {
     let fields = call.fields()?;
     let (routing_key, arguments) = (fields.text("routing_key")?, Value::Object(fields.object("arguments")?));
     let is_meant = |bound: &&Bound| bound.routing_key() == routing_key && to_json(&bound.arguments()) == arguments;
-    let key = found(&api, &call).iter().find(is_meant).map(key_of).ok_or_else(Answer::not_found)?;
+    let key = found(&api, &call).iter().find(is_meant).map(key_of).ok_or_else(Response::not_found)?;
     call.names.push(("properties", key));
     Box::pin(unbind(api, call)).await
 }
 
-pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
-    Ok(Answer::json(&row(&named(&api, &call)?)))
+pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
+    Ok(Response::json(&row(&named(&api, &call)?)))
 }
 
-pub(super) async fn bind(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn bind(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let vhost = catalog.vhost(call.name("vhost"));
-    vhost.ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    vhost.ok_or_else(|| Response::missing("vhost_not_found"))?;
     let fields = call.fields()?;
     let arguments = api.arguments(&fields)?;
     let routing_key = fields.text("routing_key")?;
@@ -165,17 +165,17 @@ pub(super) async fn bind(api: Rc<Api>, call: Call) -> Answered {
     let location = format!("{}/{}", in_path(&name), in_path(&key));
     let (key, arguments) = (routing_key.as_str(), &arguments);
     api.ask(&call, Request::Bind { source: &source, destination, key, arguments, is_bound: true }).await?;
-    Ok(Answer::put(true).with("location", location))
+    Ok(Response::put(true).with("location", location))
 }
 
-pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Handled {
     let Bound::Declared(binding) = named(&api, &call)? else {
-        return Err(Answer::not_authorised("Access refused."));
+        return Err(Response::not_authorised("Access refused."));
     };
     let (destination, arguments) = (binding.destination.clone(), binding.arguments.unpack());
     let (key, arguments) = (binding.routing_key.as_str(), &arguments);
     api.ask(&call, Request::Bind { source: &binding.source, destination, key, arguments, is_bound: false }).await?;
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
 #[cfg(test)]

@@ -20,8 +20,8 @@ use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as
 use hyper::HeaderMap;
 use hyper::body::{Frame, SizeHint};
 
-use super::answer::{Answer, Answered};
 use super::permits::Permit;
+use super::response::{Handled, Response};
 
 /// Handlers stream large responses in chunks of about this size.
 pub(super) const CHUNK_LEN: usize = 64 << 10;
@@ -49,11 +49,13 @@ impl ChunkSink {
     /// response, and whether the handler has finished.
     async fn next(
         &self,
-        mut handler: Pin<&mut (dyn Future<Output = Answered> + '_)>,
-    ) -> Result<(Answer, bool), Answer> {
+        mut handler: Pin<&mut (dyn Future<Output = Handled> + '_)>,
+    ) -> Result<(Response, bool), Response> {
         let next = |context: &mut Context<'_>| match handler.as_mut().poll(context) {
             Poll::Ready(answered) => Poll::Ready(answered.map(|answer| (answer, true))),
-            Poll::Pending => self.0.take().map_or(Poll::Pending, |piece| Poll::Ready(Ok((Answer::text(piece), false)))),
+            Poll::Pending => {
+                self.0.take().map_or(Poll::Pending, |piece| Poll::Ready(Ok((Response::text(piece), false))))
+            }
         };
         poll_fn(next).await
     }
@@ -62,7 +64,7 @@ impl ChunkSink {
 /// The chunks of a response. Each is produced when the client has room for it.
 type Chunks = LocalBoxStream<'static, io::Result<Bytes>>;
 
-/// How the `body` of an [`Answer`] relates to the whole document.
+/// How the `body` of an [`Response`] relates to the whole document.
 pub(super) enum Rest {
     /// The body is the first chunk, and these follow.
     Streamed(Chunks),
@@ -77,7 +79,7 @@ impl fmt::Debug for Rest {
 }
 
 /// Runs a handler until it finishes or sends the first chunk of a streamed response.
-pub(super) async fn run_until_first_chunk(mut handler: LocalBoxFuture<'static, Answered>, sink: ChunkSink) -> Answered {
+pub(super) async fn run_until_first_chunk(mut handler: LocalBoxFuture<'static, Handled>, sink: ChunkSink) -> Handled {
     let (mut answer, is_last) = sink.next(handler.as_mut()).await?;
     if !is_last {
         let rest = stream::try_unfold(Some((handler, sink)), |running| async {
@@ -92,7 +94,7 @@ pub(super) async fn run_until_first_chunk(mut handler: LocalBoxFuture<'static, A
 }
 
 /// Runs a handler to completion and returns its document in gzip format. Yields to other requests between chunks.
-pub(super) async fn compress(handler: impl Future<Output = Answered>, outlet: &ChunkSink) -> Result<Bytes, Answer> {
+pub(super) async fn compress(handler: impl Future<Output = Handled>, outlet: &ChunkSink) -> Result<Bytes, Response> {
     let mut handler = pin!(handler);
     // The gzip encoder is created only for the first chunk, so that a waiting request holds no encoder memory.
     let mut gzip = None;
@@ -224,7 +226,7 @@ mod tests {
                 pass.pass_on("7".repeat(1_000)).await;
                 tokio::task::yield_now().await;
             }
-            Ok(Answer::text("7".repeat(1_000)))
+            Ok(Response::text("7".repeat(1_000)))
         };
         let answer = run_until_first_chunk(Box::pin(handler), outlet).await.expect("it does not fail");
         let mut client = HeaderMap::new();
@@ -253,7 +255,7 @@ mod tests {
             let outlet = ChunkSink::default();
             let handler = async {
                 outlet.pass_on("7".repeat(len - 1)).await;
-                Ok(Answer::text("7"))
+                Ok(Response::text("7"))
             };
             let gzip = compress(handler, &outlet).await.expect("it does not fail");
             for (accept, expected) in [("gzip", gzip.clone()), ("br", "7".repeat(len).into())] {

@@ -12,8 +12,8 @@ use warren_admin::NodeFacts;
 use warren_admin::queue_row::Replicas;
 use warren_runtime::contain::contain_future;
 
-use super::answer::{Answer, Answered};
 use super::body::{self, ChunkSink};
+use super::response::{Handled, Response};
 use super::{console, figures, metrics, queues};
 
 /// A query's result is kept for this multiple of the query's duration, up to [`AGE_MAX`], so that a small cluster's
@@ -140,10 +140,10 @@ impl<K: PartialEq> Cache<K> {
     }
 
     /// The cached response for `key`, or else that of `render`, which writes to `outlet`. Errors are not cached.
-    pub(super) async fn get(&self, key: K, outlet: &ChunkSink, render: impl Future<Output = Answered>) -> Answered {
+    pub(super) async fn get(&self, key: K, outlet: &ChunkSink, render: impl Future<Output = Handled>) -> Handled {
         let slot = self.slot(key, Instant::now());
         let gzip = slot.get_or_try_init(|| body::compress(render, outlet)).await?;
-        Ok(Answer::compressed(gzip.clone()))
+        Ok(Response::compressed(gzip.clone()))
     }
 
     fn slot(&self, key: K, now: Instant) -> Rc<OnceCell<Bytes>> {
@@ -170,12 +170,12 @@ mod tests {
     #[tokio::test]
     async fn requests_with_the_same_key_share_one_rendering() {
         let (cache, outlet, renderings) = (Cache::new(), ChunkSink::default(), Cell::new(0));
-        let failed = cache.get(1, &outlet, async { Err(Answer::not_found()) }).await;
+        let failed = cache.get(1, &outlet, async { Err(Response::not_found()) }).await;
         assert_eq!(failed.expect_err("the handler's error").status, 404);
         let render = async || {
             renderings.set(renderings.get() + 1);
             tokio::task::yield_now().await;
-            Ok(Answer::text("[]"))
+            Ok(Response::text("[]"))
         };
         let answers = join_all([1, 1, 2, 1].map(|key| cache.get(key, &outlet, render()))).await;
         assert!(answers.iter().all(Result::is_ok));

@@ -18,10 +18,10 @@ use warren_runtime::contain::contain_future;
 use warren_runtime::statistics::{HTTP, Host, LoginSource, Logins, Reading, RowKind, Spans, Sums};
 
 use super::access::{is_monitor, may_list, user_of};
-use super::answer::{Answer, Answered};
 use super::objects::fields;
 use super::outage::need_majority;
 use super::request::Call;
+use super::response::{Handled, Response};
 use super::{Api, figures, list};
 
 /// A placeholder, because clients parse Erlang's major version.
@@ -58,7 +58,7 @@ fn listener(listener: &Listener) -> Value {
     })
 }
 
-pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let spans = figures::spans(&call)?;
     let seen: Vec<_> = catalog.vhosts().filter(|vhost| may_list(user, &vhost.name, &catalog)).collect();
@@ -120,13 +120,13 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Answered {
         overview.insert("listeners".to_owned(), listeners.iter().map(listener).collect());
         overview.insert("contexts".to_owned(), contexts(&listeners));
     }
-    Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(overview))))
+    Ok(Response::json(&list::Columns::of(&call).of_row(Value::Object(overview))))
 }
 
 /// A node's name and, if it responds, its status and statistics.
 type Node = (String, Option<(NodeFacts, Sums)>);
 
-async fn all_nodes(api: &Api, call: &Call) -> Result<Vec<Node>, Answer> {
+async fn all_nodes(api: &Api, call: &Call) -> Result<Vec<Node>, Response> {
     let spans = figures::spans(call)?;
     let (facts, figures) = join(api.admin.node_facts(), api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
     let by_name: BTreeMap<_, _> = api.admin.nodes().into_iter().map(|(node, name)| (name, node)).collect();
@@ -199,23 +199,23 @@ fn node_row((name, known): &Node) -> Value {
     Value::Object(row)
 }
 
-pub(super) async fn nodes(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn nodes(api: Rc<Api>, call: Call) -> Handled {
     list::answer(&call, all_nodes(&api, &call).await?, |(name, _)| name.as_str(), node_row).await
 }
 
-async fn named(api: &Api, call: &Call) -> Result<Node, Answer> {
+async fn named(api: &Api, call: &Call) -> Result<Node, Response> {
     let mut nodes = all_nodes(api, call).await?.into_iter();
     let named = nodes.find(|(name, _)| name == call.name("node"));
-    named.ok_or_else(Answer::not_found)
+    named.ok_or_else(Response::not_found)
 }
 
-pub(super) async fn node(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn node(api: Rc<Api>, call: Call) -> Handled {
     let node = named(&api, &call).await?;
     let mut row = fields(node_row(&node));
     if call.is_set("memory") {
         row.insert("memory".to_owned(), memory_of(&node));
     }
-    Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
+    Ok(Response::json(&list::Columns::of(&call).of_row(Value::Object(row))))
 }
 
 /// RabbitMQ's memory breakdown. The categories that Warren does not measure are 0.
@@ -260,12 +260,12 @@ fn memory_of((_, known): &Node) -> Value {
     memory.into()
 }
 
-pub(super) async fn memory(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn memory(api: Rc<Api>, call: Call) -> Handled {
     let memory = memory_of(&named(&api, &call).await?);
-    Ok(Answer::json(&json!({"memory": memory})))
+    Ok(Response::json(&json!({"memory": memory})))
 }
 
-pub(super) async fn relative_memory(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn relative_memory(api: Rc<Api>, call: Call) -> Handled {
     let mut memory = memory_of(&named(&api, &call).await?);
     if let Some(parts) = memory.as_object_mut() {
         parts.retain(|_, value| value.is_number());
@@ -275,91 +275,91 @@ pub(super) async fn relative_memory(api: Rc<Api>, call: Call) -> Answered {
         }
         parts.insert("total".to_owned(), 100.into());
     }
-    Ok(Answer::json(&json!({"memory": memory})))
+    Ok(Response::json(&json!({"memory": memory})))
 }
 
-pub(super) async fn whoami(_: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn whoami(_: Rc<Api>, call: Call) -> Handled {
     let user = user_of(&call)?;
-    Ok(Answer::json(&json!({"name": user.name.as_str(), "tags": user.tags, "is_internal_user": true})))
+    Ok(Response::json(&json!({"name": user.name.as_str(), "tags": user.tags, "is_internal_user": true})))
 }
 
-pub(super) async fn name(api: Rc<Api>, _: Call) -> Answered {
-    Ok(Answer::json(&json!({"name": api.admin.cluster_name()})))
+pub(super) async fn name(api: Rc<Api>, _: Call) -> Handled {
+    Ok(Response::json(&json!({"name": api.admin.cluster_name()})))
 }
 
-pub(super) async fn version(_: Rc<Api>, _: Call) -> Answered {
-    Ok(Answer::json(&json!(RABBITMQ_VERSION)))
+pub(super) async fn version(_: Rc<Api>, _: Call) -> Handled {
+    Ok(Response::json(&json!(RABBITMQ_VERSION)))
 }
 
-pub(super) async fn extensions(_: Rc<Api>, _: Call) -> Answered {
-    Ok(Answer::text("[]"))
+pub(super) async fn extensions(_: Rc<Api>, _: Call) -> Handled {
+    Ok(Response::text("[]"))
 }
 
 /// An empty list, for features that Warren lacks. Monitors request these lists and treat 404 as a failure.
-pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Handled {
     let vhost = call.name("vhost");
     if !vhost.is_empty() {
-        api.admin.catalog().vhost(vhost).ok_or_else(Answer::not_found)?;
+        api.admin.catalog().vhost(vhost).ok_or_else(Response::not_found)?;
     }
     list::answer(&call, Vec::<Value>::new(), |_| "", Value::clone).await
 }
 
-pub(super) async fn deprecated_features(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn deprecated_features(api: Rc<Api>, call: Call) -> Handled {
     let environment = api.admin.perform(call.request("environment")).await?.pop().unwrap_or_default();
     let row = |(name, phase, state): &(&str, &str, &str)| json!({"name": name, "deprecation_phase": phase, "state": state, "desc": "", "doc_url": "", "provided_by": "rabbit"});
     list::answer(&call, deprecated(&environment).to_vec(), |feature| feature.0, row).await
 }
 
 /// Responds that OAuth is disabled: Warren has no single sign-on.
-pub(super) async fn auth(_: Rc<Api>, _: Call) -> Answered {
-    Ok(Answer::json(&json!({"oauth_enabled": false})))
+pub(super) async fn auth(_: Rc<Api>, _: Call) -> Handled {
+    Ok(Response::json(&json!({"oauth_enabled": false})))
 }
 
 /// The id of the node named in the request's path.
-fn node_id(api: &Api, call: &Call) -> Result<NodeId, Answer> {
+fn node_id(api: &Api, call: &Call) -> Result<NodeId, Response> {
     let nodes = api.admin.nodes();
     let named = nodes.into_iter().find(|(_, name)| name == call.name("node"));
-    named.map(|(node, _)| node).ok_or_else(Answer::not_found)
+    named.map(|(node, _)| node).ok_or_else(Response::not_found)
 }
 
-async fn logins(api: &Api, call: &Call) -> Result<Vec<(LoginSource, Logins)>, Answer> {
+async fn logins(api: &Api, call: &Call) -> Result<Vec<(LoginSource, Logins)>, Response> {
     let (node, rows) = (node_id(api, call)?, api.admin.statistics(RowKind::Logins, Spans::default()).await);
     Ok(rows.into_iter().filter_map(|(of, row)| (of == node).then_some(row)).collect())
 }
 
-pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Handled {
     let sources = logins(&api, &call).await?;
     let row = |protocol| login_row(protocol, None, Logins::with_protocol(protocol, &sources));
     let served = api.admin.own_statistics().protocols().into_iter().map(|(label, _)| label);
-    Ok(Answer::json(&std::iter::once(HTTP).chain(served).map(row).collect()))
+    Ok(Response::json(&std::iter::once(HTTP).chain(served).map(row).collect()))
 }
 
-pub(super) async fn auth_attempts_by_source(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn auth_attempts_by_source(api: Rc<Api>, call: Call) -> Handled {
     let sources = logins(&api, &call).await?.into_iter();
-    Ok(Answer::json(&sources.map(|(source, logins)| login_row(&source.protocol, Some(&source), logins)).collect()))
+    Ok(Response::json(&sources.map(|(source, logins)| login_row(&source.protocol, Some(&source), logins)).collect()))
 }
 
-pub(super) async fn reset_auth_attempts(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn reset_auth_attempts(api: Rc<Api>, call: Call) -> Handled {
     let node = node_id(&api, &call)?;
     api.admin.reset_login_counts(node).await;
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
-pub(super) async fn hash_password(_: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn hash_password(_: Rc<Api>, call: Call) -> Handled {
     let hash = PasswordHash::new(Algorithm::Sha256, rand::random(), call.name("password").as_bytes());
-    Ok(Answer::json(&json!({"ok": hash.to_base64()})))
+    Ok(Response::json(&json!({"ok": hash.to_base64()})))
 }
 
 /// Does nothing: statistics cover a day in fixed-size buffers, so there is no memory to reclaim.
-pub(super) async fn reset(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn reset(api: Rc<Api>, call: Call) -> Handled {
     if !call.name("node").is_empty() {
         named(&api, &call).await?;
     }
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
 /// Responds at once and rebalances in the background.
-pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Answered {
+pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Handled {
     need_majority(&api)?;
     actix_rt::spawn(async move {
         match contain_future(api.admin.perform(Request::new("rebalance"))).await {
@@ -368,5 +368,5 @@ pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Answered {
             Err(panic) => tracing::error!(%panic, "the rebalancing of leaders has crashed"),
         }
     });
-    Ok(Answer::done())
+    Ok(Response::done())
 }

@@ -17,10 +17,10 @@ use warren_runtime::session::describe::{ChannelInfo, ConnectionInfo};
 use warren_runtime::statistics::{Item, Messages, Reading, RowKind, Spans};
 
 use super::access::{is_administrator, is_monitor, may_see, user_of};
-use super::answer::{Answer, Answered};
 use super::figures::spans;
 use super::objects::{fields, plain, utc};
 use super::request::Call;
+use super::response::{Handled, Response};
 use super::{Api, list, queues};
 
 /// The close reason if the request has no `X-Reason` header.
@@ -34,19 +34,19 @@ pub(super) async fn clients(api: &Api) -> Clients {
 }
 
 /// Only monitors may see the connections of other users, and only administrators may close them.
-fn check_access(call: &Call, owner: &str, is_privileged: fn(&User) -> bool) -> Result<(), Answer> {
+fn check_access(call: &Call, owner: &str, is_privileged: fn(&User) -> bool) -> Result<(), Response> {
     let user = user_of(call)?;
     if is_privileged(user) || *user.name == *owner {
         return Ok(());
     }
-    Err(Answer::not_authorised("User not authorised to access object"))
+    Err(Response::not_authorised("User not authorised to access object"))
 }
 
 /// The connections that are in the path's virtual host and visible to the user, sorted by virtual host and name.
-async fn visible(api: &Api, call: &Call, with_channels: bool) -> Result<Vec<ConnectionInfo>, Answer> {
+async fn visible(api: &Api, call: &Call, with_channels: bool) -> Result<Vec<ConnectionInfo>, Response> {
     let (vhost, user) = (call.name("vhost"), user_of(call)?);
     if !vhost.is_empty() {
-        api.admin.catalog().vhost(vhost).ok_or_else(Answer::not_found)?;
+        api.admin.catalog().vhost(vhost).ok_or_else(Response::not_found)?;
     }
     let mut all = api.admin.connections(with_channels, spans(call)?).await;
     // A connection that has not logged in yet has no owner.
@@ -55,9 +55,9 @@ async fn visible(api: &Api, call: &Call, with_channels: bool) -> Result<Vec<Conn
     Ok(all)
 }
 
-async fn named(api: &Api, call: &Call, with_channels: bool, spans: Spans) -> Result<ConnectionInfo, Answer> {
+async fn named(api: &Api, call: &Call, with_channels: bool, spans: Spans) -> Result<ConnectionInfo, Response> {
     let mut all = api.admin.connections(with_channels, spans).await.into_iter();
-    let found = all.find(|one| one.name == call.name("connection")).ok_or_else(Answer::not_found)?;
+    let found = all.find(|one| one.name == call.name("connection")).ok_or_else(Response::not_found)?;
     check_access(call, &found.user, is_monitor)?;
     Ok(found)
 }
@@ -76,16 +76,16 @@ fn connection_row(connection: &ConnectionInfo) -> Value {
     row.into()
 }
 
-pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     list::answer(&call, visible(&api, &call, false).await?, |one| one.name.as_str(), connection_row).await
 }
 
-pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let row = connection_row(&named(&api, &call, false, spans(&call)?).await?);
-    Ok(Answer::json(&list::Columns::of(&call).of_row(row)))
+    Ok(Response::json(&list::Columns::of(&call).of_row(row)))
 }
 
-pub(super) async fn of_user(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn of_user(api: Rc<Api>, call: Call) -> Handled {
     check_access(&call, call.name("user"), is_monitor)?;
     let mut all = visible(&api, &call, false).await?;
     all.retain(|one| one.user == call.name("user"));
@@ -96,28 +96,28 @@ fn reason(call: &Call) -> String {
     call.header("x-reason").unwrap_or(REASON).to_owned()
 }
 
-pub(super) async fn close(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn close(api: Rc<Api>, call: Call) -> Handled {
     let row = named(&api, &call, false, Spans::default()).await?;
     check_access(&call, &row.user, is_administrator)?;
     if row.state == DOWN {
-        return Err(Answer::unavailable(format!("node {} does not answer", row.node)));
+        return Err(Response::unavailable(format!("node {} does not answer", row.node)));
     }
     let request =
         call.request("close_connections").with("pid", pid(&row.node, row.session.id)).with("reason", reason(&call));
     // The connection may have closed meanwhile.
     let _closed = api.admin.perform(request).await;
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
-pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Handled {
     let user = call.name("user");
     check_access(&call, user, is_administrator)?;
     api.admin.perform(call.request("close_connections").with("reason", reason(&call))).await?;
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
 /// A connection's AMQP 1.0 sessions, with their links.
-pub(super) async fn sessions(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn sessions(api: Rc<Api>, call: Call) -> Handled {
     let rows = api.admin.sessions(named(&api, &call, false, Spans::default()).await?.session).await;
     list::answer(&call, rows, |row| row["connection"].as_str().unwrap_or_default(), Value::clone).await
 }
@@ -143,7 +143,7 @@ fn channel_row((_, connection, channel): &Channel<'_>) -> Value {
     row
 }
 
-pub(super) async fn channels(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn channels(api: Rc<Api>, call: Call) -> Handled {
     let connections = match call.name("connection") {
         "" => visible(&api, &call, true).await?,
         _ => vec![named(&api, &call, true, spans(&call)?).await?],
@@ -153,10 +153,10 @@ pub(super) async fn channels(api: Rc<Api>, call: Call) -> Answered {
     list::answer(&call, all, |(name, ..)| name.as_str(), channel_row).await
 }
 
-pub(super) async fn channel(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn channel(api: Rc<Api>, call: Call) -> Handled {
     let connections = api.admin.connections(true, spans(&call)?).await;
     let found = connections.iter().flat_map(channels_of).find(|(name, ..)| name == call.name("channel"));
-    let found @ (_, connection, channel) = &found.ok_or_else(Answer::not_found)?;
+    let found @ (_, connection, channel) = &found.ok_or_else(Response::not_found)?;
     check_access(&call, &connection.user, is_monitor)?;
     let (mut row, catalog) = (channel_row(found), api.admin.catalog());
     [row["publishes"], row["deliveries"]] = items(&api, &catalog, connection, channel.number).await.map(Value::Array);
@@ -218,7 +218,7 @@ pub(super) fn consumer(api: &Api, queue: &Queue, consumer: &Consumer, client: Op
 }
 
 /// Queries the replicas of all `queues` that may have consumers, however many there are.
-async fn consumed_replicas(api: &Rc<Api>, call: &Call, queues: &[&Arc<Queue>]) -> Result<Rc<Replicas>, Answer> {
+async fn consumed_replicas(api: &Rc<Api>, call: &Call, queues: &[&Arc<Queue>]) -> Result<Rc<Replicas>, Response> {
     let leaders = api.leaders_of(call, queues).await?;
     let is_consumed = |group: &u64| leaders.get(group).is_none_or(|(_, figures)| figures.gauges.consumers > 0);
     Ok(api.query_replicas(queues.iter().map(|queue| queue.group).filter(is_consumed).collect()).await)
@@ -229,7 +229,7 @@ fn consumers_of<'a>(queues: &[&'a Arc<Queue>], replicas: &'a Replicas) -> Vec<(&
     rows.flat_map(|row| row.consumers().iter().map(move |one| (row.queue, one))).collect()
 }
 
-pub(super) async fn consumers(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn consumers(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let (vhosts, user) = (queues::vhosts(&catalog, &call)?, user_of(&call)?);
     let seen = vhosts.iter().filter(|vhost| may_see(user, vhost, &catalog));

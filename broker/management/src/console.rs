@@ -16,8 +16,8 @@ use hyper::HeaderMap;
 use include_dir::{Dir, include_dir};
 use sha2::{Digest as _, Sha256};
 
-use super::answer::Answer;
 use super::body::{accepts_gzip, listed};
+use super::response::Response;
 
 pub(super) mod inspect;
 pub(super) mod messages;
@@ -74,16 +74,16 @@ impl File {
 }
 
 /// The file at this path, which begins with `/`; `None` if there is none.
-pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Answer> {
+pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Response> {
     let path = match path.strip_prefix('/')? {
         "" => "index.html",
         path => path,
     };
     let file = FILES.iter().find(|file| file.path == path)?;
     let answer = match listed(headers, "if-none-match").any(|etag| etag == file.etag) {
-        true => Answer::text(Bytes::new()).with_status(304),
-        false if accepts_gzip(headers) => Answer::compressed(file.gzip()),
-        false => Answer::text(file.content),
+        true => Response::text(Bytes::new()).with_status(304),
+        false if accepts_gzip(headers) => Response::compressed(file.gzip()),
+        false => Response::text(file.content),
     };
     let answer = answer
         .with("content-type", file.content_type())
@@ -113,7 +113,7 @@ mod tests {
         [(hyper::header::HeaderName::from_static(name), value)].into_iter().collect()
     }
 
-    fn header<'a>(answer: &'a Answer, wanted: &str) -> Option<&'a str> {
+    fn header<'a>(answer: &'a Response, wanted: &str) -> Option<&'a str> {
         let found = answer.headers.iter().find(|(name, _)| *name == wanted);
         found.map(|(_, value)| value.as_str())
     }

@@ -6,22 +6,22 @@ use warren_admin::definitions::confine_to_vhost;
 use warren_admin_api::Request;
 
 use super::Api;
-use super::answer::{Answer, Answered};
 use super::request::Call;
+use super::response::{Handled, Response};
 
-fn vhost(api: &Api, call: &Call) -> Result<Option<String>, Answer> {
+fn vhost(api: &Api, call: &Call) -> Result<Option<String>, Response> {
     let vhost = Some(call.name("vhost")).filter(|_| call.names.iter().any(|(key, _)| *key == "vhost"));
     match vhost {
-        Some(vhost) if !api.admin.view().vhost_exists(vhost) => Err(Answer::bad_request("vhost_not_found")),
+        Some(vhost) if !api.admin.view().vhost_exists(vhost) => Err(Response::bad_request("vhost_not_found")),
         vhost => Ok(vhost.map(str::to_owned)),
     }
 }
 
-pub(super) async fn export(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn export(api: Rc<Api>, call: Call) -> Handled {
     let vhost = vhost(&api, &call)?;
     let pieces = api.admin.perform(Request::new("export_definitions").with("vhost", vhost)).await?;
     let text: String = pieces.iter().filter_map(|piece| piece.as_str()).collect();
-    let answer = Answer::text(text);
+    let answer = Response::text(text);
     let Some(name) = call.query("download") else {
         return Ok(answer);
     };
@@ -29,20 +29,20 @@ pub(super) async fn export(api: Rc<Api>, call: Call) -> Answered {
     Ok(answer.with("content-disposition", format!("attachment; filename=\"{name}\"")))
 }
 
-pub(super) async fn import(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn import(api: Rc<Api>, call: Call) -> Handled {
     let vhost = vhost(&api, &call)?;
     let kind = call.header("content-type").unwrap_or_default();
     let body = match boundary(kind) {
         Some(boundary) => {
-            part(&call.body, &boundary).ok_or_else(|| Answer::bad_request("the form has no part 'file'"))?
+            part(&call.body, &boundary).ok_or_else(|| Response::bad_request("the form has no part 'file'"))?
         }
         None => &call.body,
     };
-    let text = std::str::from_utf8(body).map_err(|_| Answer::bad_request("not_json"))?;
+    let text = std::str::from_utf8(body).map_err(|_| Response::bad_request("not_json"))?;
     let definitions = if vhost.is_some() { confine_to_vhost(text) } else { text.to_owned() };
     api.admin.perform(call.request("import_definitions").with("text", definitions)).await?;
     api.caches.invalidate();
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
 /// The boundary, if the content type is `multipart/form-data`.

@@ -7,12 +7,12 @@ use serde_json::{Map, Value, json};
 
 use super::Api;
 use super::access::Access;
-use super::answer::{Answer, Answered};
 use super::request::Call;
+use super::response::{Handled, Response};
 use super::routes::{ROUTES, Route};
 
-pub(super) async fn get(api: Rc<Api>, _: Call) -> Answered {
-    Ok(Answer::json(&description(&api.path_prefix)))
+pub(super) async fn get(api: Rc<Api>, _: Call) -> Handled {
+    Ok(Response::json(&description(&api.path_prefix)))
 }
 
 fn description(prefix: &str) -> Value {

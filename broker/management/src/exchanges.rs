@@ -10,13 +10,13 @@ use warren_core::metadata::Exchange;
 use warren_runtime::session::Request;
 use warren_runtime::session::topology::NewExchange;
 
-use super::answer::{Answer, Answered};
 use super::client::short;
 use super::objects::fields;
 use super::request::Call;
+use super::response::{Handled, Response};
 use super::{Api, figures, list, queues};
 
-pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let vhosts = queues::vhosts(&catalog, &call)?;
     let exchanges: Vec<&Arc<Exchange>> = vhosts.iter().flat_map(|vhost| catalog.exchanges(vhost)).collect();
@@ -26,16 +26,16 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
     list::answer(&call, exchanges, |exchange| exchange.name.as_str(), row).await
 }
 
-pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
-    let exchange = catalog.exchange(vhost, name).ok_or_else(Answer::not_found)?;
+    let exchange = catalog.exchange(vhost, name).ok_or_else(Response::not_found)?;
     let spans = figures::spans(&call)?;
     let figures = api.exchange_figures(Some(vhost), Some(name), spans).await;
     let mut row = fields(row(exchange, &figures));
     row.insert("incoming".to_owned(), json!([]));
     row.insert("outgoing".to_owned(), json!([]));
-    Ok(Answer::json(&list::Columns::of(&call).of_row(Value::Object(row))))
+    Ok(Response::json(&list::Columns::of(&call).of_row(Value::Object(row))))
 }
 
 fn row(exchange: &Arc<Exchange>, figures: &figures::Exchanges) -> Value {
@@ -45,11 +45,11 @@ fn row(exchange: &Arc<Exchange>, figures: &figures::Exchanges) -> Value {
     row.into()
 }
 
-pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
-    catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    catalog.vhost(vhost).ok_or_else(|| Response::missing("vhost_not_found"))?;
     let is_new = catalog.exchange(vhost, name).is_none();
     let kind = match fields.text("type")? {
         "" => "direct",
@@ -65,14 +65,14 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
         arguments: &arguments,
     };
     api.ask(&call, Request::DeclareExchange(new)).await?;
-    Ok(Answer::put(is_new))
+    Ok(Response::put(is_new))
 }
 
-pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
     let name = call.exchange("exchange");
     let catalog = api.admin.catalog();
-    catalog.exchange(call.name("vhost"), name).ok_or_else(Answer::not_found)?;
+    catalog.exchange(call.name("vhost"), name).ok_or_else(Response::not_found)?;
     let if_unused = call.is_set("if-unused");
     api.ask(&call, Request::DeleteExchange { name, if_unused }).await?;
-    Ok(Answer::done())
+    Ok(Response::done())
 }

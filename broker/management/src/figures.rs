@@ -13,8 +13,8 @@ pub(super) use warren_runtime::statistics::ExchangeFigures as Exchanges;
 use warren_runtime::statistics::{QueueFigures, RowKind, Spans, Sums};
 
 use super::Api;
-use super::answer::Answer;
 use super::request::Call;
+use super::response::Response;
 
 /// The maximum number of queues whose replicas are queried for a queue list. Each replica takes a separate query.
 const QUERIED_MAX: usize = 500;
@@ -29,12 +29,12 @@ const QUEUES_WITH_SAMPLES_MAX: usize = 500;
 pub(super) type Leaders = FxHashMap<GroupId, (NodeId, QueueFigures)>;
 
 /// The sample ranges requested in the query string.
-pub(super) fn spans(call: &Call) -> Result<Spans, Answer> {
+pub(super) fn spans(call: &Call) -> Result<Spans, Response> {
     Spans::read(|name| call.query(name)).map_err(|name| {
         let given = |what| call.query(&format!("{name}_{what}")).unwrap_or_default();
         let (age, incr) = (given("age"), given("incr"));
         let text = format!("Invalid range parameters: age {age}, incr {incr}");
-        Answer::error(400, "invalid_range_parameters", text)
+        Response::error(400, "invalid_range_parameters", text)
     })
 }
 
@@ -68,7 +68,7 @@ impl Api {
         self: &Rc<Self>,
         call: &Call,
         queues: &[&Arc<Queue>],
-    ) -> Result<Rc<Leaders>, Answer> {
+    ) -> Result<Rc<Leaders>, Response> {
         let spans = spans(call)?;
         if spans != Spans::default() && (1..=QUEUES_WITH_SAMPLES_MAX).contains(&queues.len()) {
             return Ok(Rc::new(self.leaders(queues.iter().map(|queue| queue.group).collect(), spans).await));

@@ -23,15 +23,14 @@ use warren_runtime::internal::Client;
 use warren_runtime::listener::InternalSessions;
 use warren_runtime::session::{Refusal, Request};
 
-use self::answer::Answer;
 use self::cache::Caches;
 use self::permits::Permits;
 use self::request::{Call, Fields};
+use self::response::Response;
 
 mod access;
 mod accounts;
 mod actions;
-mod answer;
 mod bindings;
 mod body;
 mod bridges;
@@ -56,6 +55,7 @@ mod policies;
 mod queues;
 mod replicas;
 mod request;
+mod response;
 mod routes;
 mod server;
 mod sign_in;
@@ -98,8 +98,8 @@ impl Api {
     }
 
     /// Converts the `arguments` field of a request to declare or bind into an AMQP table, and checks its size.
-    fn arguments(&self, fields: &Fields) -> Result<Table, Answer> {
-        let arguments = from_json(&fields.object("arguments")?).map_err(Answer::bad_request)?;
+    fn arguments(&self, fields: &Fields) -> Result<Table, Response> {
+        let arguments = from_json(&fields.object("arguments")?).map_err(Response::bad_request)?;
         client::check_arguments(&arguments, &self.internal_sessions.shared().limits)?;
         Ok(arguments)
     }

@@ -8,10 +8,10 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Duration, Instant};
 use warren_core::pattern::Pattern;
 
-use super::answer::{Answer, Answered};
 use super::body::CHUNK_LEN;
 use super::objects::fields;
 use super::request::Call;
+use super::response::{Handled, Response};
 
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
@@ -50,11 +50,11 @@ struct Page {
     size: usize,
 }
 
-fn page(call: &Call) -> Result<Option<Page>, Answer> {
+fn page(call: &Call) -> Result<Option<Page>, Response> {
     let number = |key| {
         let text = call.query(key).filter(|text| !text.is_empty());
         let number = text.map(str::parse::<i64>).transpose();
-        number.map_err(|_| Answer::bad_request("Pagination parameters are invalid"))
+        number.map_err(|_| Response::bad_request("Pagination parameters are invalid"))
     };
     let (page, page_size) = (number("page")?, number("page_size")?);
     let Some(page) = page else { return Ok(None) };
@@ -64,13 +64,13 @@ fn page(call: &Call) -> Result<Option<Page>, Answer> {
         _ => {
             let size = page_size.map_or_else(|| "undefined".to_owned(), |size| size.to_string());
             let text = format!("Invalid pagination parameters: page number {page}, page size {size}");
-            Err(Answer::error(400, "invalid_pagination_parameters", text))
+            Err(Response::error(400, "invalid_pagination_parameters", text))
         }
     }
 }
 
 /// Keeps the positions of the rows that match the parameters `name` and `use_regex`, ignoring case.
-pub(super) async fn search(call: &Call, mut items: Vec<usize>, name: Names<'_, '_>) -> Result<Vec<usize>, Answer> {
+pub(super) async fn search(call: &Call, mut items: Vec<usize>, name: Names<'_, '_>) -> Result<Vec<usize>, Response> {
     let Some(wanted) = call.query("name").filter(|wanted| !wanted.is_empty()) else {
         return Ok(items);
     };
@@ -80,7 +80,7 @@ pub(super) async fn search(call: &Call, mut items: Vec<usize>, name: Names<'_, '
         return Ok(items);
     }
     let pattern = Pattern::new(&format!("(?i){wanted}"));
-    let pattern = pattern.map_err(|error| Answer::bad_request(format!("name is no regular expression: {error}")))?;
+    let pattern = pattern.map_err(|error| Response::bad_request(format!("name is no regular expression: {error}")))?;
     matching("name", items, |item| try_match(&pattern, name(*item))).await
 }
 
@@ -95,8 +95,8 @@ pub(super) async fn matching<T>(
     parameter: &str,
     items: Vec<T>,
     is_match: impl Fn(&T) -> Option<bool>,
-) -> Result<Vec<T>, Answer> {
-    let too_slow = || Answer::bad_request(format!("the regular expression in {parameter} takes too long"));
+) -> Result<Vec<T>, Response> {
+    let too_slow = || Response::bad_request(format!("the regular expression in {parameter} takes too long"));
     let mut kept = Vec::new();
     let (mut spent, mut resumed) = (Duration::ZERO, Instant::now());
     for item in items {
@@ -208,7 +208,7 @@ pub(super) async fn answer<T>(
     items: Vec<T>,
     name: impl Fn(&T) -> &str,
     row: impl Fn(&T) -> Value,
-) -> Answered {
+) -> Handled {
     answer_sorted(call, items.len(), &|at| name(&items[at]), &|_, _| None, &|at, _| Row::Value(row(&items[at]))).await
 }
 
@@ -219,7 +219,7 @@ pub(super) async fn answer_sorted(
     name: Names<'_, '_>,
     key: &dyn Fn(usize, &[String]) -> Option<Key>,
     row: Render<'_>,
-) -> Answered {
+) -> Handled {
     let page = page(call)?;
     let mut items = Vec::from_iter(0..total);
     if page.is_some() {
@@ -244,13 +244,13 @@ pub(super) async fn answer_sorted(
     }
     let columns = Columns::of(call);
     let Some(Page { number, size }) = page else {
-        return Ok(Answer::text(rows(call, Vec::new(), &items, &columns, row).await));
+        return Ok(Response::text(rows(call, Vec::new(), &items, &columns, row).await));
     };
     let filtered = items.len();
     let from = (number - 1).saturating_mul(size);
     if number > 1 && from >= filtered {
         let text = format!("Page out of range, page: {number} page size: {size}, len: {filtered}");
-        return Err(Answer::error(400, "page_out_of_range", text));
+        return Err(Response::error(400, "page_out_of_range", text));
     }
     let shown = &items[from.min(filtered)..filtered.min(from.saturating_add(size))];
     let count = shown.len();
@@ -260,7 +260,7 @@ pub(super) async fn answer_sorted(
     );
     let mut text = rows(call, head.into_bytes(), shown, &columns, row).await;
     text.push(b'}');
-    Ok(Answer::text(text))
+    Ok(Response::text(text))
 }
 
 /// Responds with one object whose last field, `field`, is a list of `items` that may be long.
@@ -270,14 +270,14 @@ pub(super) async fn answer_nested<T>(
     field: &str,
     items: &[T],
     row: impl Fn(&T) -> Value,
-) -> Answered {
+) -> Handled {
     object.insert(field.to_owned(), json!([]));
     let mut object = fields(Columns::of(call).of_row(Value::Object(object)));
     let is_wanted = object.shift_remove(field).is_some();
     let comma = if object.is_empty() { "" } else { "," };
     let mut head = Value::Object(object).to_string();
     if !is_wanted {
-        return Ok(Answer::text(head));
+        return Ok(Response::text(head));
     }
     // Remove the closing brace.
     head.pop();
@@ -285,7 +285,7 @@ pub(super) async fn answer_nested<T>(
     let all = Vec::from_iter(0..items.len());
     let mut text = rows(call, head.into_bytes(), &all, &Columns(None), &|at, _| Row::Value(row(&items[at]))).await;
     text.push(b'}');
-    Ok(Answer::text(text))
+    Ok(Response::text(text))
 }
 
 /// Appends the rows to `text` as a JSON array and streams full chunks. Returns the unsent remainder.

@@ -16,48 +16,48 @@ use warren_runtime::internal::Outgoing;
 use warren_runtime::session::{Confirm, Reason, Refusal, Tags};
 
 use super::Api;
-use super::answer::{Answer, Answered};
 use super::body::{CHUNK_LEN, ChunkSink};
 use super::client::{check_encoded_len, short};
 use super::request::{Call, Fields};
+use super::response::{Handled, Response};
 
 /// How many messages one request may get. All of them stay in memory until the response is written.
 const COUNT_MAX: i64 = 10_000;
 /// The limit for the total size of the bodies and properties that one request gets. The message that exceeds it is the last.
 const BYTES_MAX: usize = 64 << 20;
 
-fn in_full(refusal: Refusal) -> Answer {
-    Answer::of_refusal(refusal, true)
+fn in_full(refusal: Refusal) -> Response {
+    Response::of_refusal(refusal, true)
 }
 
-pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
-    catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
-    catalog.exchange(vhost, exchange).ok_or_else(|| Answer::missing("exchange_not_found"))?;
+    catalog.vhost(vhost).ok_or_else(|| Response::missing("vhost_not_found"))?;
+    catalog.exchange(vhost, exchange).ok_or_else(|| Response::missing("exchange_not_found"))?;
     let is_amqp10 = fields.get("amqp10").is_some();
     let described_by = if is_amqp10 { "amqp10" } else { "properties" };
     fields.need(&["routing_key", described_by, "payload", "payload_encoding"])?;
     let Some(Value::String(payload)) = fields.get("payload") else {
-        return Err(Answer::bad_request("payload_not_string"));
+        return Err(Response::bad_request("payload_not_string"));
     };
     let body: Bytes = match fields.text("payload_encoding")? {
         "string" => payload.clone().into(),
         "base64" => {
             let decoded = BASE64.decode(payload);
-            decoded.map_err(|_| Answer::bad_request("payload is not base64"))?.into()
+            decoded.map_err(|_| Response::bad_request("payload is not base64"))?.into()
         }
-        other => return Err(Answer::bad_request(format!("unsupported_encoding {other}"))),
+        other => return Err(Response::bad_request(format!("unsupported_encoding {other}"))),
     };
     let given = fields.object("properties")?;
     let (properties, body) = if !is_amqp10 {
         (Some(properties(&Fields(given))?), body)
     } else if given.is_empty() {
         let message = sections::from_json(fields.object("amqp10")?, &body);
-        (None, message.map_err(Answer::bad_request)?)
+        (None, message.map_err(Response::bad_request)?)
     } else {
-        return Err(Answer::bad_request("a message has either properties or amqp10"));
+        return Err(Response::bad_request("a message has either properties or amqp10"));
     };
     let routing_key = fields.text("routing_key")?;
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
@@ -76,30 +76,30 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Answered {
         return Err(if api.admin.has_majority() {
             in_full(Refusal::new(Reason::PreconditionFailed, "a queue refused the message"))
         } else {
-            Answer::unavailable("the message was not confirmed")
+            Response::unavailable("the message was not confirmed")
         });
     }
     client.close().await.map_err(in_full)?;
     api.caches.invalidate();
-    Ok(Answer::json(&json!({"routed": routed})))
+    Ok(Response::json(&json!({"routed": routed})))
 }
 
-fn properties(fields: &Fields) -> Result<Properties, Answer> {
+fn properties(fields: &Fields) -> Result<Properties, Response> {
     let text = |key: &str| match fields.get(key) {
         None => Ok(None),
         Some(Value::String(text)) => Ok(Some(short(text)?)),
-        Some(other) => Err(Answer::bad_request(format!("{key} must be a string, not {other}"))),
+        Some(other) => Err(Response::bad_request(format!("{key} must be a string, not {other}"))),
     };
     let number = |key: &str, max: u64| match fields.get(key) {
         None => Ok(None),
         Some(value) if value.as_u64().is_some_and(|number| number <= max) => Ok(value.as_u64()),
-        Some(other) => Err(Answer::bad_request(format!("{key} must be an integer from 0 to {max}, not {other}"))),
+        Some(other) => Err(Response::bad_request(format!("{key} must be an integer from 0 to {max}, not {other}"))),
     };
     let octet =
         |key: &str| number(key, u8::MAX.into()).map(|number| number.and_then(|number| u8::try_from(number).ok()));
     let headers = match fields.get("headers") {
         None => None,
-        Some(_) => Some(from_json(&fields.object("headers")?).map_err(Answer::bad_request)?),
+        Some(_) => Some(from_json(&fields.object("headers")?).map_err(Response::bad_request)?),
     };
     Ok(Properties {
         content_type: text("content_type")?,
@@ -121,7 +121,7 @@ fn properties(fields: &Fields) -> Result<Properties, Answer> {
 
 /// How fetched messages are settled; `None` if the queue removes each message as it is fetched. Parses `ackmode`, or the
 /// flag `requeue` that many older scripts send instead.
-fn settlement(fields: &Fields) -> Result<Option<Settlement>, Answer> {
+fn settlement(fields: &Fields) -> Result<Option<Settlement>, Response> {
     match fields.text("ackmode")? {
         // Unlike a rejection, this does not count as a failed delivery.
         "ack_requeue_true" => Ok(Some(Settlement::Release)),
@@ -129,20 +129,20 @@ fn settlement(fields: &Fields) -> Result<Option<Settlement>, Answer> {
         "reject_requeue_true" => Ok(Some(Settlement::Reject)),
         "reject_requeue_false" => Ok(Some(Settlement::Discard)),
         "" if fields.get("requeue").is_some() => Ok(fields.flag("requeue")?.then_some(Settlement::Release)),
-        "" => Err(Answer::bad_request("ackmode must not be empty")),
-        other => Err(Answer::bad_request(format!(
+        "" => Err(Response::bad_request("ackmode must not be empty")),
+        other => Err(Response::bad_request(format!(
             "Invalid ackmode value: {other}. Valid values are: ack_requeue_true, ack_requeue_false, \
              reject_requeue_true, reject_requeue_false"
         ))),
     }
 }
 
-pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn get(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, queue) = (call.name("vhost"), call.name("queue"));
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
-    catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
-    catalog.queue(vhost, queue).ok_or_else(|| Answer::missing("queue_not_found"))?;
+    catalog.vhost(vhost).ok_or_else(|| Response::missing("vhost_not_found"))?;
+    catalog.queue(vhost, queue).ok_or_else(|| Response::missing("queue_not_found"))?;
     match fields.get("requeue") {
         Some(_) => fields.need(&["count", "encoding"])?,
         None => fields.need(&["count", "ackmode", "encoding"])?,
@@ -154,7 +154,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Answered {
     let is_text = match fields.text("encoding")? {
         "auto" => true,
         "base64" => false,
-        _ => return Err(Answer::bad_request("Unsupported encoding. Please use auto or base64.")),
+        _ => return Err(Response::bad_request("Unsupported encoding. Please use auto or base64.")),
     };
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
     let mut fetched = Fetched::new(api.internal_sessions.shared().limits.unread.clone());
@@ -233,7 +233,7 @@ impl Fetched {
     }
 
     /// Responds with the messages as a JSON array, and streams full chunks.
-    async fn write(self, outlet: &ChunkSink) -> Answered {
+    async fn write(self, outlet: &ChunkSink) -> Handled {
         let mut text = String::from("[");
         for (at, message) in self.messages.iter().enumerate() {
             if at > 0 {
@@ -259,7 +259,7 @@ impl Fetched {
             text.push_str("\"}");
         }
         text.push(']');
-        Ok(Answer::text(text))
+        Ok(Response::text(text))
     }
 }
 

@@ -27,9 +27,9 @@ use warren_runtime::statistics::{HTTP, Item, Items, LoginSource, Logins, Message
 
 use self::families::*;
 use self::text::{Number, Text, labels};
-use super::answer::{Answer, Answered};
 use super::body::ChunkSink;
 use super::cache::UNCACHED_QUEUES_MAX;
+use super::response::{Handled, Response};
 use super::{Api, list};
 
 mod families;
@@ -69,18 +69,18 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    pub(super) fn read(path: &str, parameters: &[(String, String)], per_object: bool) -> Result<Self, Answer> {
+    pub(super) fn read(path: &str, parameters: &[(String, String)], per_object: bool) -> Result<Self, Response> {
         let (endpoint, per_object) = match path.trim_end_matches('/') {
             "" if per_object => ("per-object", true),
             "" => ("aggregated", false),
             "/per-object" => ("per-object", true),
             "/detailed" => ("detailed", true),
             "/memory-breakdown" => ("memory-breakdown", false),
-            _ => return Err(Answer::not_found()),
+            _ => return Err(Response::not_found()),
         };
         if parameters.len() > PARAMETERS_MAX {
             let text = format!("a scrape may have {PARAMETERS_MAX} parameters");
-            return Err(Answer::bad_request(text));
+            return Err(Response::bad_request(text));
         }
         let all = |name: &str| -> Vec<String> {
             let named = parameters.iter().filter(|(given, _)| given == name);
@@ -100,7 +100,7 @@ impl Selection {
         })
     }
 
-    async fn find_queues(&mut self, catalog: &Catalog) -> Result<(), Answer> {
+    async fn find_queues(&mut self, catalog: &Catalog) -> Result<(), Response> {
         let given = self.parameters.iter().find(|(name, _)| name == "queue");
         let Some((_, text)) = given.filter(|_| self.per_object) else {
             return Ok(());
@@ -132,13 +132,13 @@ impl Selection {
 }
 
 /// Compiles the parameter `queue`, which anybody can send. Like RabbitMQ, it matches bytes.
-fn queue_filter(text: &str) -> Result<RegexSet, Answer> {
+fn queue_filter(text: &str) -> Result<RegexSet, Response> {
     if text.len() > FILTER_LEN_MAX {
-        return Err(Answer::bad_request(format!("queue may have {FILTER_LEN_MAX} bytes")));
+        return Err(Response::bad_request(format!("queue may have {FILTER_LEN_MAX} bytes")));
     }
     // The size limit does not bound the time for case folding, which takes milliseconds for each large Unicode class.
     if enables_unicode(text) {
-        return Err(Answer::bad_request("queue may not have the flag u"));
+        return Err(Response::bad_request("queue may not have the flag u"));
     }
     // Use a `RegexSet`, which has no capture groups. A `Regex` would need memory for each group in each state while it
     // matches.
@@ -147,7 +147,7 @@ fn queue_filter(text: &str) -> Result<RegexSet, Answer> {
         .size_limit(FILTER_BYTES_MAX)
         .dfa_size_limit(FILTER_BYTES_MAX)
         .build()
-        .map_err(|error| Answer::bad_request(format!("queue is no regular expression: {error}")))
+        .map_err(|error| Response::bad_request(format!("queue is no regular expression: {error}")))
 }
 
 /// Whether a regular expression sets the flag `u`, as `(?iu)` does. After the flag `x`, white space may precede the `?`.
@@ -161,7 +161,7 @@ fn enables_unicode(text: &str) -> bool {
 }
 
 /// Renders the selected metrics. Per-object scrapes of many queues are cached and rendered one at a time.
-pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) -> Answered {
+pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) -> Handled {
     let queues = api.admin.own_statistics().queue_sum().gauges.queues;
     if !wanted.per_object || queues <= UNCACHED_QUEUES_MAX as u64 {
         return render(api, wanted, outlet).await;
@@ -174,7 +174,7 @@ pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) ->
     api.caches.scrapes.get(key, &outlet, in_turn).await
 }
 
-async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Answered {
+async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Handled {
     let (admin, catalog, statistics) = (&api.admin, api.admin.catalog(), api.admin.own_statistics());
     wanted.find_queues(&catalog).await?;
     let (sums, queues) = (statistics.node(Spans::default()), statistics.queue_sum());
@@ -196,7 +196,7 @@ async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Answe
     scrape.exchanges().await;
     scrape.clients().await;
     scrape.logins().await;
-    Ok(Answer::text(scrape.text.end()))
+    Ok(Response::text(scrape.text.end()))
 }
 
 /// Objects, each with the labels of its series.

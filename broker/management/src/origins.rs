@@ -3,7 +3,7 @@
 use hyper::{HeaderMap, Method};
 use warren_config::HttpRules;
 
-use super::answer::Answer;
+use super::response::Response;
 
 /// The request's origin if it is allowed by name, or else `*` if all are allowed.
 fn allowed<'a>(rules: &'a HttpRules, headers: &HeaderMap) -> Option<&'a str> {
@@ -12,7 +12,7 @@ fn allowed<'a>(rules: &'a HttpRules, headers: &HeaderMap) -> Option<&'a str> {
 }
 
 /// Adds the headers with which a browser shows the answer to the page of an allowed origin.
-pub(super) fn share(rules: &HttpRules, headers: &HeaderMap, mut answer: Answer) -> Answer {
+pub(super) fn share(rules: &HttpRules, headers: &HeaderMap, mut answer: Response) -> Response {
     let Some(origin) = allowed(rules, headers) else { return answer };
     if origin != "*" {
         answer = answer.with("access-control-allow-credentials", "true");
@@ -32,7 +32,7 @@ pub(super) fn share(rules: &HttpRules, headers: &HeaderMap, mut answer: Answer) 
 /// those of allowed origins may make changes.
 ///
 /// Other clients send neither `Origin` nor `Sec-Fetch-Site`, and are not affected.
-pub(super) fn check(rules: &HttpRules, method: &Method, headers: &HeaderMap) -> Result<(), Answer> {
+pub(super) fn check(rules: &HttpRules, method: &Method, headers: &HeaderMap) -> Result<(), Response> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     // Browsers send `Sec-Fetch-Site` only over TLS and to localhost.
     let is_foreign = match (text("sec-fetch-site"), text("origin")) {
@@ -53,7 +53,7 @@ pub(super) fn check(rules: &HttpRules, method: &Method, headers: &HeaderMap) -> 
     let is_allowed = allowed(rules, headers).is_some_and(|origin| origin != "*" || was_preflighted);
     if is_foreign && !is_allowed && !matches!(*method, Method::GET | Method::OPTIONS) {
         let text = "A page of another site may not change anything here";
-        return Err(Answer::error(403, "forbidden", text));
+        return Err(Response::error(403, "forbidden", text));
     }
     Ok(())
 }

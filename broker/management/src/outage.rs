@@ -7,29 +7,29 @@ use futures_util::future::LocalBoxFuture;
 use warren_admin::with_one_timeout;
 
 use super::Api;
-use super::answer::{Answer, Answered};
+use super::response::{Handled, Response};
 
-/// Runs a handler. If it answers [`Answer::unavailable`] while nodes are unreachable, the reason names them.
-pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Answered>) -> Answered {
+/// Runs a handler. If it answers [`Response::unavailable`] while nodes are unreachable, the reason names them.
+pub(super) async fn run(api: Rc<Api>, handler: LocalBoxFuture<'static, Handled>) -> Handled {
     let reason = match with_one_timeout(handler).await {
-        Err(Answer { failure: Some(failure), .. }) if failure.is_retryable() => failure.text,
+        Err(Response { failure: Some(failure), .. }) if failure.is_retryable() => failure.text,
         other => return other,
     };
     let missing = unreachable(&api).join(", ");
     if missing.is_empty() {
-        return Err(Answer::unavailable(reason));
+        return Err(Response::unavailable(reason));
     }
     let consequence = if api.admin.has_majority() { "" } else { ", so it has no majority" };
-    Err(Answer::unavailable(format!("{reason}; this node cannot reach {missing}{consequence}")))
+    Err(Response::unavailable(format!("{reason}; this node cannot reach {missing}{consequence}")))
 }
 
 /// Fails with 503 if this node cannot reach a majority. Bulk changes need this check, because their response does not
 /// report the outcome for each queue.
-pub(super) fn need_majority(api: &Api) -> Result<(), Answer> {
+pub(super) fn need_majority(api: &Api) -> Result<(), Response> {
     if api.admin.has_majority() {
         return Ok(());
     }
-    Err(Answer::unavailable("no queue was changed"))
+    Err(Response::unavailable("no queue was changed"))
 }
 
 fn unreachable(api: &Api) -> Vec<String> {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warren_runtime::contain::contain_future;
 
-use super::answer::{Answer, Answered};
+use super::response::{Handled, Response};
 
 /// A semaphore of which each client may hold only a share. `K` identifies a client.
 pub(super) struct Permits<K> {
@@ -55,20 +55,20 @@ impl<K: Ord> Permits<K> {
 ///
 /// With a permit, `respond` continues if the client disconnects. Its queries keep other nodes busy in any case, so
 /// disconnecting must not release the permit early.
-pub(super) async fn run(permit: Option<Rc<Permit>>, respond: impl Future<Output = Answered> + 'static) -> Answered {
+pub(super) async fn run(permit: Option<Rc<Permit>>, respond: impl Future<Output = Handled> + 'static) -> Handled {
     if permit.is_none() {
         return respond.await;
     }
     let task = tokio::task::spawn_local(async move {
         let mut answered = contain_future(respond).await.unwrap_or_else(|panic| {
             tracing::error!(%panic, "a request to the HTTP API has crashed");
-            Err(Answer::error(500, "internal_server_error", "the request has crashed"))
+            Err(Response::error(500, "internal_server_error", "the request has crashed"))
         });
         let (Ok(answer) | Err(answer)) = &mut answered;
         answer.permit = permit;
         answered
     });
-    task.await.map_err(|_| Answer::unavailable("the node is stopping"))?
+    task.await.map_err(|_| Response::unavailable("the node is stopping"))?
 }
 
 #[cfg(test)]
@@ -103,13 +103,13 @@ mod tests {
             let (finish_tx, finish_rx) = oneshot::channel::<()>();
             let respond = async move {
                 finish_rx.await.expect("the test sends it");
-                Ok(Answer::done())
+                Ok(Response::done())
             };
             assert!(run(permit, respond).now_or_never().is_none());
             assert!(permits.acquire("user", 1).now_or_never().is_none());
             finish_tx.send(()).expect("the handler still runs");
             let permit = Some(Rc::new(permits.acquire("user", 1).await));
-            let answered = run(permit, async { Ok(Answer::done()) }).await;
+            let answered = run(permit, async { Ok(Response::done()) }).await;
             assert!(answered.expect("it does not fail").permit.is_some());
         };
         LocalSet::new().run_until(test).await;

@@ -6,14 +6,14 @@ use warren_admin::{definitions, policy_row};
 use warren_admin_api::Front;
 
 use super::access::{Access, user_of};
-use super::answer::{Answer, Answered};
 use super::request::Call;
+use super::response::{Handled, Response};
 use super::{Api, list, queues, verbs};
 
 pub(super) const BODY: &str = "pattern definition [apply-to] [priority]";
 
 /// Any user may ask for this list without a permit, so its rows are rendered one at a time.
-pub(super) async fn list(api: Rc<Api>, call: Call, operator: bool) -> Answered {
+pub(super) async fn list(api: Rc<Api>, call: Call, operator: bool) -> Handled {
     let catalog = api.admin.catalog();
     let vhosts = queues::vhosts(&catalog, &call)?;
     let policies: Vec<_> = vhosts.iter().flat_map(|vhost| catalog.policies(vhost, operator)).collect();
@@ -21,7 +21,7 @@ pub(super) async fn list(api: Rc<Api>, call: Call, operator: bool) -> Answered {
 }
 
 /// A policymaker may neither lift a vhost's limits, nor have the next start bring back the definitions' old users.
-fn check_change(api: &Api, call: &Call) -> Result<(), Answer> {
+fn check_change(api: &Api, call: &Call) -> Result<(), Response> {
     match (call.name("component"), call.name("name")) {
         ("vhost-limits", _) | ("", definitions::HASH) => {
             Access::Administrator.check(user_of(call)?, call, &api.admin.catalog())
@@ -30,12 +30,12 @@ fn check_change(api: &Api, call: &Call) -> Result<(), Answer> {
     }
 }
 
-pub(super) async fn put_parameter(api: Rc<Api>, call: Call, listing: &str) -> Answered {
+pub(super) async fn put_parameter(api: Rc<Api>, call: Call, listing: &str) -> Handled {
     check_change(&api, &call)?;
     verbs::put(api, call, "set_parameter", listing, "value").await
 }
 
-pub(super) async fn delete_parameter(api: Rc<Api>, call: Call, listing: &str) -> Answered {
+pub(super) async fn delete_parameter(api: Rc<Api>, call: Call, listing: &str) -> Handled {
     check_change(&api, &call)?;
     verbs::delete(api, call, "clear_parameter", listing).await
 }

@@ -15,12 +15,12 @@ use warren_runtime::session::topology::{NewQueue, without_line_breaks};
 use warren_runtime::statistics::QueueFigures;
 
 use super::access::may_see;
-use super::answer::{Answer, Answered};
 use super::cache::UNCACHED_QUEUES_MAX;
 use super::client::short;
 use super::list::{self, Key, Row};
 use super::objects::fields;
 use super::request::Call;
+use super::response::{Handled, Response};
 use super::{Api, access, connections};
 
 /// What a cached list of queues depends on, apart from statistics.
@@ -42,16 +42,16 @@ impl PartialEq for ListKey {
 }
 
 /// The queue named in the request's path, or 404.
-pub(super) fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Queue>, Answer> {
+pub(super) fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Queue>, Response> {
     let queue = catalog.queue(call.name("vhost"), call.name("queue"));
-    queue.cloned().ok_or_else(Answer::not_found)
+    queue.cloned().ok_or_else(Response::not_found)
 }
 
 /// The virtual hosts that a list covers: the one in the path, or all that the user may see.
-pub(super) fn vhosts(catalog: &Catalog, call: &Call) -> Result<Vec<String>, Answer> {
+pub(super) fn vhosts(catalog: &Catalog, call: &Call) -> Result<Vec<String>, Response> {
     let named = call.name("vhost");
     if !named.is_empty() {
-        let vhost = catalog.vhost(named).ok_or_else(Answer::not_found)?;
+        let vhost = catalog.vhost(named).ok_or_else(Response::not_found)?;
         return Ok(vec![vhost.name.to_string()]);
     }
     let user = access::user_of(call)?;
@@ -59,7 +59,7 @@ pub(super) fn vhosts(catalog: &Catalog, call: &Call) -> Result<Vec<String>, Answ
     Ok(seen.map(|vhost| vhost.name.to_string()).collect())
 }
 
-pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let vhosts = vhosts(&catalog, &call)?;
     let render = render_list(&api, &call, &catalog, &vhosts);
@@ -75,7 +75,7 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Answered {
     api.caches.queue_lists.get(key, &call.outlet, Box::pin(render)).await
 }
 
-async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[String]) -> Answered {
+async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[String]) -> Handled {
     let queues: Vec<&Arc<Queue>> = vhosts.iter().flat_map(|vhost| catalog.queues(vhost)).collect();
     let leaders = api.leaders_of(call, &queues).await?;
     // Only a replica knows which consumer is active.
@@ -111,12 +111,14 @@ fn extent(call: &Call) -> Extent {
 }
 
 /// Fails if counts are requested, and no replica can tell them. Autoscalers would read missing counts as 0.
-fn check_counts(call: &Call, row: &QueueRow<'_>) -> Result<(), Answer> {
+fn check_counts(call: &Call, row: &QueueRow<'_>) -> Result<(), Response> {
     if row.figures.is_some() || extent(call) == Extent::Identity {
         return Ok(());
     }
     let queue = row.queue.resource();
-    Err(Answer::unavailable(format!("no replica of {queue} can tell its length; disable_stats=true asks for the rest")))
+    Err(Response::unavailable(format!(
+        "no replica of {queue} can tell its length; disable_stats=true asks for the rest"
+    )))
 }
 
 /// Computes common sort keys directly. Returns `None` for other keys, which require building the row.
@@ -133,7 +135,7 @@ fn key(row: &QueueRow<'_>, path: &[String]) -> Option<Key> {
     })
 }
 
-pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
     let leaders = api.leaders(vec![queue.group], super::figures::spans(&call)?);
     let (replicas, leaders) = join(api.admin.replicas(vec![queue.group], true), leaders).await;
@@ -163,14 +165,14 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Answered {
     list::answer_nested(&call, fields(object), "consumer_details", row.consumers(), consumer).await
 }
 
-pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, name) = (call.name("vhost"), call.name("queue"));
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
-    catalog.vhost(vhost).ok_or_else(|| Answer::missing("vhost_not_found"))?;
+    catalog.vhost(vhost).ok_or_else(|| Response::missing("vhost_not_found"))?;
     let node = fields.text("node")?;
     if !node.is_empty() && !api.admin.nodes().values().any(|known| known == node) {
-        return Err(Answer::bad_request(format!("Node {node} is not a cluster member")));
+        return Err(Response::bad_request(format!("Node {node} is not a cluster member")));
     }
     let is_new = catalog.queue(vhost, name).is_none();
     short(name)?;
@@ -193,18 +195,18 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Answered {
         }
     }
     api.caches.invalidate();
-    Ok(Answer::put(is_new))
+    Ok(Response::put(is_new))
 }
 
-pub(super) async fn delete(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
     let delete = Delete { if_unused: call.is_set("if-unused"), if_empty: call.is_set("if-empty") };
     api.ask(&call, session::Request::DeleteQueue(&queue.name, delete)).await?;
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
-pub(super) async fn purge(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn purge(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
     api.ask(&call, session::Request::Purge(&queue.name)).await?;
-    Ok(Answer::done())
+    Ok(Response::done())
 }

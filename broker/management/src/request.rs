@@ -12,8 +12,8 @@ pub(super) use warren_admin_api::Fields;
 use warren_core::metadata::User;
 use warren_core::name::percent_decode;
 
-use super::answer::Answer;
 use super::body::ChunkSink;
+use super::response::Response;
 
 /// Limits for the values in a body, and for the arrays and objects among them. Parsed JSON can take a hundred times as
 /// much memory as its text, so a limit on the body's size is not enough.
@@ -70,8 +70,8 @@ impl Call {
     }
 
     /// The body's fields; none if it is empty or `null`.
-    pub(super) fn fields(&self) -> Result<Fields, Answer> {
-        let not_json = || Answer::bad_request("not_json");
+    pub(super) fn fields(&self) -> Result<Fields, Response> {
+        let not_json = || Response::bad_request("not_json");
         let text = std::str::from_utf8(&self.body).map_err(|_| not_json())?;
         if text.trim().is_empty() {
             return Ok(Fields::default());
@@ -79,7 +79,7 @@ impl Call {
         let shape = warren_admin_api::json::shape(text);
         if shape.values > VALUES_MAX || shape.containers > CONTAINERS_MAX {
             let text = format!("a body may have {VALUES_MAX} values, and {CONTAINERS_MAX} arrays and objects");
-            return Err(Answer::bad_request(text));
+            return Err(Response::bad_request(text));
         }
         match warren_admin_api::json::read(text).map_err(|_| not_json())? {
             Value::Object(fields) => Ok(Fields(fields)),
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(fields.list("e").expect("a list"), ["x"]);
         let missing = fields.need(&["a", "x", "y"]).expect_err("two are missing");
         assert_eq!(
-            Answer::from(missing).body,
+            Response::from(missing).body,
             r#"{"error":"bad_request","reason":"[{key_missing,x},{key_missing,y}]"}"#
         );
     }

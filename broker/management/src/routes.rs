@@ -9,15 +9,15 @@ use hyper::Method;
 use warren_config::HttpRules;
 
 use super::access::Access;
-use super::answer::Answered;
 use super::console::{inspect, messages as browsing, queues as queue_table, replay, search};
 use super::request::Call;
+use super::response::Handled;
 use super::{
     Api, accounts, bindings, bridges, cluster, connections, definitions, description, exchanges, health, messages,
     policies, queues, replicas, sign_in, verbs, vhosts,
 };
 
-pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Answered>;
+pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Handled>;
 
 pub(super) struct Route {
     pub(super) method: Method,

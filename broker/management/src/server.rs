@@ -18,7 +18,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -35,10 +35,10 @@ use warren_runtime::listener::InternalSessions;
 use warren_runtime::proxy;
 
 use super::access::{Access, is_monitor};
-use super::answer::{Answer, Answered};
 use super::body::{self, Body, ChunkSink};
 use super::permits::{self, Permit, Permits};
 use super::request::{Call, parameters, segments};
+use super::response::{Handled, Response};
 use super::routes::{self, Found, Route};
 use super::stream::{self, Repair};
 use super::{Api, actions, console, metrics, origins};
@@ -130,8 +130,8 @@ pub fn start(
     Ok(())
 }
 
-fn body_timed_out() -> Answer {
-    Answer::error(408, "timeout", "the body did not come in time")
+fn body_timed_out() -> Response {
+    Response::error(408, "timeout", "the body did not come in time")
 }
 
 /// The client of one connection.
@@ -227,7 +227,7 @@ impl Server {
         Ok(http.serve_connection(TokioIo::new(stream), service).await?)
     }
 
-    async fn respond(&self, site: Site, caller: &Caller, request: Request<Incoming>) -> Response<Body> {
+    async fn respond(&self, site: Site, caller: &Caller, request: Request<Incoming>) -> hyper::Response<Body> {
         let client = request.headers().clone();
         let rules = &self.api.rules;
         let (answer, added) = match site {
@@ -238,7 +238,7 @@ impl Server {
             Site::Metrics => (self.metrics(caller, &request).await.unwrap_or_else(|error| error), &[][..]),
         };
         let is_empty = answer.body.is_empty();
-        let mut response = Response::new(Body::new(answer.body, answer.rest, &client).holding(answer.permit));
+        let mut response = hyper::Response::new(Body::new(answer.body, answer.rest, &client).holding(answer.permit));
         *response.status_mut() = hyper::StatusCode::from_u16(answer.status).expect("handlers use known statuses");
         let standard = [
             (!is_empty).then_some(("content-type", "application/json")),
@@ -258,18 +258,18 @@ impl Server {
         response
     }
 
-    async fn metrics(&self, caller: &Caller, request: &Request<Incoming>) -> Answered {
+    async fn metrics(&self, caller: &Caller, request: &Request<Incoming>) -> Handled {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            return Err(Answer::error(405, "method_not_allowed", "Method Not Allowed").with("allow", "GET, HEAD"));
+            return Err(Response::error(405, "method_not_allowed", "Method Not Allowed").with("allow", "GET, HEAD"));
         }
         if self.prometheus.authentication {
             let authorization = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
             if !is_monitor(&Box::pin(self.api.logins.login(caller.peer, authorization)).await?.user) {
-                return Err(Answer::not_authorised("Not monitor user"));
+                return Err(Response::not_authorised("Not monitor user"));
             }
         }
         let parameters = request.uri().query().map(parameters).unwrap_or_default();
-        let path = request.uri().path().strip_prefix(&self.prometheus.path).ok_or_else(Answer::not_found)?;
+        let path = request.uri().path().strip_prefix(&self.prometheus.path).ok_or_else(Response::not_found)?;
         let wanted = metrics::Selection::read(path, &parameters, self.prometheus.return_per_object_metrics)?;
         let permit =
             if wanted.per_object { Some(Rc::new(self.scrapes.acquire(source_of(caller.peer), 1).await)) } else { None };
@@ -279,16 +279,16 @@ impl Server {
         Ok(answer.with("content-type", "text/plain; version=0.0.4"))
     }
 
-    async fn answer(&self, caller: &Caller, request: Request<Incoming>) -> Answered {
+    async fn answer(&self, caller: &Caller, request: Request<Incoming>) -> Handled {
         let peer = caller.peer;
         let path = request.uri().path().strip_prefix(self.api.path_prefix.as_str());
-        let path = path.ok_or_else(Answer::not_found)?;
+        let path = path.ok_or_else(Response::not_found)?;
         if matches!(*request.method(), Method::GET | Method::HEAD) {
             if path.is_empty() {
                 // The page's relative URLs need the trailing slash. The redirect is relative too, for proxies that add
                 // a prefix.
                 let last = self.api.path_prefix.rsplit('/').next().unwrap_or_default();
-                let answer = Answer::text(Bytes::new()).with_status(301);
+                let answer = Response::text(Bytes::new()).with_status(301);
                 return Ok(answer.with("location", format!("{last}/")));
             }
             // Load balancers request `/` without credentials and expect 200.
@@ -300,7 +300,7 @@ impl Server {
         // A second reading of the path, with each literal `+` as a space (`%2B` stays a plus sign). It is only a
         // fallback for names that are not found as written.
         let form_segments = path.filter(|path| path.contains('+')).and_then(|path| segments(&path.replace('+', "%20")));
-        let segments = path.and_then(segments).ok_or_else(Answer::not_found)?;
+        let segments = path.and_then(segments).ok_or_else(Response::not_found)?;
         let method = match *request.method() {
             Method::HEAD => &Method::GET,
             ref method => method,
@@ -309,13 +309,13 @@ impl Server {
         let (route, names) = match routes::find(method, &segments) {
             Found::Route(route, names) => (route, names),
             Found::Methods(methods) if method == Method::OPTIONS => {
-                return Ok(Answer::text(Bytes::new()).with("allow", methods));
+                return Ok(Response::text(Bytes::new()).with("allow", methods));
             }
             Found::Methods(methods) => {
-                let answer = Answer::error(405, "method_not_allowed", "Method Not Allowed");
+                let answer = Response::error(405, "method_not_allowed", "Method Not Allowed");
                 return Err(answer.with("allow", methods));
             }
-            Found::Nothing => return Err(Answer::not_found()),
+            Found::Nothing => return Err(Response::not_found()),
         };
         let uri = request.uri().clone();
         let mut call = Call {
@@ -347,7 +347,7 @@ impl Server {
             let login = Box::pin(self.api.logins.login(peer, authorization)).await?;
             route.access.check(&login.user, &call, &self.api.admin.catalog())?;
             if route.is_disabled_by(&self.api.rules) {
-                return Err(Answer::error(405, "method_not_allowed", "The node's configuration forbids this change"));
+                return Err(Response::error(405, "method_not_allowed", "The node's configuration forbids this change"));
             }
             let user = login.user.name.clone();
             call.login = Some(login);
@@ -416,16 +416,16 @@ impl Server {
         mut body: Incoming,
         route: &Route,
         user: &UserName,
-    ) -> Result<(Bytes, Option<Permit>), Answer> {
+    ) -> Result<(Bytes, Option<Permit>), Response> {
         let max = self.api.rules.body_size_max.min(if route.takes_large_bodies { usize::MAX } else { SMALL_BODY });
-        let too_large = || Answer::error(413, "payload_too_large", format!("a body may have {max} bytes"));
+        let too_large = || Response::error(413, "payload_too_large", format!("a body may have {max} bytes"));
         let mut read = BytesMut::new();
         let expected = body.size_hint().upper().unwrap_or(u64::MAX).min(max as u64) as u32;
         let mut place = None;
         loop {
             let frame = match timeout(CHUNK_TIMEOUT, body.frame()).await {
                 Ok(Some(Ok(frame))) => frame,
-                Ok(Some(Err(error))) => return Err(Answer::bad_request(format!("the body is broken: {error}"))),
+                Ok(Some(Err(error))) => return Err(Response::bad_request(format!("the body is broken: {error}"))),
                 Ok(None) => return Ok((read.freeze(), place)),
                 Err(_) => return Err(body_timed_out()),
             };

@@ -16,8 +16,8 @@ use warren_runtime::clock::wall_ms;
 
 use super::Api;
 use super::access::user_of;
-use super::answer::{Answer, Answered};
 use super::request::Call;
+use super::response::{Handled, Response};
 
 /// A token's id is the time of its issue, followed by this many random bits.
 const RANDOM_BITS: u32 = 20;
@@ -57,29 +57,29 @@ pub(super) fn verify(catalog: &Catalog, token: &str, now_ms: u64) -> Option<(Arc
     (now_ms < expires_ms && !user.is_token_revoked(id)).then(|| (user.clone(), id))
 }
 
-pub(super) async fn begin(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn begin(api: Rc<Api>, call: Call) -> Handled {
     // A token cannot be exchanged for a new one, or a stolen token could be renewed for ever.
     if call.header("authorization").and_then(bearer).is_some() {
-        return Err(Answer::not_authorised("Signing in needs a password"));
+        return Err(Response::not_authorised("Signing in needs a password"));
     }
     let longest_s = 60 * api.rules.session_timeout_min;
     let lifetime_s = call.fields()?.integer("expires_in")?.unwrap_or(longest_s);
     let lifetime_s = lifetime_s.clamp(1, longest_s).unsigned_abs();
     let user = user_of(&call)?;
     let token = issue(&api.admin.catalog(), user, wall_ms(), lifetime_s);
-    let token = token.ok_or_else(|| Answer::unavailable("the cluster has no key to sign tokens with"))?;
+    let token = token.ok_or_else(|| Response::unavailable("the cluster has no key to sign tokens with"))?;
     let body = json!({"token": token, "expires_in": lifetime_s, "name": user.name.as_str(), "tags": user.tags});
-    Ok(Answer::json(&body).with("cache-control", "no-store"))
+    Ok(Response::json(&body).with("cache-control", "no-store"))
 }
 
-pub(super) async fn end(api: Rc<Api>, call: Call) -> Answered {
+pub(super) async fn end(api: Rc<Api>, call: Call) -> Handled {
     let token = call.header("authorization").and_then(bearer);
-    let token = token.ok_or_else(|| Answer::bad_request("the request has no bearer token"))?;
+    let token = token.ok_or_else(|| Response::bad_request("the request has no bearer token"))?;
     if let Some((user, token)) = verify(&api.admin.catalog(), token, wall_ms()) {
         let user = user.name.clone();
         api.admin.submit(Change::RevokeToken { user, token }).await?;
     }
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
 #[cfg(test)]

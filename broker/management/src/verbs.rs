@@ -10,8 +10,8 @@ use serde_json::Value;
 use warren_admin_api::{Front, Request};
 
 use super::access::{may_see, user_of};
-use super::answer::{Answer, Answered};
 use super::request::Call;
+use super::response::{Handled, Response};
 use super::{Api, list};
 
 impl Call {
@@ -24,7 +24,7 @@ impl Call {
         request.with("caller", self.login.as_ref().map(|login| login.user.name.as_str()))
     }
 
-    pub(super) fn request_with(&self, verb: &str, body: &str) -> Result<Request, Answer> {
+    pub(super) fn request_with(&self, verb: &str, body: &str) -> Result<Request, Response> {
         let mut request = self.request(verb);
         if !body.is_empty() {
             let mut fields = self.fields()?;
@@ -39,7 +39,7 @@ impl Call {
 
 impl Api {
     /// Fails with 404 if the path names a virtual host, a user or a queue that does not exist.
-    pub(super) fn check_path(&self, call: &Call) -> Result<(), Answer> {
+    pub(super) fn check_path(&self, call: &Call) -> Result<(), Response> {
         let catalog = self.admin.catalog();
         let exists = |(key, name): &(&str, String)| match *key {
             "vhost" => catalog.vhost(name).is_some(),
@@ -47,33 +47,33 @@ impl Api {
             "queue" => catalog.queue(call.name("vhost"), name).is_some(),
             _ => true,
         };
-        call.names.iter().all(exists).then_some(()).ok_or_else(Answer::not_found)
+        call.names.iter().all(exists).then_some(()).ok_or_else(Response::not_found)
     }
 
     /// The rows of a request about what the path names.
-    pub(super) async fn rows(&self, call: &Call, request: Request) -> Result<Vec<Value>, Answer> {
+    pub(super) async fn rows(&self, call: &Call, request: Request) -> Result<Vec<Value>, Response> {
         self.check_path(call)?;
         Ok(self.admin.perform(request).await?)
     }
 
     /// Performs a request about what the path names, and responds with 204.
-    pub(super) async fn change(&self, call: &Call, request: Request) -> Answered {
-        self.rows(call, request).await.map(|_| Answer::done())
+    pub(super) async fn change(&self, call: &Call, request: Request) -> Handled {
+        self.rows(call, request).await.map(|_| Response::done())
     }
 }
 
 /// Responds with rows that the query can filter by their field `name`, sort and paginate.
-pub(super) async fn listed(call: &Call, rows: Vec<Value>, name: &str) -> Answered {
+pub(super) async fn listed(call: &Call, rows: Vec<Value>, name: &str) -> Handled {
     list::answer(call, rows, |row| row[name].as_str().unwrap_or_default(), Value::clone).await
 }
 
 /// Lists the verb's rows, without those of virtual hosts that the user may not see.
-pub(super) async fn list(api: Rc<Api>, call: Call, verb: &str, name: &str) -> Answered {
+pub(super) async fn list(api: Rc<Api>, call: Call, verb: &str, name: &str) -> Handled {
     list_only(api, call, verb, name, None).await
 }
 
 /// Like [`list()`], with a flag of the verb that selects some of its rows.
-pub(super) async fn list_only(api: Rc<Api>, mut call: Call, verb: &str, name: &str, flag: Option<&str>) -> Answered {
+pub(super) async fn list_only(api: Rc<Api>, mut call: Call, verb: &str, name: &str, flag: Option<&str>) -> Handled {
     // An empty name selects all.
     call.names.retain(|(_, name)| !name.is_empty());
     let mut request = call.request(verb);
@@ -85,34 +85,34 @@ pub(super) async fn list_only(api: Rc<Api>, mut call: Call, verb: &str, name: &s
 }
 
 /// Responds with all of the verb's rows, whatever the query says.
-pub(super) async fn all(api: Rc<Api>, call: Call, verb: &str) -> Answered {
-    Ok(Answer::json(&api.rows(&call, call.request(verb)).await?.into()))
+pub(super) async fn all(api: Rc<Api>, call: Call, verb: &str) -> Handled {
+    Ok(Response::json(&api.rows(&call, call.request(verb)).await?.into()))
 }
 
 /// Responds with the verb's first row, or 404.
-pub(super) async fn one(api: Rc<Api>, call: Call, verb: &str) -> Answered {
-    api.rows(&call, call.request(verb)).await?.first().map(Answer::json).ok_or_else(Answer::not_found)
+pub(super) async fn one(api: Rc<Api>, call: Call, verb: &str) -> Handled {
+    api.rows(&call, call.request(verb)).await?.first().map(Response::json).ok_or_else(Response::not_found)
 }
 
 /// Performs the verb, and responds with 204.
-pub(super) async fn run(api: Rc<Api>, call: Call, verb: &str, body: &str) -> Answered {
+pub(super) async fn run(api: Rc<Api>, call: Call, verb: &str, body: &str) -> Handled {
     api.check_path(&call)?;
     api.change(&call, call.request_with(verb, body)?).await
 }
 
 /// Creates or changes an object. It is new if the verb `listing` has no row for the path.
-pub(super) async fn put(api: Rc<Api>, call: Call, verb: &str, listing: &str, body: &str) -> Answered {
+pub(super) async fn put(api: Rc<Api>, call: Call, verb: &str, listing: &str, body: &str) -> Handled {
     api.check_path(&call).map_err(|_| match call.names.iter().any(|(key, _)| *key == "user") {
-        true => Answer::bad_request("vhost_or_user_not_found"),
-        false => Answer::missing("vhost_not_found"),
+        true => Response::bad_request("vhost_or_user_not_found"),
+        false => Response::missing("vhost_not_found"),
     })?;
     let is_new = api.admin.perform(call.request(listing)).await?.is_empty();
     api.admin.perform(call.request_with(verb, body)?).await?;
-    Ok(Answer::put(is_new))
+    Ok(Response::put(is_new))
 }
 
 /// Deletes an object, or responds with 404 if the verb `listing` has no row for the path.
-pub(super) async fn delete(api: Rc<Api>, call: Call, verb: &str, listing: &str) -> Answered {
-    api.rows(&call, call.request(listing)).await?.first().ok_or_else(Answer::not_found)?;
+pub(super) async fn delete(api: Rc<Api>, call: Call, verb: &str, listing: &str) -> Handled {
+    api.rows(&call, call.request(listing)).await?.first().ok_or_else(Response::not_found)?;
     api.change(&call, call.request(verb)).await
 }

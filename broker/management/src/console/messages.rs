@@ -15,8 +15,8 @@ use warren_proto::record::SessionId;
 use warren_runtime::session::Refusal;
 
 use crate::access::{may_see, user_of};
-use crate::answer::{Answer, Answered};
 use crate::request::Call;
+use crate::response::{Handled, Response};
 use crate::{Api, list, queues};
 
 const COUNT: u64 = 50;
@@ -24,14 +24,14 @@ const COUNT: u64 = 50;
 const SOURCES_MAX: usize = 4;
 const BODY_MAX: u64 = 64 << 10;
 
-fn number(call: &Call, key: &str) -> Result<Option<u64>, Answer> {
+fn number(call: &Call, key: &str) -> Result<Option<u64>, Response> {
     let text = call.query(key).filter(|text| !text.is_empty());
     let number = text.map(str::parse).transpose();
-    number.map_err(|_| Answer::bad_request(format!("{key} must be a number, not {}", text.unwrap_or_default())))
+    number.map_err(|_| Response::bad_request(format!("{key} must be a number, not {}", text.unwrap_or_default())))
 }
 
 /// The queue in the path, if the user may read it and no connection has it for itself.
-fn readable(api: &Api, call: &Call) -> Result<Arc<Queue>, Answer> {
+fn readable(api: &Api, call: &Call) -> Result<Arc<Queue>, Response> {
     let catalog = api.admin.catalog();
     let queue = queues::known(&catalog, call)?;
     let permission = catalog.permission(&user_of(call)?.name, &queue.vhost);
@@ -39,10 +39,10 @@ fn readable(api: &Api, call: &Call) -> Result<Arc<Queue>, Answer> {
         queue.check_access(SessionId::SYSTEM).map_err(Refusal::from)?;
         return Ok(queue);
     }
-    Err(Answer::not_authorised("Access refused."))
+    Err(Response::not_authorised("Access refused."))
 }
 
-fn scan(call: &Call) -> Result<Scan, Answer> {
+fn scan(call: &Call) -> Result<Scan, Response> {
     let text = |key| call.query(key).unwrap_or_default().to_owned();
     let origin = call.query("reason").filter(|reason| !reason.is_empty());
     Ok(Scan {
@@ -59,14 +59,14 @@ fn scan(call: &Call) -> Result<Scan, Answer> {
     })
 }
 
-async fn ask(api: &Api, request: Request) -> Answered {
+async fn ask(api: &Api, request: Request) -> Handled {
     let rows = api.admin.perform(request).await?;
     let row = rows.into_iter().next();
-    row.map(|row| Answer::json(&row)).ok_or_else(|| Answer::unavailable("the queue's leader did not answer"))
+    row.map(|row| Response::json(&row)).ok_or_else(|| Response::unavailable("the queue's leader did not answer"))
 }
 
 /// The messages that match the query, whose parameters are the fields of [`Scan`].
-pub(crate) async fn browse(api: Rc<Api>, call: Call) -> Answered {
+pub(crate) async fn browse(api: Rc<Api>, call: Call) -> Handled {
     readable(&api, &call)?;
     let request = call.request("list_messages").with("scan", json!(scan(&call)?));
     let request = request.with("count", number(&call, "count")?.unwrap_or(COUNT));
@@ -74,7 +74,7 @@ pub(crate) async fn browse(api: Rc<Api>, call: Call) -> Answered {
 }
 
 /// The queue's dead letters by reason, queue and exchange.
-pub(crate) async fn origins(api: Rc<Api>, call: Call) -> Answered {
+pub(crate) async fn origins(api: Rc<Api>, call: Call) -> Handled {
     readable(&api, &call)?;
     ask(&api, call.request("list_dead_letters").with("scan", json!(scan(&call)?))).await
 }
@@ -122,7 +122,7 @@ impl<'a> Sources<'a> {
 }
 
 /// Lists the dead-letter queues, each with its source queues.
-pub(crate) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Answered {
+pub(crate) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let seen = catalog.vhosts().filter(|vhost| may_see(user, &vhost.name, &catalog));
     // Queues with the same dead-letter exchange and routing key have the same targets.

@@ -23,8 +23,8 @@ use warren_runtime::clock;
 use warren_runtime::statistics::{Lengths, QueueFigures, Span, Spans};
 
 use crate::access::{may_see, user_of};
-use crate::answer::{Answer, Answered};
 use crate::request::Call;
+use crate::response::{Handled, Response};
 use crate::{Api, list};
 
 /// The maximum number of rows in a response.
@@ -172,20 +172,20 @@ impl Snapshot {
     }
 }
 
-fn number(call: &Call, key: &str, default: usize) -> Result<usize, Answer> {
+fn number(call: &Call, key: &str, default: usize) -> Result<usize, Response> {
     let text = call.query(key).filter(|text| !text.is_empty());
     let number = text.map_or(Ok(default), str::parse);
-    number.map_err(|_| Answer::bad_request(format!("{key} must be a number, not {}", text.unwrap_or_default())))
+    number.map_err(|_| Response::bad_request(format!("{key} must be a number, not {}", text.unwrap_or_default())))
 }
 
 /// Responds with one page of the queue list. The parameter `search` has words that names must contain, and `attention`
 /// filters by one of [`ATTENTION`]. The flags `curves`, `bindings` and `replicas` add these details to the rows.
-pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Answered {
+pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Handled {
     let (from, count) = (number(&call, "from", 0)?, number(&call, "count", COUNT)?.min(COUNT_MAX));
     let attention = call.query("attention").unwrap_or_default();
     let reason = ATTENTION.iter().position(|known| *known == attention);
     if reason.is_none() && !attention.is_empty() {
-        return Err(Answer::bad_request(format!("attention has no value {attention}")));
+        return Err(Response::bad_request(format!("attention has no value {attention}")));
     }
     let search = call.query("search").unwrap_or_default().to_lowercase();
     let words: Vec<&str> = search.split_whitespace().collect();
@@ -197,7 +197,7 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Answered {
     let key: ResponseKey = (call.query.clone(), seen.iter().map(|known| known.name.to_string()).collect());
     let cached = all.responses.borrow().get(&key).cloned();
     if let Some(body) = cached {
-        return Ok(Answer::text(body));
+        return Ok(Response::text(body));
     }
     let is_meant = |line: &&Line| {
         let has_words = |name: String| words.iter().all(|word| name.contains(word));
@@ -213,7 +213,7 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Answered {
     found.retain(|line| reason.is_none_or(|reason| line.attention[reason]));
     if let Some(column) = call.query("sort").filter(|column| !column.is_empty() && !found.is_empty()) {
         let known = COLUMNS.iter().find(|(name, _)| *name == column);
-        let (_, read) = known.ok_or_else(|| Answer::bad_request(format!("there is no column {column}")))?;
+        let (_, read) = known.ok_or_else(|| Response::bad_request(format!("there is no column {column}")))?;
         let keyed = found.iter().map(|line| list::Key::of(&read(line, &all.nodes), &[])).zip(0..);
         found = list::sorted(keyed.collect(), call.is_set("reverse")).into_iter().map(|at| found[at]).collect();
     }
@@ -227,7 +227,7 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Answered {
         add_replicas(&api, &shown, &mut items).await;
     }
     let bindings = vhost.filter(|vhost| call.is_set("bindings") && may_see(user, vhost, &catalog));
-    let answer = Answer::json(&json!({
+    let answer = Response::json(&json!({
         "collected_at": all.collected_at,
         "total": total,
         "matched": matched,

@@ -30,9 +30,9 @@ use warren_runtime::queue::Revived;
 use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
 
 use crate::access::{is_administrator, may_see, user_of};
-use crate::answer::{Answer, Answered};
 use crate::permits::Permits;
 use crate::request::{Call, Fields};
+use crate::response::{Handled, Response};
 use crate::{Api, queues};
 
 /// How many republished messages may wait for their confirms at a time.
@@ -77,13 +77,13 @@ struct Plan {
 }
 
 impl Plan {
-    fn read(fields: &Fields) -> Result<Self, Answer> {
+    fn read(fields: &Fields) -> Result<Self, Response> {
         let natural = |key: &str| match fields.integer(key)? {
-            Some(number @ ..=0) => Err(Answer::bad_request(format!("{key} must be positive, not {number}"))),
+            Some(number @ ..=0) => Err(Response::bad_request(format!("{key} must be positive, not {number}"))),
             number => Ok(number.map(i64::unsigned_abs)),
         };
         let origin = fields.get("origin").cloned().map(serde_json::from_value).transpose();
-        let origin = origin.map_err(|error| Answer::bad_request(format!("origin: {error}")))?;
+        let origin = origin.map_err(|error| Response::bad_request(format!("origin: {error}")))?;
         let scan = Scan { search: check_search(fields.text("search")?)?.to_owned(), origin, ..Scan::default() };
         let mut chosen = fields.get("digests").map(|_| HashMap::new());
         if let Some(chosen) = &mut chosen {
@@ -96,7 +96,7 @@ impl Plan {
                 Target::Queue(fields.text("queue")?.to_owned())
             }
             "nowhere" => Target::Nowhere,
-            other => return Err(Answer::bad_request(format!("to must be origin, queue or nowhere, not '{other}'"))),
+            other => return Err(Response::bad_request(format!("to must be origin, queue or nowhere, not '{other}'"))),
         };
         let per_second = natural("per_second")?;
         Ok(Self {
@@ -131,13 +131,13 @@ pub(crate) fn permits(sessions: usize) -> Permits<UserName> {
 }
 
 /// The body of a replay request in the form that [`ReplayRow::request`] stores: a list of `digests` becomes `true`.
-fn summary(mut fields: Fields) -> Result<Map<String, Value>, Answer> {
+fn summary(mut fields: Fields) -> Result<Map<String, Value>, Response> {
     if fields.get("digests").is_some() {
         fields.0.insert("digests".to_owned(), true.into());
     }
     let text = serde_json::to_string(&fields.0).expect("it was parsed from JSON");
     if text.len() > REQUEST_BYTES_MAX || warren_admin_api::json::shape(&text).values > REQUEST_VALUES_MAX {
-        return Err(Answer::bad_request(format!(
+        return Err(Response::bad_request(format!(
             "apart from digests, a replay may have {REQUEST_BYTES_MAX} bytes and {REQUEST_VALUES_MAX} values"
         )));
     }
@@ -145,27 +145,27 @@ fn summary(mut fields: Fields) -> Result<Map<String, Value>, Answer> {
 }
 
 /// Starts a replay in the background and responds with its id.
-pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Answered {
+pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let queue = queues::known(&catalog, &call)?;
     let fields = call.fields()?;
     let plan = Plan::read(&fields)?;
     let request = summary(fields)?;
     if let Target::Queue(name) = &plan.target {
-        let missing = || Answer::missing(format!("queue_not_found: {name}"));
+        let missing = || Response::missing(format!("queue_not_found: {name}"));
         let target = catalog.queue(&queue.vhost, name).ok_or_else(missing)?;
         if target.group == queue.group {
-            return Err(Answer::bad_request("the messages are in that queue already"));
+            return Err(Response::bad_request("the messages are in that queue already"));
         }
     }
     let user = user_of(&call)?.name.clone();
     let permit = timeout(START_TIMEOUT, api.replays.acquire(user, 1)).await;
-    let permit = permit.map_err(|_| Answer::unavailable("too many replays are running"))?;
+    let permit = permit.map_err(|_| Response::unavailable("too many replays are running"))?;
     let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
     let mut source = api.client(&call, &vhost).await?;
     let counts = source.ask(session::Request::InspectQueue { name: &queue.name, is_counted: true });
     let session::Answer::Queue { ready, .. } = counts.await? else {
-        return Err(Answer::unavailable("the queue did not answer"));
+        return Err(Response::unavailable("the queue did not answer"));
     };
     let target = api.client(&call, &vhost).await?;
     source.consume(&name, CONSUMER_TAG).await?;
@@ -193,7 +193,7 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Answered {
         api.admin.note_replay(&row);
         api.caches.invalidate();
     });
-    Ok(Answer::json(&json!({"id": id})).with_status(202))
+    Ok(Response::json(&json!({"id": id})).with_status(202))
 }
 
 struct Replay {
@@ -323,31 +323,31 @@ impl Replay {
 }
 
 /// The replays of virtual hosts that the user may see.
-async fn visible(api: &Api, call: &Call) -> Result<Vec<Value>, Answer> {
+async fn visible(api: &Api, call: &Call) -> Result<Vec<Value>, Response> {
     let (user, catalog) = (user_of(call)?, api.admin.catalog());
     let mut rows = api.admin.perform(call.request("list_replays")).await?;
     rows.retain(|row| may_see(user, row["vhost"].as_str().unwrap_or_default(), &catalog));
     Ok(rows)
 }
 
-pub(crate) async fn list(api: Rc<Api>, call: Call) -> Answered {
-    Ok(Answer::json(&visible(&api, &call).await?.into()))
+pub(crate) async fn list(api: Rc<Api>, call: Call) -> Handled {
+    Ok(Response::json(&visible(&api, &call).await?.into()))
 }
 
 /// Stops a replay, if the user is an administrator or may read its source queue.
-pub(crate) async fn stop(api: Rc<Api>, call: Call) -> Answered {
-    let id: u32 = call.name("replay").parse().map_err(|_| Answer::not_found())?;
+pub(crate) async fn stop(api: Rc<Api>, call: Call) -> Handled {
+    let id: u32 = call.name("replay").parse().map_err(|_| Response::not_found())?;
     let rows = visible(&api, &call).await?;
-    let row = rows.iter().find(|row| row["id"] == id).ok_or_else(Answer::not_found)?;
+    let row = rows.iter().find(|row| row["id"] == id).ok_or_else(Response::not_found)?;
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let permission = catalog.permission(&user.name, row["vhost"].as_str().unwrap_or_default());
     let queue = row["queue"].as_str().unwrap_or_default();
     let may_read = permission.is_some_and(|permission| permission.allows(Access::Read, queue));
     if !may_read && !is_administrator(user) {
-        return Err(Answer::not_authorised("Access refused."));
+        return Err(Response::not_authorised("Access refused."));
     }
     api.admin.perform(call.request("stop_replay").with("id", id)).await?;
-    Ok(Answer::done())
+    Ok(Response::done())
 }
 
 #[cfg(test)]
@@ -357,7 +357,7 @@ mod tests {
 
     use super::*;
 
-    fn plan(body: Value) -> Result<Plan, Answer> {
+    fn plan(body: Value) -> Result<Plan, Response> {
         let fields = match body {
             Value::Object(fields) => fields,
             _ => Map::new(),

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::Api;
 use crate::access::{is_administrator, is_monitor, may_see, user_of};
-use crate::answer::{Answer, Answered};
 use crate::request::Call;
+use crate::response::{Handled, Response};
 
 /// The maximum number of results per kind.
 const COUNT_MAX: usize = 8;
@@ -31,7 +31,7 @@ fn best<'a>(text: &str, names: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<
 }
 
 /// Queues, exchanges, virtual hosts, users and nodes whose names contain `text`, as far as the user may see them.
-pub(crate) async fn search(api: Rc<Api>, call: Call) -> Answered {
+pub(crate) async fn search(api: Rc<Api>, call: Call) -> Handled {
     let text = call.query("text").unwrap_or_default().trim().to_lowercase();
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let seen: Vec<_> = catalog.vhosts().filter(|vhost| may_see(user, &vhost.name, &catalog)).collect();
@@ -53,7 +53,7 @@ pub(crate) async fn search(api: Rc<Api>, call: Call) -> Answered {
     if is_monitor(user) {
         add("node", best(&text, nodes.values().map(|name| ("", name.as_str()))));
     }
-    Ok(Answer::json(&Value::Array(found)))
+    Ok(Response::json(&Value::Array(found)))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use super::permits::Permit;
 
 /// A response before it is encoded as HTTP.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct Response {
     pub(super) status: u16,
     pub(super) body: Bytes,
     /// Whether the response is streamed or compressed; `None` if `body` is the whole document as plain text.
@@ -26,9 +26,9 @@ pub(super) struct Answer {
 }
 
 /// A handler's result. The error is a response too, so that `?` returns it to the client.
-pub(super) type Answered = Result<Answer, Answer>;
+pub(super) type Handled = Result<Response, Response>;
 
-impl Answer {
+impl Response {
     /// 200 with a document, written without spaces: scripts compare the text.
     pub(super) fn json(value: &Value) -> Self {
         Self::text(value.to_string())
@@ -124,7 +124,7 @@ impl Answer {
     }
 }
 
-impl From<Failure> for Answer {
+impl From<Failure> for Response {
     fn from(failure: Failure) -> Self {
         match failure.kind {
             Cause::NotFound => Self::not_found(),
@@ -134,7 +134,7 @@ impl From<Failure> for Answer {
     }
 }
 
-impl From<Refusal> for Answer {
+impl From<Refusal> for Response {
     fn from(refusal: Refusal) -> Self {
         Self::of_refusal(refusal, false)
     }

@@ -8,7 +8,7 @@ use std::process::Command;
 use warren_tests::amqp::{Login, endpoints};
 use warren_tests::brokers;
 
-use crate::case::{Case, attempt_ctl, differs, fill, ours_or_stock};
+use crate::case::{Case, attempt_ctl, ctl, differs, fill, ours_or_stock};
 
 const TOOLS: [&str; 6] = [
     "rabbitmqctl",
@@ -62,4 +62,20 @@ fn command_lines_for_older_rabbitmq_versions_succeed() {
         let (found, text) = attempt_ctl(&line);
         assert_eq!(found, status, "{line}: {text}");
     }
+}
+
+#[test]
+fn list_exchanges_shows_the_effective_policy_definition() {
+    if differs("command-lines") {
+        return;
+    }
+    let case = Case::new();
+    let mut client = Login::default().connect();
+    let channel = client.channel();
+    let exchange = case.declared_exchange(&mut client, channel, "listed", "direct");
+    let (policy, definition) = (case.prefix(), r#"{"alternate-exchange":"other"}"#);
+    ctl(&format!("set_policy {policy} '^{exchange}$' '{definition}'"));
+    let listed = ctl("list_exchanges name effective_policy_definition");
+    ctl(&format!("clear_policy {policy}"));
+    assert!(listed.contains(&format!("{exchange}\t{definition}")), "{listed}");
 }

@@ -34,6 +34,7 @@ pub const EXCHANGES: &[Column<ListedExchange>] = &[
     http("arguments", |of| to_json(&of.exchange.arguments.unpack())),
     tool("policy", |of| of.policy().unwrap_or_default().into()),
     http("policy", |of| of.policy().into()),
+    tool("effective_policy_definition", |of| of.exchange.policies.definition().into()),
     tool("messages_delayed", |of| of.messages_delayed.into()),
 ];
 

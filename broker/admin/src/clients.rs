@@ -156,6 +156,12 @@ impl Admin {
         Ok(self.reachable_connections(false).await.into_iter().map(row).collect())
     }
 
+    pub(super) async fn list_amqp10_connections(&self) -> Rows {
+        let is_amqp10 =
+            |row: &String| warren_admin_api::json::read(row).is_ok_and(|row: Value| row["protocol"] == "{1, 0}");
+        Ok(self.list_connections().await?.into_iter().filter(is_amqp10).collect())
+    }
+
     pub(super) async fn list_channels(&self) -> Rows {
         let mut rows = Vec::new();
         for connection in self.reachable_connections(true).await {

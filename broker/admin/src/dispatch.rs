@@ -123,6 +123,7 @@ impl Admin {
 
             // Clients and other brokers.
             "list_connections" => self.list_connections().boxed(),
+            "list_amqp10_connections" => self.list_amqp10_connections().boxed(),
             "list_channels" => self.list_channels().boxed(),
             "list_sessions" => self.rows_of_all(Question::Sessions { connection: None }).map(Ok).boxed(),
             "list_links" => self.rows_of_all(Question::Links).map(Ok).boxed(),

@@ -260,3 +260,10 @@ fn transfers_wait_for_the_clients_window_and_no_flow_of_their_link_overtakes_the
     assert!(rest[0].frame_sizes.iter().all(|size| *size <= 512));
     flow.has(of!(flow: link_credit = 0u32, drain = true));
 }
+
+#[test]
+fn list_amqp10_connections_leaves_out_other_protocols() {
+    let _clients = (Client::connect(&Login::default()), Login::default().connect());
+    let listed = ctl("-s list_amqp10_connections protocol");
+    assert!(!listed.is_empty() && listed.lines().all(|protocol| protocol.starts_with("{1,")), "{listed}");
+}

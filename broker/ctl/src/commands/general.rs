@@ -90,6 +90,9 @@ pub(super) fn commands() -> Vec<Command> {
         )
         .banner("Listing connections ...")
         .columns("user peer_host peer_port state", || listed::names(listed::CONNECTIONS)),
+        command("list_amqp10_connections", "AMQP 1.0 connections of all nodes [default columns: pid]")
+            .banner("Listing AMQP 1.0 connections ...")
+            .columns("pid", || listed::names(listed::CONNECTIONS)),
         command(
             "list_channels",
             "Channels of all nodes [default columns: pid user consumer_count messages_unacknowledged]",

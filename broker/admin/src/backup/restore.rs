@@ -115,8 +115,9 @@ impl Admin {
         let queue =
             &*queue.ok_or_else(|| Failure::new(Cause::Invalid, "the queue that was being filled was deleted"))?;
         let failed = |cause, why: &str| Failure::new(cause, format!("{} {why}", listed(queue)));
-        let alarms = self.alarms.active();
-        if alarms.is_any() {
+        // The nodes' reports are up to a second ahead of the alarms that block this node's publishers.
+        let reported = self.alarms.nodes().into_iter().map(|(_, alarms)| alarms);
+        if let Some(alarms) = [self.alarms.active()].into_iter().chain(reported).find(|alarms| alarms.is_any()) {
             return Err(failed(Cause::Unavailable, &format!("cannot be filled: a node is {}", alarms.reason())));
         }
         let (mut batches, mut batch) = (Vec::new(), BatchWriter::new(SessionId::SYSTEM, 1));

@@ -28,6 +28,7 @@ import amqp
 import attacks10  # noqa: F401 (it adds its cases)
 import nodes
 import slow_reads  # noqa: F401 (it adds its cases)
+import strangers  # noqa: F401 (it adds its cases)
 from amqp import Closed, Connection, method, publish
 from attacks import CASES
 from nodes import PATIENCE_S, PORTS

@@ -48,7 +48,7 @@ pub use self::confirm::Confirm;
 use self::consume::Consumer;
 use self::counts::{ConnectionCounts, CountedConnection};
 pub use self::events::{Completion, Event};
-use self::history::HistoryRounds;
+use self::history::HistoryReads;
 pub use self::ledger::Parcel;
 pub use self::life::{End, Phase};
 pub use self::limits::Limits;
@@ -205,7 +205,7 @@ pub struct Session {
     tally: SessionTally,
     /// Large messages that were not yet sent to all their queues.
     deferred: deferred::Deferred,
-    history_rounds: HistoryRounds,
+    history_reads: HistoryReads,
     routes: Routes,
     /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips them while the
     /// metadata still contain them.
@@ -268,7 +268,7 @@ impl Session {
             is_traced: false,
             tally: SessionTally::default(),
             deferred: deferred::Deferred::default(),
-            history_rounds: HistoryRounds::default(),
+            history_reads: HistoryReads::default(),
             routes: Routes::default(),
             ended_queues: Vec::new(),
             view,

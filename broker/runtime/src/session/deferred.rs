@@ -121,11 +121,11 @@ impl Session {
                 self.deferred.messages.pop_front();
                 self.deferred.bytes -= len;
             }
-            self.history_rounds.progress_ms = now_ms;
+            self.history_reads.progress_ms = now_ms;
             // Flush now, so that `unapplied_bytes` includes the copies that were just added.
             self.queues.flush(unwritten, now_ms, sender);
         }
-        if self.start_history_round() {
+        if self.start_history_read() {
             self.queues.flush(unwritten, now_ms, sender);
         }
         self.continue_ending();

@@ -9,7 +9,7 @@
 //! Messages that are published after the binding was made are routed as usual. A message that is published at the same
 //! time as the binding may arrive twice.
 //!
-//! Messages are requested in batches (`HistoryRounds`). A session has one batch in flight, for all its channels
+//! Messages are requested in batches (`HistoryReads`). A session has one batch in flight, for all its channels
 //! together, and starts the next one when the target queues have room for more copies.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -50,7 +50,7 @@ pub(super) struct History {
 
 /// A session's batches of requests for exchange histories. They wait until the session may send more to its queues.
 #[derive(Debug, Default)]
-pub(super) struct HistoryRounds {
+pub(super) struct HistoryReads {
     waiting: VecDeque<(ChannelId, Vec<Read>)>,
     /// Group id of the history queue that the latest batch of requests reads from.
     reading: Option<u64>,
@@ -67,7 +67,7 @@ enum Read {
     Stat { group: u64 },
 }
 
-impl HistoryRounds {
+impl HistoryReads {
     fn push(&mut self, channel: ChannelId, requests: Vec<Read>, now_ms: u64) {
         if self.waiting.is_empty() {
             self.progress_ms = now_ms;
@@ -100,7 +100,7 @@ impl History {
     /// The next batch of requests for a history of `count` messages; empty if there are none left. A batch asks for as
     /// many messages as fit into `bytes_max`, judging by the largest so far. If later ones are larger, the size limit
     /// of the history still bounds the batch.
-    fn next_round(&mut self, count: u64, bytes_max: usize) -> Vec<Read> {
+    fn next_reads(&mut self, count: u64, bytes_max: usize) -> Vec<Read> {
         if self.requested >= count {
             // A queue applies a session's commands in order, so its answer to `Stat` proves that it has the copies.
             let groups = std::mem::take(&mut self.copied_to);
@@ -131,10 +131,10 @@ impl Session {
                     self.ask(history.group, channel, RequestKind::Stat, &Command::Stat);
                 }
                 Some(count) => {
-                    let requests = history.next_round(count, self.limits.unapplied_bytes_max);
+                    let requests = history.next_reads(count, self.limits.unapplied_bytes_max);
                     history.unanswered = requests.len() as u64;
                     if !requests.is_empty() {
-                        self.history_rounds.push(channel, requests, self.now_ms);
+                        self.history_reads.push(channel, requests, self.now_ms);
                     }
                 }
             }
@@ -144,18 +144,18 @@ impl Session {
 
     /// Sends the oldest waiting batch of history requests, if the session may send more to its queues and no earlier
     /// batch still waits for messages. Returns whether it sent a batch.
-    pub(super) fn start_history_round(&mut self) -> bool {
-        let rounds = &self.history_rounds;
-        if rounds.waiting.is_empty()
+    pub(super) fn start_history_read(&mut self) -> bool {
+        let reads = &self.history_reads;
+        if reads.waiting.is_empty()
             || !self.has_room()
-            || rounds.reading.is_some_and(|group| self.queues.has_requests(group))
+            || reads.reading.is_some_and(|group| self.queues.has_requests(group))
         {
             return false;
         }
-        let Some((channel, requests)) = self.history_rounds.waiting.pop_front() else {
+        let Some((channel, requests)) = self.history_reads.waiting.pop_front() else {
             return false;
         };
-        self.history_rounds.progress_ms = self.now_ms;
+        self.history_reads.progress_ms = self.now_ms;
         for request in requests {
             match request {
                 Read::Get { group, position } => {
@@ -164,7 +164,7 @@ impl Session {
                         peek_position: u32::try_from(position).unwrap_or(u32::MAX),
                         is_acked_by_session: false,
                     });
-                    self.history_rounds.reading = Some(group);
+                    self.history_reads.reading = Some(group);
                     self.ask(group, channel, RequestKind::Get, &get);
                 }
                 Read::Stat { group } => self.ask(group, channel, RequestKind::Stat, &Command::Stat),
@@ -174,11 +174,11 @@ impl Session {
     }
 
     /// Times out the waiting history requests if back-pressure from the session's queues has blocked them for too long.
-    pub(super) fn time_out_history_rounds(&mut self, out: &mut Vec<QueueNotice>) {
-        if self.has_room() || self.now_ms < self.history_rounds.progress_ms + self.limits.publish_timeout_ms {
+    pub(super) fn time_out_history_reads(&mut self, out: &mut Vec<QueueNotice>) {
+        if self.has_room() || self.now_ms < self.history_reads.progress_ms + self.limits.publish_timeout_ms {
             return;
         }
-        for (channel, requests) in self.history_rounds.waiting.drain(..) {
+        for (channel, requests) in self.history_reads.waiting.drain(..) {
             out.extend(requests.into_iter().map(|request| match request {
                 Read::Get { .. } => QueueNotice::TimedOut(channel, RequestKind::Get),
                 Read::Stat { .. } => QueueNotice::TimedOut(channel, RequestKind::Stat),
@@ -209,7 +209,7 @@ impl Session {
     pub(super) fn copy_history(&mut self, channel: ChannelId, mut history: Box<History>, delivery: &Delivery) -> Step {
         history.unanswered = history.unanswered.saturating_sub(1);
         history.largest = history.largest.max(Some(delivery.payload.len()));
-        // The first message is fetched only to learn its size, so it is not copied: see `History::next_round`.
+        // The first message is fetched only to learn its size, so it is not copied: see `History::next_reads`.
         if history.requested > 0
             && let Ok(message) = Message::read(&delivery.payload)
         {

@@ -195,7 +195,7 @@ impl Session {
         if !self.is_drained() {
             tracing::warn!(peer = %self.endpoints.peer, "a connection ended before its queues had applied everything");
         }
-        self.history_rounds.clear();
+        self.history_reads.clear();
         let mut groups: Vec<u64> = self.queues.groups().collect();
         groups.sort_unstable();
         if !groups.is_empty() {
@@ -229,7 +229,7 @@ impl Session {
         let (now_ms, peer) = (self.now_ms, self.endpoints.peer);
         self.notify(|session, out| {
             session.queues.tick(now_ms, session.limits.publish_timeout_ms, out);
-            session.time_out_history_rounds(out);
+            session.time_out_history_reads(out);
         });
         self.time_out_requesters();
         let (heartbeat_ms, client_ms) = (self.io.heartbeat_ms, self.io.client_heartbeat_ms);

@@ -318,6 +318,19 @@ fn crates_depend_only_on_what_they_may() {
 }
 
 #[test]
+fn no_source_file_has_more_than_900_lines() {
+    let mut paths: Vec<_> = ["broker", "cluster", "proto", "tests"].map(|top| broker().join("..").join(top)).into();
+    while let Some(path) = paths.pop() {
+        if path.is_dir() && !path.ends_with("target") {
+            paths.extend(path.read_dir().expect("a readable directory").flatten().map(|entry| entry.path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let lines = std::fs::read_to_string(&path).expect("the sources are text").lines().count();
+            assert!(lines <= 900, "{} has {lines} lines", path.display());
+        }
+    }
+}
+
+#[test]
 fn the_paths_in_the_readme_exist() {
     let readme = std::fs::read_to_string(broker().join("README.md")).expect("the README is there");
     let quoted = readme.lines().flat_map(|line| line.split('`').skip(1).step_by(2));

@@ -112,6 +112,20 @@ def port():
     return random.choice(PORTS)
 
 
+def strangers(end, ports, data=b""):
+    """Opens connections and keeps them, until the system gives no more."""
+    sockets = []
+    for _ in until(end):
+        try:
+            stranger = amqp.connect(random.choice(ports), 1)
+            stranger.sendall(data)
+            sockets.append(stranger)
+        except OSError:
+            time.sleep(0.01)
+        if len(sockets) > 1500:
+            sockets = sockets[500:]
+
+
 # Clients that do not read.
 
 

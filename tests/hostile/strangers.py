@@ -3,27 +3,12 @@
 import contextlib
 import random
 import struct
-import time
 from base64 import b64encode
 
 import amqp
 from amqp import Closed, Connection, method
-from attacks import case, expects, port, repeat, until
+from attacks import case, expects, port, repeat, strangers
 from nodes import CLUSTER, HTTP, METRICS, PORTS
-
-
-def strangers(end, ports, data=b""):
-    """Opens connections and keeps them, until the system gives no more."""
-    sockets = []
-    for _ in until(end):
-        try:
-            stranger = amqp.connect(random.choice(ports), 1)
-            stranger.sendall(data)
-            sockets.append(stranger)
-        except OSError:
-            time.sleep(0.01)
-        if len(sockets) > 1500:
-            sockets = sockets[500:]
 
 
 @case

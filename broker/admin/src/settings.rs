@@ -121,13 +121,17 @@ impl Admin {
     /// The parameters of vhosts. As in RabbitMQ, a vhost's limits appear as a parameter.
     pub(super) fn list_parameters(&self, request: &Request) -> Rows {
         self.check_named(request)?;
+        let catalog = self.view.catalog();
+        // Values can be large, so those that the caller may not see are not even parsed.
+        let is_tenant = |name: &&str| !catalog.user(name).is_some_and(|user| user.has_tag("administrator"));
+        let tenant = request.optional("caller").filter(is_tenant);
         let row = |vhost: &str, (component, name): (&str, &str), value: &str| {
             let names = [("vhost", vhost), ("component", component), ("name", name)];
-            names.iter().all(|(key, name)| request.selects(key, name)).then(|| {
+            let is_visible = tenant.is_none_or(|tenant| catalog.permission(tenant, vhost).is_some());
+            (is_visible && names.iter().all(|(key, name)| request.selects(key, name))).then(|| {
                 json(&json!({"vhost": vhost, "component": component, "name": name, "value": shown(request, value)}))
             })
         };
-        let catalog = self.view.catalog();
         let kept = catalog.parameters().filter(|(vhost, ..)| !vhost.is_empty());
         let kept = kept.filter_map(|(vhost, component, name, value)| row(vhost, (component, name), value));
         let limited = catalog.vhosts().filter(|vhost| !vhost.limits.0.is_empty());
@@ -153,7 +157,7 @@ impl Admin {
         }
         let value = document(request, "value")?.to_string();
         let mut parameter = Parameter { vhost: vhost.into(), component, name, value, ..Parameter::default() };
-        if !parameter.component.is_empty() {
+        if !(parameter.component.is_empty() && parameter.vhost.is_empty()) {
             self.check_bridge(&mut parameter, request.optional("caller"))?;
         }
         Ok(Change::SetParameter(parameter))

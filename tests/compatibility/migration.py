@@ -244,7 +244,7 @@ def move(options, stage, undo):
     url = "http://%s:%s@%s" % (quote(USER, safe=""), quote(PASSWORD, safe=""), old.broker.http)
     estimate_ms = migrate("plan", url)["pause_ms"]
     migrate("start", url)
-    base = int(dict(line.split("=") for line in (CLUSTER / "ports").read_text().split())["WARREN_AMQP_BASE"])
+    base = int(dict(line.split("=") for line in (CLUSTER / "ports").read_text().split()).get("WARREN_AMQP_BASE", 5672))
     addresses = ["127.0.0.1:%d" % (base + node - 1) for node in NODES]
     for moved, application in enumerate(random.sample(applications, len(applications))):
         until("the status has the direct clients", lambda: len(migrate("status")["direct"]) == len(applications) - moved)

@@ -339,7 +339,7 @@ impl World {
     /// Runs the whole simulation, and returns its statistics or the violation found.
     pub(crate) fn run(&mut self) -> Result<Summary, Violation> {
         loop {
-            self.advance()?;
+            self.advance().inspect_err(|_| self.say(|| format!("not at rest: {}", self.unrest())))?;
             if self.healed && self.summary.events.is_multiple_of(64) && self.is_at_rest() {
                 break;
             }

@@ -465,5 +465,8 @@ fn mark_down(edit: &mut Edit<'_>, id: NodeId, known: &Node, node_incarnation: No
     if known.live {
         edit.out.push(Effect::NodeDown(known.process));
     }
-    edit.catalog.nodes.insert(id, Arc::new(Node { process: node_incarnation, live: false, ..known.clone() }));
+    // Each incarnation numbers its sessions from the start.
+    let sessions_from = if known.process == node_incarnation { known.sessions_from } else { 0 };
+    let down = Node { process: node_incarnation, live: false, sessions_from, ..known.clone() };
+    edit.catalog.nodes.insert(id, Arc::new(down));
 }

@@ -559,6 +559,10 @@ fn the_first_live_session_of_a_returning_incarnation_is_remembered_until_the_nex
     assert_eq!(up(5, 7), (7, true), "the run is known, and those of its sessions are not");
     assert_eq!(up(5, 0), (7, false), "an earlier announcement that arrives again");
     assert_eq!(up(6, 0), (0, true));
+    assert_eq!(up(6, 7), (7, true));
+    node.apply(&Change::NodeDown { process: process(1, 8) });
+    let first = node.catalog().nodes().next().map(|(_, node)| node.sessions_from);
+    assert_eq!(first, Some(0), "an incarnation that is marked down before it has announced itself");
 }
 
 #[test]

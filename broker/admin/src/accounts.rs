@@ -83,7 +83,7 @@ impl Admin {
     pub(super) async fn authenticate_user(&self, user: &str, password: &str) -> Rows {
         let attempt = self.view.catalog().login_attempt(Ipv4Addr::LOCALHOST.into(), user, password.as_bytes());
         let wrong = || Failure::invalid(format!("Error: failed to authenticate user \"{user}\""));
-        self.passwords.check(attempt).await.then(Vec::new).ok_or_else(wrong)
+        self.logins.passwords.check(attempt).await.then(Vec::new).ok_or_else(wrong)
     }
 
     pub(super) fn list_permissions(&self, request: &Request) -> Rows {

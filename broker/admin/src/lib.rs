@@ -26,9 +26,9 @@ use warren_runtime::alarms::Alarms;
 use warren_runtime::connection::registry::Registry;
 use warren_runtime::contain::contain_future;
 use warren_runtime::directory::Directory;
+use warren_runtime::logins::Logins;
 use warren_runtime::metadata::client::MetadataClient;
 use warren_runtime::node::Forwarded;
-use warren_runtime::passwords::Passwords;
 use warren_runtime::session::counts::{ConnectionCounts, LimitUsage, OtherNodes};
 use warren_runtime::session::trace::Traces;
 
@@ -114,6 +114,7 @@ pub struct Parts {
     pub counts: Arc<ConnectionCounts>,
     /// The node's TLS credentials, which the `list_certificates` request reports.
     pub certificates: Vec<Credentials>,
+    pub logins: Arc<Logins>,
     pub actions_tx: actions::Sender,
 }
 
@@ -183,7 +184,7 @@ pub struct State {
     alarms: Arc<Alarms>,
     certificates: Vec<Credentials>,
     counts: Arc<ConnectionCounts>,
-    passwords: Arc<Passwords>,
+    logins: Arc<Logins>,
     registry: Registry,
     /// Whether the node has begun to accept clients.
     started: AtomicBool,
@@ -208,7 +209,7 @@ pub struct State {
 impl Admin {
     /// Creates the handler of admin requests. It runs them on the current arbiter.
     pub fn new(config: &Config, parts: Parts) -> Self {
-        let Parts { directory, metadata, transport, alarms, counts, certificates, actions_tx } = parts;
+        let Parts { directory, metadata, transport, alarms, counts, certificates, logins, actions_tx } = parts;
         let mut names: BTreeMap<NodeId, String> = config
             .cluster
             .seeds
@@ -246,7 +247,7 @@ impl Admin {
                 alarms,
                 certificates,
                 counts,
-                passwords: Arc::default(),
+                logins,
                 started: AtomicBool::new(false),
                 registry: Registry::default(),
                 listeners: listeners::Listeners::new(config),
@@ -270,9 +271,9 @@ impl Admin {
         self.info.traces.clone()
     }
 
-    /// The password checker for all logins on this node.
-    pub fn passwords(&self) -> Arc<Passwords> {
-        self.passwords.clone()
+    /// What checks all logins on this node.
+    pub fn logins(&self) -> Arc<Logins> {
+        self.logins.clone()
     }
 
     /// This node's client connections.

@@ -83,7 +83,7 @@ impl<'a> Dial<'a> {
             // An administrator may act as any user without a password, and a tenant as itself.
             let is_trusted = !uri.has_password && self.user.is_none_or(|setter| setter.as_str() == uri.user);
             let attempt = self.context.catalog().login_attempt(LOOPBACK, &uri.user, uri.password.as_bytes());
-            if !is_trusted && !shared.limits.passwords.check(attempt).await {
+            if !is_trusted && !shared.limits.logins.passwords.check(attempt).await {
                 return Err(Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused"));
             }
             user = Some(uri.user.as_str().into());

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use warren_core::auth::Credentials;
 use warren_host::resources::{Watermark, memory_bytes};
 
+pub mod auth;
 pub mod defaults;
 pub mod listeners;
 mod options;

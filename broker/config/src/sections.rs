@@ -23,7 +23,7 @@ use crate::defaults::{self, Rule};
 use crate::options::parsers::*;
 use crate::options::{Opt, fields, prefixed, sections};
 use crate::rabbitmq::Spelling::{Count, Level, Limit, Locator, Path, Same, Switch, Words};
-use crate::{Address, Findings, LogFormat, Member, Secret, tls};
+use crate::{Address, Findings, LogFormat, Member, Secret, auth, tls};
 
 const LOCATORS: &[(&str, LeaderLocator)] =
     &[("client-local", LeaderLocator::ClientLocal), ("balanced", LeaderLocator::Balanced)];
@@ -52,6 +52,7 @@ sections! {
         management: Management => Management::options(),
         prometheus: Prometheus => Prometheus::options(),
         users: Users => Users::options(),
+        auth: auth::Auth => auth::Auth::options(),
         definitions: Definitions => Definitions::options(),
         defaults: Defaults => Defaults::options(),
         queues: QueueRules => queue_rules(),

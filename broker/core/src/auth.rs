@@ -13,7 +13,11 @@ use md5::Md5;
 use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq as _;
 
+pub use self::principal::{BackendKind, BackendPair, Claim, Denial, Password, Principal, Question, Remote, Rights};
 use crate::model::{Table, Value};
+
+mod principal;
+pub mod scopes;
 
 /// How a password is hashed. RabbitMQ has all of these algorithms except Argon2id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

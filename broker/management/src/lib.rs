@@ -82,7 +82,7 @@ impl Api {
     fn new(config: &Config, admin: Admin, internal_sessions: InternalSessions) -> Self {
         let logins = access::Logins::new(
             admin.view().clone(),
-            admin.passwords(),
+            admin.logins().passwords.clone(),
             config.users.loopback_users.clone(),
             admin.own_statistics().clone(),
         );

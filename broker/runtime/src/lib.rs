@@ -15,6 +15,7 @@ pub mod fatal;
 pub mod files;
 pub mod internal;
 pub mod listener;
+pub mod logins;
 pub mod mailbox;
 pub mod metadata;
 pub mod metrics;

@@ -141,7 +141,7 @@ impl Node {
             loopback_users: config.users.loopback_users.clone(),
             mechanisms: config.amqp.auth_mechanisms.clone(),
             anonymous: config.users.anonymous(),
-            passwords: self.admin.passwords(),
+            logins: self.admin.logins(),
             tls_handshake_timeout_ms: config.tls.handshake_timeout_ms,
             cert_name: config.tls.cert_name,
             cluster_name: config.cluster.shown_name(),

@@ -99,7 +99,7 @@ impl Host {
                 Box::pin(count.map(move |count| Completion::CountConnections(channel, count)))
             }
             Effect::CheckPassword(attempt) => {
-                let passwords = Arc::clone(&shared.limits.passwords);
+                let passwords = Arc::clone(&shared.limits.logins.passwords);
                 Box::pin(async move { Completion::CheckPassword(passwords.check(*attempt).await) })
             }
             Effect::CatchUp(channel) => {

@@ -13,7 +13,7 @@ use warren_core::metadata::{Kind, QueueRules};
 
 use super::trace::Traces;
 use crate::budget::NodeMemory;
-use crate::passwords::Passwords;
+use crate::logins::Logins;
 
 /// The usual limit of [`Limits::buffers`]. It is lower on a node with little memory, but always leaves room for four
 /// messages of the largest size.
@@ -157,7 +157,7 @@ pub struct Limits {
     /// The user as which the SASL mechanism ANONYMOUS logs in; `None`: it is not offered.
     pub anonymous: Option<Credentials>,
     /// Checks the passwords of all clients of the node.
-    pub passwords: Arc<Passwords>,
+    pub logins: Arc<Logins>,
     /// Which part of a client's certificate is the user name.
     pub cert_name: CertName,
     /// The cluster's name, sent to clients in connection.start's server-properties.
@@ -214,7 +214,7 @@ impl Default for Limits {
             default_vhost: "/".to_owned(),
             loopback_users: vec!["guest".to_owned()],
             anonymous: None,
-            passwords: Arc::default(),
+            logins: Arc::default(),
             cert_name: CertName::default(),
             cluster_name: "warren".to_owned(),
             node_name: "warren".to_owned(),

@@ -136,7 +136,7 @@ impl Session {
         };
         let attempt = self.catalog().login_attempt(self.endpoints.peer.ip(), &user, &password);
         self.login.password = Some(password);
-        if self.limits.passwords.is_known(&attempt) {
+        if self.limits.logins.passwords.is_known(&attempt) {
             self.admit(&user, mechanism, true);
         } else {
             self.phase = Phase::CheckingPassword;

@@ -1,0 +1,61 @@
+//! The login backends outside the broker: OAuth 2 tokens, LDAP and an HTTP service.
+//!
+//! A backend only talks to its server. The chain, the cache, the limits and the metrics are in
+//! [`warren_runtime::logins`]. No password or token appears in an error, a trace or the log.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::runtime::{Builder, Runtime};
+use warren_cluster::tls::Credentials;
+use warren_config::Config;
+use warren_core::auth::BackendKind;
+use warren_runtime::logins::{Backend, Caching, Gate, Logins};
+
+pub mod web;
+
+/// The backends' thread, so that signatures and TLS handshakes delay no message.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("logins").enable_all().build();
+    runtime.expect("a starting node can create a thread")
+});
+
+/// Sets up the configured backends. It reads their files, and needs none of their servers.
+pub fn start(config: &Config) -> anyhow::Result<Logins> {
+    let auth = &config.auth;
+    let http_chain = if auth.management_backends.is_empty() { &auth.backends } else { &auth.management_backends };
+    let mut logins = Logins { chain: auth.backends.clone(), http_chain: http_chain.clone(), ..Logins::default() };
+    for kind in auth.kinds().collect::<BTreeSet<_>>() {
+        let gate = gate(kind, config).with_context(|| format!("cannot set up the login backend {}", kind.name()))?;
+        logins.gates.extend(gate.map(|gate| (kind, gate)));
+    }
+    Ok(logins)
+}
+
+fn gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>> {
+    let cached = Caching { ttl: Duration::from_millis(config.auth.cache_ttl_ms), refusals: config.auth.cache_refusals };
+    let gate = |backend: Arc<dyn Backend>, timeout_ms, in_flight_max, caching| {
+        let timeout = Duration::from_millis(timeout_ms);
+        Ok(Some(Gate::new(kind, backend, RUNTIME.handle().clone(), timeout, in_flight_max, caching)))
+    };
+    let _ = (&gate, cached, || -> anyhow::Result<_> { gate(unimplemented!(), 0, 0, cached) });
+    match kind {
+        BackendKind::Internal => Ok(None),
+
+        BackendKind::OAuth2 => Ok(None),
+
+        BackendKind::Http => Ok(None),
+
+        BackendKind::Ldap => Ok(None),
+    }
+}
+
+/// Reads changed certificates before a new connection.
+async fn reload(tls: &Credentials) {
+    let tls = tls.clone();
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || tls.reload()).await {
+        tracing::warn!(%error, "a login backend keeps its previous certificates");
+    }
+}

@@ -1,0 +1,273 @@
+//! What stands between clients and a backend: a time limit, a limit for calls in flight, one call for all who have the
+//! same question, a cache, and metrics.
+//!
+//! Logins and permissions have a limit and a cache each, so that strangers cannot crowd out open connections.
+
+use std::collections::VecDeque;
+use std::hash::{Hash, Hasher};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, WeakShared};
+use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts};
+use rustc_hash::FxHashMap;
+use sha2::{Digest as _, Sha256};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+use warren_cluster::metrics::register;
+use warren_core::auth::{BackendKind, Claim, Denial, Principal};
+
+use super::{Backend, Inquiry, Trace};
+
+/// The size of each cache: several answers for each of a node's 10,000 connections.
+const ANSWERS_MAX: usize = 50_000;
+
+/// For how long a failure is remembered, and a refusal if refusals are not cached.
+const DENIAL_TTL: Duration = Duration::from_secs(1);
+
+/// Reasons may quote what a client or a server has sent.
+const REASON_BYTES_MAX: usize = 512;
+
+static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
+    let labels = ["backend", "check", "result"];
+    let requests = Opts::new("warren_auth_requests_total", "Checks that a login backend was asked for, by result");
+    let hits = Opts::new("warren_auth_cache_hits_total", "Checks that were answered without a request of their own");
+    let in_flight = Opts::new("warren_auth_requests_in_flight", "Checks that a login backend is working on");
+    let seconds = HistogramOpts::new("warren_auth_request_seconds", "Time that a login backend took for a check");
+    Metrics {
+        requests: register(IntCounterVec::new(requests, &labels)),
+        hits: register(IntCounterVec::new(hits, &labels[..2])),
+        in_flight: register(IntGaugeVec::new(in_flight, &labels[..2])),
+        seconds: register(HistogramVec::new(seconds, &labels[..2])),
+    }
+});
+
+struct Metrics {
+    requests: IntCounterVec,
+    hits: IntCounterVec,
+    in_flight: IntGaugeVec,
+    seconds: HistogramVec,
+}
+
+/// Which answers are remembered. The default remembers none.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Caching {
+    pub ttl: Duration,
+    /// Whether `ttl` applies to refusals too.
+    pub refusals: bool,
+}
+
+/// A backend with its limits.
+pub struct Gate {
+    kind: BackendKind,
+    backend: Arc<dyn Backend>,
+    /// Where the backend's calls run.
+    runtime: Handle,
+    /// It includes the wait for a permit.
+    timeout: Duration,
+    caching: Caching,
+    salt: [u8; 16],
+    logins: Arc<Lane<Principal>>,
+    permissions: Arc<Lane<()>>,
+}
+
+impl std::fmt::Debug for Gate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.kind.name())
+    }
+}
+
+/// The calls for one kind of check.
+struct Lane<T> {
+    labels: [&'static str; 2],
+    permits: Arc<Semaphore>,
+    cache: Mutex<Cache<T>>,
+}
+
+/// A salted hash of a question.
+type Key = [u8; 32];
+
+struct KeyHasher(Sha256);
+
+impl Hasher for KeyHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    fn finish(&self) -> u64 {
+        unreachable!("a key is the whole digest")
+    }
+}
+
+struct Cache<T> {
+    entries: FxHashMap<Key, Entry<T>>,
+    /// The keys of `entries`, oldest first.
+    order: VecDeque<Key>,
+}
+
+enum Entry<T> {
+    /// A call that still waits for its permit is dropped with the last of its clients.
+    Pending(WeakShared<BoxFuture<'static, Result<T, Denial>>>),
+    /// With the time until which it is valid.
+    Answered(Result<T, Denial>, Instant),
+}
+
+impl<T> Default for Cache<T> {
+    fn default() -> Self {
+        Self { entries: FxHashMap::default(), order: VecDeque::new() }
+    }
+}
+
+impl<T> Cache<T> {
+    fn insert(&mut self, key: Key, entry: Entry<T>) {
+        let is_outdated = |entry: &_| matches!(entry, Entry::Answered(_, until) if *until <= Instant::now());
+        while let Some(oldest) = self.order.front()
+            && (self.order.len() >= ANSWERS_MAX || is_outdated(&self.entries[oldest]))
+        {
+            self.entries.remove(oldest);
+            self.order.pop_front();
+        }
+        if self.entries.insert(key, entry).is_none() {
+            self.order.push_back(key);
+        }
+    }
+}
+
+impl<T> Lane<T> {
+    fn new(kind: BackendKind, check: &'static str, in_flight_max: usize) -> Arc<Self> {
+        let permits = Arc::new(Semaphore::new(in_flight_max.min(Semaphore::MAX_PERMITS)));
+        let lane = Self { labels: [kind.name(), check], permits, cache: Mutex::default() };
+        // A rate needs its counter before the first event.
+        ["allowed", "refused", "failed"].into_iter().for_each(|result| lane.count(result, 0));
+        Arc::new(lane)
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Cache<T>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn count(&self, result: &str, requests: u64) {
+        METRICS.requests.with_label_values(&[self.labels[0], self.labels[1], result]).inc_by(requests);
+    }
+}
+
+impl Gate {
+    /// At most `in_flight_max` logins run at a time, and as many checks of permissions.
+    pub fn new(
+        kind: BackendKind,
+        backend: Arc<dyn Backend>,
+        runtime: Handle,
+        timeout: Duration,
+        in_flight_max: usize,
+        caching: Caching,
+    ) -> Arc<Self> {
+        let logins = Lane::new(kind, "login", in_flight_max);
+        let permissions = Lane::new(kind, "permission", in_flight_max);
+        Arc::new(Self { kind, backend, runtime, timeout, caching, salt: rand::random(), logins, permissions })
+    }
+
+    pub(super) fn ttl(&self) -> Duration {
+        self.caching.ttl
+    }
+
+    pub(super) fn clear(&self) {
+        *self.logins.cache() = Cache::default();
+        *self.permissions.cache() = Cache::default();
+    }
+
+    /// `is_proven`: another backend has authenticated the user.
+    pub(super) async fn log_in(&self, claim: &Claim, is_proven: bool, trace: &Trace) -> Result<Principal, Denial> {
+        let key = self.key((is_proven, &claim.user, &claim.password), trace);
+        let (backend, claim, trace) = (Arc::clone(&self.backend), claim.clone(), trace.clone());
+        let call = async move {
+            if is_proven { backend.authorize(&claim, &trace) } else { backend.authenticate(&claim, &trace) }.await
+        };
+        self.answer(&self.logins, key, Box::pin(call)).await
+    }
+
+    pub(super) async fn ask(&self, inquiry: Inquiry, trace: &Trace) -> Result<(), Denial> {
+        let (key, backend, trace) = (self.key(&inquiry, trace), Arc::clone(&self.backend), trace.clone());
+        self.answer(&self.permissions, key, Box::pin(async move { backend.ask(&inquiry, &trace).await })).await
+    }
+
+    /// A traced call has no key, because it must really be made.
+    fn key(&self, question: impl Hash, trace: &Trace) -> Option<Key> {
+        let mut hasher = KeyHasher(Sha256::new_with_prefix(self.salt));
+        question.hash(&mut hasher);
+        trace.0.is_none().then(|| hasher.0.finalize().into())
+    }
+
+    /// The cached answer, or that of the same call in flight, or else that of `call`.
+    fn answer<T: Clone + Send + Sync + 'static>(
+        &self,
+        lane: &Arc<Lane<T>>,
+        key: Option<Key>,
+        call: BoxFuture<'static, Result<T, Denial>>,
+    ) -> BoxFuture<'static, Result<T, Denial>> {
+        let Some(key) = key else { return self.run(Arc::clone(lane), None, call) };
+        let mut cache = lane.cache();
+        let known = cache.entries.get(&key).and_then(|entry| match entry {
+            Entry::Pending(call) => Some(call.upgrade()?.boxed()),
+            Entry::Answered(answer, until) => {
+                (Instant::now() < *until).then(|| std::future::ready(answer.clone()).boxed())
+            }
+        });
+        if let Some(known) = known {
+            METRICS.hits.with_label_values(&lane.labels).inc();
+            return known;
+        }
+        let call = self.run(Arc::clone(lane), Some(key), call).shared();
+        cache.insert(key, Entry::Pending(call.downgrade().expect("the call has not begun")));
+        call.boxed()
+    }
+
+    /// A call that has begun keeps its permit to its end, so a client cannot get more calls by disconnecting.
+    fn run<T: Clone + Send + Sync + 'static>(
+        &self,
+        lane: Arc<Lane<T>>,
+        key: Option<Key>,
+        call: BoxFuture<'static, Result<T, Denial>>,
+    ) -> BoxFuture<'static, Result<T, Denial>> {
+        let (runtime, timeout, Caching { ttl, refusals }) = (self.runtime.clone(), self.timeout, self.caching);
+        let deadline = Instant::now() + timeout;
+        let late = move |what| Err(Denial::Failed(format!("{what} within {} ms", timeout.as_millis())));
+        Box::pin(async move {
+            let Ok(permit) = timeout_at(deadline, Arc::clone(&lane.permits).acquire_owned()).await else {
+                lane.count("failed", 1);
+                return late("the requests before this one were not answered");
+            };
+            let task = runtime.spawn(async move {
+                let in_flight = METRICS.in_flight.with_label_values(&lane.labels);
+                let timer = METRICS.seconds.with_label_values(&lane.labels).start_timer();
+                in_flight.inc();
+                let answer = timeout_at(deadline, call).await.unwrap_or_else(|_| late("no answer")).map_err(printable);
+                in_flight.dec();
+                drop((timer, permit));
+                let (result, is_lasting) = match &answer {
+                    Ok(_) => ("allowed", true),
+                    Err(Denial::Refused(_) | Denial::Disclosed(_)) => ("refused", refusals),
+                    Err(Denial::Failed(_)) => ("failed", false),
+                };
+                lane.count(result, 1);
+                // Without an entry, the cache was cleared after the question was asked.
+                if let Some(key) = key
+                    && let Some(entry) = lane.cache().entries.get_mut(&key)
+                {
+                    let ttl = if is_lasting { ttl } else { ttl.min(DENIAL_TTL) };
+                    *entry = Entry::Answered(answer.clone(), Instant::now() + ttl);
+                }
+                answer
+            });
+            task.await.unwrap_or_else(|_| Err(Denial::Failed("the check has crashed".into())))
+        })
+    }
+}
+
+/// Makes the reason one short line.
+fn printable(mut denial: Denial) -> Denial {
+    let (Denial::Refused(reason) | Denial::Disclosed(reason) | Denial::Failed(reason)) = &mut denial;
+    *reason = reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].replace(char::is_control, " ");
+    denial
+}

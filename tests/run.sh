@@ -20,6 +20,7 @@
 #   strict       hostile with longer attacks, and with limits for bystanders' latency and the nodes' memory
 #   image        the image, the packages, Kubernetes' pods, monitoring and the guide's commands, in containers; it needs
 #                root or sudo, and micromamba or conda. WARREN_TEST_PROGRAM names another program to pack
+#   logins       Keycloak, slapd and an HTTP service, and the same configurations on a RabbitMQ; needs root or sudo
 # tests/run.sh fresh [all] runs the README's commands on a bare Debian: see tests/install/fresh.sh.
 # A suite that mostly waits runs beside one that does not. Each gets a line when it ends, with the output of what failed.
 # With -v, they run one after the other and show all their output. The last line is `N passed, N failed`, and the status
@@ -33,7 +34,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
 QUICK=(unit simulation conformance durability)
 LONG=(chaos hostile console interop single seeds fuzz)
-SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image)
+SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins)
 # The suites that wait for timers and disks, and those that need the machine for themselves.
 WAITING=(chaos hostile durability interop)
 ALONE=(strict image)
@@ -262,17 +263,20 @@ strict() { HOSTILE_STRICT=1 HOSTILE_S=${HOSTILE_S:-20} hostile strict; }
 
 image() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/image/run.sh "${WARREN_TEST_PROGRAM:-$WARREN_BIN/warren}"; }
 
+logins() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/logins/run.sh "$WARREN_BIN/warren"; }
+
 # packages SUITE: prints the Debian packages that it needs and that are missing.
 packages() {
-  case $1 in interop | clients | console | hostile | strict | image) missing openssl openssl ;; esac
-  case $1 in interop | clients | chaos | hostile | strict | image) missing python3 python3 ;; esac
-  case $1 in interop | console | image) missing node nodejs; missing npm npm ;; esac
-  case $1 in interop | clients | chaos | image)
+  case $1 in interop | clients | console | hostile | strict | image | logins) missing openssl openssl ;; esac
+  case $1 in interop | clients | chaos | hostile | strict | image | logins) missing python3 python3 ;; esac
+  case $1 in interop | console | image | logins) missing node nodejs; missing npm npm ;; esac
+  case $1 in interop | clients | chaos | image | logins)
     missing ip iproute2; python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv ;;
   esac
   case $1 in interop | clients) missing python3-config python3-dev; pkg-config --exists openssl || echo libssl-dev ;; esac
   case $1 in
     console) missing chromium chromium ;;
+    logins) missing chromium chromium; missing debootstrap debootstrap; missing curl curl ;;
     image) missing dockerd docker.io; missing docker-compose docker-compose; missing debootstrap debootstrap
       missing curl curl; missing lintian lintian ;;
     chaos) missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace; missing iptables iptables
@@ -282,7 +286,7 @@ packages() {
 }
 
 # root_for SUITE: asks for the password of sudo, if the suite needs it.
-root_for() { case $1 in chaos | image) need_root "mount disks and make network namespaces for the suite $1" ;; esac; }
+root_for() { case $1 in chaos | image | logins) need_root "mount disks and make network namespaces for the suite $1" ;; esac; }
 
 for name in "${wanted[@]}"; do root_for "$name"; done
 prepare_build

@@ -1,6 +1,5 @@
 //! Users, their permissions and their limits.
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt as _, ok};
@@ -78,12 +77,6 @@ impl Admin {
     pub async fn hash_password(&self, password: &str) -> Result<PasswordHash, Failure> {
         self.info.rules.passwords.check(password).map_err(Failure::invalid)?;
         Ok(Passwords::hash(self.info.password_hashing, password.as_bytes().to_vec()).await)
-    }
-
-    pub(super) async fn authenticate_user(&self, user: &str, password: &str) -> Rows {
-        let attempt = self.view.catalog().login_attempt(Ipv4Addr::LOCALHOST.into(), user, password.as_bytes());
-        let wrong = || Failure::invalid(format!("Error: failed to authenticate user \"{user}\""));
-        self.logins.passwords.check(attempt).await.then(Vec::new).ok_or_else(wrong)
     }
 
     pub(super) fn list_permissions(&self, request: &Request) -> Rows {

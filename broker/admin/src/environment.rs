@@ -25,6 +25,7 @@ pub fn of(config: &Config) -> Value {
     let mechanisms: Vec<&str> = mechanisms.map(|mechanism| mechanism.name()).collect();
     json!({
         "rabbit": {
+            "auth_backends": Vec::from_iter(config.auth.backends.iter().map(ToString::to_string)),
             "auth_mechanisms": mechanisms,
             "channel_max": config.amqp.channel_max,
             "channel_max_per_node": none_is_infinity(config.amqp.channels_max),

@@ -58,6 +58,7 @@ mod listings;
 pub mod local;
 pub mod log_level;
 pub mod log_line;
+mod logins;
 mod members;
 mod migration;
 mod node;
@@ -135,6 +136,7 @@ struct NodeInfo {
     vhosts_max: u64,
     /// The memory that queues, exchanges, bindings and policies may take, in bytes.
     topology_bytes_max: usize,
+    loopback_users: Vec<String>,
     /// The hash algorithm for new passwords.
     password_hashing: Algorithm,
     rules: Rules,
@@ -227,6 +229,7 @@ impl Admin {
             default_queue_type: config.amqp.default_queue_type,
             vhosts_max: config.cluster.vhosts_max,
             topology_bytes_max: config.limits.client_bytes_max(),
+            loopback_users: config.users.loopback_users.clone(),
             password_hashing: config.users.password_hashing,
             rules: Rules::of(config),
             environment: environment::of(config),

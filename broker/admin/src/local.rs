@@ -45,6 +45,8 @@ pub(super) enum Question {
     Close { meant: ConnectionFilter, reason: String },
     /// Tells the node to start or stop tracing `vhost`. The answer has no rows.
     Trace { vhost: String, on: bool },
+    /// Tells the node to forget what its login backends have answered. The answer has no rows.
+    ClearLoginCache,
     /// Asks for the cluster events that the node has recorded, as [`EventRow`](warren_admin_api::EventRow)s.
     Events,
     /// Asks for the progress of the dead-letter replays that the node knows of, as [`ReplayRow`]s.
@@ -101,6 +103,10 @@ impl Admin {
             Question::Close { meant, reason } => self.close_here(meant, reason).await,
             Question::Trace { vhost, on } => {
                 self.info.traces.set(vhost.as_str().into(), *on);
+                Vec::new()
+            }
+            Question::ClearLoginCache => {
+                self.logins.clear_cache();
                 Vec::new()
             }
             Question::Events => self.events.rows(),

@@ -1,10 +1,12 @@
 //! The options of the login backends.
 
 use warren_core::auth::{BackendKind, BackendPair};
+use warren_proto::tls::Settings as TlsSettings;
 
 use crate::options::parsers::*;
 use crate::options::{Opt, fields, sections};
-use crate::rabbitmq::Spelling::{Same, Switch};
+use crate::rabbitmq::Spelling::{Limit, Same, Switch};
+use crate::{Secret, tls};
 
 sections! {
     pub struct Auth {
@@ -18,6 +20,48 @@ sections! {
         /// Whether refusals are remembered as long, instead of for a second
         cache_refusals: bool => switch().rabbitmq("auth_cache.cache_refusals", Switch),
     }
+
+    /// The backend `http`. Its URLs may contain secrets.
+    pub struct HttpService {
+        /// Whether parameters are sent as a query or as a form
+        method: Method = Method::Get =>
+            one_of(&[("get", Method::Get), ("post", Method::Post)]).rabbitmq("auth_http.http_method", Same),
+        /// Where logins are checked
+        user_url: Secret = Secret::new("http://localhost:8000/auth/user") => service_url("auth_http.user_path"),
+        /// Where access to a virtual host is checked
+        vhost_url: Secret = Secret::new("http://localhost:8000/auth/vhost") => service_url("auth_http.vhost_path"),
+        /// Where access to a queue or an exchange is checked
+        resource_url: Secret = Secret::new("http://localhost:8000/auth/resource") =>
+            service_url("auth_http.resource_path"),
+        /// Where a routing key for a topic exchange is checked
+        topic_url: Secret = Secret::new("http://localhost:8000/auth/topic") => service_url("auth_http.topic_path"),
+        /// A check that takes longer refuses
+        timeout_ms: u64 = 8_000 => number("MS", 1..=600_000).rabbitmq("auth_http.request_timeout", Limit),
+        /// The same for making a TCP connection
+        connect_timeout_ms: u64 = 8_000 => number("MS", 1..=600_000).rabbitmq("auth_http.connection_timeout", Limit),
+        /// Logins that a node has checked at a time, and as many permissions
+        requests_max: usize = 32 => number("N", 1..=10_000),
+        /// Whether a client is told the service's reason for refusing a permission
+        disclose_reasons: bool => switch().rabbitmq("auth_http.authorization_failure_disclosure", Switch),
+        tls: TlsSettings = TlsSettings::verifying() =>
+            tls::options("tls_", &["fail_if_no_peer_cert", "honor_cipher_order", "dh_file"]),
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    Get,
+    Post,
+}
+
+fn service_url(key: &'static str) -> Opt<Secret> {
+    let parse = |text: &str| {
+        let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"))?;
+        let is_plain = rest.chars().all(|c| c.is_ascii_graphic() && c != '#');
+        (is_plain && rest.starts_with(|c| !"/:?".contains(c))).then(|| Secret::new(text))
+    };
+    let url = Opt::new("URL", move |value| parse(value.text()?).ok_or_else(|| "must be an http or https URL".into()));
+    url.secret().rabbitmq(key, Same)
 }
 
 impl Auth {

@@ -247,6 +247,7 @@ impl Config {
             let checked = self.users.password_rules.check(user.password.reveal());
             checked.map_err(|reason| ("defaults.users".into(), format!("{}: {reason}", user.name)))?;
         }
+        require(!self.auth.backends.is_empty(), "auth.backends", "must name a backend, or nobody could log in")?;
         let is_alone = seeds.len() <= 1 && listen.is_loopback();
         let key = if secret_file.is_some() { "cluster.secret_file" } else { "cluster.secret" };
         let reason = format!(

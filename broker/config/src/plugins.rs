@@ -10,8 +10,12 @@ use warren_core::erlang;
 pub const FILE: &str = "enabled_plugins";
 
 /// Name and description of each built-in plugin, sorted by name.
-pub const BUILT_IN: [(&str, &str); 24] = [
+pub const BUILT_IN: [(&str, &str); 28] = [
     ("rabbitmq_amqp1_0", "AMQP 1.0"),
+    ("rabbitmq_auth_backend_cache", "A cache for login backends"),
+    ("rabbitmq_auth_backend_http", "Logins through an HTTP service"),
+    ("rabbitmq_auth_backend_ldap", "Logins through LDAP"),
+    ("rabbitmq_auth_backend_oauth2", "Logins with OAuth 2 tokens"),
     ("rabbitmq_auth_mechanism_ssl", "Login by a client's certificate (EXTERNAL)"),
     ("rabbitmq_consistent_hash_exchange", "Exchanges of type x-consistent-hash"),
     ("rabbitmq_delayed_message_exchange", "Exchanges of type x-delayed-message"),

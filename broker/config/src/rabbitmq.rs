@@ -16,6 +16,7 @@ use super::sources::{Setting, Value};
 use super::{Config, Error, Member, Place, options};
 use crate::plugins;
 
+mod backends;
 mod classes;
 mod conf;
 mod defaults;

@@ -265,6 +265,13 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
+/// Whether this has the form of a signed JSON Web Token: three parts, of which the first is a JSON object in base64.
+pub fn is_token(text: &[u8]) -> bool {
+    let mut parts = text.split(|byte| *byte == b'.');
+    let header = parts.next().and_then(|header| base64::prelude::BASE64_URL_SAFE_NO_PAD.decode(header).ok());
+    parts.count() == 2 && header.is_some_and(|json| json.starts_with(b"{") && json.trim_ascii_end().ends_with(b"}"))
+}
+
 /// How a client says who it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {

@@ -11,6 +11,7 @@ mod settings;
 pub(super) fn all() -> Vec<Command> {
     let groups = [
         general::commands,
+        super::logins::commands,
         diagnostics::checks,
         diagnostics::queries,
         super::plugins::commands,

@@ -25,6 +25,7 @@ mod commands;
 mod expressions;
 mod format;
 mod line;
+mod logins;
 mod migration;
 mod output;
 mod plan;

@@ -14,6 +14,7 @@ use warren_config::Config;
 use warren_core::auth::BackendKind;
 use warren_runtime::logins::{Backend, Caching, Gate, Logins};
 
+mod http;
 pub mod web;
 
 /// The backends' thread, so that signatures and TLS handshakes delay no message.
@@ -40,13 +41,15 @@ fn gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>>
         let timeout = Duration::from_millis(timeout_ms);
         Ok(Some(Gate::new(kind, backend, RUNTIME.handle().clone(), timeout, in_flight_max, caching)))
     };
-    let _ = (&gate, cached, || -> anyhow::Result<_> { gate(unimplemented!(), 0, 0, cached) });
     match kind {
         BackendKind::Internal => Ok(None),
 
         BackendKind::OAuth2 => Ok(None),
 
-        BackendKind::Http => Ok(None),
+        BackendKind::Http => {
+            let options = &config.auth_http;
+            gate(Arc::new(http::Service::new(options)?), options.timeout_ms, options.requests_max, cached)
+        }
 
         BackendKind::Ldap => Ok(None),
     }

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -12,6 +13,7 @@ use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper::{Request, Uri};
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use percent_encoding::percent_decode_str;
 use warren_cluster::tls::{Credentials, Settings};
 
 /// The key sets of large providers have some tens of KiB.
@@ -51,7 +53,11 @@ impl Client {
 
     /// Sends any request. The result is as for [`Client::get`].
     pub async fn send(&self, head: hyper::http::request::Builder, body: String) -> Result<(u16, Bytes), String> {
-        let head = head.header("user-agent", concat!("Warren/", env!("CARGO_PKG_VERSION")));
+        let mut head = head.header("user-agent", concat!("Warren/", env!("CARGO_PKG_VERSION")));
+        if let Some((login, _)) = head.uri_ref().and_then(|uri| uri.authority()?.as_str().rsplit_once('@')) {
+            let login = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(login)));
+            head = head.header("authorization", format!("Basic {login}"));
+        }
         let request = head.body(Full::from(body)).map_err(|error| format!("the request cannot be made: {error}"))?;
         let failure = match tokio::time::timeout(self.timeout, self.exchange(&request)).await {
             Ok(Ok(answer)) => return Ok(answer),

@@ -11,13 +11,15 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use warren_core::auth::BackendKind::{Internal, OAuth2};
-use warren_core::auth::{BackendKind, BackendPair, Claim, Denial, Principal, Question, Rights};
+use warren_core::auth::{BackendKind, BackendPair, Claim, Denial, Principal, Question, Rights, is_token};
 use warren_core::metadata::{Catalog, View};
 
 pub use self::gate::{Caching, Gate};
 use crate::passwords::Passwords;
 
 mod gate;
+#[cfg(test)]
+mod tests;
 
 /// How long a backend can hold up the users of those after it.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -90,12 +92,6 @@ impl Default for Logins {
     }
 }
 
-/// Whether the password has the form of a JSON Web Token.
-fn is_token(claim: &Claim) -> bool {
-    let password = claim.password.as_ref().map_or(&[][..], |password| &password.0);
-    password.starts_with(b"ey") && password.iter().filter(|byte| **byte == b'.').count() == 2
-}
-
 impl Logins {
     pub fn chain_for(&self, claim: &Claim) -> &[BackendPair] {
         if claim.is_http { &self.http_chain } else { &self.chain }
@@ -115,7 +111,8 @@ impl Logins {
         let is_alone = chain == [Internal.into()];
         // The user table slows down those whom it refuses, so it comes last for the users of other backends.
         let has_password = view.user(&claim.user).is_some_and(|user| user.password.is_some());
-        let is_token = is_token(claim) && chain.iter().any(|pair| pair.authn == OAuth2);
+        let is_token = claim.password.as_ref().is_some_and(|given| is_token(&given.0))
+            && chain.iter().any(|pair| pair.authn == OAuth2);
         if claim.password.is_some() && (is_token || !has_password) {
             chain.retain(|pair| pair.authn != Internal || has_password || !is_token);
             chain.sort_by_key(|pair| pair.authn == Internal);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use warren_core::erlang::{self, Term};
 
-use super::{Note, Translation, classes, conf, shell};
+use super::{Note, Translation, backends, classes, conf, shell};
 use crate::{Error, Place, log_directives};
 
 /// The list of the nodes that form a cluster.
@@ -260,7 +260,7 @@ fn conf_key(application: &str, key: &str) -> String {
     match application {
         "kernel" if key == "inet_dist_use_interface" => "distribution.listener.interface".to_owned(),
         "rabbit" => key.to_owned(),
-        other => format!("{}.{key}", other.trim_start_matches("rabbitmq_")),
+        other => format!("{}.{key}", other.trim_start_matches("rabbitmq_").replace("auth_backend_", "auth_")),
     }
 }
 
@@ -282,6 +282,11 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
             push(key.to_owned(), String::new());
             (1..).zip(items).for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
         }
+        ("auth_backends" | "web_dispatch.auth_backends", Term::List(chain)) => {
+            push(key.to_owned(), String::new());
+            (1..).zip(chain).for_each(|(nth, pair)| backends::flatten(&format!("{key}.{nth}"), pair, &mut push));
+        }
+        (backends::CACHED, _) => backends::flatten(key, term, &mut push),
         ("default_permissions", Term::List(patterns)) if patterns.len() == 3 => {
             for (name, pattern) in ["configure", "write", "read"].iter().zip(patterns) {
                 push(format!("{key}.{name}"), text(pattern));
@@ -330,7 +335,7 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
 }
 
 /// A value as `rabbitmq.conf` writes it. A tuple is an address, or a host and a port.
-fn text(term: &Term) -> String {
+pub(super) fn text(term: &Term) -> String {
     match term {
         Term::Atom(_) | Term::Text(_) => term.as_text().unwrap_or_default().to_owned(),
         Term::Integer(number) => number.to_string(),

@@ -179,19 +179,12 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
         }
         place = Some(entry.place);
     }
-    // In Erlang's terms, a pair of backends has the one for logins in its key.
-    let is_internal = |entry: &mut Entry| {
-        let is_named = entry.value.trim_start_matches("rabbit_auth_backend_") == "internal";
-        let rest = entry.key.strip_prefix("auth_backends.");
-        is_named && rest.is_some_and(|rest| !rest.contains('_') || rest == "rabbit_auth_backend_internal")
-    };
-    let internal: Vec<_> = entries.extract_if(.., is_internal).collect();
-    let has_internal_logins = internal.iter().any(|entry| !entry.key.ends_with(".authz"));
-    // With remote definitions, or without the internal backend, RabbitMQ would not let the default user in. If those
+    let has_backends = super::backends::translate(entries, out);
+    // With remote definitions, or with only unknown backends, RabbitMQ would not let the default user in. If those
     // keys are ignored, that user exists, so it must stay on this machine.
     let shuts_out = |entry: &&Entry| match entry.key.as_str() {
         "definitions.https.url" | "definitions.url" => true,
-        key => key.starts_with("auth_backends.") && !has_internal_logins,
+        key => key.starts_with("auth_backends.") && !has_backends,
     };
     if let Some(entry) = entries.iter().find(shuts_out) {
         let named = out.settings.iter().rfind(|setting| setting.option.name == "default_user");

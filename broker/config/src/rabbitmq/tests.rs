@@ -310,17 +310,38 @@ fn a_lone_node_keeps_the_name_of_its_data() {
 }
 
 #[test]
+fn login_backends_keep_their_order_and_their_pairs() {
+    let cached = "auth_backends.1.authn = cache\nauth_backends.1.authz = internal\nauth_cache.cached_backend = http";
+    let terms = "[{rabbit, [{auth_backends, [{internal, [rabbit_auth_backend_http]}, rabbit_auth_backend_cache]}]},
+        {rabbitmq_auth_backend_cache, [{cached_backend, {http, internal}}]}].";
+    for (conf, advanced, expected) in [
+        ("auth_backends.2 = internal\nauth_backends.1 = http", "[].", r#"backends = ["http", "internal"]"#),
+        ("auth_backends.1 = internal\nauth_backends.1.authz = http", "[].", r#"backends = ["internal+http"]"#),
+        (cached, "[].", r#"backends = ["http+internal"]"#),
+        ("auth_backends.3 = internal", terms, r#"backends = ["internal+http", "http+internal"]"#),
+        ("http_dispatch.auth_backends.1 = http", "[].", r#"management_backends = ["http"]"#),
+        (
+            "auth_backends.1.authn = http\nauth_backends.1.auhtz = internal",
+            "[].",
+            "# rabbitmq.conf:2: auth_backends.1.auhtz is not",
+        ),
+    ] {
+        check(&[("rabbitmq.conf", conf), ("advanced.config", advanced)], expected);
+    }
+}
+
+#[test]
 fn unsupported_settings_are_reported_and_grant_no_access() {
     check(
         &[
-            ("rabbitmq.conf", "auth_backends.1 = ldap\nmqtt.vhost = /\nloopback_users = none\nframe_max = 1GB"),
+            ("rabbitmq.conf", "auth_backends.1 = amqp\nmqtt.vhost = /\nloopback_users = none\nframe_max = 1GB"),
             ("enabled_plugins", "[rabbitmq_management, rabbitmq_mqtt]. % rabbitmq_stomp"),
             ("mnesia/rabbit@old/msg_stores/x", ""),
         ],
         r#"# mnesia/rabbit@old has data of RabbitMQ
            # rabbitmq.conf:4: frame_max is 16777216
            # enabled_plugins: Warren has no plugin rabbitmq_mqtt
-           # rabbitmq.conf:1: auth_backends.1 is not supported. Only Warren's own users
+           # rabbitmq.conf:1: auth_backends.1 is not supported. Warren cannot obey it
            # rabbitmq.conf:2: mqtt.vhost has no effect. Warren does not have this protocol
            loopback_users = ["guest"]"#,
     );
@@ -330,8 +351,8 @@ fn unsupported_settings_are_reported_and_grant_no_access() {
 fn a_restriction_that_is_not_obeyed_stops_the_node_until_it_is_listed() {
     let conf = |text| ("rabbitmq.conf", text);
     for (given, key) in [
-        (conf("auth_backends.1 = internal\nauth_backends.1 = ldap"), "auth_backends.1"),
-        (conf("[{rabbit, [{auth_backends, [{rabbit_auth_backend_ldap, internal}]}]}]."), "auth_backends"),
+        (conf("auth_backends.1 = internal\nauth_backends.1 = amqp"), "auth_backends.1"),
+        (conf("[{rabbit, [{auth_backends, [{internal, [internal, ip_range]}]}]}]."), "auth_backends"),
         (conf("[{rabbit, [{ssl_options, [{verify_fun, {own, check}}]}]}]."), "ssl_options.verify_fun"),
         (conf("[{rabbitmq_shovel, [{shovels, [{one, [{ack_mode, no_ack}]}]}]}]."), "shovel.shovels"),
         (conf("ssl_options.crl_sources.1 = http"), "ssl_options.crl_sources"),
@@ -485,7 +506,7 @@ fn access_restrictions_of_rabbitmq_are_kept() {
     check(&[terms("[{rabbit, [{definitions, [{local_path, \"d\"}]}]}].")], r#"path = "d""#);
     for (conf, expected) in [
         (
-            "auth_backends.1.authn = ldap\nauth_backends.1.authz = internal\ndefault_user = a",
+            "auth_backends.1.authn = amqp\nauth_backends.1.authz = internal\ndefault_user = a",
             r#"loopback_users = ["a"]"#,
         ),
         ("listeners.tcp = none\nlisteners.tcp.default = 5672", "[amqp]\nlisten = []"),

@@ -1,4 +1,4 @@
-//! Erlang's TLS options, which RabbitMQ has below a key of its own for each kind of listener and for its AMQP client.
+//! Erlang's TLS options, which RabbitMQ has below a key of its own for each kind of listener and for each client.
 
 use super::Translation;
 use super::entries::{Entry, take, take_list};
@@ -8,13 +8,13 @@ use crate::sources::Value;
 use crate::{Error, Place};
 
 /// The prefix of our options, and RabbitMQ's keys that have the same options below them.
-const OWNERS: [(&str, &[&str]); 4] = [
+const OWNERS: &[(&str, &[&str])] = &[
     ("tls.", &["ssl_options"]),
     ("management.tls_", &["management.ssl", "management.ssl.ssl_opts", "management.listener.ssl_opts"]),
     ("prometheus.tls_", &["prometheus.ssl", "prometheus.ssl.ssl_opts"]),
-    (CLIENT, &["amqp_client.ssl_options"]),
+    ("bridge.tls_", &["amqp_client.ssl_options"]),
+    ("auth_http.tls_", &["auth_http.ssl_options"]),
 ];
-const CLIENT: &str = "bridge.tls_";
 
 /// As in RabbitMQ, Erlang `terms` replace all TLS options that `conf` has for a listener. Terms without a certificate
 /// could not serve it alone, and so add to them.
@@ -48,6 +48,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
             declared(option, |key| keys(&key[1..]).join(" "), entries, out)?;
         }
 
+        let is_client = crate::options::find(&option("fail_if_no_peer_cert")).is_none();
         let demands = keys("fail_if_no_peer_cert");
         if let Some(verify) = take(entries, &keys("verify").join(" ")) {
             let verifies = verify.value == "verify_peer";
@@ -55,7 +56,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
                 return Err(verify.wrong("must be verify_peer or verify_none"));
             }
             out.set_text(&option("verify_peer"), verifies, &verify.place);
-            if verifies && ours != CLIENT {
+            if verifies && !is_client {
                 // Since Erlang 26 a certificate is then required by default.
                 let entry =
                     take(entries, &demands.join(" ")).unwrap_or_else(|| Entry { value: "true".into(), ..verify });
@@ -63,7 +64,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
             }
         }
         // A server always has a certificate.
-        entries.retain(|entry| !(demands.contains(&entry.key) && (ours == CLIENT || entry.word(SWITCH) == "false")));
+        entries.retain(|entry| !(demands.contains(&entry.key) && (is_client || entry.word(SWITCH) == "false")));
 
         if let Some((mut names, place)) = keys("versions").iter().find_map(|key| list(entries, key)) {
             // RabbitMQ also drops this version.

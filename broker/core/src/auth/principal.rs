@@ -51,6 +51,14 @@ impl From<BackendKind> for BackendPair {
     }
 }
 
+/// As in the option `auth.backends`.
+impl fmt::Display for BackendPair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.authn.name())?;
+        if self.authz == self.authn { Ok(()) } else { write!(f, "+{}", self.authz.name()) }
+    }
+}
+
 /// A password or a token. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Password(pub Vec<u8>);

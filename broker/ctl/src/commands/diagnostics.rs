@@ -122,7 +122,7 @@ pub(super) fn checks() -> Vec<Command> {
             .ignores("[WHAT]... --all --preferred-leader-node=PREFERRED_LEADER_NODE")
             .aliases(
                 "activate_free_disk_space_monitoring cancel_sync_queue change_cluster_node_type \
-                 clear_auth_backend_cache disable_auth_attempt_source_tracking enable_auth_attempt_source_tracking \
+                 disable_auth_attempt_source_tracking enable_auth_attempt_source_tracking \
                  hipe_compile refresh_trust_store remove_classic_queue_mirroring_from_policies rename_cluster_node \
                  reset_stats_db restart_stream update_cluster_nodes",
             ),

@@ -74,7 +74,7 @@ fn properties(number: usize) -> BasicProperties {
 }
 
 async fn work(publisher: &Connection, consumer: &Connection) -> Outcome {
-    let (sending, receiving) = (publisher.create_channel().await?, consumer.create_channel().await?);
+    let (sending, receiving) = (open_channel(publisher).await?, open_channel(consumer).await?);
     let queue = name("lapin.work");
     let declared = sending.queue_declare(queue.clone(), durable(), FieldTable::default()).await?;
     assert_eq!((declared.message_count(), declared.consumer_count()), (0, 0));
@@ -119,7 +119,7 @@ async fn work(publisher: &Connection, consumer: &Connection) -> Outcome {
 }
 
 async fn routing(publisher: &Connection, consumer: &Connection) -> Outcome {
-    let (sending, receiving) = (publisher.create_channel().await?, consumer.create_channel().await?);
+    let (sending, receiving) = (open_channel(publisher).await?, open_channel(consumer).await?);
     let (topic, fanout) = (name("lapin.topic"), name("lapin.fanout"));
     for (exchange, kind) in [(&topic, ExchangeKind::Topic), (&fanout, ExchangeKind::Fanout)] {
         let options = ExchangeDeclareOptions::default();
@@ -149,7 +149,7 @@ async fn routing(publisher: &Connection, consumer: &Connection) -> Outcome {
 }
 
 async fn rpc(publisher: &Connection, consumer: &Connection) -> Outcome {
-    let (server, client) = (publisher.create_channel().await?, consumer.create_channel().await?);
+    let (server, client) = (open_channel(publisher).await?, open_channel(consumer).await?);
     let mut transient = QueueDeclareOptions::default();
     transient.auto_delete = true;
     let requests = server.queue_declare(name("lapin.rpc"), transient, FieldTable::default()).await?.name().clone();
@@ -181,14 +181,20 @@ async fn rpc(publisher: &Connection, consumer: &Connection) -> Outcome {
     Ok(())
 }
 
+/// A channel that lasts as long as its connection. lapin closes a dropped channel in the background, and fails the
+/// connection's own close if that has begun meanwhile.
+async fn open_channel(connection: &Connection) -> lapin::Result<lapin::Channel> {
+    connection.create_channel().await.inspect(|channel| std::mem::forget(channel.clone()))
+}
+
 async fn refusals(connection: &Connection) -> Outcome {
-    let channel = connection.create_channel().await?;
+    let channel = open_channel(connection).await?;
     let mut passive = QueueDeclareOptions::default();
     passive.passive = true;
     let error = channel.queue_declare(name("lapin.missing"), passive, FieldTable::default()).await;
     let text = format!("{:?}", error.expect_err("a missing queue is refused"));
     assert!(text.contains("NOT_FOUND - no queue"), "{text}");
-    let channel = connection.create_channel().await?;
+    let channel = open_channel(connection).await?;
     let error = channel.queue_declare("amq.reserved".into(), durable(), FieldTable::default()).await;
     let text = format!("{:?}", error.expect_err("a reserved name is refused"));
     assert!(text.contains("ACCESS_REFUSED"), "{text}");

@@ -29,7 +29,7 @@ make_rabbitmq() {
   debootstrap --variant=minbase forky . "${FRESH_MIRROR:-http://deb.debian.org/debian}" /usr/share/debootstrap/scripts/sid &&
     printf '#!/bin/sh\nexit 101\n' >usr/sbin/policy-rc.d && chmod +x usr/sbin/policy-rc.d &&
     DEBIAN_FRONTEND=noninteractive unshare --mount sh -c \
-    'mount -t proc proc proc && chroot . apt-get install -yq --no-install-recommends rabbitmq-server'
+    'mount -t proc proc proc && chroot . apt-get install -yq --no-install-recommends rabbitmq-server ca-certificates'
 }
 
 [ $# -gt 0 ] || { usage >&2; exit 64; }
@@ -42,4 +42,4 @@ cd "$HERE"
 # All servers end with the namespace of their process ids.
 # shellcheck disable=SC2016 # the inner shell expands it
 unshare --net --pid --mount-proc --kill-child bash -c 'ip link set lo up && "$@"; exit' - \
-  "$CACHE/python/bin/python" -B -m pytest -v -p no:cacheprovider --basetemp "$WORK/cases" "${@:2}" || exit
+  "$CACHE/python/bin/python" -B -m pytest -v -p no:cacheprovider -p no:logging --tb=short --basetemp "$WORK/cases" "${@:2}" || exit

@@ -341,8 +341,8 @@ fn unsupported_settings_are_reported_and_grant_no_access() {
         r#"# mnesia/rabbit@old has data of RabbitMQ
            # rabbitmq.conf:4: frame_max is 16777216
            # enabled_plugins: Warren has no plugin rabbitmq_mqtt
-           # rabbitmq.conf:1: auth_backends.1 is not supported. Warren cannot obey it
            # rabbitmq.conf:2: mqtt.vhost has no effect. Warren does not have this protocol
+           # rabbitmq.conf:1: auth_backends.1 is not supported. Warren cannot obey it
            loopback_users = ["guest"]"#,
     );
 }

@@ -169,7 +169,7 @@ single() { WARREN_NODES=1 conformance; }
 
 seeds() {
   SIMULATION_FIRST=${SIMULATION_FIRST:-$SRANDOM} SIMULATION_S=${SIMULATION_S:-240} test_binary simulation -- \
-    random_seeds_violate_no_invariant --exact --nocapture
+    random_seeds_ --nocapture
 }
 
 fuzz() {

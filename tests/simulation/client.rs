@@ -422,6 +422,7 @@ impl Client {
             }
             Method::BasicGetEmpty {} => self.getting = false,
             Method::ConfirmSelectOk {}
+            | Method::ConnectionUpdateSecretOk {}
             | Method::BasicQosOk {}
             | Method::BasicConsumeOk { .. }
             | Method::QueueDeleteOk { .. } => {}

@@ -21,6 +21,7 @@ mod damage;
 mod disk;
 mod early;
 mod faults;
+mod logins;
 mod migration;
 mod mutation;
 mod node;
@@ -150,14 +151,20 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
     (done.into_inner(), violations, sum)
 }
 
-#[test]
-fn random_seeds_violate_no_invariant() {
+/// The first seed, the number of seeds, and the time limit.
+fn wanted_seeds() -> (u64, u64, Duration) {
     let first = number("SIMULATION_FIRST").unwrap_or(1);
     let (count, limit) = match (number("SIMULATION_SEEDS"), number("SIMULATION_S")) {
         (Some(count), limit_s) => (count, limit_s.map_or(Duration::MAX, Duration::from_secs)),
         (None, Some(limit_s)) => (u64::MAX / 2, Duration::from_secs(limit_s)),
         (None, None) => (SEEDS_BY_DEFAULT, Duration::MAX),
     };
+    (first, count, limit)
+}
+
+#[test]
+fn random_seeds_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
     let begun = Instant::now();
     let (done, violations, sum) = seeds(first, count, limit);
     let seconds = begun.elapsed().as_secs_f64();
@@ -201,6 +208,16 @@ fn random_seeds_violate_no_invariant() {
     assert!(is_partial || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");
     let least = number("SIMULATION_MIN").unwrap_or(1);
     assert!(done >= least, "only {done} seeds in time, not {least}");
+}
+
+/// Runs a tenth as many seeds, or for a tenth of the time.
+#[test]
+fn random_seeds_with_login_backends_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(logins::FIRST_SEED + first, count.div_ceil(10), limit / 10);
+    println!("with login backends: {done} runs, {} confirms, {} transfers", sum.confirmed, sum.transfers);
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(sum.confirmed > 0 && sum.delivered > 0, "nothing happened");
 }
 
 /// Stamps the nodes' log lines with simulated time.

@@ -125,9 +125,17 @@ pub(crate) enum Mutation {
     NeverDefers,
     /// A node that has deferred a barrier does not make its clients wait.
     ServesOutdated,
+    /// The failure of a login backend counts as a grant.
+    FailsOpen,
+    /// A backend's refusal leaves an earlier grant in force.
+    NeverRevokes,
+    /// A session outlives its token by a moment.
+    ExtendsTokens,
+    /// A session is sometimes not told its backend's answer.
+    LosesAnswers,
 }
 
-pub(crate) const ALL: [Mutation; 53] = [
+pub(crate) const ALL: [Mutation; 57] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -181,6 +189,10 @@ pub(crate) const ALL: [Mutation; 53] = [
     Mutation::ConfirmsItself,
     Mutation::NeverDefers,
     Mutation::ServesOutdated,
+    Mutation::FailsOpen,
+    Mutation::NeverRevokes,
+    Mutation::ExtendsTokens,
+    Mutation::LosesAnswers,
 ];
 
 impl Mutation {
@@ -203,6 +215,9 @@ impl Mutation {
             Self::ConfirmsItself => 126,
             Self::KeepsOldOwner => 17,
             Self::RetriesAllQueues => 18,
+            Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers => {
+                crate::logins::FIRST_SEED
+            }
             _ => 1,
         }
     }

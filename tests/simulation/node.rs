@@ -15,7 +15,7 @@ use warren_cluster::liveness::{self, Liveness};
 use warren_cluster::transport::{Peer, Transport};
 use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
-use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::auth::{Algorithm, BackendKind, PasswordHash};
 use warren_core::metadata::{
     AddUser, Bootstrap, Catalog, Change, GROUP, NodeIncarnation, Outcome, Queue, View, recovery_epoch_of,
 };
@@ -27,6 +27,7 @@ use warren_runtime::alarms::{Alarms, Bounds};
 use warren_runtime::budget::NodeMemory;
 use warren_runtime::directory::{Directory, Inbound, SessionEvent};
 use warren_runtime::internal::State;
+use warren_runtime::logins::Logins;
 use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::metadata::client::MetadataClient;
 use warren_runtime::node::Forwarded;
@@ -44,8 +45,10 @@ use warren_runtime::session::{self, Completion, Drive as _, Effect, Endpoints, L
 
 use super::boxes::{Boxes, Letter, Target};
 use super::disk::{Disk, Store};
+use super::logins::{Backends, WALL_MS};
 use super::mutation::Mutation;
 use super::options::Options;
+use super::random::Random;
 use super::wire::Net;
 
 /// Milliseconds since 1970 when the simulation begins.
@@ -132,6 +135,8 @@ pub(crate) struct Session {
     pub(crate) client: Option<(usize, u64)>,
     pub(crate) timer_us: Option<u64>,
     begun_us: u64,
+    /// Unless its client is a local user.
+    backends: Option<Backends>,
 }
 
 /// The output of one turn of a session.
@@ -169,6 +174,8 @@ pub(crate) struct NodeProcess {
     /// Each exchange's routing state, by exchange id.
     exchanges: BTreeMap<u64, ExchangeRoutes>,
     mutation: Option<Mutation>,
+    /// If clients come from outside the user table: when the faults of their backends end.
+    logins_faulty_ms: Option<u64>,
     pub(crate) sessions: BTreeMap<u64, Session>,
     /// Queues whose next Raft tick is scheduled.
     pub(crate) ticking: std::collections::BTreeSet<GroupId>,
@@ -301,6 +308,7 @@ impl NodeProcess {
             transients: BTreeMap::new(),
             exchanges: BTreeMap::new(),
             mutation,
+            logins_faulty_ms: options.logins.then_some(options.faulty_ms),
             sessions: BTreeMap::new(),
             ticking: std::collections::BTreeSet::new(),
             alarms: BTreeMap::new(),
@@ -612,7 +620,11 @@ impl NodeProcess {
         let id = self.directory.open_session(self.boxes.slot(Target::Session(key)));
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let endpoints = Endpoints { peer: address(40_000), local: address(5672), connected_at_ms: 0 };
+        let backends = self.logins_faulty_ms.map(|ms| Backends::new(Random::new(now_us, key), ms, self.mutation));
+        let first = if backends.is_some() { BackendKind::Http } else { BackendKind::Internal };
         let limits = Limits {
+            logins: Arc::new(Logins { chain: vec![first.into()], ..Logins::default() }),
+            wall_ms: || WALL_MS.get(),
             unapplied_bytes_max: 100_000,
             unapplied_commands_max: 1_000,
             // Give every third connection a tiny limit for unread output, so that it skips deliveries as if its client
@@ -635,6 +647,7 @@ impl NodeProcess {
             client,
             timer_us: None,
             begun_us: now_us,
+            backends,
         };
         self.sessions.insert(key, session);
     }
@@ -649,6 +662,7 @@ impl NodeProcess {
             return Turned::default();
         };
         let now_ms = (now_us - session.begun_us) / 1_000 + 1;
+        WALL_MS.set(now_us / 1_000);
         session.core.begin(now_ms);
         match input {
             Turn::Bytes(bytes) => session.input.extend_from_slice(&bytes),
@@ -669,6 +683,9 @@ impl NodeProcess {
         let mut turned = Turned::default();
         // Whether reading from the socket was paused when the turn began.
         let mut stalled = !session.core.session().wants_input();
+        if let Some(backends) = &mut session.backends {
+            backends.answer(&mut *session.core);
+        }
         loop {
             session.outcomes_to_core();
             let waiting = session.input.len();
@@ -696,6 +713,8 @@ impl NodeProcess {
         session.core.session_mut().decide_reading();
         let due = session.core.next_tick_ms();
         session.timer_us = due.map(|due| (session.begun_us + due * 1_000).max(now_us + 1_000));
+        let answer_us = session.backends.as_mut().and_then(|backends| Some(backends.check(&*session.core)? * 1_000));
+        session.timer_us = session.timer_us.into_iter().chain(answer_us).min();
         if turned.over {
             directory.close_session(session.core.session().id());
             boxes.close(Target::Session(key));
@@ -763,17 +782,20 @@ impl Session {
 
     fn perform(&mut self) {
         let (client, directory) = (self.metadata.clone(), self.directory.clone());
-        for effect in self.core.session_mut().take_effects() {
+        let mut effects = self.core.session_mut().take_effects();
+        if let Some(backends) = &mut self.backends {
+            effects = effects.into_iter().filter_map(|effect| backends.take(effect)).collect();
+        }
+        for effect in effects {
             match effect {
                 Effect::Submit(channel, change) => self.outcomes.push((Some(channel), client.ask(*change))),
                 // The simulation sets no connection limits, so report zero usage on other nodes.
                 Effect::CountConnections(channel) => {
                     self.complete(Completion::CountConnections(channel, LimitUsage::default()))
                 }
-                Effect::CheckPassword(attempt) => {
-                    let is_right = attempt.hash.is_some_and(|hash| hash.verify(&attempt.password));
-                    self.complete(Completion::CheckPassword(is_right));
-                }
+                // The password is right, so the node does not know the user yet.
+                Effect::LogIn(_) => self.complete(Completion::LogIn(Err("not found".into()))),
+                Effect::Renew(..) | Effect::Ask(_) => unreachable!("a local user has no other backend"),
                 // No need to wait for the node's other connections to read their input: all run on one thread and have
                 // done so.
                 Effect::CatchUp(channel) => self.complete(Completion::CatchUp(channel)),

@@ -96,6 +96,8 @@ pub(crate) struct Options {
     pub(crate) getters: u64,
     /// AMQP 1.0 clients work beside the others: a publisher, and a consumer for each queue and the stream.
     pub(crate) amqp10: bool,
+    /// Whether the clients come from outside the user table.
+    pub(crate) logins: bool,
     /// The total number of messages per publisher.
     pub(crate) messages: u64,
     pub(crate) body_max: u64,
@@ -238,6 +240,7 @@ impl Options {
             rots_everywhere: false,
             broadcasts: false,
             amqp10: false,
+            logins: seed >= crate::logins::FIRST_SEED,
             batch_bytes_max: usize::MAX,
             joins: false,
             founds_alone: false,

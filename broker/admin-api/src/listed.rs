@@ -15,11 +15,11 @@ pub const CONSUMERS: &str = "queue_name channel_pid consumer_tag ack_required pr
     activity_status arguments";
 
 pub const CONNECTIONS: &str = "pid name node host port peer_host peer_port user vhost state \
-    flow_reason channels protocol protocol_title container_id auth_mechanism ssl ssl_protocol ssl_key_exchange \
+    flow_reason realm channels protocol protocol_title container_id auth_mechanism ssl ssl_protocol ssl_key_exchange \
     ssl_cipher ssl_hash peer_cert_subject peer_cert_issuer peer_cert_validity timeout frame_max channel_max \
     client_properties connected_at recv_oct recv_cnt send_oct send_cnt send_pend memory";
 
-pub const CHANNELS: &str = "pid connection name number user vhost transactional confirm \
+pub const CHANNELS: &str = "pid connection name number user realm vhost transactional confirm \
     consumer_count messages_unacknowledged messages_uncommitted acks_uncommitted messages_unconfirmed \
     prefetch_count global_prefetch_count";
 

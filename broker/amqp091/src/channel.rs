@@ -260,7 +260,7 @@ impl Channel {
             }
             return Ok(Step::Continue);
         }
-        let result = self.publish(client, &message.address, message.properties, &message.parts);
+        let result = self.on_message(client, &message.address, message.properties, &message.parts);
         message.parts.clear();
         client.parts = message.parts;
         result.map(|()| Step::Continue)

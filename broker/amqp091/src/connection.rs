@@ -90,6 +90,15 @@ impl Protocol for Connection {
             Event::LoggedIn { channel_max, frame_max } => self.on_logged_in(channel_max, frame_max),
             Event::LoginRefused(refusal) => self.on_login_refused(refusal),
             Event::Opened(result) => self.on_opened(result),
+            Event::Renewed(result) => self.on_renewed(result),
+            Event::Decided => {
+                if let Some((number, message)) = self.client.undecided.take()
+                    && let Some(channel) = self.channels.get(&number).filter(|channel| !channel.is_closing())
+                    && let Err(fault) = channel.publish(&mut self.client, &message)
+                {
+                    self.fault(number, fault);
+                }
+            }
             Event::Unblocked if self.client.capabilities.connection_blocked => {
                 self.client.reply(0, &Method::ConnectionUnblocked {});
             }
@@ -137,7 +146,8 @@ impl Protocol for Connection {
     }
 
     fn buffered(&self) -> Buffered {
-        Buffered { unfinished: self.client.unfinished_bytes, held: self.held_bytes, declared: 0 }
+        let undecided = self.client.undecided.as_ref().map_or(0, |(_, message)| message.size());
+        Buffered { unfinished: self.client.unfinished_bytes, held: self.held_bytes + undecided, declared: 0 }
     }
 
     fn details(&self) -> Details {
@@ -172,7 +182,7 @@ impl Connection {
     /// The queues release the channels' messages and consumers when they are told that the session has ended.
     fn drop_channels(&mut self) {
         self.channels.clear();
-        (self.held_bytes, self.client.unfinished_bytes) = (0, 0);
+        (self.held_bytes, self.client.unfinished_bytes, self.client.undecided) = (0, 0, None);
     }
 
     fn on_frame(&mut self, frame: Frame) {

@@ -17,7 +17,7 @@ use warren_runtime::session::{Answer, Buffered, Event, Parcel, Reason, Refusal, 
 use warren_runtime::statistics::ClientGauges;
 
 use self::attach::{Link, Role};
-use self::incoming::Unconfirmed;
+use self::incoming::{Delivery, Unconfirmed};
 use self::outgoing::{Transfers, Unsent};
 use self::window::Windows;
 use crate::management;
@@ -40,8 +40,6 @@ pub(crate) struct Client {
     /// Maximum size of the frames that the client gets.
     pub(crate) frame_max: u32,
     pub(crate) buffered: Buffered,
-    /// The client has renewed its credentials, so its permissions are to be checked again.
-    pub(crate) has_new_token: bool,
     /// The bytes that the client has transferred since an alarm has closed its windows.
     bytes_despite_alarm: usize,
     /// A reusable buffer for the first sections of a delivery.
@@ -54,7 +52,6 @@ impl Client {
             frame_max: session.limits().frame_max,
             session,
             buffered: Buffered::default(),
-            has_new_token: false,
             bytes_despite_alarm: 0,
             head: BytesMut::new(),
         }
@@ -69,6 +66,8 @@ impl Client {
 enum Failure {
     Link(Fault),
     Channel(Fault),
+    /// Nothing: the step is repeated when the user's backend has answered.
+    Undecided,
 }
 
 impl Failure {
@@ -82,6 +81,7 @@ impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         match refusal.reason {
             Reason::AccessRefused => Self::Channel(refusal.into()),
+            Reason::Undecided => Self::Undecided,
             _ => Self::Link(refusal.into()),
         }
     }
@@ -100,6 +100,15 @@ enum Waiting {
     Management(management::Call, u32),
     /// None: the client must read its answers before it gets more.
     Reader,
+    /// The step that waits for the user's backend, with the attach frame's body or with the message.
+    Undecided(Step, Bytes),
+}
+
+enum Step {
+    Attach,
+    /// These two have the link's handle.
+    Publish(u32, Delivery),
+    Request(u32),
 }
 
 pub(crate) struct Channel {
@@ -228,9 +237,25 @@ impl Channel {
                 self.send(client, handle, Unsent::Answer(answer))?;
                 self.waiting = (client.session.requests_max() == 0).then_some(Waiting::Reader);
             }
-            Waiting::Reader => {}
+            Waiting::Reader | Waiting::Undecided(..) => {}
         }
         Ok(())
+    }
+
+    /// Repeats the step that has waited for the user's backend, if there is one. An error ends the channel.
+    pub(crate) fn on_decided(&mut self, client: &mut Client) -> Result<(), Fault> {
+        match self.waiting.take_if(|waiting| matches!(waiting, Waiting::Undecided(..))) {
+            Some(Waiting::Undecided(Step::Attach, body)) => self.resume_attach(client, &body, Ok(Answer::Done)),
+            Some(Waiting::Undecided(Step::Publish(handle, delivery), message)) => {
+                self.receive(client, handle, |_, _| Ok(Some((delivery, message))))
+            }
+            Some(Waiting::Undecided(Step::Request(handle), message)) => self.on_request(client, handle, &message),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn undecided_bytes(&self) -> usize {
+        if let Some(Waiting::Undecided(_, bytes)) = &self.waiting { bytes.len() } else { 0 }
     }
 
     fn on_flow(&mut self, client: &mut Client, flow: &Flow<'_>) -> Result<(), Fault> {

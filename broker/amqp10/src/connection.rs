@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Buf as _, Bytes, BytesMut};
 use warren_codec::amqp10::fault::{
     DECODE_ERROR, FRAME_SIZE_TOO_SMALL, FRAMING_ERROR, ILLEGAL_STATE, NOT_ALLOWED, RESOURCE_LIMIT_EXCEEDED,
+    UNAUTHORIZED_ACCESS,
 };
 use warren_codec::amqp10::performative::{Begin, Close, Open, SaslMechanisms, SaslOutcome};
 use warren_codec::amqp10::{Fault, Frame, Performative, frame};
 use warren_core::amqp10::{Value, Writer, convert};
-use warren_core::auth::{Identity, Mechanism};
+use warren_core::auth::{BackendKind, Identity, Mechanism};
 use warren_runtime::session::describe::Details;
-use warren_runtime::session::{Buffered, End, Event, Name, Need, Phase, Protocol, Session};
+use warren_runtime::session::{Buffered, End, Event, Name, Phase, Protocol, Session};
 use warren_runtime::statistics::ClientGauges;
 
 use crate::OFFER;
@@ -20,6 +21,8 @@ use crate::channel::{Channel, Client};
 /// RabbitMQ's limits: the size of frames before open, and the shortest idle timeout.
 const FRAME_MAX_UNOPENED: u32 = 8_192;
 const IDLE_TIMEOUT_MS_MIN: u32 = 1_000;
+/// The size of SASL frames on a node whose passwords may be tokens. AMQP 0-9-1 allows as much.
+const FRAME_MAX_TOKEN: u32 = 64 << 10;
 /// How often a channel checks whether the client has read enough for its next request.
 const READER_POLL_MS: u64 = 10;
 
@@ -45,6 +48,8 @@ pub struct Connection {
     channels: BTreeMap<u16, Box<Channel>>,
     /// The numbers of channels that have ended. Frames for them may have been on their way, and are ignored.
     ended: BTreeSet<u16>,
+    /// The client has renewed its token, and not all links were checked again yet.
+    has_unchecked_links: bool,
 }
 
 impl Protocol for Connection {
@@ -69,6 +74,9 @@ impl Protocol for Connection {
                     input.advance(header.len());
                     self.on_header(&header);
                     continue;
+                }
+                Stage::Login if self.client.session.limits().logins.chain != [BackendKind::Internal.into()] => {
+                    FRAME_MAX_TOKEN
                 }
                 Stage::Login | Stage::Open => FRAME_MAX_UNOPENED,
                 Stage::Frames => self.client.session.limits().frame_max,
@@ -115,6 +123,14 @@ impl Protocol for Connection {
             Event::LoginRefused(_) => self.client.send(0, &SaslOutcome { code: 1 }),
             Event::Opened(Ok(())) => self.send_open(),
             Event::Opened(Err(refusal)) | Event::Close(refusal) => self.close(&refusal.into()),
+            Event::Renewed(Ok(())) => self.check_access(),
+            Event::Renewed(Err(refusal)) => self.close(&Fault::new(UNAUTHORIZED_ACCESS, refusal.text)),
+            Event::Decided => {
+                if self.has_unchecked_links {
+                    self.check_access();
+                }
+                self.each_channel(Channel::on_decided);
+            }
             Event::HeartbeatDue => self.client.session.output_mut().put_slice(frame::HEARTBEAT),
             Event::Silent => {
                 let text = "no frame received from client within idle timeout threshold";
@@ -134,9 +150,6 @@ impl Protocol for Connection {
         {
             self.run(number, &body, false);
         }
-        if std::mem::take(&mut self.client.has_new_token) {
-            self.check_access();
-        }
         for channel in self.channels.values_mut() {
             channel.end_turn(&mut self.client);
         }
@@ -152,7 +165,8 @@ impl Protocol for Connection {
     }
 
     fn buffered(&self) -> Buffered {
-        self.client.buffered
+        let undecided: usize = self.channels.values().map(|channel| channel.undecided_bytes()).sum();
+        Buffered { held: self.client.buffered.held + undecided, ..self.client.buffered }
     }
 
     fn details(&self) -> Details {
@@ -180,6 +194,7 @@ impl Connection {
             container_id: String::new(),
             channels: BTreeMap::new(),
             ended: BTreeSet::new(),
+            has_unchecked_links: false,
         }
     }
 
@@ -330,14 +345,20 @@ impl Connection {
 
     /// Ends the channels with a link that the user could no longer attach.
     fn check_access(&mut self) {
-        let session = &mut self.client.session;
-        let channels = self.channels.iter();
-        let refused = channels.filter_map(|(number, channel)| Some((*number, channel.check_access(session).err()?)));
-        for (number, refusal) in refused.collect::<Vec<_>>() {
-            self.end(number, Some(&refusal.into()));
-        }
-        if let Err(refusal) = self.client.session.check(Need::Vhost) {
-            self.close(&refusal.into());
+        let mut is_decided = true;
+        self.each_channel(|channel, client| {
+            is_decided &= channel.check_access(&mut client.session)?;
+            Ok(())
+        });
+        self.has_unchecked_links = !is_decided;
+    }
+
+    /// Ends the channels for which `act` fails.
+    fn each_channel(&mut self, mut act: impl FnMut(&mut Channel, &mut Client) -> Result<(), Fault>) {
+        let channels = self.channels.iter_mut();
+        let failed = channels.filter_map(|(number, channel)| Some((*number, act(channel, &mut self.client).err()?)));
+        for (number, fault) in failed.collect::<Vec<_>>() {
+            self.end(number, Some(&fault));
         }
     }
 
@@ -377,3 +398,6 @@ impl Connection {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -42,7 +42,6 @@ enum Asked {
     Purge(String),
     Bind,
     Bindings(Vec<Arc<Binding>>),
-    Token,
     UnknownMethod,
 }
 
@@ -51,11 +50,6 @@ fn bad(text: impl Into<String>) -> Refusal {
 }
 
 impl Call {
-    /// Passwords are only checked at login, so any token is accepted. The caller checks the permissions again.
-    pub(crate) fn renews_token(&self) -> bool {
-        matches!(self.asked, Asked::Token)
-    }
-
     /// Returns whether the channel has to wait for the session's answer.
     pub(crate) fn start(&mut self, session: &mut Session, channel: ChannelId, message: &[u8]) -> Result<bool, Refusal> {
         let malformed = |error| bad(format!("failed to parse request: {error}"));
@@ -134,7 +128,12 @@ impl Call {
                 Request::Bind { source, destination, key, arguments: &arguments, is_bound: false }
             }
             ("PUT", ["auth", "tokens"]) => {
-                self.asked = Asked::Token;
+                // As in RabbitMQ, the request succeeds, and a bad token then closes the connection.
+                session.renew(if let Value::Binary(token) = body {
+                    token
+                } else {
+                    body.as_str().unwrap_or_default().as_bytes()
+                });
                 return Ok(false);
             }
             (_, ["queues" | "exchanges" | "bindings", _] | ["queues", _, "messages"] | ["bindings"]) => {
@@ -188,7 +187,7 @@ impl Call {
     fn refused(&self, vhost: &str, refusal: Refusal) -> Result<(&'static str, String), Refusal> {
         let queue = |name| Resource::queue(vhost, name);
         let status = match (refusal.reason, &self.asked) {
-            (Reason::AccessRefused, _) => return Err(refusal),
+            (Reason::AccessRefused | Reason::Expired | Reason::Undecided, _) => return Err(refusal),
             (Reason::NotFound, Asked::Queue(name)) => return Ok(("404", format!("{} not found", queue(name)))),
             (Reason::NotSupported, Asked::Purge(name)) => {
                 return Ok(("400", format!("purge not supported by {}", queue(name))));

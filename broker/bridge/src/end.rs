@@ -6,6 +6,7 @@ use std::rc::Rc;
 use rand::seq::SliceRandom as _;
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Value};
 use warren_codec::uri::Uri;
+use warren_core::auth::Principal;
 use warren_core::metadata::{Destination, View};
 use warren_core::name::UserName;
 use warren_runtime::internal::{Client, Queues};
@@ -88,6 +89,7 @@ impl<'a> Dial<'a> {
             }
             user = Some(uri.user.as_str().into());
         }
+        let user = user.map_or_else(Principal::broker, Principal::local).into();
         let client = Client::open(shared, (user, LOOPBACK), &uri.vhost, None).await;
         Ok(Side::Local { client: client.map_err(Error::of_session)?, local: Local::default() })
     }

@@ -43,8 +43,8 @@ impl From<Refusal> for Fault {
             Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => ReplyCode::NotAllowed,
             Reason::NotSupported => ReplyCode::NotImplemented,
             Reason::Exhausted => ReplyCode::ResourceError,
-            Reason::Forced => ReplyCode::ConnectionForced,
-            Reason::InternalError => ReplyCode::InternalError,
+            Reason::Forced | Reason::Expired => ReplyCode::ConnectionForced,
+            Reason::InternalError | Reason::Undecided => ReplyCode::InternalError,
         };
         Self::new(code, refusal.text)
     }

@@ -15,6 +15,7 @@ const REASONS = {
   alarm: "a node is short of memory or disk space",
   commit: "its queues are still storing what it has sent",
   unread_output: "it does not read what it is sent",
+  auth_backend: "its login backend has yet to answer",
   waiting_channel: "its channels wait for answers",
   metadata: "its node is slow to apply declarations",
   direct_replies: "its direct replies are on their way",

@@ -17,7 +17,7 @@ pub(super) async fn open(internal_sessions: &InternalSessions, call: &Call, vhos
     let login = login.ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
     let closed = |error| Refusal::new(Reason::InternalError, format!("the node does not serve clients: {error}"));
     let permit = internal_sessions.admit().await.map_err(closed)?;
-    let user = (Some(login.user.name.clone()), call.peer);
+    let user = (warren_core::auth::Principal::local(login.user.name.clone()).into(), call.peer);
     Client::open(internal_sessions.shared(), user, vhost, Some(permit)).await
 }
 

@@ -105,11 +105,14 @@ impl Response {
     pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
         match refusal.reason {
             Reason::AccessRefused
+            | Reason::Expired
             | Reason::Forbidden
             | Reason::NoVhost
             | Reason::NoVhostAccess
             | Reason::ClientLimit => Self::not_authorised("Access refused."),
-            Reason::InternalError | Reason::Exhausted | Reason::Forced => Self::unavailable(refusal.text),
+            Reason::InternalError | Reason::Exhausted | Reason::Forced | Reason::Undecided => {
+                Self::unavailable(refusal.text)
+            }
             _ if in_full => {
                 let fault = Fault::from(refusal);
                 Self::bad_request(format!("{} {fault}", fault.code.code()))

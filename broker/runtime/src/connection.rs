@@ -372,7 +372,7 @@ impl ConnectionActor {
                 actor.host.leaders.on_tick(actor.host.now_ms());
                 actor.begin(context);
                 actor.core.act(Session::on_tick);
-                if actor.core.session().is_blocked() && actor.has_client_hung_up() {
+                if actor.core.session().watches_for_hang_up() && actor.has_client_hung_up() {
                     actor.lose();
                 }
             });

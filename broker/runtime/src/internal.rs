@@ -16,10 +16,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
+use warren_core::auth::Principal;
 use warren_core::message::content::Content;
 use warren_core::metadata::Kind;
 use warren_core::model::ShortStr;
-use warren_core::name::UserName;
 use warren_proto::queue::BridgeNote;
 use warren_proto::record::{Delivery, Origin, Outcome as Settlement, Publish};
 
@@ -93,18 +93,21 @@ pub enum Queues {
 }
 
 impl Client {
-    /// Opens a session on this thread, for a user whom the caller has authenticated. Without a user, it has every
-    /// permission. For limits, it counts as one connection with one channel.
+    /// Opens a session on this thread, for a user whom the caller has authenticated. It ends when that login
+    /// expires. For limits, it counts as one connection with one channel.
     pub async fn open(
         shared: &Arc<Shared>,
-        (user, peer): (Option<UserName>, IpAddr),
+        (user, peer): (Arc<Principal>, IpAddr),
         vhost: &str,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Self, Refusal> {
         shared.metadata.catch_up().await;
         let client =
             Self { handle: Handle::start(shared, user, peer), alarms: Arc::clone(&shared.alarms), _permit: permit };
-        client.handle.with(|state| state.session.open(vhost))?;
+        client.update(|state| {
+            state.session.open(vhost);
+            Ok(())
+        })?;
         client.wait(State::take_reply).await??;
         Ok(client)
     }
@@ -132,13 +135,21 @@ impl Client {
     pub async fn publish(&mut self, message: &Outgoing) -> Result<bool, Refusal> {
         self.update(|state| state.session.check_body_size(message.body.len() as u64))?;
         self.wait_for_room(message.body.len()).await?;
-        self.update(|state| state.publish(message))
+        self.update(|state| state.publish(message))?;
+        self.sent().await?;
+        self.handle.with(|state| !state.take_unrouted())
     }
 
     /// Like [`Client::publish`], but writes a message from another queue straight into `queue`.
     pub async fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
         self.wait_for_room(message.payload_len()).await?;
-        self.update(|state| state.put(queue, message))
+        self.update(|state| state.put(queue, message))?;
+        self.sent().await
+    }
+
+    /// Waits while the last message waits for the user's backend.
+    async fn sent(&self) -> Result<(), Refusal> {
+        self.wait(State::take_sent).await?
     }
 
     /// Whether memory limits and alarms allow the next message, of `size` bytes. If not, ask again after a

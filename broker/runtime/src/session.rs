@@ -15,7 +15,7 @@
 //! | for | methods |
 //! |---|---|
 //! | facts | `limits` `endpoints` `vhost` `catalog` `now_ms` `random_name` |
-//! | the start and the end | `phase` `greeting` `introduce` `log_in` `tune` `open` `end` |
+//! | the start and the end | `phase` `greeting` `introduce` `log_in` `tune` `open` `renew` `end` |
 //! | bytes and pace | `takes_input` `output_mut` `add_work` `may_work` `requests_max` |
 //! | channels | `open_channel` `request` `check` `close_channel` `drop_channel` |
 //! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
@@ -33,7 +33,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rand::RngCore as _;
 use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
-use warren_core::auth::LoginAttempt;
+use warren_core::auth::{BackendPair, Claim, Principal, Rights};
 use warren_core::metadata::{Catalog, Change, Queue, View};
 use warren_core::name::{UserName, VhostName};
 pub use warren_core::queue::client::NackCause;
@@ -48,6 +48,7 @@ pub use self::confirm::Confirm;
 use self::consume::Consumer;
 use self::counts::{ConnectionCounts, CountedConnection};
 pub use self::events::{Completion, Event};
+pub use self::grants::Asking;
 use self::history::HistoryReads;
 pub use self::ledger::Parcel;
 pub use self::life::{End, Phase};
@@ -63,6 +64,7 @@ pub use self::request::{Answer, Request};
 use self::routes::Routes;
 pub use self::settle::Modification;
 pub use self::unacked::Tags;
+pub use self::undecided::decided;
 use crate::direct_reply::{Registry, RegistryHandle, Reply, Token};
 use crate::statistics::SessionTally;
 
@@ -76,6 +78,7 @@ pub mod counts;
 pub(crate) mod deferred;
 pub mod describe;
 mod events;
+mod grants;
 mod history;
 pub mod hold;
 pub mod host;
@@ -93,6 +96,7 @@ mod prefetch;
 mod protocol;
 pub mod publish;
 mod queues;
+mod renewal;
 pub mod replies;
 mod request;
 mod routes;
@@ -102,6 +106,7 @@ pub mod topology;
 pub mod trace;
 mod transaction;
 mod unacked;
+mod undecided;
 
 /// The capacity that a session's buffers keep between turns.
 const KEPT_SLOTS: usize = 64;
@@ -146,8 +151,12 @@ pub enum Effect {
     /// Ask the other nodes how many connections and channels they count for the session's virtual host and user, before
     /// the connection (`None`) or this channel is opened.
     CountConnections(Option<ChannelId>),
-    /// Find out whether a client that logs in has the right password.
-    CheckPassword(Box<LoginAttempt>),
+    /// Find out who the client is, by the chain of backends.
+    LogIn(Box<Claim>),
+    /// Check a new token, with these backends only.
+    Renew(BackendPair, Box<Claim>),
+    /// Ask the user's backend for a permission in the session's virtual host.
+    Ask(Box<Asking>),
     /// Wait until all connections of this node have read what their clients had sent. See [`catch_up`].
     CatchUp(ChannelId),
     /// Ask another node whether the channel that this reply-to name stands for still consumes direct replies.
@@ -167,7 +176,11 @@ pub struct Session {
     login: opening::Login,
     /// Why the shell has to end the relay, in [`Phase::Relayed`].
     pub(crate) relay_end: Option<String>,
+    /// Has no permissions before the login.
+    principal: Arc<Principal>,
+    /// The principal's name as logs, errors and listings show it. Nothing is looked up by it.
     user: UserName,
+    renewal: Option<renewal::Renewal>,
     vhost: VhostName,
     io: io::Io,
     memory: memory::Memory,
@@ -244,7 +257,9 @@ impl Session {
             ending: life::Ending::No,
             login: opening::Login::default(),
             relay_end: None,
+            principal: Arc::new(Principal { rights: Rights::Scopes(Default::default()), ..Principal::broker() }),
             user: UserName::default(),
+            renewal: None,
             vhost: VhostName::default(),
             io: io::Io::default(),
             counts: Arc::clone(&neighbours.counts),

@@ -75,7 +75,8 @@ impl Client {
                 fault::PRECONDITION_FAILED,
                 fault::ILLEGAL_STATE,
             ];
-            if error.is_some_and(|error| expected.contains(&error.condition.0)) {
+            let is_refused = |condition| options.logins && condition == fault::UNAUTHORIZED_ACCESS;
+            if error.is_some_and(|error| expected.contains(&error.condition.0) || is_refused(error.condition.0)) {
                 checker.say(|| text);
             } else {
                 checker.fail(text);

@@ -40,6 +40,7 @@ impl Scenario {
         let kept = [crate::KEPT, crate::KEPT_AS_DRAWN, crate::KEPT_UNCHANGED, crate::KEPT_AMQP10].concat();
         let odds = if crate::number("SIMULATION_SCENARIOS").is_some() { 5 } else { 40 };
         match (mutation, Random::new(seed, 70).below(odds)) {
+            _ if seed >= crate::logins::FIRST_SEED => None,
             (None, _) if kept.contains(&seed) => None,
             (Some(mutation), _) if mutation.needs_bridge() => Some(Self::Bridge),
             (None, drawn) if drawn >= 36 || crate::number("SIMULATION_BRIDGES").is_some() => Some(Self::Bridge),

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use warren_codec::amqp091::{Method, Table, Value, put_method};
 use warren_core::output::Sink as _;
+use warren_runtime::session::publish::Message;
 use warren_runtime::session::{Confirm, Session};
 
 /// Protocol extensions that the client supports, from the client-properties in connection.start-ok.
@@ -36,6 +37,8 @@ pub(crate) struct Client {
     pub(crate) capabilities: Capabilities,
     /// Number of bytes in partly received messages, over all channels.
     pub(crate) unfinished_bytes: usize,
+    /// The message that waits for the user's backend, and its channel. No frame is handled meanwhile.
+    pub(crate) undecided: Option<(u16, Box<Message<'static>>)>,
     /// Buffer for the body parts of the current message, to save allocations.
     pub(crate) parts: Vec<Bytes>,
     /// A reusable buffer for the confirms that are about to be written.
@@ -49,6 +52,7 @@ impl Client {
             session,
             capabilities: Capabilities::default(),
             unfinished_bytes: 0,
+            undecided: None,
             parts: Vec::new(),
             confirms: Vec::new(),
         }

@@ -4,16 +4,16 @@ use bytes::Bytes;
 use warren_codec::amqp091::{Fault, ReplyCode, output};
 use warren_core::message::format::Head;
 use warren_core::model::{peek_properties, with_reply_to};
-use warren_runtime::session::Refusal;
 use warren_runtime::session::publish::Message;
 use warren_runtime::session::replies::{no_reply_consumer, wants_reply};
+use warren_runtime::session::{Refusal, decided};
 
 use super::client::Client;
 use super::{Address, Channel};
 
 impl Channel {
     /// Publishes a message. One that asks for a direct reply gets this channel's reply-to name.
-    pub(super) fn publish(
+    pub(super) fn on_message(
         &self,
         client: &mut Client,
         address: &Address,
@@ -32,8 +32,16 @@ impl Channel {
             is_mandatory: address.mandatory,
             is_settled: false,
         };
-        if !client.session.publish(self.id, &message, None)? && address.mandatory {
-            self.return_to_publisher(client, &message);
+        self.publish(client, &message)
+    }
+
+    #[inline]
+    pub(crate) fn publish(&self, client: &mut Client, message: &Message<'_>) -> Result<(), Fault> {
+        match decided(client.session.publish(self.id, message, None)) {
+            Ok(Some(false)) if message.is_mandatory => self.return_to_publisher(client, message),
+            Ok(Some(_)) => {}
+            Ok(None) => client.undecided = Some((self.id.number, Box::new(message.to_static()))),
+            Err(refusal) => return Err(Fault::from(refusal).of(self.method)),
         }
         Ok(())
     }

@@ -4,15 +4,16 @@ use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
 use warren_codec::amqp091::{Fault, Method, ReplyCode};
 use warren_core::auth::Identity;
-use warren_runtime::session::{End, Need, Phase, Refusal};
+use warren_runtime::session::{End, Phase, Refusal};
 
 use super::{Connection, handshake};
 use crate::OLD_HEADER;
 use crate::channel::client::Capabilities;
 
-/// Class and method id of connection.open.
+/// Class and method ids of connection.open and connection.update-secret.
 const OPEN: (u16, u16) = (10, 40);
-/// Maximum frame size before tuning. connection.start-ok with many client properties must fit.
+const UPDATE_SECRET: (u16, u16) = (10, 70);
+/// Maximum frame size before tuning. connection.start-ok with a token and many client properties must fit.
 const FRAME_MAX_UNTUNED: u32 = 64 << 10;
 
 impl Connection {
@@ -68,13 +69,11 @@ impl Connection {
             (Phase::Tuning | Phase::Opening | Phase::Running, Method::ConnectionClose { reply_text, .. }) => {
                 session.end(End::ByClient(&reply_text));
             }
-            // Passwords are only checked at login, so any secret is accepted.
             (Phase::Running, Method::ConnectionUpdateSecret { new_secret, .. }) => {
                 if let Some(poison) = &session.limits().panics_on {
                     assert!(new_secret != poison.as_bytes(), "a test has asked for this panic");
                 }
-                session.check(Need::Vhost)?;
-                self.client.reply(0, &Method::ConnectionUpdateSecretOk {});
+                session.renew(&new_secret);
             }
             (phase, _) => {
                 let text = format!("unexpected method in connection state {}", phase.name());
@@ -102,6 +101,13 @@ impl Connection {
         match result {
             Ok(()) => self.client.reply(0, &Method::ConnectionOpenOk {}),
             Err(refusal) => self.fault(0, Fault::from(refusal).of(OPEN)),
+        }
+    }
+
+    pub(super) fn on_renewed(&mut self, result: Result<(), Refusal>) {
+        match result {
+            Ok(()) => self.client.reply(0, &Method::ConnectionUpdateSecretOk {}),
+            Err(refusal) => self.fault(0, Fault::from(refusal).of(UPDATE_SECRET)),
         }
     }
 

@@ -4,6 +4,7 @@ mod flow;
 mod fuzz;
 mod harness;
 mod lifecycle;
+mod logins;
 mod prefetch;
 mod quotas;
 mod statistics;

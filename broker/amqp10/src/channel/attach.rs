@@ -17,7 +17,7 @@ use warren_runtime::session::{Answer, Need, Reason, Refusal, Request, Session};
 use super::address_v1::AddressV1;
 use super::incoming::{IncomingLink, To};
 use super::outgoing::{Feed, OutgoingLink};
-use super::{Channel, Client, Failure, REQUEST_STEPS, Waiting, queue_deleted, source};
+use super::{Channel, Client, Failure, REQUEST_STEPS, Step, Waiting, queue_deleted, source};
 use crate::management;
 
 pub(super) struct Link {
@@ -152,6 +152,10 @@ impl Channel {
                 self.detach(client, attach.handle, &fault);
             }
             Err(Failure::Channel(fault)) => return Err(fault),
+            Err(Failure::Undecided) => {
+                self.attaching(attach).is_started = false;
+                self.waiting = Some(Waiting::Undecided(Step::Attach, Bytes::copy_from_slice(body)));
+            }
         }
         Ok(())
     }
@@ -337,22 +341,24 @@ impl Channel {
         }
     }
 
-    /// Fails if the user has lost a permission that one of the links needs.
-    pub(crate) fn check_access(&self, session: &mut Session) -> Result<(), Refusal> {
+    /// Fails if the user has lost a permission that one of the links needs. Returns whether all are decided.
+    pub(crate) fn check_access(&self, session: &mut Session) -> Result<bool, Refusal> {
         session.add_work(self.links.len());
+        let mut is_decided = true;
         for link in self.links.values() {
-            if let Role::Incoming(link) = &link.role
-                && let Err(refusal) = link.to.check(session)
-                && refusal.reason == Reason::AccessRefused
-            {
-                return Err(refusal);
-            }
-            if let Role::Outgoing(link) = &link.role
-                && let Feed::Queue { name, .. } = &link.feed
-            {
-                session.check(Need::Queue(Access::Read, name))?;
+            let result = match &link.role {
+                Role::Incoming(link) => link.to.check(session),
+                Role::Outgoing(OutgoingLink { feed: Feed::Queue { name, .. }, .. }) => {
+                    session.check(Need::Queue(Access::Read, name))
+                }
+                Role::Outgoing(_) | Role::Detached => Ok(()),
+            };
+            match result {
+                Err(refusal) if refusal.reason == Reason::AccessRefused => return Err(refusal),
+                Err(refusal) if refusal.reason == Reason::Undecided => is_decided = false,
+                _ => {}
             }
         }
-        Ok(())
+        Ok(is_decided)
     }
 }

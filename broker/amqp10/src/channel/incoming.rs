@@ -19,11 +19,11 @@ use warren_core::queue::client::ChannelId;
 use warren_runtime::session::describe::LinkInfo;
 use warren_runtime::session::outflow::Outflow;
 use warren_runtime::session::publish::Message;
-use warren_runtime::session::{Answer, Confirm, NackCause, Need, Refusal, Session};
+use warren_runtime::session::{Answer, Confirm, NackCause, Need, Refusal, Session, decided};
 
 use super::attach::Role;
 use super::window::{Windows, ahead};
-use super::{Channel, Client, Failure, REQUEST_STEPS, Waiting, queue_deleted, unattached};
+use super::{Channel, Client, Failure, REQUEST_STEPS, Step, Waiting, queue_deleted, unattached};
 use crate::management;
 
 /// The most credit that a link gets. It gets less if its queues have no room: see [`Outflow`].
@@ -311,10 +311,10 @@ impl IncomingLink {
         client: &mut Client,
         id: ChannelId,
         unconfirmed: &mut Unconfirmed,
-        (delivery, payload): (Delivery, Bytes),
+        (delivery, payload): &(Delivery, Bytes),
     ) -> Result<(), Failure> {
         let channel = id.number;
-        let incoming = match Incoming::read(&payload) {
+        let incoming = match Incoming::read(payload) {
             Ok(incoming) => incoming,
             Err(Malformed::Decode(text)) => return Failure::link(DECODE_ERROR, text),
             Err(Malformed::Field(text)) => {
@@ -420,19 +420,34 @@ impl Channel {
         payload: Bytes,
     ) -> Result<(), Fault> {
         self.windows.on_transfer(client, payload.len())?;
-        let handle = transfer.handle;
+        self.receive(client, transfer.handle, |link, client| link.assemble(client, transfer, payload))
+    }
+
+    /// Handles a link's next message, if `assemble` returns one.
+    pub(super) fn receive(
+        &mut self,
+        client: &mut Client,
+        handle: u32,
+        assemble: impl FnOnce(&mut IncomingLink, &mut Client) -> Result<Option<(Delivery, Bytes)>, Failure>,
+    ) -> Result<(), Fault> {
         let link = match self.links.get_mut(&handle).map(|link| &mut link.role) {
             Some(Role::Incoming(link)) => link,
             Some(Role::Detached) => return Ok(()),
             Some(Role::Outgoing(_)) | None => return Err(unattached(handle)),
         };
-        let result = match link.assemble(client, transfer, payload) {
+        let result = match assemble(link, client) {
             Ok(Some((delivery, request))) if matches!(link.to, To::Management) => {
                 delivery.settle(client, self.windows.channel, State::ACCEPTED);
                 link.renew_credit(client, &mut self.windows);
                 return self.on_request(client, handle, &request);
             }
-            Ok(Some(message)) => link.on_message(client, self.id, &mut self.unconfirmed, message),
+            Ok(Some(message)) => {
+                link.on_message(client, self.id, &mut self.unconfirmed, &message).inspect_err(|failure| {
+                    if let Failure::Undecided = failure {
+                        self.waiting = Some(Waiting::Undecided(Step::Publish(handle, message.0), message.1));
+                    }
+                })
+            }
             other => other.map(drop),
         };
         match result {
@@ -446,18 +461,21 @@ impl Channel {
                 self.detach_with(client, handle, &fault, Value::of(&info));
             }
             Err(Failure::Channel(fault)) => return Err(fault),
+            Err(Failure::Undecided) => {}
         }
         Ok(())
     }
 
-    fn on_request(&mut self, client: &mut Client, handle: u32, payload: &[u8]) -> Result<(), Fault> {
+    pub(super) fn on_request(&mut self, client: &mut Client, handle: u32, payload: &Bytes) -> Result<(), Fault> {
         // Arguments are as large at most as in AMQP 0-9-1, where they are in one frame.
         check_size(payload.len(), client.session.limits().frame_max.into())?;
         client.session.add_work(REQUEST_STEPS);
         let pair = self.pair_of(client, handle)?;
         let mut request = management::Call::default();
-        let started = request.start(&mut client.session, self.id, payload);
-        client.has_new_token |= request.renews_token();
+        let Some(started) = decided(request.start(&mut client.session, self.id, payload)).transpose() else {
+            self.waiting = Some(Waiting::Undecided(Step::Request(handle), payload.clone()));
+            return Ok(());
+        };
         let waiting = Waiting::Management(request, pair);
         if started != Ok(true) {
             return self.on_answer(client, waiting, started.map(|_| Answer::Done));

@@ -16,16 +16,13 @@ use super::{Command, Consumer, Event, Message};
 pub struct Local {
     /// The queue that is consumed.
     queue: Option<Arc<Queue>>,
-    /// The number of unroutable publishes that were not reported yet.
-    returned: u64,
     /// Why a command has failed.
     pub failure: Option<Refusal>,
 }
 
 impl Local {
     pub fn next_event(&mut self, state: &mut State) -> Option<Event> {
-        if self.returned > 0 {
-            self.returned -= 1;
+        if state.take_unrouted() {
             return Some(Event::Returned);
         }
         if let Some((number, cause)) = state.take_miss() {
@@ -59,8 +56,7 @@ impl Local {
     }
 
     pub fn publish(&mut self, state: &mut State, message: &Message, queues: Queues) -> Result<(), Refusal> {
-        let is_retry = matches!(queues, Queues::Only(_));
-        let is_routed = state.publish(&Outgoing {
+        state.publish(&Outgoing {
             exchange: message.exchange.clone(),
             routing_key: message.routing_key.clone(),
             properties: message.sections.is_none().then(|| message.properties.clone()),
@@ -72,9 +68,7 @@ impl Local {
                 note: message.note.clone(),
                 queues,
             }),
-        })?;
-        self.returned += u64::from(!is_routed && !is_retry);
-        Ok(())
+        })
     }
 }
 

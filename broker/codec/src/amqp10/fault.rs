@@ -58,14 +58,14 @@ impl From<value::Error> for Fault {
 impl From<Refusal> for Fault {
     fn from(Refusal { reason, text }: Refusal) -> Self {
         let condition = match reason {
-            Reason::AccessRefused | Reason::Forbidden => UNAUTHORIZED_ACCESS,
+            Reason::AccessRefused | Reason::Forbidden | Reason::Expired => UNAUTHORIZED_ACCESS,
             Reason::NotFound => NOT_FOUND,
             Reason::Locked => RESOURCE_LOCKED,
             Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => PRECONDITION_FAILED,
             Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => NOT_ALLOWED,
             Reason::NotSupported => NOT_IMPLEMENTED,
             Reason::Exhausted => RESOURCE_LIMIT_EXCEEDED,
-            Reason::InternalError => INTERNAL_ERROR,
+            Reason::InternalError | Reason::Undecided => INTERNAL_ERROR,
             // RabbitMQ's clients reconnect if they see this text.
             Reason::Forced => return Self::new(INTERNAL_ERROR, format!("Connection forced: \"{text}\"")),
         };

@@ -35,6 +35,10 @@ pub enum Reason {
     Exhausted,
     /// The broker or an operator ends the session, through no fault of the client.
     Forced,
+    /// The user's token is no longer valid.
+    Expired,
+    /// The user's backend has to be asked first. The client is not told, because its step is repeated.
+    Undecided,
     /// The cluster cannot perform the request at present.
     InternalError,
 }

@@ -4,20 +4,22 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::session::consume::Consume;
+use crate::session::deferred::OwnedPublish;
 use crate::session::describe::Details;
 use crate::session::limits::{ADMISSION_POLL_MS, LARGE_MESSAGE_BYTES};
 use crate::session::publish::Message;
 use crate::session::replies::{no_reply_consumer, wants_reply};
 use crate::session::{
     Answer, Buffered, Confirm, End, Event, NackCause, Name, Parcel, Protocol, Reason, Refusal, Request, Session, Tags,
+    decided,
 };
 use crate::statistics::ClientGauges;
 use warren_core::amqp10::message::Incoming;
+use warren_core::auth::Principal;
 use warren_core::message::Invalid;
 use warren_core::message::format::Head;
 use warren_core::metadata::{Kind, Queue};
 use warren_core::model::{Table, peek_properties};
-use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::queue::BridgeOwner;
 use warren_proto::record::{Delivery, Outcome as Settlement, Publish};
@@ -51,6 +53,17 @@ pub struct State {
     /// The next message to publish waits for the node's memory limits to admit it.
     is_announced: bool,
     unflushed_bytes: usize,
+    /// The last message, if it was not sent at once. No other can follow it.
+    unsent: Option<Unsent>,
+    /// The number of unroutable publishes that the owner has not taken.
+    unrouted: u64,
+}
+
+enum Unsent {
+    /// These two wait for the user's backend.
+    Publish(Box<Outgoing>),
+    Put(String, OwnedPublish),
+    Refused(Refusal),
 }
 
 /// The result of a successful request.
@@ -98,6 +111,17 @@ impl Protocol for State {
             Event::ConsumerEnded(.., timeout) => {
                 self.fail(timeout.unwrap_or_else(|| Refusal::new(Reason::NotFound, "the queue was deleted")));
             }
+            Event::Decided => {
+                let result = match self.unsent.take() {
+                    Some(Unsent::Publish(outgoing)) => self.send(&outgoing),
+                    Some(Unsent::Put(queue, message)) => self.put(&queue, message.as_publish()),
+                    Some(Unsent::Refused(refusal)) => Err(refusal),
+                    None => Ok(()),
+                };
+                if let Err(refusal) = result {
+                    self.unsent = Some(Unsent::Refused(refusal));
+                }
+            }
             Event::Close(refusal) => self.fail(refusal),
             Event::Ended => {
                 (self.channel, self.is_announced) = (None, false);
@@ -137,7 +161,7 @@ impl Protocol for State {
 }
 
 impl State {
-    pub fn new(mut session: Session, user: Option<UserName>) -> Self {
+    pub fn new(mut session: Session, user: Arc<Principal>) -> Self {
         session.act_for(user);
         Self {
             session,
@@ -153,11 +177,16 @@ impl State {
             is_cancelling: false,
             is_announced: false,
             unflushed_bytes: 0,
+            unsent: None,
+            unrouted: 0,
         }
     }
 
     pub fn check_failure(&self) -> Result<(), Refusal> {
-        self.failure.clone().map_or(Ok(()), Err)
+        match (&self.failure, &self.unsent) {
+            (Some(refusal), _) | (_, Some(Unsent::Refused(refusal))) => Err(refusal.clone()),
+            _ => Ok(()),
+        }
     }
 
     fn channel(&self) -> Result<ChannelId, Refusal> {
@@ -188,12 +217,18 @@ impl State {
 
     /// Whether flow control and the memory limits allow publishing the message given to [`State::announce`].
     pub(super) fn has_room(&self) -> bool {
-        self.session.wants_input() && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
+        self.session.wants_input() && self.unsent.is_none() && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
     }
 
-    /// Publishes the message whose size was given to [`State::announce`]. Returns whether it was routed.
-    pub fn publish(&mut self, outgoing: &Outgoing) -> Result<bool, Refusal> {
+    /// Publishes the message whose size was given to [`State::announce`]. If it has to wait for the user's backend,
+    /// there is no room meanwhile, and [`State::check_failure`] reports a refusal.
+    pub fn publish(&mut self, outgoing: &Outgoing) -> Result<(), Refusal> {
+        assert!(self.unsent.is_none(), "the owner has waited for room");
         self.is_announced = false;
+        self.send(outgoing)
+    }
+
+    fn send(&mut self, outgoing: &Outgoing) -> Result<(), Refusal> {
         self.session.check_body_size(outgoing.body.len() as u64)?;
         let (mut head, body) = match &outgoing.properties {
             Some(properties) => {
@@ -221,7 +256,10 @@ impl State {
         self.unflushed_bytes += head.properties.len() + body.len();
         let (exchange, routing_key, body) = (address.0.into(), address.1.into(), std::slice::from_ref(&body).into());
         let mut message = Message { exchange, routing_key, head, body, is_mandatory: true, is_settled: false };
-        let mut targets = self.session.route(&message)?;
+        let Some(mut targets) = decided(self.session.route(&message))? else {
+            self.unsent = Some(Unsent::Publish(Box::new(outgoing.clone())));
+            return Ok(());
+        };
         if let Some(forwarded) = &outgoing.forwarded {
             self.forwarded += 1;
             let misses = self.session.misses.get_or_insert_default();
@@ -240,14 +278,33 @@ impl State {
         }
         (message.exchange, message.routing_key) =
             (outgoing.exchange.as_str().into(), outgoing.routing_key.as_str().into());
-        Ok(self.session.send(self.channel()?, &message, &targets, None))
+        let is_routed = self.session.send(self.channel()?, &message, &targets, None);
+        let is_retry = outgoing.forwarded.as_ref().is_some_and(|it| matches!(it.queues, Queues::Only(_)));
+        self.unrouted += u64::from(!is_routed && !is_retry);
+        Ok(())
+    }
+
+    /// Whether a publish had no queue. Each is reported once.
+    pub fn take_unrouted(&mut self) -> bool {
+        self.unrouted.checked_sub(1).map(|rest| self.unrouted = rest).is_some()
+    }
+
+    /// What has become of the last message; `None` while it waits for the user's backend.
+    pub(super) fn take_sent(&mut self) -> Option<Result<(), Refusal>> {
+        match self.unsent.take_if(|unsent| matches!(unsent, Unsent::Refused(_))) {
+            Some(Unsent::Refused(refusal)) => Some(Err(refusal)),
+            _ => self.unsent.is_none().then_some(Ok(())),
+        }
     }
 
     /// Writes the message whose size was given to [`State::announce`] straight into a queue.
     pub(super) fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
         self.is_announced = false;
         self.unflushed_bytes += message.payload_len();
-        self.session.put(self.channel()?, queue, message)
+        if decided(self.session.put(self.channel()?, queue, message))?.is_none() {
+            self.unsent = Some(Unsent::Put(queue.to_owned(), OwnedPublish::of(&message)));
+        }
+        Ok(())
     }
 
     /// The sequence number of a forwarded message that one of its queues has not taken. Such a message is still confirmed
@@ -393,8 +450,10 @@ mod tests {
         let address = ([127, 0, 0, 1], 0).into();
         let endpoints = Endpoints { peer: address, local: address, connected_at_ms: 0 };
         let (limits, rng) = (Arc::new(limits.clone()), StdRng::seed_from_u64(0));
-        let mut state =
-            State::new(Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1), Some("u".into()));
+        let mut state = State::new(
+            Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1),
+            Principal::local("u".into()).into(),
+        );
         state.act(|session| session.open("v"));
         assert!(matches!(state.take_reply(), Some(Ok(_))));
         state

@@ -14,7 +14,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
-use warren_core::name::UserName;
+use warren_core::auth::Principal;
 
 use super::state::State;
 use super::unavailable;
@@ -32,7 +32,7 @@ pub(super) struct Handle {
 
 impl Handle {
     /// Registers a session of `user` with the node, and starts its task on this thread.
-    pub(super) fn start(shared: &Arc<Shared>, user: Option<UserName>, peer: IpAddr) -> Rc<Self> {
+    pub(super) fn start(shared: &Arc<Shared>, user: Arc<Principal>, peer: IpAddr) -> Rc<Self> {
         // The mailbox needs no bound of its own: credit bounds deliveries, and the unapplied commands bound the rest.
         let (events_tx, events_rx) = mpsc::unbounded_channel();
         // Statistics and the firehose name a client by two socket addresses, of which only this much exists.

@@ -3,9 +3,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use warren_core::auth::{Denial, Question, Rights};
 use warren_core::exchange;
 use warren_core::metadata::{Access, Destination, Permission, TopicPermissions, check_exchange_name};
 
+use super::grants::Grants;
+use super::opening::printable;
 use super::{Reason, Refusal, Session, precondition};
 use crate::direct_reply::is_reply_name;
 
@@ -15,8 +18,6 @@ const GRANTED_MAX: usize = 12;
 /// What a protocol can have checked ahead of its use, or again. Requests and publishes make their own checks.
 #[derive(Clone, Copy)]
 pub enum Need<'a> {
-    /// Access to the virtual host. The check also ends the consumers that may no longer read from their queues.
-    Vhost,
     Queue(Access, &'a str),
     /// Publishing to this exchange, with this routing key if it is known. For the default exchange, the queue must exist.
     Publish(&'a str, Option<&'a str>),
@@ -29,74 +30,91 @@ pub enum Need<'a> {
 /// The user's permissions in the session's virtual host.
 #[derive(Default)]
 pub(super) struct Permissions {
+    /// A local user's entry in the metadata, by which a change is noticed.
     permission: Option<Arc<Permission>>,
     /// Whether `permission` and `topics` were read from the metadata in this turn.
     pub(super) is_current: bool,
-    /// Permissions for topic exchanges; `None`: every routing key is allowed.
+    /// A local user's permissions for topic exchanges; `None`: every routing key is allowed.
     topics: Option<Arc<TopicPermissions>>,
-    /// Recent successful checks of `permission`, to save matching its regular expressions again.
-    granted: VecDeque<(Access, String)>,
+    /// Recent successful checks of queues and exchanges, to save matching regular expressions or scopes again.
+    pub(super) granted: VecDeque<Question>,
+    pub(super) grants: Grants,
 }
 
 impl Session {
-    /// Refuses unless the user may do this.
+    /// Refuses unless the user may do this. After [`Reason::Undecided`], the protocol checks again at
+    /// [`Event::Decided`](super::Event::Decided).
     pub fn check(&mut self, need: Need<'_>) -> Result<(), Refusal> {
         match need {
-            Need::Vhost => self.check_vhost(&self.vhost.clone()).map(|_| self.end_unreadable_consumers()),
-            Need::Queue(access, name) => self.allow(access, "queue", name),
+            Need::Queue(access, name) => self.allow(Question::Queue(access, name)),
             Need::Publish(exchange, routing_key) => self.check_target(exchange, routing_key),
             Need::UserId(user_id) => self.allow_user_id(user_id),
             Need::Binding(source, destination, key) => self.allow_binding(source, destination, key),
         }
     }
 
-    /// Refuses unless the user has this permission for the queue or exchange. `kind` is "queue" or "exchange", for the
-    /// error text.
-    pub(super) fn allow(&mut self, access: Access, kind: &'static str, name: &str) -> Result<(), Refusal> {
-        let name = if kind == "exchange" && name.is_empty() { "amq.default" } else { name };
-        if self.is_granted(access, name) {
+    /// Refuses unless the user is known to have this permission.
+    pub(super) fn allow(&mut self, mut question: Question<&str>) -> Result<(), Refusal> {
+        if let Question::Exchange(_, name @ "") = &mut question {
+            *name = "amq.default";
+        }
+        if !std::mem::replace(&mut self.permissions.is_current, true) {
+            self.read_permissions();
+        }
+        if self.permissions.granted.iter().any(|granted| granted.map(String::as_str) == question) {
             return Ok(());
         }
-        let text =
-            format!("{access} access to {kind} '{name}' in vhost '{}' refused for user '{}'", self.vhost, self.user);
-        Err(Refusal::new(Reason::AccessRefused, text))
+        let undecided = || Refusal::new(Reason::Undecided, "the user's backend has not answered yet");
+        self.decide(question).ok_or_else(undecided)?.map_err(|denial| self.refusal(question, &denial))?;
+        if matches!(question, Question::Queue(..) | Question::Exchange(..))
+            && !matches!(self.principal.rights, Rights::Remote(_))
+        {
+            let granted = &mut self.permissions.granted;
+            if granted.len() == GRANTED_MAX {
+                granted.pop_front();
+            }
+            granted.push_back(question.map(ToString::to_string));
+        }
+        Ok(())
     }
 
-    /// Refuses unless the user has at least one permission for the queue or exchange.
-    pub(super) fn allow_any(&mut self, kind: &'static str, name: &str) -> Result<(), Refusal> {
-        if [Access::Write, Access::Read].into_iter().any(|access| self.is_granted(access, name)) {
-            return Ok(());
-        }
-        self.allow(Access::Configure, kind, name)
+    /// Refuses unless the user has at least one permission for a queue or exchange.
+    pub(super) fn allow_any<'a>(&mut self, question: impl Fn(Access) -> Question<&'a str>) -> Result<(), Refusal> {
+        let mut questions = [Access::Configure, Access::Write, Access::Read].map(&question);
+        // Refusals are not remembered, and would be asked for again each time.
+        questions.sort_by_key(|question| !self.permissions.grants.has(*question));
+        let is_refused = |answer| matches!(answer, Some(Err(Denial::Refused(_) | Denial::Disclosed(_))));
+        let open = questions.into_iter().find(|question| !is_refused(self.decide(*question)));
+        self.allow(open.unwrap_or_else(|| question(Access::Configure)))
     }
 
     /// For topic exchanges: refuses unless the user may publish (or bind) with this routing key. To be called after
     /// [`Session::allow`] has granted access to the exchange itself.
     pub(super) fn allow_topic(&mut self, access: Access, exchange: &str, routing_key: &str) -> Result<(), Refusal> {
-        let Some(topics) = &self.permissions.topics else { return Ok(()) };
-        if topics.allows(access, exchange, routing_key) {
+        let topics = self.permissions.topics.as_ref();
+        let is_allowed = match &self.principal.rights {
+            Rights::All | Rights::Local => topics.is_none_or(|topics| topics.allows(access, exchange, routing_key)),
+            Rights::Scopes(_) | Rights::Remote(_) => exchange.is_empty(),
+        };
+        if is_allowed {
             return Ok(());
         }
-        let catalog = self.catalog();
-        let known = catalog.exchange(&self.vhost, exchange);
-        if known.is_none_or(|exchange| exchange.kind != exchange::Kind::Topic) {
-            return Ok(());
+        match self.catalog.get_or_insert_with(|| self.view.catalog()).exchange(&self.vhost, exchange) {
+            Some(known) if known.kind == exchange::Kind::Topic => {
+                self.allow(Question::Topic(access, exchange, routing_key))
+            }
+            _ => Ok(()),
         }
-        let text = format!(
-            "{access} access to topic '{routing_key}' in exchange '{exchange}' in vhost '{}' refused for user '{}'",
-            self.vhost, self.user
-        );
-        Err(Refusal::new(Reason::AccessRefused, text))
     }
 
     /// Refuses a message whose `user_id` property names another user, unless the session's user has the tag
     /// `impersonator`.
     pub(super) fn allow_user_id(&mut self, user_id: &str) -> Result<(), Refusal> {
-        if self.user == *user_id {
+        if self.principal.name == *user_id {
             return Ok(());
         }
         let catalog = self.catalog();
-        if catalog.user(&self.user).is_some_and(|user| user.has_tag("impersonator")) {
+        if self.principal.has_tag(&catalog, "impersonator") {
             return Ok(());
         }
         precondition(format!("user_id property set to '{user_id}' but authenticated user was '{}'", self.user))
@@ -109,50 +127,62 @@ impl Session {
                 let text = "cannot bind or unbind to a volatile (direct reply-to) queue";
                 return Err(Refusal::new(Reason::Forbidden, text));
             }
-            Destination::Queue(name) => self.allow(Access::Write, "queue", name)?,
+            Destination::Queue(name) => self.allow(Question::Queue(Access::Write, name))?,
             Destination::Exchange(name) => {
                 check_exchange_name(name)?;
                 check_exchange_name(source)?;
-                self.allow(Access::Write, "exchange", name)?;
+                self.allow(Question::Exchange(Access::Write, name))?;
             }
         }
-        self.allow(Access::Read, "exchange", source)?;
+        self.allow(Question::Exchange(Access::Read, source))?;
         self.allow_topic(Access::Read, source, key)
     }
 
-    /// Ends the consumers whose queue the user may no longer read from, after permissions were changed.
-    fn end_unreadable_consumers(&mut self) {
-        let catalog = self.catalog();
-        for (id, group) in self.consumer_queues(None) {
-            if catalog.queue_by_group(group).is_some_and(|queue| !self.is_granted(Access::Read, &queue.name)) {
-                self.end_consumer(id);
-            }
+    fn read_permissions(&mut self) {
+        let Rights::Local = self.principal.rights else { return };
+        let (catalog, known) = (self.catalog(), &mut self.permissions);
+        let permission = catalog.permission(&self.principal.name, &self.vhost);
+        known.topics = catalog.topic_permissions(&self.principal.name, &self.vhost).cloned();
+        if permission.map(Arc::as_ptr) != known.permission.as_ref().map(Arc::as_ptr) {
+            known.granted.clear();
+            known.permission = permission.cloned();
         }
     }
 
-    fn is_granted(&mut self, access: Access, name: &str) -> bool {
-        if !std::mem::replace(&mut self.permissions.is_current, true) {
-            let (catalog, known) = (self.catalog(), &mut self.permissions);
-            let permission = catalog.permission(&self.user, &self.vhost);
-            known.topics = catalog.topic_permissions(&self.user, &self.vhost).cloned();
-            if permission.map(Arc::as_ptr) != known.permission.as_ref().map(Arc::as_ptr) {
-                known.granted.clear();
-                known.permission = permission.cloned();
+    /// `None`: the backend is being asked.
+    fn decide(&mut self, question: Question<&str>) -> Option<Result<(), Denial>> {
+        let catalog = self.catalog.get_or_insert_with(|| self.view.catalog());
+        match self.principal.decide(catalog, &self.vhost, question) {
+            Some(true) => Some(Ok(())),
+            Some(false) => Some(Err(Denial::Refused(String::new()))),
+            None => self.permissions.grants.decide(question, self.now_ms, &mut self.effects),
+        }
+    }
+
+    /// Logs a backend's reason, and returns what the client is told.
+    #[cold]
+    fn refusal(&self, question: Question<&str>, denial: &Denial) -> Refusal {
+        let (reason, what) = match question {
+            Question::Vhost(_) => (Reason::NoVhostAccess, "access to".to_owned()),
+            Question::Queue(access, name) => (Reason::AccessRefused, format!("{access} access to queue '{name}' in")),
+            Question::Exchange(access, name) => {
+                (Reason::AccessRefused, format!("{access} access to exchange '{name}' in"))
+            }
+            Question::Topic(access, exchange, key) => {
+                (Reason::AccessRefused, format!("{access} access to topic '{key}' in exchange '{exchange}' in"))
+            }
+        };
+        let mut text = format!("{what} vhost '{}' refused for user '{}'", self.vhost, self.user);
+        if let Rights::Remote(remote) = &self.principal.rights {
+            let (peer, backend, why) =
+                (self.endpoints.peer, remote.backend.name(), printable(&format!("{text}: {denial}")));
+            tracing::warn!(%peer, backend, reason = %why, "a permission was refused");
+            match denial {
+                Denial::Refused(_) => {}
+                Denial::Disclosed(why) => text += &format!(" by backend rabbit_auth_backend_{backend}: {why}"),
+                Denial::Failed(_) => text += &format!(", backend rabbit_auth_backend_{backend} returned an error"),
             }
         }
-        let known = &mut self.permissions;
-        if known.granted.iter().any(|(had, of)| *had == access && of == name) {
-            return true;
-        }
-        let permission = known.permission.as_ref();
-        let granted =
-            self.login.is_unrestricted || permission.is_some_and(|permission| permission.allows(access, name));
-        if granted {
-            if known.granted.len() == GRANTED_MAX {
-                known.granted.pop_front();
-            }
-            known.granted.push_back((access, name.to_owned()));
-        }
-        granted
+        Refusal::new(reason, text)
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use warren_core::amqp10::filter;
+use warren_core::auth::Question;
 use warren_core::metadata::{Access, Kind, Queue};
 use warren_core::model::Table;
 use warren_core::queue::client::{ChannelId, RequestKind};
@@ -18,13 +19,14 @@ use super::limits::CONSUMER_BYTES;
 use super::operation::Asked;
 use super::stream::StreamOptions;
 use super::topology::check_arguments;
+use super::undecided::{Retry, decided};
 use super::{DONE, Event, Operation, Reason, Refusal, Session, Step, precondition};
 
 /// A consumer without a prefetch limit reports its progress to its queue once per this many deliveries.
 const REPORT_STEP: u64 = 500;
 
 /// A client's request for a new consumer.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Consume {
     pub no_ack: bool,
     /// An exclusive consumer is refused if the queue has other consumers. Once it has started, others are refused.
@@ -96,13 +98,32 @@ impl Session {
             let text = format!("reached maximum ({max}) of consumers per channel");
             return Err(Refusal::new(Reason::ClientLimit, text));
         }
-        let queue = self.readable(queue)?;
+        let (id, group) = (self.next_consumer, self.catalog().queue(&self.vhost, queue).map(|queue| queue.group));
+        let progress = self.attach(channel, id, (queue, group), tag, consume)?;
+        self.next_consumer = id.wrapping_add(1).max(1);
+        self.proceed(channel, Ok(progress));
+        Ok(id)
+    }
+
+    pub(super) fn attach(
+        &mut self,
+        channel: ChannelId,
+        id: u32,
+        (name, group): (&str, Option<u64>),
+        tag: &str,
+        consume: Consume,
+    ) -> Step {
+        let Some(queue) = decided(self.readable(name))? else {
+            check_arguments(&consume.arguments)?;
+            return Retry::Consume { id, queue: name.into(), group, tag: tag.into(), consume }.wait();
+        };
+        if group != Some(queue.group) {
+            return Err(self.no_queue(name));
+        }
         check_arguments(&consume.arguments)?;
         let stream = StreamOptions::of(&queue, &consume)?;
         let priority = integer(&queue, &consume, "x-priority")?.unwrap_or(0);
         let timeout_ms = self.consumer_timeout_ms(&queue, &consume)?;
-        let id = self.next_consumer;
-        self.next_consumer = self.next_consumer.wrapping_add(1).max(1);
         let mut attach = queue::Attach {
             consumer: id,
             channel: u32::from(channel.number),
@@ -151,8 +172,7 @@ impl Session {
         self.memory.consumers += bytes;
         self.consumers.insert(id, consumer);
         self.ask(queue.group, channel, RequestKind::Attach(id), &Command::Attach(attach));
-        self.operations.insert(channel, Operation::Queue(queue, Asked::Attach(id)));
-        Ok(id)
+        Operation::Queue(queue, Asked::Attach(id)).wait()
     }
 
     /// The ids of the consumers of one queue or of all, each with the group id of its queue.
@@ -178,14 +198,16 @@ impl Session {
         Operation::Cancel(consumer).wait()
     }
 
-    /// Ends a consumer whose user may no longer read from its queue.
-    pub(super) fn end_consumer(&mut self, id: u32) {
-        // Leave a consumer that its channel is starting or cancelling. A starting one has just been checked.
-        let operation = self.consumers.get(&id).and_then(|known| self.operations.get(&known.channel));
-        if !matches!(operation, Some(Operation::Queue(_, Asked::Attach(of)) | Operation::Cancel(of)) if *of == id)
-            && let Some(consumer) = self.stop_consumer(id, false)
-        {
-            self.events.push_back(Event::ConsumerEnded(consumer.channel, id, consumer.tag, None));
+    /// Ends a consumer whose user may no longer read from its queue. One that is still starting gets the refusal.
+    pub(super) fn end_consumer(&mut self, id: u32, refusal: Refusal) {
+        let is_starting = match self.consumers.get(&id).and_then(|known| self.operations.get(&known.channel)) {
+            Some(Operation::Cancel(of)) if *of == id => return,
+            operation => matches!(operation, Some(Operation::Queue(_, Asked::Attach(of))) if *of == id),
+        };
+        let Some(consumer) = self.stop_consumer(id, is_starting) else { return };
+        match is_starting {
+            true => self.resume(consumer.channel, |_, _| Err(refusal)),
+            false => self.events.push_back(Event::ConsumerEnded(consumer.channel, id, consumer.tag, None)),
         }
     }
 
@@ -239,7 +261,9 @@ impl Session {
     }
 
     pub(super) fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) -> Step {
-        let queue = self.readable(queue)?;
+        let Some(queue) = decided(self.readable(queue))? else {
+            return Retry::Get { queue: queue.into(), no_ack }.wait();
+        };
         refuse_stream("basic.get", &queue)?;
         if queue.kind == Kind::Quorum && queue.settings.single_active_consumer {
             let text = format!(
@@ -268,7 +292,7 @@ impl Session {
 
     /// The queue, unless the user may not read from it, or it does not exist or is exclusive to another session.
     pub(super) fn readable(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
-        self.allow(Access::Read, "queue", name)?;
+        self.allow(Question::Queue(Access::Read, name))?;
         let catalog = self.catalog();
         let queue = catalog.expect_queue(&self.vhost, name)?;
         queue.check_access(self.id)?;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use warren_core::auth::BackendKind;
 use warren_core::model::Table;
 use warren_core::name::{QueueName, UserName, VhostName};
 use warren_proto::record::SessionId;
@@ -33,6 +34,8 @@ pub struct ConnectionInfo {
     pub node: String,
     /// The user that the client logged in as; empty before login.
     pub user: UserName,
+    /// The backend within which the user's name is unique.
+    pub realm: BackendKind,
     /// The client's virtual host; empty before connection.open.
     pub vhost: VhostName,
     /// The client's address.
@@ -165,6 +168,7 @@ impl Session {
             name: self.endpoints.to_string(),
             node: self.limits.node_name.clone(),
             user: self.user.clone(),
+            realm: self.principal.realm(),
             vhost: self.vhost.clone(),
             peer: self.endpoints.peer,
             local: self.endpoints.local,

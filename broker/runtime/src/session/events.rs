@@ -1,7 +1,9 @@
 //! Turns what happens in the cluster into the flat list of [`Event`]s that a protocol gets.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use warren_core::auth::{Denial, Principal};
 use warren_core::metadata::Outcome;
 use warren_core::queue::client::{Accepted, ChannelId, QueueNotice, RequestKind};
 use warren_proto::queue::reply::Kind as Reply;
@@ -11,7 +13,7 @@ use super::counts::LimitUsage;
 use super::ledger::PublishOutcome;
 use super::operation::Asked;
 use super::publish::Message;
-use super::{Answer, Operation, OutputBacklog, Parcel, Reason, Refusal, Session};
+use super::{Answer, Asking, Operation, OutputBacklog, Parcel, Reason, Refusal, Session};
 use crate::directory::{Deleted, SessionEvent};
 use crate::metrics::METRICS;
 
@@ -24,6 +26,11 @@ pub enum Event {
     LoginRefused(Refusal),
     /// The result of [`Session::open`]. After a refusal the protocol closes the connection.
     Opened(Result<(), Refusal>),
+    /// The result of [`Session::renew`]. After a refusal the protocol closes the connection. Otherwise it
+    /// [checks](Session::check) its links again, including the consumers with link credit.
+    Renewed(Result<(), Refusal>),
+    /// The protocol repeats at once each publish and check that was refused as [`Reason::Undecided`].
+    Decided,
     /// The result of the channel's [request](Session::request).
     Answered(ChannelId, Result<Answer, Refusal>),
     /// The turn ends, and the channel has confirms to [take](Session::take_confirms).
@@ -83,7 +90,11 @@ pub enum Completion {
     Submit(ChannelId, Option<Outcome>),
     EndExclusive,
     CountConnections(Option<ChannelId>, LimitUsage),
-    CheckPassword(bool),
+    /// The errors of these two are for the log.
+    LogIn(Result<Arc<Principal>, String>),
+    Renew(Result<Arc<Principal>, String>),
+    /// With the milliseconds after which a grant has to be asked for again.
+    Ask(Box<Asking>, Result<(), Denial>, u64),
     CatchUp(ChannelId),
 }
 
@@ -111,7 +122,7 @@ impl Session {
                     self.fail(Refusal::new(Reason::InternalError, self.crashed_text(group)));
                 }
             }
-            SessionEvent::Deleted(Deleted::User(name)) if name == self.user => {
+            SessionEvent::Deleted(Deleted::User(name)) if name == self.principal.name && self.principal.is_local() => {
                 self.fail(Refusal::new(Reason::Forced, format!("user '{name}' is deleted")));
             }
             SessionEvent::Deleted(Deleted::Vhost(name)) if name == self.vhost => {
@@ -135,7 +146,9 @@ impl Session {
             }
             Completion::EndExclusive => self.on_exclusive_deleted(),
             Completion::CountConnections(channel, others) => self.on_other_counts(channel, others),
-            Completion::CheckPassword(is_right) => self.on_password_checked(is_right),
+            Completion::LogIn(result) => self.on_login_checked(result),
+            Completion::Renew(result) => self.on_token_checked(result),
+            Completion::Ask(asking, answer, ttl_ms) => self.on_asked(*asking, answer, ttl_ms),
             Completion::CatchUp(channel) => {
                 self.resume(channel, |session, operation| session.on_caught_up(channel, operation));
             }

@@ -13,6 +13,8 @@ pub enum Hold {
     Commit,
     /// Its node has yet to apply changes of the metadata that other nodes have answered.
     Metadata,
+    /// Its user's backend has yet to check a permission or a new token.
+    AuthBackend,
     /// It does not read what it is sent.
     UnreadOutput,
     /// It has sent much on channels that wait for an answer.
@@ -28,10 +30,11 @@ pub enum Hold {
 }
 
 impl Hold {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Alarm,
         Self::Commit,
         Self::Metadata,
+        Self::AuthBackend,
         Self::UnreadOutput,
         Self::WaitingChannel,
         Self::DirectReplies,
@@ -46,6 +49,7 @@ impl Hold {
             Self::Alarm => "alarm",
             Self::Commit => "commit",
             Self::Metadata => "metadata",
+            Self::AuthBackend => "auth_backend",
             Self::UnreadOutput => "unread_output",
             Self::WaitingChannel => "waiting_channel",
             Self::DirectReplies => "direct_replies",

@@ -14,9 +14,11 @@ use warren_proto::record::SessionId;
 
 use super::counts::OtherNodes;
 use super::leaders::Leaders;
+use super::renewal::backends;
 use super::{Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol, Session, catch_up};
 use crate::alarms::Alarms;
 use crate::directory::{Directory, SessionEvent};
+use crate::logins::Trace;
 use crate::mailbox::Mailbox;
 use crate::metadata::client::MetadataClient;
 
@@ -86,6 +88,7 @@ impl Host {
                 metadata.submit(change).await.inspect_err(warn).ok()
             }
         };
+        let logins = || (Arc::clone(&shared.limits.logins), shared.metadata.view().clone());
         Some(match effect {
             Effect::Submit(channel, change) => {
                 Box::pin(submit(*change).map(move |outcome| Completion::Submit(channel, outcome)))
@@ -95,12 +98,28 @@ impl Host {
                 Box::pin(submit(Change::SessionEnded { session: self.id }).map(|_| Completion::EndExclusive))
             }
             Effect::CountConnections(channel) => {
-                let count = shared.other_nodes.count(session.vhost.clone(), session.user.clone());
+                let count = shared.other_nodes.count(session.vhost.clone(), session.account_name());
                 Box::pin(count.map(move |count| Completion::CountConnections(channel, count)))
             }
-            Effect::CheckPassword(attempt) => {
-                let passwords = Arc::clone(&shared.limits.logins.passwords);
-                Box::pin(async move { Completion::CheckPassword(passwords.check(*attempt).await) })
+            Effect::LogIn(claim) => {
+                let (logins, view) = logins();
+                Box::pin(async move { Completion::LogIn(logins.log_in(&view, &claim).await.map(Arc::new)) })
+            }
+            Effect::Renew(pair, claim) => {
+                let (logins, view) = logins();
+                Box::pin(async move {
+                    let result = logins.try_pair(&view, pair, &claim, &Trace::default()).await;
+                    Completion::Renew(result.map(Arc::new).map_err(|(by, denial)| format!("{}: {denial}", by.name())))
+                })
+            }
+            Effect::Ask(asking) => {
+                let ((logins, view), principal, vhost) =
+                    (logins(), Arc::clone(&session.principal), session.vhost.clone());
+                Box::pin(async move {
+                    let question = asking.question.map(String::as_str);
+                    let answer = logins.ask(&view, &principal, &vhost, question, &Trace::default()).await;
+                    Completion::Ask(asking, answer, logins.ttl(backends(&principal).authz).as_millis() as u64)
+                })
             }
             Effect::CatchUp(channel) => {
                 let have_read = catch_up::all_connections_have_read(Arc::clone(&shared.threads));

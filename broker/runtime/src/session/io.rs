@@ -84,10 +84,16 @@ impl Session {
         may && !input.is_empty()
     }
 
-    /// Input waits for a large message that was not sent to all its queues, so that a close cannot overtake it.
+    /// Whether a large message was not sent to all its queues, or the user's backend has to answer. No frame may overtake
+    /// either, least of all a close.
+    #[inline]
+    pub(super) fn is_amid_step(&self) -> bool {
+        self.has_deferred_publishes() || self.awaits_backend()
+    }
+
     #[inline]
     fn must_input_wait(&self) -> bool {
-        self.phase.holds_input() || self.has_deferred_publishes() || self.is_blocked() || self.awaits_metadata()
+        self.phase.holds_input() || self.is_amid_step() || self.is_blocked() || self.awaits_metadata()
     }
 
     /// A handshake does not wait: it would time out.
@@ -96,15 +102,15 @@ impl Session {
         self.io.needs_metadata && self.io.reached < self.io.required && self.phase == Phase::Running
     }
 
-    /// Whether the protocol may handle a frame that it has held back: it has had all events, no large message is on its
-    /// way to many queues, and this turn is still within its limit of work.
+    /// Whether the protocol may handle a frame that it has held back: it has had all events, no earlier frame is
+    /// half done, and this turn is still within its limit of work.
     #[inline]
     pub fn may_work(&self) -> bool {
-        self.events.is_empty() && !self.has_deferred_publishes() && self.work < TURN_STEPS_MAX
+        self.events.is_empty() && !self.is_amid_step() && self.work < TURN_STEPS_MAX
     }
 
     pub(crate) fn has_input_left(&self) -> bool {
-        self.io.has_input_left
+        self.io.has_input_left || self.awaits_backend()
     }
 
     pub(super) fn can_continue_input(&self) -> bool {
@@ -113,7 +119,7 @@ impl Session {
 
     /// Whether the shell should read the socket.
     pub fn wants_input(&self) -> bool {
-        self.phase != Phase::Lost && !self.phase.holds_input() && self.hold().is_none()
+        self.phase != Phase::Lost && !self.phase.holds_input() && !self.awaits_backend() && self.hold().is_none()
     }
 
     /// Why the socket of an open connection must not be read.
@@ -121,6 +127,7 @@ impl Session {
         let (limits, memory, output) = (&self.limits, &self.memory, &self.io.output);
         let holds = [
             (Hold::Alarm, self.is_blocked()),
+            (Hold::AuthBackend, self.awaits_backend()),
             (Hold::UnreadOutput, output.len() >= limits.output_bytes_max),
             (Hold::Commit, !self.has_room()),
             (Hold::Metadata, self.awaits_metadata()),

@@ -17,7 +17,7 @@ const RETRY_MS: u64 = 10;
 const REFUSED_MS: u64 = 3_000;
 /// Maximum wait for the client to answer a close, and to read the last output.
 const CLOSE_MS: u64 = 10_000;
-/// How often the shell checks whether a blocked client has hung up.
+/// How often the shell checks whether a client that is blocked, or waits for its login, has hung up.
 const HANG_UP_POLL_MS: u64 = 1_000;
 
 /// How far a client has come.
@@ -25,8 +25,8 @@ const HANG_UP_POLL_MS: u64 = 1_000;
 pub enum Phase {
     /// Waits for [`Session::log_in`].
     Starting,
-    /// The password is being checked. Further input waits.
-    CheckingPassword,
+    /// The backends check who the client is. Further input waits.
+    CheckingLogin,
     /// Waits for [`Session::tune`].
     Tuning,
     /// Waits for [`Session::open`].
@@ -58,7 +58,7 @@ impl Phase {
     /// Whether the protocol must leave the client's input alone.
     #[inline]
     pub(super) fn holds_input(self) -> bool {
-        matches!(self, Self::CheckingPassword | Self::CheckingLimits | Self::Switching | Self::Dialing | Self::Relayed)
+        matches!(self, Self::CheckingLogin | Self::CheckingLimits | Self::Switching | Self::Dialing | Self::Relayed)
     }
 
     /// Whether the protocol must tell the client of an [`End::Fault`].
@@ -70,7 +70,7 @@ impl Phase {
     /// The state in listings.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Starting | Self::CheckingPassword => "starting",
+            Self::Starting | Self::CheckingLogin => "starting",
             Self::Tuning => "tuning",
             Self::Opening | Self::CheckingLimits | Self::Switching | Self::Dialing => "opening",
             Self::Relayed => "relayed",
@@ -122,7 +122,7 @@ impl Session {
     /// Begins to end the session. [`Event::Ended`] follows, unless it is ending already.
     pub fn end(&mut self, how: End<'_>) {
         match (how, self.phase) {
-            (End::Refuse, _) | (End::Fault, Phase::Starting | Phase::CheckingPassword) => {
+            (End::Refuse, _) | (End::Fault, Phase::Starting | Phase::CheckingLogin) => {
                 self.enter_end(Phase::Refused, Some(REFUSED_MS));
             }
             (End::Fault, phase) if phase.is_told_of_faults() => self.enter_end(Phase::Closing, Some(CLOSE_MS)),
@@ -144,7 +144,7 @@ impl Session {
     /// Has the protocol close the connection with this error.
     pub(super) fn fail(&mut self, refusal: Refusal) {
         match self.phase {
-            Phase::Starting | Phase::CheckingPassword => self.end(End::AfterOutput),
+            Phase::Starting | Phase::CheckingLogin => self.end(End::AfterOutput),
             Phase::Relayed => self.relay_end = Some(refusal.text),
             _ => self.events.push_back(Event::Close(refusal)),
         }
@@ -172,7 +172,7 @@ impl Session {
                 self.tally.end_channel(ledger.tally);
             }
             self.operations.clear();
-            self.counted = None;
+            (self.counted, self.login.expires_ms, self.renewal, self.permissions.grants) = Default::default();
             self.events.push_front(Event::Ended);
         }
     }
@@ -224,6 +224,11 @@ impl Session {
         self.ending == Ending::Done && (is_written || self.phase == Phase::Lost)
     }
 
+    /// Whether the session is lost once its client has hung up, although the socket is not read.
+    pub(crate) fn watches_for_hang_up(&self) -> bool {
+        self.is_blocked() || self.phase == Phase::CheckingLogin
+    }
+
     /// Handles timeouts and heartbeats, and sends lost batches again.
     pub fn on_tick(&mut self) {
         let (now_ms, peer) = (self.now_ms, self.endpoints.peer);
@@ -273,7 +278,8 @@ impl Session {
             after(self.queues.needs_tick(), TICK_MS),
             heartbeat(self.io.heartbeat_ms),
             heartbeat(self.io.client_heartbeat_ms),
-            after(self.is_blocked(), HANG_UP_POLL_MS),
+            self.expiry_check_ms(),
+            after(self.watches_for_hang_up(), HANG_UP_POLL_MS),
             after(self.awaits_metadata() || self.phase == Phase::Switching, LAG_POLL_MS),
             // Other connections change the node's use of memory without telling this one.
             after(self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(), TICK_MS),

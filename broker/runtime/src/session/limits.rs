@@ -91,7 +91,7 @@ pub struct Limits {
     /// Maximum number of messages in one transaction; 0: no limit.
     pub transaction_messages_max: usize,
     pub interceptors: Interceptors,
-    /// Tells interceptors the time in milliseconds since 1970. A session's own time counts from its start.
+    /// Milliseconds since 1970, for interceptors and expiry. A session's own time counts from its start.
     pub wall_ms: fn() -> u64,
     /// Whether the kernel sends TCP keepalive probes to idle clients.
     pub keepalive: bool,

@@ -112,7 +112,7 @@ impl Session {
         (memory.held, memory.of_protocol) = (buffered.held, buffered.declared);
         // Only further input from the client frees these.
         let needs_input = buffered.unfinished + self.ledgers.transaction_bytes;
-        memory.buffers.set(needs_input + buffered.held + unapplied);
+        memory.buffers.set(needs_input + buffered.held + unapplied + self.permissions.grants.answer_bytes);
         match memory.buffers.exceeded_limit() {
             Some(max) if needs_input > memory.buffers.bytes() / 2 => {
                 let text = format!(
@@ -131,6 +131,7 @@ impl Session {
         let opened = channels + memory.consumers + memory.of_protocol;
         let has_opened_more = opened > std::mem::replace(&mut memory.opened, opened);
         let bytes = opened + self.login.client_properties.encoded_len() + self.queues.own_bytes();
+        let bytes = bytes + self.permissions.grants.grant_bytes;
         let mut share = memory.declared.share().unwrap_or(usize::MAX);
         memory.declared.set(bytes + self.routes.trim(share.saturating_sub(bytes)));
         if !memory.declared.is_node_above(1) {

@@ -1,6 +1,7 @@
 //! A client of a vhost that moves in from another broker is relayed to that broker, or waits for the switch to end.
 
 use bytes::Bytes;
+use warren_core::auth::Rights;
 use warren_core::metadata;
 
 use super::{Phase, Reason, Refusal, Session};
@@ -30,12 +31,16 @@ impl Session {
             return if stage.has_moved() { Ok(false) } else { Err(metadata::Refusal::Migrating(vhost.into()).into()) };
         }
         // The switch copies the users again.
-        if catalog.user(&self.user).is_some_and(|user| user.password_epoch != self.login.password_epoch)
+        if self.principal.account(&catalog).is_some_and(|user| user.password_epoch != self.login.password_epoch)
             && self.phase != Phase::Opening
         {
             return Err(Refusal::new(Reason::Forced, format!("the password of user '{}' has changed", self.user)));
         }
         if !stage.is_open() {
+            // The old broker checks the client's credentials itself, but its backends only see this node's address.
+            if self.phase == Phase::Opening && self.principal.rights != Rights::Local {
+                self.check_vhost(vhost)?;
+            }
             if self.phase == Phase::Opening {
                 (self.vhost, self.deadline_ms) = (vhost.into(), Some(self.now_ms + WAIT_MS_MAX));
             }
@@ -59,6 +64,8 @@ impl Session {
             Ok(()) => {
                 tracing::info!(peer = %self.endpoints.peer, user = %self.user, vhost = %self.vhost, "connection relayed");
                 (self.phase, self.deadline_ms, self.login.password) = (Phase::Relayed, None, None);
+                // Only the old broker sees the client's new tokens, so it enforces the expiry.
+                self.login.expires_ms = None;
             }
             refused => self.on_opened(refused),
         }

@@ -1,11 +1,15 @@
 //! Who may log in, open a virtual host, and open a channel in it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use warren_core::auth::{Credentials, Identity, Mechanism, may_connect_from};
+use warren_core::auth::{
+    Claim, Credentials, Identity, Mechanism, Password, Principal, Question, Rights, may_connect_from,
+};
 use warren_core::metadata;
 use warren_core::model::Table;
 use warren_core::model::table::PackedTable;
-use warren_core::name::{UserName, VhostName};
+use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
 
 use super::certificate::Certificate;
@@ -17,6 +21,8 @@ use super::{DONE, Effect, End, Operation, Phase, Reason, Refusal, Session};
 
 /// Maximum length of a refused user name in the log. No valid name is longer.
 const LOGGED_NAME_MAX: usize = 255;
+/// The shortest header and signature of a token have this many characters.
+const TOKEN_LEN_MIN: usize = 64;
 /// The cost of opening a channel, in steps of a turn's work.
 const CHANNEL_OPEN_STEPS: usize = 200;
 
@@ -26,7 +32,7 @@ pub(super) struct Login {
     /// The result of the TLS handshake; `None` without TLS and before the handshake is complete.
     pub(super) tls: Option<TlsInfo>,
     pub(super) client_properties: PackedTable,
-    /// Who the client claims to be, while its password is being checked.
+    /// Who the client claims to be, as the log shows it, while that is being checked.
     claim: Option<(String, Mechanism)>,
     /// Kept until the vhost is open, because the client may have to be relayed.
     pub(super) password: Option<Bytes>,
@@ -38,8 +44,8 @@ pub(super) struct Login {
     refusal: Option<Refusal>,
     /// The client is part of the broker, and has no socket.
     pub(super) is_internal: bool,
-    /// The client acts for the broker itself, and has every permission.
-    pub(super) is_unrestricted: bool,
+    /// When the session has to end, on the wall clock. `None` also once it is ending or relayed.
+    pub(super) expires_ms: Option<u64>,
 }
 
 /// What the broker says of itself to a new client.
@@ -53,6 +59,19 @@ pub struct Greeting {
 
 fn over_limit<T>(text: String) -> Result<T, Refusal> {
     Err(Refusal::new(Reason::ClientLimit, text))
+}
+
+/// Makes a client's or a backend's text fit for the log: one line, without the JSON Web Tokens that some clients send as
+/// their user name.
+pub(super) fn printable(mut text: &str) -> String {
+    let mut shown = String::new();
+    while let Some(start) = text.find("eyJ") {
+        let rest = text[start..].trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "-_.=".contains(c));
+        let word = &text[start..text.len() - rest.len()];
+        shown.extend([&text[..start], if word.len() < TOKEN_LEN_MIN { word } else { "(a token)" }]);
+        text = rest;
+    }
+    (shown + text).replace(char::is_control, " ")
 }
 
 impl Session {
@@ -127,58 +146,73 @@ impl Session {
         if !self.mechanisms().any(|offered| offered == mechanism) {
             return Err(format!("unsupported authentication mechanism '{}'", mechanism.name()));
         }
-        let Some(Credentials { user, password }) = credentials else {
-            match self.certificate().and_then(|known| known.login(self.limits.cert_name)).map(str::to_owned) {
-                Some(user) => self.admit(&user, mechanism, true),
-                None => self.refuse_login(mechanism, "the client's certificate names nobody"),
-            }
+        let certified = || Some((self.certificate()?.login(self.limits.cert_name)?.to_owned(), None));
+        let given = credentials.map(|Credentials { user, password }| (user, Some(password)));
+        let Some((user, password)) = given.or_else(certified) else {
+            self.refuse_login(mechanism, "the client's certificate names nobody");
             return Ok(());
         };
-        let attempt = self.catalog().login_attempt(self.endpoints.peer.ip(), &user, &password);
-        self.login.password = Some(password);
-        if self.limits.logins.passwords.is_known(&attempt) {
-            self.admit(&user, mechanism, true);
-        } else {
-            self.phase = Phase::CheckingPassword;
-            self.login.claim = Some((user, mechanism));
-            self.effects.push(Effect::CheckPassword(Box::new(attempt)));
+        self.login.password.clone_from(&password);
+        self.login.claim = Some((user.chars().take(LOGGED_NAME_MAX).collect(), mechanism));
+        self.phase = Phase::CheckingLogin;
+        let password = password.map(|password| Password(password.into()));
+        let (catalog, claim) =
+            (self.catalog(), Claim { peer: self.endpoints.peer.ip(), user, password, is_http: false });
+        match self.limits.logins.known(&catalog, &claim) {
+            Some(principal) => self.on_login_checked(Ok(Arc::new(principal))),
+            None => self.effects.push(Effect::LogIn(Box::new(claim))),
         }
         Ok(())
     }
 
-    pub(super) fn on_password_checked(&mut self, is_right: bool) {
-        if let Some((user, mechanism)) = self.login.claim.take()
-            && self.phase == Phase::CheckingPassword
-        {
-            self.admit(&user, mechanism, is_right);
+    pub(super) fn on_login_checked(&mut self, result: Result<Arc<Principal>, String>) {
+        let (Some((claimed, mechanism)), Phase::CheckingLogin) = (self.login.claim.take(), self.phase) else { return };
+        match result {
+            Ok(principal) => self.admit(principal, mechanism),
+            Err(why) => self.refuse_login(mechanism, &format!("user '{claimed}' - {why}")),
         }
     }
 
-    /// Decides whether the client is `name`. `is_proven`: its password or certificate is right.
-    fn admit(&mut self, name: &str, mechanism: Mechanism, is_proven: bool) {
-        let catalog = self.catalog();
-        let Some(user) = catalog.user(name).filter(|_| is_proven) else {
-            let shown: String = name.chars().take(LOGGED_NAME_MAX).collect();
-            let why = match mechanism {
-                Mechanism::External => "not found",
-                _ => "invalid credentials",
-            };
-            return self.refuse_login(mechanism, &format!("user '{shown}' - {why}"));
-        };
-        if !may_connect_from(&user.name, self.endpoints.peer.ip(), &self.limits.loopback_users) {
+    /// Decides whether somebody whom the backends have accepted may connect, from here and now.
+    fn admit(&mut self, principal: Arc<Principal>, mechanism: Mechanism) {
+        let (catalog, name) = (self.catalog(), &principal.name);
+        let account = principal.account(&catalog);
+        if principal.is_local() && account.is_none() {
+            return self.refuse_login(mechanism, &format!("user '{name}' - not found"));
+        }
+        if principal.has_expired((self.limits.wall_ms)()) {
+            return self.refuse_login(mechanism, &format!("user '{name}' - the token has expired"));
+        }
+        if !may_connect_from(name, self.endpoints.peer.ip(), &self.limits.loopback_users) {
             return self.refuse_login(mechanism, &format!("user '{name}' can only connect via localhost"));
         }
         self.tally.report.logins.succeeded += 1;
-        (self.login.mechanism, self.login.password_epoch) = (mechanism.name(), user.password_epoch);
-        self.user = user.name.clone();
+        (self.login.mechanism, self.login.password_epoch) =
+            (mechanism.name(), account.map_or(0, |user| user.password_epoch));
+        self.set_principal(principal);
         self.phase = Phase::Tuning;
         let (channel_max, frame_max) = self.offered_limits();
         self.events.push_back(Event::LoggedIn { channel_max, frame_max });
     }
 
+    /// Forgets all that was allowed before.
+    pub(super) fn set_principal(&mut self, principal: Arc<Principal>) {
+        self.user = if principal.is_local() { principal.name.clone() } else { printable(&principal.name).into() };
+        (self.login.expires_ms, self.principal) = (principal.expires_ms, principal);
+        self.permissions.granted.clear();
+        self.permissions.grants.forget_grants();
+        self.permissions.grants.end_step();
+        self.routes.trim(0);
+    }
+
+    /// The name under which the session counts for a user's limits. Empty for all who are not in the user table.
+    pub(super) fn account_name(&self) -> UserName {
+        if self.principal.is_local() { self.principal.name.clone() } else { UserName::default() }
+    }
+
     fn refuse_login(&mut self, mechanism: Mechanism, reason: &str) {
         self.tally.report.logins.failed += 1;
-        tracing::warn!(peer = %self.endpoints.peer, %reason, "a login was refused");
+        tracing::warn!(peer = %self.endpoints.peer, reason = %printable(reason), "a login was refused");
         self.end(End::Refuse);
         let text = format!(
             "Login was refused using authentication mechanism {}. For details see the broker logfile.",
@@ -189,10 +223,9 @@ impl Session {
     }
 
     /// For a client within the broker, which has checked the user itself: takes the place of the login and the tuning.
-    /// Without a user, the client has every permission.
-    pub(crate) fn act_for(&mut self, user: Option<UserName>) {
-        (self.login.is_internal, self.login.is_unrestricted) = (true, user.is_none());
-        (self.user, self.queues.speculates) = (user.unwrap_or_default(), false);
+    pub(crate) fn act_for(&mut self, principal: Arc<Principal>) {
+        (self.login.is_internal, self.queues.speculates) = (true, false);
+        self.set_principal(principal);
         self.phase = Phase::Opening;
     }
 
@@ -224,17 +257,18 @@ impl Session {
                 self.phase = Phase::CheckingLimits;
                 self.effects.push(Effect::CountConnections(None));
             }
+            Err(refusal) if refusal.reason == Reason::Undecided => {}
             result => self.on_opened(result),
         }
     }
 
     fn enter(&mut self, vhost: &str) -> Result<(), Refusal> {
-        self.vhost = self.check_vhost(vhost)?;
+        self.check_vhost(vhost)?;
         // The broker's own work must not take the connections that clients are allowed.
-        if self.login.is_unrestricted {
+        if self.principal.rights == Rights::All {
             return Ok(());
         }
-        let counted = self.counts.add(self.vhost.clone(), self.user.clone());
+        let counted = self.counts.add(self.vhost.clone(), self.account_name());
         self.check_connection_limits(counted.count())?;
         self.counted = Some(counted);
         Ok(())
@@ -251,16 +285,16 @@ impl Session {
         self.events.push_back(Event::Opened(result));
     }
 
-    pub(super) fn check_vhost(&mut self, vhost: &str) -> Result<VhostName, Refusal> {
-        let (catalog, user) = (self.catalog(), &self.user);
-        let Some(known) = catalog.vhost(vhost) else {
-            return Err(metadata::Refusal::NoVhost(vhost.into()).into());
-        };
-        if catalog.permission(user, vhost).is_none() && !self.login.is_unrestricted {
-            let text = format!("access to vhost '{vhost}' refused for user '{user}'");
-            return Err(Refusal::new(Reason::NoVhostAccess, text));
-        }
-        Ok(known.name.clone())
+    /// Makes this the session's virtual host, unless the user is refused there.
+    pub(super) fn check_vhost(&mut self, vhost: &str) -> Result<(), Refusal> {
+        let catalog = self.catalog();
+        let known = catalog.vhost(vhost).ok_or_else(|| metadata::Refusal::NoVhost(vhost.into()))?;
+        (self.vhost, self.permissions.is_current) = (known.name.clone(), false);
+        self.allow(Question::Vhost(self.endpoints.peer.ip())).inspect_err(|refusal| {
+            if refusal.reason != Reason::Undecided && self.phase != Phase::Running {
+                self.vhost = Default::default();
+            }
+        })
     }
 
     /// Opens a channel, in confirm mode if `confirms`. It then waits as after a [request](Session::request).
@@ -329,11 +363,24 @@ impl Session {
     fn connections_max(&mut self) -> (Option<u64>, Option<u64>) {
         let catalog = self.catalog();
         let of_vhost = catalog.vhost(&self.vhost).and_then(|vhost| vhost.limits.connections_max());
-        let of_user = catalog.user(&self.user).and_then(|user| user.limits.connections_max());
+        let of_user = self.principal.account(&catalog).and_then(|user| user.limits.connections_max());
         (of_vhost, of_user)
     }
 
     fn channels_max(&mut self) -> Option<u64> {
-        self.catalog().user(&self.user)?.limits.channels_max()
+        let catalog = self.catalog();
+        self.principal.account(&catalog)?.limits.channels_max()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::printable;
+
+    #[test]
+    fn the_log_gets_no_token_and_no_line_break() {
+        let token = format!("eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhIn0.{}", "a-_".repeat(15));
+        assert_eq!(printable(&format!("'{token}'\ncn={token}")), "'(a token)' cn=(a token)");
+        assert_eq!(printable("HarveyJones"), "HarveyJones");
     }
 }

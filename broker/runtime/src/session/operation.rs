@@ -9,11 +9,14 @@ use warren_proto::queue::reply::Kind as Reply;
 
 use super::history::History;
 use super::transaction::Commit;
+use super::undecided::Retry;
 use super::{Answer, Effect, Event, Reason, Refusal, Session, precondition};
 
 /// What a request waits for.
 #[derive(Debug)]
 pub(super) enum Operation {
+    /// Waits for the user's backend.
+    Permission(Box<Retry>),
     /// Waits for this queue's reply.
     Queue(Arc<Queue>, Asked),
     /// Waits until a queue has ended the consumer with this id.

@@ -83,9 +83,12 @@ impl Offer {
 
 /// What a shell calls. Each method passes the session's resulting events to the protocol.
 pub trait Drive: Protocol {
-    /// Begins a turn, or continues it with the current time and metadata.
+    /// Begins a turn, or continues it with the current time and metadata. A login that has expired ends first.
     fn begin(&mut self, now_ms: u64) {
         self.session_mut().begin_turn(now_ms);
+        if self.session().has_expired() {
+            self.act(Session::expire);
+        }
     }
 
     /// Tells the session something, such as [`Session::on_event`]. Returns whether that has caused events.
@@ -96,6 +99,7 @@ pub trait Drive: Protocol {
             self.on_event(event);
             has_events = true;
         }
+        self.session_mut().permissions.grants.end_step();
         has_events
     }
 
@@ -137,7 +141,7 @@ pub trait Drive: Protocol {
 
     /// Whether the last turn has left work. The shell calls [`Drive::receive`] again after other clients' turns.
     fn has_unfinished_work(&self) -> bool {
-        (self.has_work() && !self.session().has_deferred_publishes()) || self.session().can_continue_input()
+        (self.has_work() && !self.session().is_amid_step()) || self.session().can_continue_input()
     }
 
     /// When [`Session::on_tick`] has to be called next.

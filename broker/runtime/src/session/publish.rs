@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use warren_core::auth::{Question, Rights};
 use warren_core::exchange::{RoutingInput, Work};
 use warren_core::message::format::Head;
 use warren_core::metadata::{self, Access, Queue, Resource, Unroutable};
@@ -14,6 +15,7 @@ use warren_proto::record::Publish;
 
 use super::outflow::Outflow;
 use super::replies::Requester;
+use super::undecided::decided;
 use super::{Reason, Refusal, Session, precondition};
 use crate::direct_reply::Token;
 use crate::statistics::RoutingOutcome;
@@ -36,13 +38,27 @@ impl Message<'_> {
         self.body.iter().map(Bytes::len).sum()
     }
 
+    /// The bytes of the properties and the body.
+    pub fn size(&self) -> usize {
+        self.head.properties.len() + self.body_len()
+    }
+
+    /// The same message, to publish it later. It shares its bytes with this one.
+    pub fn to_static(&self) -> Message<'static> {
+        self.with(self.head.clone(), self.body.to_vec())
+    }
+
     /// Copies a routed message out of the read buffer, which slices would keep in memory as a whole.
     pub(super) fn detach(&self) -> Message<'static> {
+        self.with(self.head.detach(), vec![self.body.concat().into()])
+    }
+
+    fn with(&self, head: Head, body: Vec<Bytes>) -> Message<'static> {
         Message {
             exchange: self.exchange.to_string().into(),
             routing_key: self.routing_key.to_string().into(),
-            head: self.head.detach(),
-            body: vec![Bytes::from(self.body.concat())].into(),
+            head,
+            body: body.into(),
             is_mandatory: self.is_mandatory,
             is_settled: self.is_settled,
         }
@@ -82,7 +98,8 @@ impl Targets {
 
 impl Session {
     /// Checks, routes and sends a message, or adds it to the open transaction. Returns false if no queue or requester gets
-    /// it. A publisher with credit passes its `outflow`.
+    /// it. A publisher with credit passes its `outflow`. After [`Reason::Undecided`], the protocol keeps the message, and
+    /// publishes it again at [`Event::Decided`](super::Event::Decided).
     pub fn publish(
         &mut self,
         channel: ChannelId,
@@ -95,7 +112,7 @@ impl Session {
         }
         let is_routed = self.send(channel, message, &targets, None);
         if let Some(outflow) = outflow {
-            outflow.sent(self, &targets, message.head.properties.len() + message.body_len());
+            outflow.sent(self, &targets, message.size());
         }
         Ok(is_routed)
     }
@@ -104,7 +121,7 @@ impl Session {
     /// properties is interpreted. Needs the permission that publishing to the queue by its name needs. The caller must
     /// keep the original until the confirm has arrived.
     pub(crate) fn put(&mut self, channel: ChannelId, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
-        self.allow(Access::Write, "exchange", "")?;
+        self.allow(Question::Exchange(Access::Write, ""))?;
         let group = self.catalog().expect_queue(&self.vhost, queue)?.group;
         let ledger = self.ledgers.requesting(channel);
         let number = ledger.confirms.as_mut().map(|confirms| confirms.publish(1));
@@ -127,7 +144,7 @@ impl Session {
 
     /// See [`Need::Publish`](super::Need::Publish).
     pub(super) fn check_target(&mut self, exchange: &str, routing_key: Option<&str>) -> Result<(), Refusal> {
-        self.allow(Access::Write, "exchange", exchange)?;
+        self.allow(Question::Exchange(Access::Write, exchange))?;
         if let Some(key) = routing_key {
             self.allow_topic(Access::Write, exchange, key)?;
             let is_gone = |token| self.find_requester(&token) == Requester::Gone;
@@ -145,11 +162,10 @@ impl Session {
     /// Checks the user's permissions and finds the message's queues.
     pub(crate) fn route(&mut self, message: &Message<'_>) -> Result<Targets, Refusal> {
         let exchange = &*message.exchange;
-        self.allow(Access::Write, "exchange", exchange)?;
+        self.allow(Question::Exchange(Access::Write, exchange))?;
         if let Some(user_id) = &message.head.user_id {
             self.allow_user_id(user_id)?;
         }
-        self.allow_topic(Access::Write, exchange, &message.routing_key)?;
         let Some(copies) = &message.head.attributes.copies else {
             let requesters = super::replies::requesters(exchange, &[&message.routing_key]);
             if !requesters.is_empty() || super::replies::is_reply(exchange, &message.routing_key) {
@@ -159,10 +175,16 @@ impl Session {
         };
         // Each key of CC and BCC costs a permission check and a lookup.
         self.work += copies.routing_keys.len() as u32;
-        for key in &copies.routing_keys {
-            self.allow_topic(Access::Write, exchange, key)?;
-        }
         let keys = copies.all_keys(&message.routing_key);
+        // A backend is asked for all keys in one wait.
+        let mut undecided = Ok(());
+        for key in &keys {
+            let result = self.allow_topic(Access::Write, exchange, key);
+            if decided(result.clone())?.is_none() {
+                undecided = result;
+            }
+        }
+        undecided?;
         let targets = self.route_by(message, &keys, true)?;
         let requesters = super::replies::requesters(exchange, &keys);
         let len = message.head.stored_properties().len() + message.body_len();
@@ -185,7 +207,12 @@ impl Session {
     /// Routes a message with one routing key, from the cache if possible.
     fn route_by_key(&mut self, message: &Message<'_>) -> Result<Targets, Refusal> {
         let (exchange, routing_key) = (&*message.exchange, &*message.routing_key);
-        if let Some(groups) = self.routes.get(exchange, routing_key) {
+        let cached = self.routes.get(exchange, routing_key);
+        // A token's scopes have allowed every cached route, because a new token clears the cache.
+        if cached.is_none() || !matches!(self.principal.rights, Rights::Scopes(_)) {
+            self.allow_topic(Access::Write, exchange, routing_key)?;
+        }
+        if let Some(groups) = cached {
             return Ok(Targets { is_routed: !groups.is_empty(), groups, ..Targets::default() });
         }
         let catalog = self.catalog();

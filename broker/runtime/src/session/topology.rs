@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use warren_core::auth::Question;
 use warren_core::exchange::Kind;
 use warren_core::metadata::{
     Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, NodeIncarnation, Placement,
@@ -22,6 +23,7 @@ use super::consume::refuse_stream;
 use super::history::History;
 use super::limits::{FEW_DECLARATIONS, TABLE_VALUES_MAX};
 use super::operation::Asked;
+use super::undecided::{Retry, decided};
 use super::{Answer, DONE, Effect, Operation, Progress, Reason, Refusal, Session, Step, precondition};
 use crate::direct_reply::{QUEUE, is_reply_name};
 
@@ -65,14 +67,16 @@ impl Session {
     pub(super) fn inspect_exchange(&mut self, name: &str) -> Step {
         let name = without_line_breaks(name);
         check_exchange_name(&name)?;
-        self.allow_any("exchange", &name)?;
+        if decided(self.allow_any(|access| Question::Exchange(access, &name)))?.is_none() {
+            return Retry::InspectExchange(name.into()).wait();
+        }
         self.catalog().expect_exchange(&self.vhost, &name)?;
         DONE
     }
 
     pub(super) fn declare_exchange(&mut self, channel: ChannelId, new: &NewExchange<'_>) -> Step {
         check_arguments(new.arguments)?;
-        let mut declare = DeclareExchange {
+        let declare = DeclareExchange {
             vhost: self.vhost.clone(),
             name: ExchangeName::from(&*without_line_breaks(new.name)),
             kind: new.kind.to_owned(),
@@ -83,14 +87,24 @@ impl Session {
             delays: None,
         };
         check_exchange_name(&declare.name)?;
-        self.allow(Access::Configure, "exchange", &declare.name)?;
+        self.declare_named_exchange(channel, declare)
+    }
+
+    pub(super) fn declare_named_exchange(&mut self, channel: ChannelId, mut declare: DeclareExchange) -> Step {
+        if decided(self.allow(Question::Exchange(Access::Configure, &declare.name)))?.is_none() {
+            return Retry::DeclareExchange(declare).wait();
+        }
         let catalog = self.catalog();
         if catalog.check_exchange_declare(&declare)?.is_some() {
             return DONE;
         }
-        if let Some(Value::LongStr(alternate)) = declare.arguments.get("alternate-exchange") {
-            self.allow(Access::Read, "exchange", &declare.name)?;
-            self.allow(Access::Write, "exchange", &String::from_utf8_lossy(alternate))?;
+        if let Some(Value::LongStr(alternate)) = declare.arguments.get("alternate-exchange")
+            && !self.allow_forwarding(
+                Question::Exchange(Access::Read, &declare.name),
+                &String::from_utf8_lossy(alternate),
+            )?
+        {
+            return Retry::DeclareExchange(declare).wait();
         }
         catalog.check_exchanges_max(&declare, self.limits.exchanges_max)?;
         self.count_declaration(&declare.arguments)?;
@@ -108,7 +122,9 @@ impl Session {
             if_unused,
         };
         check_exchange_name(&delete.name)?;
-        self.allow(Access::Configure, "exchange", &delete.name)?;
+        if decided(self.allow(Question::Exchange(Access::Configure, &delete.name)))?.is_none() {
+            return Retry::DeleteExchange { name: name.into(), if_unused }.wait();
+        }
         if self.catalog().check_exchange_delete(&delete)?.is_none() {
             return DONE;
         }
@@ -125,7 +141,10 @@ impl Session {
     ) -> Step {
         check_arguments(arguments)?;
         let source = without_line_breaks(source);
-        self.allow_binding(&source, &destination, routing_key)?;
+        if decided(self.allow_binding(&source, &destination, routing_key))?.is_none() {
+            let (source, key, arguments) = (source.into(), routing_key.into(), arguments.detach());
+            return Retry::Bind { source, destination, key, arguments, is_bound }.wait();
+        }
         let bind = Bind {
             vhost: self.vhost.clone(),
             source: ExchangeName::from(&*source),
@@ -152,7 +171,9 @@ impl Session {
         if (is_reply_name(name) || (is_to_use && name == QUEUE)) && !self.login.is_internal {
             return self.inspect_requester(channel, name.into());
         }
-        self.allow_any("queue", name)?;
+        if decided(self.allow_any(|access| Question::Queue(access, name)))?.is_none() {
+            return Retry::InspectQueue { name: name.into(), is_counted, is_to_use }.wait();
+        }
         let catalog = self.catalog();
         let queue = catalog.expect_queue(&self.vhost, name)?;
         if is_to_use {
@@ -188,7 +209,6 @@ impl Session {
     }
 
     fn declare_as(&mut self, channel: ChannelId, name: QueueName, new: &NewQueue<'_>, is_counted: bool) -> Step {
-        self.allow(Access::Configure, "queue", &name)?;
         let declare = DeclareQueue {
             vhost: self.vhost.clone(),
             name,
@@ -205,6 +225,9 @@ impl Session {
 
     /// Declares a queue whose name was checked. The nodes for the replicas of a durable queue are chosen here.
     pub(super) fn declare(&mut self, channel: ChannelId, mut declare: DeclareQueue, is_counted: bool) -> Step {
+        if decided(self.allow(Question::Queue(Access::Configure, &declare.name)))?.is_none() {
+            return Retry::DeclareQueue { declare, is_counted }.wait();
+        }
         let catalog = self.catalog();
         if let Some(vhost) = catalog.vhost(&declare.vhost) {
             fill_in_type(&vhost.default_queue_type, self.limits.default_queue_type, &mut declare);
@@ -216,12 +239,12 @@ impl Session {
         }
         rules.check_new(&declare).map_err(|text| Refusal::new(Reason::PreconditionFailed, text))?;
         catalog.check_queues_max(&declare, self.limits.queues_max)?;
-        self.count_declaration(&declare.arguments)?;
-        let settings = check_new_queue(&declare)?;
-        if let Some(dead_letter_exchange) = &settings.dead_letter_exchange {
-            self.allow(Access::Read, "queue", &declare.name)?;
-            self.allow(Access::Write, "exchange", dead_letter_exchange)?;
+        if let Some(exchange) = &check_new_queue(&declare)?.dead_letter_exchange
+            && !self.allow_forwarding(Question::Queue(Access::Read, &declare.name), exchange)?
+        {
+            return Retry::DeclareQueue { declare, is_counted }.wait();
         }
+        self.count_declaration(&declare.arguments)?;
         if !declare.is_transient() {
             let (local, limits, lagging) = (self.id.node, &self.limits, self.view.lagging_peers());
             let (size, locator) = (limits.group_size, limits.leader_locator);
@@ -229,6 +252,12 @@ impl Session {
         }
         self.owns_exclusive |= declare.exclusive_owner.is_some();
         self.change(channel, Change::DeclareQueue(declare), Operation::Declare)
+    }
+
+    /// Checks the permissions for an alternate or dead-letter exchange. Returns whether they are decided.
+    fn allow_forwarding(&mut self, source: Question<&str>, exchange: &str) -> Result<bool, Refusal> {
+        Ok(decided(self.allow(source).and_then(|()| self.allow(Question::Exchange(Access::Write, exchange))))?
+            .is_some())
     }
 
     /// Refuses a new queue, exchange or binding if those that exist take too much memory. Connections with many
@@ -268,14 +297,16 @@ impl Session {
     }
 
     pub(super) fn purge(&mut self, channel: ChannelId, name: &str) -> Step {
-        let queue = self.readable(name)?;
+        let Some(queue) = decided(self.readable(name))? else { return Retry::Purge(name.into()).wait() };
         refuse_stream("queue.purge", &queue)?;
         self.ask(queue.group, channel, RequestKind::Purge, &Command::Purge);
         Operation::Queue(queue, Asked::Purge).wait()
     }
 
     pub(super) fn delete_queue(&mut self, channel: ChannelId, name: &str, delete: Delete) -> Step {
-        self.allow(Access::Configure, "queue", name)?;
+        if decided(self.allow(Question::Queue(Access::Configure, name)))?.is_none() {
+            return Retry::DeleteQueue(name.into(), delete).wait();
+        }
         let catalog = self.catalog();
         let Some(queue) = catalog.queue(&self.vhost, name) else {
             return Ok(Progress::Done(Answer::Deleted(0)));

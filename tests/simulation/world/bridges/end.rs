@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use warren_bridge::port::{Command, Error, Event, Local, Message, Port, Result};
 use warren_cluster::NodeId;
+use warren_core::auth::Principal;
 use warren_core::metadata::View;
 use warren_runtime::internal::{Queues, State};
 use warren_runtime::session::{Protocol as _, Reason, Refusal};
@@ -43,7 +44,12 @@ impl End {
         world.next_session += 1;
         let key = world.next_session;
         if let Some(process) = world.nodes.get_mut(&node).and_then(|node| node.process.as_mut()) {
-            process.open_session(key, None, |session| Box::new(State::new(session, None)), world.now_us);
+            process.open_session(
+                key,
+                None,
+                |session| Box::new(State::new(session, Principal::broker().into())),
+                world.now_us,
+            );
             process.internal(key, world.now_us, |state| state.session_mut().open("/"));
             world.turn(node, key, Turn::Look);
         }

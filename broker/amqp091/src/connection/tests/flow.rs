@@ -12,7 +12,7 @@ use super::harness::{Broker, Received, bind_to_fanout, consume, declare, get, pu
 use warren_runtime::alarms::ActiveAlarms;
 use warren_runtime::session::consume::Consume;
 use warren_runtime::session::hold::Hold;
-use warren_runtime::session::{Drive as _, Need, Protocol as _, Session};
+use warren_runtime::session::{Drive as _, Protocol as _, Session};
 
 fn delivered(received: &[Received]) -> Vec<(u64, Bytes)> {
     received
@@ -565,9 +565,9 @@ fn the_end_of_a_consumer_is_not_taken_for_the_answer_to_the_next_request() {
     broker.call(at, 1, &declare("b"));
     broker.call(at, 1, &consume("a", "a", false));
     broker.permit(".*", ".*", "b");
-    broker.clients[at].core.act(|session| session.check(Need::Vhost).expect("access to the virtual host"));
+    broker.clients[at].core.act(|session| session.renew(b""));
     let answers = broker.call(at, 1, &consume("b", "b", false));
-    assert!(matches!(answers[..], [Method::BasicCancel { .. }, Method::BasicConsumeOk { .. }]), "{answers:?}");
+    assert!(matches!(answers[..], [Method::BasicCancel { .. }, _, Method::BasicConsumeOk { .. }]), "{answers:?}");
 }
 
 /// The protocol does not know the channel, so it takes no deliveries, like AMQP 1.0 behind a closed window.

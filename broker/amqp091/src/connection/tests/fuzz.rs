@@ -18,7 +18,8 @@ use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::{Source, builders};
 use warren_codec::amqp091::{Method, Properties, ShortStr, Table, Value, put_method};
 
-use super::harness::{Broker, Received, declare, put_publish, short, start_ok};
+use super::harness::{Broker, Received, declare, put_publish, remote, short, start_ok};
+use warren_core::auth::Denial;
 use warren_runtime::session::Protocol as _;
 
 #[path = "../../../../codec/src/amqp091/tests/generate.rs"]
@@ -109,6 +110,8 @@ enum Step {
     LoseBatches,
     /// Whether peer links to queues are full.
     Full(bool),
+    /// What the last client's backend answers; `None`: it hangs.
+    Backend(Option<Result<(), Denial>>),
 }
 
 fn value() -> BoxedStrategy<Value> {
@@ -276,6 +279,8 @@ fn step() -> BoxedStrategy<Step> {
             len,
         });
     let kind = select(vec![Kind::Method, Kind::Header, Kind::Body, Kind::Heartbeat]);
+    let outages = vec![None, Some(Err(Denial::Failed("down".into()))), Some(Err(Denial::Refused("no".into())))];
+    let renewal = Method::ConnectionUpdateSecret { new_secret: Bytes::new(), reason: short("") };
     let payload = || vec(any::<u8>(), 0..30).prop_map(Bytes::from);
     prop_oneof![
         40 => (client(), channel(), method()).prop_map(|(client, channel, method)| Step::Send(client, channel, method)),
@@ -289,6 +294,9 @@ fn step() -> BoxedStrategy<Step> {
         1 => Just(Step::ChangeLeaders),
         1 => Just(Step::LoseBatches),
         2 => any::<bool>().prop_map(Step::Full),
+        3 => Just(Step::Backend(Some(Ok(())))),
+        2 => select(outages).prop_map(Step::Backend),
+        1 => client().prop_map(move |client| Step::Send(client, 0, renewal.clone())),
     ]
     .boxed()
 }
@@ -307,6 +315,7 @@ struct Fuzzed {
 impl Fuzzed {
     fn new() -> Self {
         let mut broker = Broker::new();
+        broker.accepted = Some(remote());
         let connections = [(); CLIENTS].map(|()| broker.connect());
         let mut fuzzed = Self { broker, connections, last_tags: Default::default(), received: 0 };
         for client in 0..CLIENTS {
@@ -322,7 +331,10 @@ impl Fuzzed {
 
     fn log_in(&mut self, client: usize) {
         let mut bytes = BytesMut::from(&frame::PROTOCOL_HEADER[..]);
-        put_method(&mut bytes, 0, &start_ok("PLAIN", b"\0guest\0guest"));
+        // A client that is refused would reconnect for ever.
+        self.broker.answer_with(Ok(()));
+        let response = if client + 1 == CLIENTS { b"\0other\0other" } else { b"\0guest\0guest" };
+        put_method(&mut bytes, 0, &start_ok("PLAIN", response));
         let tuned = Method::ConnectionTuneOk { channel_max: CHANNELS, frame_max: 131_072, heartbeat: 60 };
         put_method(&mut bytes, 0, &tuned);
         let virtual_host = short("/");
@@ -413,6 +425,8 @@ impl Fuzzed {
             Step::ChangeLeaders => self.broker.change_leaders(),
             Step::LoseBatches => self.broker.lose_batches(),
             Step::Full(is_full) => self.broker.wire.is_full = *is_full,
+            Step::Backend(Some(answer)) => self.broker.answer_with(answer.clone()),
+            Step::Backend(None) => self.broker.answer = None,
         }
     }
 

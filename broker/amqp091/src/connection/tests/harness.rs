@@ -3,6 +3,7 @@
 //!
 //! `benches/cores.rs` and `tests/allocations.rs` include this file too, so it uses only what the crate exports.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use warren_cluster::machine::{Machine as _, Meta};
 use warren_codec::amqp091::content::Header;
 use warren_codec::amqp091::frame::{self, Kind};
 use warren_codec::amqp091::{Method, Properties, ShortStr, Table, put_content, put_method};
-use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::auth::{Algorithm, BackendKind, Denial, PasswordHash, Principal, Question, Remote, Rights};
 use warren_core::metadata::{
     self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, Request, SetPermissions, View,
 };
@@ -27,12 +28,20 @@ use crate::Connection;
 use warren_runtime::alarms::ActiveAlarms;
 use warren_runtime::direct_reply::{Registry, Reply, Token};
 use warren_runtime::directory::{Leader, NotSent, SessionEvent};
+use warren_runtime::logins::Logins;
 use warren_runtime::queue;
 use warren_runtime::session::catch_up::PublishCounts;
 use warren_runtime::session::counts::{ConnectionCounts, LimitUsage};
 use warren_runtime::session::{
     BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol as _, Session,
 };
+
+/// For how long the backend's grants are valid.
+pub(super) const TTL_MS: u64 = 1_000;
+
+thread_local! {
+    static WALL_MS: Cell<u64> = const { Cell::new(0) };
+}
 
 /// A queue's state machine and the log entries that still hold a message.
 struct Log {
@@ -195,6 +204,13 @@ pub(super) struct Broker {
     pub(super) unread: Option<(usize, String)>,
     /// Questions to other nodes whether a requester still exists.
     pub(super) asked_replies: Vec<(usize, ChannelId, Token)>,
+    /// Whom the backends take any login or token for; `None`: they refuse.
+    pub(super) accepted: Option<Principal>,
+    /// What they say to any question; `None`: nothing until [`Broker::answer_with`].
+    pub(super) answer: Option<Result<(), Denial>>,
+    unanswered: Vec<(usize, Effect)>,
+    /// All that they have answered.
+    pub(super) questions: Vec<Question>,
 }
 
 pub(super) const PROCESS: NodeIncarnation = NodeIncarnation { node: 1, incarnation: 1 };
@@ -209,7 +225,7 @@ impl Broker {
             clients: Vec::new(),
             wire: Wire::default(),
             now_ms: 1,
-            limits: Limits::default(),
+            limits: Limits { wall_ms: || WALL_MS.get(), ..Limits::default() },
             holds_changes: false,
             held: Vec::new(),
             keeps_ended_queues: false,
@@ -218,9 +234,14 @@ impl Broker {
             counts: Arc::default(),
             other_nodes: LimitUsage::default(),
             asked_replies: Vec::new(),
+            accepted: None,
+            answer: Some(Ok(())),
+            unanswered: Vec::new(),
+            questions: Vec::new(),
             unread: None,
             publish_counts: Arc::default(),
         };
+        WALL_MS.set(broker.now_ms);
         let password = Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest"));
         let user = AddUser { name: "guest".into(), password, tags: vec!["administrator".to_owned()] };
         broker.change(Change::Bootstrap(Bootstrap {
@@ -393,6 +414,7 @@ impl Broker {
     /// Advances the time for every client.
     pub(super) fn tick(&mut self, ms: u64) {
         self.now_ms += ms;
+        WALL_MS.set(self.now_ms);
         for client in &mut self.clients {
             client.core.begin(self.now_ms);
             client.core.act(Session::on_tick);
@@ -458,41 +480,62 @@ impl Broker {
                 }
             }
             Effect::CountConnections(channel) => {
-                let core = &mut self.clients[at].core;
-                core.begin(self.now_ms);
-                core.act(|session| session.complete(Completion::CountConnections(channel, self.other_nodes)));
+                self.complete(at, Completion::CountConnections(channel, self.other_nodes))
             }
-            Effect::CheckPassword(attempt) => {
-                let is_right = attempt.hash.is_some_and(|hash| hash.verify(&attempt.password));
-                let core = &mut self.clients[at].core;
-                core.begin(self.now_ms);
-                core.act(|session| session.complete(Completion::CheckPassword(is_right)));
-            }
+            Effect::LogIn(_) => self.complete(at, Completion::LogIn(self.login())),
+            Effect::Renew(..) => self.complete(at, Completion::Renew(self.login())),
+            Effect::Ask(asking) => match self.answer.clone() {
+                Some(answer) => {
+                    self.questions.push(asking.question.clone());
+                    self.complete(at, Completion::Ask(asking, answer, TTL_MS));
+                }
+                None => self.unanswered.push((at, Effect::Ask(asking))),
+            },
             Effect::CatchUp(channel) => {
                 if let Some((other, queue)) = self.unread.take() {
                     self.publish(other, 1, "", &queue, b"unread");
                 }
-                let core = &mut self.clients[at].core;
-                core.begin(self.now_ms);
-                core.act(|session| session.complete(Completion::CatchUp(channel)));
+                self.complete(at, Completion::CatchUp(channel));
             }
             Effect::Reply(reply) => self.sent_replies.push(*reply),
             Effect::AskReply(channel, token) => self.asked_replies.push((at, channel, token)),
             Effect::EndExclusive => {
                 let session = self.clients[at].core.session().id();
                 self.change(Change::SessionEnded { session });
-                let core = &mut self.clients[at].core;
-                core.begin(self.now_ms);
-                core.act(|session| session.complete(Completion::EndExclusive));
+                self.complete(at, Completion::EndExclusive);
             }
+        }
+    }
+
+    fn complete(&mut self, at: usize, completion: Completion) {
+        let core = &mut self.clients[at].core;
+        core.begin(self.now_ms);
+        core.act(|session| session.complete(completion));
+    }
+
+    fn login(&self) -> Result<Arc<Principal>, String> {
+        self.accepted.clone().map(Arc::new).ok_or_else(|| "refused".into())
+    }
+
+    /// Takes the user table out of the chain of backends.
+    pub(super) fn accept(&mut self, principal: Principal) {
+        self.limits.logins = Arc::new(Logins { chain: vec![principal.authn.into()], ..Logins::default() });
+        self.accepted = Some(principal);
+    }
+
+    /// Answers the open questions and all later ones. The input that has waited is handled.
+    pub(super) fn answer_with(&mut self, answer: Result<(), Denial>) {
+        self.answer = Some(answer);
+        for (at, effect) in std::mem::take(&mut self.unanswered) {
+            self.perform(at, effect);
+            self.run();
+            self.feed(at, &[]);
         }
     }
 
     fn submit(&mut self, at: usize, channel: ChannelId, change: Change) {
         let outcome = self.change(change);
-        let core = &mut self.clients[at].core;
-        core.begin(self.now_ms);
-        core.act(|session| session.complete(Completion::Submit(channel, Some(outcome))));
+        self.complete(at, Completion::Submit(channel, Some(outcome)));
     }
 
     /// Applies the metadata changes that were held back.
@@ -626,6 +669,13 @@ impl Broker {
     pub(super) fn stats(&self, queue: &str) -> machine::Stats {
         self.machine(queue).stats()
     }
+}
+
+/// Somebody with the local user's name, whose backend has to be asked for everything.
+pub(super) fn remote() -> Principal {
+    let (backend, subject) = (BackendKind::Http, String::new());
+    let remote = Remote { backend, subject, password: None, allows_resources: false, allows_topics: false };
+    Principal { authn: backend, rights: Rights::Remote(remote), ..Principal::local("guest".into()) }
 }
 
 pub(super) fn start_ok(mechanism: &str, response: &[u8]) -> Method {

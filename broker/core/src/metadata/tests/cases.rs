@@ -140,7 +140,7 @@ fn describe(effect: &Effect) -> Option<String> {
         Effect::Answer { outcome: Outcome::Queue(queue), .. } => format!("queue {}", queue.name),
         Effect::Answer { outcome: Outcome::Refused(refusal), .. } => {
             let code = match refusal.reason() {
-                Reason::Forced => 320,
+                Reason::Forced | Reason::Expired => 320,
                 Reason::AccessRefused | Reason::Forbidden => 403,
                 Reason::NotFound => 404,
                 Reason::Locked => 405,
@@ -148,7 +148,7 @@ fn describe(effect: &Effect) -> Option<String> {
                 Reason::Exhausted => 506,
                 Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => 530,
                 Reason::NotSupported => 540,
-                Reason::InternalError => 541,
+                Reason::InternalError | Reason::Undecided => 541,
             };
             format!("{code} {refusal}")
         }

@@ -1,0 +1,166 @@
+//! Clients from outside the user table. Their backends are slow, refuse and fail, and their tokens expire, for as long as
+//! the other faults last. Each session is watched: it must do nothing without a grant or after its expiry.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use warren_core::auth::scopes::Scopes;
+use warren_core::auth::{BackendKind, Denial, Principal, Question, Remote, Rights};
+use warren_core::metadata::{Access, Change};
+use warren_runtime::session::{Completion, Drive as _, Effect, Phase, Protocol};
+
+use crate::mutation::Mutation;
+use crate::random::Random;
+
+/// The seeds from this one on have such clients.
+pub(crate) const FIRST_SEED: u64 = 1_000_000_000_000;
+
+thread_local! {
+    /// The wall clock of the session that has its turn.
+    pub(crate) static WALL_MS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// One session's backends.
+pub(crate) struct Backends {
+    random: Random,
+    faulty_ms: u64,
+    mutation: Option<Mutation>,
+    has_token: bool,
+    is_remote: bool,
+    ttl_ms: u64,
+    /// With the time at which each is answered.
+    calls: Vec<(u64, Effect)>,
+    expires_ms: Option<u64>,
+    /// The questions that were granted and not refused since.
+    granted: Vec<Question>,
+    /// Whether a queue may be read, and which ones may be declared. A request in progress outlives a revocation.
+    may_read: bool,
+    may_declare: BTreeSet<String>,
+    /// Whether an exchange was granted at any time since the last check.
+    may_write: bool,
+    unconfirmed: u64,
+}
+
+impl Backends {
+    pub(crate) fn new(mut random: Random, faulty_ms: u64, mutation: Option<Mutation>) -> Self {
+        let (has_token, is_remote) = *random.pick(&[(true, false), (false, true), (false, true), (true, true)]);
+        Self {
+            ttl_ms: *random.pick(&[0, 50, 15_000]),
+            random,
+            faulty_ms,
+            mutation,
+            has_token,
+            is_remote,
+            calls: Vec::new(),
+            expires_ms: None,
+            granted: Vec::new(),
+            may_read: false,
+            may_declare: BTreeSet::new(),
+            may_write: false,
+            unconfirmed: 0,
+        }
+    }
+
+    fn fault(&mut self, per_10_000: u64) -> bool {
+        WALL_MS.get() < self.faulty_ms && self.random.chance(per_10_000)
+    }
+
+    /// Takes an effect that is for a backend. Checks and returns any other.
+    pub(crate) fn take(&mut self, effect: Effect) -> Option<Effect> {
+        if let Effect::Submit(_, change) = &effect
+            && let Change::DeclareQueue(declare) = &**change
+        {
+            assert!(!self.is_remote || self.may_declare.contains(&*declare.name), "a declaration without a grant");
+        }
+        let (Effect::LogIn(_) | Effect::Renew(..) | Effect::Ask(_)) = effect else { return Some(effect) };
+        let delay_ms_max = if self.fault(500) { 2_000 } else { 5 };
+        if !(self.mutation == Some(Mutation::LosesAnswers) && self.fault(1_000)) {
+            self.calls.push((WALL_MS.get() + self.random.from(1, delay_ms_max), effect));
+        }
+        None
+    }
+
+    /// Passes on the answers that are due. Now and then it renews the token in the client's place.
+    pub(crate) fn answer(&mut self, core: &mut dyn Protocol) {
+        while let Some(at) = self.calls.iter().position(|(due_ms, _)| *due_ms <= WALL_MS.get()) {
+            let completion = match self.calls.remove(at).1 {
+                Effect::Ask(asking) => {
+                    let answer = self.decide(&asking.question);
+                    Completion::Ask(asking, answer, self.ttl_ms)
+                }
+                Effect::LogIn(_) => Completion::LogIn(self.log_in()),
+                _ => Completion::Renew(self.log_in()),
+            };
+            core.act(|session| session.complete(completion));
+        }
+        if core.session().phase() == Phase::Running && core.session().may_work() && self.fault(30) {
+            core.act(|session| session.renew(b"token"));
+        }
+    }
+
+    fn log_in(&mut self) -> Result<Arc<Principal>, String> {
+        if self.fault(200) {
+            return Err("refused".into());
+        }
+        // A new token never ends before its predecessor, which stays in force while questions about it are open.
+        let lifetime_ms = if self.fault(10_000) { self.random.from(1, 5_000) } else { 3_600_000 };
+        self.expires_ms = self.has_token.then_some(WALL_MS.get() + lifetime_ms).max(self.expires_ms);
+        let excess_ms = if self.mutation == Some(Mutation::ExtendsTokens) { 100 } else { 0 };
+        let (backend, subject) = (BackendKind::Http, String::new());
+        let rights = match self.is_remote {
+            true => Rights::Remote(Remote {
+                backend,
+                subject,
+                password: None,
+                allows_resources: false,
+                allows_topics: false,
+            }),
+            false => Rights::Scopes(Scopes::parse(["configure:*/*", "write:*/*/*", "read:*/*/*"], |_| None)),
+        };
+        let authn = if self.has_token { BackendKind::OAuth2 } else { backend };
+        let expires_ms = self.expires_ms.map(|expires_ms| expires_ms + excess_ms);
+        // The local user of this name may do everything.
+        Ok(Arc::new(Principal { authn, expires_ms, rights, ..Principal::local("guest".into()) }))
+    }
+
+    fn decide(&mut self, question: &Question) -> Result<(), Denial> {
+        let failed = Err(Denial::Failed("down".into()));
+        if self.fault(300) {
+            return if self.mutation == Some(Mutation::FailsOpen) { Ok(()) } else { failed };
+        }
+        self.granted.retain(|granted| granted != question);
+        if self.fault(200) {
+            return if self.mutation == Some(Mutation::NeverRevokes) {
+                failed
+            } else {
+                Err(Denial::Refused("no".into()))
+            };
+        }
+        match question {
+            Question::Queue(Access::Read, _) => self.may_read = true,
+            Question::Queue(Access::Configure, name) => drop(self.may_declare.insert(name.clone())),
+            Question::Exchange(Access::Write, _) => self.may_write = true,
+            _ => {}
+        }
+        self.granted.push(question.clone());
+        Ok(())
+    }
+
+    /// Checks the session after a turn. Returns when the next answer is due.
+    pub(crate) fn check(&mut self, core: &dyn Protocol) -> Option<u64> {
+        if let Some(expires_ms) = self.expires_ms.filter(|_| core.session().phase().is_told_of_faults()) {
+            assert!(WALL_MS.get() < expires_ms, "a session has outlived its token");
+            let latest_ms = core.session().now_ms() + expires_ms - WALL_MS.get();
+            assert!(core.next_tick_ms().is_some_and(|ms| ms <= latest_ms), "a session sleeps through its expiry");
+        }
+        if self.is_remote {
+            let gauges = core.describe().channels.first().map(|channel| channel.gauges).unwrap_or_default();
+            assert!(self.may_read || gauges.messages_unacknowledged == 0, "a delivery without a grant");
+            assert!(self.may_write || gauges.messages_unconfirmed <= self.unconfirmed, "a publish without a grant");
+            self.unconfirmed = gauges.messages_unconfirmed;
+            self.may_write = self.granted.iter().any(|granted| matches!(granted, Question::Exchange(Access::Write, _)));
+        }
+        self.calls.iter().map(|(due_ms, _)| *due_ms).min()
+    }
+}

@@ -28,7 +28,7 @@ const MAY_DEPEND_ON: &[(&str, &str)] = &[
     ("admin-api", "warren-config warren-core warren-host serde serde_json thiserror"),
     (
         "config",
-        "warren-core warren-host warren-proto anyhow bytes clap rand regex rustix serde sha2 thiserror toml tracing-subscriber",
+        "warren-core warren-host warren-proto anyhow bytes clap rand regex rustix serde serde_json sha2 thiserror toml tracing-subscriber",
     ),
     ("ctl", "warren-admin-api warren-config warren-core warren-host base64 clap rand serde serde_json sha2"),
     ("host", "anyhow rustix serde serde_json"),

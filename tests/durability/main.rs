@@ -28,6 +28,7 @@ mod members;
 mod migration;
 mod minority;
 mod nodes;
+mod oauth2;
 mod operators;
 mod policies;
 mod recovery;

@@ -8,4 +8,5 @@ pub mod cluster;
 pub mod load;
 pub mod program;
 pub mod script;
+pub mod tokens;
 pub mod warnings;

@@ -8,6 +8,8 @@ use crate::options::{Opt, fields, sections};
 use crate::rabbitmq::Spelling::{Limit, Same, Switch};
 use crate::{Secret, tls};
 
+pub mod oauth2;
+
 sections! {
     pub struct Auth {
         /// What checks logins, in this order: internal, oauth2, http, ldap, or a pair such as ldap+internal

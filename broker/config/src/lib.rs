@@ -248,6 +248,9 @@ impl Config {
             checked.map_err(|reason| ("defaults.users".into(), format!("{}: {reason}", user.name)))?;
         }
         require(!self.auth.backends.is_empty(), "auth.backends", "must name a backend, or nobody could log in")?;
+        if self.auth.uses(warren_core::auth::BackendKind::OAuth2) {
+            self.oauth2.check()?;
+        }
         let is_alone = seeds.len() <= 1 && listen.is_loopback();
         let key = if secret_file.is_some() { "cluster.secret_file" } else { "cluster.secret" };
         let reason = format!(

@@ -24,6 +24,7 @@ mod entries;
 mod http;
 mod keys;
 mod node;
+mod oauth2;
 mod shell;
 #[cfg(test)]
 mod tests;

@@ -53,6 +53,7 @@ sections! {
         prometheus: Prometheus => Prometheus::options(),
         users: Users => Users::options(),
         auth: auth::Auth => auth::Auth::options(),
+        oauth2: auth::oauth2::OAuth2 => auth::oauth2::OAuth2::options(),
         auth_http: auth::HttpService => auth::HttpService::options(),
         definitions: Definitions => Definitions::options(),
         defaults: Defaults => Defaults::options(),

@@ -191,15 +191,19 @@ impl<'a> Reader<'a> {
         let (mut text, mut bytes) = (Vec::new(), self.rest.iter());
         while let Some(&byte) = bytes.next() {
             match byte {
-                b'\\' => text.extend(bytes.next().map(|&escaped| match (escaped, self.is_code) {
-                    (b'n', false) => b'\n',
-                    (b't', false) => b'\t',
-                    (b'r', false) => b'\r',
+                b'\\' => text.extend(bytes.next().map(|&escaped| match escaped {
+                    b'n' => b'\n',
+                    b't' => b'\t',
+                    b'r' => b'\r',
                     _ => escaped,
                 })),
                 _ if byte == quote => {
                     self.rest = bytes.as_slice();
-                    return Ok(text);
+                    // Strings that follow each other are one.
+                    if !(self.is_code && quote == b'"' && self.take("\"")) {
+                        return Ok(text);
+                    }
+                    bytes = self.rest.iter();
                 }
                 _ => text.push(byte),
             }

@@ -15,6 +15,7 @@ use warren_core::auth::BackendKind;
 use warren_runtime::logins::{Backend, Caching, Gate, Logins};
 
 mod http;
+pub mod oauth2;
 pub mod web;
 
 /// The backends' thread, so that signatures and TLS handshakes delay no message.
@@ -44,7 +45,11 @@ fn gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>>
     match kind {
         BackendKind::Internal => Ok(None),
 
-        BackendKind::OAuth2 => Ok(None),
+        BackendKind::OAuth2 => {
+            // With a limit, logins that wait for a key would hold up those whose key is known.
+            let options = &config.oauth2;
+            gate(Arc::new(oauth2::Tokens::new(options)?), options.timeout_ms, usize::MAX, Caching::default())
+        }
 
         BackendKind::Http => {
             let options = &config.auth_http;

@@ -13,8 +13,13 @@ from pathlib import Path
 from common import check
 from private_cluster import LEADERS_APART, Cluster
 
-# Warren has no logins through OAuth 2.
-LEFT_OUT = "OAuth2 Tests"
+# The key with which the suite signs its tokens.
+KEY = {"kty": "oct", "alg": "HS256", "k": "abcdefghijklmnopqrstuvwxyz0123456789ABCDEFGH"}
+OAUTH = {
+    "auth.backends": ["internal", "oauth2"],
+    "oauth2.resource_server_id": "rabbitmq",
+    "oauth2.inline_keys": json.dumps({"token-key": KEY}),
+}
 
 built = Path(sys.argv[1])
 given = built / "module" / ".ci"
@@ -24,9 +29,11 @@ tls = {
     "tls.ca_file": str(given / "certs" / "ca_certificate.pem"),
     "tls.verify_peer": True,
 }
-with Cluster({**LEADERS_APART, **tls}) as cluster, cluster.no_leaders_on_node_1():
+with Cluster({**LEADERS_APART, **OAUTH, **tls}) as cluster, cluster.no_leaders_on_node_1():
     cluster.api("POST", "/definitions", json.loads((given / "ubuntu" / "definitions.json").read_text()))
-    # Many tests wait without a limit. The timeout makes the suite say which one hangs.
-    flags = ["skip=" + LEFT_OUT, "seed=1", "no-color", "fail-on-empty", "timeout=5m"]
-    command = [built / "tests", *("-ginkgo." + flag for flag in flags)]
-    check(subprocess.run(command, cwd=built / "module" / "pkg" / "rabbitmqamqp").returncode == 0, "the suite passes")
+    # Some tokens expire with the second in which they are made, which may be before they arrive.
+    for part in (["skip=OAuth2 Tests"], ["focus=OAuth2 Tests", "flake-attempts=3"]):
+        # Many tests wait without a limit. The timeout makes the suite say which one hangs.
+        flags = [*part, "seed=1", "no-color", "fail-on-empty", "timeout=5m"]
+        command = [built / "tests", *("-ginkgo." + flag for flag in flags)]
+        check(subprocess.run(command, cwd=built / "module" / "pkg" / "rabbitmqamqp").returncode == 0, "the suite passes")

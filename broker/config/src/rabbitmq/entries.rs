@@ -287,6 +287,7 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
             (1..).zip(chain).for_each(|(nth, pair)| backends::flatten(&format!("{key}.{nth}"), pair, &mut push));
         }
         (backends::CACHED, _) => backends::flatten(key, term, &mut push),
+        _ if key.starts_with("auth_oauth2.") => super::oauth2::flatten(&key["auth_oauth2.".len()..], term, &mut push),
         ("default_permissions", Term::List(patterns)) if patterns.len() == 3 => {
             for (name, pattern) in ["configure", "write", "read"].iter().zip(patterns) {
                 push(format!("{key}.{name}"), text(pattern));

@@ -41,6 +41,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
     let mut options: Vec<_> = OPTIONS.iter().filter(|option| !option.is_of_erlang_tls()).collect();
     options.sort_by_key(|option| option.rabbitmq.last().map(|(keys, _)| keys.rsplit(' ').next()));
     options.into_iter().try_for_each(|option| declared(option, str::to_owned, entries, out))?;
+    super::oauth2::translate(entries, out)?;
     super::tls::translate(entries, out)?;
     super::defaults::translate(entries, out)?;
     amqp_listeners(entries, out)?;

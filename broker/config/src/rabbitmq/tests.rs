@@ -36,7 +36,7 @@ impl Machine {
         Self { dir, env }
     }
 
-    fn load(&self, args: &[&str]) -> Result<Config, Error> {
+    pub(super) fn load(&self, args: &[&str]) -> Result<Config, Error> {
         let no_file = |_: &Path| Err(std::io::ErrorKind::NotFound.into());
         Config::load_with(args.iter().map(OsString::from), self.env.clone(), no_file)
     }

@@ -13,6 +13,7 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("management.tls_", &["management.ssl", "management.ssl.ssl_opts", "management.listener.ssl_opts"]),
     ("prometheus.tls_", &["prometheus.ssl", "prometheus.ssl.ssl_opts"]),
     ("bridge.tls_", &["amqp_client.ssl_options"]),
+    ("oauth2.tls_", &["auth_oauth2.https"]),
     ("auth_http.tls_", &["auth_http.ssl_options"]),
 ];
 

@@ -9,7 +9,7 @@ use crate::name::ExchangeName;
 use crate::pattern::{self, Pattern};
 
 /// The kinds of access that operations ask for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Access {
     /// Creating or deleting a queue or exchange.
     Configure,

@@ -25,6 +25,12 @@ cached() {
 
 make_python() { python3 -m venv . && bin/pip install pika==1.4.4 pytest==9.2.0 'pyjwt[crypto]==2.10.1'; }
 
+# Unpacked with the libraries that the machine lacks, because an installation would start a server.
+make_slapd() {
+  local fetch=(apt-get install -yq --reinstall --download-only --no-install-recommends -o "Dir::Cache::archives=$PWD" slapd)
+  { "${fetch[@]}" || { apt-get update -q && "${fetch[@]}"; }; } && printf '%s\n' ./*.deb | xargs -I {} dpkg -x {} .
+}
+
 make_rabbitmq() {
   debootstrap --variant=minbase forky . "${FRESH_MIRROR:-http://deb.debian.org/debian}" /usr/share/debootstrap/scripts/sid &&
     printf '#!/bin/sh\nexit 101\n' >usr/sbin/policy-rc.d && chmod +x usr/sbin/policy-rc.d &&

@@ -257,6 +257,7 @@ impl Config {
             "the secret must have {SECRET_LEN_MIN} bytes or more; only a cluster of one that listens on loopback may do without"
         );
         require(secret.reveal().len() >= SECRET_LEN_MIN || (is_alone && secret.is_empty()), key, reason)?;
+        auth::ldap::check(self)?;
         tls::check(self)?;
         let fits_frame = self.limits.unapplied_bytes_max >= self.amqp.frame_max.into();
         require(fits_frame, "limits.unapplied_bytes_max", "must not be less than amqp.frame_max")

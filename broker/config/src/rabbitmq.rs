@@ -23,6 +23,7 @@ mod defaults;
 mod entries;
 mod http;
 mod keys;
+mod ldap;
 mod node;
 mod oauth2;
 mod shell;

@@ -55,6 +55,7 @@ sections! {
         auth: auth::Auth => auth::Auth::options(),
         oauth2: auth::oauth2::OAuth2 => auth::oauth2::OAuth2::options(),
         auth_http: auth::HttpService => auth::HttpService::options(),
+        ldap: auth::ldap::Ldap => auth::ldap::Ldap::options(),
         definitions: Definitions => Definitions::options(),
         defaults: Defaults => Defaults::options(),
         queues: QueueRules => queue_rules(),

@@ -1,9 +1,11 @@
 //! Reads the Erlang that RabbitMQ's users write: JMS selectors, configuration files, and calls with literal arguments for
 //! `rabbitmqctl eval`.
 
+use std::fmt;
+
 /// How deep terms may be nested in a selector, as in RabbitMQ, and in an operator's code.
 const SELECTOR_DEPTH_MAX: usize = 16;
-const CODE_DEPTH_MAX: usize = 19;
+const CODE_DEPTH_MAX: usize = 48;
 
 /// A term, or a call, which is not evaluated here.
 #[derive(Debug, Clone, PartialEq)]
@@ -35,6 +37,25 @@ impl Term {
     /// The parts of a tuple. Anything else has none.
     pub fn parts(&self) -> &[Self] {
         if let Self::Tuple(parts) = self { parts } else { &[] }
+    }
+}
+
+/// Writes the term so that [`parse`] reads it again.
+impl fmt::Display for Term {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let joined = |terms: &[Self]| terms.iter().map(Self::to_string).collect::<Vec<_>>().join(", ");
+        let escaped = |text: &str, quote: char| text.replace('\\', r"\\").replace(quote, &format!("\\{quote}"));
+        let is_bare = |name: &str| Reader { rest: name.as_bytes(), is_code: true }.atom().as_deref() == Ok(name);
+        match self {
+            Self::Atom(name) if is_bare(name) => f.write_str(name),
+            Self::Atom(name) => write!(f, "'{}'", escaped(name, '\'')),
+            Self::Integer(number) => write!(f, "{number}"),
+            Self::Float(number) => write!(f, "{number:?}"),
+            Self::Text(text) => write!(f, "\"{}\"", escaped(&String::from_utf8_lossy(text), '"')),
+            Self::List(items) => write!(f, "[{}]", joined(items)),
+            Self::Tuple(parts) => write!(f, "{{{}}}", joined(parts)),
+            Self::Call { function, arguments } => write!(f, "{function}({})", joined(arguments)),
+        }
     }
 }
 

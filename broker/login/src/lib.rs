@@ -15,6 +15,7 @@ use warren_core::auth::BackendKind;
 use warren_runtime::logins::{Backend, Caching, Gate, Logins};
 
 mod http;
+mod ldap;
 pub mod oauth2;
 pub mod web;
 
@@ -56,7 +57,10 @@ fn gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>>
             gate(Arc::new(http::Service::new(options)?), options.timeout_ms, options.requests_max, cached)
         }
 
-        BackendKind::Ldap => Ok(None),
+        BackendKind::Ldap => {
+            let (timeout_ms, in_flight_max) = (ldap::Ldap::check_ms_max(&config.ldap), config.ldap.pool_size / 2);
+            gate(Arc::new(ldap::Ldap::new(config)?), timeout_ms, in_flight_max.max(1), cached)
+        }
     }
 }
 

@@ -15,9 +15,11 @@ use warren_core::auth::{BackendKind, BackendPair, Claim, Denial, Principal, Ques
 use warren_core::metadata::{Catalog, View};
 
 pub use self::gate::{Caching, Gate};
+pub use self::names::is_same_in_directory;
 use crate::passwords::Passwords;
 
 mod gate;
+mod names;
 #[cfg(test)]
 mod tests;
 
@@ -143,6 +145,14 @@ impl Logins {
         trace: &Trace,
     ) -> Result<Principal, (BackendKind, Denial)> {
         let mut principal = self.call(view, authn, claim, false, trace).await.map_err(|denial| (authn, denial))?;
+        if (authn, authz) == (BackendKind::Ldap, Internal) {
+            // One password of the directory would open both accounts.
+            let is_twin = |name: &str| name != claim.user && is_same_in_directory(name, &claim.user);
+            if let Some(twin) = view.catalog().users().find(|user| is_twin(&user.name)) {
+                let reason = format!("the user table has '{}', which LDAP takes for the same name", twin.name);
+                return Err((authz, Denial::Refused(reason)));
+            }
+        }
         if authz != authn {
             trace.note(|| format!("{} says that this is '{}'", authn.name(), principal.name));
             let claim = Claim { user: principal.name.to_string(), ..claim.clone() };

@@ -174,7 +174,9 @@ pub(super) fn read(config_dir: &Path, variables: &mut Variables, out: &mut Trans
     entries.extend(terms);
     // Ignoring an encrypted password would leave the default one.
     let is_encrypted = |entry: &&Entry| entry.value.starts_with("encrypted:") || entry.key.ends_with(".encrypted");
-    if let Some(entry) = entries.iter().filter(is_encrypted).find(|entry| classes::may_be_obeyed(entry)) {
+    // The passwords for LDAP are checked only if that backend is used.
+    let counts = |entry: &&Entry| classes::may_be_obeyed(entry) && !entry.key.ends_with("_bind.password");
+    if let Some(entry) = entries.iter().filter(is_encrypted).find(counts) {
         return Err(entry.with(&entry.key, "").wrong("encrypted values are not supported"));
     }
     read_variables(variables, &mut entries)?;
@@ -270,6 +272,9 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
         let place = place.clone();
         entries.push(Entry { key, value, place });
     };
+    if let Some(own) = super::ldap::flatten(key, term) {
+        return own.into_iter().for_each(|(key, value)| push(key, value));
+    }
     match (key, term) {
         ("loopback_users", Term::List(users)) => {
             push(key.to_owned(), "none".to_owned());

@@ -44,6 +44,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
     super::oauth2::translate(entries, out)?;
     super::tls::translate(entries, out)?;
     super::defaults::translate(entries, out)?;
+    super::ldap::translate(entries, out);
     amqp_listeners(entries, out)?;
     super::http::translate(entries, out);
     logins(entries, out)?;

@@ -14,6 +14,7 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("prometheus.tls_", &["prometheus.ssl", "prometheus.ssl.ssl_opts"]),
     ("bridge.tls_", &["amqp_client.ssl_options"]),
     ("oauth2.tls_", &["auth_oauth2.https"]),
+    ("ldap.tls_", &["auth_ldap.ssl_options"]),
     ("auth_http.tls_", &["auth_http.ssl_options"]),
 ];
 

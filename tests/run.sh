@@ -276,7 +276,7 @@ packages() {
   case $1 in interop | clients) missing python3-config python3-dev; pkg-config --exists openssl || echo libssl-dev ;; esac
   case $1 in
     console) missing chromium chromium ;;
-    logins) missing chromium chromium; missing debootstrap debootstrap; missing curl curl ;;
+    logins) missing chromium chromium; missing java default-jdk-headless; missing debootstrap debootstrap; missing curl curl ;;
     image) missing dockerd docker.io; missing docker-compose docker-compose; missing debootstrap debootstrap
       missing curl curl; missing lintian lintian ;;
     chaos) missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace; missing iptables iptables

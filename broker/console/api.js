@@ -1,7 +1,7 @@
 // Requests to the node that serves this page, and polling.
 import { signal, useLayoutEffect, useSignal } from "./lib.js";
 import { busyWith } from "./idle.js";
-import { expire, headersFor, signedIn } from "./sign_in.js";
+import { expire, headersFor, overdueRenewal, signedIn } from "./sign_in.js";
 
 const PATIENCE_MS = 20_000;
 
@@ -30,6 +30,8 @@ export function path(segments, parameters = {}) {
 async function request(method, where, body, signal) {
   // Browsers resolve these segments even when they are escaped, so the request would reach a different object.
   if (/(^|\/)\.\.?(\/|\?|$)/.test(where)) throw new Error("A browser cannot address the names '.' and '..'. Use warrenctl.");
+  const renewal = overdueRenewal();
+  if (renewal) await renewal;
   const headers = headersFor(signedIn.value?.authorization ?? "");
   const limits = [AbortSignal.timeout(PATIENCE_MS), ...(signal ? [signal] : [])];
   let answer;

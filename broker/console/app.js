@@ -5,7 +5,7 @@ import { setTheme, theme } from "./chart.js";
 import { whenIdle } from "./idle.js";
 import { isOpen, Palette } from "./palette.js";
 import { adjust, pageKey, RANGES, range, route, to } from "./route.js";
-import { farewell, isAdministrator, isMonitor, isPolicymaker, signedIn, signIn, signOut } from "./sign_in.js";
+import { farewell, goToProvider, isAdministrator, isMonitor, isPolicymaker, returnFromProvider, signedIn, signIn, signOut } from "./sign_in.js";
 import { confirmation, Failure, Notes } from "./ui.js";
 import { Alarms, Overview } from "./pages/overview.js";
 
@@ -131,35 +131,46 @@ function Top() {
   </header>`;
 }
 
+const signInError = signal(null);
+const isSigningIn = signal(false);
+
+async function attempt(signingIn) {
+  isSigningIn.value = true;
+  signInError.value = null;
+  await signingIn.catch((failure) => (signInError.value = failure));
+  isSigningIn.value = false;
+}
+
+attempt(returnFromProvider());
+
 function SignIn() {
-  const error = useSignal(null);
-  const isBusy = useSignal(false);
   const title = useId();
-  const submit = async (event) => {
+  const { data: ways, error: unknown } = usePoll("auth", 0).value;
+  const isKnown = Boolean(ways ?? unknown);
+  const hasPassword = !ways?.oauth_disable_basic_auth;
+  const error = signInError.value;
+  const submit = (event) => {
     event.preventDefault();
     const form = new FormData(event.target);
-    isBusy.value = true;
-    error.value = null;
-    try {
-      await signIn(form.get("username"), form.get("password"));
-    } catch (failure) {
-      error.value = failure;
-      isBusy.value = false;
-    }
+    attempt(signIn(form.get("username"), form.get("password")));
   };
   useLayoutEffect(() => {
     document.title = "Sign in · Warren";
-    document.getElementById("username").focus();
-  }, []);
+    document.querySelector(".sign-in :is(input, button)")?.focus();
+  }, [isKnown]);
+  if (!isKnown) return null;
   return html`<main class="sign-in">
     <form onSubmit=${submit} aria-labelledby=${title}>
       <${Mark} />
       <h1 id=${title}>Sign in to Warren</h1>
-      ${farewell.value && !error.value && html`<p class="awaiting" role="status">${farewell.value}</p>`}
-      <label>User<input id="username" name="username" defaultValue=${route.value.parameters.user} autocomplete="username" required /></label>
-      <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>
-      <${Failure} error=${error.value} />
-      <button class="main" disabled=${isBusy.value}>Sign in</button>
+      ${farewell.value && !error && html`<p class="awaiting" role="status">${farewell.value}</p>`}
+      ${ways?.oauth_enabled && html`<button type="button" class="main" disabled=${isSigningIn.value} onClick=${() => attempt(goToProvider())}>Use single sign-on</button>`}
+      ${hasPassword &&
+      html`<label>User<input id="username" name="username" defaultValue=${route.value.parameters.user} autocomplete="username" required /></label>
+        <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>`}
+      <${Failure} error=${error} />
+      ${error?.url && html`<a href=${error.url}>Sign out at the provider</a>`}
+      ${hasPassword && html`<button class=${ways?.oauth_enabled ? "" : "main"} disabled=${isSigningIn.value}>Sign in</button>`}
     </form>
   </main>`;
 }

@@ -1,8 +1,14 @@
-// Who is signed in. The node exchanges the password for a token, which the console's tabs share. It is not a cookie, so the
-// browser never sends it for another site.
+// Who is signed in. The node exchanges the password, or an OAuth 2 provider's code, for a token, which the console's tabs
+// share. It is not a cookie, so the browser never sends it for another site.
 import { computed, effect, signal } from "./lib.js";
 
 const KEY = "warren.sign-in";
+/** The sign-in that this tab has begun at the provider: `{ flow, hash }`. */
+const FLOW_KEY = "warren.sign-in.flow";
+const RENEWAL_RETRY_MS = 5000;
+const PATIENCE_MS = 30_000;
+/** Browsers fire a timer at once if its delay is longer. */
+const DELAY_MAX_MS = 2 ** 31 - 1;
 
 function stored() {
   try {
@@ -13,7 +19,10 @@ function stored() {
   }
 }
 
-/** The current sign-in, `{ authorization, name, tags, until }`, or null if nobody is signed in. */
+/**
+ * The current sign-in, `{ authorization, name, tags, expires, until, renewal }`, or null if nobody is signed in. The token is
+ * valid until `expires`, and can be renewed if `until` is later.
+ */
 export const signedIn = signal(stored());
 /** Why the sign-in ended. */
 export const farewell = signal("");
@@ -27,6 +36,7 @@ const tabs = new BroadcastChannel(`warren.sign-in ${location.pathname}`);
 tabs.onmessage = ({ data }) => {
   if (data.asks && signedIn.value) tabs.postMessage({ signedIn: signedIn.value });
   if (data.signedIn && !signedIn.value && data.signedIn.until > Date.now()) signedIn.value = data.signedIn;
+  if (data.renewed && data.replaces === signedIn.value?.authorization) signedIn.value = data.renewed;
   if (data.ends) end("You have signed out in another tab.");
 };
 if (!signedIn.value) tabs.postMessage({ asks: true });
@@ -37,12 +47,20 @@ function end(reason) {
   signedIn.value = null;
 }
 
-let timer;
+const isRenewable = (current) => current?.expires < current?.until;
+
 effect(() => {
-  clearTimeout(timer);
-  if (signedIn.value) {
-    timer = setTimeout(() => end("Your session has ended after eight hours."), signedIn.value.until - Date.now());
-  }
+  const current = signedIn.value;
+  if (!current) return undefined;
+  const after = (delayMs, work) => setTimeout(work, Math.min(delayMs, DELAY_MAX_MS));
+  const timers = [after(current.until - Date.now(), () => expire(current.authorization))];
+  const attempt = () => {
+    timers[1] = after(RENEWAL_RETRY_MS, attempt);
+    renew();
+  };
+  // A refresh token may be good for one use. The delay is random, so that one tab renews for all.
+  if (isRenewable(current)) timers[1] = after(Math.max(current.expires - Date.now(), 1000) * (0.4 + 0.3 * Math.random()), attempt);
+  return () => timers.forEach(clearTimeout);
 });
 
 const base64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
@@ -50,31 +68,80 @@ const base64 = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(te
 /** The headers of a request. Behind a proxy, the second one tells the node that the request comes from its own page. */
 export const headersFor = (authorization) => ({ authorization, "x-warren-console": "1" });
 
-/** Signs in; fails with a text for the user. */
-export async function signIn(name, password) {
-  const authorization = `Basic ${base64(`${name}:${password}`)}`;
-  const answer = await fetch("api/warren/session", { method: "POST", headers: headersFor(authorization), credentials: "omit", cache: "no-store" });
-  const body = await answer.json().catch(() => ({}));
-  if (answer.status === 401) {
-    const texts = {
-      Not_Authorized: "Wrong user name or password.",
-      "Not management user": `The user ${name} may not use this console: it has none of the tags management, policymaker, monitoring or administrator.`,
-      "User can only log in via localhost": `The user ${name} can only sign in from the machine that the node runs on.`,
-    };
-    throw new Error(texts[body.reason] ?? body.reason ?? "The node refused to sign you in.");
-  }
-  if (!answer.ok) throw new Error(body.reason ?? `The node answered with status ${answer.status}.`);
-  farewell.value = "";
-  signedIn.value = { authorization: `Bearer ${body.token}`, name: body.name, tags: body.tags, until: Date.now() + body.expires_in * 1000 };
+/** One step of signing in or out. Fails with a text for the user, the `status`, and perhaps a `url` for signing out. */
+async function step(method, where, { authorization = "", body, name }) {
+  const options = { method, headers: headersFor(authorization), body: JSON.stringify(body), credentials: "omit", cache: "no-store" };
+  const answer = await fetch(`api/warren/${where}`, { ...options, keepalive: method === "DELETE", signal: AbortSignal.timeout(PATIENCE_MS) }).catch(() => null);
+  if (!answer) throw new Error("The node cannot be reached.");
+  const said = await answer.json().catch(() => ({}));
+  if (answer.ok) return said;
+  const who = (said.name ?? name) ? `The user ${said.name ?? name}` : "This user";
+  const texts = {
+    Not_Authorized: name ? "Wrong user name or password." : "The node does not accept the provider's token. The node's log says why.",
+    "Not management user": `${who} may not use this console: it has none of the tags management, policymaker, monitoring or administrator.`,
+    "User can only log in via localhost": `${who} can only sign in from the machine that the node runs on.`,
+  };
+  throw Object.assign(new Error(texts[said.reason] ?? said.reason ?? `The node answered with status ${answer.status}.`), { status: answer.status, url: said.url });
 }
 
+function accept({ token, name, tags, renewal, expires_in, renewable_for }) {
+  const now = Date.now();
+  farewell.value = "";
+  signedIn.value = { authorization: `Bearer ${token}`, name, tags, renewal, expires: now + expires_in * 1000, until: now + (renewable_for ?? expires_in) * 1000 };
+}
+
+export const signIn = (name, password) => step("POST", "session", { authorization: `Basic ${base64(`${name}:${password}`)}`, name }).then(accept);
+
+/** Leaves for the provider's page, which sends the browser back with a code. */
+export async function goToProvider() {
+  const { url, flow } = await step("POST", "oauth/start", { body: { console_url: new URL(".", location.href).href } });
+  sessionStorage.setItem(FLOW_KEY, JSON.stringify({ flow, hash: location.hash }));
+  location.assign(url);
+}
+
+/** Finishes the sign-in if the browser has just come back from the provider. */
+export async function returnFromProvider() {
+  const { state, code, error, error_description } = Object.fromEntries(new URLSearchParams(location.search));
+  if (!state) return;
+  const begun = JSON.parse(sessionStorage.getItem(FLOW_KEY));
+  sessionStorage.removeItem(FLOW_KEY);
+  history.replaceState(null, "", location.pathname + (begun?.hash ?? ""));
+  dispatchEvent(new Event("hashchange"));
+  // Anybody can make a link with an error's text, so it is shown only in a tab that expects an answer.
+  if (error && begun) throw new Error(`The provider has not signed you in: ${error_description ?? error}`);
+  accept(await step("POST", "oauth/finish", { body: { flow: begun?.flow, state, code } }));
+}
+
+let renewing = null;
+
+function renew() {
+  const { authorization, renewal, expires } = signedIn.peek();
+  const onRenewed = (said) => {
+    if (authorization !== signedIn.value?.authorization) return;
+    accept(said);
+    tabs.postMessage({ renewed: signedIn.value, replaces: authorization });
+  };
+  // After a refusal the token lasts until it expires. Meanwhile a tab that was quicker may send the next one.
+  const onFailure = ({ status }) => {
+    if (status === 401 && authorization === signedIn.value?.authorization) signedIn.value = { ...signedIn.value, until: expires };
+  };
+  renewing ??= step("POST", "oauth/renew", { body: { renewal } }).then(onRenewed, onFailure).finally(() => (renewing = null));
+  return renewing;
+}
+
+/** The renewal that a request has to wait for, if the token has expired while the computer slept. */
+export const overdueRenewal = () => isRenewable(signedIn.peek()) && signedIn.peek().expires <= Date.now() && renew();
+
 export async function signOut() {
-  const { authorization } = signedIn.value;
+  const { authorization, renewal } = signedIn.value;
   tabs.postMessage({ ends: true });
   end("");
-  const options = { method: "DELETE", headers: headersFor(authorization), credentials: "omit", keepalive: true };
-  const answer = await fetch("api/warren/session", options).catch(() => null);
-  if (!answer?.ok && answer?.status !== 401) farewell.value = "This browser has forgotten your session, but the node did not confirm its end.";
+  try {
+    const { url } = await step("DELETE", "session", { authorization, body: { renewal } });
+    if (url) location.assign(url);
+  } catch ({ status }) {
+    if (status !== 401) farewell.value = "This browser has forgotten your session, but the node did not confirm its end.";
+  }
 }
 
 /** Ends the sign-in if the authorization that the node refused is the current one, not an earlier sign-in's. */

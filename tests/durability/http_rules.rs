@@ -16,12 +16,12 @@ const CONF: &str = "management.cors.allow_origins.1 = https://board
     management.restrictions.quorum_queue_replica_operations.disabled = true
     prometheus.path = /figures
     prometheus.authentication.enabled = true
-    management.oauth_enabled = true";
-const GUEST: &str = "authorization: Basic Z3Vlc3Q6Z3Vlc3Q=";
+    management.oauth_response_type = token";
+pub(crate) const GUEST: &str = "authorization: Basic Z3Vlc3Q6Z3Vlc3Q=";
 /// The user `a` with the password `b`, who is a policymaker in `/`.
 const TENANT: &str = "authorization: Basic YTpi";
 
-fn ask(address: &str, request: &str, header: &str, body: &str) -> String {
+pub(crate) fn ask(address: &str, request: &str, header: &str, body: &str) -> String {
     let connect = || TcpStream::connect(address).map_err(|error| error.to_string());
     let (mut stream, mut answer) = (await_some("HTTP is served", PATIENCE, connect), String::new());
     let len = body.len();
@@ -38,9 +38,9 @@ fn restrictions_hold_or_stop_the_node() {
     fs::write(dir.join("rabbitmq.conf"), CONF).expect("the directory can be written");
     cluster.configure(0, "rabbitmq", &format!("config_dir = {dir:?}\nhome = {dir:?}"));
     let refused = cluster.refused(0, &[]).log;
-    assert!(refused.contains(":11: management.oauth_enabled is not supported"), "{refused}");
+    assert!(refused.contains(":11: management.oauth_response_type is not supported"), "{refused}");
 
-    cluster.configure(0, "rabbitmq", r#"ignored_keys = ["management.oauth_enabled"]"#);
+    cluster.configure(0, "rabbitmq", r#"ignored_keys = ["management.oauth_response_type"]"#);
     cluster.spawn_with(0, &[("WARREN_MANAGEMENT_LISTEN", &api), ("WARREN_PROMETHEUS_LISTEN", &metrics)]);
     cluster.await_ready(0);
     for line in ["add_user a b", "set_user_tags a policymaker", "set_permissions a .* .* .*"] {

@@ -21,6 +21,7 @@ mod delays;
 mod diagnostics;
 mod drill;
 mod features;
+mod http_logins;
 mod http_rules;
 mod kills;
 mod liveness;

@@ -31,6 +31,16 @@ make_slapd() {
   { "${fetch[@]}" || { apt-get update -q && "${fetch[@]}"; }; } && printf '%s\n' ./*.deb | xargs -I {} dpkg -x {} .
 }
 
+make_playwright() { npm install --prefix . --no-audit --no-fund playwright-core@1.61.0; }
+
+# Building it once saves that time in every run.
+make_keycloak() {
+  local version=26.7.3 sum=77657f30b7e90d70f727712ce1c967f430fd6a5e9f458d32d8c6df0635345f47
+  curl -fsS -o dist "https://repo.maven.apache.org/maven2/org/keycloak/keycloak-quarkus-dist/$version/keycloak-quarkus-dist-$version.tar.gz" &&
+    sha256sum -c <<<"$sum  dist" && tar -xzf dist --strip-components=1 && rm dist &&
+    JAVA_OPTS_APPEND=-XX:TieredStopAtLevel=1 bin/kc.sh build --db=dev-file
+}
+
 make_rabbitmq() {
   debootstrap --variant=minbase forky . "${FRESH_MIRROR:-http://deb.debian.org/debian}" /usr/share/debootstrap/scripts/sid &&
     printf '#!/bin/sh\nexit 101\n' >usr/sbin/policy-rc.d && chmod +x usr/sbin/policy-rc.d &&

@@ -5,6 +5,7 @@ use std::ops::Deref;
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use warren_core::auth::Caller;
 
 use super::{Cause, Failure, Front, json};
 
@@ -14,6 +15,8 @@ pub struct Request {
     pub verb: String,
     pub fields: Fields,
     pub front: Front,
+    /// `None` for an operator with the cluster's secret. It is never sent to another node.
+    pub caller: Option<Caller>,
 }
 
 impl Request {
@@ -37,7 +40,7 @@ impl Request {
 
     pub fn decode(text: &str) -> Result<Self, Failure> {
         let (verb, fields) = json::read(text).map_err(not_understood)?;
-        Ok(Self { verb, fields: Fields(fields), front: Front::Tool })
+        Ok(Self { verb, fields: Fields(fields), front: Front::Tool, caller: None })
     }
 
     /// A text that the front has put in, such as a name from the path. A client's body is read with [`Fields::text`].

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use warren_admin_api::Request;
+use warren_core::auth::BackendKind;
 
 use super::local::Question;
 use super::{Admin, Failure, Rows};
@@ -14,6 +15,8 @@ pub(super) struct ConnectionFilter {
     pub(super) pid: Option<String>,
     pub(super) vhost: Option<String>,
     pub(super) user: Option<String>,
+    /// The backend that the user belongs to.
+    pub(super) realm: Option<BackendKind>,
     /// Maximum number of connections to close per node.
     pub(super) limit: Option<u64>,
 }
@@ -23,7 +26,10 @@ impl Admin {
     pub(super) async fn close_connections(&self, request: &Request) -> Rows {
         let [pid, vhost, user] = ["pid", "vhost", "user"].map(|key| request.optional(key).map(str::to_owned));
         let limit = request.parse::<Option<u64>>("limit")?.filter(|limit| *limit > 0);
-        let (meant, reason) = (ConnectionFilter { pid, vhost, user, limit }, request.name("reason").to_owned());
+        // Only an administrator closes the connections of namesakes from other backends.
+        let tenant = request.caller.as_ref().filter(|caller| !caller.has_tag("administrator"));
+        let realm = tenant.map(|tenant| tenant.principal.realm());
+        let (meant, reason) = (ConnectionFilter { pid, vhost, user, realm, limit }, request.name("reason").to_owned());
         let closed = match limit {
             Some(_) => self.close_here(&meant, &reason).await,
             None => self.rows_of_all(Question::Close { meant, reason }).await,
@@ -41,6 +47,7 @@ impl Admin {
             let pid = self.pid(connection.session);
             let is_meant = meant.pid.as_ref().is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
                 && meant.vhost.as_ref().is_none_or(|vhost| connection.vhost == vhost.as_str())
+                && meant.realm.is_none_or(|realm| connection.realm == realm)
                 && meant.user.as_ref().is_none_or(|user| connection.user == user.as_str());
             // A connection that is still in its handshake has no vhost yet, so no vhost filter matches it.
             let is_enough = meant.limit.is_some_and(|limit| closed.len() as u64 >= limit);

@@ -94,7 +94,7 @@ impl Admin {
             "clear_operator_policy" => self.submit(self.clear_policy(request, true)?),
             "list_parameters" => rows(self.list_parameters(request)?),
             "list_global_parameters" => rows(self.list_global_parameters(request)),
-            "set_parameter" => self.submit(self.set_parameter(request)?),
+            "set_parameter" => self.set_parameter(request).boxed(),
             "clear_parameter" => self.submit(self.clear_parameter(request)?),
             "set_cluster_name" => self.submit(node::set_cluster_name(request.text("name")?)),
             "export_definitions" => rows(self.export_definitions(request.optional("vhost"))?),

@@ -3,6 +3,8 @@
 use serde_json::{Value, json};
 use warren_admin_api::{Cause, Front, Request};
 use warren_bridge::definition::{SHOVEL, faults};
+use warren_bridge::setter::refusals;
+use warren_core::auth::{Caller, Setter};
 use warren_core::metadata::{
     ApplyTo, Change, DescribeVhost, Limits, Parameter, Policy, SetPolicy, VHOST_LIMITS, VhostDefaults,
 };
@@ -123,11 +125,9 @@ impl Admin {
         self.check_named(request)?;
         let catalog = self.view.catalog();
         // Values can be large, so those that the caller may not see are not even parsed.
-        let is_tenant = |name: &&str| !catalog.user(name).is_some_and(|user| user.has_tag("administrator"));
-        let tenant = request.optional("caller").filter(is_tenant);
         let row = |vhost: &str, (component, name): (&str, &str), value: &str| {
             let names = [("vhost", vhost), ("component", component), ("name", name)];
-            let is_visible = tenant.is_none_or(|tenant| catalog.permission(tenant, vhost).is_some());
+            let is_visible = request.caller.as_ref().is_none_or(|caller| caller.may_see(vhost, &catalog));
             (is_visible && names.iter().all(|(key, name)| request.selects(key, name))).then(|| {
                 json(&json!({"vhost": vhost, "component": component, "name": name, "value": shown(request, value)}))
             })
@@ -149,18 +149,18 @@ impl Admin {
         selected.map(|(name, value)| json(&json!({"name": name, "value": shown(request, value)}))).collect()
     }
 
-    /// A global parameter has neither vhost nor component. An operator with the cluster's secret is no `caller`.
-    pub(super) fn set_parameter(&self, request: &Request) -> Result<Change, Failure> {
+    /// A global parameter has neither vhost nor component.
+    pub(super) async fn set_parameter(&self, request: &Request) -> Rows {
         let [vhost, component, name] = ["vhost", "component", "name"].map(|key| request.name(key).to_owned());
         if (&*component, &*name) == LIMITS_OF_VHOST {
-            return self.set_vhost_limits(request, "value");
+            return self.submit(self.set_vhost_limits(request, "value")?).await;
         }
         let value = document(request, "value")?.to_string();
         let mut parameter = Parameter { vhost: vhost.into(), component, name, value, ..Parameter::default() };
         if !(parameter.component.is_empty() && parameter.vhost.is_empty()) {
-            self.check_bridge(&mut parameter, request.optional("caller"))?;
+            self.check_bridge(&mut parameter, request.caller.as_ref()).await?;
         }
-        Ok(Change::SetParameter(parameter))
+        self.submit(Change::SetParameter(parameter)).await
     }
 
     pub(super) fn clear_parameter(&self, request: &Request) -> Result<Change, Failure> {
@@ -177,17 +177,15 @@ impl Admin {
 
     /// Validates a shovel, an upstream or a set of upstreams, and limits it to the permissions of a `setter` who is no
     /// administrator. Refuses other components, because nothing would read their parameters.
-    fn check_bridge(&self, parameter: &mut Parameter, setter: Option<&str>) -> Result<(), Failure> {
+    async fn check_bridge(&self, parameter: &mut Parameter, setter: Option<&Caller>) -> Result<(), Failure> {
         self.known_vhost(&parameter.vhost)?;
-        let user = |name| self.view.user(name).ok_or_else(|| invalid(format!("user {name} not found")));
-        let setter = setter.map(user).transpose()?;
-        let setter = setter.filter(|user| !user.has_tag("administrator"));
-        parameter.user = setter.as_ref().map(|user| user.name.clone());
-        match faults(&self.view.catalog(), parameter, setter.as_deref()) {
-            None => Err(invalid(format!("component {} not found", parameter.component))),
-            Some(faults) if faults.is_empty() => Ok(()),
-            Some(faults) => Err(invalid(faults.join("\n"))),
+        let unknown = || invalid(format!("component {} not found", parameter.component));
+        let mut faults = faults(parameter).ok_or_else(unknown)?;
+        if let Some(tenant) = setter.filter(|setter| !setter.has_tag("administrator")) {
+            parameter.user = Some(Setter::of(&tenant.principal));
+            faults.extend(refusals(&self.logins(), &self.view, parameter, tenant).await);
         }
+        if faults.is_empty() { Ok(()) } else { Err(invalid(faults.join("\n"))) }
     }
 
     /// Refuses a new policy if its virtual host has used up its share of the memory for declared objects.

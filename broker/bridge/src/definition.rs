@@ -6,8 +6,9 @@ use std::fmt::Write as _;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use warren_codec::uri::Uri;
-use warren_core::metadata::{Access, Catalog, Parameter, User};
-use warren_core::name::{UserName, VhostName};
+use warren_core::auth::{Question, Setter};
+use warren_core::metadata::{Access, Catalog, Parameter};
+use warren_core::name::VhostName;
 
 use self::fields::Fields;
 pub use self::link::{Kind, Link, Upstream};
@@ -22,9 +23,6 @@ pub const SHOVEL: &str = "shovel";
 pub const UPSTREAM: &str = "federation-upstream";
 pub const UPSTREAM_SET: &str = "federation-upstream-set";
 
-/// The keys of a URI's query that name files of the node.
-const FILE_OPTIONS: [&str; 3] = ["cacertfile", "certfile", "keyfile"];
-
 /// A shovel, or a federation link between one local exchange or queue and one upstream.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Bridge {
@@ -34,7 +32,7 @@ pub struct Bridge {
     /// The name of the shovel's or the upstream's parameter.
     pub name: String,
     /// See [`Parameter::user`].
-    pub user: Option<UserName>,
+    pub user: Option<Setter>,
     /// Why the bridge does not run at all.
     pub halt: Option<String>,
     /// See [`Parameter::substitute`].
@@ -132,53 +130,34 @@ pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
     bridges
 }
 
-/// The faults of a parameter, a line for each; `None` if its component is not one of this module's. `setter` is the user
-/// who sets it, or `None` for an operator with the cluster's secret.
-pub fn faults(catalog: &Catalog, parameter: &Parameter, setter: Option<&User>) -> Option<Vec<String>> {
+/// The faults of a parameter, a line for each; `None` if its component is not one of this module's.
+pub fn faults(parameter: &Parameter) -> Option<Vec<String>> {
     let mut fields = Fields::of(parameter);
-    let check = |uris: &[Uri], needs: Option<(Access, String)>| -> Vec<String> {
-        uris.iter().filter_map(|uri| check_uri(catalog, uri, setter?, &needs).err()).collect()
-    };
-    let refused: Vec<String> = match parameter.component.as_str() {
-        SHOVEL => {
-            let shovel = Shovel::read(&mut fields);
-            let source = shovel.source.queue.as_deref().or(shovel.source.exchange.as_deref());
-            let exchange = shovel.destination.exchange.as_deref().filter(|name| !name.is_empty());
-            // Without an address each message has its own exchange, which is checked when it is published.
-            let is_addressed = shovel.destination.queue.is_some() || shovel.destination.exchange.is_some();
-            let destination = is_addressed.then_some(exchange.unwrap_or("amq.default"));
-            let mut refused: Vec<String> =
-                check(&shovel.source.uris, source.map(|name| (Access::Read, name.to_owned())));
-            refused.extend(check(&shovel.destination.uris, destination.map(|name| (Access::Write, name.to_owned()))));
-            refused
-        }
-        UPSTREAM => check(&Upstream::read(&mut fields, &parameter.vhost).uris, None),
+    match parameter.component.as_str() {
+        SHOVEL => drop(Shovel::read(&mut fields)),
+        UPSTREAM => drop(Upstream::read(&mut fields, &parameter.vhost)),
         UPSTREAM_SET => return Some(link::set_faults(parameter)),
         _ => return None,
-    };
-    Some([fields.finish(), refused].concat())
+    }
+    Some(fields.finish())
 }
 
-/// Checks that `setter` may use a URI, and that the user of a local one has the permission that it `needs`.
-fn check_uri(catalog: &Catalog, uri: &Uri, setter: &User, needs: &Option<(Access, String)>) -> Result<(), String> {
-    if !setter.has_tag("administrator")
-        && let Some(key) = FILE_OPTIONS.into_iter().find(|key| uri.option(key).is_some())
-    {
-        return Err(format!("only an administrator may set {key} in \"{}\"", uri.shown));
-    }
-    if !uri.host.is_empty() {
-        return Ok(());
-    }
-    let vhost = &uri.vhost;
-    let user = if uri.has_user { &uri.user } else { setter.name.as_str() };
-    // The permissions of a user in the URI are not disclosed to somebody who may not know the password.
-    let needs = needs.as_ref().filter(|_| !uri.has_user);
-    match (catalog.permission(user, vhost), needs) {
-        (None, _) => Err(format!("user \"{user}\" may not connect to vhost \"{vhost}\"")),
-        (Some(permission), Some((access, name))) if !permission.allows(*access, name) => {
-            Err(format!("{access} access to '{name}' in vhost '{vhost}' refused for user '{user}'"))
+/// The URIs of each end that a parameter names, with the permission that the end needs, if that is known in advance.
+pub(crate) fn ends(parameter: &Parameter) -> Vec<(Vec<Uri>, Option<Question>)> {
+    let mut fields = Fields::of(parameter);
+    match parameter.component.as_str() {
+        SHOVEL => {
+            let Shovel { source, destination, .. } = Shovel::read(&mut fields);
+            let queue = source.queue.as_deref().map(|name| Question::Queue(Access::Read, name.to_owned()));
+            let read = queue.or_else(|| Some(Question::Exchange(Access::Read, source.exchange.as_deref()?.to_owned())));
+            let exchange = destination.exchange.as_deref().filter(|name| !name.is_empty()).unwrap_or("amq.default");
+            // Without an address each message has its own exchange, which is checked when it is published.
+            let is_addressed = destination.queue.is_some() || destination.exchange.is_some();
+            let write = is_addressed.then(|| Question::Exchange(Access::Write, exchange.to_owned()));
+            vec![(source.uris, read), (destination.uris, write)]
         }
-        _ => Ok(()),
+        UPSTREAM => vec![(Upstream::read(&mut fields, &parameter.vhost).uris, None)],
+        _ => Vec::new(),
     }
 }
 

@@ -6,9 +6,8 @@ use std::rc::Rc;
 use rand::seq::SliceRandom as _;
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Value};
 use warren_codec::uri::Uri;
-use warren_core::auth::Principal;
+use warren_core::auth::{Claim, Password, Principal, Setter};
 use warren_core::metadata::{Destination, View};
-use warren_core::name::UserName;
 use warren_runtime::internal::{Client, Queues};
 use warren_runtime::session::topology::{NewExchange, NewQueue};
 use warren_runtime::session::{Answer, Refusal, Request};
@@ -17,6 +16,7 @@ use crate::definition::Bridge;
 use crate::port::{Command, Event, Local, Message, Port};
 pub(crate) use crate::port::{Error, Result};
 use crate::remote::{Remote, Tenant, dial};
+use crate::setter::acts_as;
 use crate::supervisor::Context;
 
 /// The address under which local ends log in and are counted.
@@ -42,7 +42,7 @@ pub(crate) struct Dial<'a> {
     /// The bridge's vhost.
     pub(crate) vhost: &'a str,
     /// See [`Bridge::user`].
-    pub(crate) user: Option<&'a UserName>,
+    pub(crate) user: Option<&'a Setter>,
     /// The name of connections to other brokers.
     pub(crate) name: &'a str,
 }
@@ -72,26 +72,38 @@ impl<'a> Dial<'a> {
 
     async fn open_side(self, uri: &Uri) -> Result<Side> {
         let shared = &self.context.shared;
-        let tenant = self.user.map(|name| Tenant { name, loopback_users: &shared.limits.loopback_users });
+        let setter = self.user.map(Setter::principal);
+        let tenant =
+            setter.as_ref().map(|principal| Tenant { principal, loopback_users: &shared.limits.loopback_users });
         if !uri.host.is_empty() {
             let permit = self.context.socket_permit(self.vhost)?;
             let connection = Box::pin(dial(uri, &self.context.tls, self.name, tenant)).await?;
             return Ok(Side::Remote(Remote::start(connection, shared.limits.message_size_max, permit)));
         }
-        let mut user = self.user.cloned();
-        if uri.has_user {
-            tenant.map_or(Ok(()), |tenant| tenant.check_local_login(uri))?;
-            // An administrator may act as any user without a password, and a tenant as itself.
-            let is_trusted = !uri.has_password && self.user.is_none_or(|setter| setter.as_str() == uri.user);
-            let attempt = self.context.catalog().login_attempt(LOOPBACK, &uri.user, uri.password.as_bytes());
-            if !is_trusted && !shared.limits.logins.passwords.check(attempt).await {
-                return Err(Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused"));
-            }
-            user = Some(uri.user.as_str().into());
-        }
-        let user = user.map_or_else(Principal::broker, Principal::local).into();
-        let client = Client::open(shared, (user, LOOPBACK), &uri.vhost, None).await;
+        let principal = match tenant {
+            Some(tenant) if acts_as(tenant.principal, uri) => tenant.principal.clone(),
+            None if !uri.has_user => Principal::broker(),
+            // An administrator may act as any local user without a password.
+            None if !uri.has_password => Principal::local(uri.user.as_str().into()),
+            _ => Box::pin(self.log_in(uri, tenant)).await?,
+        };
+        let client = Client::open(shared, (principal.into(), LOOPBACK), &uri.vhost, None).await;
         Ok(Side::Local { client: client.map_err(Error::of_session)?, local: Local::default() })
+    }
+
+    /// Logs in with the credentials of a local URI, as a client would.
+    async fn log_in(self, uri: &Uri, tenant: Option<Tenant<'_>>) -> Result<Principal> {
+        let check = |user: &str| tenant.map_or(Ok(()), |tenant| tenant.check_local_login(user));
+        check(&uri.user)?;
+        let (shared, password) = (&self.context.shared, Some(Password(uri.password.clone().into_bytes())));
+        let claim = Claim { peer: LOOPBACK, user: uri.user.clone(), password, is_http: false };
+        let principal = shared.limits.logins.log_in(shared.metadata.view(), &claim).await.map_err(|reason| {
+            tracing::info!(bridge = self.name, %reason, "the login of a bridge was refused");
+            Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused")
+        })?;
+        // A token has a name of its own.
+        check(&principal.name)?;
+        Ok(principal)
     }
 }
 

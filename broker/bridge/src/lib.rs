@@ -24,6 +24,7 @@ pub mod port;
 pub mod pump;
 mod remote;
 mod run;
+pub mod setter;
 mod shovel;
 mod status;
 mod supervisor;

@@ -8,6 +8,7 @@ use crate::options::{Opt, fields, sections};
 use crate::rabbitmq::Spelling::{Limit, Same, Switch};
 use crate::{Secret, tls};
 
+pub mod console;
 pub mod ldap;
 pub mod oauth2;
 

@@ -259,6 +259,7 @@ impl Config {
         require(secret.reveal().len() >= SECRET_LEN_MIN || (is_alone && secret.is_empty()), key, reason)?;
         auth::ldap::check(self)?;
         tls::check(self)?;
+        auth::console::check(self)?;
         let fits_frame = self.limits.unapplied_bytes_max >= self.amqp.frame_max.into();
         require(fits_frame, "limits.unapplied_bytes_max", "must not be less than amqp.frame_max")
     }

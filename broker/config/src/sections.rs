@@ -196,6 +196,7 @@ sections! {
         /// Requests come through a proxy that announces their addresses with the PROXY protocol
         proxy_protocol: bool => switch(),
         rules: HttpRules => HttpRules::options(),
+        oauth: auth::console::ConsoleOAuth => prefixed("oauth_", auth::console::ConsoleOAuth::options()),
         /// See [`Tls::for_https`].
         tls: TlsSettings => tls::options("tls_", &["server_name"]),
     }
@@ -221,6 +222,8 @@ sections! {
         /// The API adds and removes no replica
         disable_replica_operations: bool =>
             switch().rabbitmq("management.restrictions.quorum_queue_replica_operations.disabled", Switch),
+        /// The API and the console take no passwords, only tokens
+        disable_basic_auth: bool => switch().rabbitmq("management.disable_basic_auth", Switch),
         /// The API's description needs a user
         require_auth_for_api_reference: bool => switch().rabbitmq("management.require_auth_for_api_reference", Switch),
     }

@@ -40,7 +40,8 @@ pub use self::edit::predeclared;
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::objects::{
-    Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue, Resource, User, Vhost,
+    Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue, Resource,
+    RevokedTokens, User, Vhost,
 };
 pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
 pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};

@@ -1,29 +1,29 @@
-//! Authentication and authorisation: Basic authentication, the console's tokens, user tags, and access to virtual hosts.
-//!
-//! Guessing is slowed down by [`Passwords`], as for AMQP.
+//! Authorisation: user tags, and access to virtual hosts.
 
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use warren_core::auth::may_connect_from;
-use warren_core::metadata::{Catalog, User, View};
-use warren_runtime::clock::wall_ms;
-use warren_runtime::passwords::Passwords;
-use warren_runtime::statistics::Statistics;
+use futures_util::{StreamExt as _, stream};
+use warren_core::auth::{Caller, Denial, Question, Rights};
+use warren_core::metadata::{self, Catalog};
+use warren_runtime::logins::Trace;
 
-use super::request::{Call, Login};
+use super::Api;
+use super::login::backend_failed;
+use super::request::Call;
 use super::response::Response;
-use super::sign_in;
+use super::routes::Route;
+
+/// How many questions one request may have in flight: a small part of what a backend takes from all clients.
+const QUESTIONS_MAX: usize = 8;
+/// The time for all of them. The console waits 20 s for a response.
+const QUESTIONS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The access level that a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
     /// No credentials are needed.
     Anybody,
-    /// Any user, so that one who has lost all tags can still sign out.
-    Authenticated,
     /// A user with any of the tags that the management API knows.
     Management,
     /// Like `Management`, with access to the virtual host in the path.
@@ -43,7 +43,6 @@ impl Access {
     pub(super) fn describe(self) -> &'static str {
         match self {
             Self::Anybody => "No credentials needed.",
-            Self::Authenticated => "For any user.",
             Self::Management => "For users with any management tag.",
             Self::Vhost => "For users with any management tag and access to the virtual host.",
             Self::VhostOrMonitoring => {
@@ -56,9 +55,9 @@ impl Access {
         }
     }
 
-    /// Whether the user's tags and permissions suffice for the call.
-    pub(super) fn check(self, user: &User, call: &Call, catalog: &Catalog) -> Result<(), Response> {
-        if self != Self::Authenticated && !is_manager(user) {
+    /// Whether the user's tags suffice.
+    pub(super) fn check_tags(self, user: &Caller) -> Result<(), Response> {
+        if !is_manager(user) {
             return Err(Response::not_authorised("Not management user"));
         }
         let refused = match self {
@@ -68,127 +67,101 @@ impl Access {
             Self::Administrator if !is_administrator(user) => Some("Not administrator user"),
             _ => None,
         };
-        if let Some(reason) = refused {
-            return Err(Response::not_authorised(reason));
-        }
-        let needs_vhost = match self {
+        refused.map_or(Ok(()), |reason| Err(Response::not_authorised(reason)))
+    }
+
+    fn needs_vhost(self, user: &Caller) -> bool {
+        match self {
             Self::Vhost | Self::Policymaker | Self::PolicymakerOrMonitoring => true,
             Self::VhostOrMonitoring => !is_monitor(user),
             _ => false,
-        };
-        if needs_vhost {
-            let named = call.names.iter().filter(|(key, _)| *key == "vhost");
-            let named = named.map(|(_, vhost)| vhost.as_str()).chain(call.header("x-vhost"));
-            for vhost in named {
-                if !may_see(user, vhost, catalog) {
-                    return Err(Response::missing("Not Found"));
-                }
-            }
         }
-        Ok(())
     }
 }
 
-fn is_manager(user: &User) -> bool {
+impl Api {
+    /// Checks that the user's tags and permissions suffice for the call. A backend that has to be asked is asked here
+    /// about every virtual host that the response may show, so that [`Caller::may_see`] need not wait.
+    pub(super) async fn authorize(&self, route: &Route, call: &mut Call) -> Result<(), Response> {
+        let in_path = call.names.iter().filter(|(key, _)| *key == "vhost").map(|(_, vhost)| vhost.as_str());
+        let named: Vec<String> = in_path.chain(call.header("x-vhost")).map(str::to_owned).collect();
+        let needs_all = call.name("vhost").is_empty() && route.shows_vhosts();
+        let Some(user) = call.login.as_mut().map(|login| &mut login.user) else { return Ok(()) };
+        route.access.check_tags(user)?;
+        let catalog = self.admin.catalog();
+        if is_remote(user) && !is_administrator(user) {
+            let all = catalog.vhosts().map(|vhost| vhost.name.to_string());
+            let asking = self.allowed_vhosts(user, all.filter(|vhost| needs_all || named.contains(vhost)).collect());
+            let allowed = tokio::time::timeout(QUESTIONS_TIMEOUT, asking).await;
+            user.allowed_vhosts = allowed.map_err(|_| backend_failed("too slow for the number of virtual hosts"))??;
+        }
+        if route.access.needs_vhost(user) && !named.iter().all(|vhost| user.may_see(vhost, &catalog)) {
+            return Err(Response::missing("Not Found"));
+        }
+        Ok(())
+    }
+
+    async fn allowed_vhosts(&self, user: &Caller, vhosts: Vec<String>) -> Result<BTreeSet<String>, Response> {
+        let ask = |vhost: String| async move { (self.check(user, &vhost, Question::Vhost(user.peer)).await, vhost) };
+        let mut answers = stream::iter(vhosts).map(ask).buffer_unordered(QUESTIONS_MAX);
+        let (mut allowed, mut failure) = (BTreeSet::new(), None);
+        while let Some((answer, vhost)) = answers.next().await {
+            match answer {
+                Ok(()) => drop(allowed.insert(vhost)),
+                Err(Denial::Failed(reason)) => failure = Some(reason),
+                Err(_) => {}
+            }
+        }
+        // Some services answer with an error for the virtual hosts of other users.
+        failure.filter(|_| allowed.is_empty()).map_or(Ok(allowed), |reason| Err(backend_failed(&reason)))
+    }
+
+    /// Fails unless the user may read the queue.
+    pub(super) async fn check_read(&self, user: &Caller, vhost: &str, queue: &str) -> Result<(), Response> {
+        for question in [Question::Vhost(user.peer), Question::Queue(metadata::Access::Read, queue)] {
+            self.check(user, vhost, question).await.map_err(|denial| match denial {
+                Denial::Failed(reason) => backend_failed(&reason),
+                Denial::Refused(_) | Denial::Disclosed(_) => Response::not_authorised("Access refused."),
+            })?;
+        }
+        Ok(())
+    }
+
+    async fn check(&self, user: &Caller, vhost: &str, question: Question<&str>) -> Result<(), Denial> {
+        self.admin.logins().ask(self.admin.view(), &user.principal, vhost, question, &Trace::default()).await
+    }
+}
+
+/// Whether the user's requests may have to wait for a backend's server.
+pub(super) fn is_remote(user: &Caller) -> bool {
+    matches!(user.principal.rights, Rights::Remote(_))
+}
+
+fn is_manager(user: &Caller) -> bool {
     let tags = ["management", "policymaker", "monitoring", "administrator"];
     tags.iter().any(|tag| user.has_tag(tag))
 }
 
 /// Whether the user may see other users' objects, such as their connections.
-pub(super) fn is_monitor(user: &User) -> bool {
+pub(super) fn is_monitor(user: &Caller) -> bool {
     user.has_tag("monitoring") || is_administrator(user)
 }
 
-fn is_policymaker(user: &User) -> bool {
+fn is_policymaker(user: &Caller) -> bool {
     user.has_tag("policymaker") || is_administrator(user)
 }
 
-pub(super) fn is_administrator(user: &User) -> bool {
+pub(super) fn is_administrator(user: &Caller) -> bool {
     user.has_tag("administrator")
 }
 
-/// Whether the user may see the objects in the virtual host.
-pub(super) fn may_see(user: &User, vhost: &str, catalog: &Catalog) -> bool {
-    is_administrator(user) || catalog.permission(&user.name, vhost).is_some()
-}
-
 /// Whether the user may see the virtual host itself and its totals.
-pub(super) fn may_list(user: &User, vhost: &str, catalog: &Catalog) -> bool {
-    is_monitor(user) || may_see(user, vhost, catalog)
-}
-
-/// Authenticates requests.
-pub(super) struct Logins {
-    view: View,
-    passwords: Arc<Passwords>,
-    loopback_users: Vec<String>,
-    statistics: Arc<Statistics>,
-}
-
-impl Logins {
-    pub(super) fn new(
-        view: View,
-        passwords: Arc<Passwords>,
-        loopback_users: Vec<String>,
-        statistics: Arc<Statistics>,
-    ) -> Self {
-        Self { view, passwords, loopback_users, statistics }
-    }
-
-    /// Authenticates a request by its `Authorization` header.
-    pub(super) async fn login(&self, peer: IpAddr, authorization: Option<&str>) -> Result<Login, Response> {
-        let challenge = |answer: Response| answer.with("www-authenticate", r#"Basic realm="RabbitMQ Management""#);
-        let Some(authorization) = authorization else {
-            return Err(challenge(refused()));
-        };
-        if let Some(token) = sign_in::bearer(authorization) {
-            let (user, _) = sign_in::verify(&self.view.catalog(), token, wall_ms()).ok_or_else(refused)?;
-            self.check_address(user.name.as_str(), peer)?;
-            return Ok(Login { user });
-        }
-        let Some((name, password)) = credentials(authorization) else {
-            return Err(refused());
-        };
-        // Read the user before checking the password. Otherwise, if the password changes meanwhile, the old password
-        // could get a token that is bound to the new one.
-        let user = self.view.user(&name);
-        let attempt = self.view.catalog().login_attempt(peer, &name, password.as_bytes());
-        let is_right = self.passwords.check(attempt).await;
-        // The user may have been deleted meanwhile.
-        let user = user.filter(|_| is_right && self.view.user(&name).is_some());
-        self.statistics.http_login(peer, &name, user.is_some());
-        let Some(user) = user else {
-            return Err(refused());
-        };
-        self.check_address(&name, peer)?;
-        Ok(Login { user })
-    }
-
-    fn check_address(&self, user: &str, peer: IpAddr) -> Result<(), Response> {
-        if !may_connect_from(user, peer, &self.loopback_users) {
-            return Err(Response::not_authorised("User can only log in via localhost"));
-        }
-        Ok(())
-    }
-}
-
-fn refused() -> Response {
-    Response::error(401, "not_authorized", "Not_Authorized")
-}
-
-/// User and password of Basic authentication.
-fn credentials(authorization: &str) -> Option<(String, String)> {
-    let (scheme, value) = authorization.trim().split_once(' ')?;
-    if !scheme.eq_ignore_ascii_case("basic") {
-        return None;
-    }
-    let text = String::from_utf8(BASE64.decode(value.trim()).ok()?).ok()?;
-    let (user, password) = text.split_once(':')?;
-    Some((user.to_owned(), password.to_owned()))
+pub(super) fn may_list(user: &Caller, vhost: &str, catalog: &Catalog) -> bool {
+    is_monitor(user) || user.may_see(vhost, catalog)
 }
 
 /// The authenticated user, or 401.
-pub(super) fn user_of(call: &Call) -> Result<&Arc<User>, Response> {
+pub(super) fn user_of(call: &Call) -> Result<&Caller, Response> {
     let login = call.login.as_ref();
     login.map(|login| &login.user).ok_or_else(|| Response::not_authorised("Not management user"))
 }

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use serde_json::json;
-use warren_core::auth::{Algorithm, PasswordHash};
+use warren_core::auth::{Algorithm, BackendKind, PasswordHash};
 use warren_core::metadata::{AddUser, Change, USER_LIMITS};
 use warren_core::name::UserName;
 
@@ -87,7 +87,7 @@ pub(super) async fn limits(api: Rc<Api>, call: Call) -> Handled {
     if named.is_empty() && !is_administrator(asking) {
         return Err(Response::not_authorised("Not administrator user"));
     }
-    if !named.is_empty() && !is_monitor(asking) && *asking.name != *named {
+    if !named.is_empty() && !is_monitor(asking) && !asking.is(BackendKind::Internal, named) {
         return Err(Response::not_authorised("User not authorised to access object"));
     }
     verbs::list(api, call, "list_user_limits", "user").await

@@ -8,11 +8,13 @@ use std::rc::Rc;
 use futures_util::future::LocalBoxFuture;
 use warren_admin::actions::Receiver;
 use warren_admin_api::{Cause, Failure, Request, Rows};
+use warren_core::auth::{Caller, Principal};
 use warren_runtime::contain::contain_future;
 
 use super::body::ChunkSink;
 use super::console::replay;
-use super::request::{Call, Login};
+use super::login::Login;
+use super::request::Call;
 use super::response::Handled;
 use super::{Api, bindings, exchanges, messages, outage, queues};
 
@@ -35,13 +37,15 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
     let name = request.name("user");
     let no_user = || Failure::new(Cause::NoUser, format!("User \"{name}\" does not exist"));
     let named = |key| Some((key, request.optional(key)?.to_owned()));
+    let (catalog, peer) = (api.admin.catalog(), Ipv4Addr::LOCALHOST.into());
+    let user = Caller::new(Principal::local(catalog.user(name).ok_or_else(no_user)?.name.clone()), peer, &catalog);
     let call = Call {
-        peer: Ipv4Addr::LOCALHOST.into(),
+        peer,
         headers: hyper::HeaderMap::new(),
         names: ["vhost", "source", "queue", "exchange"].into_iter().filter_map(named).collect(),
         query: Vec::new(),
         body: request.name("body").to_owned().into(),
-        login: Some(Login { user: api.admin.view().user(name).ok_or_else(no_user)? }),
+        login: Some(Login { user, account: None }),
         outlet: ChunkSink::default(),
     };
     let handler: LocalBoxFuture<'static, Handled> = match request.name("action") {

@@ -1,24 +1,22 @@
 //! The session in which the HTTP API executes a user's requests, and the checks that a protocol's encoding would make.
 
+use warren_core::auth::Caller;
 use warren_core::message::Invalid;
 use warren_core::model::{ShortStr, Table};
 use warren_runtime::internal::Client;
-use warren_runtime::listener::InternalSessions;
 use warren_runtime::session::{Limits, Reason, Refusal};
 
-use super::request::Call;
+use super::Api;
 
 /// The bytes that precede a message's properties in the frame that an AMQP consumer gets.
 const PROPERTIES_OFFSET: usize = 12;
 
 /// Opens a session of the requesting user.
-pub(super) async fn open(internal_sessions: &InternalSessions, call: &Call, vhost: &str) -> Result<Client, Refusal> {
-    let login = call.login.as_ref();
-    let login = login.ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
+pub(super) async fn open(api: &Api, user: &Caller, vhost: &str) -> Result<Client, Refusal> {
+    let sessions = &api.budget_of(user).sessions;
     let closed = |error| Refusal::new(Reason::InternalError, format!("the node does not serve clients: {error}"));
-    let permit = internal_sessions.admit().await.map_err(closed)?;
-    let user = (warren_core::auth::Principal::local(login.user.name.clone()).into(), call.peer);
-    Client::open(internal_sessions.shared(), user, vhost, Some(permit)).await
+    let permit = sessions.admit().await.map_err(closed)?;
+    Client::open(sessions.shared(), (user.principal.clone(), user.peer), vhost, Some(permit)).await
 }
 
 /// Converts a name or property to a short string, or refuses it if it is too long to be stored.

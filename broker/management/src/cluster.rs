@@ -74,7 +74,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         totals = Sums { churn: totals.churn, ..Sums::default() };
         seen.iter().filter_map(|vhost| vhosts.get(vhost.name.as_str())).for_each(|vhost| totals.add(vhost));
         let mut own = api.admin.connections(false, Spans::default()).await;
-        own.retain(|connection| connection.user == *user.name);
+        own.retain(|connection| user.is(connection.realm, &connection.user));
         totals.clients.connections = own.len() as u64;
         totals.clients.channels = own.iter().map(|connection| connection.channel_count).sum();
         let queues: Vec<&Arc<Queue>> = seen.iter().flat_map(|vhost| catalog.queues(&vhost.name)).collect();
@@ -280,7 +280,8 @@ pub(super) async fn relative_memory(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn whoami(_: Rc<Api>, call: Call) -> Handled {
     let user = user_of(&call)?;
-    Ok(Response::json(&json!({"name": user.name.as_str(), "tags": user.tags, "is_internal_user": true})))
+    let (name, is_internal) = (&user.principal.name, user.principal.is_local());
+    Ok(Response::json(&json!({"name": name, "tags": user.tags, "is_internal_user": is_internal})))
 }
 
 pub(super) async fn name(api: Rc<Api>, _: Call) -> Handled {
@@ -311,10 +312,6 @@ pub(super) async fn deprecated_features(api: Rc<Api>, call: Call) -> Handled {
 }
 
 /// Responds that OAuth is disabled: Warren has no single sign-on.
-pub(super) async fn auth(_: Rc<Api>, _: Call) -> Handled {
-    Ok(Response::json(&json!({"oauth_enabled": false})))
-}
-
 /// The id of the node named in the request's path.
 fn node_id(api: &Api, call: &Call) -> Result<NodeId, Response> {
     let nodes = api.admin.nodes();

@@ -10,13 +10,14 @@ use warren_admin::clients::{DOWN, channel_fields, channel_name, connection_field
 use warren_admin::definitions::arguments::to_json;
 use warren_admin::queue_row::{QueueRow, Replicas};
 use warren_admin_api::Arguments;
-use warren_core::metadata::{Catalog, Queue, User};
+use warren_core::auth::{BackendKind, Caller};
+use warren_core::metadata::{Catalog, Queue};
 use warren_proto::record::SessionId;
 use warren_runtime::directory::Consumer;
 use warren_runtime::session::describe::{ChannelInfo, ConnectionInfo};
 use warren_runtime::statistics::{Item, Messages, Reading, RowKind, Spans};
 
-use super::access::{is_administrator, is_monitor, may_see, user_of};
+use super::access::{is_administrator, is_monitor, user_of};
 use super::figures::spans;
 use super::objects::{fields, plain, utc};
 use super::request::Call;
@@ -34,9 +35,14 @@ pub(super) async fn clients(api: &Api) -> Clients {
 }
 
 /// Only monitors may see the connections of other users, and only administrators may close them.
-fn check_access(call: &Call, owner: &str, is_privileged: fn(&User) -> bool) -> Result<(), Response> {
+fn check_access(
+    call: &Call,
+    realm: BackendKind,
+    owner: &str,
+    is_privileged: fn(&Caller) -> bool,
+) -> Result<(), Response> {
     let user = user_of(call)?;
-    if is_privileged(user) || *user.name == *owner {
+    if is_privileged(user) || user.is(realm, owner) {
         return Ok(());
     }
     Err(Response::not_authorised("User not authorised to access object"))
@@ -50,7 +56,7 @@ async fn visible(api: &Api, call: &Call, with_channels: bool) -> Result<Vec<Conn
     }
     let mut all = api.admin.connections(with_channels, spans(call)?).await;
     // A connection that has not logged in yet has no owner.
-    all.retain(|one| (vhost.is_empty() || one.vhost == vhost) && (is_monitor(user) || one.user == user.name));
+    all.retain(|one| (vhost.is_empty() || one.vhost == vhost) && (is_monitor(user) || user.is(one.realm, &one.user)));
     all.sort_by(|one, other| (&one.vhost, &one.name).cmp(&(&other.vhost, &other.name)));
     Ok(all)
 }
@@ -58,7 +64,7 @@ async fn visible(api: &Api, call: &Call, with_channels: bool) -> Result<Vec<Conn
 async fn named(api: &Api, call: &Call, with_channels: bool, spans: Spans) -> Result<ConnectionInfo, Response> {
     let mut all = api.admin.connections(with_channels, spans).await.into_iter();
     let found = all.find(|one| one.name == call.name("connection")).ok_or_else(Response::not_found)?;
-    check_access(call, &found.user, is_monitor)?;
+    check_access(call, found.realm, &found.user, is_monitor)?;
     Ok(found)
 }
 
@@ -86,7 +92,7 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn of_user(api: Rc<Api>, call: Call) -> Handled {
-    check_access(&call, call.name("user"), is_monitor)?;
+    check_access(&call, user_of(&call)?.principal.realm(), call.name("user"), is_monitor)?;
     let mut all = visible(&api, &call, false).await?;
     all.retain(|one| one.user == call.name("user"));
     list::answer(&call, all, |one| one.name.as_str(), connection_row).await
@@ -98,7 +104,7 @@ fn reason(call: &Call) -> String {
 
 pub(super) async fn close(api: Rc<Api>, call: Call) -> Handled {
     let row = named(&api, &call, false, Spans::default()).await?;
-    check_access(&call, &row.user, is_administrator)?;
+    check_access(&call, row.realm, &row.user, is_administrator)?;
     if row.state == DOWN {
         return Err(Response::unavailable(format!("node {} does not answer", row.node)));
     }
@@ -110,8 +116,7 @@ pub(super) async fn close(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn close_of_user(api: Rc<Api>, call: Call) -> Handled {
-    let user = call.name("user");
-    check_access(&call, user, is_administrator)?;
+    check_access(&call, user_of(&call)?.principal.realm(), call.name("user"), is_administrator)?;
     api.admin.perform(call.request("close_connections").with("reason", reason(&call))).await?;
     Ok(Response::done())
 }
@@ -157,7 +162,7 @@ pub(super) async fn channel(api: Rc<Api>, call: Call) -> Handled {
     let connections = api.admin.connections(true, spans(&call)?).await;
     let found = connections.iter().flat_map(channels_of).find(|(name, ..)| name == call.name("channel"));
     let found @ (_, connection, channel) = &found.ok_or_else(Response::not_found)?;
-    check_access(&call, &connection.user, is_monitor)?;
+    check_access(&call, connection.realm, &connection.user, is_monitor)?;
     let (mut row, catalog) = (channel_row(found), api.admin.catalog());
     [row["publishes"], row["deliveries"]] = items(&api, &catalog, connection, channel.number).await.map(Value::Array);
     let queues: Vec<_> = catalog.queues(&connection.vhost).collect();
@@ -232,7 +237,7 @@ fn consumers_of<'a>(queues: &[&'a Arc<Queue>], replicas: &'a Replicas) -> Vec<(&
 pub(super) async fn consumers(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let (vhosts, user) = (queues::vhosts(&catalog, &call)?, user_of(&call)?);
-    let seen = vhosts.iter().filter(|vhost| may_see(user, vhost, &catalog));
+    let seen = vhosts.iter().filter(|vhost| user.may_see(vhost, &catalog));
     let queues: Vec<_> = seen.flat_map(|vhost| catalog.queues(vhost)).collect();
     let (clients, replicas) = (clients(&api).await, consumed_replicas(&api, &call, &queues).await?);
     let render = |(queue, one): &(&Queue, &Consumer)| consumer(&api, queue, one, clients.get(&one.session));

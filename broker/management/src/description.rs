@@ -29,7 +29,10 @@ fn description(prefix: &str) -> Value {
             "license": {"name": "Apache-2.0"},
         },
         "servers": [{"url": format!("{prefix}/api")}],
-        "components": {"securitySchemes": {"basic": {"type": "http", "scheme": "basic"}}},
+        "components": {"securitySchemes": {
+            "basic": {"type": "http", "scheme": "basic"},
+            "bearer": {"type": "http", "scheme": "bearer"},
+        }},
         "paths": paths,
     })
 }
@@ -49,7 +52,10 @@ fn operation(route: &Route) -> Value {
         operation["requestBody"] = json!({"content": {"application/json": {"schema": {"type": "object"}}}});
     }
     if route.access != Access::Anybody {
-        operation["security"] = json!([{"basic": []}]);
+        operation["security"] = json!([{"basic": []}, {"bearer": []}]);
+    } else if route.path == "/warren/session" {
+        operation["security"] = json!([{"bearer": []}]);
+        operation["description"] = "For whoever has the token.".into();
     }
     operation
 }

@@ -16,17 +16,17 @@
 use warren_admin::Admin;
 use warren_admin::definitions::arguments::from_json;
 use warren_config::{Config, HttpRules};
+use warren_core::auth::Caller;
 use warren_core::model::Table;
-use warren_core::name::UserName;
-use warren_runtime::files::Sockets;
 use warren_runtime::internal::Client;
 use warren_runtime::listener::InternalSessions;
-use warren_runtime::session::{Refusal, Request};
+use warren_runtime::session::{Limits, Reason, Refusal, Request};
 
 use self::cache::Caches;
-use self::permits::Permits;
+use self::permits::Budget;
 use self::request::{Call, Fields};
 use self::response::Response;
+use self::sign_in::provider::Provider;
 
 mod access;
 mod accounts;
@@ -45,6 +45,7 @@ mod exchanges;
 mod figures;
 mod health;
 mod list;
+mod login;
 mod messages;
 mod metrics;
 mod objects;
@@ -68,45 +69,48 @@ pub use server::start;
 /// The state shared by all handlers.
 pub(crate) struct Api {
     admin: Admin,
-    internal_sessions: InternalSessions,
-    logins: access::Logins,
     path_prefix: String,
     rules: HttpRules,
     caches: Caches,
-    /// Limits how many replays run at once, per user and in total: each holds one permit. A replay is a background job
-    /// that moves a queue's messages, such as dead letters, back to where they came from or elsewhere.
-    replays: Permits<UserName>,
+    budget: Budget,
+    /// For users whose requests may wait for a login backend, so that a slow backend holds up nobody else.
+    remote_budget: Budget,
+    provider: Option<Provider>,
 }
 
 impl Api {
-    fn new(config: &Config, admin: Admin, internal_sessions: InternalSessions) -> Self {
-        let logins = access::Logins::new(
-            admin.view().clone(),
-            admin.logins().passwords.clone(),
-            config.users.loopback_users.clone(),
-            admin.own_statistics().clone(),
-        );
+    fn new(config: &Config, admin: Admin, sessions: InternalSessions, provider: Option<Provider>) -> Self {
+        let rules = config.management.rules.clone();
         Self {
             admin,
-            internal_sessions,
-            logins,
             path_prefix: config.management.path_prefix.clone(),
-            rules: config.management.rules.clone(),
             caches: Caches::new(),
-            replays: console::replay::permits(Sockets::of_process().internal),
+            remote_budget: Budget::new(sessions.with_own_permits(), rules.body_size_max),
+            budget: Budget::new(sessions, rules.body_size_max),
+            rules,
+            provider,
         }
+    }
+
+    fn budget_of(&self, user: &Caller) -> &Budget {
+        if access::is_remote(user) { &self.remote_budget } else { &self.budget }
+    }
+
+    fn limits(&self) -> &Limits {
+        &self.budget.sessions.shared().limits
     }
 
     /// Converts the `arguments` field of a request to declare or bind into an AMQP table, and checks its size.
     fn arguments(&self, fields: &Fields) -> Result<Table, Response> {
         let arguments = from_json(&fields.object("arguments")?).map_err(Response::bad_request)?;
-        client::check_arguments(&arguments, &self.internal_sessions.shared().limits)?;
+        client::check_arguments(&arguments, self.limits())?;
         Ok(arguments)
     }
 
     /// Opens a session as the requesting user.
     async fn client(&self, call: &Call, vhost: &str) -> Result<Client, Refusal> {
-        client::open(&self.internal_sessions, call, vhost).await
+        let login = call.login.as_ref().ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
+        client::open(self, &login.user, vhost).await
     }
 
     /// Executes one request as the requesting user, in the virtual host from the path.

@@ -63,7 +63,7 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
     let properties = properties.map(|properties| properties.to_bytes());
     let len = properties.as_ref().map_or(0, |encoded| encoded.len());
-    check_encoded_len("properties", len, &api.internal_sessions.shared().limits).map_err(in_full)?;
+    check_encoded_len("properties", len, api.limits()).map_err(in_full)?;
     let message = Outgoing {
         exchange: short(exchange).map_err(in_full)?,
         routing_key: short(routing_key).map_err(in_full)?,
@@ -157,7 +157,7 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Handled {
         _ => return Err(Response::bad_request("Unsupported encoding. Please use auto or base64.")),
     };
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
-    let mut fetched = Fetched::new(api.internal_sessions.shared().limits.unread.clone());
+    let mut fetched = Fetched::new(api.limits().unread.clone());
     for _ in 0..count {
         let Some(got) = client.get(queue, settlement.is_none()).await.map_err(in_full)? else { break };
         fetched.add(

@@ -9,9 +9,40 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use warren_core::auth::UserKey;
 use warren_runtime::contain::contain_future;
+use warren_runtime::files::Sockets;
+use warren_runtime::listener::InternalSessions;
 
+use super::console::replay;
 use super::response::{Handled, Response};
+
+/// How many bodies of the largest size may be in memory. One user may hold one.
+const LARGE_BODIES: usize = 3;
+/// How many responses of heavy routes may be in progress, in total and for one user.
+const HEAVY_MAX: usize = 8;
+const HEAVY_PER_USER_MAX: usize = 3;
+
+/// Everything that the requests of authenticated users wait for.
+pub(super) struct Budget {
+    pub(super) sessions: InternalSessions,
+    /// A permit is one byte.
+    pub(super) large_bodies: Permits<UserKey>,
+    pub(super) heavy: Permits<UserKey>,
+    /// Each running [`replay`] holds one permit.
+    pub(super) replays: Permits<UserKey>,
+}
+
+impl Budget {
+    pub(super) fn new(sessions: InternalSessions, body_size_max: usize) -> Self {
+        Self {
+            sessions,
+            large_bodies: Permits::new(LARGE_BODIES * body_size_max, body_size_max),
+            heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
+            replays: replay::permits(Sockets::of_process().internal),
+        }
+    }
+}
 
 /// A semaphore of which each client may hold only a share. `K` identifies a client.
 pub(super) struct Permits<K> {

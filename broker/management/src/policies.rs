@@ -21,21 +21,19 @@ pub(super) async fn list(api: Rc<Api>, call: Call, operator: bool) -> Handled {
 }
 
 /// A policymaker may neither lift a vhost's limits, nor have the next start bring back the definitions' old users.
-fn check_change(api: &Api, call: &Call) -> Result<(), Response> {
+fn check_change(call: &Call) -> Result<(), Response> {
     match (call.name("component"), call.name("name")) {
-        ("vhost-limits", _) | ("", definitions::HASH) => {
-            Access::Administrator.check(user_of(call)?, call, &api.admin.catalog())
-        }
+        ("vhost-limits", _) | ("", definitions::HASH) => Access::Administrator.check_tags(user_of(call)?),
         _ => Ok(()),
     }
 }
 
 pub(super) async fn put_parameter(api: Rc<Api>, call: Call, listing: &str) -> Handled {
-    check_change(&api, &call)?;
+    check_change(&call)?;
     verbs::put(api, call, "set_parameter", listing, "value").await
 }
 
 pub(super) async fn delete_parameter(api: Rc<Api>, call: Call, listing: &str) -> Handled {
-    check_change(&api, &call)?;
+    check_change(&call)?;
     verbs::delete(api, call, "clear_parameter", listing).await
 }

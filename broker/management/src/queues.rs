@@ -14,7 +14,6 @@ use warren_runtime::session;
 use warren_runtime::session::topology::{NewQueue, without_line_breaks};
 use warren_runtime::statistics::QueueFigures;
 
-use super::access::may_see;
 use super::cache::UNCACHED_QUEUES_MAX;
 use super::client::short;
 use super::list::{self, Key, Row};
@@ -55,7 +54,7 @@ pub(super) fn vhosts(catalog: &Catalog, call: &Call) -> Result<Vec<String>, Resp
         return Ok(vec![vhost.name.to_string()]);
     }
     let user = access::user_of(call)?;
-    let seen = catalog.vhosts().filter(|vhost| may_see(user, &vhost.name, catalog));
+    let seen = catalog.vhosts().filter(|vhost| user.may_see(&vhost.name, catalog));
     Ok(seen.map(|vhost| vhost.name.to_string()).collect())
 }
 

@@ -4,15 +4,14 @@
 //! dropped; others stay, because an empty segment names the default exchange.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::Value;
 pub(super) use warren_admin_api::Fields;
-use warren_core::metadata::User;
 use warren_core::name::percent_decode;
 
 use super::body::ChunkSink;
+use super::login::Login;
 use super::response::Response;
 
 /// Limits for the values in a body, and for the arrays and objects among them. Parsed JSON can take a hundred times as
@@ -21,7 +20,7 @@ const VALUES_MAX: usize = 10_000;
 const CONTAINERS_MAX: usize = 1_000;
 
 /// An HTTP request as handlers see it: path, query and body.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Call {
     pub(super) peer: IpAddr,
     pub(super) headers: hyper::HeaderMap,
@@ -33,12 +32,6 @@ pub(super) struct Call {
     pub(super) login: Option<Login>,
     /// The sink for streaming a response that is too large to buffer.
     pub(super) outlet: ChunkSink,
-}
-
-/// The authenticated user of a request.
-#[derive(Clone, Debug)]
-pub(super) struct Login {
-    pub(super) user: Arc<User>,
 }
 
 impl Call {

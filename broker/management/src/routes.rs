@@ -12,6 +12,7 @@ use super::access::Access;
 use super::console::{inspect, messages as browsing, queues as queue_table, replay, search};
 use super::request::Call;
 use super::response::Handled;
+use super::sign_in::provider;
 use super::{
     Api, accounts, bindings, bridges, cluster, connections, definitions, description, exchanges, health, messages,
     policies, queues, replicas, sign_in, verbs, vhosts,
@@ -36,6 +37,12 @@ impl Route {
     /// Whether the route needs credentials only because the operator has said so.
     pub(super) fn is_hidden_by(&self, rules: &HttpRules) -> bool {
         rules.require_auth_for_api_reference && matches!(self.path, "/" | "/warren/openapi.json")
+    }
+
+    /// Whether the response may depend on which virtual hosts the user may see.
+    pub(super) fn shows_vhosts(&self) -> bool {
+        let others = "/whoami /cluster-name /feature-flags /connections /channels /health /warren/session";
+        self.access != Access::Monitoring && !others.split(' ').any(|prefix| self.path.starts_with(prefix))
     }
 
     pub(super) fn is_disabled_by(&self, rules: &HttpRules) -> bool {
@@ -81,7 +88,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     small PUT "/feature-flags/{flag}/enable" Administrator verbs::run("enable_feature_flag", "") "Enable a feature flag";
     small GET "/deprecated-features" Management cluster::deprecated_features "Deprecated features";
     small GET "/deprecated-features/used" Management cluster::nothing "Deprecated features in use";
-    small GET "/auth" Anybody cluster::auth "Settings of single sign-on";
+    small GET "/auth" Anybody provider::settings "Settings of single sign-on";
     small GET "/auth/attempts/{node}" Monitoring cluster::auth_attempts "Logins by protocol";
     small DELETE "/auth/attempts/{node}" Administrator cluster::reset_auth_attempts "Count logins anew";
     small GET "/auth/attempts/{node}/source" Monitoring cluster::auth_attempts_by_source "Logins by address and user";
@@ -207,7 +214,10 @@ pub(super) static ROUTES: &[Route] = routes! {
     large POST "/all-configuration" Administrator definitions::import "The older name of definitions";
 
     small POST "/warren/session" Management sign_in::begin "Exchange the password for a bearer token that expires";
-    small DELETE "/warren/session" Authenticated sign_in::end "Invalidate the bearer token of this request";
+    small DELETE "/warren/session" Anybody sign_in::end "Invalidate the console's bearer token that this request has";
+    small POST "/warren/oauth/start" Anybody provider::start "Begin a sign-in through the OAuth 2 provider";
+    small POST "/warren/oauth/finish" Anybody provider::finish "Exchange the provider's code for a bearer token";
+    small POST "/warren/oauth/renew" Anybody provider::renew "Renew that token";
     small GET "/warren/events" Monitoring verbs::all("list_events") "What happened in the cluster lately";
     heavy GET "/warren/queues" Management queue_table::queues "One screen of the queues, searched, sorted, and with what needs attention";
     heavy GET "/warren/queues/{vhost}/{queue}/findings" Vhost verbs::all("explain_queue") "Why the messages of a queue move or do not";

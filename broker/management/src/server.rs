@@ -1,8 +1,8 @@
 //! The HTTP server: accepts connections, reads requests and writes responses.
 //!
 //! A request is authenticated before its body is read, so an unauthenticated client can make the node buffer only
-//! headers. The number of connections, the size of bodies and the time for each step are bounded. Expensive responses
-//! and large bodies wait for [`Permits`].
+//! headers, and the small bodies of a sign-in. The number of connections, the size of bodies and the time for each step
+//! are bounded. Expensive responses and large bodies wait for [`Permits`].
 
 use std::cell::{Cell, OnceCell};
 use std::convert::Infallible;
@@ -28,7 +28,8 @@ use warren_cluster::admission::{Admission, Ticket, source_of};
 use warren_cluster::tls::Credentials;
 use warren_config::listeners::{self, Serves};
 use warren_config::{Config, Prometheus};
-use warren_core::name::UserName;
+use warren_core::auth::Caller;
+use warren_runtime::clock::wall_ms;
 use warren_runtime::contain::contain_future;
 use warren_runtime::files::Sockets;
 use warren_runtime::listener::InternalSessions;
@@ -36,10 +37,12 @@ use warren_runtime::proxy;
 
 use super::access::{Access, is_monitor};
 use super::body::{self, Body, ChunkSink};
+use super::login::refused;
 use super::permits::{self, Permit, Permits};
 use super::request::{Call, parameters, segments};
 use super::response::{Handled, Response};
 use super::routes::{self, Found, Route};
+use super::sign_in::provider::{self, Provider};
 use super::stream::{self, Repair};
 use super::{Api, actions, console, metrics, origins};
 
@@ -52,15 +55,10 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a whole request body, including the wait for memory.
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Bodies up to this size are read without waiting. Larger ones share a budget for [`LARGE_BODIES`] of the largest size,
-/// of which one user may hold one.
+/// Bodies up to this size are read without waiting. Larger ones need a user, and its permits.
 const UNCOUNTED_BODY: usize = 64 << 10;
-const LARGE_BODIES: usize = 3;
 /// The request body size limit for endpoints that take neither messages nor definitions.
 const SMALL_BODY: usize = 1 << 20;
-/// How many responses of heavy routes may be in progress, in total and for one user.
-const HEAVY_MAX: usize = 8;
-const HEAVY_PER_USER_MAX: usize = 3;
 /// How many per-object scrapes may be in progress, in total and for one address.
 const SCRAPES_MAX: usize = 8;
 const SCRAPES_PER_ADDRESS_MAX: usize = 2;
@@ -109,16 +107,15 @@ pub fn start(
             listeners.push(Listener { site, socket, tls: tls.clone(), expects_proxy: kind.expects_proxy });
         }
     }
+    let client = config.management.oauth.enabled.then(|| warren_login::oauth2::client(&config.oauth2)).transpose()?;
     let (config, admin) = (config.clone(), admin.clone());
     arbiter.spawn_fn(move || {
         actix_rt::spawn(admin.clone().watch_events());
-        let (sockets, body_size_max) = (Sockets::of_process(), config.management.rules.body_size_max);
+        let (sockets, provider) = (Sockets::of_process(), client.map(|client| Provider::new(&config, client)));
         let server = Rc::new(Server {
-            api: Rc::new(Api::new(&config, admin, internal_sessions)),
+            api: Rc::new(Api::new(&config, admin, internal_sessions, provider)),
             anonymous: Admission::new(sockets.http_anonymous),
             authenticated: Arc::new(Semaphore::new(sockets.http)),
-            large_bodies: Permits::new(LARGE_BODIES * body_size_max, body_size_max),
-            heavy: Permits::new(HEAVY_MAX, HEAVY_PER_USER_MAX),
             scrapes: Permits::new(SCRAPES_MAX, SCRAPES_PER_ADDRESS_MAX),
             prometheus: config.prometheus,
         });
@@ -134,8 +131,8 @@ fn body_timed_out() -> Response {
     Response::error(408, "timeout", "the body did not come in time")
 }
 
-/// The client of one connection.
-struct Caller {
+/// A client's connection.
+struct Connection {
     peer: IpAddr,
     /// The connection's place among the unauthenticated ones, which can be evicted.
     anonymous: Cell<Option<Ticket>>,
@@ -144,7 +141,7 @@ struct Caller {
     repair: Rc<Repair>,
 }
 
-impl Caller {
+impl Connection {
     /// Counts the connection as authenticated, which protects it from eviction, unless all `permits` are taken.
     fn has_authenticated(&self, permits: &Arc<Semaphore>) {
         if let Ok(permit) = Arc::clone(permits).try_acquire_owned() {
@@ -158,10 +155,7 @@ struct Server {
     api: Rc<Api>,
     anonymous: Admission,
     authenticated: Arc<Semaphore>,
-    large_bodies: Permits<UserName>,
-    heavy: Permits<UserName>,
-    /// Permits for per-object scrapes. Separate from `heavy`, so that unauthenticated clients cannot use up the permits
-    /// of users.
+    /// Permits for per-object scrapes. Separate from those of users, which unauthenticated clients must not use up.
     scrapes: Permits<IpAddr>,
     prometheus: Prometheus,
 }
@@ -190,9 +184,10 @@ impl Server {
                             (ticket, eviction) = server.anonymous.admit(peer).await;
                         }
                         let anonymous = Cell::new(Some(ticket));
-                        let caller = Caller { peer, anonymous, authenticated: OnceCell::new(), repair: Rc::default() };
+                        let connection =
+                            Connection { peer, anonymous, authenticated: OnceCell::new(), repair: Rc::default() };
                         let served = tokio::select! {
-                            served = contain_future(server.serve(listener.site, stream, &caller, tls)) => served,
+                            served = contain_future(server.serve(listener.site, stream, &connection, tls)) => served,
                             Ok(()) = eviction => return,
                         };
                         match served {
@@ -211,15 +206,21 @@ impl Server {
         }
     }
 
-    async fn serve(&self, site: Site, tcp: TcpStream, caller: &Caller, tls: Option<Credentials>) -> anyhow::Result<()> {
+    async fn serve(
+        &self,
+        site: Site,
+        tcp: TcpStream,
+        connection: &Connection,
+        tls: Option<Credentials>,
+    ) -> anyhow::Result<()> {
         tcp.set_nodelay(true)?;
         let stream = match tls {
-            None => stream::wrap(tcp, caller.repair.clone()),
-            Some(tls) => stream::wrap(timeout(HANDSHAKE_TIMEOUT, tls.accept(tcp)).await??, caller.repair.clone()),
+            None => stream::wrap(tcp, connection.repair.clone()),
+            Some(tls) => stream::wrap(timeout(HANDSHAKE_TIMEOUT, tls.accept(tcp)).await??, connection.repair.clone()),
         };
         let service = service_fn(|request: Request<Incoming>| {
-            caller.repair.request_began(request.body().is_end_stream());
-            async move { Ok::<_, Infallible>(self.respond(site, caller, request).await) }
+            connection.repair.request_began(request.body().is_end_stream());
+            async move { Ok::<_, Infallible>(self.respond(site, connection, request).await) }
         });
         let mut http = hyper::server::conn::http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
@@ -227,15 +228,15 @@ impl Server {
         Ok(http.serve_connection(TokioIo::new(stream), service).await?)
     }
 
-    async fn respond(&self, site: Site, caller: &Caller, request: Request<Incoming>) -> hyper::Response<Body> {
+    async fn respond(&self, site: Site, connection: &Connection, request: Request<Incoming>) -> hyper::Response<Body> {
         let client = request.headers().clone();
         let rules = &self.api.rules;
         let (answer, added) = match site {
             Site::Api => {
-                let answer = self.answer(caller, request).await.unwrap_or_else(|error| error);
+                let answer = self.answer(connection, request).await.unwrap_or_else(|error| error);
                 (origins::share(rules, &client, answer), &rules.headers[..])
             }
-            Site::Metrics => (self.metrics(caller, &request).await.unwrap_or_else(|error| error), &[][..]),
+            Site::Metrics => (self.metrics(connection, &request).await.unwrap_or_else(|error| error), &[][..]),
         };
         let is_empty = answer.body.is_empty();
         let mut response = hyper::Response::new(Body::new(answer.body, answer.rest, &client).holding(answer.permit));
@@ -243,7 +244,7 @@ impl Server {
         let standard = [
             (!is_empty).then_some(("content-type", "application/json")),
             response.body().is_compressed.then_some(("content-encoding", "gzip")),
-            caller.repair.has_changed_bytes().then_some(("connection", "close")),
+            connection.repair.has_changed_bytes().then_some(("connection", "close")),
             Some(("cache-control", "no-cache")),
             Some(("vary", "accept-encoding, origin")),
         ];
@@ -258,29 +259,32 @@ impl Server {
         response
     }
 
-    async fn metrics(&self, caller: &Caller, request: &Request<Incoming>) -> Handled {
+    async fn metrics(&self, connection: &Connection, request: &Request<Incoming>) -> Handled {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             return Err(Response::error(405, "method_not_allowed", "Method Not Allowed").with("allow", "GET, HEAD"));
         }
         if self.prometheus.authentication {
             let authorization = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-            if !is_monitor(&Box::pin(self.api.logins.login(caller.peer, authorization)).await?.user) {
+            if !is_monitor(&Box::pin(self.api.log_in(connection.peer, authorization, true)).await?.user) {
                 return Err(Response::not_authorised("Not monitor user"));
             }
         }
         let parameters = request.uri().query().map(parameters).unwrap_or_default();
         let path = request.uri().path().strip_prefix(&self.prometheus.path).ok_or_else(Response::not_found)?;
         let wanted = metrics::Selection::read(path, &parameters, self.prometheus.return_per_object_metrics)?;
-        let permit =
-            if wanted.per_object { Some(Rc::new(self.scrapes.acquire(source_of(caller.peer), 1).await)) } else { None };
+        let permit = if wanted.per_object {
+            Some(Rc::new(self.scrapes.acquire(source_of(connection.peer), 1).await))
+        } else {
+            None
+        };
         let outlet = ChunkSink::default();
         let written = metrics::write(self.api.clone(), wanted, outlet.clone());
         let answer = permits::run(permit, body::run_until_first_chunk(Box::pin(written), outlet)).await?;
         Ok(answer.with("content-type", "text/plain; version=0.0.4"))
     }
 
-    async fn answer(&self, caller: &Caller, request: Request<Incoming>) -> Handled {
-        let peer = caller.peer;
+    async fn answer(&self, connection: &Connection, request: Request<Incoming>) -> Handled {
+        let peer = connection.peer;
         let path = request.uri().path().strip_prefix(self.api.path_prefix.as_str());
         let path = path.ok_or_else(Response::not_found)?;
         if matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -290,6 +294,9 @@ impl Server {
                 let last = self.api.path_prefix.rsplit('/').next().unwrap_or_default();
                 let answer = Response::text(Bytes::new()).with_status(301);
                 return Ok(answer.with("location", format!("{last}/")));
+            }
+            if path.strip_prefix('/') == Some(provider::CALLBACK) {
+                return Ok(provider::callback(request.uri().query().unwrap_or_default()));
             }
             // Load balancers request `/` without credentials and expect 200.
             if let Some(file) = console::get(path, request.headers()) {
@@ -335,33 +342,43 @@ impl Server {
         if let Some(form_names) = &form_names {
             self.resolve_form_names(route, &mut call, form_names);
         }
-        // A large body's share of the memory budget, held while the request is handled.
-        let _large_body;
-        let mut permit = None;
-        if route.access != Access::Anybody || route.is_hidden_by(&self.api.rules) {
-            // The changes that a lagging node waits for may revoke this user's access.
-            if !route.path.starts_with("/health/") {
-                self.api.admin.catch_up().await;
-            }
-            let authorization = call.header("authorization");
-            let login = Box::pin(self.api.logins.login(peer, authorization)).await?;
-            route.access.check(&login.user, &call, &self.api.admin.catalog())?;
+        let needs_login = route.access != Access::Anybody || route.is_hidden_by(&self.api.rules);
+        // The changes that a lagging node waits for may revoke this user's access.
+        if needs_login && !route.path.starts_with("/health/") {
+            self.api.admin.catch_up().await;
+        }
+        if needs_login {
+            let login = self.api.log_in(peer, call.header("authorization"), !self.api.rules.disable_basic_auth);
+            call.login = Some(Box::pin(login).await?);
+            Box::pin(self.api.authorize(route, &mut call)).await?;
             if route.is_disabled_by(&self.api.rules) {
                 return Err(Response::error(405, "method_not_allowed", "The node's configuration forbids this change"));
             }
-            let user = login.user.name.clone();
-            call.login = Some(login);
-            caller.has_authenticated(&self.authenticated);
-            let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route, &user)).await;
+            connection.has_authenticated(&self.authenticated);
+        }
+        let user = call.login.as_ref().map(|login| &login.user);
+        // The steps of a sign-in need no login. They have a body, and no query.
+        let is_sign_in = !needs_login && route.method != Method::GET;
+        // A large body's share of the memory budget, held while the request is handled.
+        let _large_body;
+        if needs_login || is_sign_in {
+            let read = timeout(BODY_TIMEOUT, self.body(request.into_body(), route, user)).await;
             (call.body, _large_body) = read.map_err(|_| body_timed_out())??;
-            caller.repair.request_ended();
+            connection.repair.request_ended();
+        }
+        let mut permit = None;
+        if let Some(user) = user {
             if route.is_heavy {
-                permit = Some(Rc::new(self.heavy.acquire(user, 1).await));
+                permit = Some(Rc::new(self.api.budget_of(user).heavy.acquire(user.principal.user_key(), 1).await));
+            }
+            // A client must not outlast its token by sending the body slowly.
+            if user.principal.has_expired(wall_ms()) {
+                return Err(refused());
             }
         }
         // Parse the query only after waiting for the body and the permit: the parsed parameters can take far more
         // memory than the query's text.
-        call.query = uri.query().map(parameters).unwrap_or_default();
+        call.query = uri.query().filter(|_| !is_sign_in).map(parameters).unwrap_or_default();
         let run = |call: Call| {
             let outlet = call.outlet.clone();
             let handler = (route.handler)(self.api.clone(), call);
@@ -374,9 +391,7 @@ impl Server {
         {
             call.names = names;
             self.name_default_vhost(&mut call);
-            if let Some(login) = &call.login {
-                route.access.check(&login.user, &call, &self.api.admin.catalog())?;
-            }
+            Box::pin(self.api.authorize(route, &mut call)).await?;
             return run(call).await;
         }
         answer
@@ -415,9 +430,10 @@ impl Server {
         &self,
         mut body: Incoming,
         route: &Route,
-        user: &UserName,
+        user: Option<&Caller>,
     ) -> Result<(Bytes, Option<Permit>), Response> {
         let max = self.api.rules.body_size_max.min(if route.takes_large_bodies { usize::MAX } else { SMALL_BODY });
+        let max = if user.is_some() { max } else { max.min(UNCOUNTED_BODY) };
         let too_large = || Response::error(413, "payload_too_large", format!("a body may have {max} bytes"));
         let mut read = BytesMut::new();
         let expected = body.size_hint().upper().unwrap_or(u64::MAX).min(max as u64) as u32;
@@ -433,8 +449,11 @@ impl Server {
             if read.len() + piece.len() > max {
                 return Err(too_large());
             }
-            if place.is_none() && read.len() + piece.len() > UNCOUNTED_BODY {
-                place = Some(self.large_bodies.acquire(user.clone(), expected).await);
+            if place.is_none()
+                && read.len() + piece.len() > UNCOUNTED_BODY
+                && let Some(user) = user
+            {
+                place = Some(self.api.budget_of(user).large_bodies.acquire(user.principal.user_key(), expected).await);
             }
             read.extend_from_slice(&piece);
         }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use serde_json::Value;
 use warren_admin_api::{Front, Request};
 
-use super::access::{may_see, user_of};
+use super::access::user_of;
 use super::request::Call;
 use super::response::{Handled, Response};
 use super::{Api, list};
@@ -17,11 +17,12 @@ use super::{Api, list};
 impl Call {
     /// A request with the names in the path, and with the authenticated user as its `caller`.
     pub(super) fn request(&self, verb: &str) -> Request {
-        let mut request = Request { front: Front::Http, ..Request::new(verb) };
+        let caller = self.login.as_ref().map(|login| login.user.clone());
+        let mut request = Request { front: Front::Http, caller, ..Request::new(verb) };
         for (key, name) in &self.names {
             request.set(key, if *key == "exchange" { self.exchange(key) } else { name });
         }
-        request.with("caller", self.login.as_ref().map(|login| login.user.name.as_str()))
+        request
     }
 
     pub(super) fn request_with(&self, verb: &str, body: &str) -> Result<Request, Response> {
@@ -80,7 +81,7 @@ pub(super) async fn list_only(api: Rc<Api>, mut call: Call, verb: &str, name: &s
     request.fields.0.extend(flag.map(|flag| (flag.to_owned(), true.into())));
     let mut rows = api.rows(&call, request).await?;
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
-    rows.retain(|row| row["vhost"].as_str().is_none_or(|vhost| may_see(user, vhost, &catalog)));
+    rows.retain(|row| row["vhost"].as_str().is_none_or(|vhost| user.may_see(vhost, &catalog)));
     listed(&call, rows, name).await
 }
 

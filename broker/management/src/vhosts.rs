@@ -65,9 +65,10 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     if is_new || ["description", "tags", "default_queue_type"].into_iter().any(is_given) {
         api.admin.perform(request).await?;
     }
-    if is_new {
+    let creator = &user_of(&call)?.principal;
+    if is_new && creator.is_local() {
         // The creator of a virtual host gets full permissions in it.
-        let request = call.request("set_permissions").with("user", user_of(&call)?.name.as_str());
+        let request = call.request("set_permissions").with("user", creator.name.as_str());
         api.admin.perform(request.with("configure", ".*").with("write", ".*").with("read", ".*")).await?;
     }
     if is_given("tracing") {

@@ -36,6 +36,11 @@ impl InternalSessions {
         Self { shared: Arc::clone(&service.shared), permits: Arc::new(Semaphore::new(Sockets::of_process().internal)) }
     }
 
+    /// Another pool of the same size.
+    pub fn with_own_permits(&self) -> Self {
+        Self { permits: Arc::new(Semaphore::new(Sockets::of_process().internal)), ..self.clone() }
+    }
+
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 use warren_codec::uri::Uri;
+use warren_core::auth::Setter;
 use warren_core::metadata::{self, Catalog, EffectivePolicies, Parameter, Policy};
 use warren_core::model::ShortStr;
-use warren_core::name::UserName;
 use warren_core::pattern::Pattern;
 
 use super::fields::Fields;
@@ -96,7 +96,7 @@ pub(super) fn set_faults(set: &Parameter) -> Vec<String> {
 }
 
 /// An upstream as a policy selects it, with the overrides of its set; its faults; and the user who limits its links.
-type Selected<'a> = (&'a Parameter, Arc<Upstream>, Vec<String>, Option<&'a UserName>);
+type Selected<'a> = (&'a Parameter, Arc<Upstream>, Vec<String>, Option<&'a Setter>);
 
 /// Appends the links of a vhost.
 pub(super) fn add_links(catalog: &Catalog, vhost: &str, bridges: &mut Vec<Bridge>) {
@@ -158,11 +158,11 @@ fn select<'a>(catalog: &'a Catalog, vhost: &'a str, policy: &Policy) -> Vec<Sele
                 let upstream = catalog.parameter(vhost, UPSTREAM, overrides.remove("upstream")?.as_str()?)?;
                 let mut selected = with_overrides(upstream, overrides);
                 // Overrides can name any queue, so they must not get the permissions of whoever set the upstream.
-                if let Some(user) = set.and_then(|set| set.user.as_ref())
-                    && upstream.user.as_ref() != Some(user)
-                {
-                    selected.3 = Some(user);
-                    if selected.1.uris.iter().any(|uri| uri.host.is_empty()) {
+                if let Some(setter) = set.and_then(|set| set.user.as_ref()) {
+                    selected.3 = Some(setter);
+                    let user_key @ (_, user) = &setter.principal().user_key();
+                    let is_own = upstream.user.as_ref().is_some_and(|other| other.principal().user_key() == *user_key);
+                    if !is_own && selected.1.uris.iter().any(|uri| uri.host.is_empty()) {
                         selected.2.push(format!("user '{user}' may not put another user's local upstream into a set"));
                     }
                 }

@@ -10,7 +10,7 @@ fn faults_of(component: &str, value: &Value) -> Vec<String> {
         value: value.to_string(),
         ..Parameter::default()
     };
-    faults(&Catalog::default(), &parameter, None).expect("the component is known")
+    faults(&parameter).expect("the component is known")
 }
 
 #[test]

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use warren_client::{Connection, Socket, Stream, Tuning, methods};
 use warren_codec::amqp091::{Method, ShortStr, Table};
 use warren_codec::uri::Uri;
-use warren_core::name::UserName;
+use warren_core::auth::Principal;
 use warren_proto::tls::Settings;
 
 use super::tls;
@@ -23,16 +23,17 @@ const TENANT_GREETING: Duration = Duration::from_secs(3);
 /// The setter of a bridge who is no administrator. Such a user must gain nothing from the node's place in the network.
 #[derive(Clone, Copy)]
 pub(crate) struct Tenant<'a> {
-    pub(crate) name: &'a UserName,
+    pub(crate) principal: &'a Principal,
     pub(crate) loopback_users: &'a [String],
 }
 
 impl Tenant<'_> {
     /// Checks the login of a URI that leads to this machine.
-    pub(crate) fn check_local_login(self, uri: &Uri) -> Result<()> {
+    pub(crate) fn check_local_login(self, user: &str) -> Result<()> {
         // PLAIN ends the user at a NUL.
-        let user = uri.user.split('\0').next().unwrap_or_default();
-        if user != self.name.as_str() && self.loopback_users.iter().any(|name| name == user) {
+        let user = user.split('\0').next().unwrap_or_default();
+        let is_itself = self.principal.is_local() && user == self.principal.name.as_str();
+        if !is_itself && self.loopback_users.iter().any(|name| name == user) {
             return Err(Error::new(format!("only an administrator's bridge may log in as '{user}' on this machine")));
         }
         Ok(())
@@ -112,7 +113,7 @@ pub(crate) async fn dial(uri: &Uri, tls: &Settings, name: &str, tenant: Option<T
             Error::new("no AMQP 0-9-1 broker answers; only an administrator's bridge shows why")
         })?;
         if greeted.is_this_machine {
-            tenant.check_local_login(uri)?;
+            tenant.check_local_login(&uri.user)?;
         }
         options.in_time(greeted.log_in(uri, &options, client_properties(name))).await
     };

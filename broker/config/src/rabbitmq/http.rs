@@ -1,4 +1,4 @@
-//! The keys of the HTTP API and the metrics that are no plain options: listeners, origins and headers.
+//! The keys of the HTTP API and the metrics that are no plain options: listeners, origins, parameters and headers.
 
 use super::Translation;
 use super::entries::{Entry, take, take_list};
@@ -25,6 +25,15 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) {
     if let Some((items, place)) = take_list(entries, "management.cors.allow_origins") {
         let origins = items.into_iter().map(|item| item.value).collect();
         out.set("management.cors_allow_origins", Value::List(origins), &place);
+    }
+    for key in ["management.oauth_authorization_endpoint_params", "management.oauth_token_endpoint_params"] {
+        if let Some((items, place)) = take_list(entries, key) {
+            let pair = |item: &Entry| match item.key.get(key.len() + 1..) {
+                Some(name) => format!("{name}={}", item.value),
+                None => item.value.clone(),
+            };
+            out.set(key, Value::List(items.iter().map(pair).collect()), &place);
+        }
     }
     let mut headers = Vec::new();
     for (name, key) in HEADERS {

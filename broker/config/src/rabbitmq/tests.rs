@@ -359,7 +359,7 @@ fn a_restriction_that_is_not_obeyed_stops_the_node_until_it_is_listed() {
         (conf("auth_new.secret = hush"), "auth_new"),
         (conf("management.cors.deny = hush"), "management.cors.deny"),
         (conf("prometheus.token = hush"), "prometheus.token"),
-        (conf("management.disable_basic_auth = true"), "management.disable_basic_auth"),
+        (conf("management.oauth_response_type = token"), "management.oauth_response_type"),
         (conf("cluster_formation.peer_discovery_backend = consul"), "cluster_formation.peer_discovery_backend"),
         (conf("max_message_size = 100"), "max_message_size"),
         (conf("vhost_max = 0"), "vhost_max"),

@@ -51,6 +51,11 @@ impl Scopes {
         self.0.iter()
     }
 
+    /// Whether a scope gives this access to any name in the virtual host.
+    pub fn allows_some(&self, vhost: &str, access: Access) -> bool {
+        self.iter().any(|scope| scope.access == access && scope.vhost.matches(vhost, vhost))
+    }
+
     /// Any scope for a virtual host allows entering it.
     pub fn allows(&self, vhost: &str, question: Question<&str>) -> bool {
         self.iter().any(|scope| {

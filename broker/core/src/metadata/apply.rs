@@ -1,6 +1,5 @@
 //! Applies a log entry: each command is checked completely, then performed, then answered.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use warren_proto::NodeId;
@@ -143,8 +142,11 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
         }
         Change::RevokeToken { user, token } => {
             let mut user = known_user(edit.catalog, &user)?;
-            user.revoke_token(token);
+            user.revoked_tokens.insert(token);
             edit.put_user(user);
+        }
+        Change::RevokeExternalToken { bucket, token } => {
+            Arc::make_mut(edit.catalog.revoked_tokens.entry(bucket).or_default()).insert(token);
         }
         Change::SetTags { name, tags } => {
             let user = known_user(edit.catalog, &name)?;
@@ -314,7 +316,7 @@ fn vhost(describe: DescribeVhost) -> Vhost {
 
 fn user(add: AddUser, password_epoch: u64) -> User {
     let AddUser { name, password, tags } = add;
-    User { name, password, tags, limits: Limits::default(), password_epoch, revoked_tokens: BTreeSet::new() }
+    User { name, password, tags, limits: Limits::default(), password_epoch, revoked_tokens: Default::default() }
 }
 
 fn known_user(catalog: &Catalog, name: &crate::name::UserName) -> Result<User, Refusal> {

@@ -9,7 +9,7 @@ use super::limits::Limits;
 use super::migration::Migration;
 use super::objects::{Destination, NodeIncarnation, Placement};
 use super::policy::SetPolicy;
-use crate::auth::PasswordHash;
+use crate::auth::{PasswordHash, Setter};
 use crate::model::Table;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
 
@@ -41,6 +41,12 @@ pub enum Change {
     /// Revokes one of the user's console tokens.
     RevokeToken {
         user: UserName,
+        token: u64,
+    },
+    /// Revokes a console token of a user from another backend. Such users are hashed into buckets, because their number
+    /// has no bound.
+    RevokeExternalToken {
+        bucket: u8,
         token: u64,
     },
     SetPermissions(SetPermissions),
@@ -221,6 +227,7 @@ impl Change {
             | Self::SetTags { .. }
             | Self::DeleteUser { .. }
             | Self::RevokeToken { .. }
+            | Self::RevokeExternalToken { .. }
             | Self::SetPermissions(_)
             | Self::ClearPermissions { .. }
             | Self::DeclareExchange(_)
@@ -332,7 +339,7 @@ pub struct Parameter {
     pub value: String,
     /// For a shovel or an upstream: the user whose permissions limit its ends in this cluster; `None`: no limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub user: Option<UserName>,
+    pub user: Option<Setter>,
     /// For a shovel or an upstream: it comes from a backup, and does not run until it is restarted or set again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,

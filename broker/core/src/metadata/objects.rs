@@ -453,32 +453,35 @@ pub struct User {
     /// if an import brings its password hash back.
     #[serde(default)]
     pub password_epoch: u64,
-    /// The highest ids of the user's revoked console tokens. Once the set is full, all lower ids count as revoked.
     #[serde(default)]
-    pub revoked_tokens: BTreeSet<u64>,
+    pub revoked_tokens: RevokedTokens,
 }
 
-/// How many revoked tokens are stored for each user.
-const REVOKED_TOKENS_MAX: usize = 256;
+/// The highest ids of revoked console tokens. Once the set is full, all lower ids count as revoked.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevokedTokens(pub(super) BTreeSet<u64>);
 
-impl User {
+impl RevokedTokens {
+    const LEN_MAX: usize = 256;
+
     /// Every token with an id below this one is revoked.
-    pub fn token_floor(&self) -> u64 {
-        let is_full = self.revoked_tokens.len() >= REVOKED_TOKENS_MAX;
-        self.revoked_tokens.first().copied().filter(|_| is_full).unwrap_or(0)
+    pub fn floor(&self) -> u64 {
+        self.0.first().copied().filter(|_| self.0.len() >= Self::LEN_MAX).unwrap_or(0)
     }
 
-    pub fn is_token_revoked(&self, token: u64) -> bool {
-        token < self.token_floor() || self.revoked_tokens.contains(&token)
+    pub fn contains(&self, token: u64) -> bool {
+        token < self.floor() || self.0.contains(&token)
     }
 
-    pub(super) fn revoke_token(&mut self, token: u64) {
-        self.revoked_tokens.insert(token);
-        if self.revoked_tokens.len() > REVOKED_TOKENS_MAX {
-            self.revoked_tokens.pop_first();
+    pub(super) fn insert(&mut self, token: u64) {
+        self.0.insert(token);
+        if self.0.len() > Self::LEN_MAX {
+            self.0.pop_first();
         }
     }
+}
 
+impl User {
     /// The hash to compare `password` with. `None` if the user has no password or `password` is empty.
     pub fn hash_for(&self, password: &[u8]) -> Option<&PasswordHash> {
         self.password.as_ref().filter(|_| !password.is_empty())

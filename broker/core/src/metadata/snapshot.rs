@@ -12,7 +12,7 @@ use warren_proto::{GroupId, NodeId, version};
 use super::change::{Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission};
 use super::claims::Claim;
 use super::edit::Edit;
-use super::objects::{Exchange, Forgotten, Node, Queue, User, Vhost};
+use super::objects::{Exchange, Forgotten, Node, Queue, RevokedTokens, User, Vhost};
 use super::permission::{Access, Permission};
 use super::policy::{Policy, SetPolicy};
 use super::refusal::{Reason, Refusal};
@@ -48,6 +48,7 @@ enum Row {
     Forgotten(NodeId, Forgotten),
     Vhost(Vhost),
     User(User),
+    RevokedTokens(u8, RevokedTokens),
     Permissions(SetPermissions),
     TopicPermission(SetTopicPermission),
     Parameter(Parameter),
@@ -129,6 +130,9 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     }
     for user in catalog.users.values() {
         out.push(Row::User(User::clone(user)));
+    }
+    for (bucket, tokens) in &catalog.revoked_tokens {
+        out.push(Row::RevokedTokens(*bucket, RevokedTokens::clone(tokens)));
     }
     for ((user, vhost), permission) in &catalog.permissions {
         out.push(Row::Permissions(SetPermissions {
@@ -275,6 +279,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             edit.catalog.vhosts.insert(name, VhostContents::new(Arc::new(vhost)));
         }
         Row::User(user) => edit.put_user(user),
+        Row::RevokedTokens(bucket, tokens) => drop(edit.catalog.revoked_tokens.insert(bucket, Arc::new(tokens))),
         Row::Permissions(set) => {
             let permission = Permission::new(&set.configure, &set.write, &set.read);
             edit.put_permission(set.user, set.vhost, permission);

@@ -336,13 +336,16 @@ fn revoked_tokens_stay_revoked_in_bounded_space() {
     for token in (1..=1_000).chain([1]) {
         let (user, token) = ("guest".into(), 2 * token);
         node.apply(&Change::RevokeToken { user, token });
+        node.apply(&Change::RevokeExternalToken { bucket: 7, token });
     }
     let node = node.restored();
     assert_eq!(node.catalog().token_key(), "key");
     let user = node.catalog().user("guest").expect("bootstrapped").clone();
-    assert_eq!(user.revoked_tokens.len(), 256);
-    assert!((1..=1_000).all(|token| user.is_token_revoked(2 * token)));
-    assert_eq!([3, 1_999, 2_001].map(|token| user.is_token_revoked(token)), [true, false, false]);
+    assert_eq!(user.revoked_tokens.0.len(), 256);
+    assert_eq!(*node.catalog().revoked_tokens(7), user.revoked_tokens);
+    assert!(!node.catalog().revoked_tokens(8).contains(2));
+    assert!((1..=1_000).all(|token| user.revoked_tokens.contains(2 * token)));
+    assert_eq!([3, 1_999, 2_001].map(|token| user.revoked_tokens.contains(token)), [true, false, false]);
 }
 
 #[test]

@@ -15,7 +15,9 @@ use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
 use super::arguments::Kind;
-use super::objects::{Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, User, Vhost};
+use super::objects::{
+    Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, RevokedTokens, User, Vhost,
+};
 use super::permission::{Permission, TopicPermissions};
 use super::policy::{EffectivePolicies, Policy};
 use super::refusal::Refusal;
@@ -162,6 +164,8 @@ pub struct Catalog {
     /// The cluster's id; empty until the cluster has been bootstrapped.
     pub(super) cluster_id: String,
     pub(super) token_key: String,
+    /// The revoked console tokens of users from other backends, by bucket.
+    pub(super) revoked_tokens: OrdMap<u8, Arc<RevokedTokens>>,
     pub(super) routing_version: u64,
     /// The agreed entry version; 0 in an empty catalog.
     pub(super) version: u16,
@@ -317,6 +321,11 @@ impl Catalog {
     /// The secret key that signs the console's tokens; empty until the cluster has been bootstrapped.
     pub fn token_key(&self) -> &str {
         &self.token_key
+    }
+
+    /// See [`super::Change::RevokeExternalToken`].
+    pub fn revoked_tokens(&self, bucket: u8) -> Arc<RevokedTokens> {
+        self.revoked_tokens.get(&bucket).cloned().unwrap_or_default()
     }
 
     #[inline]

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::json;
+use warren_core::auth::Rights;
 use warren_core::metadata::{Access, Change, Vhost};
 
 use crate::access::user_of;
@@ -33,12 +34,20 @@ pub(crate) async fn route(api: Rc<Api>, call: Call) -> Handled {
     Ok(Response::json(&api.admin.perform(request).await?.into()))
 }
 
-/// The user's permission patterns, by virtual host.
+/// The user's permission patterns, by virtual host. They are hints for hiding buttons: other backends have no such
+/// patterns, so their users may be offered too much.
 pub(crate) async fn rights(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let row = |vhost: &Arc<Vhost>| {
-        let permission = catalog.permission(&user.name, &vhost.name)?;
-        let text = |access| permission.text(access);
+        let permission = match user.principal.rights {
+            Rights::Local => Some(catalog.permission(&user.principal.name, &vhost.name)?),
+            _ if user.may_see(&vhost.name, &catalog) => None,
+            _ => return None,
+        };
+        let text = |access| match &user.principal.rights {
+            Rights::Scopes(scopes) if !scopes.allows_some(&vhost.name, access) => "",
+            _ => permission.map_or(".*", |permission| permission.text(access)),
+        };
         Some(json!({
             "vhost": vhost.name.as_str(),
             "configure": text(Access::Configure),

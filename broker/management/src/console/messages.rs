@@ -2,19 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::json;
 use warren_admin::browse::check_search;
 use warren_admin_api::{FirstDeath, Request, Scan};
 use warren_core::exchange::{RoutingInput, Work};
-use warren_core::metadata::{Access, Catalog, Destination, Queue};
+use warren_core::metadata::{Catalog, Destination};
 use warren_core::name::QueueName;
 use warren_proto::record::SessionId;
 use warren_runtime::session::Refusal;
 
-use crate::access::{may_see, user_of};
+use crate::access::user_of;
 use crate::request::Call;
 use crate::response::{Handled, Response};
 use crate::{Api, list, queues};
@@ -30,16 +29,11 @@ fn number(call: &Call, key: &str) -> Result<Option<u64>, Response> {
     number.map_err(|_| Response::bad_request(format!("{key} must be a number, not {}", text.unwrap_or_default())))
 }
 
-/// The queue in the path, if the user may read it and no connection has it for itself.
-fn readable(api: &Api, call: &Call) -> Result<Arc<Queue>, Response> {
-    let catalog = api.admin.catalog();
-    let queue = queues::known(&catalog, call)?;
-    let permission = catalog.permission(&user_of(call)?.name, &queue.vhost);
-    if permission.is_some_and(|permission| permission.allows(Access::Read, &queue.name)) {
-        queue.check_access(SessionId::SYSTEM).map_err(Refusal::from)?;
-        return Ok(queue);
-    }
-    Err(Response::not_authorised("Access refused."))
+/// Fails unless the user may read the queue in the path, and no connection has it for itself.
+async fn check_readable(api: &Api, call: &Call) -> Result<(), Response> {
+    let queue = queues::known(&api.admin.catalog(), call)?;
+    api.check_read(user_of(call)?, &queue.vhost, &queue.name).await?;
+    Ok(queue.check_access(SessionId::SYSTEM).map_err(Refusal::from)?)
 }
 
 fn scan(call: &Call) -> Result<Scan, Response> {
@@ -67,7 +61,7 @@ async fn ask(api: &Api, request: Request) -> Handled {
 
 /// The messages that match the query, whose parameters are the fields of [`Scan`].
 pub(crate) async fn browse(api: Rc<Api>, call: Call) -> Handled {
-    readable(&api, &call)?;
+    check_readable(&api, &call).await?;
     let request = call.request("list_messages").with("scan", json!(scan(&call)?));
     let request = request.with("count", number(&call, "count")?.unwrap_or(COUNT));
     ask(&api, request.with("body_max", number(&call, "body_max")?.unwrap_or(BODY_MAX))).await
@@ -75,7 +69,7 @@ pub(crate) async fn browse(api: Rc<Api>, call: Call) -> Handled {
 
 /// The queue's dead letters by reason, queue and exchange.
 pub(crate) async fn origins(api: Rc<Api>, call: Call) -> Handled {
-    readable(&api, &call)?;
+    check_readable(&api, &call).await?;
     ask(&api, call.request("list_dead_letters").with("scan", json!(scan(&call)?))).await
 }
 
@@ -124,7 +118,7 @@ impl<'a> Sources<'a> {
 /// Lists the dead-letter queues, each with its source queues.
 pub(crate) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
-    let seen = catalog.vhosts().filter(|vhost| may_see(user, &vhost.name, &catalog));
+    let seen = catalog.vhosts().filter(|vhost| user.may_see(&vhost.name, &catalog));
     // Queues with the same dead-letter exchange and routing key have the same targets.
     let mut routes: BTreeMap<_, Sources<'_>> = BTreeMap::new();
     for queue in seen.flat_map(|vhost| catalog.queues(&vhost.name)) {

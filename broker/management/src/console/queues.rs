@@ -22,7 +22,7 @@ use warren_core::metadata::{Binding, Catalog, Destination, Kind, Queue};
 use warren_runtime::clock;
 use warren_runtime::statistics::{Lengths, QueueFigures, Span, Spans};
 
-use crate::access::{may_see, user_of};
+use crate::access::user_of;
 use crate::request::Call;
 use crate::response::{Handled, Response};
 use crate::{Api, list};
@@ -191,7 +191,7 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Handled {
     let words: Vec<&str> = search.split_whitespace().collect();
     let vhost = call.query("vhost").filter(|vhost| !vhost.is_empty());
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
-    let seen = catalog.vhosts().filter(|known| may_see(user, &known.name, &catalog));
+    let seen = catalog.vhosts().filter(|known| user.may_see(&known.name, &catalog));
     let seen: Vec<_> = seen.collect();
     let all = Snapshot::get(&api).await;
     let key: ResponseKey = (call.query.clone(), seen.iter().map(|known| known.name.to_string()).collect());
@@ -226,7 +226,7 @@ pub(crate) async fn queues(api: Rc<Api>, call: Call) -> Handled {
     if call.is_set("replicas") {
         add_replicas(&api, &shown, &mut items).await;
     }
-    let bindings = vhost.filter(|vhost| call.is_set("bindings") && may_see(user, vhost, &catalog));
+    let bindings = vhost.filter(|vhost| call.is_set("bindings") && user.may_see(vhost, &catalog));
     let answer = Response::json(&json!({
         "collected_at": all.collected_at,
         "total": total,

@@ -9,7 +9,7 @@
 //!
 //! A message is acked only after a majority has its copy. If this node crashes in between, the message is in both
 //! queues: nothing is lost, and at worst a few messages are duplicated. The replay runs with the permissions of the
-//! requesting user.
+//! requesting user, and stops when that user's token expires.
 //!
 //! The copy is the message as it was first published, with its deaths: see [`Revived`].
 
@@ -20,8 +20,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Duration, Instant, sleep_until, timeout};
 use warren_admin::browse::{Contents, check_search, words};
 use warren_admin_api::{ReplayRow, ReplayState, Scan};
-use warren_core::metadata::Access;
-use warren_core::name::UserName;
+use warren_core::auth::{Caller, Principal};
 use warren_proto::record::Outcome as Settlement;
 use warren_runtime::clock;
 use warren_runtime::contain::contain_future;
@@ -29,11 +28,11 @@ use warren_runtime::internal::{Client, State};
 use warren_runtime::queue::Revived;
 use warren_runtime::session::{self, Confirm, Reason, Refusal, Tags};
 
-use crate::access::{is_administrator, may_see, user_of};
+use crate::access::{is_administrator, user_of};
 use crate::permits::Permits;
 use crate::request::{Call, Fields};
 use crate::response::{Handled, Response};
-use crate::{Api, queues};
+use crate::{Api, client, queues};
 
 /// How many republished messages may wait for their confirms at a time.
 const UNCONFIRMED_MAX: usize = 256;
@@ -125,7 +124,7 @@ impl Plan {
 
 /// The permits for running replays, given the number of the HTTP API's sessions. A replay holds two sessions, so all
 /// replays together take about half of them.
-pub(crate) fn permits(sessions: usize) -> Permits<UserName> {
+pub(crate) fn permits<K: Ord>(sessions: usize) -> Permits<K> {
     let total = (sessions / 4).clamp(2, RUNNING_MAX);
     Permits::new(total, total.div_ceil(2))
 }
@@ -158,16 +157,20 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Handled {
             return Err(Response::bad_request("the messages are in that queue already"));
         }
     }
-    let user = user_of(&call)?.name.clone();
-    let permit = timeout(START_TIMEOUT, api.replays.acquire(user, 1)).await;
+    let user = user_of(&call)?;
+    // The replay watches the expiry itself. Sessions that end abruptly would leave duplicates.
+    let expires_ms = user.principal.expires_ms.unwrap_or(u64::MAX);
+    let principal = Principal { expires_ms: None, ..Principal::clone(&user.principal) };
+    let user = &Caller { principal: principal.into(), ..user.clone() };
+    let permit = timeout(START_TIMEOUT, api.budget_of(user).replays.acquire(user.principal.user_key(), 1)).await;
     let permit = permit.map_err(|_| Response::unavailable("too many replays are running"))?;
     let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
-    let mut source = api.client(&call, &vhost).await?;
+    let mut source = client::open(&api, user, &vhost).await?;
     let counts = source.ask(session::Request::InspectQueue { name: &queue.name, is_counted: true });
     let session::Answer::Queue { ready, .. } = counts.await? else {
         return Err(Response::unavailable("the queue did not answer"));
     };
-    let target = api.client(&call, &vhost).await?;
+    let target = client::open(&api, user, &vhost).await?;
     source.consume(&name, CONSUMER_TAG).await?;
     let row = ReplayRow {
         id: rand::random::<u32>(),
@@ -187,7 +190,8 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Handled {
     let id = row.id;
     api.admin.add_replay(row.clone());
     actix_rt::spawn(async move {
-        let replay = Replay { api: api.clone(), plan, row, source, target, unconfirmed: BTreeMap::new(), copies: 0 };
+        let replay =
+            Replay { api: api.clone(), plan, expires_ms, row, source, target, unconfirmed: BTreeMap::new(), copies: 0 };
         let row = replay.run().await;
         drop(permit);
         api.admin.note_replay(&row);
@@ -199,6 +203,7 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Handled {
 struct Replay {
     api: Rc<Api>,
     plan: Plan,
+    expires_ms: u64,
     row: ReplayRow,
     /// The consuming session. It is read only while the confirm window has room, so the backlog stays in the queue.
     source: Client,
@@ -244,6 +249,10 @@ impl Replay {
                 self.row.reason = "The queue delivered no more messages".to_owned();
                 return Ok(ReplayState::Stopped);
             };
+            if clock::wall_ms() >= self.expires_ms {
+                self.row.reason = "The token with which the replay began has expired".to_owned();
+                return Ok(ReplayState::Stopped);
+            }
             let contents = Contents::of(&got)?;
             self.row.looked_at += 1;
             if self.plan.takes(&contents) {
@@ -326,7 +335,7 @@ impl Replay {
 async fn visible(api: &Api, call: &Call) -> Result<Vec<Value>, Response> {
     let (user, catalog) = (user_of(call)?, api.admin.catalog());
     let mut rows = api.admin.perform(call.request("list_replays")).await?;
-    rows.retain(|row| may_see(user, row["vhost"].as_str().unwrap_or_default(), &catalog));
+    rows.retain(|row| user.may_see(row["vhost"].as_str().unwrap_or_default(), &catalog));
     Ok(rows)
 }
 
@@ -339,12 +348,9 @@ pub(crate) async fn stop(api: Rc<Api>, call: Call) -> Handled {
     let id: u32 = call.name("replay").parse().map_err(|_| Response::not_found())?;
     let rows = visible(&api, &call).await?;
     let row = rows.iter().find(|row| row["id"] == id).ok_or_else(Response::not_found)?;
-    let (user, catalog) = (user_of(&call)?, api.admin.catalog());
-    let permission = catalog.permission(&user.name, row["vhost"].as_str().unwrap_or_default());
-    let queue = row["queue"].as_str().unwrap_or_default();
-    let may_read = permission.is_some_and(|permission| permission.allows(Access::Read, queue));
-    if !may_read && !is_administrator(user) {
-        return Err(Response::not_authorised("Access refused."));
+    let (user, [vhost, queue]) = (user_of(&call)?, ["vhost", "queue"].map(|key| row[key].as_str().unwrap_or_default()));
+    if !is_administrator(user) {
+        api.check_read(user, vhost, queue).await?;
     }
     api.admin.perform(call.request("stop_replay").with("id", id)).await?;
     Ok(Response::done())
@@ -406,7 +412,7 @@ mod tests {
     fn replays_leave_sessions_for_other_requests() {
         for sessions in [5, 14, 256] {
             let permits = permits(sessions);
-            let start = |user: String| permits.acquire(user.into(), 1).now_or_never();
+            let start = |user: String| permits.acquire(user, 1).now_or_never();
             let own: Vec<_> = (0..sessions).filter_map(|_| start("greedy".to_owned())).collect();
             let others: Vec<_> = (0..sessions).filter_map(|user| start(user.to_string())).collect();
             assert!(!own.is_empty() && !others.is_empty(), "{sessions}");

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use serde_json::{Value, json};
 
 use crate::Api;
-use crate::access::{is_administrator, is_monitor, may_see, user_of};
+use crate::access::{is_administrator, is_monitor, user_of};
 use crate::request::Call;
 use crate::response::{Handled, Response};
 
@@ -34,7 +34,7 @@ fn best<'a>(text: &str, names: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<
 pub(crate) async fn search(api: Rc<Api>, call: Call) -> Handled {
     let text = call.query("text").unwrap_or_default().trim().to_lowercase();
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
-    let seen: Vec<_> = catalog.vhosts().filter(|vhost| may_see(user, &vhost.name, &catalog)).collect();
+    let seen: Vec<_> = catalog.vhosts().filter(|vhost| user.may_see(&vhost.name, &catalog)).collect();
     let mut found = Vec::new();
     let mut add = |kind: &str, names: Vec<(&str, &str)>| {
         let row = |(vhost, name)| json!({"kind": kind, "vhost": vhost, "name": name});

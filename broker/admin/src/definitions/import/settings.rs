@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use warren_bridge::definition::faults;
+use warren_core::auth::Setter;
 use warren_core::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
 use super::{Checked, Entry, INTEGER, Importer, OBJECT, Phase, Purpose};
@@ -83,12 +84,16 @@ impl Importer<'_> {
                 }
             }
             _ => {
+                let set_by = entry.fields.get("set_by").cloned().unwrap_or_default();
+                let Ok(setter) = serde_json::from_value::<Option<Setter>>(set_by) else {
+                    return entry.fault("set_by must be a user's name, or as it was exported");
+                };
                 let parameter = Parameter {
                     vhost: vhost.into(),
                     component: component.to_owned(),
                     name: name.to_owned(),
                     value: value.to_string(),
-                    user: entry.fields.get("set_by").and_then(Value::as_str).map(Into::into),
+                    user: setter.map(|setter| Setter::of(&setter.principal())),
                     // A copy's shovels and links must not take the messages that are meant for the original.
                     is_stopped: self.target.purpose == Purpose::Restore,
                     ..Parameter::default()
@@ -103,7 +108,7 @@ impl Importer<'_> {
     fn component_parameter(&mut self, entry: &Entry<'_>, parameter: Parameter) {
         let Parameter { vhost, component, name, .. } = &parameter;
         let kept = format!("{component} '{name}' in vhost '{vhost}' is kept, but");
-        match faults(self.catalog, &parameter, None) {
+        match faults(&parameter) {
             None => self.note(format!("{kept} has no effect: nothing here reads such parameters")),
             Some(faults) if faults.is_empty() => {}
             Some(faults) => self.note(format!("{kept} is invalid: {}", faults.join("; "))),

@@ -10,6 +10,7 @@
 //! Only `boot` and its files know the store and the transport; the rest of the broker gets handles for what it needs.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_rt::System;
@@ -18,6 +19,7 @@ use warren_admin::{Admin, Order, actions};
 use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_config::listeners::Listener;
+use warren_runtime::logins::Logins;
 use warren_runtime::stage::Stage;
 
 use self::data::Data;
@@ -104,6 +106,8 @@ struct Certificates {
     cluster: Option<Credentials>,
     /// The enabled listeners, each with its credentials if it has TLS.
     listeners: Vec<(Listener, Option<Credentials>)>,
+    /// The login backends, which have certificates and keys of their own.
+    logins: Arc<Logins>,
 }
 
 impl Certificates {
@@ -112,7 +116,8 @@ impl Certificates {
         let read = |(prefix, settings)| Credentials::read(settings).with_context(|| format!("{prefix}*"));
         let enabled = config.listeners().into_iter().filter(|listener| !listener.addresses.is_empty());
         let listeners = enabled.map(|listener| listener.tls.clone().map(read).transpose().map(|tls| (listener, tls)));
-        Ok(Self { cluster, listeners: listeners.collect::<Result<_, _>>()? })
+        let logins = warren_login::start(config).map_err(|error| warren_config::Error::Usage(format!("{error:#}")))?;
+        Ok(Self { cluster, listeners: listeners.collect::<Result<_, _>>()?, logins: Arc::new(logins) })
     }
 
     fn all(&self) -> Vec<Credentials> {

@@ -63,8 +63,9 @@ fn every_kind_of_key_verifies_its_own_signatures_only() {
     keys.extend(["RS384", "RS512", "PS256", "PS384", "PS512"].map(|algorithm| Key { algorithm, ..rsa.clone() }));
     keys.extend(["HS256", "HS384", "HS512"].map(|algorithm| Key { algorithm, ..secret.clone() }));
     let files = |name| format!("certified={}", authority.file(name).display());
-    let refused = cluster.refused(0, &[("WARREN_OAUTH2_SIGNING_KEYS", &files("ca.cnf"))]).log;
-    assert!(refused.contains("oauth2.signing_keys: certified"), "{refused}");
+    let refused = cluster.refused(0, &[("WARREN_OAUTH2_SIGNING_KEYS", &files("ca.cnf"))]);
+    assert!(refused.log.contains("oauth2.signing_keys: certified"), "{}", refused.log);
+    assert_eq!(refused.status.code(), Some(78));
     let fixed = format!("signing_keys = [{:?}]\ninline_keys = '{inline}'\ndefault_key = 'EdDSA'", files("ca.pem"));
     cluster.configure(0, "oauth2", &fixed);
     cluster.start_node(0);

@@ -189,3 +189,5 @@ def test_the_guide_with_a_provider(provider, block, claims):
         made = token(scope=None, iss=issuer, **claims)
         assert broker.outcome("", made, act=declare("orders")) == "ok"
         assert broker.outcome("", made, act=declare("q")).endswith("refused for user 'shop'")
+        told = broker.ctl("explain_login", made)
+        assert "stands for" in told and "counts as read:%2F/orders*" in told and made.split(".")[2] not in told, told

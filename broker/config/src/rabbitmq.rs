@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use warren_core::auth::BackendKind;
+
 use super::sources::{Setting, Value};
 use super::{Config, Error, Member, Place, options};
 use crate::plugins;
@@ -153,7 +155,12 @@ pub(super) fn translate(
     node::translate(own, &mut variables, &mut entries, reader, &mut out)?;
     keys::translate(&mut entries, &mut out)?;
     read_plugins(config_dir, &mut variables, &mut entries, &mut out);
-    out.found.notes.extend(entries.iter().filter_map(|entry| classes::note(entry, &own.rabbitmq.ignored_keys)));
+    // The keys of a login backend that no chain has restrict nothing.
+    let theirs = Config::of(&out.settings)?;
+    let unused = BackendKind::ALL.into_iter().filter(|kind| !own.auth.uses(*kind) && !theirs.auth.uses(*kind));
+    let mut ignored_keys = own.rabbitmq.ignored_keys.clone();
+    ignored_keys.extend(unused.map(|kind| format!("auth_{}", kind.name())));
+    out.found.notes.extend(entries.iter().filter_map(|entry| classes::note(entry, &ignored_keys)));
     variables.note(&mut out);
     for entry in obeyed {
         let start = format!("{}: {} ", entry.place, entry.key);

@@ -220,7 +220,7 @@ impl Node {
             alarms: alarms.clone(),
             counts: counts.clone(),
             certificates: certificates.all(),
-            logins: Arc::new(warren_login::start(config)?),
+            logins: Arc::clone(&certificates.logins),
             actions_tx,
         };
         let admin = Admin::new(config, parts);

@@ -180,6 +180,12 @@ mod tests {
     }
 
     #[test]
+    fn the_keys_are_harmless_without_the_backend() {
+        let conf = "auth_oauth2.resource_servers.1.id = a\nauth_oauth2.issuer = http://a";
+        Machine::with(&[("rabbitmq.conf", conf)]).load(&[]).expect("valid");
+    }
+
+    #[test]
     fn what_cannot_be_obeyed_is_refused() {
         for (conf, terms, expected) in [
             ("jwks_uri = http://a", "", "oauth2.jwks_uri = http://a: must be an https"),

@@ -363,7 +363,12 @@ fn a_restriction_that_is_not_obeyed_stops_the_node_until_it_is_listed() {
         (conf("cluster_formation.peer_discovery_backend = consul"), "cluster_formation.peer_discovery_backend"),
         (conf("max_message_size = 100"), "max_message_size"),
         (conf("vhost_max = 0"), "vhost_max"),
-        (conf("auth_ldap.ssl_options.psk_identity = encrypted:hush"), "auth_ldap"),
+        (
+            conf(
+                "auth_ldap.ssl_options.psk_identity = encrypted:hush\nauth_backends.1 = ldap\nauth_ldap.servers.1 = a",
+            ),
+            "auth_ldap",
+        ),
         (conf("amqp1_0.default_user = none"), "amqp1_0.default_user"),
         (conf("[{rabbit, [{local_random_exchange_enabled, false}]}]."), "exchange_types"),
         (conf("[{rabbit, [{default_pass, <<1, 2>>}]}]."), "default_pass"),

@@ -261,6 +261,19 @@ def test_an_unverified_server_gets_no_password(slapd, example):
                 assert log_in(broker, "bob") == "ok"
 
 
+def test_a_sign_in_to_the_console_sets_a_shovel(slapd):
+    with Warren(slapd.conf(OPENLDAP.replace("{management,", "{policymaker,")), env=ENV) as broker:
+        assert broker.api("vhosts/other", ADMIN, "PUT")[0] == 201
+        token = broker.api("warren/session", ("ann", "hush-ann"), "POST")[1]["token"]
+        assert broker.api("vhosts?columns=name", token) == (200, [{"name": "/"}])
+        assert broker.api("exchanges/%2F/ann:x", token, "PUT", {"type": "fanout"})[0] == 201
+        for queue, status in [("bob:q", 400), ("ann:q", 201)]:
+            value = {"src-uri": "amqp://", "src-queue": queue, "dest-uri": "amqp://", "dest-exchange": "ann:x"}
+            assert broker.api("parameters/shovel/%2F/s", token, "PUT", {"value": value})[0] == status
+        until("the shovel runs", lambda: [row["state"] for row in broker.api("shovels", token)[1]] == ["running"])
+        assert broker.api("warren/session", token, "DELETE")[0] == 204 and broker.api("whoami", token)[0] == 401
+
+
 def test_a_wrong_service_password_is_tried_once(slapd):
     with Warren(slapd.conf(OPENLDAP), env={"LDAP_PASSWORD": "hush-wrong"}) as broker:
         binds = slapd.count('BIND dn="cn=broker.*method')

@@ -14,7 +14,9 @@ use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq as _;
 
 pub use self::caller::{Caller, Setter, UserKey};
-pub use self::principal::{BackendKind, BackendPair, Claim, Denial, Password, Principal, Question, Remote, Rights};
+pub use self::principal::{
+    Access, BackendKind, BackendPair, Claim, Denial, Password, Principal, Question, Remote, Rights,
+};
 use crate::model::{Table, Value};
 
 mod caller;

@@ -68,6 +68,7 @@ mod objects;
 mod permission;
 mod placement;
 pub mod policy;
+mod principals;
 mod queue_rules;
 mod refusal;
 mod requests;

@@ -110,7 +110,7 @@ pub(super) fn refused() -> Response {
 }
 
 /// Limits the lines that strangers can cause.
-fn may_log() -> bool {
+pub(super) fn may_log() -> bool {
     const LINES_PER_S_MAX: u64 = 20;
     thread_local!(static LOGGED: Cell<(u64, u64)> = const { Cell::new((0, 0)) });
     let (now_s, (second, lines)) = (wall_ms() / 1_000, LOGGED.get());

@@ -58,3 +58,25 @@ pub(crate) fn check(Config { auth, management, oauth2, .. }: &Config) -> Result<
         if console.metadata_url.is_some() { "management.oauth_metadata_url" } else { "management.oauth_provider_url" };
     require(url.map_or(has_endpoints, |url| is_https(url)), key, "must be an https:// URL")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sign_in_that_cannot_work_is_refused_by_its_key() {
+        let (mut config, refused) = (Config::default(), |config: &Config| check(config).err().unwrap_or_default().0);
+        config.management.oauth.enabled = true;
+        assert_eq!(refused(&config), "management.oauth_enabled");
+        config.auth.management_backends = vec![BackendKind::OAuth2.into()];
+        assert_eq!(refused(&config), "management.oauth_client_id");
+        config.management.oauth.client_id = "console".into();
+        assert_eq!(refused(&config), "management.oauth_provider_url");
+        config.management.oauth.provider_url = Some("https://provider".into());
+        assert_eq!(refused(&config), "");
+        config.management.oauth.metadata_url = Some("http://provider".into());
+        assert_eq!(refused(&config), "management.oauth_metadata_url");
+        let items = ["audience=a=b", "code_challenge_method=plain", "response_mode=form_post", "audience"];
+        assert_eq!(items.map(|item| parameter(item).is_ok()), [true, false, false, false]);
+    }
+}

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{BackendKind, Principal, Question, Rights};
-use crate::metadata::Catalog;
+use super::{BackendKind, Principal, Rights};
 use crate::name::UserName;
 
 /// A realm and a name. It tells a user from a namesake in another backend.
@@ -36,11 +35,6 @@ pub struct Caller {
 }
 
 impl Caller {
-    pub fn new(principal: Principal, peer: IpAddr, catalog: &Catalog) -> Self {
-        let tags = principal.tags(catalog).map(str::to_owned).collect();
-        Self { principal: Arc::new(principal), peer, tags, allowed_vhosts: BTreeSet::new() }
-    }
-
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|own| own == tag)
     }
@@ -48,12 +42,6 @@ impl Caller {
     /// Whether the caller is this user, and not only a namesake.
     pub fn is(&self, realm: BackendKind, name: &str) -> bool {
         self.principal.realm() == realm && self.principal.name.as_str() == name
-    }
-
-    /// Whether the caller may see the objects in the virtual host.
-    pub fn may_see(&self, vhost: &str, catalog: &Catalog) -> bool {
-        let decide = || self.principal.decide(catalog, vhost, Question::Vhost(self.peer));
-        self.has_tag("administrator") || decide().unwrap_or_else(|| self.allowed_vhosts.contains(vhost))
     }
 }
 

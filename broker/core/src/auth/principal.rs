@@ -4,12 +4,10 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::scopes::Scopes;
-use crate::metadata::{Access, Catalog, User};
 use crate::name::UserName;
 
 /// What checks logins or permissions.
@@ -109,6 +107,27 @@ pub struct Remote {
     pub allows_topics: bool,
 }
 
+/// The kinds of access that operations ask for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Access {
+    /// Creating or deleting a queue or exchange.
+    Configure,
+    /// Publishing to an exchange, or using a queue or exchange as a binding's destination.
+    Write,
+    /// Consuming from a queue, or using an exchange as a binding's source.
+    Read,
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Configure => "configure",
+            Self::Write => "write",
+            Self::Read => "read",
+        })
+    }
+}
+
 /// What a permission is needed for, within a virtual host. The default exchange is called `amq.default`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Question<S = String> {
@@ -171,42 +190,8 @@ impl Principal {
         if self.is_local() { BackendKind::Internal } else { self.authn }
     }
 
-    /// The principal's entry in the user table.
-    pub fn account<'a>(&self, catalog: &'a Catalog) -> Option<&'a Arc<User>> {
-        catalog.user(&self.name).filter(|_| self.is_local())
-    }
-
-    pub fn tags<'a>(&'a self, catalog: &'a Catalog) -> impl Iterator<Item = &'a str> {
-        let local = self.account(catalog).into_iter().flat_map(|user| &user.tags);
-        self.external_tags.iter().chain(local.filter(|tag| !self.external_tags.contains(tag))).map(String::as_str)
-    }
-
-    pub fn has_tag(&self, catalog: &Catalog, tag: &str) -> bool {
-        self.tags(catalog).any(|own| own == tag)
-    }
-
     pub fn has_expired(&self, wall_ms: u64) -> bool {
         self.expires_ms.is_some_and(|expires_ms| wall_ms >= expires_ms)
-    }
-
-    /// Whether the principal has the permission. `None`: its backend has to be asked. The caller checks the expiry.
-    pub fn decide(&self, catalog: &Catalog, vhost: &str, question: Question<&str>) -> Option<bool> {
-        use Question::{Exchange, Queue, Topic, Vhost};
-        match (&self.rights, question) {
-            (Rights::All, _) => Some(true),
-            (Rights::Scopes(scopes), _) => Some(scopes.allows(vhost, question)),
-            (Rights::Local, Vhost(_)) => Some(catalog.permission(&self.name, vhost).is_some()),
-            (Rights::Local, Queue(access, name) | Exchange(access, name)) => {
-                Some(catalog.permission(&self.name, vhost).is_some_and(|permission| permission.allows(access, name)))
-            }
-            (Rights::Local, Topic(access, exchange, key)) => {
-                let topics = catalog.topic_permissions(&self.name, vhost);
-                Some(topics.is_none_or(|topics| topics.allows(access, exchange, key)))
-            }
-            (Rights::Remote(_), Vhost(_)) => None,
-            (Rights::Remote(remote), Queue(..) | Exchange(..)) => remote.allows_resources.then_some(true),
-            (Rights::Remote(remote), Topic(..)) => remote.allows_topics.then_some(true),
-        }
     }
 }
 

@@ -8,8 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Question;
-use crate::metadata::Access;
+use super::{Access, Question};
 use crate::name::{percent_decode, percent_encode};
 
 /// For a part, before and after its claims are filled in: the longest name with each byte percent-encoded.
@@ -170,7 +169,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::metadata::Access::{Configure, Read, Write};
+    use crate::auth::Access::{Configure, Read, Write};
 
     fn claim<'a>(name: &str) -> Option<&'a str> {
         let all =

@@ -2,32 +2,11 @@
 //! exchanges two more over routing keys.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use super::refusal::Refusal;
+pub use crate::auth::Access;
 use crate::name::ExchangeName;
 use crate::pattern::{self, Pattern};
-
-/// The kinds of access that operations ask for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub enum Access {
-    /// Creating or deleting a queue or exchange.
-    Configure,
-    /// Publishing to an exchange, or using a queue or exchange as a binding's destination.
-    Write,
-    /// Consuming from a queue, or using an exchange as a binding's source.
-    Read,
-}
-
-impl fmt::Display for Access {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Configure => "configure",
-            Self::Write => "write",
-            Self::Read => "read",
-        })
-    }
-}
 
 /// Permissions of one user in one vhost.
 #[derive(Clone, Debug)]

@@ -34,7 +34,7 @@ use super::sealed::{Sealed, SignIn, Token, open, seal};
 use super::{BASE64, secret_json};
 use crate::Api;
 use crate::access::Access;
-use crate::login::{claim, refused};
+use crate::login::{claim, may_log, refused};
 use crate::permits::{Permit, Permits};
 use crate::request::Call;
 use crate::response::{Handled, Response};
@@ -177,7 +177,9 @@ fn unreachable() -> Response {
 }
 
 fn failed(reason: impl std::fmt::Display) -> Response {
-    tracing::warn!(%reason, "the console cannot use its OAuth 2 provider");
+    if may_log() {
+        tracing::warn!(%reason, "the console cannot use its OAuth 2 provider");
+    }
     unreachable()
 }
 

@@ -34,6 +34,7 @@ mod operators;
 mod policies;
 mod recovery;
 mod refusals;
+mod renewals;
 mod repair;
 mod slow_disks;
 mod starts;

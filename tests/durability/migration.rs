@@ -9,6 +9,7 @@ use warren_tests::amqp::wire::{Properties, Table};
 use warren_tests::amqp::{Client, Login, Socket, plain};
 use warren_tests::certificates::Authority;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+use warren_tests::tokens::{EVERYTHING, Key, claims};
 
 use crate::members::ctl;
 
@@ -165,6 +166,27 @@ fn bad_input_changes_nothing_and_an_aborted_migration_goes_on_relaying() {
     await_status(&new, 0, |row| row["state"] == "aborted" && row["relayed"] == 1);
     ctl(&new, 0, &["delete_vhost", "/"]);
     assert_eq!(relayed.closed(0).code, 320);
+    new.finish();
+    old.finish();
+}
+
+#[test]
+fn a_token_is_relayed_as_it_is_and_gets_nothing_of_a_namesake() {
+    let key = Key::new("k", "HS256");
+    let mut new = Cluster::prepare(&[("WARREN_AUTH_BACKENDS", "internal,oauth2")]);
+    new.prepare_single();
+    new.configure(0, "oauth2", &format!("resource_server_id = 'rabbitmq'\ninline_keys = '{{\"k\": {}}}'", key.jwk()));
+    new.start_node(0);
+    let (old, url) = start_source(&new);
+    ctl(&new, 0, &["migrate", "start", &url]);
+    let [token, foreign] = [EVERYTHING, "rabbitmq.read:other/*"].map(|scopes| key.sign(&claims("app", scopes)));
+    let enters = |token| Login { response: plain("", token), ..new.login(0) }.attempt().is_ok();
+    assert!(!enters(&token));
+    // The source has no OAuth 2, but accepts a token that is its user's password.
+    for (token, is_relayed) in [(&token, true), (&foreign, false)] {
+        ctl(&old, 0, &["change_password", "app", token]);
+        assert_eq!(enters(token), is_relayed);
+    }
     new.finish();
     old.finish();
 }

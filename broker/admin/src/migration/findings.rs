@@ -74,7 +74,7 @@ pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u
         clients,
         "user",
         &|one| one["user"] != "none" && !has_user("users", "name", one, false),
-        "users from LDAP or OAuth cannot log in here, and the switch cannot lock them out",
+        "users from LDAP or OAuth need the same auth_backends here, and the switch cannot lock them out",
     );
     find(
         clients,

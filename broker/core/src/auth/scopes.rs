@@ -57,7 +57,13 @@ impl Scopes {
 
     /// Any scope for a virtual host allows entering it.
     pub fn allows(&self, vhost: &str, question: Question<&str>) -> bool {
-        self.iter().any(|scope| {
+        self.find(vhost, question, 0).is_some()
+    }
+
+    /// The position of a scope that allows it. The one at `likely` is tried first.
+    pub fn find(&self, vhost: &str, question: Question<&str>, likely: usize) -> Option<usize> {
+        std::iter::once(likely).chain(0..self.0.len()).find(|at| {
+            let Some(scope) = self.0.get(*at) else { return false };
             let covers = |access, name| scope.access == access && scope.name.matches(name, vhost);
             let is_covered = match question {
                 Question::Vhost(_) => true,

@@ -408,9 +408,10 @@ mod tests {
     use crate::budget::NodeMemory;
     use crate::directory::{NotSent, SessionEvent};
     use crate::session::life::LINGER_MS;
-    use crate::session::{BatchSender, Drive as _, Effect, Endpoints, Limits, Neighbours};
+    use crate::session::{BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours};
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
+    use warren_core::auth::{BackendKind, Denial, Remote, Rights};
     use warren_core::metadata::{AddUser, Bootstrap, Change, MetadataMachine, Request, View};
     use warren_core::queue::client::RequestKind;
     use warren_proto::machine::{Machine as _, Meta};
@@ -432,6 +433,17 @@ mod tests {
     }
 
     fn open(limits: &Limits) -> State {
+        open_as(limits, Principal::local("u".into()))
+    }
+
+    fn answer(state: &mut State, answer: &Result<(), Denial>) {
+        while let Some(Effect::Ask(asking)) = state.session.take_effects().pop() {
+            state.act(|session| session.complete(Completion::Ask(asking, answer.clone(), 1_000)));
+        }
+    }
+
+    fn open_as(limits: &Limits, user: Principal) -> State {
+        let principal = Arc::new(user);
         let user = AddUser { name: "u".into(), password: None, tags: Vec::new() };
         let bootstrap = Change::Bootstrap(Bootstrap {
             cluster_id: "c".into(),
@@ -450,11 +462,10 @@ mod tests {
         let address = ([127, 0, 0, 1], 0).into();
         let endpoints = Endpoints { peer: address, local: address, connected_at_ms: 0 };
         let (limits, rng) = (Arc::new(limits.clone()), StdRng::seed_from_u64(0));
-        let mut state = State::new(
-            Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1),
-            Principal::local("u".into()).into(),
-        );
+        let mut state =
+            State::new(Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1), principal);
         state.act(|session| session.open("v"));
+        answer(&mut state, &Ok(()));
         assert!(matches!(state.take_reply(), Some(Ok(_))));
         state
     }
@@ -480,6 +491,36 @@ mod tests {
             let report = state.take_report().expect("the last report is always due");
             assert_eq!((report.churn.channel_created, report.churn.channel_closed), (1, 1));
         }
+    }
+
+    #[test]
+    fn no_message_follows_one_that_waits_for_the_backend_or_is_refused_by_it() {
+        let (backend, subject) = (BackendKind::Http, String::new());
+        let remote = Remote { backend, subject, password: None, allows_resources: false, allows_topics: false };
+        let user = Principal { rights: Rights::Remote(remote), ..Principal::local("u".into()) };
+        for given in [Ok(()), Err(Denial::Refused("no".into()))] {
+            let mut state = open_as(&Limits::default(), user.clone());
+            let message =
+                Outgoing { exchange: "amq.topic".into(), properties: Some("\0\0".into()), ..Outgoing::default() };
+            assert_eq!((state.publish(&message), state.has_room(), state.take_sent()), (Ok(()), false, None));
+            answer(&mut state, &given);
+            state.end_turn(&mut Discard);
+            let signs = [
+                state.has_room(),
+                state.check_failure().is_ok(),
+                state.take_unrouted(),
+                state.take_confirm().is_some(),
+            ];
+            assert_eq!(signs, [given.is_ok(); 4]);
+        }
+    }
+
+    #[test]
+    fn it_ends_when_its_login_expires() {
+        let user = Principal { expires_ms: Some(5), ..Principal::local("u".into()) };
+        let mut state = open_as(&Limits { wall_ms: || 5, ..Limits::default() }, user);
+        state.begin(2);
+        assert_eq!(state.check_failure().map_err(|refusal| refusal.reason), Err(Reason::Expired));
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub(super) struct Permissions {
     topics: Option<Arc<TopicPermissions>>,
     /// Recent successful checks of queues and exchanges, to save matching regular expressions or scopes again.
     pub(super) granted: VecDeque<Question>,
+    /// The position of the token's scope that has allowed the last routing key. It probably allows the next one too.
+    topic_scope: usize,
     pub(super) grants: Grants,
 }
 
@@ -151,6 +153,13 @@ impl Session {
 
     /// `None`: the backend is being asked.
     fn decide(&mut self, question: Question<&str>) -> Option<Result<(), Denial>> {
+        if let (Rights::Scopes(scopes), Question::Topic(..)) = (&self.principal.rights, question)
+            && let Some(at) = scopes.find(&self.vhost, question, self.permissions.topic_scope)
+        {
+            let likely = std::mem::replace(&mut self.permissions.topic_scope, at);
+            self.add_work(if at == likely { 0 } else { at });
+            return Some(Ok(()));
+        }
         let catalog = self.catalog.get_or_insert_with(|| self.view.catalog());
         match self.principal.decide(catalog, &self.vhost, question) {
             Some(true) => Some(Ok(())),

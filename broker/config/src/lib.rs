@@ -248,9 +248,6 @@ impl Config {
             checked.map_err(|reason| ("defaults.users".into(), format!("{}: {reason}", user.name)))?;
         }
         require(!self.auth.backends.is_empty(), "auth.backends", "must name a backend, or nobody could log in")?;
-        if self.auth.uses(warren_core::auth::BackendKind::OAuth2) {
-            self.oauth2.check()?;
-        }
         let is_alone = seeds.len() <= 1 && listen.is_loopback();
         let key = if secret_file.is_some() { "cluster.secret_file" } else { "cluster.secret" };
         let reason = format!(
@@ -258,6 +255,9 @@ impl Config {
         );
         require(secret.reveal().len() >= SECRET_LEN_MIN || (is_alone && secret.is_empty()), key, reason)?;
         auth::ldap::check(self)?;
+        if self.auth.uses(warren_core::auth::BackendKind::OAuth2) {
+            self.oauth2.check()?;
+        }
         tls::check(self)?;
         auth::console::check(self)?;
         let fits_frame = self.limits.unapplied_bytes_max >= self.amqp.frame_max.into();

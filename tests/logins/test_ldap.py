@@ -129,15 +129,15 @@ def test_the_example_for_openldap(kind, slapd):
             (dict(name="ann", vhost="other"), "no vhost"),
             (dict(name="eve"), "no vhost"),
             (dict(name="jörg"), "ok"),
+            (dict(name="Doe, Jo"), "ok"),
             (dict(name="ANN", of="ann"), "ok"),
             (dict(name="Guest", of="guest"), ("no login", "ok")),
             (dict(name="ｇuest", of="guest"), ("no login", "ok")),
             (dict(name="guest ", of="guest"), ("no login", "ok")),
-            (dict(name="gu\\65st", of="guest"), ("no login", "ok")),
+            (dict(name="gu\\65st", of="guest"), "no login"),
         ])
         assert (tags(broker, "ann"), tags(broker, "olga")) == (["management"], ["administrator", "management"])
         if broker.is_warren:
-            assert log_in(broker, "Doe, Jo") == "ok"
             explained = broker.ctl("explain_login", "ann", "hush-ann")
             print(explained)
             for step in (f"localhost:{slapd.port}: bind as '{person('ann')}': accepted", f"is in the group '{group('team')}'",
@@ -227,17 +227,17 @@ def test_permissions_for_users_of_other_backends(slapd):
 
 
 def test_logins_by_certificate(kind, slapd, tmp_path):
-    clients, port = {name: certificates(name) for name in ("ann", "nobody")}, free_port()
-    for name, files in clients.items():
-        sign = f"openssl x509 -in cert.pem -CA {slapd.tls}/ca.pem -CAkey {slapd.tls}/ca.key -clrext -out {tmp_path}/{name}"
-        subprocess.run(sign.split(), cwd=files, check=True)
+    port = free_port()
+    for name in ("ann", "nobody"):
+        sign = f"openssl req -x509 -key key.pem -subj /CN={name} -addext basicConstraints=CA:FALSE -CA ca.pem -CAkey ca.key"
+        subprocess.run([*sign.split(), "-out", tmp_path / name], cwd=slapd.tls, check=True)
     listener = f"""listeners.ssl.1 = {port}\nauth_mechanisms.1 = EXTERNAL\nssl_cert_login_from = common_name
 ssl_options.certfile = {slapd.tls}/cert.pem\nssl_options.keyfile = {slapd.tls}/key.pem
 ssl_options.cacertfile = {slapd.tls}/ca.pem\nssl_options.verify = verify_peer"""
 
     def connect(name):
         context = ssl.create_default_context(cafile=slapd.tls / "ca.pem")
-        context.load_cert_chain(tmp_path / name, clients[name] / "key.pem")
+        context.load_cert_chain(tmp_path / name, slapd.tls / "key.pem")
         options = dict(credentials=pika.credentials.ExternalCredentials(), ssl_options=pika.SSLOptions(context, "localhost"))
         return pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port, **options))
 

@@ -1,7 +1,9 @@
 //! The syntax of RabbitMQ's LDAP queries, which are Erlang terms. See <https://www.rabbitmq.com/docs/ldap>.
 
 use std::str::FromStr;
+use std::sync::LazyLock;
 
+use regex::Regex;
 use warren_core::erlang::{self, Term};
 use warren_core::pattern::Pattern;
 
@@ -119,9 +121,11 @@ pub(super) fn tags(code: &str) -> Result<Vec<(String, Query)>, String> {
 
 /// Whether the name can stand before the `=` of a filter. With colons, it names a matching rule too.
 pub(super) fn is_attribute(name: &str) -> bool {
-    let has_rule = name.ends_with(':') && name.matches(':').count() == 2 && !name.contains("::");
-    name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-.;".contains(c) || (has_rule && c == ':'))
+    static SYNTAX: LazyLock<Regex> = LazyLock::new(|| {
+        let name = r"([a-zA-Z][a-zA-Z0-9-]*|[0-9](\.(0|[1-9][0-9]*))+)";
+        Regex::new(&format!("^{name}(;[a-zA-Z0-9-]+)*(:{name}:)?$")).expect("it is valid")
+    });
+    SYNTAX.is_match(name)
 }
 
 fn term(code: &str) -> Result<Term, String> {

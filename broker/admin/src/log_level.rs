@@ -35,8 +35,9 @@ pub fn set(level: &str) -> Result<(), String> {
 }
 
 /// The log's filter for these directives. It always lets the lines about the node's start pass.
+/// `ldap3` would write a line for each unexpected message of a server, some of them with its content.
 fn filter(directives: &str) -> EnvFilter {
-    EnvFilter::new(format!("{directives},{STARTUP_TARGET}=info"))
+    EnvFilter::new(format!("{directives},{STARTUP_TARGET}=info,ldap3=off"))
 }
 
 #[cfg(test)]

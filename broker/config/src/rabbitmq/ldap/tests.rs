@@ -65,7 +65,8 @@ fn mistakes_are_refused_if_the_backend_is_used() {
         assert!(error.contains(expected) && !error.contains("hush"), "{error}");
         load("internal", conf, "").expect(conf);
     }
-    assert!(load("oauth2+ldap", "", "").expect_err("a token is no password").contains("ldap.other_bind"));
+    let tokens = "auth_oauth2.resource_server_id = mq\nauth_oauth2.issuer = https://far";
+    assert!(load("oauth2+ldap", tokens, "").expect_err("a token is no password").contains("ldap.other_bind"));
     for term in [r#"{"cn=b", {encrypted, <<"hush">>}}"#, r#"{encrypted, "hush"}"#, r#"["cn=b", "hush"]"#] {
         let error = load("ldap", "", &format!("{{other_bind, {term}}}")).expect_err(term);
         assert!(error.contains("auth_ldap.other_bind") && !error.contains("hush"), "{error}");

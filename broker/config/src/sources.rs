@@ -184,7 +184,7 @@ pub(super) fn rabbitmq_variables(env: &BTreeMap<String, String>) -> impl Iterato
 pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>, Error> {
     let mut settings = Vec::new();
     for (variable, text) in env {
-        let Some(section) = section_of(variable) else { continue };
+        let Some(section) = section_of(variable, text) else { continue };
         let Some(option) = OPTIONS.iter().find(|option| option.variable() == *variable) else {
             let known = format!("there are {}", listed(section, Opt::variable));
             return Err(Error::Unknown { place: Place::Variable(variable.clone()), key: "of this name".into(), known });
@@ -196,7 +196,7 @@ pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>
 
 /// The section that `variable` belongs to by its prefix, so that a misspelt option is reported. `None` for our scripts'
 /// variables, and for those that Kubernetes sets for a service named like a section.
-fn section_of(variable: &str) -> Option<&'static str> {
+fn section_of(variable: &str, text: &str) -> Option<&'static str> {
     let rest = variable.strip_prefix("WARREN_")?;
     let section = OPTIONS
         .iter()
@@ -204,7 +204,7 @@ fn section_of(variable: &str) -> Option<&'static str> {
         .find(|section| rest.strip_prefix(section.to_uppercase().as_str()).is_some_and(|tail| tail.starts_with('_')))?;
     let of_service = rest.ends_with("_SERVICE_HOST")
         || rest.contains("_SERVICE_PORT")
-        || rest.ends_with("_PORT")
+        || (rest.ends_with("_PORT") && (rest != "LDAP_PORT" || text.contains("://")))
         || rest.contains("_TCP");
     (!SCRIPT_VARIABLES.contains(&variable) && !of_service).then_some(section)
 }

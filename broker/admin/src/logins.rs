@@ -36,7 +36,7 @@ fn finding(subject: &str, yes: &str, outcome: Result<(), &Denial>, trace: &Trace
 fn permissions(principal: &Principal, catalog: &Catalog) -> Vec<String> {
     let mut lines = Vec::new();
     match &principal.rights {
-        Rights::Scopes(_) => {}
+        Rights::Scopes(scopes) => lines.extend(scopes.iter().map(ToString::to_string)),
         Rights::Remote(remote) => {
             lines.push(format!(
                 "{} is asked for each one; try --queue, --exchange and --routing-key",

@@ -23,8 +23,8 @@ mod names;
 #[cfg(test)]
 mod tests;
 
-/// How long a backend can hold up the users of those after it.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long a backend can hold up a client that can do without it.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A backend other than the user table. Its [`Gate`] bounds, shares, caches and counts the calls, and runs them on a
 /// thread that serves no client. A call is dropped when its time is up.

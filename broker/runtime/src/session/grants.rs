@@ -2,7 +2,8 @@
 //!
 //! A question without a grant is *awaited*, and its answer is kept until the step that needs it is done. So a step ends
 //! even if it has more questions than there is room for grants. An outdated grant is *refreshed* while it stays in use.
-//! A refusal revokes a grant, and a backend that fails does not.
+//! One that has long been unused is awaited again, by a publisher only briefly. A refusal revokes a grant, and a backend
+//! that fails does not.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,11 +22,16 @@ const ENTRY_BYTES: usize = 80;
 /// For awaited questions and for refreshes each, so that one client takes only a part of its backend's connections.
 const IN_FLIGHT_MAX: usize = 4;
 
+/// For this long after a failure, a publisher with a grant does not wait for the backend at all.
+const OUTAGE_MS: u64 = 10_000;
+
 /// A question for the backend of the session's user.
 #[derive(Debug)]
 pub struct Asking {
     pub question: Question,
     is_awaited: bool,
+    /// The shell gives up early, because the client has an old grant to go on with. A refresh gets the answer all the same.
+    pub(super) is_brief: bool,
 }
 
 #[derive(Default)]
@@ -34,6 +40,8 @@ pub(super) struct Grants {
     grants: FxHashMap<Box<[u8]>, Grant>,
     pub(super) grant_bytes: usize,
     ttl_ms: u64,
+    /// When the backend has failed, unless it has answered since.
+    failed_ms: Option<u64>,
     /// For each awaited question; `None` until it is answered.
     answers: BTreeMap<Box<[u8]>, Option<Result<(), Denial>>>,
     pub(super) answer_bytes: usize,
@@ -62,7 +70,7 @@ impl Grants {
     }
 
     pub(super) fn has(&mut self, question: Question<&str>) -> bool {
-        self.set_key(question);
+        encode(question, &mut self.key);
         self.grants.contains_key(&self.key[..])
     }
 
@@ -73,7 +81,7 @@ impl Grants {
         now_ms: u64,
         out: &mut Vec<Effect>,
     ) -> Option<Result<(), Denial>> {
-        self.set_key(question);
+        encode(question, &mut self.key);
         if let Some(answer) = self.answers.get(&self.key[..]) {
             return answer.clone();
         }
@@ -82,14 +90,14 @@ impl Grants {
             if age_ms < self.ttl_ms || grant.is_refreshing {
                 return Some(Ok(()));
             }
-            // Only a publisher goes on with a grant that has long been unused: one request can delete a queue.
-            let is_publish =
-                matches!(question, Question::Exchange(Access::Write, _) | Question::Topic(Access::Write, ..));
-            if is_publish || age_ms / 2 < self.ttl_ms {
+            let is_recent = age_ms / 2 < self.ttl_ms;
+            if is_recent || is_publish(&question) {
                 grant.is_refreshing = true;
                 self.refreshes.unasked.push_back(question.map(ToString::to_string));
                 self.ask(out);
-                return Some(Ok(()));
+                if is_recent || self.failed_ms.is_some_and(|failed_ms| now_ms - failed_ms < OUTAGE_MS) {
+                    return Some(Ok(()));
+                }
             }
         }
         if self.answer_bytes >= ANSWER_BYTES_MAX {
@@ -105,7 +113,7 @@ impl Grants {
     /// Records an answer that may be used for `ttl_ms`. Returns whether it was awaited.
     pub(super) fn on_answer(
         &mut self,
-        Asking { question, is_awaited }: Asking,
+        Asking { question, is_awaited, .. }: Asking,
         (mut answer, ttl_ms): (Result<(), Denial>, u64),
         now_ms: u64,
         out: &mut Vec<Effect>,
@@ -113,12 +121,14 @@ impl Grants {
         if is_awaited && matches!(answer, Err(Denial::Failed(_))) {
             // Otherwise each of them could take the backend's whole time limit.
             for unasked in std::mem::take(&mut self.awaited.unasked) {
-                self.set_key(unasked.map(String::as_str));
-                self.answers.insert(self.key[..].into(), Some(Err(Denial::Failed("it was not asked".into()))));
+                let is_granted = self.has(unasked.map(String::as_str));
+                let answer = if is_granted { Ok(()) } else { Err(Denial::Failed("it was not asked".into())) };
+                self.answers.insert(self.key[..].into(), Some(answer));
             }
         }
         self.ttl_ms = ttl_ms;
-        self.set_key(question.map(String::as_str));
+        self.failed_ms = matches!(answer, Err(Denial::Failed(_))).then_some(now_ms);
+        encode(question.map(String::as_str), &mut self.key);
         let (new, bytes) = (Grant { answered_ms: now_ms, is_refreshing: false }, ENTRY_BYTES + self.key.len());
         match (&answer, self.grants.get_mut(&self.key[..])) {
             (Ok(()) | Err(Denial::Failed(_)), Some(grant)) => (*grant, answer) = (new, Ok(())),
@@ -158,28 +168,35 @@ impl Grants {
     }
 
     fn ask(&mut self, out: &mut Vec<Effect>) {
+        let mut key = Vec::new();
         for (lane, is_awaited) in [(&mut self.awaited, true), (&mut self.refreshes, false)] {
             while lane.in_flight < IN_FLIGHT_MAX
                 && let Some(question) = lane.unasked.pop_front()
             {
                 lane.in_flight += 1;
-                out.push(Effect::Ask(Box::new(Asking { question, is_awaited })));
+                encode(question.map(String::as_str), &mut key);
+                let is_brief = is_awaited && is_publish(&question) && self.grants.contains_key(&key[..]);
+                out.push(Effect::Ask(Box::new(Asking { question, is_awaited, is_brief })));
             }
         }
     }
+}
 
-    fn set_key(&mut self, question: Question<&str>) {
-        let (kind, access, name, routing_key) = match question {
-            // A session has one address and one virtual host.
-            Question::Vhost(_) => (0, Access::Read, "", ""),
-            Question::Queue(access, name) => (1, access, name, ""),
-            Question::Exchange(access, name) => (2, access, name, ""),
-            Question::Topic(access, exchange, routing_key) => (3, access, exchange, routing_key),
-        };
-        self.key.clear();
-        // UTF-8 never has the byte 0xff.
-        for part in [&[kind, access as u8], name.as_bytes(), &[0xff], routing_key.as_bytes()] {
-            self.key.extend_from_slice(part);
-        }
+fn is_publish<S>(question: &Question<S>) -> bool {
+    matches!(question, Question::Exchange(Access::Write, _) | Question::Topic(Access::Write, ..))
+}
+
+fn encode(question: Question<&str>, key: &mut Vec<u8>) {
+    let (kind, access, name, routing_key) = match question {
+        // A session has one address and one virtual host.
+        Question::Vhost(_) => (0, Access::Read, "", ""),
+        Question::Queue(access, name) => (1, access, name, ""),
+        Question::Exchange(access, name) => (2, access, name, ""),
+        Question::Topic(access, exchange, routing_key) => (3, access, exchange, routing_key),
+    };
+    key.clear();
+    // UTF-8 never has the byte 0xff.
+    for part in [&[kind, access as u8], name.as_bytes(), &[0xff], routing_key.as_bytes()] {
+        key.extend_from_slice(part);
     }
 }

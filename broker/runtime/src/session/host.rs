@@ -2,13 +2,15 @@
 //! its effects and reports its statistics.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use actix::ArbiterHandle;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use tokio::time::timeout;
+use warren_core::auth::Denial;
 use warren_core::metadata::Change;
 use warren_proto::record::SessionId;
 
@@ -18,7 +20,7 @@ use super::renewal::backends;
 use super::{Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol, Session, catch_up};
 use crate::alarms::Alarms;
 use crate::directory::{Directory, SessionEvent};
-use crate::logins::Trace;
+use crate::logins::{PATIENCE, Trace};
 use crate::mailbox::Mailbox;
 use crate::metadata::client::MetadataClient;
 
@@ -117,7 +119,10 @@ impl Host {
                     (logins(), Arc::clone(&session.principal), session.vhost.clone());
                 Box::pin(async move {
                     let question = asking.question.map(String::as_str);
-                    let answer = logins.ask(&view, &principal, &vhost, question, &Trace::default()).await;
+                    let patience = if asking.is_brief { PATIENCE } else { Duration::MAX };
+                    let answer =
+                        timeout(patience, logins.ask(&view, &principal, &vhost, question, &Trace::default())).await;
+                    let answer = answer.unwrap_or_else(|_| Err(Denial::Failed("no answer yet".into())));
                     Completion::Ask(asking, answer, logins.ttl(backends(&principal).authz).as_millis() as u64)
                 })
             }

@@ -20,6 +20,7 @@ use warren_cluster::metrics::register;
 use warren_core::auth::{BackendKind, Claim, Denial, Principal};
 
 use super::{Backend, Inquiry, Trace};
+use crate::contain::contain_future;
 
 /// The size of each cache: several answers for each of a node's 10,000 connections.
 const ANSWERS_MAX: usize = 50_000;
@@ -242,6 +243,7 @@ impl Gate {
                 let in_flight = METRICS.in_flight.with_label_values(&lane.labels);
                 let timer = METRICS.seconds.with_label_values(&lane.labels).start_timer();
                 in_flight.inc();
+                let call = contain_future(call).map(|outcome| outcome.unwrap_or_else(|_| crashed()));
                 let answer = timeout_at(deadline, call).await.unwrap_or_else(|_| late("no answer")).map_err(printable);
                 in_flight.dec();
                 drop((timer, permit));
@@ -260,9 +262,13 @@ impl Gate {
                 }
                 answer
             });
-            task.await.unwrap_or_else(|_| Err(Denial::Failed("the check has crashed".into())))
+            task.await.unwrap_or_else(|_| crashed())
         })
     }
+}
+
+fn crashed<T>() -> Result<T, Denial> {
+    Err(Denial::Failed("the check has crashed".into()))
 }
 
 /// Makes the reason one short line.

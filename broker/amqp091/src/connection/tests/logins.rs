@@ -173,6 +173,16 @@ fn a_request_does_not_rely_on_a_grant_that_has_long_been_unused() {
 }
 
 #[test]
+fn a_publish_does_not_rely_on_a_grant_that_has_long_been_unused() {
+    let (mut broker, at) = start(remote());
+    broker.publish(at, 1, "", "q", b"");
+    broker.tick(2 * TTL_MS);
+    broker.answer_with(Err(Denial::Refused("no".into())));
+    broker.publish(at, 1, "", "q", b"");
+    assert!(closed(&mut broker, at).starts_with("403") && broker.stats("q").ready == 1);
+}
+
+#[test]
 fn expiry_closes_idle_blocked_and_unopened_connections() {
     let (mut broker, blocked) = start(token("write:*/*", 5_000));
     let (idle, unopened) = (broker.client(), broker.connect());

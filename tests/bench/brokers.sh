@@ -130,7 +130,7 @@ perf() {
   shift
   base=$(base_of "$broker")
   for n in $(seq 0 $((nodes - 1))); do
-    options+=(--uri "amqp://guest:guest@127.0.0.1:$((base + n))")
+    options+=(--uri "amqp://${login:-guest:guest}@127.0.0.1:$((base + n))")
     [ "$spread" = 1 ] || break
   done
   for pid in $(pids_of "$broker"); do options+=(--watch "$pid"); done

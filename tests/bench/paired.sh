@@ -6,6 +6,7 @@
 # close in time, so a shared machine's changing speed affects both alike. AFTER generates the load for both.
 # PAIRS should be a multiple of 4, so that both builds get each placement on threads equally often.
 # With sync_ms=MS in the environment, every sync takes that much longer, and with read_ms=MS every read.
+# With token=1, AFTER's clients log in with an OAuth 2 token of 100 scopes, in place of a password.
 # For each workload, prints AFTER's rate and p99 divided by BEFORE's: the geometric mean over the pairs, with its standard error.
 # A row is marked if it is slower by more than a tenth and by more than twice that error.
 # The results of the single runs stay in DIR.
@@ -26,9 +27,21 @@ broker=warren warmup=0 spread=0 nodes=3 waiting=200000
 declare -A programs=([before]=$3 [after]=$4) port_offsets=([before]=0 [after]=200)
 amqp_base=$WARREN_AMQP_BASE cluster_base=$WARREN_CLUSTER_BASE
 
+declare -A logins=([before]=guest:guest [after]=guest:guest)
+if [ -n "${token:-}" ]; then
+  encode() { basenc --base64url -w 0 | tr -d =; }
+  key=$(openssl rand -hex 32)
+  scopes="$(seq -s ' ' -f 'b.write:%%2F/other%g*/*' 97) b.configure:*/* b.read:*/*/* b.write:*/*/*"
+  signed=$(printf '{"alg":"HS256","kid":"k"}' | encode)
+  signed+=.$(printf '{"aud":"b","exp":%d,"scope":"%s"}' $((EPOCHSECONDS + 86400)) "$scopes" | encode)
+  logins[after]=token:$signed.$(printf %s "$signed" | openssl dgst -sha256 -hmac "$key" -binary | encode)
+  WARREN_OAUTH2_INLINE_KEYS=$(printf '{"k":{"kty":"oct","k":"%s"}}' "$(printf %s "$key" | encode)")
+  export WARREN_OAUTH2_INLINE_KEYS WARREN_OAUTH2_RESOURCE_SERVER_ID=b WARREN_AUTH_BACKENDS=internal,oauth2
+fi
+
 # select_build BUILD: makes the functions of brokers.sh act on that build's cluster.
 select_build() {
-  out=$results/$1
+  out=$results/$1 login=${logins[$1]}
   export WARREN_BIN=${programs[$1]} WARREN_CLUSTER_DIR=$BENCH/$1
   export WARREN_AMQP_BASE=$((amqp_base + port_offsets[$1])) WARREN_CLUSTER_BASE=$((cluster_base + port_offsets[$1]))
 }

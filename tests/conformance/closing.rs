@@ -5,7 +5,7 @@ use std::time::Duration;
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::{Client, Frame, Input};
 
-use crate::case::{Case, bind, durable, exclusive, passive};
+use crate::case::{Case, bind, durable, exclusive, passive, until_ready};
 
 fn close() -> ConnectionClose {
     ConnectionClose { code: 200, text: "done".into(), ..Default::default() }
@@ -92,4 +92,23 @@ fn connections_that_close_at_once_all_get_close_ok_and_leave_nothing_behind() {
     let channel = other.channel();
     other.call(channel, &durable(&case.queue("still")));
     other.close();
+}
+
+#[test]
+fn the_close_does_not_overtake_publishes_that_follow_a_no_wait_method() {
+    let (case, mut client) = (Case::new(), Client::connect(0));
+    let channel = client.channel();
+    let queue = case.declared(&mut client, channel, "queue");
+    let publish = BasicPublish { exchange: "amq.direct".into(), routing_key: queue.clone(), ..Default::default() };
+    let frames = [
+        Frame::method(channel, &QueueBind { nowait: true, ..bind(&queue, "amq.direct", &queue) }),
+        Frame::method(channel, &publish),
+        Frame::header(channel, 60, 0, &[0, 0]),
+        Frame::method(0, &close()),
+    ];
+    client.socket.send(&frames.map(|frame| frame.bytes()).concat());
+    client.expect::<ConnectionCloseOk>(0);
+    let mut other = Client::connect(0);
+    let channel = other.channel();
+    until_ready(&mut other, channel, &queue, 1);
 }

@@ -63,7 +63,10 @@ access to dn.exact={group("operators")} by dn.exact=cn=broker,{BASE} read by dna
 access to * by * read
 """)
         self.program = ["env", "LD_LIBRARY_PATH=" + ":".join(map(str, root.glob("usr/lib/*-linux-*"))), root / "usr/sbin/slapd"]
-        subprocess.run([*self.program, "-Tadd", "-q", "-f", self.dir / "conf"], input="\n\n".join(entries()).encode(), check=True)
+        self.edit("add", "\n\n".join(entries()))
+
+    def edit(self, tool, ldif):
+        subprocess.run([*self.program, "-T" + tool, "-f", self.dir / "conf"], input=ldif.encode(), check=True)
 
     def __enter__(self):
         urls = f"ldap://:{self.port} ldaps://:{self.tls_port}"
@@ -280,6 +283,27 @@ def test_a_wrong_service_password_is_tried_once(slapd):
         check(broker, [(dict(name="ann"), "no login")])
         assert slapd.count('BIND dn="cn=broker.*method') == binds + 1
         assert f"bind as 'cn=broker,{BASE}': invalid credentials" in broker.log()
+
+
+def test_a_user_cannot_keep_permissions_by_changing_the_password(slapd):
+    with Slapd(slapd.tls) as own, Warren(f"""auth_backends.1.authn = ldap
+auth_backends.1.authz = internal
+auth_backends.2 = ldap
+auth_cache.cache_ttl = 0
+auth_ldap.servers.1 = localhost
+auth_ldap.port = {own.port}
+auth_ldap.user_dn_pattern = {person("${username}")}
+auth_ldap.queries.resource_access = {{in_group, "{group("team")}"}}""") as broker:
+        def act(channel):
+            channel.queue_declare("q", durable=True)
+            own.edit("modify", f"dn: {person('bob')}\nchangetype: modify\nreplace: userPassword\nuserPassword: new\n")
+            channel.queue_delete("q")
+
+        assert broker.outcome("bob", "hush-bob", act=act).startswith("ACCESS_REFUSED")
+        assert broker.outcome("bob", "new") == "ok"
+        # Nor does another spelling lead past the user table's restrictions.
+        broker.ctl("add_user", "ann", "local")
+        assert (log_in(broker, "ann"), log_in(broker, "ANN", of="ann")) == ("no vhost", "no login")
 
 
 def test_servers_that_freeze_end_and_return(slapd):

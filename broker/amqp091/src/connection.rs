@@ -36,6 +36,8 @@ pub struct Connection {
     last_channel: u16,
     /// Channels that have stopped waiting, and may handle their buffered frames at the end of the turn.
     resumable: Vec<u16>,
+    /// The text of a connection.close that waits for held frames, and until when it does.
+    pending_close: Option<(ShortStr, u64)>,
 }
 
 impl Protocol for Connection {
@@ -131,6 +133,7 @@ impl Protocol for Connection {
                 }
             }
         }
+        self.continue_close();
         // Closed channels are no longer counted, so their slots must not stay allocated.
         if self.channels.capacity() > 4 * self.channels.len() + 16 {
             self.channels.shrink_to_fit();
@@ -142,7 +145,7 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        self.requests.has_waiting().then_some(TICK_MS)
+        (self.requests.has_waiting() || self.pending_close.is_some()).then_some(TICK_MS)
     }
 
     fn buffered(&self) -> Buffered {
@@ -176,12 +179,14 @@ impl Connection {
             requests: requests::Requests::default(),
             last_channel: 0,
             resumable: Vec::new(),
+            pending_close: None,
         }
     }
 
     /// The queues release the channels' messages and consumers when they are told that the session has ended.
     fn drop_channels(&mut self) {
         self.channels.clear();
+        self.pending_close = None;
         (self.held_bytes, self.client.unfinished_bytes, self.client.undecided) = (0, 0, None);
     }
 
@@ -201,6 +206,7 @@ impl Connection {
             return self.on_control_frame(&frame);
         }
         match self.client.session.phase() {
+            Phase::Running if self.pending_close.is_some() => {}
             Phase::Running => {
                 if self.client.session.is_alarmed() {
                     self.block_if_publishing(&frame);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use clap::value_parser;
 use serde_json::Value;
 use warren_admin_api::Cause;
+use warren_core::auth::is_token;
 
 use super::Exit;
 use super::command::{Command, arg, command};
@@ -32,7 +33,7 @@ pub(super) fn commands() -> Vec<Command> {
                 let first = plan.request.name("user").to_owned();
                 if plan.request.is_set("certificate") {
                     plan.asks_password = false;
-                } else if plan.asks_password && warren_core::auth::is_token(first.as_bytes()) {
+                } else if plan.asks_password && first.split([' ', '"']).any(|word| is_token(word.as_bytes())) {
                     plan.request.set("password", first);
                     plan.request.set("user", "");
                     plan.asks_password = false;

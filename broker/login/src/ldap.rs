@@ -230,8 +230,11 @@ impl Ldap {
         }
         match (self.query_account(), &remote.password) {
             (Some(account), _) => directory.act_as(account),
-            (None, Some(password)) => directory.act_as(Account::user(&remote.subject, password)?),
-            (None, None) => {}
+            // If this bind is refused, the account or its password is gone, and so are its permissions.
+            (None, Some(password)) if query.reads_directory() => {
+                directory.bind(Account::user(&remote.subject, password)?).await?;
+            }
+            (None, _) => {}
         }
         Evaluation { directory, variables, groups_base: self.options.groups_base(), trace }.decide(title, query).await
     }

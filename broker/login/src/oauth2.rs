@@ -12,7 +12,7 @@ use jsonwebtoken::Algorithm;
 use jsonwebtoken::errors::ErrorKind;
 use serde_json::{Map, Value};
 use warren_config::auth::oauth2::OAuth2;
-use warren_core::auth::{Claim, Denial, Principal};
+use warren_core::auth::{Claim, Denial, Principal, is_token};
 use warren_runtime::logins::{Backend, Trace};
 
 pub use self::discovery::{Endpoints, client, discover, discovery_url};
@@ -81,6 +81,10 @@ impl Tokens {
     fn header(&self, token: &str, trace: &Trace) -> Result<(String, Algorithm), String> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(format!("the token has more than {TOKEN_BYTES_MAX} bytes"));
+        }
+        let is_stray = |c: char| c.is_whitespace() || c == '"';
+        if token.contains(is_stray) && token.split(is_stray).any(|word| is_token(word.as_bytes())) {
+            return Err("the token has a line break, a space, quotes or another word around it".into());
         }
         let header = jsonwebtoken::decode_header(token).map_err(|error| match error.kind() {
             ErrorKind::Json(error) if error.is_data() => "the token is unsigned, or its algorithm or header is unknown",

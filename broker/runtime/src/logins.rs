@@ -124,8 +124,9 @@ impl Logins {
         loop {
             let next = chain.next();
             running.extend(next.map(|pair| self.try_pair(view, pair, claim, trace)));
-            // A local password goes to no server just because its hash is slow.
-            let patience = if next.is_some_and(|pair| pair != Internal.into()) { PATIENCE } else { Duration::MAX };
+            // A local password goes to no server just because its hash is slow, nor a token because its key is new.
+            let may_overtake = next.is_some_and(|pair| pair != Internal.into() && pair.authn != OAuth2);
+            let patience = if may_overtake { PATIENCE } else { Duration::MAX };
             match tokio::time::timeout(patience, running.next()).await {
                 Ok(Some(Ok(principal))) => return Ok(principal),
                 Ok(Some(Err((_, denial)))) if is_alone => return Err(denial.to_string()),
@@ -145,8 +146,8 @@ impl Logins {
         trace: &Trace,
     ) -> Result<Principal, (BackendKind, Denial)> {
         let mut principal = self.call(view, authn, claim, false, trace).await.map_err(|denial| (authn, denial))?;
-        if (authn, authz) == (BackendKind::Ldap, Internal) {
-            // One password of the directory would open both accounts.
+        if authn == BackendKind::Ldap && self.chain_for(claim).contains(&BackendPair { authn, authz: Internal }) {
+            // Another spelling would give the user another account, or the rights of a later entry of the chain.
             let is_twin = |name: &str| name != claim.user && is_same_in_directory(name, &claim.user);
             if let Some(twin) = view.catalog().users().find(|user| is_twin(&user.name)) {
                 let reason = format!("the user table has '{}', which LDAP takes for the same name", twin.name);

@@ -4,6 +4,7 @@ use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
 use warren_codec::amqp091::{Fault, Method, ReplyCode};
 use warren_core::auth::Identity;
+use warren_runtime::session::life::LINGER_MS;
 use warren_runtime::session::{End, Phase, Refusal};
 
 use super::{Connection, handshake};
@@ -67,7 +68,9 @@ impl Connection {
             }
             (Phase::Opening, Method::ConnectionOpen { virtual_host }) => session.open(&virtual_host),
             (Phase::Tuning | Phase::Opening | Phase::Running, Method::ConnectionClose { reply_text, .. }) => {
-                session.end(End::ByClient(&reply_text));
+                let until_ms = session.now_ms() + LINGER_MS;
+                self.pending_close.get_or_insert((reply_text, until_ms));
+                self.continue_close();
             }
             (Phase::Running, Method::ConnectionUpdateSecret { new_secret, .. }) => {
                 if let Some(poison) = &session.limits().panics_on {
@@ -104,6 +107,17 @@ impl Connection {
         }
     }
 
+    /// Closes once the channels have handled what the client had sent before, such as publishes after a no-wait method.
+    pub(super) fn continue_close(&mut self) {
+        let session = &mut self.client.session;
+        let is_due = |(_, until_ms): &mut (_, u64)| {
+            (self.held_bytes == 0 && session.may_work()) || session.now_ms() >= *until_ms
+        };
+        if let Some((text, _)) = self.pending_close.take_if(is_due) {
+            session.end(End::ByClient(&text));
+        }
+    }
+
     pub(super) fn on_renewed(&mut self, result: Result<(), Refusal>) {
         match result {
             Ok(()) => self.client.reply(0, &Method::ConnectionUpdateSecretOk {}),
@@ -118,6 +132,8 @@ impl Connection {
             if self.client.session.phase().is_told_of_faults() {
                 tracing::warn!(%peer, channel = number, %fault, "connection closed");
                 self.client.reply(0, &fault.connection_close());
+            } else if self.client.session.phase() == Phase::Starting {
+                tracing::warn!(%peer, %fault, "a handshake was refused");
             }
             self.client.session.end(End::Fault);
             self.drop_channels();

@@ -56,7 +56,11 @@ pub(crate) fn check(Config { auth, management, oauth2, .. }: &Config) -> Result<
     let url = console.metadata_url.as_ref().or(oauth2.issuer.as_ref()).or(console.provider_url.as_ref());
     let key =
         if console.metadata_url.is_some() { "management.oauth_metadata_url" } else { "management.oauth_provider_url" };
-    require(url.map_or(has_endpoints, |url| is_https(url)), key, "must be an https:// URL")
+    require(
+        url.map_or(has_endpoints, |url| is_https(url)),
+        key,
+        "the console needs its provider's https:// URL, here or in oauth2.issuer",
+    )
 }
 
 #[cfg(test)]

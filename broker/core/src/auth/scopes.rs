@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,9 +15,10 @@ use crate::name::{percent_decode, percent_encode};
 /// For a part, before and after its claims are filled in: the longest name with each byte percent-encoded.
 const PATTERN_BYTES_MAX: usize = 3 * 255;
 
-/// The permission scopes of a token.
+/// The permission scopes of a token. Clones share them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scopes(Vec<Scope>);
+#[serde(from = "Vec<Scope>", into = "Vec<Scope>")]
+pub struct Scopes(Arc<[Scope]>);
 
 /// It is displayed as it is written, with the claims filled in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,14 +38,22 @@ struct Pattern(Vec<Literal>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Literal(Vec<String>);
 
+impl From<Vec<Scope>> for Scopes {
+    fn from(scopes: Vec<Scope>) -> Self {
+        Self(scopes.into())
+    }
+}
+
+impl From<Scopes> for Vec<Scope> {
+    fn from(scopes: Scopes) -> Self {
+        scopes.0.to_vec()
+    }
+}
+
 impl Scopes {
     /// Keeps the scopes that [`Scope::parse`] accepts.
     pub fn parse<'a>(scopes: impl IntoIterator<Item = &'a str>, claim: impl Fn(&str) -> Option<&'a str>) -> Self {
         Self(scopes.into_iter().filter_map(|scope| Scope::parse(scope, &claim).ok()).collect())
-    }
-
-    pub fn push(&mut self, scope: Scope) {
-        self.0.push(scope);
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Scope> {

@@ -61,6 +61,8 @@ impl Change {
         } else if let Self::SetParameter(parameter) = self {
             name(&parameter.component)?;
             name(&parameter.name)?;
+            let owner = serde_json::to_string(&parameter.user).expect("it is JSON");
+            size("the list of the user's scopes", owner.len(), VALUE_BYTES_MAX)?;
             size("the value", parameter.value.len(), VALUE_BYTES_MAX)
         } else if let Self::Migrate { change, .. } = self {
             change.check_size()

@@ -106,7 +106,7 @@ fn rights(settings: &OAuth2, claims: &Value, trace: &Trace) -> Result<(Scopes, V
             )
         });
     }
-    let (mut permissions, mut tags) = (Scopes::default(), Vec::new());
+    let (mut permissions, mut tags) = (Vec::new(), Vec::new());
     for given in ours {
         let text = &given[prefix.len()..];
         if let Some(tag) = text.strip_prefix("tag:").filter(|tag| is_name(tag)) {
@@ -123,10 +123,10 @@ fn rights(settings: &OAuth2, claims: &Value, trace: &Trace) -> Result<(Scopes, V
             Err(reason) => trace.note(|| format!("{given:?} does not count: {reason}")),
         }
     }
-    if permissions.iter().next().is_none() {
+    if permissions.is_empty() {
         trace.note(|| "no scope gives a permission; see oauth2.additional_scopes_key and scope_aliases".into());
     }
-    Ok((permissions, tags))
+    Ok((permissions.into(), tags))
 }
 
 /// The token's scopes and those that they stand for. An alias does not stand for another alias.

@@ -2,9 +2,11 @@
 //! same question, a cache, and metrics.
 //!
 //! Logins and permissions have a limit and a cache each, so that strangers cannot crowd out open connections.
+//! At the limit, addresses take turns with their logins, and users with their permissions.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -14,8 +16,9 @@ use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts};
 use rustc_hash::FxHashMap;
 use sha2::{Digest as _, Sha256};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
+use warren_cluster::admission::source_of;
 use warren_cluster::metrics::register;
 use warren_core::auth::{BackendKind, Claim, Denial, Principal};
 
@@ -66,7 +69,7 @@ pub struct Gate {
     backend: Arc<dyn Backend>,
     /// Where the backend's calls run.
     runtime: Handle,
-    /// It includes the wait for a permit.
+    /// At most half of it is spent waiting for a permit. Otherwise, under overload, every call would begin too late.
     timeout: Duration,
     caching: Caching,
     salt: [u8; 16],
@@ -84,6 +87,10 @@ impl std::fmt::Debug for Gate {
 struct Lane<T> {
     labels: [&'static str; 2],
     permits: Arc<Semaphore>,
+    /// A client's hash chooses its line, and only the first call of each line waits for `permits`.
+    lines: [Semaphore; 256],
+    /// How many calls the backend has allowed or refused.
+    answered: AtomicU64,
     cache: Mutex<Cache<T>>,
 }
 
@@ -139,7 +146,8 @@ impl<T> Cache<T> {
 impl<T> Lane<T> {
     fn new(kind: BackendKind, check: &'static str, in_flight_max: usize) -> Arc<Self> {
         let permits = Arc::new(Semaphore::new(in_flight_max.min(Semaphore::MAX_PERMITS)));
-        let lane = Self { labels: [kind.name(), check], permits, cache: Mutex::default() };
+        let lines = std::array::from_fn(|_| Semaphore::new(1));
+        let lane = Self { labels: [kind.name(), check], permits, lines, answered: 0.into(), cache: Mutex::default() };
         // A rate needs its counter before the first event.
         ["allowed", "refused", "failed"].into_iter().for_each(|result| lane.count(result, 0));
         Arc::new(lane)
@@ -147,6 +155,24 @@ impl<T> Lane<T> {
 
     fn cache(&self) -> MutexGuard<'_, Cache<T>> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn permit(&self, line: u8, deadline: Instant) -> Result<OwnedSemaphorePermit, Denial> {
+        let answered = self.answered.load(Relaxed);
+        let line = &self.lines[usize::from(line)];
+        let is_behind_itself = line.available_permits() == 0;
+        let wait = async {
+            let _turn = line.acquire().await?;
+            Arc::clone(&self.permits).acquire_owned().await
+        };
+        match timeout_at(deadline, wait).await {
+            Ok(permit) => Ok(permit.expect("the semaphores are never closed")),
+            // A session keeps its permissions after a failure, so a user must not be able to cause one.
+            Err(_) if is_behind_itself && self.answered.load(Relaxed) > answered => {
+                Err(Denial::Refused("the client has more questions than the backend can answer".into()))
+            }
+            Err(_) => Err(Denial::Failed("the requests before this one were not answered in time".into())),
+        }
     }
 
     fn count(&self, result: &str, requests: u64) {
@@ -181,33 +207,40 @@ impl Gate {
     /// `is_proven`: another backend has authenticated the user.
     pub(super) async fn log_in(&self, claim: &Claim, is_proven: bool, trace: &Trace) -> Result<Principal, Denial> {
         let key = self.key((is_proven, &claim.user, &claim.password), trace);
+        let line = self.digest(source_of(claim.peer))[0];
         let (backend, claim, trace) = (Arc::clone(&self.backend), claim.clone(), trace.clone());
         let call = async move {
             if is_proven { backend.authorize(&claim, &trace) } else { backend.authenticate(&claim, &trace) }.await
         };
-        self.answer(&self.logins, key, Box::pin(call)).await
+        self.answer(&self.logins, line, key, Box::pin(call)).await
     }
 
     pub(super) async fn ask(&self, inquiry: Inquiry, trace: &Trace) -> Result<(), Denial> {
+        let line = self.digest(&inquiry.user)[0];
         let (key, backend, trace) = (self.key(&inquiry, trace), Arc::clone(&self.backend), trace.clone());
-        self.answer(&self.permissions, key, Box::pin(async move { backend.ask(&inquiry, &trace).await })).await
+        self.answer(&self.permissions, line, key, Box::pin(async move { backend.ask(&inquiry, &trace).await })).await
     }
 
     /// A traced call has no key, because it must really be made.
     fn key(&self, question: impl Hash, trace: &Trace) -> Option<Key> {
+        trace.0.is_none().then(|| self.digest(question))
+    }
+
+    fn digest(&self, of: impl Hash) -> Key {
         let mut hasher = KeyHasher(Sha256::new_with_prefix(self.salt));
-        question.hash(&mut hasher);
-        trace.0.is_none().then(|| hasher.0.finalize().into())
+        of.hash(&mut hasher);
+        hasher.0.finalize().into()
     }
 
     /// The cached answer, or that of the same call in flight, or else that of `call`.
     fn answer<T: Clone + Send + Sync + 'static>(
         &self,
         lane: &Arc<Lane<T>>,
+        line: u8,
         key: Option<Key>,
         call: BoxFuture<'static, Result<T, Denial>>,
     ) -> BoxFuture<'static, Result<T, Denial>> {
-        let Some(key) = key else { return self.run(Arc::clone(lane), None, call) };
+        let Some(key) = key else { return self.run(Arc::clone(lane), line, None, call) };
         let mut cache = lane.cache();
         let known = cache.entries.get(&key).and_then(|entry| match entry {
             Entry::Pending(call) => Some(call.upgrade()?.boxed()),
@@ -219,7 +252,7 @@ impl Gate {
             METRICS.hits.with_label_values(&lane.labels).inc();
             return known;
         }
-        let call = self.run(Arc::clone(lane), Some(key), call).shared();
+        let call = self.run(Arc::clone(lane), line, Some(key), call).shared();
         cache.insert(key, Entry::Pending(call.downgrade().expect("the call has not begun")));
         call.boxed()
     }
@@ -228,23 +261,21 @@ impl Gate {
     fn run<T: Clone + Send + Sync + 'static>(
         &self,
         lane: Arc<Lane<T>>,
+        line: u8,
         key: Option<Key>,
         call: BoxFuture<'static, Result<T, Denial>>,
     ) -> BoxFuture<'static, Result<T, Denial>> {
         let (runtime, timeout, Caching { ttl, refusals }) = (self.runtime.clone(), self.timeout, self.caching);
         let deadline = Instant::now() + timeout;
-        let late = move |what| Err(Denial::Failed(format!("{what} within {} ms", timeout.as_millis())));
+        let late = move |_| Err(Denial::Failed(format!("no answer within {} ms", timeout.as_millis())));
         Box::pin(async move {
-            let Ok(permit) = timeout_at(deadline, Arc::clone(&lane.permits).acquire_owned()).await else {
-                lane.count("failed", 1);
-                return late("the requests before this one were not answered");
-            };
+            let permit = lane.permit(line, deadline - timeout / 2).await.inspect_err(|_| lane.count("failed", 1))?;
             let task = runtime.spawn(async move {
                 let in_flight = METRICS.in_flight.with_label_values(&lane.labels);
                 let timer = METRICS.seconds.with_label_values(&lane.labels).start_timer();
                 in_flight.inc();
                 let call = contain_future(call).map(|outcome| outcome.unwrap_or_else(|_| crashed()));
-                let answer = timeout_at(deadline, call).await.unwrap_or_else(|_| late("no answer")).map_err(printable);
+                let answer = timeout_at(deadline, call).await.unwrap_or_else(late).map_err(printable);
                 in_flight.dec();
                 drop((timer, permit));
                 let (result, is_lasting) = match &answer {
@@ -253,6 +284,7 @@ impl Gate {
                     Err(Denial::Failed(_)) => ("failed", false),
                 };
                 lane.count(result, 1);
+                lane.answered.fetch_add((!matches!(answer, Err(Denial::Failed(_)))).into(), Relaxed);
                 // Without an entry, the cache was cleared after the question was asked.
                 if let Some(key) = key
                     && let Some(entry) = lane.cache().entries.get_mut(&key)

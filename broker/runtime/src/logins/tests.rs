@@ -138,3 +138,17 @@ async fn logins_that_hang_hold_up_neither_local_users_nor_open_connections() {
     assert_eq!(tokio::time::timeout(LONG / 10, others).await, Ok((Ok(Principal::local("ann".into())), true)));
     assert_eq!(node.calls(), 4, "two logins hang, and clients that leave free no permit");
 }
+
+#[tokio::test]
+async fn a_user_with_many_questions_takes_turns_with_the_others() {
+    let node = Node::new(&[Http.into()], LONG, LONG);
+    let bob = node.log_in("bob", "far").await.expect("the server accepts it");
+    // One of the others may share a line with bob.
+    let users = std::iter::repeat_n("bob", 24).chain(["a", "b", "c", "d"]);
+    let calls = join_all(users.enumerate().map(async |(nth, name)| {
+        node.may_read(&Principal { name: name.into(), ..bob.clone() }, &nth.to_string()).await;
+        node.calls()
+    }))
+    .await;
+    assert!(calls[24..].iter().any(|before| *before < 12), "{calls:?}");
+}

@@ -43,7 +43,7 @@ fn a_token_expires_unless_its_own_user_renews_it() {
         key.sign(&claims)
     };
     let login = |token: &str| Login { response: plain("", token), ..cluster.login(0) };
-    let (short, long) = (login(&token("guest", EVERYTHING, 4)), token("guest", EVERYTHING, 600));
+    let (short, long) = (login(&token("guest", EVERYTHING, 8)), token("guest", EVERYTHING, 600));
     let (mut idle, mut idle10, mut renewed, mut renewed10) =
         (short.connect(), Client::connect(&short), short.connect(), Client::connect(&short));
     renewed.call(0, &update_secret(&long));

@@ -187,7 +187,7 @@ fn a_token_has_its_own_rights_and_its_shovel_outlives_it() {
     api.ok(GUEST, "PUT queues/%2F/own-dead", &json!({"durable": true}));
     (0..20).for_each(|_| drop(api.ok(GUEST, "POST exchanges/%2F/amq.default/publish", &message)));
     let mut brief = claims("guest", POLICYMAKER);
-    brief["exp"] = (now_s() + 5).into();
+    brief["exp"] = (now_s() + 8).into();
     let brief = basic("", &key.sign(&brief));
     let signed_in = bearer_of(&api.ok(&brief, "POST warren/session", &Value::Null));
     api.ok(&brief, "POST warren/queues/%2F/own-dead/replay", &json!({"to": "nowhere", "per_second": 1}));

@@ -15,6 +15,7 @@ const LEGITIMATE: &[&str] = &[
     "connection lost",
     "an accepted connection was lost",
     "handshake timed out",
+    "a handshake was refused",
     "missed heartbeats",
     "warren_runtime::session::opening",
     // Clients and operators get what they have asked for.

@@ -2,4 +2,5 @@
 
 pub mod amqp091;
 pub mod amqp10;
+pub mod mqtt;
 pub mod uri;

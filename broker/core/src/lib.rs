@@ -13,6 +13,7 @@ pub mod exchange;
 pub mod message;
 pub mod metadata;
 pub mod model;
+pub mod mqtt;
 pub mod name;
 pub mod output;
 pub mod pattern;

@@ -10,6 +10,7 @@ use warren_core::auth::{CertName, Credentials, Mechanism};
 use warren_core::message::interceptors::Interceptors;
 use warren_core::metadata::arguments::LeaderLocator;
 use warren_core::metadata::{Kind, QueueRules};
+use warren_core::mqtt;
 
 use super::trace::Traces;
 use crate::budget::NodeMemory;
@@ -166,6 +167,7 @@ pub struct Limits {
     pub node_name: String,
     /// The virtual hosts for which the firehose is on.
     pub traces: Traces,
+    pub mqtt: mqtt::Settings,
     /// For tests: a connection panics if connection.update-secret has this secret.
     pub panics_on: Option<String>,
 }
@@ -220,6 +222,7 @@ impl Default for Limits {
             node_name: "warren".to_owned(),
             traces: Traces::default(),
             mechanisms: Mechanism::ALL.to_vec(),
+            mqtt: mqtt::Settings::default(),
             panics_on: None,
         }
     }

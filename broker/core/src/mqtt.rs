@@ -1,0 +1,28 @@
+//! MQTT's messages, topics and settings. The packets are in `warren_codec`, and the replicated state is in
+//! `queue/machine/store.rs`.
+
+pub use self::properties::Properties;
+pub use self::settings::Settings;
+
+pub mod message;
+mod properties;
+mod settings;
+pub mod topic;
+
+/// The quality of service: how often a message may arrive (MQTT 5, section 4.3).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Qos {
+    #[default]
+    AtMostOnce = 0,
+    AtLeastOnce = 1,
+    ExactlyOnce = 2,
+}
+
+impl Qos {
+    /// `None` above 2.
+    #[inline]
+    pub fn of(level: u8) -> Option<Self> {
+        [Self::AtMostOnce, Self::AtLeastOnce, Self::ExactlyOnce].get(usize::from(level)).copied()
+    }
+}

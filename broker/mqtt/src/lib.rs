@@ -1,0 +1,13 @@
+//! MQTT 3.1, 3.1.1 and 5, as a translation between bytes and a session.
+
+use warren_runtime::session::{Name, Offer};
+
+/// The protocol's names by version, the oldest first.
+pub const NAMES: [Name; 3] = [
+    Name { label: "mqtt310", title: "MQTT 3-1", version: "{'MQTT',{3,1,0}}" },
+    Name { label: "mqtt311", title: "MQTT 3-1-1", version: "{'MQTT',{3,1,1}}" },
+    Name { label: "mqtt50", title: "MQTT 5-0", version: "{'MQTT',{5,0}}" },
+];
+
+/// How a listener serves this protocol.
+pub const OFFER: Offer = Offer { name: &NAMES[1], prefixes: &[], start: |_| todo!() };

@@ -45,7 +45,7 @@ const MAY_DEPEND_ON: &[(&str, &str)] = &[
 ];
 
 /// Parts of a module that count as modules of their own, because they are a layer below or above the rest of it.
-const CORES: [&str; 4] = ["amqp10/filter", "amqp10/message", "queue/client", "queue/machine"];
+const CORES: [&str; 5] = ["amqp10/filter", "amqp10/message", "mqtt/message", "queue/client", "queue/machine"];
 
 /// Pairs of a module and the only other modules that it may use.
 const MAY_USE: &[(&str, &str)] = &[
@@ -57,7 +57,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("contain", ""),
     ("fatal", "contain files reset stage"),
     ("joining", "cluster_port metadata name reset"),
-    ("message", "amqp10 model queue_settings"),
+    ("message", "amqp10 model mqtt queue_settings"),
     ("metadata", "auth exchange mailbox model name pattern queue_settings"),
     ("metrics", ""),
     ("model", ""),

@@ -217,6 +217,8 @@ pub enum Format {
     Amqp091 = 0,
     /// AMQP 1.0. The properties are the sections before the body, and the body is all other sections.
     Amqp10 = 1,
+    /// MQTT. The properties are what the publisher has said besides its topic, and the body is its payload.
+    Mqtt = 2,
 }
 
 /// A message that a session sends to a queue. Its body is in parts that follow each other.
@@ -322,6 +324,7 @@ impl<'a> Stored<'a> {
         let format = match take_u8(rest, "format")? {
             0 => Format::Amqp091,
             1 => Format::Amqp10,
+            2 => Format::Mqtt,
             _ => return Err(Error::Invalid("format")),
         };
         let flags = take_u8(rest, "publish flags")?;

@@ -1,8 +1,17 @@
 //! The packets of MQTT 3.1, 3.1.1 and 5, for both directions.
+//!
+//! Decoding is strict. What the standard calls a malformed packet fails with [`Code::MALFORMED`], and any other broken rule
+//! with [`Code::PROTOCOL_ERROR`], unless it has a code of its own. Neither decoding nor encoding panics.
 
 use bytes::{Bytes, BytesMut};
 pub use warren_core::mqtt::{Properties, Qos};
 use warren_core::output::Sink;
+
+mod decode;
+mod encode;
+
+/// The size of the largest packet that a fixed header can announce.
+pub const PACKET_LEN_MAX: usize = 5 + 0x0fff_ffff;
 
 /// The protocol level of CONNECT.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,6 +21,13 @@ pub enum Version {
     #[default]
     V311 = 4,
     V5 = 5,
+}
+
+impl Version {
+    /// The protocol name in CONNECT.
+    fn name(self) -> &'static str {
+        if self == Self::V31 { "MQIsdp" } else { "MQTT" }
+    }
 }
 
 /// A reason code of MQTT 5 (section 2.4). Before version 5, CONNACK and SUBACK encode the nearest code that they have,
@@ -70,14 +86,22 @@ impl Fault {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Packet {
     Connect(Box<Connect>),
-    ConnAck { is_present: bool, code: Code, properties: Properties },
+    ConnAck {
+        is_present: bool,
+        code: Code,
+        properties: Properties,
+    },
     Publish(Publish),
     /// These four have a packet id. Their properties are checked and dropped.
     PubAck(u16, Code),
     PubRec(u16, Code),
     PubRel(u16, Code),
     PubComp(u16, Code),
-    Subscribe { id: u16, subscription_id: Option<u32>, filters: Vec<(String, Options)> },
+    Subscribe {
+        id: u16,
+        subscription_id: Option<u32>,
+        filters: Vec<(String, Options)>,
+    },
     SubAck(u16, Vec<Code>),
     Unsubscribe(u16, Vec<String>),
     UnsubAck(u16, Vec<Code>),
@@ -92,7 +116,7 @@ pub struct Connect {
     pub version: Version,
     pub clean_start: bool,
     pub keep_alive_s: u16,
-    /// Whether the client may be sent a Reason String in other packets than CONNACK and DISCONNECT is not kept.
+    /// Request Problem Information and Request Response Information are checked and dropped.
     pub properties: Properties,
     pub client_id: String,
     /// Its `id` is 0.
@@ -115,14 +139,14 @@ pub struct Publish {
 }
 
 impl Publish {
-    /// The size of the whole packet.
+    /// The size of the whole packet. A packet above [`PACKET_LEN_MAX`] must not be sent.
     pub fn encoded_len(&self, version: Version) -> usize {
-        todo!()
+        encode::publish_len(self, version)
     }
 
     /// Appends the packet. The payload is [shared](Sink::share).
     pub fn encode(&self, version: Version, out: &mut impl Sink) {
-        todo!()
+        encode::publish(self, version, out);
     }
 }
 
@@ -139,39 +163,101 @@ pub struct Options {
 impl Options {
     /// `None` if the byte is invalid in version 5.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        todo!()
+        let (qos, retain_handling) = (Qos::of(byte & 3)?, byte >> 4);
+        (retain_handling <= 2).then_some(Self {
+            qos,
+            no_local: byte & 4 != 0,
+            retain_as_published: byte & 8 != 0,
+            retain_handling,
+        })
     }
 
     pub fn to_byte(self) -> u8 {
-        todo!()
+        self.qos as u8
+            | u8::from(self.no_local) << 2
+            | u8::from(self.retain_as_published) << 3
+            | self.retain_handling << 4
     }
 }
 
 /// The packet type of PUBLISH, and so on: the high four bits of a packet's first byte.
 pub mod kind {
     pub const CONNECT: u8 = 1;
+    pub const CONNACK: u8 = 2;
     pub const PUBLISH: u8 = 3;
     pub const PUBACK: u8 = 4;
     pub const PUBREC: u8 = 5;
     pub const PUBREL: u8 = 6;
     pub const PUBCOMP: u8 = 7;
+    pub const SUBSCRIBE: u8 = 8;
+    pub const SUBACK: u8 = 9;
+    pub const UNSUBSCRIBE: u8 = 10;
+    pub const UNSUBACK: u8 = 11;
     pub const PINGREQ: u8 = 12;
+    pub const PINGRESP: u8 = 13;
+    pub const DISCONNECT: u8 = 14;
+    pub const AUTH: u8 = 15;
+}
+
+/// The identifiers of the properties (MQTT 5, section 2.2.2.2).
+mod property {
+    pub(super) use warren_core::mqtt::properties::{
+        CONTENT_TYPE, CORRELATION_DATA, PAYLOAD_FORMAT, RESPONSE_TOPIC, USER_PROPERTY,
+    };
+
+    pub(super) const MESSAGE_EXPIRY: u8 = 0x02;
+    pub(super) const SUBSCRIPTION_ID: u8 = 0x0b;
+    pub(super) const SESSION_EXPIRY: u8 = 0x11;
+    pub(super) const ASSIGNED_CLIENT_ID: u8 = 0x12;
+    pub(super) const SERVER_KEEP_ALIVE: u8 = 0x13;
+    pub(super) const AUTHENTICATION_METHOD: u8 = 0x15;
+    pub(super) const AUTHENTICATION_DATA: u8 = 0x16;
+    pub(super) const REQUEST_PROBLEM_INFORMATION: u8 = 0x17;
+    pub(super) const WILL_DELAY: u8 = 0x18;
+    pub(super) const REQUEST_RESPONSE_INFORMATION: u8 = 0x19;
+    pub(super) const RESPONSE_INFORMATION: u8 = 0x1a;
+    pub(super) const SERVER_REFERENCE: u8 = 0x1c;
+    pub(super) const REASON: u8 = 0x1f;
+    pub(super) const RECEIVE_MAX: u8 = 0x21;
+    pub(super) const TOPIC_ALIAS_MAX: u8 = 0x22;
+    pub(super) const TOPIC_ALIAS: u8 = 0x23;
+    pub(super) const QOS_MAX: u8 = 0x24;
+    pub(super) const RETAIN_AVAILABLE: u8 = 0x25;
+    pub(super) const PACKET_SIZE_MAX: u8 = 0x27;
+    pub(super) const WILDCARDS_AVAILABLE: u8 = 0x28;
+    pub(super) const SHARED_AVAILABLE: u8 = 0x2a;
+}
+
+/// The return codes of CONNACK before version 5, as reason codes.
+const RETURN_CODES: [Code; 6] = [
+    Code::SUCCESS,
+    Code::UNSUPPORTED_VERSION,
+    Code::INVALID_CLIENT_ID,
+    Code::UNAVAILABLE,
+    Code::BAD_CREDENTIALS,
+    Code::NOT_AUTHORIZED,
+];
+
+/// The flags that the fixed header of this packet type must have, unless it is PUBLISH.
+fn fixed_flags(kind: u8) -> u8 {
+    if matches!(kind, kind::PUBREL | kind::SUBSCRIBE | kind::UNSUBSCRIBE) { 2 } else { 0 }
 }
 
 /// The size of the whole packet with which `input` begins; `None` until its fixed header is complete. Fails as early as
 /// the fixed header shows that the packet is malformed.
 pub fn peek_len(input: &[u8]) -> Result<Option<usize>, Fault> {
-    todo!()
+    Ok(decode::fixed_header(input)?.map(|(header_len, body_len)| header_len + body_len))
 }
 
 /// The version that a complete CONNECT names, even if the rest is malformed; `None` if it names no known one.
 pub fn peek_version(packet: &[u8]) -> Option<Version> {
-    todo!()
+    let (header_len, _) = decode::fixed_header(packet).ok()??;
+    decode::version(packet.get(header_len..)?)
 }
 
 /// The name and the filter of `$share/NAME/FILTER`; `None` for a filter that is not shared. It must be valid.
 pub fn split_shared(filter: &str) -> Option<(&str, &str)> {
-    todo!()
+    filter.strip_prefix("$share/")?.split_once('/')
 }
 
 impl Packet {
@@ -179,11 +265,19 @@ impl Packet {
     /// rules that need no knowledge of the connection or of the direction, including those for topics, filters and shared
     /// subscriptions. Reserves no memory for what has not arrived.
     pub fn decode(input: &mut BytesMut, version: Version) -> Result<Option<Self>, Fault> {
-        todo!()
+        match decode::fixed_header(input)? {
+            Some((header_len, body_len)) if input.len() >= header_len + body_len => {
+                decode::packet(input.split_to(header_len + body_len), header_len, version).map(Some)
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Appends the packet. What the version lacks is left out.
     pub fn encode(&self, version: Version, out: &mut impl Sink) {
-        todo!()
+        encode::packet(self, version, out);
     }
 }
+
+#[cfg(test)]
+mod tests;

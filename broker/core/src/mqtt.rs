@@ -4,9 +4,11 @@
 pub use self::properties::Properties;
 pub use self::settings::Settings;
 
+pub(crate) mod convert;
 pub mod message;
-mod properties;
+pub mod properties;
 mod settings;
+pub(crate) mod stored;
 pub mod topic;
 
 /// The quality of service: how often a message may arrive (MQTT 5, section 4.3).

@@ -77,7 +77,7 @@ const RULES: &[Rule] = &[
     Rule {
         invariant: "Only `core/src/message/format.rs` asks",
         roots: &[ROOTS[0], ROOTS[1], ROOTS[2], "bridge/src"],
-        names: "record::Format Format::Amqp091 Format::Amqp10",
+        names: "record::Format Format::Amqp091 Format::Amqp10 Format::Mqtt",
         only_in: &["message/format"],
     },
     Rule {

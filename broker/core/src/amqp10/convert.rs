@@ -171,7 +171,7 @@ pub fn urn(uuid: [u8; 16]) -> String {
     format!("urn:uuid:{}", groups.join("-"))
 }
 
-fn uuid(text: &str) -> Option<[u8; 16]> {
+pub(crate) fn uuid(text: &str) -> Option<[u8; 16]> {
     let hex = text.strip_prefix("urn:uuid:")?.replace('-', "");
     let uuid = u128::from_str_radix(&hex, 16).ok()?.to_be_bytes();
     urn(uuid).eq_ignore_ascii_case(text).then_some(uuid)
@@ -219,7 +219,7 @@ fn put_field(out: &mut Writer<'_>, key: Option<Value<'_>>, field: &Field, depth:
     }
 }
 
-fn simple(field: &Field) -> Option<Value<'_>> {
+pub(crate) fn simple(field: &Field) -> Option<Value<'_>> {
     Some(match *field {
         Field::Void => Value::Null,
         Field::Bool(truth) => Value::Bool(truth),
@@ -279,11 +279,15 @@ pub fn to_sections<'a>(encoded: &[u8], body: &'a [u8]) -> (BytesMut, &'a [u8]) {
     if let Some(inner) = inner {
         return (head, inner.body.0);
     }
-    // The start of a data section: its descriptor, and the format code and length of a binary.
-    out.described(DATA);
-    head.extend_from_slice(&[0xb0]);
-    head.extend_from_slice(&(body.len() as u32).to_be_bytes());
+    start_data(&mut head, body.len());
     (head, body)
+}
+
+/// Appends the start of a data section: its descriptor, and the format code and length of a binary.
+pub(crate) fn start_data(head: &mut BytesMut, len: usize) {
+    Writer::new(head).described(DATA);
+    head.extend_from_slice(&[0xb0]);
+    head.extend_from_slice(&(len as u32).to_be_bytes());
 }
 
 fn put_properties(out: &mut Writer<'_>, properties: &Properties, ids: [Option<&[u8]>; 2]) {

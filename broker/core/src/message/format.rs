@@ -12,6 +12,7 @@ use super::{Invalid, MessageAttributes};
 use crate::amqp10::convert::{to_properties, to_sections};
 use crate::amqp10::sections::{Body, Sections};
 use crate::model::{Properties, PropertySummary, ShortStr, Table};
+use crate::mqtt;
 
 /// Everything before the body of a message that is being published.
 #[derive(Clone, Debug)]
@@ -36,6 +37,12 @@ impl Head {
     /// For the sections before an AMQP 1.0 body, which must be in one part.
     pub(crate) fn of_sections(properties: Bytes, attributes: MessageAttributes, user_id: Option<ShortStr>) -> Self {
         Self { format: Format::Amqp10, properties, attributes, user_id, headers: None }
+    }
+
+    /// For an encoded [`mqtt::stored::Envelope`].
+    #[inline]
+    pub(crate) fn of_envelope(properties: Bytes, attributes: MessageAttributes) -> Self {
+        Self { format: Format::Mqtt, properties, attributes, user_id: None, headers: None }
     }
 
     /// Copies what is needed after routing, so that it does not keep the socket's read buffer in memory.
@@ -82,6 +89,7 @@ pub(super) fn properties(format: Format, encoded: &[u8], body: &[u8]) -> Option<
     match format {
         Format::Amqp091 => Properties::decode(&Bytes::copy_from_slice(encoded)).ok(),
         Format::Amqp10 => Some(to_properties(&Sections::of(encoded, body))),
+        Format::Mqtt => mqtt::stored::Envelope::decode(encoded).map(mqtt::convert::to_properties),
     }
 }
 
@@ -89,7 +97,7 @@ pub(super) fn properties(format: Format, encoded: &[u8], body: &[u8]) -> Option<
 #[inline]
 pub fn body(format: Format, published: Bytes) -> Bytes {
     match format {
-        Format::Amqp091 => published,
+        Format::Amqp091 | Format::Mqtt => published,
         Format::Amqp10 => match Body(&published).bytes() {
             Cow::Borrowed(part) => published.slice_ref(part),
             Cow::Owned(joined) => joined.into(),
@@ -100,7 +108,7 @@ pub fn body(format: Format, published: Bytes) -> Bytes {
 /// A valid body of about `len_max` bytes in the message's format, and how many bytes were cut off.
 pub fn truncated_body(stored: &Stored<'_>, len_max: usize) -> (BytesMut, usize) {
     match (stored.format, stored.body.split_at(stored.body.len().min(len_max))) {
-        (Format::Amqp091, (kept, rest)) | (_, (kept, rest @ [])) => (kept.into(), rest.len()),
+        (Format::Amqp091 | Format::Mqtt, (kept, rest)) | (_, (kept, rest @ [])) => (kept.into(), rest.len()),
         (Format::Amqp10, _) => Body(stored.body).truncate(len_max),
     }
 }
@@ -110,6 +118,12 @@ pub fn own_sections<'a>(stored: &Stored<'a>) -> Option<Sections<'a>> {
     (stored.format == Format::Amqp10).then(|| Sections::of(stored.properties, stored.body))
 }
 
+/// What the message's publisher has said, if it has used MQTT.
+#[inline]
+pub(crate) fn own_envelope<'a>(stored: &Stored<'a>) -> Option<mqtt::stored::Envelope<'a>> {
+    (stored.format == Format::Mqtt).then(|| mqtt::stored::Envelope::decode(stored.properties))?
+}
+
 /// Any message as AMQP 1.0: the sections before its body, and how many of the last bytes of its payload follow them.
 pub(crate) fn sections<'a>(stored: &Stored<'a>) -> (Cow<'a, [u8]>, usize) {
     match stored.format {
@@ -117,6 +131,10 @@ pub(crate) fn sections<'a>(stored: &Stored<'a>) -> (Cow<'a, [u8]>, usize) {
         Format::Amqp091 => {
             let (converted, rest) = to_sections(stored.properties, stored.body);
             (Vec::from(converted).into(), rest.len())
+        }
+        Format::Mqtt => {
+            let converted = mqtt::convert::to_sections(own_envelope(stored).unwrap_or_default(), stored.body.len());
+            (Vec::from(converted).into(), stored.body.len())
         }
     }
 }

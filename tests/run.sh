@@ -13,7 +13,7 @@
 #   interop      old and current clients in several languages, and other projects' own tests
 #   single       the conformance cases against a single node
 #   seeds        the simulation with new seeds for SIMULATION_S (240) seconds; SIMULATION_FIRST repeats a run
-#   fuzz         the AMQP codecs against random bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
+#   fuzz         the codecs against random bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
 #                send random methods to a broker's cores
 # These only run when they are named:
 #   clients      a part of interop: one stock client for each protocol, and RabbitMQ's tutorials
@@ -175,13 +175,13 @@ seeds() {
 fuzz() {
   local new=$WORK/corpus log=$WORK/fuzz-run.log runs target
   install_tool cargo-fuzz
-  for target in frame amqp10; do
+  for target in frame amqp10 mqtt; do
     mkdir -p "$new/$target"
     # cargo-fuzz needs nightly flags, which RUSTC_BOOTSTRAP enables on the stable compiler. New inputs go to the first
     # directory; the seeds in the second are only read.
     RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz \
       cargo fuzz run --fuzz-dir broker/fuzz "$target" --sanitizer none "$new/$target" "broker/fuzz/corpus/$target" \
-      -- -max_total_time=$(((${FUZZ_S:-20} + 1) / 2)) -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 |
+      -- -max_total_time=$(((${FUZZ_S:-20} + 2) / 3)) -artifact_prefix="$WORK/" -verbosity=0 -print_final_stats=1 2>&1 |
       tee "$log"
     runs=$(awk '/^stat::number_of_executed_units:/ { print $2 }' "$log")
     [ "${runs:-0}" -gt 0 ] || die "The fuzzer has tried no input"

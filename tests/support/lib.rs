@@ -1,4 +1,4 @@
-//! The harness for tests against real processes: AMQP clients, clusters, and a load that accounts for every message.
+//! The harness for tests against real processes: AMQP and MQTT clients, clusters, and a load that accounts for every message.
 
 pub mod amqp;
 pub mod amqp10;
@@ -6,6 +6,7 @@ pub mod brokers;
 pub mod certificates;
 pub mod cluster;
 pub mod load;
+pub mod mqtt;
 pub mod program;
 pub mod script;
 pub mod tokens;

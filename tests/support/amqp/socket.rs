@@ -76,9 +76,9 @@ impl Frame {
 
 /// The result of a socket read.
 #[derive(Debug)]
-pub enum Input {
+pub enum Input<T = Frame> {
     /// A whole frame.
-    Frame(Frame),
+    Frame(T),
     /// The other side closed or reset the connection.
     Gone,
     /// Nothing, or not a whole frame, within the time given.
@@ -167,9 +167,14 @@ impl Socket {
 
     /// The next frame.
     pub fn frame(&mut self, within: Duration) -> Input {
+        self.read(within, Self::take_frame)
+    }
+
+    /// Reads until `take` removes a frame of any protocol from the bytes that have arrived.
+    pub fn read<T>(&mut self, within: Duration, take: impl Fn(&mut BytesMut) -> Option<T>) -> Input<T> {
         let deadline = Instant::now() + within;
         loop {
-            if let Some(frame) = self.take_frame() {
+            if let Some(frame) = take(&mut self.buffer) {
                 return Input::Frame(frame);
             }
             if self.gone {
@@ -181,12 +186,12 @@ impl Socket {
         }
     }
 
-    fn take_frame(&mut self) -> Option<Frame> {
-        let mut reader = Reader::new(&self.buffer);
+    fn take_frame(buffer: &mut BytesMut) -> Option<Frame> {
+        let mut reader = Reader::new(buffer);
         let (kind, channel, payload) = (u8::take(&mut reader)?, u16::take(&mut reader)?, Vec::<u8>::take(&mut reader)?);
         let end = u8::take(&mut reader)?;
         assert_eq!(end, FRAME_END, "the broker's frame does not end in 0xCE");
-        self.buffer.advance(payload.len() + 8);
+        buffer.advance(payload.len() + 8);
         Some(Frame { kind, channel, payload })
     }
 

@@ -16,9 +16,12 @@
 # WARREN_AMQP_BASE (5672), WARREN_CLUSTER_BASE (7101): the first of consecutive ports, one per node, on 127.0.0.1.
 # WARREN_HTTP_BASE (15672, or WARREN_AMQP_BASE + 70 if that is set): the same for the HTTP API.
 # WARREN_METRICS_BASE (15692, or WARREN_HTTP_BASE + 20): the same for metrics.
+# WARREN_MQTT_BASE (1883, or WARREN_AMQP_BASE + 50 if that is set): the same for MQTT.
+# WARREN_WS_BASE (15682, or WARREN_HTTP_BASE + 10): the same for MQTT over WebSocket.
 # WARREN_TLS_BASE: the first port for clients with TLS (5671, say); a new cluster then has certificates in DIR/tls, asks
 # clients for theirs, and its nodes talk with TLS as well. Unset: no TLS.
 # WARREN_HTTPS_BASE (WARREN_METRICS_BASE + 10): the same for the HTTP API with TLS, which is there if WARREN_TLS_BASE is set.
+# WARREN_MQTTS_BASE (8883, or WARREN_MQTT_BASE + 10), WARREN_WSS_BASE (WARREN_HTTPS_BASE + 10): likewise for MQTT.
 # A cluster remembers the ports that it was given.
 set -euo pipefail
 
@@ -31,7 +34,7 @@ if [ -f "$DIR/ports" ]; then
   while IFS='=' read -r name port; do [ -n "${!name:-}" ] || declare "$name=$port"; done <"$DIR/ports"
 fi
 PORTS=()
-for name in WARREN_{AMQP,CLUSTER,HTTP,METRICS,TLS,HTTPS}_BASE; do
+for name in WARREN_{AMQP,CLUSTER,HTTP,METRICS,TLS,HTTPS,MQTT,MQTTS,WS,WSS}_BASE; do
   [ -n "${!name:-}" ] || continue
   if ! [[ ${!name} =~ ^[1-9][0-9]{0,4}$ ]] || [ "${!name}" -gt 65400 ]; then die "$name is ${!name}: a port up to 65400"; fi
   PORTS+=("$name=${!name}")
@@ -42,6 +45,10 @@ HTTP_BASE=${WARREN_HTTP_BASE:-$([ -z "${WARREN_AMQP_BASE:-}" ] && echo 15672 || 
 METRICS_BASE=${WARREN_METRICS_BASE:-$((HTTP_BASE + 20))}
 HTTPS_BASE=${WARREN_HTTPS_BASE:-$((METRICS_BASE + 10))}
 TLS_BASE=${WARREN_TLS_BASE:-}
+MQTT_BASE=${WARREN_MQTT_BASE:-$([ -z "${WARREN_AMQP_BASE:-}" ] && echo 1883 || echo $((AMQP_BASE + 50)))}
+MQTTS_BASE=${WARREN_MQTTS_BASE:-$((MQTT_BASE == 1883 ? 8883 : MQTT_BASE + 10))}
+WS_BASE=${WARREN_WS_BASE:-$((HTTP_BASE + 10))}
+WSS_BASE=${WARREN_WSS_BASE:-$((HTTPS_BASE + 10))}
 # An existing cluster keeps its size.
 SIZE=$(compgen -G "$DIR/node*/warren.toml" | wc -l || true)
 if [ "$SIZE" -eq 0 ]; then
@@ -61,13 +68,17 @@ DRILL_RATE=3000
 # These variables would override the nodes' configuration files.
 unset WARREN_NODE WARREN_NODE_NAME WARREN_NODE_DATA_DIR WARREN_AMQP_LISTEN WARREN_MANAGEMENT_LISTEN WARREN_PROMETHEUS_LISTEN \
   WARREN_CLUSTER_NAME WARREN_CLUSTER_LISTEN WARREN_CLUSTER_SEEDS WARREN_CLUSTER_SECRET WARREN_CLUSTER_SECRET_FILE \
-  RABBITMQ_NODENAME
+  WARREN_MQTT_LISTEN WARREN_MQTT_WEBSOCKET_LISTEN RABBITMQ_NODENAME
 
 tls_port() { echo $((TLS_BASE + $1 - 1)); }
 http_port() { echo $((HTTP_BASE + $1 - 1)); }
 https_port() { echo $((HTTPS_BASE + $1 - 1)); }
 metrics_port() { echo $((METRICS_BASE + $1 - 1)); }
 amqp_port() { echo $((AMQP_BASE + $1 - 1)); }
+mqtt_port() { echo $((MQTT_BASE + $1 - 1)); }
+mqtts_port() { echo $((MQTTS_BASE + $1 - 1)); }
+ws_port() { echo $((WS_BASE + $1 - 1)); }
+wss_port() { echo $((WSS_BASE + $1 - 1)); }
 cluster_port() { echo $((CLUSTER_BASE + $1 - 1)); }
 file_of() { echo "$DIR/node$1/warren.toml"; }
 
@@ -144,6 +155,11 @@ $([ -z "$TLS_BASE" ] || printf 'tls_cert_file = "%s"\ntls_key_file = "%s"\ntls_c
   "$DIR/tls/node.pem" "$DIR/tls/node.key" "$DIR/tls/ca.pem")
 [amqp]
 listen = ["127.0.0.1:$(amqp_port "$n")"]
+[mqtt]
+listen = ["127.0.0.1:$(mqtt_port "$n")"]
+tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(mqtts_port "$n")\"")]
+websocket_listen = ["127.0.0.1:$(ws_port "$n")"]
+websocket_tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(wss_port "$n")\"")]
 [management]
 listen = ["127.0.0.1:$(http_port "$n")"]
 tls_listen = [$([ -z "$TLS_BASE" ] || echo "\"127.0.0.1:$(https_port "$n")\"")]
@@ -179,7 +195,13 @@ check_ports() {
   check_port "$(http_port "$1")" WARREN_HTTP_BASE
   check_port "$(metrics_port "$1")" WARREN_METRICS_BASE
   check_port "$(cluster_port "$1")" WARREN_CLUSTER_BASE
-  [ -z "$TLS_BASE" ] || { check_port "$(tls_port "$1")" WARREN_TLS_BASE; check_port "$(https_port "$1")" WARREN_HTTPS_BASE; }
+  check_port "$(mqtt_port "$1")" WARREN_MQTT_BASE
+  check_port "$(ws_port "$1")" WARREN_WS_BASE
+  [ -n "$TLS_BASE" ] || return 0
+  check_port "$(tls_port "$1")" WARREN_TLS_BASE
+  check_port "$(https_port "$1")" WARREN_HTTPS_BASE
+  check_port "$(mqtts_port "$1")" WARREN_MQTTS_BASE
+  check_port "$(wss_port "$1")" WARREN_WSS_BASE
 }
 
 # Starts node N, or lets it go on if it runs and may be frozen.
@@ -241,6 +263,9 @@ up() {
 The cluster is ready. AMQP 0-9-1 and 1.0 (guest/guest), at any node:
 $(for n in "${NODES[@]}"; do echo "  amqp://guest:guest@127.0.0.1:$(amqp_port "$n")"; done)
 $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  amqps://guest:guest@localhost:$(tls_port "$n")"; done)
+MQTT 3.1, 3.1.1 and 5 (guest/guest, or no login), also over WebSocket, at any node:
+$(for n in "${NODES[@]}"; do echo "  mqtt://127.0.0.1:$(mqtt_port "$n")  ws://127.0.0.1:$(ws_port "$n")/ws"; done)
+$([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  mqtts://localhost:$(mqtts_port "$n")  wss://localhost:$(wss_port "$n")/ws"; done)
 Web console (guest/guest), and RabbitMQ's HTTP API below /api, at any node:
 $(for n in "${NODES[@]}"; do echo "  http://127.0.0.1:$(http_port "$n")/"; done)
 $([ -z "$TLS_BASE" ] || for n in "${NODES[@]}"; do echo "  https://localhost:$(https_port "$n")/"; done)
@@ -262,7 +287,7 @@ join() {
   JOINING=$n write_files
   launch "$n"
   await "$n"
-  say "Node $n has joined the cluster: AMQP on 127.0.0.1:$(amqp_port "$n"), HTTP on $(http_port "$n")"
+  say "Node $n has joined the cluster: AMQP on 127.0.0.1:$(amqp_port "$n"), MQTT on $(mqtt_port "$n"), HTTP on $(http_port "$n")"
 }
 
 down() {

@@ -6,6 +6,9 @@
 //!
 //! A connection is not evicted in its first second, so that a burst of honest clients waits in the listener's backlog
 //! and none of them fails. That grace period is suspended during a flood, which would otherwise keep the backlog full.
+//!
+//! In a wave of honest clients, logins can take longer than that. So each login that succeeds protects the connections
+//! that have waited about as long as it has, except those of an address that holds many slots and has no login to show.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,6 +23,8 @@ use tokio::time::{Instant, timeout};
 const GRACE: Duration = Duration::from_secs(1);
 /// A flood is over when no connection was evicted for this long.
 const FLOOD_ENDS_AFTER: Duration = Duration::from_secs(3);
+/// An address with more than this part of the slots, and without a login, is taken for the source of a flood.
+const MODEST_SHARE: usize = 64;
 /// How often a waiting connection tries to evict another one.
 const RETRY: Duration = Duration::from_millis(20);
 
@@ -35,10 +40,19 @@ pub struct Admission {
 #[derive(Debug, Default)]
 struct State {
     next_number: u64,
-    /// The unauthenticated connections, by source address, then in the order of arrival. No inner map is empty.
-    connections: BTreeMap<IpAddr, BTreeMap<u64, Admitted>>,
+    /// The unauthenticated connections, by source address. None has no connection.
+    sources: BTreeMap<IpAddr, Source>,
+    /// The latest time of a login plus twice its duration. A connection is safe while it is younger than the time left.
+    patience_ends: Option<Instant>,
     /// The number of evictions in a row, and the time of the last one.
     evictions: Option<(usize, Instant)>,
+}
+
+#[derive(Debug, Default)]
+struct Source {
+    /// In the order of arrival.
+    connections: BTreeMap<u64, Admitted>,
+    has_logged_in: bool,
 }
 
 #[derive(Debug)]
@@ -84,8 +98,8 @@ impl Admission {
         let mut state = self.state();
         let number = state.next_number;
         state.next_number += 1;
-        let of_source = state.connections.entry(source).or_default();
-        of_source.insert(number, Admitted { since, evict_tx });
+        let of_source = state.sources.entry(source).or_default();
+        of_source.connections.insert(number, Admitted { since, evict_tx });
         let ticket = Ticket { admission: self.clone(), source, number, _permit: permit };
         (ticket, eviction)
     }
@@ -102,13 +116,17 @@ pub fn source_of(peer: IpAddr) -> IpAddr {
 impl State {
     /// Evicts one connection, if possible. `max` evictions in a row count as a flood.
     fn evict(&mut self, max: usize, now: Instant) {
-        let oldest = self.connections.iter().filter_map(|(source, connections)| {
+        let oldest = self.sources.iter().filter_map(|(source, Source { connections, has_logged_in })| {
             let (number, admitted) = connections.first_key_value()?;
-            Some((connections.len(), Reverse(*number), *source, admitted.since))
+            Some((connections.len(), Reverse(*number), *source, admitted.since, *has_logged_in))
         });
-        let Some((count, Reverse(number), source, since)) = oldest.max() else {
+        let Some((count, Reverse(number), source, since, has_logged_in)) = oldest.max() else {
             return;
         };
+        let is_in_time = self.patience_ends.is_some_and(|end| now.duration_since(since) < end.duration_since(now));
+        if is_in_time && (has_logged_in || count <= max / MODEST_SHARE) {
+            return;
+        }
         let recent = self.evictions.filter(|(_, last)| now < *last + FLOOD_ENDS_AFTER);
         let evictions = recent.map_or(0, |(evictions, _)| evictions);
         if evictions < max && now < since + GRACE {
@@ -124,13 +142,29 @@ impl State {
         }
     }
 
+    fn note_login(&mut self, source: IpAddr, number: u64, now: Instant) {
+        if let Some(source) = self.sources.get_mut(&source)
+            && let Some(admitted) = source.connections.get(&number)
+        {
+            source.has_logged_in = true;
+            self.patience_ends = self.patience_ends.max(Some(now + 2 * now.duration_since(admitted.since)));
+        }
+    }
+
     fn remove(&mut self, source: IpAddr, number: u64) -> Option<Admitted> {
-        let connections = self.connections.get_mut(&source)?;
+        let connections = &mut self.sources.get_mut(&source)?.connections;
         let removed = connections.remove(&number);
         if connections.is_empty() {
-            self.connections.remove(&source);
+            self.sources.remove(&source);
         }
         removed
+    }
+}
+
+impl Ticket {
+    /// Frees the slot of a connection whose login has succeeded.
+    pub fn on_logged_in(self) {
+        self.admission.state().note_login(self.source, self.number, Instant::now());
     }
 }
 
@@ -180,6 +214,26 @@ mod tests {
             assert_eq!(connections[oldest].1.try_recv().is_ok(), is_evicted, "{oldest}");
         }
         drop(connections);
-        assert!(admission.state().connections.is_empty());
+        assert!(admission.state().sources.is_empty());
+    }
+
+    #[tokio::test]
+    async fn slow_logins_protect_a_wave_but_not_a_flood_from_elsewhere() {
+        const MAX: u8 = 128;
+        // A load balancer, an address for each client, and one honest client beside a flood.
+        for (last_host, is_protected) in [(0, true), (MAX, true), (1, false)] {
+            let (admission, mut connections) = (Admission::new(MAX.into()), Vec::new());
+            for nth in 0..MAX {
+                connections.push(admission.admit(host(nth.min(last_host))).await);
+            }
+            let start = Instant::now();
+            admission.state().note_login(host(0), 0, start + 100 * GRACE);
+            connections.remove(0);
+            admission.state().evict(MAX.into(), start + 110 * GRACE);
+            assert_eq!(connections[0].1.try_recv().is_err(), is_protected);
+            // No further login has succeeded.
+            admission.state().evict(MAX.into(), start + 200 * GRACE);
+            assert!(connections[usize::from(!is_protected)].1.try_recv().is_ok());
+        }
     }
 }

@@ -190,6 +190,12 @@ def test_images_are_built_from_it():
     publish_and_consume()
 
 
+def test_the_plugins_of_mqtt_open_its_ports():
+    compose({"hare": {"volumes": ["./plugins:/etc/rabbitmq/enabled_plugins:ro"]}}, {"plugins": "[rabbitmq_web_mqtt]."})
+    assert "no plugin" not in await_start("hare")
+    inside("hare", "nc -z localhost 1883 && nc -z localhost 15675 && rabbitmq-diagnostics check_protocol_listener web-mqtt")
+
+
 def listed(*hosts):
     return "".join("cluster_formation.classic_config.nodes.%d = rabbit@%s\n" % pair for pair in enumerate(hosts, 1))
 

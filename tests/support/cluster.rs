@@ -182,12 +182,14 @@ impl Cluster {
             seeds.iter().map(|other| format!("\"{}={}\"", name(*other), self.cluster_address(*other))).collect();
         format!(
             "[node]\nname = {:?}\ndata_dir = {:?}\n[cluster]\nlisten = {:?}\nseeds = [{}]\nsecret = {SECRET:?}\n\
-             [amqp]\nlisten = [{:?}]\n[management]\nlisten = []\n[prometheus]\nlisten = []\n[runtime]\nworkers = 2\n",
+             [amqp]\nlisten = [{:?}]\n[mqtt]\nlisten = [{:?}]\n\
+             [management]\nlisten = []\n[prometheus]\nlisten = []\n[runtime]\nworkers = 2\n",
             name(node),
             self.data(node),
             self.cluster_address(node),
             seeds.join(", "),
             self.address(node),
+            self.mqtt_address(node),
         )
     }
 
@@ -210,6 +212,11 @@ impl Cluster {
     /// A node's address for AMQP clients.
     pub fn address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", usize::from(self.ports) + node)
+    }
+
+    /// A node's address for MQTT clients.
+    pub fn mqtt_address(&self, node: usize) -> String {
+        format!("127.0.0.1:{}", usize::from(self.ports) + 3 * SLOTS + node)
     }
 
     /// The default handshake parameters for a client of this node.

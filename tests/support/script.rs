@@ -11,7 +11,7 @@ use crate::program::{TOP, own, warren};
 /// The most nodes for which a cluster has ports.
 const NODES_MAX: u16 = 5;
 /// What each node has a port for, as the variables `WARREN_*_BASE` call it.
-const SERVICES: [&str; 4] = ["AMQP", "CLUSTER", "HTTP", "METRICS"];
+const SERVICES: [&str; 6] = ["AMQP", "CLUSTER", "HTTP", "METRICS", "MQTT", "WS"];
 
 /// Waits for the end of its input, stops the cluster, and deletes its directory unless the input had a line.
 /// Without their configuration, nodes cannot be started again meanwhile.
@@ -27,7 +27,8 @@ pub struct Scripted {
     /// The cluster's directory.
     pub directory: PathBuf,
     nodes: u16,
-    ports: u16,
+    /// The first port of each range. A range has room for four services.
+    ports: [u16; 2],
     janitor: Option<Child>,
 }
 
@@ -35,9 +36,9 @@ impl Scripted {
     /// Chooses a directory and ports, without starting any node.
     pub fn prepare(nodes: u16) -> Self {
         assert!((1..=NODES_MAX).contains(&nodes), "{nodes} nodes: 1 to {NODES_MAX}");
-        let ports = free_ports();
+        let ports = [free_ports(), free_ports()];
         let mut cluster = Self {
-            directory: std::env::temp_dir().join(format!("warren-cluster.{}.{ports}", std::process::id())),
+            directory: std::env::temp_dir().join(format!("warren-cluster.{}.{}", std::process::id(), ports[0])),
             nodes,
             ports,
             janitor: None,
@@ -81,7 +82,7 @@ impl Scripted {
         out.into_owned()
     }
 
-    /// The nodes' addresses for a service: `AMQP`, `HTTP` or `METRICS`.
+    /// The nodes' addresses for a service: `AMQP`, `HTTP`, `METRICS`, `MQTT` or `WS`.
     pub fn addresses(&self, service: &str) -> Vec<String> {
         let first = self.port(service);
         (first..first + self.nodes).map(|port| format!("127.0.0.1:{port}")).collect()
@@ -89,7 +90,8 @@ impl Scripted {
 
     fn port(&self, service: &str) -> u16 {
         let found = (0..).zip(SERVICES).find(|(_, known)| *known == service);
-        self.ports + NODES_MAX * found.expect("a known service").0
+        let position: u16 = found.expect("a known service").0;
+        self.ports[usize::from(position / 4)] + NODES_MAX * (position % 4)
     }
 
     /// Keeps the directory, with the nodes' logs, after the cluster has been stopped.

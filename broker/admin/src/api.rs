@@ -84,7 +84,7 @@ impl Admin {
             // `fd_used` includes the descriptor that lists the others.
             descriptors: descriptors + 1,
             descriptors_max,
-            connections: self.registry.len() as u64,
+            connections: self.registry.own_sockets() as u64,
             connections_max: connections_max.as_u64().unwrap_or(0),
             channels: self.counts.channels(),
             data_dir: self.info.data_dir.clone(),

@@ -20,6 +20,7 @@ use warren_host::resources::{Watermark, memory_bytes};
 pub mod auth;
 pub mod defaults;
 pub mod listeners;
+pub mod mqtt;
 mod options;
 pub mod plugins;
 mod print;

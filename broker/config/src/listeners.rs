@@ -12,6 +12,8 @@ use crate::{Address, Config};
 pub enum Serves {
     Cluster,
     Amqp,
+    Mqtt,
+    WebMqtt,
     Api,
     Metrics,
 }
@@ -34,16 +36,27 @@ pub struct Listener {
 impl Config {
     /// All listeners, including the disabled ones.
     pub fn listeners(&self) -> Vec<Listener> {
-        let Self { cluster, amqp, tls, management, prometheus, .. } = self;
+        let Self { cluster, amqp, tls, mqtt, management, prometheus, .. } = self;
         let between_nodes = "inter-node and CLI tool communication";
         let amqp_names = &["amqp", "amqp091", "amqp0.9.1", "amqp0-9-1", "amqp10", "amqp1.0", "amqp1-0"];
         let amqps_names = &["amqp/ssl", "amqps", "amqp/tls"];
+        let web = &mqtt.websocket;
+        let web_names = &["http/web-mqtt", "web-mqtt", "web_mqtt", "webmqtt"];
+        let web_tls_names = &["https/web-mqtt", "web-mqtt/ssl", "web-mqtt/tls", "web_mqtt/ssl", "web_mqtt/tls"];
         vec![
             Listener::new(Serves::Cluster, &["clustering"], between_nodes, std::slice::from_ref(&cluster.listen)),
             Listener::new(Serves::Amqp, amqp_names, "AMQP 0-9-1 and AMQP 1-0", &amqp.listen).proxy(amqp.proxy_protocol),
             Listener::new(Serves::Amqp, amqps_names, "AMQP 0-9-1 and AMQP 1-0 over TLS", &tls.listen)
                 .proxy(amqp.proxy_protocol)
                 .tls("tls.", tls.settings.clone()),
+            Listener::new(Serves::Mqtt, &["mqtt"], "MQTT", &mqtt.listen).proxy(mqtt.proxy_protocol),
+            Listener::new(Serves::Mqtt, &["mqtt/ssl", "mqtts", "mqtt/tls"], "MQTT over TLS", &mqtt.tls_listen)
+                .proxy(mqtt.proxy_protocol)
+                .tls("tls.", tls.settings.clone()),
+            Listener::new(Serves::WebMqtt, web_names, "MQTT over WebSockets", &web.listen).proxy(web.proxy_protocol),
+            Listener::new(Serves::WebMqtt, web_tls_names, "MQTT over WebSockets with TLS", &web.tls_listen)
+                .proxy(web.proxy_protocol)
+                .tls("mqtt.websocket_tls_", tls.for_https(&web.tls)),
             Listener::new(Serves::Api, &["http"], "HTTP API", &management.listen).proxy(management.proxy_protocol),
             Listener::new(Serves::Api, &["https"], "HTTP API", &management.tls_listen)
                 .proxy(management.proxy_protocol)
@@ -93,6 +106,9 @@ mod tests {
         }
         let those = |has: fn(&&Listener) -> bool| all.iter().filter(has).map(Listener::name).collect::<Vec<_>>();
         assert_eq!(those(|listener| listener.expects_proxy), ["http", "https"]);
-        assert_eq!(those(|listener| listener.tls.is_some()), ["amqp/ssl", "https", "https/prometheus"]);
+        assert_eq!(
+            those(|listener| listener.tls.is_some()),
+            ["amqp/ssl", "mqtt/ssl", "https/web-mqtt", "https", "https/prometheus"]
+        );
     }
 }

@@ -10,7 +10,7 @@ use warren_core::erlang;
 pub const FILE: &str = "enabled_plugins";
 
 /// Name and description of each built-in plugin, sorted by name.
-pub const BUILT_IN: [(&str, &str); 28] = [
+pub const BUILT_IN: [(&str, &str); 30] = [
     ("rabbitmq_amqp1_0", "AMQP 1.0"),
     ("rabbitmq_auth_backend_cache", "A cache for login backends"),
     ("rabbitmq_auth_backend_http", "Logins through an HTTP service"),
@@ -28,6 +28,7 @@ pub const BUILT_IN: [(&str, &str); 28] = [
     ("rabbitmq_management", "Management"),
     ("rabbitmq_management_agent", "Management of this node"),
     ("rabbitmq_message_deduplication", "De-duplication of messages in queues"),
+    ("rabbitmq_mqtt", "MQTT"),
     ("rabbitmq_peer_discovery_common", "Peer discovery"),
     ("rabbitmq_peer_discovery_k8s", "Peer discovery among the pods of a StatefulSet"),
     ("rabbitmq_prometheus", "Metrics"),
@@ -39,7 +40,11 @@ pub const BUILT_IN: [(&str, &str); 28] = [
     ("rabbitmq_shovel_management", "Management of shovels"),
     ("rabbitmq_shovel_prometheus", "Metrics of shovels"),
     ("rabbitmq_web_dispatch", "HTTP for management and metrics"),
+    ("rabbitmq_web_mqtt", "MQTT over WebSocket"),
 ];
+
+/// Plugins that open ports for clients, and so are off unless the operator enables them.
+pub const ON_REQUEST: [&str; 2] = ["rabbitmq_mqtt", "rabbitmq_web_mqtt"];
 
 /// Plugins that RabbitMQ enables as dependencies of others, and marks as implicitly enabled.
 pub const IMPLICIT: [&str; 4] = [
@@ -52,6 +57,12 @@ pub const IMPLICIT: [&str; 4] = [
 /// Whether this plugin is built in.
 pub fn is_built_in(name: &str) -> bool {
     BUILT_IN.iter().any(|(known, _)| *known == name)
+}
+
+/// Whether this plugin is built in, and does its work if these are the `enabled` ones.
+pub fn is_active(name: &str, enabled: &BTreeSet<String>) -> bool {
+    let is_implied = name == "rabbitmq_mqtt" && enabled.contains("rabbitmq_web_mqtt");
+    is_built_in(name) && (!ON_REQUEST.contains(&name) || enabled.contains(name) || is_implied)
 }
 
 /// The plugins in the text of such a file, `[rabbitmq_management,rabbitmq_mqtt].`

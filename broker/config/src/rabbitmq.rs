@@ -26,6 +26,7 @@ mod entries;
 mod http;
 mod keys;
 mod ldap;
+mod mqtt;
 mod node;
 mod oauth2;
 mod shell;
@@ -154,12 +155,16 @@ pub(super) fn translate(
     let mut entries = obeyed.clone();
     node::translate(own, &mut variables, &mut entries, reader, &mut out)?;
     keys::translate(&mut entries, &mut out)?;
-    read_plugins(config_dir, &mut variables, &mut entries, &mut out);
-    // The keys of a login backend that no chain has restrict nothing.
+    let enabled = read_plugins(config_dir, &mut variables, &mut entries, &mut out);
+    mqtt::translate(&enabled, &mut entries, &mut out)?;
+    // The keys of a login backend that no chain has restrict nothing, nor do those of MQTT without a port.
     let theirs = Config::of(&out.settings)?;
     let unused = BackendKind::ALL.into_iter().filter(|kind| !own.auth.uses(*kind) && !theirs.auth.uses(*kind));
     let mut ignored_keys = own.rabbitmq.ignored_keys.clone();
     ignored_keys.extend(unused.map(|kind| format!("auth_{}", kind.name())));
+    if !own.mqtt.listens() && !theirs.mqtt.listens() {
+        ignored_keys.push("{mqtt,web_mqtt}".into());
+    }
     out.found.notes.extend(entries.iter().filter_map(|entry| classes::note(entry, &ignored_keys)));
     variables.note(&mut out);
     for entry in obeyed {
@@ -171,13 +176,21 @@ pub(super) fn translate(
     Ok(out)
 }
 
-/// Closes the ports of the plugins that the list of enabled ones lacks, and notes those that Warren lacks.
-fn read_plugins(dir: &Path, variables: &mut Variables, entries: &mut Vec<Entry>, out: &mut Translation) {
+/// Closes the ports of the plugins that the list of enabled ones lacks, and notes those that Warren lacks. Returns the
+/// list.
+fn read_plugins(
+    dir: &Path,
+    variables: &mut Variables,
+    entries: &mut Vec<Entry>,
+    out: &mut Translation,
+) -> BTreeSet<String> {
     let named = variables.take("ENABLED_PLUGINS_FILE");
     let path = named.map_or_else(|| dir.join(plugins::FILE), |entry| entry.value.into());
     let listed = variables.take("ENABLED_PLUGINS");
     let place = listed.as_ref().map_or_else(|| path.display().to_string(), |entry| entry.place.to_string());
-    let Some(text) = listed.map(|entry| entry.value).or_else(|| std::fs::read_to_string(&path).ok()) else { return };
+    let Some(text) = listed.map(|entry| entry.value).or_else(|| std::fs::read_to_string(&path).ok()) else {
+        return BTreeSet::new();
+    };
     let names = plugins::listed(&text);
     for section in plugins::closed_ports(&names) {
         out.warn(format!("{place} lacks rabbitmq_{section}, so its port stays closed"));
@@ -185,11 +198,12 @@ fn read_plugins(dir: &Path, variables: &mut Variables, entries: &mut Vec<Entry>,
             out.set_text(&format!("{section}.{option}"), "", &Place::Default);
         }
     }
-    for name in names.into_iter().filter(|name| !plugins::is_built_in(name)) {
+    for name in names.iter().filter(|name| !plugins::is_built_in(name)) {
         out.error(format!("{place}: Warren has no plugin {name}, so what needs it will not work"));
         // This plugin restricts access without any key.
         if name == "rabbitmq_trust_store" {
-            entries.push(Entry { key: name, value: String::new(), place: entries::at(&path, 1) });
+            entries.push(Entry { key: name.clone(), value: String::new(), place: entries::at(&path, 1) });
         }
     }
+    names
 }

@@ -23,7 +23,7 @@ use crate::defaults::{self, Rule};
 use crate::options::parsers::*;
 use crate::options::{Opt, fields, prefixed, sections};
 use crate::rabbitmq::Spelling::{Count, Level, Limit, Locator, Path, Same, Switch, Words};
-use crate::{Address, Findings, LogFormat, Member, Secret, auth, tls};
+use crate::{Address, Findings, LogFormat, Member, Secret, auth, mqtt, tls};
 
 const LOCATORS: &[(&str, LeaderLocator)] =
     &[("client-local", LeaderLocator::ClientLocal), ("balanced", LeaderLocator::Balanced)];
@@ -36,7 +36,7 @@ const CERT_LOGINS: &[(&str, CertLogin)] = &[
     ("common_name", CertLogin::CommonName),
     ("subject_alternative_name", CertLogin::SubjectAlternativeName),
 ];
-const SAN_TYPES: &[(&str, SanType)] =
+pub(crate) const SAN_TYPES: &[(&str, SanType)] =
     &[("dns", SanType::Dns), ("email", SanType::Email), ("ip", SanType::Ip), ("uri", SanType::Uri)];
 const ALGORITHMS: &[(&str, Algorithm)] =
     &[("argon2id", Algorithm::Argon2id), ("sha256", Algorithm::Sha256), ("sha512", Algorithm::Sha512)];
@@ -49,6 +49,7 @@ sections! {
         cluster: Cluster => Cluster::options(),
         amqp: Amqp => Amqp::options(),
         tls: Tls => Tls::options(),
+        mqtt: mqtt::Mqtt => mqtt::Mqtt::options(),
         management: Management => Management::options(),
         prometheus: Prometheus => Prometheus::options(),
         users: Users => Users::options(),
@@ -136,7 +137,7 @@ sections! {
         frame_max: u32 = 131_072 => bytes(4_096..=16 << 20).rabbitmq("frame_max", Limit),
         /// Heartbeat proposed to clients; 0: none
         heartbeat_s: u16 = 60 => number("S", 0..=65_535).rabbitmq("heartbeat", Same),
-        /// Maximum client connections on this node
+        /// Maximum AMQP connections on this node
         connections_max: usize = 10_000 => number("N", 1..=1_000_000)
             .rabbitmq("ranch_connection_max", Limit)
             .rabbitmq("max_connections connection_max", Limit),

@@ -24,8 +24,14 @@ const RABBITMQ_VARIABLES: [(&str, &str); 4] = [
 ];
 
 /// Variables of our scripts. They are not options, but processes started by the scripts inherit them.
-const SCRIPT_VARIABLES: [&str; 5] =
-    ["WARREN_CLUSTER_DIR", "WARREN_CLUSTER_BASE", "WARREN_AMQP_BASE", "WARREN_HTTP_BASE", "WARREN_TLS_BASE"];
+const SCRIPT_VARIABLES: [&str; 6] = [
+    "WARREN_MQTT_BASE",
+    "WARREN_CLUSTER_DIR",
+    "WARREN_CLUSTER_BASE",
+    "WARREN_AMQP_BASE",
+    "WARREN_HTTP_BASE",
+    "WARREN_TLS_BASE",
+];
 
 pub(super) struct Setting {
     pub(super) option: &'static Opt,

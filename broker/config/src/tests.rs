@@ -70,7 +70,7 @@ fn the_example_file_documents_every_option_at_its_default() {
     for (i, line) in lines.iter().enumerate().filter(|(_, line)| line.contains(" = ") && !line.starts_with('#')) {
         let documented = i > 0 && (lines[i - 1].starts_with('#') || lines[i - 1].starts_with("default_"));
         // These are explained once, in `[tls]`.
-        let documented = documented || line.starts_with("tls_");
+        let documented = documented || line.trim_start_matches("websocket_").starts_with("tls_");
         assert!(documented, "no comment above: {line}");
     }
 }
@@ -118,6 +118,34 @@ const OTHERS: &[(&str, &str)] = &[
     ("amqp.proxy_protocol", "true"),
     ("tls.listen", "[::]:5671"),
     ("tls.handshake_timeout_ms", "100"),
+    ("mqtt.listen", "[::]:1883"),
+    ("mqtt.tls_listen", "[::]:8883"),
+    ("mqtt.proxy_protocol", "true"),
+    ("mqtt.connections_max", "1"),
+    ("mqtt.allow_anonymous", "false"),
+    ("mqtt.login_timeout_ms", "100"),
+    ("mqtt.cert_client_id_from", "common_name"),
+    ("mqtt.cert_client_id_san_type", "uri"),
+    ("mqtt.cert_client_id_san_index", "1"),
+    ("mqtt.vhost", "v"),
+    ("mqtt.exchange", "x"),
+    ("mqtt.cert_login", "true"),
+    ("mqtt.prefetch", "1"),
+    ("mqtt.session_expiry_max_s", "4294967295"),
+    ("mqtt.keep_alive_max_s", "60"),
+    ("mqtt.connect_size_max", "1KiB"),
+    ("mqtt.packet_size_max", "1KiB"),
+    ("mqtt.topic_alias_max", "0"),
+    ("mqtt.disconnect_on_unauthorized", "false"),
+    ("mqtt.topics", "exact"),
+    ("mqtt.sessions_max", "1"),
+    ("mqtt.retained_max", "1"),
+    ("mqtt.retained_bytes_max", "1MiB"),
+    ("mqtt.websocket_listen", "[::]:15675"),
+    ("mqtt.websocket_tls_listen", "[::]:15676"),
+    ("mqtt.websocket_path", "/mqtt"),
+    ("mqtt.websocket_allow_origins", "https://far"),
+    ("mqtt.websocket_proxy_protocol", "true"),
     ("auth.backends", "http+internal"),
     ("auth.management_backends", "http,oauth2"),
     ("auth.cache_ttl_ms", "1"),
@@ -252,15 +280,15 @@ const OTHERS: &[(&str, &str)] = &[
 fn others() -> impl Iterator<Item = (String, &'static str)> {
     OPTIONS.iter().map(|option| {
         let listed = OTHERS.iter().find(|(key, _)| *key == option.key()).map(|(_, text)| *text);
-        let text = listed.unwrap_or_else(|| match option.name.trim_start_matches("tls_") {
-            "cert_file" | "key_file" | "key_password" | "ca_file" | "crl_paths" | "ciphers" | "dh_file" | "depth" => {
-                "1"
-            }
-            "verify_peer" | "fail_if_no_peer_cert" | "honor_cipher_order" => "true",
-            "crl_check" => "peer",
-            "versions" => "tlsv1.3",
-            _ => panic!("the table lacks {}", option.key()),
-        });
+        let text =
+            listed.unwrap_or_else(|| match option.name.trim_start_matches("websocket_").trim_start_matches("tls_") {
+                "cert_file" | "key_file" | "key_password" | "ca_file" | "crl_paths" | "ciphers" | "dh_file"
+                | "depth" => "1",
+                "verify_peer" | "fail_if_no_peer_cert" | "honor_cipher_order" => "true",
+                "crl_check" => "peer",
+                "versions" => "tlsv1.3",
+                _ => panic!("the table lacks {}", option.key()),
+            });
         (option.key(), text)
     })
 }

@@ -88,6 +88,8 @@ pub(crate) fn check(config: &Config) -> Result<(), Conflict> {
         let reason = "cluster.tls_cert_file, tls_key_file and tls_ca_file go together";
         require(is_off || file.is_some(), &format!("cluster.tls_{name}"), reason)?;
     }
+    let has_certificate = config.mqtt.tls_listen.is_empty() || config.tls.settings.cert_file.is_some();
+    require(has_certificate, "tls.cert_file", "must be given with mqtt.tls_listen")?;
     for listener in config.listeners() {
         let Some((prefix, tls)) = listener.tls else { continue };
         let listens = !listener.addresses.is_empty();

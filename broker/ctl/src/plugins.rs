@@ -4,12 +4,13 @@
 //! format, `[rabbitmq_management,rabbitmq_mqtt].`, so that a playbook finds its changes when it runs again. The server
 //! logs which of them it lacks, and starts without the HTTP API or the metrics if the file lacks their plugins. Without
 //! the file, all built-in plugins count as explicitly enabled, except those that RabbitMQ enables as dependencies.
+//! MQTT is off unless the file names it.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use warren_admin_api::Cause;
-use warren_config::plugins::{BUILT_IN, IMPLICIT, closed_ports, is_built_in, listed};
+use warren_config::plugins::{BUILT_IN, IMPLICIT, ON_REQUEST, closed_ports, is_active, is_built_in, listed};
 use warren_core::RABBITMQ_VERSION;
 use warren_core::pattern::Pattern;
 
@@ -39,8 +40,10 @@ pub(super) fn commands() -> Vec<Command> {
             .arg("-e/--implicitly-enabled", "Only explicitly and implicitly enabled plugins")
             .banner("Listing plugins with pattern \"{pattern}\" ...")
             .output(list),
-        command("enable", "Enables plugins. Built-in plugins are always active").args(names()).args(mode()),
-        command("disable", "Disables plugins. Built-in plugins stay active").args(names()).args(mode()),
+        command("enable", "Enables plugins. Built-in plugins other than MQTT are always active")
+            .args(names())
+            .args(mode()),
+        command("disable", "Disables plugins. Built-in plugins other than MQTT stay active").args(names()).args(mode()),
         command("set [PLUGIN]...", "Enables these plugins and disables all others").args(mode()),
         command("is_enabled <PLUGIN>...", "Health check: exits with 69 unless all these plugins are available")
             .args(mode())
@@ -49,7 +52,9 @@ pub(super) fn commands() -> Vec<Command> {
                 let is_one = plan.request.names("plugin").len() == 1;
                 plan.banner_if(is_one, "Asking node {called} if plugin {plugin} is enabled...")
             })
-            .output(|shown| are_enabled(shown.plan, &line(" on node {node}", shown.first))),
+            .output(|shown| {
+                are_enabled(shown.plan, &shown.invocation.enabled_plugins, &line(" on node {node}", shown.first))
+            }),
         command("directories", "Shows the path of the file with the enabled plugins").args(mode()),
     ];
     commands.map(|command| command.verb("status").timeout_s(TIMEOUT_S)).into()
@@ -72,7 +77,7 @@ impl EnabledPlugins {
     pub(super) fn read(text: Option<&str>) -> Self {
         let Some(text) = text else {
             let names = BUILT_IN.iter().map(|(name, _)| *name);
-            let explicit = names.filter(|name| !IMPLICIT.contains(name));
+            let explicit = names.filter(|name| !IMPLICIT.contains(name) && !ON_REQUEST.contains(name));
             return Self(explicit.map(str::to_owned).collect());
         };
         Self(listed(text))
@@ -83,10 +88,13 @@ impl EnabledPlugins {
         format!("[{}].\n", names.join(","))
     }
 
-    /// The explicitly enabled and the built-in plugins.
+    /// The explicitly enabled and the active plugins.
     fn with_built_in(&self) -> BTreeSet<&str> {
-        let built_in = BUILT_IN.iter().map(|(name, _)| *name);
-        built_in.chain(self.0.iter().map(String::as_str)).collect()
+        self.active().chain(self.0.iter().map(String::as_str)).collect()
+    }
+
+    fn active(&self) -> impl Iterator<Item = &str> {
+        BUILT_IN.iter().map(|(name, _)| *name).filter(|name| is_active(name, &self.0))
     }
 }
 
@@ -107,7 +115,7 @@ pub(super) fn result_without_node(
         }
         "disable" => next.0.retain(|name| !all && !names.contains(name)),
         "set" => next.0 = names.iter().cloned().collect(),
-        "is_enabled" if plan.request.is_set("offline") => return unchanged(are_enabled(plan, "")),
+        "is_enabled" if plan.request.is_set("offline") => return unchanged(are_enabled(plan, before, "")),
         "directories" => {
             let text = format!(
                 "Plugin archives directory: (none: plugins are built in)\nPlugin expansion directory: (none)\n\
@@ -158,12 +166,15 @@ fn changed(
             text.extend(names.iter().map(|name| format!("  {name}\n")));
         }
     }
-    let stays: Vec<&str> = removed.iter().map(|name| name.as_str()).filter(|name| is_built_in(name)).collect();
+    let stays: Vec<&str> = removed.iter().map(|name| name.as_str()).filter(|name| is_active(name, &next.0)).collect();
     if !stays.is_empty() {
         text.push_str(&format!("Built in, and there all the same: {}\n", stays.join(", ")));
     }
     if closed_ports(&before.0) != closed_ports(&next.0) {
         text.push_str("The ports of the HTTP API and the metrics open or close at the node's next start.\n");
+    }
+    if before.active().ne(next.active()) {
+        text.push_str("The ports of MQTT open or close at the node's next start.\n");
     }
     if added.is_empty() && removed.is_empty() {
         text.push_str("Plugin configuration unchanged.\n");
@@ -243,9 +254,9 @@ fn table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: 
     text
 }
 
-fn are_enabled(plan: &Plan, place: &str) -> Result<String, Exit> {
+fn are_enabled(plan: &Plan, enabled: &EnabledPlugins, place: &str) -> Result<String, Exit> {
     let names = plan.request.names("plugin");
-    let missing: Vec<&str> = names.iter().map(String::as_str).filter(|name| !is_built_in(name)).collect();
+    let missing: Vec<&str> = names.iter().map(String::as_str).filter(|name| !is_active(name, &enabled.0)).collect();
     let told = |names: &[&str], negation: &str| match names {
         [name] => format!("Plugin {name} is {negation}enabled{place}"),
         several => format!("Plugins {} are {negation}enabled{place}", several.join(", ")),
@@ -255,7 +266,7 @@ fn are_enabled(plan: &Plan, place: &str) -> Result<String, Exit> {
         let text = told(&names, "");
         return Ok(plan.style.result(&text, &json!({"result": "ok", "message": text})));
     }
-    let there: Vec<&str> = BUILT_IN.iter().map(|(name, _)| *name).collect();
+    let there: Vec<&str> = enabled.active().collect();
     let text = format!("{}. Enabled plugins and dependencies: {}", told(&missing, "not "), there.join(", "));
     Err(Exit::error(Cause::Unavailable, &text))
 }

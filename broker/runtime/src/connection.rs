@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use warren_cluster::admission::{Admission, Eviction, Ticket};
 
 use self::layer::{Layered, NewLayer};
-use self::registry::Registry;
+use self::registry::{CountedSocket, Registry};
 use self::socket::{Gate, Readiness};
 use crate::alarms::ActiveAlarms;
 use crate::contain::contain;
@@ -34,6 +34,7 @@ pub mod registry;
 pub mod relay;
 mod socket;
 pub mod tls;
+pub mod websocket;
 
 /// The size of reads adapts to the client within these bounds.
 const READ_MIN: usize = 4 << 10;
@@ -57,7 +58,7 @@ pub struct Port {
 /// The limits for a listener's clients, and their way into the node. Listeners with clones of it share these limits.
 #[derive(Clone)]
 pub struct Service {
-    /// Clients are refused while the node has this many connections.
+    /// Clients are refused while this service has so many connections.
     pub connections_max: usize,
     pub connections: Registry,
     pub relay: Arc<dyn relay::Relay>,
@@ -76,6 +77,7 @@ pub(crate) struct Accepted {
     pub(crate) refusal: Option<Refusal>,
     /// Its slot among the connections that have not logged in.
     pub(crate) admitted: (Ticket, Eviction),
+    pub(crate) counted: CountedSocket,
 }
 
 /// Asks for the state of a connection and its channels.
@@ -116,11 +118,12 @@ struct ConnectionActor {
     /// Whether an [`EndTurn`] message is already in the mailbox.
     is_end_scheduled: bool,
     relay: relay::State,
+    _counted: CountedSocket,
 }
 
 /// Starts the actor of an accepted connection on this thread.
 pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
-    let Accepted { stream, endpoints, refusal, admitted: (ticket, eviction) } = accepted;
+    let Accepted { stream, endpoints, refusal, admitted: (ticket, eviction), counted } = accepted;
     let socket = Rc::new(TcpStream::from_std(stream)?);
     if let Err(error) = socket2::SockRef::from(&*socket).set_keepalive(port.service.shared.limits.keepalive) {
         tracing::debug!(peer = %endpoints.peer, %error, "SO_KEEPALIVE cannot be set");
@@ -160,6 +163,7 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
             awaits_writable: false,
             is_end_scheduled: false,
             relay: relay::State::None,
+            _counted: counted,
         }
     });
     Ok(())
@@ -208,7 +212,9 @@ impl ConnectionActor {
         self.host.report(&mut *self.core);
         self.follow_relay(context);
         let session = self.core.session();
-        self.ticket.take_if(|_| session.has_logged_in());
+        if let Some(ticket) = self.ticket.take_if(|_| session.has_logged_in()) {
+            ticket.on_logged_in();
+        }
         let (phase, is_over) = (session.phase(), session.is_over());
         if is_over {
             if phase == (Phase::Closed { by_client: true })
@@ -448,6 +454,8 @@ impl Handler<Describe> for ConnectionActor {
     fn handle(&mut self, _: Describe, context: &mut Context<Self>) -> Option<ConnectionInfo> {
         let mut description = None;
         self.contained(context, |actor, _| description = Some(actor.core.describe()));
-        description
+        let mut description = description?;
+        self.socket.iter().flat_map(|socket| &socket.layers).for_each(|layer| layer.describe(&mut description));
+        Some(description)
     }
 }

@@ -19,11 +19,11 @@ const FOR_CLIENTS_MIN: u64 = 128;
 /// How many sockets of each kind may be open, so that together they never use the reserved file descriptors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sockets {
-    /// The maximum number of AMQP connections.
-    pub amqp: usize,
-    /// AMQP connections beyond the connection limit, which are accepted only to send them an error.
+    /// The maximum number of client connections, over all protocols.
+    pub clients: usize,
+    /// Client connections beyond a connection limit, which are accepted only to send them an error.
     pub refused: usize,
-    /// Closed AMQP connections whose clients have not closed their sockets yet.
+    /// Closed client connections whose clients have not closed their sockets yet.
     pub lingering: usize,
     /// HTTP connections that have not authenticated, which includes those for metrics.
     pub http_anonymous: usize,
@@ -48,7 +48,7 @@ impl Sockets {
         let (http_anonymous, http) = ((files / 10).min(512), (files / 10).min(1_024));
         let (internal, bridges) = ((files / 24).min(256), 2 * (files / 24).min(4_096));
         Self {
-            amqp: files - refused - lingering - http_anonymous - http - bridges,
+            clients: files - refused - lingering - http_anonymous - http - bridges,
             refused,
             lingering,
             http_anonymous,
@@ -105,8 +105,8 @@ mod tests {
     fn the_store_keeps_its_files_whatever_the_limit_is() {
         let limit = raise_limit();
         assert_eq!(Some(limit), getrlimit(Resource::Nofile).maximum.or(Some(u64::MAX)));
-        for (limit, amqp) in [(256, 82), (1_024, 221), (65_536, 53_806)] {
-            assert_eq!(Sockets::within(limit).amqp, amqp, "{limit}");
+        for (limit, clients) in [(256, 82), (1_024, 221), (65_536, 53_806)] {
+            assert_eq!(Sockets::within(limit).clients, clients, "{limit}");
         }
     }
 }

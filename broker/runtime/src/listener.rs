@@ -79,8 +79,8 @@ impl Listener {
         }
         let (order, mut orders) = watch::channel(Order::Accept);
         let (opened, is_open) = watch::channel(true);
-        let refused_max = Sockets::of_process().refused;
-        let accepting = Arc::new(Accepting { port: Arc::new(port), refused_max, next: AtomicUsize::new(0) });
+        let accepting =
+            Arc::new(Accepting { port: Arc::new(port), sockets: Sockets::of_process(), next: AtomicUsize::new(0) });
         tokio::spawn(async move {
             let mut open = Some(socket);
             while let Some(socket) = open {
@@ -127,14 +127,15 @@ async fn open_again(address: SocketAddr, orders: &mut watch::Receiver<Order>) ->
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = std::net::TcpListener::bind(address)?;
+    // A wave of clients waits in the backlog, so that is as long as the system allows (`net.core.somaxconn`).
+    socket2::SockRef::from(&socket).listen(i32::MAX)?;
     socket.set_nonblocking(true)?;
     TcpListener::from_std(socket)
 }
 
 struct Accepting {
     port: Arc<Port>,
-    /// How many connections beyond `connections_max` get an error reply. Further ones are dropped.
-    refused_max: usize,
+    sockets: Sockets,
     next: AtomicUsize,
 }
 
@@ -190,20 +191,23 @@ impl Accepting {
             Ok(stream) => stream,
             Err(error) => return tracing::warn!(%peer, %error, "an accepted connection was lost"),
         };
-        let (count, max) = (self.port.service.connections.sockets(), self.port.service.connections_max);
-        if count >= max + self.refused_max {
+        let Service { connections, connections_max, admission, .. } = &self.port.service;
+        // The service has a limit of its own, and shares the node's open files with the other services.
+        let limits = [(connections.own_sockets(), *connections_max), (connections.all_sockets(), self.sockets.clients)];
+        let reached = limits.into_iter().filter(|(count, max)| count >= max).max_by_key(|(count, max)| count - max);
+        if let Some((count, _)) = reached.filter(|(count, max)| count - max >= self.sockets.refused) {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;
         }
         // While this client waits for admission, further ones stay in the listener's backlog.
-        let admitted = self.port.service.admission.admit(peer.ip()).await;
-        let refusal = (count >= max).then(|| {
+        let admitted = admission.admit(peer.ip()).await;
+        let refusal = reached.map(|(_, max)| {
             let text = format!("connection refused: node connection limit ({max}) is reached");
             Refusal::new(Reason::ClientLimit, text)
         });
         let (port, connected_at_ms) = (Arc::clone(&self.port), clock::wall_ms());
         let endpoints = Endpoints { peer, local, connected_at_ms };
-        let accepted = Accepted { stream, endpoints, refusal, admitted };
+        let accepted = Accepted { stream, endpoints, refusal, admitted, counted: connections.count_socket() };
         let start = move || {
             if let Err(error) = connection::start(port, accepted) {
                 tracing::warn!(%peer, %error, "an accepted connection was lost");

@@ -184,6 +184,7 @@ impl Logins {
         });
         if let Some(password) = claim.password.as_ref().filter(|_| !is_proven) {
             let attempt = view.catalog().login_attempt(claim.peer, &claim.user, &password.0);
+            self.passwords.expect_users(view.catalog().users().len());
             if !self.passwords.check(attempt).await {
                 return Err(Denial::Refused("invalid credentials".into()));
             }

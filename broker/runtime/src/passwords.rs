@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use warren_cluster::admission::source_of;
 use warren_core::auth::{Algorithm, LoginAttempt, PasswordHash};
 
-/// How many right passwords are remembered, and how many wrong ones.
+/// How many verdicts of each kind are remembered. Right passwords get further room for each user.
 const REMEMBERED_MAX: usize = 20_000;
 /// Refusing a login takes this many times as long as a password check.
 const REFUSAL_FACTOR: u32 = 3;
@@ -44,8 +44,10 @@ pub struct Passwords {
 
 #[derive(Debug)]
 struct State {
-    /// The [`Digests::password`] and [`Digests::from_address`] of successful logins.
+    /// The [`Digests::password`] of successful logins with a slow hash.
     right: Recent,
+    /// The [`Digests::from_address`] of all successful logins. Clients that roam do not push anything out of `right`.
+    right_from: Recent,
     wrong: Recent,
     lines: FxHashMap<Digest, Line>,
     /// When unused lines were last removed.
@@ -99,6 +101,8 @@ impl Drop for Turn {
 struct Recent {
     all: FxHashSet<Digest>,
     order: VecDeque<Digest>,
+    /// Room beyond [`REMEMBERED_MAX`].
+    extra: usize,
 }
 
 impl Recent {
@@ -106,7 +110,7 @@ impl Recent {
         if self.all.insert(digest) {
             self.order.push_back(digest);
         }
-        if self.order.len() > REMEMBERED_MAX
+        while self.order.len() > REMEMBERED_MAX + self.extra
             && let Some(oldest) = self.order.pop_front()
         {
             self.all.remove(&oldest);
@@ -127,7 +131,7 @@ impl State {
             Algorithm::Sha256 | Algorithm::Sha512 | Algorithm::Md5 => hash.verify(&attempt.password),
         });
         if is_right {
-            self.right.insert(digests.from_address);
+            self.right_from.insert(digests.from_address);
         }
         is_right
     }
@@ -157,6 +161,7 @@ impl Default for Passwords {
             salt: rand::random(),
             state: Mutex::new(State {
                 right: Recent::default(),
+                right_from: Recent::default(),
                 wrong: Recent::default(),
                 lines: FxHashMap::default(),
                 swept_at: Instant::now(),
@@ -184,6 +189,11 @@ impl Passwords {
         Digests { line, password, from_address: of(&[&line, &password]) }
     }
 
+    /// Makes room for the passwords of so many users, so that a crowd of devices that returns needs no slow hashes.
+    pub fn expect_users(&self, count: usize) {
+        self.state().right.extra = count;
+    }
+
     /// Whether the login may be accepted at once. If not, [`Passwords::check`] decides.
     pub fn is_known(&self, attempt: &LoginAttempt) -> bool {
         let digests = self.digests(attempt);
@@ -200,7 +210,7 @@ impl Passwords {
             return true;
         }
         let digests = self.digests(&attempt);
-        if self.state().right.all.contains(&digests.from_address) {
+        if self.state().right_from.all.contains(&digests.from_address) {
             sleep(GUESS_PAUSE).await;
             return true;
         }
@@ -225,8 +235,12 @@ impl Passwords {
         if self.state().accept(&attempt, &digests) {
             return true;
         }
-        if let Some(hash) = attempt.hash.filter(|hash| hash.algorithm() == Algorithm::Argon2id) {
+        if let Some(hash) = attempt.hash.clone().filter(|hash| hash.algorithm() == Algorithm::Argon2id) {
             let _permit = self.checks.acquire().await;
+            // Meanwhile, a login from another address may have proved the same password.
+            if self.state().accept(&attempt, &digests) {
+                return true;
+            }
             let (began, password) = (Instant::now(), attempt.password);
             let Ok(is_right) = tokio::task::spawn_blocking(move || hash.verify(&password)).await else {
                 return false;
@@ -235,7 +249,7 @@ impl Passwords {
             state.check_time = began.elapsed();
             if is_right {
                 state.right.insert(digests.password);
-                state.right.insert(digests.from_address);
+                state.right_from.insert(digests.from_address);
                 return true;
             }
         }
@@ -333,6 +347,18 @@ mod tests {
             elsewhere.peer = Ipv4Addr::new(192, 0, 2, 1).into();
             assert!(passwords.is_known(&elsewhere));
         }
+    }
+
+    #[test]
+    fn every_user_has_room_for_a_password() {
+        let (passwords, users) = (Passwords::default(), 2 * REMEMBERED_MAX);
+        passwords.expect_users(users);
+        for number in 0..users {
+            let mut digest = Digest::default();
+            digest[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
+            passwords.state().right.insert(digest);
+        }
+        assert_eq!(passwords.state().right.all.len(), users);
     }
 
     #[test]

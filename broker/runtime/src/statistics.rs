@@ -75,7 +75,7 @@ impl Statistics {
     }
 
     /// Lists a protocol before it has had clients.
-    pub(crate) fn add_protocol(&self, label: &'static str) {
+    pub fn add_protocol(&self, label: &'static str) {
         self.clients().protocols.entry(label).or_default();
     }
 

@@ -11,12 +11,13 @@ use warren_admin::{Admin, actions};
 use warren_cluster::admission::Admission;
 use warren_config::Config;
 use warren_config::listeners::Serves;
+use warren_core::auth::Mechanism;
 use warren_proto::node;
 use warren_proto::node::node_message::Kind;
 use warren_runtime::alarms::{ActiveAlarms, Alarms, Changes, Watch};
 use warren_runtime::budget::{Budget, NodeMemory};
 use warren_runtime::connection::registry::Registry;
-use warren_runtime::connection::{Port, Service, tls};
+use warren_runtime::connection::{Port, Service, tls, websocket};
 use warren_runtime::directory::Directory;
 use warren_runtime::files::Sockets;
 use warren_runtime::listener::{InternalSessions, Listener};
@@ -32,6 +33,7 @@ use crate::startup;
 
 /// The protocols of the AMQP ports.
 const AMQP: &[Offer] = &[warren_amqp091::OFFER, warren_amqp10::OFFER];
+const MQTT: &[Offer] = &[warren_mqtt::OFFER];
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
@@ -46,6 +48,7 @@ impl Node {
         shutdown: &mut ShutdownSignal,
     ) -> anyhow::Result<Option<Stage>> {
         let service = self.service(config);
+        let mqtt = mqtt_service(config, &service);
         let Self { admin, alarms, directory, .. } = self;
         let mut drains = self.drains.clone();
         // Management has its own thread, so that it does not slow down queues and connections.
@@ -53,7 +56,7 @@ impl Node {
         // The HTTP API starts once, after the first listeners, and keeps running while the node is drained.
         let mut actions_rx = Some(actions_rx);
         loop {
-            listen_for_clients(certificates, &service, admin)?;
+            listen_for_clients(config, certificates, [&service, &mqtt], admin)?;
             admin.mark_started();
             if let Some(actions_rx) = actions_rx.take() {
                 let (listeners, sessions) = (&certificates.listeners, InternalSessions::new(&service));
@@ -151,7 +154,7 @@ impl Node {
             ..Limits::default()
         };
         let sockets = Sockets::of_process();
-        let connections_max = config.amqp.connections_max.min(sockets.amqp);
+        let connections_max = config.amqp.connections_max.min(sockets.clients);
         if connections_max < config.amqp.connections_max {
             tracing::warn!(
                 connections_max,
@@ -181,15 +184,54 @@ impl Node {
     }
 }
 
+/// MQTT has its own limit of connections and its own admission. It shares all budgets of memory with AMQP.
+fn mqtt_service(config: &Config, amqp: &Service) -> Service {
+    let Config { mqtt, users, .. } = config;
+    let limits = Limits {
+        mqtt: mqtt.settings(),
+        handshake_timeout_ms: mqtt.login_timeout_ms,
+        mechanisms: Mechanism::ALL.to_vec(),
+        anonymous: users.anonymous().filter(|_| mqtt.allow_anonymous),
+        ..Limits::clone(&amqp.shared.limits)
+    };
+    for name in warren_mqtt::NAMES.iter().filter(|_| mqtt.listens()) {
+        amqp.shared.directory.statistics().add_protocol(name.label);
+    }
+    let files = Sockets::of_process().clients;
+    let connections_max = if mqtt.connections_max == 0 { files } else { mqtt.connections_max.min(files) };
+    Service {
+        connections_max,
+        admission: Admission::new(unauthenticated_max(connections_max)),
+        connections: amqp.connections.with_own_count(),
+        shared: Arc::new(host::Shared { limits: Arc::new(limits), ..host::Shared::clone(&amqp.shared) }),
+        ..amqp.clone()
+    }
+}
+
 /// Opens the ports for clients. This is where a kind of listener gets its protocols, its limits and its layers.
-fn listen_for_clients(certificates: &Certificates, amqp: &Service, admin: &Admin) -> anyhow::Result<()> {
+fn listen_for_clients(
+    config: &Config,
+    certificates: &Certificates,
+    [amqp, mqtt]: [&Service; 2],
+    admin: &Admin,
+) -> anyhow::Result<()> {
     for (kind, credentials) in &certificates.listeners {
         let (title, protocols, service) = match kind.serves {
             Serves::Amqp => ("AMQP", AMQP, amqp),
+            Serves::Mqtt => ("MQTT", MQTT, mqtt),
+            Serves::WebMqtt => ("Web MQTT", MQTT, mqtt),
             Serves::Cluster | Serves::Api | Serves::Metrics => continue,
         };
         for address in &kind.addresses {
-            let layers = credentials.iter().cloned().map(tls::layer).collect();
+            let mut layers: Vec<_> = credentials.iter().cloned().map(tls::layer).collect();
+            if kind.serves == Serves::WebMqtt {
+                let (path, origins) = (config.mqtt.websocket.path.clone(), config.mqtt.websocket.allow_origins.clone());
+                layers.push(websocket::layer(websocket::Settings {
+                    path,
+                    origins,
+                    subprotocols: &["mqtt", "mqttv3.1"],
+                }));
+            }
             let port = Port { protocols, layers, expects_proxy: kind.expects_proxy, service: service.clone() };
             let failed = || format!("cannot listen for clients on {address}");
             let address = address.resolve()?;

@@ -66,10 +66,15 @@ pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u
             .iter()
             .any(|one| one[field] == client["user"] && !(is_elsewhere && one["vhost"] == vhost))
     };
-    let speaks_other =
-        |one: &Value| ["MQTT", "STOMP", "stream"].iter().any(|name| text(one, "protocol").contains(name));
+    let speaks_other = |one: &Value| ["STOMP", "stream"].iter().any(|name| text(one, "protocol").contains(name));
     let clients = &listing.connections;
     find(clients, "protocol", &speaks_other, "clients use protocols that Warren lacks");
+    find(
+        clients,
+        "user",
+        &|one| text(one, "protocol").contains("MQTT"),
+        "MQTT clients are not relayed, and change their address at the switch; retained messages are not moved",
+    );
     find(
         clients,
         "user",

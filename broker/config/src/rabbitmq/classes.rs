@@ -9,7 +9,7 @@ use super::Note;
 use super::entries::Entry;
 
 /// An unknown key below these may be a restriction.
-const GUARDED: &str = "{ssl_options,*.ssl_options,auth_*,management,prometheus,definitions}";
+const GUARDED: &str = "{ssl_options,*.ssl_options,auth_*,management,prometheus,definitions,mqtt,web_mqtt}";
 
 static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| rows(include_str!("classes.txt")));
 

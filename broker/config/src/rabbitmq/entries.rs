@@ -281,7 +281,13 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
             users.iter().for_each(|user| push(format!("{key}.{}", text(user)), "true".to_owned()));
         }
         (
-            "listeners.tcp" | "listeners.ssl" | "auth_mechanisms" | "management.cors.allow_origins" | NODES,
+            "listeners.tcp"
+            | "listeners.ssl"
+            | "mqtt.listeners.tcp"
+            | "mqtt.listeners.ssl"
+            | "auth_mechanisms"
+            | "management.cors.allow_origins"
+            | NODES,
             Term::List(items),
         ) => {
             push(key.to_owned(), String::new());

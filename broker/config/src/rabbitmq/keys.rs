@@ -134,33 +134,41 @@ fn limit(entry: &Entry, most: u64, out: &mut Translation) -> Result<u64, Error> 
 }
 
 fn amqp_listeners(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
-    // A socket for all IPv6 addresses also takes IPv4, unless the system says otherwise.
-    let is_v6_only = std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "1");
-    let everywhere = match TcpListener::bind("[::]:0") {
-        Ok(_) if !is_v6_only => "[::]",
-        _ => "0.0.0.0",
-    };
-    out.set_text("amqp.listen", format!("{everywhere}:5672"), &Place::Default);
-    for (prefix, option) in [("listeners.tcp", "amqp.listen"), ("listeners.ssl", "tls.listen")] {
-        let Some((items, place)) = take_list(entries, prefix) else {
-            continue;
-        };
-        let mut all = BTreeSet::new();
-        for entry in items {
-            let text = match entry.value.rsplit_once(':') {
-                None => address(everywhere, &entry.value),
-                Some(("::" | "[::]", port)) => address(everywhere, port),
-                Some((host, port)) => address(host, port),
-            };
-            text.parse::<Address>().map_err(|_| entry.wrong("must be a port, or HOST:PORT"))?;
-            all.insert(text);
+    out.set_text("amqp.listen", address(everywhere(), "5672"), &Place::Default);
+    for (key, option) in [("listeners.tcp", "amqp.listen"), ("listeners.ssl", "tls.listen")] {
+        if let Some((addresses, place)) = listeners(entries, key)? {
+            out.set(option, Value::List(addresses), &place);
         }
-        let is_covered =
-            |address: &str| address.strip_prefix("0.0.0.0").is_some_and(|port| all.contains(&format!("[::]{port}")));
-        let needed = all.iter().filter(|address| !is_covered(address));
-        out.set(option, Value::List(needed.cloned().collect()), &place);
     }
     Ok(())
+}
+
+/// The host of a listener for all interfaces.
+pub(super) fn everywhere() -> &'static str {
+    // A socket for all IPv6 addresses also takes IPv4, unless the system says otherwise.
+    let is_v6_only = std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "1");
+    match TcpListener::bind("[::]:0") {
+        Ok(_) if !is_v6_only => "[::]",
+        _ => "0.0.0.0",
+    }
+}
+
+/// Takes a list of ports and addresses; `None` if it is not set.
+pub(super) fn listeners(entries: &mut Vec<Entry>, key: &str) -> Result<Option<(Vec<String>, Place)>, Error> {
+    let Some((items, place)) = take_list(entries, key) else { return Ok(None) };
+    let mut all = BTreeSet::new();
+    for entry in items {
+        let text = match entry.value.rsplit_once(':') {
+            None => address(everywhere(), &entry.value),
+            Some(("::" | "[::]", port)) => address(everywhere(), port),
+            Some((host, port)) => address(host, port),
+        };
+        text.parse::<Address>().map_err(|_| entry.wrong("must be a port, or HOST:PORT"))?;
+        all.insert(text);
+    }
+    let is_covered =
+        |address: &str| address.strip_prefix("0.0.0.0").is_some_and(|port| all.contains(&format!("[::]{port}")));
+    Ok(Some((all.iter().filter(|address| !is_covered(address)).cloned().collect(), place)))
 }
 
 pub(super) fn address(host: &str, port: &str) -> String {

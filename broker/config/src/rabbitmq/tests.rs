@@ -334,17 +334,44 @@ fn login_backends_keep_their_order_and_their_pairs() {
 fn unsupported_settings_are_reported_and_grant_no_access() {
     check(
         &[
-            ("rabbitmq.conf", "auth_backends.1 = amqp\nmqtt.vhost = /\nloopback_users = none\nframe_max = 1GB"),
-            ("enabled_plugins", "[rabbitmq_management, rabbitmq_mqtt]. % rabbitmq_stomp"),
+            (
+                "rabbitmq.conf",
+                "auth_backends.1 = amqp\nstomp.default_vhost = /\nloopback_users = none\nframe_max = 1GB",
+            ),
+            ("enabled_plugins", "[rabbitmq_management, rabbitmq_stomp]. % rabbitmq_stream"),
             ("mnesia/rabbit@old/msg_stores/x", ""),
         ],
         r#"# mnesia/rabbit@old has data of RabbitMQ
            # rabbitmq.conf:4: frame_max is 16777216
-           # enabled_plugins: Warren has no plugin rabbitmq_mqtt
-           # rabbitmq.conf:2: mqtt.vhost has no effect. Warren does not have this protocol
+           # enabled_plugins: Warren has no plugin rabbitmq_stomp
+           # rabbitmq.conf:2: stomp.default_vhost has no effect. Warren does not have this protocol
            # rabbitmq.conf:1: auth_backends.1 is not supported. Warren cannot obey it
            loopback_users = ["guest"]"#,
     );
+}
+
+#[test]
+fn mqtt_listens_if_its_plugins_are_enabled() {
+    let ports = |plugins: &str, conf: &str| {
+        let config = Machine::with(&[("enabled_plugins", plugins), ("rabbitmq.conf", conf)]).load(&[]);
+        let listeners = config.map_err(|error| error.to_string())?.listeners();
+        let of_mqtt = listeners.iter().filter(|listener| listener.name().contains("mqtt"));
+        Ok::<_, String>(of_mqtt.flat_map(|listener| &listener.addresses).map(|address| address.port()).collect())
+    };
+    let secured = "mqtt.listeners.tcp = none\nmqtt.listeners.ssl.1 = 8883\nssl_options.certfile = a\n\
+                   web_mqtt.tcp.listener = none\nweb_mqtt.ssl.certfile = b";
+    for (plugins, conf, expected) in [
+        ("[].", "mqtt.listeners.tcp.1 = 1\nmqtt.subscription_ttl = 1", vec![]),
+        ("[rabbitmq_mqtt].", "web_mqtt.tcp.port = 2", vec![1883]),
+        ("[rabbitmq_web_mqtt].", "", vec![1883, 15675]),
+        ("[rabbitmq_web_mqtt].", "mqtt.listeners.tcp.1 = 1\nweb_mqtt.tcp.port = 2", vec![1, 2]),
+        ("[rabbitmq_web_mqtt].", secured, vec![8883, 15676]),
+        ("[rabbitmq_mqtt].", "[{rabbitmq_mqtt, [{tcp_listeners, []}]}].", vec![]),
+    ] {
+        assert_eq!(ports(plugins, conf), Ok(expected), "{plugins} {conf}");
+    }
+    let refused = ports("[rabbitmq_mqtt].", "mqtt.subscription_ttl = 1");
+    assert!(refused.is_err_and(|error| error.contains("mqtt.subscription_ttl is not supported")));
 }
 
 #[test]

@@ -504,7 +504,7 @@ impl Catalog {
         self.vhosts.values().map(|space| &space.vhost)
     }
 
-    pub fn users(&self) -> impl Iterator<Item = &Arc<User>> {
+    pub fn users(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
         self.users.values()
     }
 

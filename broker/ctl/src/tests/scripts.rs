@@ -216,16 +216,19 @@ type PluginCase<'a> = (&'a str, Option<&'a str>, u8, &'a str, Option<&'a str>);
 fn plugins_are_built_in_or_explicitly_enabled() {
     let management = Some("% made by hand\n[rabbitmq_management].\n");
     let mqtt = Some("[rabbitmq_mqtt].");
-    let cases: [PluginCase<'_>; 15] = [
+    let cases: [PluginCase<'_>; 18] = [
         ("enable rabbitmq_management", None, 0, "unchanged", None),
         ("enable --offline rabbitmq_management", None, 0, "unchanged", None),
         (
-            "enable rabbitmq_mqtt",
+            "enable rabbitmq_stomp",
             management,
             0,
-            "WARNING - plugins currently enabled but missing: rabbitmq_mqtt\n",
-            Some("[rabbitmq_management,rabbitmq_mqtt].\n"),
+            "WARNING - plugins currently enabled but missing: rabbitmq_stomp\n",
+            Some("[rabbitmq_management,rabbitmq_stomp].\n"),
         ),
+        ("enable rabbitmq_mqtt", management, 0, "ports of MQTT open", Some("[rabbitmq_management,rabbitmq_mqtt].\n")),
+        ("is_enabled rabbitmq_mqtt", Some("[rabbitmq_web_mqtt]."), 0, "is enabled", None),
+        ("is_enabled rabbitmq_mqtt", None, 69, "is not enabled", None),
         (
             "disable rabbitmq_management",
             management,
@@ -240,14 +243,14 @@ fn plugins_are_built_in_or_explicitly_enabled() {
         ("list delayed", None, 0, "[E*] rabbitmq_delayed_message_exchange 4.3.6\n", None),
         ("list delayed", management, 0, "[e*] rabbitmq_delayed", None),
         ("list rabbitmq_management_agent", None, 0, "[e*] rabbitmq_management_agent", None),
-        ("list mqtt", mqtt, 0, "[E ] rabbitmq_mqtt 4.3.6\n", None),
+        ("list mqtt", mqtt, 0, "[E*] rabbitmq_mqtt 4.3.6\n", None),
         ("-q is_enabled rabbitmq_management", management, 0, "Plugin rabbitmq_management is enabled on node a\n", None),
         ("is_enabled --offline rabbitmq_management", None, 0, "is enabled\n", None),
         (
-            "is_enabled rabbitmq_management rabbitmq_mqtt",
+            "is_enabled rabbitmq_management rabbitmq_web_mqtt",
             mqtt,
             69,
-            "Plugin rabbitmq_mqtt is not enabled on node a. ",
+            "Plugin rabbitmq_web_mqtt is not enabled on node a. ",
             None,
         ),
     ];

@@ -72,12 +72,12 @@ pub(super) const NODE: Table<Node> = table!(|of| {
         queues_deleted_total "Queues that were deleted" = of.sums.churn.now.queue_deleted;
     [node_coarse_metrics]
         process_open_fds "Open file descriptors" = of.facts.descriptors;
-        process_open_tcp_sockets "Client connections" = of.facts.connections;
+        process_open_tcp_sockets "AMQP connections" = of.facts.connections;
         process_resident_memory_bytes "Resident memory" = of.facts.memory;
         disk_space_available_bytes "Free space on the disk of the data directory" = of.facts.disk_free;
     [node_metrics]
         process_max_fds "File descriptors that may be open" = of.facts.descriptors_max;
-        process_max_tcp_sockets "Client connections that there may be" = of.facts.connections_max;
+        process_max_tcp_sockets "AMQP connections that there may be" = of.facts.connections_max;
         resident_memory_limit_bytes "Resident memory above which publishers are held back" = of.facts.memory_max;
         disk_space_available_limit_bytes "Free disk space below which publishers are held back"
             = of.facts.disk_free_min;

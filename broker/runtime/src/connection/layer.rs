@@ -9,9 +9,10 @@ use tokio::net::TcpStream;
 use warren_core::output::Output;
 
 use crate::session::Session;
+use crate::session::describe::ConnectionInfo;
 
 /// Maximum number of slices in one vectored write.
-const SLICES: usize = 64;
+pub(super) const SLICES: usize = 64;
 
 /// Transforms the bytes of one connection. Like a socket that does not block, it fails with `WouldBlock` if it must wait.
 pub trait Layer {
@@ -32,6 +33,9 @@ pub trait Layer {
 
     /// Tells the session what the layer has learned from its reads.
     fn report(&mut self, _session: &mut Session) {}
+
+    /// Adds to the connection's listing.
+    fn describe(&self, _connection: &mut ConnectionInfo) {}
 }
 
 /// Makes a layer for a new connection.

@@ -25,11 +25,21 @@ const CLOSE_POLL: Duration = Duration::from_millis(20);
 #[derive(Clone, Default)]
 pub struct Registry {
     connections: Arc<Mutex<FxHashMap<u64, Addr<ConnectionActor>>>>,
-    /// Has a weak reference for each socket that a relayed connection has besides its client's.
-    relayed: Arc<()>,
+    /// Has a weak reference for each socket of the node's connections. A relayed connection has two sockets.
+    all_sockets: Arc<()>,
+    /// The same for the connections of one [`Service`](super::Service).
+    own_sockets: Arc<()>,
 }
 
+/// Counts a socket until it is dropped.
+pub(crate) type CountedSocket = [Weak<()>; 2];
+
 impl Registry {
+    /// The same registry for another service, whose sockets are counted apart.
+    pub fn with_own_count(&self) -> Self {
+        Self { own_sockets: Arc::default(), ..self.clone() }
+    }
+
     fn connections(&self) -> MutexGuard<'_, FxHashMap<u64, Addr<ConnectionActor>>> {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -47,14 +57,18 @@ impl Registry {
         self.connections().len()
     }
 
-    /// The number of sockets that the connections have.
-    pub(crate) fn sockets(&self) -> usize {
-        self.len() + Arc::weak_count(&self.relayed)
+    /// The number of sockets that this service's connections have.
+    pub fn own_sockets(&self) -> usize {
+        Arc::weak_count(&self.own_sockets)
     }
 
-    /// Counts one more socket until the result is dropped.
-    pub(super) fn count_socket(&self) -> Weak<()> {
-        Arc::downgrade(&self.relayed)
+    /// The number of sockets that the connections of all services have.
+    pub(crate) fn all_sockets(&self) -> usize {
+        Arc::weak_count(&self.all_sockets)
+    }
+
+    pub(crate) fn count_socket(&self) -> CountedSocket {
+        [&self.all_sockets, &self.own_sockets].map(Arc::downgrade)
     }
 
     /// Whether there are no connections.

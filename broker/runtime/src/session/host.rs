@@ -25,6 +25,7 @@ use crate::mailbox::Mailbox;
 use crate::metadata::client::MetadataClient;
 
 /// The parts of a node that its sessions use.
+#[derive(Clone)]
 pub struct Shared {
     pub directory: Arc<Directory>,
     pub metadata: MetadataClient,

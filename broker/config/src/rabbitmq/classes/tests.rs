@@ -19,8 +19,12 @@ fn every_key_of_the_schemas_has_a_class() {
 #[test]
 fn a_key_is_translated_if_and_only_if_the_table_says_so() {
     let conf: Vec<_> = schema_keys().map(|(key, value)| format!("{key} = {value}")).collect();
-    let printed = Machine::with(&[("rabbitmq.conf", &conf.join("\n")), ("WARREN_AUTH_BACKENDS", "oauth2,http,ldap")])
-        .printed("--print-config");
+    let printed = Machine::with(&[
+        ("rabbitmq.conf", &conf.join("\n")),
+        ("WARREN_AUTH_BACKENDS", "oauth2,http,ldap"),
+        ("WARREN_MQTT_LISTEN", "[::]:1883"),
+    ])
+    .printed("--print-config");
     assert!(printed.contains("\n[amqp]\n"), "{printed}");
     let is_wrong = |(key, value): &(String, &str)| {
         let said = [" has no effect", " is not supported"].map(|text| printed.contains(&format!(": {key}{text}")));

@@ -1,8 +1,15 @@
 //! Generates Rust code from the files in `schema`.
 
 fn main() -> std::io::Result<()> {
-    tonic_prost_build::configure().codec_path("crate::grpc::Codec").bytes(".").btree_map(".").compile_protos(
-        &["schema/transport.proto", "schema/queue.proto", "schema/node.proto", "schema/backup.proto"],
-        &["schema"],
-    )
+    const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
+    let files = ["transport", "queue", "mqtt", "node", "backup"].map(|name| format!("schema/{name}.proto"));
+    tonic_prost_build::configure()
+        .codec_path("crate::grpc::Codec")
+        .bytes(".")
+        .btree_map(".")
+        .boxed(".warren.queue.Reply.kind.mqtt")
+        .boxed(".warren.queue.Restore.session")
+        .type_attribute(".warren.mqtt.Hold", SERDE)
+        .type_attribute(".warren.mqtt.Limits", SERDE)
+        .compile_protos(&files, &["schema".to_owned()])
 }

@@ -40,6 +40,7 @@ const MAY_DEPEND_ON: &[(&str, &str)] = &[
     // Without actix and tokio, a protocol stays a pure translation.
     ("amqp091", "warren-codec warren-core warren-proto warren-runtime bytes rustc-hash tracing"),
     ("amqp10", "warren-codec warren-core warren-proto warren-runtime bytes tracing"),
+    ("mqtt", "warren-codec warren-core warren-proto warren-runtime bytes tracing"),
     ("client", "warren-codec bytes thiserror tokio"),
     ("perf", "warren-client warren-codec warren-core bytes clap hdrhistogram serde thiserror tokio"),
 ];
@@ -63,7 +64,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("model", ""),
     ("node", "alarms clock directory fatal mailbox replicas"),
     ("queue/client", "message queue/machine"),
-    ("queue/machine", "amqp10 amqp10/message backup message queue_settings"),
+    ("queue/machine", "amqp10 amqp10/message backup message mqtt name queue_settings"),
     ("queue_settings", "name"),
     ("recovery", "cluster_port metadata name replicas"),
     ("replicas", "clock contain directory exchange fatal mailbox metadata queue"),
@@ -77,7 +78,7 @@ const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "Sys
 
 /// The pure modules outside `core`, which must not contain [`IMPURE`]: the root, the module, and those of its
 /// submodules that are exempt because they are shells or edges.
-const PURE: [(&str, &str, &str); 12] = [
+const PURE: [(&str, &str, &str); 13] = [
     ("amqp091/src", "channel", ""),
     ("amqp091/src", "connection", ""),
     ("amqp10/src", "channel", ""),
@@ -86,6 +87,7 @@ const PURE: [(&str, &str, &str); 12] = [
     ("bridge/src", "ownership", ""),
     ("bridge/src", "port", ""),
     ("bridge/src", "pump", ""),
+    ("mqtt/src", "connection", ""),
     ("runtime/src", "replicas", "actor exchange metadata owner"),
     ("runtime/src", "session", "catch_up host"),
     (CLUSTER, "group", "shell"),

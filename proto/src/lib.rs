@@ -40,6 +40,18 @@ pub mod queue {
     include!(concat!(env!("OUT_DIR"), "/warren.queue.rs"));
 }
 
+/// Generated from `schema/mqtt.proto`: what MQTT connections ask of queues.
+pub mod mqtt {
+    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
+    include!(concat!(env!("OUT_DIR"), "/warren.mqtt.rs"));
+
+    impl From<Status> for answer::Kind {
+        fn from(status: Status) -> Self {
+            Self::Status(status.into())
+        }
+    }
+}
+
 /// Generated from `schema/node.proto`: other messages between nodes.
 pub mod node {
     #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
@@ -59,6 +71,7 @@ pub mod backup {
                 Role::Queue => "queue",
                 Role::Delays => "delayed exchange",
                 Role::History => "history exchange",
+                Role::Store => "MQTT store",
             };
             write!(f, "{what} '{}' in vhost '{}'", self.name, self.vhost)
         }

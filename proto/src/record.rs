@@ -13,6 +13,7 @@
 //!                        exchange:shortstr routing_key:shortstr properties_len:u32 properties body
 //! broadcast payload    = number:u64 publish-payload
 //! restore payload      = len:u32 queue.Restore publish-payload
+//! MQTT payload         = len:u32 mqtt.Request [publish-payload]
 //! settle payload       = outcome:u8 (first:u64 len:u32)*
 //! events               = group:u64 recovery_epoch:u64 term:u64 applied:u64 credit:u32
 //!                        refused:u32 (first:u64 len:u32)*  replies:u32 (seq:u64 len:u32 queue.Reply)*
@@ -31,7 +32,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use prost::Message as _;
 
 use crate::buffer::Append;
-use crate::queue;
+use crate::{mqtt, queue};
 
 /// A client's connection to one node. Never reused: `incarnation` tells apart the connections of earlier processes of
 /// that node.
@@ -101,6 +102,7 @@ const KIND_GRANT: u8 = 14;
 const KIND_MODIFY: u8 = 15;
 const KIND_RESTORE: u8 = 16;
 const KIND_READ: u8 = 17;
+const KIND_MQTT: u8 = 18;
 const KIND_BROADCAST: u8 = 19;
 const KIND_SESSION_DOWN: u8 = 20;
 const KIND_NODE_DOWN: u8 = 21;
@@ -414,6 +416,15 @@ pub enum Command<'a> {
         /// What the queue knew about the message.
         state: queue::Restore,
     },
+    /// A request of an MQTT connection.
+    Mqtt {
+        /// Where the publish payload starts, as in [`Command::Publish`].
+        offset: u32,
+        /// The publish payload; empty if the request has no message.
+        payload: &'a [u8],
+        /// What is asked.
+        request: mqtt::request::Kind,
+    },
     /// A consumer's session settles messages.
     Settle {
         /// Whether the messages are acknowledged, discarded or requeued.
@@ -630,6 +641,15 @@ impl<'a> Commands<'a> {
                         .map_err(|_| Error::Invalid("entry over 4 GiB"))?,
                     payload,
                     state: queue::Restore::decode(state).map_err(invalid("restore"))?,
+                }
+            }
+            KIND_MQTT => {
+                let request = mqtt::Request::decode(take_long(&mut payload, "request")?).ok().and_then(|it| it.kind);
+                Command::Mqtt {
+                    offset: u32::try_from(self.offset - payload.len())
+                        .map_err(|_| Error::Invalid("entry over 4 GiB"))?,
+                    payload,
+                    request: request.ok_or(Error::Invalid("request"))?,
                 }
             }
             KIND_SETTLE => {

@@ -150,6 +150,7 @@ fn role(queue: &Queue) -> Role {
         Purpose::Clients => Role::Queue,
         Purpose::Delays => Role::Delays,
         Purpose::History => Role::History,
+        Purpose::Store => Role::Store,
     }
 }
 

@@ -157,8 +157,8 @@ impl Protocol for Connection {
         Details {
             frame_max: self.client.frame_max,
             channel_max: self.channel_max,
-            container_id: String::new(),
             channels: self.channels.values().map(Channel::describe).collect(),
+            ..Details::default()
         }
     }
 

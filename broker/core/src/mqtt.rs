@@ -1,15 +1,50 @@
 //! MQTT's messages, topics and settings. The packets are in `warren_codec`, and the replicated state is in
 //! `queue/machine/store.rs`.
 
+use sha2::{Digest as _, Sha256};
+
 pub use self::properties::Properties;
 pub use self::settings::Settings;
+use crate::name::ClientId;
 
 pub(crate) mod convert;
 pub mod message;
+pub mod patterns;
 pub mod properties;
 mod settings;
 pub(crate) mod stored;
 pub mod topic;
+
+/// How many publishes with QoS 1 or 2 a client may have unfinished.
+pub const RECEIVE_MAX: u16 = 1_024;
+
+/// A client id as the broker keeps it, which fits into the name of a queue.
+pub fn client_id(sent: &str) -> ClientId {
+    fitted(sent, 233).into()
+}
+
+/// The name of a session's queue, as in RabbitMQ. All messages take that for QoS 1; one for QoS 0 can only have come from
+/// there.
+pub fn session_queue(client_id: &ClientId, qos: Qos) -> String {
+    format!("mqtt-subscription-{client_id}qos{}", qos.min(Qos::AtLeastOnce) as u8)
+}
+
+/// The name of a shared subscription's queue.
+pub fn share_queue(share: &str, binding_key: &str) -> String {
+    format!("mqtt-share-{}-{}", fitted(share, 200), digest(binding_key))
+}
+
+/// The name itself if it can be part of a queue's name, or else its beginning and its digest.
+fn fitted(name: &str, len_max: usize) -> String {
+    if name.len() <= len_max && !name.contains(['\r', '\n']) {
+        return name.to_owned();
+    }
+    format!("{}-{}", name[..name.floor_char_boundary(len_max - 33)].replace(['\r', '\n'], ""), digest(name))
+}
+
+fn digest(text: &str) -> String {
+    Sha256::digest(text)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+}
 
 /// The quality of service: how often a message may arrive (MQTT 5, section 4.3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

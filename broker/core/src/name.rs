@@ -111,6 +111,8 @@ names! {
     QueueName;
     /// A binding's routing key.
     RoutingKey;
+    /// What an MQTT client calls itself, within its vhost.
+    ClientId;
 }
 
 /// Derives a node's id from its name with FNV-1a; never 0. Every node and every build must compute the same id.

@@ -45,6 +45,21 @@ pub struct Arguments {
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
     pub segment_bytes: Option<u64>,
+    /// No argument or policy sets it, and a queue with another role than the default has no policies.
+    #[serde(skip)]
+    pub role: Role,
+}
+
+/// What the machine does with messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// It keeps them for consumers.
+    #[default]
+    Queue,
+    /// It keeps a virtual host's MQTT sessions and retained messages.
+    Store,
+    /// It passes them on at once, to a node's clean MQTT sessions.
+    Inbox,
 }
 
 /// The declared type of a queue (`x-queue-type`). Durable, non-exclusive queues of every type are replicated. Between

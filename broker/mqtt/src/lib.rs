@@ -1,6 +1,19 @@
 //! MQTT 3.1, 3.1.1 and 5, as a translation between bytes and a session.
+//!
+//! ```text
+//!                  ┌── CONNECT, wills, retained messages, QoS 2 ──▶ the virtual host's store
+//!   client ──▶ Connection ── PUBLISH ──▶ topic exchange ──┬──▶ each node's inbox ──▶ clean sessions
+//!                                                         └──▶ a queue for each persistent session and each share
+//! ```
+//!
+//! The store is `core/src/queue/machine/store.rs`, and the inbox `runtime/src/queue/transient/inbox.rs`. Nothing here uses
+//! an actor, a socket or a clock.
 
 use warren_runtime::session::{Name, Offer};
+
+pub use self::connection::Connection;
+
+mod connection;
 
 /// The protocol's names by version, the oldest first.
 pub const NAMES: [Name; 3] = [
@@ -10,4 +23,4 @@ pub const NAMES: [Name; 3] = [
 ];
 
 /// How a listener serves this protocol.
-pub const OFFER: Offer = Offer { name: &NAMES[1], prefixes: &[], start: |_| todo!() };
+pub const OFFER: Offer = Offer { name: &NAMES[1], prefixes: &[], start: |session| Box::new(Connection::new(session)) };

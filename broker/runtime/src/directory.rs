@@ -37,11 +37,13 @@ use crate::statistics::Statistics;
 mod description;
 mod inbound;
 mod replies;
+mod round;
 mod session_ends;
 
 pub use description::{Consumer, Crash, Details, Replica};
 use inbound::Bounded;
 pub use inbound::{Inbound, MailboxPermit};
+pub use round::Round;
 use session_ends::PendingEnds;
 
 /// Events for a connection's actor that do not come from its socket.
@@ -50,6 +52,8 @@ use session_ends::PendingEnds;
 pub enum SessionEvent {
     /// Confirms, answers and deliveries from a queue's leader.
     Events(Events),
+    /// An inbox's messages, and the positions of those that match the session's subscriptions.
+    Round(Arc<Round>, Vec<u32>),
     /// The leader of a watched queue changed, or what was sent to it may have been lost.
     Leader {
         /// The queue's group.
@@ -237,9 +241,13 @@ impl Directory {
 
     /// Whether the session is open in this incarnation of this node.
     pub fn has_session(&self, session: SessionId) -> bool {
-        session.node == self.node
-            && session.incarnation == self.incarnation
-            && self.sessions().contains_key(&session.id)
+        self.session_mailbox(session).is_some()
+    }
+
+    /// The mailbox of a session of this node, while it is open.
+    pub(crate) fn session_mailbox(&self, session: SessionId) -> Option<MailboxRef<SessionEvent>> {
+        let is_local = (session.node, session.incarnation) == (self.node, self.incarnation);
+        self.sessions().get(&session.id).filter(|_| is_local).cloned()
     }
 
     /// Records the failure detector's latest report on a node, which replaces the earlier ones.

@@ -30,8 +30,8 @@ pub use schedule::{Deadline, WakeSchedule};
 /// The settings for a new state machine: those from the queue's declaration, since they never change. Policies come
 /// later, through the log.
 pub fn declared(queue: &Queue) -> machine::Config {
-    // Hidden queues hold messages for an exchange. They have no arguments and no policy, but fixed settings.
-    if queue.is_hidden() {
+    // These have no arguments and no policy, but fixed settings.
+    if queue.is_hidden() || queue.is_inbox() {
         return config(queue);
     }
     machine_config(queue, Arguments::read(queue.kind, &queue.arguments.unpack()))

@@ -16,10 +16,11 @@
 //! |---|---|
 //! | facts | `limits` `endpoints` `vhost` `catalog` `now_ms` `random_name` |
 //! | the start and the end | `phase` `greeting` `introduce` `log_in` `tune` `open` `renew` `end` |
-//! | bytes and pace | `takes_input` `output_mut` `add_work` `may_work` `requests_max` |
+//! | bytes and pace | `takes_input` `pause_input` `output_mut` `output_len` `add_work` `may_work` `requests_max` |
 //! | channels | `open_channel` `request` `check` `close_channel` `drop_channel` |
 //! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
 //! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `next_tag` `count_untaken` `is_untaken_full` `settle` |
+//! | MQTT | `certificate` `identify_client` `inbox` `order` `retain` `count_deliveries` |
 //! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` |
 //!
 //! Arguments and properties have the types of [`warren_core::model`].
@@ -54,6 +55,7 @@ pub use self::ledger::Parcel;
 pub use self::life::{End, Phase};
 pub use self::limits::Limits;
 pub use self::memory::Buffered;
+pub use self::mqtt::{Expect, Order};
 pub use self::opening::Greeting;
 use self::operation::{DONE, Operation, Progress, Step};
 pub use self::protocol::{Drive, Name, Offer, Protocol};
@@ -89,6 +91,7 @@ pub mod life;
 pub mod limits;
 mod memory;
 mod migration;
+mod mqtt;
 mod opening;
 mod operation;
 pub mod outflow;
@@ -219,6 +222,7 @@ pub struct Session {
     /// Large messages that were not yet sent to all their queues.
     deferred: deferred::Deferred,
     history_reads: HistoryReads,
+    page: Option<Box<mqtt::Page>>,
     routes: Routes,
     /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips them while the
     /// metadata still contain them.
@@ -284,6 +288,7 @@ impl Session {
             tally: SessionTally::default(),
             deferred: deferred::Deferred::default(),
             history_reads: HistoryReads::default(),
+            page: None,
             routes: Routes::default(),
             ended_queues: Vec::new(),
             view,

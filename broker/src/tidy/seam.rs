@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::{broker, sources, words};
 
 /// Before you raise this, see whether the session can do the work itself.
-const METHODS_MAX: usize = 38;
-const PROTOCOLS: [&str; 2] = ["amqp091/src", "amqp10/src"];
+const METHODS_MAX: usize = 46;
+const PROTOCOLS: [&str; 3] = ["amqp091/src", "amqp10/src", "mqtt/src"];
 
 #[test]
 fn a_protocol_sees_few_methods_of_the_session() {

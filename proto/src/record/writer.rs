@@ -6,9 +6,9 @@ use prost::Message as _;
 use super::{
     BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CANCEL, KIND_CHANGE_CUT, KIND_CLAIMS,
     KIND_CONFIGURE, KIND_DEAD_LETTERS_DELIVERED, KIND_DELETE, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED,
-    KIND_GET, KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE,
-    KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SESSION_DOWN, KIND_SETTLE,
-    KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
+    KIND_GET, KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_MQTT, KIND_NODE_DOWN,
+    KIND_NODE_UNREACHABLE, KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SESSION_DOWN,
+    KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -103,6 +103,13 @@ impl BatchWriter {
                 self.header(KIND_RESTORE, 4 + len + payload.len());
                 self.bytes.put_u32_le(len as u32);
                 state.encode(&mut self.bytes).expect("a BytesMut grows as needed");
+                self.bytes.extend_from_slice(payload);
+            }
+            Command::Mqtt { payload, request, .. } => {
+                let len = request.encoded_len();
+                self.header(KIND_MQTT, 4 + len + payload.len());
+                self.bytes.put_u32_le(len as u32);
+                request.encode(&mut self.bytes);
                 self.bytes.extend_from_slice(payload);
             }
             Command::Modify(modify) => self.message(KIND_MODIFY, modify),

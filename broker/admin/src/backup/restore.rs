@@ -9,7 +9,7 @@ use prost::Message as _;
 use serde_json::Value;
 use warren_admin_api::{Cause, PreparedRow, RestoreCall};
 use warren_cluster::transport::AdminAnswer;
-use warren_core::metadata::{Catalog, Change, Queue};
+use warren_core::metadata::{Catalog, Change, Queue, place_hidden_queue};
 use warren_core::queue::client::BATCH_BYTES_MAX;
 use warren_proto::backup::{self, Header, Part, Record, Role, record::Kind};
 use warren_proto::record::{BatchWriter, Command, SessionId};
@@ -59,6 +59,11 @@ impl Admin {
 
         let mut notes = self.import(None, &definitions.to_string(), None, true).await?.notes;
         notes.extend(name_note);
+        for store in selected.iter().flatten().filter(|queue| queue.role() == Role::Store) {
+            let (members, size): (Vec<_>, _) = (self.nodes().into_keys().collect(), self.info.group_size);
+            let placement = place_hidden_queue(&self.view.catalog(), self.directory.node(), &members, size);
+            self.submit(Change::DeclareStore { vhost: store.vhost.as_str().into(), placement }).await?;
+        }
 
         let catalog = self.view.catalog();
         for queue in selected.iter().flatten().filter(|queue| find(&catalog, queue).is_none()) {
@@ -83,6 +88,7 @@ impl Admin {
             let is_there = match queue.role() {
                 Role::Stream | Role::Queue => catalog.queue(&queue.vhost, &queue.name).is_some(),
                 Role::Delays | Role::History => catalog.exchange(&queue.vhost, &queue.name).is_some(),
+                Role::Store => false,
             };
             match find(catalog, queue) {
                 Some(found) => existing.push((found.group, queue)),
@@ -126,7 +132,12 @@ impl Admin {
                 let next = BatchWriter::new(SessionId::SYSTEM, batch.next_seq());
                 batches.push(std::mem::replace(&mut batch, next));
             }
-            let mut state = message.state.unwrap_or_default();
+            let mut state = message.state.clone().unwrap_or_default();
+            if let Some(session) = &mut state.session {
+                // The queues have new group ids here.
+                let group = |name: &str| Some(self.view.queue(&queue.vhost, name)?.group);
+                session.holds.retain_mut(|hold| group(&hold.queue).map(|group| hold.group = group).is_some());
+            }
             // A delayed message keeps its due time.
             state.renews_expiry = call.keeps_expired && !queue.is_delay();
             (state.source, state.number) = (call.id, number);
@@ -185,6 +196,7 @@ fn find<'a>(catalog: &'a Catalog, queue: &backup::Queue) -> Option<&'a Arc<Queue
     let found = match queue.role() {
         Role::Stream | Role::Queue => catalog.queue(&queue.vhost, &queue.name),
         Role::Delays | Role::History => catalog.queue_by_group(catalog.exchange(&queue.vhost, &queue.name)?.id),
+        Role::Store => catalog.store(&queue.vhost),
     };
     found.filter(|found| found.durable && role(found) == queue.role())
 }

@@ -185,6 +185,14 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
             }
         }
         Change::DeclareQueue(declare) => return declare_queue(edit, declare),
+        Change::DeclareStore { vhost, placement } => {
+            if !matches!(&placement, Placement::Replicated { replicas, .. } if !replicas.is_empty()) {
+                return Err(Refusal::Malformed("a store without replicas"));
+            }
+            if edit.catalog.space(&vhost)?.store.is_none() {
+                edit.add_store(vhost, placement);
+            }
+        }
         Change::DeleteQueue { group } => edit.remove_queue(group),
         Change::PlaceQueue { group, replicas, leader } => {
             moves::place_queue(edit, group, replicas, leader)?;

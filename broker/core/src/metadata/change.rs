@@ -57,6 +57,11 @@ pub enum Change {
     DeclareExchange(DeclareExchange),
     DeleteExchange(DeleteExchange),
     DeclareQueue(DeclareQueue),
+    /// Creates the vhost's MQTT store, unless it exists.
+    DeclareStore {
+        vhost: VhostName,
+        placement: Placement,
+    },
     /// Deletes the queue. Also succeeds if it does not exist.
     DeleteQueue {
         group: GroupId,
@@ -204,6 +209,7 @@ impl Change {
             Self::DeclareExchange(_)
                 | Self::DeleteExchange(_)
                 | Self::DeclareQueue(_)
+                | Self::DeclareStore { .. }
                 | Self::DeleteQueue { .. }
                 | Self::Bind(_)
                 | Self::Unbind(_)
@@ -233,6 +239,7 @@ impl Change {
             | Self::DeclareExchange(_)
             | Self::DeleteExchange(_)
             | Self::DeclareQueue(_)
+            | Self::DeclareStore { .. }
             | Self::DeleteQueue { .. }
             | Self::PlaceQueue { .. }
             | Self::QueueMoved { .. }

@@ -15,6 +15,7 @@ use super::{Effect, memory};
 use crate::exchange::{self, Target};
 use crate::model::table::PackedTable;
 use crate::name::{ExchangeName, UserName, VhostName};
+use crate::queue_settings::Role;
 
 /// The predeclared exchanges of every vhost: name, type, internal.
 const PREDECLARED: [(&str, exchange::Kind, bool); 7] = [
@@ -68,7 +69,8 @@ impl Edit<'_> {
         let Some(space) = self.catalog.vhosts.remove(name) else {
             return;
         };
-        for queue in space.queues.values() {
+        let store = space.store.and_then(|group| self.catalog.groups.get(&group).cloned());
+        for queue in space.queues.values().chain(&store) {
             self.forget_queue(queue);
         }
         for exchange in space.exchanges.values() {
@@ -101,7 +103,7 @@ impl Edit<'_> {
         let Some(space) = self.catalog.vhosts.get_mut(vhost) else {
             return;
         };
-        let queues = space.queues.values().filter_map(|queue| {
+        let queues = space.queues.values().filter(|queue| !queue.is_inbox()).filter_map(|queue| {
             let policies = space.policies_of_queue(queue.kind, &queue.name);
             (!policies.is_same(&queue.policies)).then(|| (queue.clone(), policies))
         });
@@ -136,7 +138,7 @@ impl Edit<'_> {
     pub(super) fn reconfigure_queues(&mut self) {
         let differs = |queue: &Queue| queue.settings != Arguments::read(queue.kind, &queue.arguments.unpack());
         let queues = self.catalog.groups.values();
-        let queues = queues.filter(|queue| !queue.is_hidden());
+        let queues = queues.filter(|queue| !queue.is_hidden() && !queue.is_inbox());
         let queues = queues.filter(|queue| queue.configured > 0 || differs(queue));
         for known in queues.cloned().collect::<Vec<_>>() {
             let queue = self.replace_queue(Queue { configured: self.id, ..Queue::clone(&known) });
@@ -205,20 +207,36 @@ impl Edit<'_> {
             self.catalog.transient_exchanges.insert((vhost, name));
         }
         self.out.push(Effect::ExchangeDeclared(exchange.clone()));
-        if let (Some(group), Some(placement)) = (exchange.own_group(), delays) {
-            let queue = Arc::new(Queue::of_exchange(&exchange, placement));
-            self.catalog.groups.insert(group, queue.clone());
-            self.catalog.add_load(&queue.placement);
-            self.out.push(Effect::QueueDeclared(queue));
+        if let Some(placement) = delays.filter(|_| exchange.own_group().is_some()) {
+            self.add_hidden_queue(Queue::of_exchange(&exchange, placement));
         }
         self.routes_changed();
+    }
+
+    pub(super) fn add_store(&mut self, vhost: VhostName, placement: Placement) {
+        if let Some(space) = self.catalog.vhosts.get_mut(&*vhost) {
+            space.store = Some(self.id);
+            self.add_hidden_queue(Queue::store(self.id, vhost, placement));
+        }
+    }
+
+    fn add_hidden_queue(&mut self, queue: Queue) {
+        let queue = Arc::new(queue);
+        self.catalog.groups.insert(queue.group, queue.clone());
+        self.catalog.add_load(&queue.placement);
+        self.out.push(Effect::QueueDeclared(queue));
     }
 
     /// Adds a queue. When a queue is restored, `configured` is its [`Queue::configured`].
     pub(super) fn add_queue(&mut self, declare: DeclareQueue, configured: Option<u64>) -> Option<Arc<Queue>> {
         let kind = Kind::of(&declare.arguments);
-        let policies = self.catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
-        let settings = policies.settings(kind, &declare.arguments);
+        let (policies, settings) = if declare.exclusive_owner.is_some_and(|owner| owner.id == 0) {
+            (Default::default(), Arguments { role: Role::Inbox, ..Arguments::default() })
+        } else {
+            let policies = self.catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
+            let settings = policies.settings(kind, &declare.arguments);
+            (policies, settings)
+        };
         let is_declared = policies.is_none() || settings == Arguments::read(kind, &declare.arguments);
         let configured = configured.unwrap_or(if is_declared { 0 } else { self.id });
         let DeclareQueue { vhost, name, durable, auto_delete, exclusive_owner, arguments, placement } = declare;
@@ -277,7 +295,7 @@ impl Edit<'_> {
         let Some(queue) = self.catalog.groups.get(&group).cloned() else {
             return;
         };
-        // A hidden queue is only deleted with its exchange.
+        // A hidden queue is only deleted with its exchange or its vhost.
         if queue.is_hidden() {
             return;
         }

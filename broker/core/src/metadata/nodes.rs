@@ -117,6 +117,7 @@ pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
             delays: Some(Placement::Replicated { replicas, leader, .. }),
             ..
         })
+        | Change::DeclareStore { placement: Placement::Replicated { replicas, leader, .. }, .. }
         | Change::PlaceQueue { replicas, leader, .. } => (replicas, leader),
         _ => return,
     };

@@ -20,6 +20,7 @@ use crate::auth::PasswordHash;
 use crate::exchange::{self, Matcher, Target};
 use crate::model::table::PackedTable;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
+use crate::queue_settings::Role;
 
 /// The size limit for a recent-history exchange's messages. Every newly bound destination gets a copy of them.
 const HISTORY_BYTES_MAX: u64 = 64 << 20;
@@ -29,6 +30,13 @@ const HISTORY_BYTES_MAX: u64 = 64 << 20;
 pub struct NodeIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
+}
+
+impl NodeIncarnation {
+    /// The owner of the incarnation's MQTT inboxes. No connection has this number, so they are locked for all.
+    pub fn inbox_owner(self) -> SessionId {
+        SessionId { node: self.node, incarnation: self.incarnation, id: 0 }
+    }
 }
 
 /// Where a queue's state lives.
@@ -67,7 +75,7 @@ impl Placement {
     }
 }
 
-/// What a queue is used for. An exchange's hidden queue cannot be looked up by name or used by clients.
+/// What a queue is used for. All but the first are hidden queues, which cannot be looked up by name or used by clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Purpose {
     #[default]
@@ -76,6 +84,8 @@ pub enum Purpose {
     Delays,
     /// Holds the latest messages of the recent-history exchange of the same name.
     History,
+    /// Holds the MQTT sessions and the retained messages of its vhost.
+    Store,
 }
 
 /// A queue as declared. Its messages and consumers are kept by the queue's state machine.
@@ -133,10 +143,31 @@ impl Queue {
                 },
             ),
         };
+        Self::hidden(exchange.id, exchange.vhost.clone(), &exchange.name, (purpose, kind, settings), placement)
+    }
+
+    /// A vhost's MQTT store.
+    pub(super) fn store(group: GroupId, vhost: VhostName, placement: Placement) -> Self {
+        let settings = Arguments {
+            role: Role::Store,
+            dead_letter_strategy: DeadLetterStrategy::AtLeastOnce,
+            overflow: Overflow::RejectPublish,
+            ..Arguments::default()
+        };
+        Self::hidden(group, vhost, "amq.mqtt.store", (Purpose::Store, Kind::Classic, settings), placement)
+    }
+
+    fn hidden(
+        group: GroupId,
+        vhost: VhostName,
+        name: &str,
+        (purpose, kind, settings): (Purpose, Kind, Arguments),
+        placement: Placement,
+    ) -> Self {
         Self {
-            group: exchange.id,
-            vhost: exchange.vhost.clone(),
-            name: QueueName::from(&*exchange.name),
+            group,
+            vhost,
+            name: name.into(),
             kind,
             durable: true,
             declared_durable: true,
@@ -164,7 +195,12 @@ impl Queue {
         self.purpose == Purpose::History
     }
 
-    /// Whether this is the hidden queue of an exchange.
+    /// Whether this is a node's inbox for clean MQTT sessions.
+    pub fn is_inbox(&self) -> bool {
+        self.settings.role == Role::Inbox
+    }
+
+    /// Whether this is the hidden queue of an exchange, or an MQTT store.
     #[inline]
     pub fn is_hidden(&self) -> bool {
         self.purpose != Purpose::Clients

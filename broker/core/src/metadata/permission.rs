@@ -8,6 +8,8 @@ pub use crate::auth::Access;
 use crate::name::ExchangeName;
 use crate::pattern::{self, Pattern};
 
+const CLIENT_ID: &str = "{client_id}";
+
 /// Permissions of one user in one vhost.
 #[derive(Clone, Debug)]
 pub struct Permission {
@@ -82,9 +84,17 @@ impl TopicPermission {
     /// Compiles the write and read expressions, in which `{username}` and `{vhost}` stand for the user's and the vhost's
     /// name. Accepts invalid ones; [`TopicPermission::check`] reports them.
     pub fn new(user: &str, vhost: &str, write: &str, read: &str) -> Self {
-        let [write, read] = [write, read].map(|text| {
-            // AMQP clients have no `client_id`, so that variable is not expanded.
-            let filled = text.replace("{username}", &pattern::escape(user)).replace("{vhost}", &pattern::escape(vhost));
+        // AMQP clients have no `client_id`, so that variable is not expanded.
+        Self::filled(user, vhost, CLIENT_ID, [write, read])
+    }
+
+    /// `client_id` is a regular expression.
+    fn filled(user: &str, vhost: &str, client_id: &str, texts: [&str; 2]) -> Self {
+        let [write, read] = texts.map(|text| {
+            let fill = |part: &str| {
+                part.replace("{username}", &pattern::escape(user)).replace("{vhost}", &pattern::escape(vhost))
+            };
+            let filled = text.split(CLIENT_ID).map(fill).collect::<Vec<_>>().join(client_id);
             Expression { text: text.to_owned(), ..Expression::new(&filled) }
         });
         Self { write, read }
@@ -121,6 +131,16 @@ impl TopicPermissions {
     pub fn allows(&self, access: Access, exchange: &str, routing_key: &str) -> bool {
         let permission = self.0.get(exchange);
         permission.is_none_or(|permission| permission.allows(access, routing_key))
+    }
+
+    /// The permissions of the user's MQTT client with this id; `None` if they do not depend on the id.
+    pub fn of_client(&self, user: &str, vhost: &str, client_id: &str) -> Option<Self> {
+        fn texts(permission: &TopicPermission) -> [&str; 2] {
+            [&permission.write.text, &permission.read.text]
+        }
+        let fill = |known| TopicPermission::filled(user, vhost, &pattern::escape(client_id), texts(known));
+        let has_variable = self.0.values().flat_map(texts).any(|text| text.contains(CLIENT_ID));
+        has_variable.then(|| Self(self.0.iter().map(|(exchange, known)| (exchange.clone(), fill(known))).collect()))
     }
 
     /// Each exchange with its topic permission, sorted by name.

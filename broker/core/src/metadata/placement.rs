@@ -83,7 +83,7 @@ fn requested(catalog: &Catalog, declare: &DeclareQueue) -> (Option<usize>, Optio
     (settings.group_size.map(|size| size as usize), settings.leader_locator)
 }
 
-/// Places the hidden queue of an exchange that a client of `local` declares. The local node leads.
+/// Places a hidden queue that a client of `local` declares. The local node leads.
 pub fn place_hidden_queue(catalog: &Catalog, local: NodeId, members: &[NodeId], group_size: usize) -> Placement {
     placed(catalog, local, members, &[], group_size, LeaderLocator::ClientLocal)
 }

@@ -12,13 +12,14 @@ use warren_proto::{GroupId, NodeId, version};
 use super::change::{Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission};
 use super::claims::Claim;
 use super::edit::Edit;
-use super::objects::{Exchange, Forgotten, Node, Queue, RevokedTokens, User, Vhost};
+use super::objects::{Exchange, Forgotten, Node, Placement, Queue, RevokedTokens, User, Vhost};
 use super::permission::{Access, Permission};
 use super::policy::{Policy, SetPolicy};
 use super::refusal::{Reason, Refusal};
 use super::requests::AppliedRequests;
 use super::view::{Catalog, VhostContents};
 use super::{Effect, codec};
+use crate::name::VhostName;
 
 /// The size limit for a chunk that has more than one row.
 const CHUNK_LEN_MAX: usize = 1 << 20;
@@ -63,6 +64,11 @@ enum Row {
         declared: DeclareQueue,
         configured: u64,
         skipped_entries: Vec<u64>,
+    },
+    Store {
+        group: GroupId,
+        vhost: VhostName,
+        placement: Placement,
     },
     Binding(Bind),
     /// The last row, with the number of rows before it, so that missing ones are noticed.
@@ -154,6 +160,9 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
             configured: queue.configured,
             skipped_entries: queue.skipped_entries.clone(),
         });
+    }
+    for store in catalog.vhosts.keys().filter_map(|vhost| catalog.store(vhost)) {
+        out.push(Row::Store { group: store.group, vhost: store.vhost.clone(), placement: store.placement.clone() });
     }
     for binding in catalog.vhosts.values().flat_map(|space| space.bindings.values()) {
         out.push(Row::Binding(binding.to_bind()));
@@ -308,6 +317,11 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             if !skipped_entries.is_empty() {
                 edit.skip_entries(&queue, skipped_entries);
             }
+        }
+        Row::Store { group, vhost, placement } => {
+            edit.catalog.space(&vhost)?;
+            edit.id = group;
+            edit.add_store(vhost, placement);
         }
         Row::Binding(bind) => edit.add_binding(bind),
     }

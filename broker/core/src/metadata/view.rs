@@ -208,6 +208,8 @@ pub(super) struct VhostContents {
     pub(super) policies: OrdMap<(bool, String), Arc<Policy>>,
     pub(super) exchanges: OrdMap<ExchangeName, Arc<Exchange>>,
     pub(super) queues: OrdMap<QueueName, Arc<Queue>>,
+    /// The group of the vhost's MQTT store, once a client has needed it.
+    pub(super) store: Option<GroupId>,
     pub(super) bindings: OrdMap<BindingKey, Arc<Binding>>,
     /// The vhost's bindings, indexed by destination.
     pub(super) incoming: OrdMap<(Destination, BindingKey), Arc<Binding>>,
@@ -388,6 +390,11 @@ impl Catalog {
 
     pub fn queue_by_group(&self, group: GroupId) -> Option<&Arc<Queue>> {
         self.groups.get(&group)
+    }
+
+    /// The hidden queue with the vhost's MQTT sessions and retained messages, once a client has needed it.
+    pub fn store(&self, vhost: &str) -> Option<&Arc<Queue>> {
+        self.groups.get(&self.vhosts.get(vhost)?.store?)
     }
 
     /// Returns the queue, or a not-found refusal (404) for the client.
@@ -657,9 +664,9 @@ impl Catalog {
         self.vhosts.get(vhost).into_iter().flat_map(move |space| space.incoming(destination))
     }
 
-    /// The sessions of this incarnation that own exclusive queues, each once, in order.
+    /// The sessions of this incarnation that own exclusive queues, each once, in order. An inbox has no session.
     pub fn exclusive_owners(&self, node_incarnation: NodeIncarnation) -> impl Iterator<Item = SessionId> {
-        let first = SessionId { node: node_incarnation.node, incarnation: node_incarnation.incarnation, id: 0 };
+        let first = SessionId { node: node_incarnation.node, incarnation: node_incarnation.incarnation, id: 1 };
         let mut last = None;
         self.exclusive
             .range((first, 0)..)

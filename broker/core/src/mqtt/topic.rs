@@ -68,6 +68,20 @@ impl Mapping {
         }
     }
 
+    /// The filter with this binding key.
+    pub fn filter(self, binding_key: &str) -> String {
+        let level = |word| {
+            let mut level = String::new();
+            match word {
+                "*" => level.push('+'),
+                "#" => level.push('#'),
+                _ => self.topic(word, &mut level),
+            }
+            level
+        };
+        binding_key.split('.').map(level).collect::<Vec<_>>().join("/")
+    }
+
     /// Splits `name` at `dot`, if its first level is a version of Sparkplug such as `spBv1.0`.
     #[inline]
     fn split_version<'a>(self, name: &'a str, dot: &str, separator: char) -> Option<(&'a str, &'a str)> {

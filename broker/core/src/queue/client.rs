@@ -81,6 +81,8 @@ pub enum RequestKind {
     Use,
     /// Delete the queue.
     Delete,
+    /// A request of an MQTT connection, with a number that the connection has chosen.
+    Mqtt(u8),
 }
 
 /// Why a publish is not confirmed.
@@ -123,6 +125,8 @@ pub enum QueueNotice {
     Active(u32, bool),
     /// The queue has lost this session, because this node was wrongly counted as dead. The connection must be closed.
     Forgotten,
+    /// The MQTT store wants this session's client id for another connection.
+    Ousted,
 }
 
 /// What to do with a delivery.
@@ -325,6 +329,17 @@ impl QueueClient {
             Some(number) => batch.broadcast(number, message),
             None => batch.publish(message),
         });
+        self.await_confirm(seq, confirm, now_ms);
+    }
+
+    /// Adds a command that the queue confirms or refuses, as it does a publish.
+    pub fn tell(&mut self, command: &Command<'_>, size_hint: usize, confirm: (ChannelId, u64), now_ms: u64) {
+        let seq = self.push_command(now_ms, size_hint, |batch| batch.push(command));
+        self.await_confirm(seq, Some(confirm), now_ms);
+    }
+
+    #[inline]
+    fn await_confirm(&mut self, seq: u64, confirm: Option<(ChannelId, u64)>, now_ms: u64) {
         let Some((channel, tag)) = confirm else { return };
         if let Some(range) = self.unconfirmed.back_mut()
             && range.channel == channel

@@ -15,6 +15,8 @@
 //! A stream works differently: it appends published messages and keeps them until retention removes them. No message is
 //! ready or unacked. The machine knows the consumers, but `readers.rs` reads the messages for them. See [`Stream`].
 //!
+//! Two queues serve MQTT: see `machine/store.rs` and `machine/mqtt.rs`.
+//!
 //! The leader of a durable queue delivers some messages before the deliveries are committed: see `machine/preview.rs`.
 //! The next leader finds out who holds them: see `machine/handover.rs`.
 //!
@@ -48,12 +50,14 @@ mod live_entries;
 mod loss;
 mod messages;
 mod modified;
+mod mqtt;
 mod preview;
 mod ready;
 mod received_origins;
 mod slab;
 mod snapshot;
 mod stats;
+pub mod store;
 mod stream;
 mod timeouts;
 
@@ -61,6 +65,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use warren_proto::machine::{Meta, Stamp};
+use warren_proto::mqtt::{Subscription, request::Kind as Request};
 use warren_proto::queue;
 use warren_proto::queue::reply::Kind as ReplyKind;
 use warren_proto::record::{Batch, Batches, Command, NumberRange, SessionId, Stored, batches};
@@ -86,8 +91,9 @@ use self::ready::{Message, Ready};
 use self::received_origins::ReceivedOrigins;
 use self::slab::Slab;
 pub use self::stats::{ConsumerRow, LocalTotals, Stats, Totals};
+use self::store::Store;
 pub use self::stream::Stream;
-pub use crate::queue_settings::{Arguments, DelayedRetry, Kind, Overflow};
+pub use crate::queue_settings::{Arguments, DelayedRetry, Kind, Overflow, Role};
 
 /// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive late; otherwise such
 /// a batch would create the session again.
@@ -251,6 +257,10 @@ pub enum Effect {
     },
     /// The queue was deleted, has expired, or was auto-deleted: remove it from the metadata.
     QueueEnded,
+    /// An inbox has got this message for its subscribers.
+    FanOut(LogRef),
+    /// A session changes its subscription to an inbox, which has to answer. It may be repeated until then.
+    Subscription { session: SessionId, seq: u64, subscription: Box<Subscription> },
 }
 
 /// A message that was delivered and is not settled.
@@ -342,6 +352,9 @@ pub struct QueueMachine {
     received_origins: ReceivedOrigins,
     /// The stream's messages; `None` if the queue is not a stream.
     stream: Option<Box<Stream>>,
+    store: Option<Box<Store>>,
+    /// See `machine/mqtt.rs`.
+    receipts: BTreeSet<u64>,
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if the queue does not
     /// expire.
     last_used_ms: u64,
@@ -384,6 +397,8 @@ impl QueueMachine {
             consumers: Consumers::new(config.active_consumers()),
             declared: config.clone(),
             stream: (config.kind == Kind::Stream).then(Box::default),
+            store: (config.settings.role == Role::Store).then(Box::default),
+            receipts: BTreeSet::new(),
             config,
             config_version: 0,
             ended: false,
@@ -462,6 +477,7 @@ impl QueueMachine {
         }
         self.expired_left = if self.may_expire_in_steps(payload) { EXPIRED_MAX } else { usize::MAX };
         self.advance_time(had_expired_left, out);
+        self.advance_store();
         if had_expired_left {
             self.after_change(out);
         }
@@ -560,7 +576,24 @@ impl QueueMachine {
                 let Ok(message) = Stored::decode(payload) else {
                     return false;
                 };
-                if self.ended || !self.publish(LogRef { index, offset, len }, &message, payload, batch.speculation) {
+                let log_ref = LogRef { index, offset, len };
+                let is_accepted = match self.config.settings.role {
+                    _ if self.ended => false,
+                    Role::Queue => self.publish(log_ref, &message, payload, batch.speculation),
+                    Role::Store => self.publish_to_store(log_ref, &message),
+                    Role::Inbox => self.publish_to_inbox(log_ref, &message, out),
+                };
+                if !is_accepted {
+                    self.record_refused(slot, seq);
+                }
+            }
+            Command::Mqtt { offset, payload, request } => {
+                let message = (!payload.is_empty()).then(|| Stored::decode(payload)).transpose();
+                let (Ok(len), Ok(message)) = (u32::try_from(payload.len()), message) else {
+                    return false;
+                };
+                let message = message.map(|message| (LogRef { index, offset, len }, message));
+                if !self.apply_mqtt((slot, seq), request, message, out) {
                     self.record_refused(slot, seq);
                 }
             }
@@ -697,6 +730,9 @@ impl QueueMachine {
                 Some(Ok(Command::ChangeCut(change))) => self.cut_changes.push(change),
                 Some(Ok(Command::Configure(configure))) => self.configure(&configure),
                 Some(Ok(Command::Lease(lease))) => self.set_lease(lease),
+                Some(Ok(Command::Mqtt { request: request @ Request::QueuesDeleted(_), .. })) => {
+                    self.apply_to_store((SessionId::SYSTEM, 0), request, None, out);
+                }
                 Some(Ok(Command::EndHandover)) => self.end_handover(out),
                 Some(_) | None => {
                     self.totals.malformed += 1;

@@ -15,6 +15,7 @@ use crate::alarms::ActiveAlarms;
 use crate::directory::SessionEvent;
 use crate::mailbox;
 use crate::session::describe::ConnectionInfo;
+use crate::session::life::SHUTDOWN;
 
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -116,7 +117,7 @@ impl Registry {
             }
         }
         for session in closing.keys() {
-            self.close(*session, "broker forced connection closure with reason 'shutdown'");
+            self.close(*session, SHUTDOWN);
         }
         let until = Instant::now() + within;
         loop {

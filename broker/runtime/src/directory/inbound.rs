@@ -53,7 +53,7 @@ pub enum Inbound {
     },
     /// Messages to and from the given node may have been lost.
     PeerLinkReset(NodeId),
-    /// The peer link to the given node has room again.
+    /// The peer link to the given node has room again. For this node: its sessions have taken a round of an inbox.
     PeerLinkWritable(NodeId),
     /// The given node asks who leads the group.
     LeaderQuery(NodeId),

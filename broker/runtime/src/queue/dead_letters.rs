@@ -11,6 +11,8 @@
 //! Messages of a delayed exchange take the same path when their delay has passed: they are dead letters of the hidden
 //! queue that held them, without a death, and always delivered at least once.
 //!
+//! So do the wills and the publishes with QoS 2 of an MQTT store, through the exchange that they were published to.
+//!
 //! Each target gets a copy of the message. The copies of a large dead letter are sent a few at a time, as the targets
 //! apply earlier ones. The dead letter stays in the state machine at least until its last copy is sent.
 //!
@@ -118,6 +120,9 @@ struct PublisherSession {
     /// Dead letters to send again, from `repeat_ms` on.
     to_repeat: BTreeSet<u64>,
     repeat_ms: u64,
+    /// For an MQTT store: the targets that have not taken each of the dead letters that are sent again. The others do not
+    /// get them again, and they hold up no other client's messages.
+    missed: Option<BTreeMap<u64, BTreeSet<GroupId>>>,
     /// Dead letters whose time to be sent again has come. They go before new ones, as room allows.
     due: BTreeSet<u64>,
     /// When a dead-letter cycle was last logged.
@@ -214,6 +219,7 @@ impl DeadLetterPublisher {
                 at_least_once: false,
                 to_repeat: BTreeSet::new(),
                 repeat_ms: 0,
+                missed: (self.queue.purpose == Purpose::Store).then(BTreeMap::new),
                 due: BTreeSet::new(),
                 cycle_logged_ms: 0,
                 delivered: Vec::new(),
@@ -283,18 +289,20 @@ impl DeadLetterPublisher {
         let queue = Arc::clone(&self.queue);
         let Some(session) = &mut self.session else { return };
         // A policy has removed the dead-letter exchange in the meantime, so the dead letter is not sent.
-        let Some(exchange) = &queue.settings.dead_letter_exchange else {
+        if queue.settings.dead_letter_exchange.is_none() && !queue.is_hidden() {
             return session.delivered.push(id);
-        };
+        }
         let payload = source.read(dead_letter.log_ref);
-        let outgoing = payload.as_ref().and_then(|payload| match queue.is_delay() {
-            true => OutgoingMessage::from_delayed(payload),
+        let outgoing = payload.as_ref().and_then(|payload| match queue.is_hidden() {
+            true => OutgoingMessage::as_published(payload, queue.is_delay()),
             false => OutgoingMessage::from_dead_letter(&queue, dead_letter, payload),
         });
         let (Some(payload), Some(mut outgoing)) = (&payload, outgoing) else {
             tracing::error!(queue = %queue.name, id, "a dead letter cannot be read");
             return session.delivered.push(id);
         };
+        let published_to = String::from_utf8_lossy(outgoing.message.stored.exchange);
+        let exchange = queue.settings.dead_letter_exchange.as_deref().unwrap_or(&published_to);
         let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
         let catalog = self.view.catalog();
         let mut arrival = RoutingInput {
@@ -327,15 +335,18 @@ impl DeadLetterPublisher {
             }
         };
         session.steps += outgoing.steps() + arrival.work.steps();
+        if let Some(missed) = session.missed.as_mut().and_then(|missed| missed.remove(&id)) {
+            targets.retain(|target| missed.contains(&target.group));
+        }
         let routed = targets.len();
-        let is_cycle = |target: &Queue| !queue.is_delay() && outgoing.is_cycle(&target.name);
+        let is_cycle = |target: &Queue| !queue.is_hidden() && outgoing.is_cycle(&target.name);
         targets.retain(|target| !is_cycle(target));
         if targets.len() < routed {
             if now_ms >= session.cycle_logged_ms + CYCLE_LOG_MS {
                 session.cycle_logged_ms = now_ms;
                 tracing::warn!(queue = %queue.name, "dead letters that would form a cycle are dropped");
             }
-        } else if targets.is_empty() && at_least_once && !queue.is_delay() {
+        } else if targets.is_empty() && at_least_once && !queue.is_hidden() {
             session.to_repeat.insert(id);
             session.repeat_ms = now_ms + REDELIVERY_MS;
             return;
@@ -351,7 +362,7 @@ impl DeadLetterPublisher {
             session.undelivered.insert(id, groups);
         }
         let ttl_ms = |target: &Queue| match target.purpose {
-            Purpose::Clients => outgoing.ttl_ms,
+            Purpose::Clients | Purpose::Store => outgoing.ttl_ms,
             Purpose::Delays => arrival.delay_ms().or(outgoing.ttl_ms),
             Purpose::History => None,
         };
@@ -412,8 +423,8 @@ impl DeadLetterPublisher {
             SessionEvent::Deleted(_) => {}
             // The cluster has marked this node as down and ended its sessions.
             SessionEvent::Close { .. } => session.is_lost = true,
-            // Only sessions with channels get direct replies.
-            SessionEvent::Reply(_) | SessionEvent::ReplyQueueStatus { .. } => {}
+            // Only sessions with channels get direct replies, or subscribe to an inbox.
+            SessionEvent::Reply(_) | SessionEvent::ReplyQueueStatus { .. } | SessionEvent::Round(..) => {}
         }
         self.replace_lost_session();
     }
@@ -524,7 +535,8 @@ impl PublisherSession {
         if self.fanout.is_some() {
             return bytes < FANOUT_BYTES_MAX;
         }
-        let waiting = (self.undelivered.len() + self.to_repeat.len()) as u64;
+        let refused = if self.missed.is_some() { 0 } else { self.to_repeat.len() };
+        let waiting = (self.undelivered.len() + refused) as u64;
         // Resending a dead letter does not increase the number of unconfirmed ones, so the count limit does not apply.
         bytes < BYTES_MAX && (!self.due.is_empty() || waiting.max(self.clients.unapplied_commands()) < DEAD_LETTERS_MAX)
     }
@@ -573,7 +585,8 @@ impl PublisherSession {
                 }
                 QueueNotice::Refused(_, range, _) => {
                     for id in range.numbers() {
-                        if self.undelivered.remove(&id).is_some() {
+                        if let Some(targets) = self.undelivered.remove(&id) {
+                            self.missed.as_mut().map(|missed| missed.insert(id, targets));
                             self.to_repeat.insert(id);
                             self.repeat_ms = now_ms + REDELIVERY_MS;
                         }
@@ -589,6 +602,7 @@ impl PublisherSession {
                 | QueueNotice::ConsumerTimedOut(_)
                 | QueueNotice::Granted(..)
                 | QueueNotice::Active(..)
+                | QueueNotice::Ousted
                 | QueueNotice::MoreWaits(_) => {}
             }
         }

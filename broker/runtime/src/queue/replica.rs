@@ -52,6 +52,7 @@ mod questions;
 mod reads;
 mod reclaim;
 mod sessions;
+mod store;
 
 /// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
 /// is not answered.
@@ -104,6 +105,8 @@ pub struct QueueReplica {
     demand: DemandWatchers,
     /// The operators' questions that wait for the disk, each with the index of the entry that it needs.
     questions: Vec<(u64, Inbound)>,
+    /// When this leader of an MQTT store has last asked for the deletion of queues.
+    deleted_ms: u64,
 }
 
 impl QueueReplica {
@@ -183,6 +186,7 @@ impl QueueReplica {
             backups: BTreeMap::new(),
             demand: DemandWatchers::default(),
             questions: Vec::new(),
+            deleted_ms: 0,
         })
     }
 
@@ -346,6 +350,7 @@ impl QueueReplica {
                     self.unreachable_nodes.next_timeout_ms(disconnected_timeout_ms)
                 }))
                 .chain(self.early.next_check_ms())
+                .chain(self.next_deletion_ms())
                 .chain(self.placement.next_check_ms())
                 .chain(self.reporter.next_check_ms())
                 .chain(self.reclaim.due_ms())
@@ -370,6 +375,7 @@ impl QueueReplica {
             self.check_sessions(None);
         }
         self.expire_cuts(now_ms);
+        self.delete_doomed(now_ms);
         self.dead_letters.tick(now_ms);
         self.reclaim.wake(self.shell.core_mut(), now_ms);
         self.drive(now_ms)

@@ -20,6 +20,7 @@ use warren_proto::record::{self, Command, SessionId, batches, system};
 
 use self::deferred::Deferred;
 use self::entries::{Entries, payload_at};
+use self::inbox::Inbox;
 pub use self::pool::Pool;
 use super::browse::browse;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
@@ -39,6 +40,7 @@ use crate::statistics::{QueueReport, Reporter};
 pub mod actor;
 mod deferred;
 mod entries;
+mod inbox;
 mod paging;
 mod pool;
 
@@ -55,6 +57,7 @@ pub struct TransientQueue {
     time_ms: u64,
     entries: Entries,
     deferred: Deferred,
+    inbox: Option<Box<Inbox>>,
     effects: Vec<Effect>,
     freed: Vec<u64>,
     outbox: Outbox,
@@ -84,6 +87,7 @@ impl TransientQueue {
         let reporter = Reporter::new(directory.statistics().clone());
         reporter.created(&queue);
         Self {
+            inbox: queue.is_inbox().then(|| Box::new(Inbox::new(queue.clone(), directory.clone(), metadata.clone()))),
             queue,
             directory,
             metadata,
@@ -121,7 +125,7 @@ impl TransientQueue {
                     tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
                     return;
                 }
-                if self.deferred.defer(&bytes, &self.entries, now_ms) {
+                if self.deferred.defer(&bytes, must_wait(&self.entries, &self.inbox, &bytes), now_ms) {
                     return;
                 }
                 self.apply_batch(bytes, now_ms);
@@ -145,7 +149,10 @@ impl TransientQueue {
                 self.outbox.on_peer_link_reset(node);
                 self.check_sessions(node);
             }
-            Inbound::PeerLinkWritable(node) => self.outbox.on_peer_link_writable(node),
+            Inbound::PeerLinkWritable(node) => {
+                self.outbox.on_peer_link_writable(node);
+                self.apply_deferred(now_ms);
+            }
             Inbound::Configured(queue) => self.apply_settings(queue, now_ms),
             Inbound::Browse { from, answer } => {
                 let mut memory = Memory(&self.machine, &self.entries);
@@ -194,6 +201,7 @@ impl TransientQueue {
             self.deferred.next_retry_ms(),
             self.dead_letters.next_tick_ms(now_ms),
             self.reporter.next_check_ms(),
+            self.inbox.as_ref().and_then(|inbox| inbox.next_check_ms()),
         ];
         (due, checks.into_iter().flatten().min())
     }
@@ -202,9 +210,7 @@ impl TransientQueue {
     pub fn wake(&mut self, is_due: bool, now_ms: u64) {
         self.outbox.end_pause();
         self.entries.wake();
-        while let Some(bytes) = self.deferred.pop(&self.entries, now_ms) {
-            self.apply_batch(bytes, now_ms);
-        }
+        self.apply_deferred(now_ms);
         if is_due {
             self.apply(system(&Command::Tick), now_ms);
         }
@@ -227,6 +233,12 @@ impl TransientQueue {
         self.queue.group
     }
 
+    fn apply_deferred(&mut self, now_ms: u64) {
+        while let Some(bytes) = self.deferred.pop(|bytes| must_wait(&self.entries, &self.inbox, bytes), now_ms) {
+            self.apply_batch(bytes, now_ms);
+        }
+    }
+
     fn apply_batch(&mut self, bytes: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
         if self.directory.has_ended(record::peek(&bytes).0) {
@@ -245,20 +257,25 @@ impl TransientQueue {
         if self.machine.is_live(self.index) {
             self.entries.insert(self.index, self.time_ms, &bytes);
         }
-        self.send(Some((self.index, bytes)));
+        self.send(&bytes, now_ms);
         self.utilisation.note(self.machine.has_waiting_messages(), self.time_ms);
         self.machine.take_freed(&mut self.freed);
     }
 
-    /// Passes the machine's effects to the outbox. `current` is the entry that was just applied.
-    fn send(&mut self, current: Option<(u64, Bytes)>) {
+    /// Passes the machine's effects to the outbox, or to the inbox. `entry` was just applied.
+    fn send(&mut self, entry: &Bytes, now_ms: u64) {
         for effect in self.effects.drain(..) {
-            let entries = &self.entries;
-            self.outbox.add(effect, TERM, |at| match &current {
-                Some((index, bytes)) if *index == at.index => Poll::Ready(Some(payload_at(bytes, at))),
-                _ => entries.poll(at),
+            let effect = match &mut self.inbox {
+                Some(inbox) => inbox.perform(effect, entry, now_ms),
+                None => Some(effect),
+            };
+            let Some(effect) = effect else { continue };
+            self.outbox.add(effect, TERM, |at| match at.index == self.index {
+                true => Poll::Ready(Some(payload_at(entry, at))),
+                false => self.entries.poll(at),
             });
         }
+        self.inbox.iter_mut().for_each(|inbox| inbox.end_batch());
     }
 
     fn flush(&mut self, now_ms: u64) {
@@ -270,6 +287,9 @@ impl TransientQueue {
             self.outbox.send_deferred(|at| entries.poll(at));
         }
         loop {
+            for answer in self.inbox.iter_mut().flat_map(|inbox| inbox.flush(now_ms)) {
+                self.outbox.add(answer, TERM, |_| None);
+            }
             self.demand.tell(|| self.machine.demand());
             let gone = self.outbox.flush();
             if gone.is_empty() {
@@ -345,6 +365,14 @@ impl TransientQueue {
             details: in_detail.then(|| self.details(now_ms)),
             ..describe(&self.machine, self.utilisation.share(now_ms))
         }
+    }
+}
+
+/// Whether a batch has to be deferred.
+fn must_wait(entries: &Entries, inbox: &Option<Box<Inbox>>, batch: &[u8]) -> bool {
+    match inbox {
+        Some(inbox) => inbox.is_busy() && record::peek(batch).1 > 0,
+        None => entries.must_wait(batch),
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use warren_core::auth::{Denial, Question, Rights};
 use warren_core::exchange;
 use warren_core::metadata::{Access, Destination, Permission, TopicPermissions, check_exchange_name};
+use warren_core::name::ClientId;
 
 use super::grants::Grants;
 use super::opening::printable;
@@ -36,6 +37,9 @@ pub(super) struct Permissions {
     pub(super) is_current: bool,
     /// A local user's permissions for topic exchanges; `None`: every routing key is allowed.
     topics: Option<Arc<TopicPermissions>>,
+    /// An MQTT client's id, and `topics` with it filled in if they depend on it.
+    pub(super) client_id: Option<ClientId>,
+    own_topics: Option<Box<TopicPermissions>>,
     /// Recent successful checks of queues and exchanges, to save matching regular expressions or scopes again.
     pub(super) granted: VecDeque<Question>,
     /// The position of the token's scope that has allowed the last routing key. It probably allows the next one too.
@@ -93,7 +97,7 @@ impl Session {
     /// For topic exchanges: refuses unless the user may publish (or bind) with this routing key. To be called after
     /// [`Session::allow`] has granted access to the exchange itself.
     pub(super) fn allow_topic(&mut self, access: Access, exchange: &str, routing_key: &str) -> Result<(), Refusal> {
-        let topics = self.permissions.topics.as_ref();
+        let topics = self.permissions.own_topics.as_deref().or(self.permissions.topics.as_deref());
         let is_allowed = match &self.principal.rights {
             Rights::All | Rights::Local => topics.is_none_or(|topics| topics.allows(access, exchange, routing_key)),
             Rights::Scopes(_) | Rights::Remote(_) => exchange.is_empty(),
@@ -144,7 +148,11 @@ impl Session {
         let Rights::Local = self.principal.rights else { return };
         let (catalog, known) = (self.catalog(), &mut self.permissions);
         let permission = catalog.permission(&self.principal.name, &self.vhost);
-        known.topics = catalog.topic_permissions(&self.principal.name, &self.vhost).cloned();
+        let topics = catalog.topic_permissions(&self.principal.name, &self.vhost);
+        if topics.map(Arc::as_ptr) != known.topics.as_ref().map(Arc::as_ptr) {
+            let own = || topics?.of_client(&self.principal.name, &self.vhost, known.client_id.as_ref()?);
+            (known.own_topics, known.topics) = (own().map(Box::new), topics.cloned());
+        }
         if permission.map(Arc::as_ptr) != known.permission.as_ref().map(Arc::as_ptr) {
             known.granted.clear();
             known.permission = permission.cloned();
@@ -161,7 +169,11 @@ impl Session {
             return Some(Ok(()));
         }
         let catalog = self.catalog.get_or_insert_with(|| self.view.catalog());
-        match self.principal.decide(catalog, &self.vhost, question) {
+        let decision = match (&self.permissions.own_topics, question) {
+            (Some(topics), Question::Topic(access, exchange, key)) => Some(topics.allows(access, exchange, key)),
+            _ => self.principal.decide(catalog, &self.vhost, question),
+        };
+        match decision {
             Some(true) => Some(Ok(())),
             Some(false) => Some(Err(Denial::Refused(String::new()))),
             None => self.permissions.grants.decide(question, self.now_ms, &mut self.effects),

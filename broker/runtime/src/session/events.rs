@@ -3,9 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use warren_core::auth::{Denial, Principal};
 use warren_core::metadata::Outcome;
 use warren_core::queue::client::{Accepted, ChannelId, QueueNotice, RequestKind};
+use warren_core::queue::machine::store::LOOKUP;
+use warren_proto::mqtt;
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{Delivery, Events, Outcome as Settlement, Stored};
 
@@ -14,7 +17,7 @@ use super::ledger::PublishOutcome;
 use super::operation::Asked;
 use super::publish::Message;
 use super::{Answer, Asking, Operation, OutputBacklog, Parcel, Reason, Refusal, Session};
-use crate::directory::{Deleted, SessionEvent};
+use crate::directory::{Deleted, Round, SessionEvent};
 use crate::metrics::METRICS;
 
 /// What a session tells its protocol. An event for a channel that has closed meanwhile is ignored.
@@ -49,6 +52,12 @@ pub enum Event {
     Granted(ChannelId, u32, u64),
     /// Whether this consumer with link credit is a quorum queue's single active consumer. A state may be repeated.
     Active(ChannelId, u32, bool),
+    /// The answer to the [order](Session::order) with this number. That to a lookup comes with its publish payloads.
+    Replied(ChannelId, u8, Box<Result<(mqtt::answer::Kind, Vec<Bytes>), Refusal>>),
+    /// The inbox has the messages at these positions for the client. The protocol must not keep the round.
+    Round(Arc<Round>, Vec<u32>),
+    /// Another connection wants the client id. The protocol must end this one.
+    Ousted,
     /// The alarm that has [blocked](Session::block) the client is over.
     Unblocked,
     /// The protocol must send a heartbeat.
@@ -77,6 +86,7 @@ impl Event {
             | Self::ConsumerEnded(channel, ..)
             | Self::TimedOut(channel, _)
             | Self::Granted(channel, ..)
+            | Self::Replied(channel, ..)
             | Self::Active(channel, ..) => Some(channel),
             _ => None,
         }
@@ -110,6 +120,7 @@ impl Session {
     pub fn on_event(&mut self, event: SessionEvent) {
         match event {
             SessionEvent::Events(events) => self.on_queue_events(events),
+            SessionEvent::Round(round, picks) => self.events.push_back(Event::Round(round, picks)),
             // Commands to the old leader, or its events, may have been lost.
             SessionEvent::Leader { group, .. } => {
                 if let Some(client) = self.queues.known(group) {
@@ -165,6 +176,10 @@ impl Session {
             METRICS.confirm.observe(Duration::from_millis(waited_ms));
         }
         client.apply(&events, self.now_ms, &mut self.notices);
+        if events.deliveries.first().is_some_and(|delivery| delivery.consumer == LOOKUP) {
+            let page = self.page.get_or_insert_default();
+            events.deliveries.drain(..).for_each(|delivery| page.add(&delivery));
+        }
         for (_, reply) in &events.replies {
             if matches!(&reply.kind, Some(Reply::Cancelled(cancelled)) if cancelled.queue_ended) {
                 self.stop_routing_to(events.group);
@@ -300,11 +315,16 @@ impl Session {
             QueueNotice::Forgotten => {
                 self.fail(Refusal::new(Reason::Forced, "the node was cut off from a queue's leader"))
             }
+            QueueNotice::Ousted => return Some(Event::Ousted),
+            QueueNotice::Reply(channel, RequestKind::Mqtt(number), Reply::Mqtt(answer)) => {
+                return Some(self.replied(channel, number, Some(&answer)));
+            }
             QueueNotice::Reply(channel, asked, _)
             | QueueNotice::Ended(channel, asked)
             | QueueNotice::Crashed(channel, asked)
             | QueueNotice::TimedOut(channel, asked) => match asked {
                 RequestKind::Use => {}
+                RequestKind::Mqtt(number) => return Some(self.replied(channel, number, None)),
                 _ => self.resume(channel, |session, operation| session.on_queue_notice(channel, operation, &notice)),
             },
         }

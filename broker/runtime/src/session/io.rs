@@ -37,6 +37,8 @@ pub(super) struct Io {
     replies: VecDeque<(u64, CountGuard)>,
     /// The last turn stopped before the end of the input.
     has_input_left: bool,
+    /// See [`Session::pause_input`].
+    is_input_paused: bool,
     /// [`View::required`](super::View::required) at the last read, and [`View::served`](super::View::served) at the
     /// turn's start.
     required: u64,
@@ -84,6 +86,12 @@ impl Session {
         may && !input.is_empty()
     }
 
+    /// Sets whether the next frame has to wait for something that the protocol has begun. The socket is not read meanwhile.
+    #[inline]
+    pub fn pause_input(&mut self, is_paused: bool) {
+        self.io.is_input_paused = is_paused;
+    }
+
     /// Whether a large message was not sent to all its queues, or the user's backend has to answer. No frame may overtake
     /// either, least of all a close.
     #[inline]
@@ -93,7 +101,11 @@ impl Session {
 
     #[inline]
     fn must_input_wait(&self) -> bool {
-        self.phase.holds_input() || self.is_amid_step() || self.is_blocked() || self.awaits_metadata()
+        self.phase.holds_input()
+            || self.io.is_input_paused
+            || self.is_amid_step()
+            || self.is_blocked()
+            || self.awaits_metadata()
     }
 
     /// A handshake does not wait: it would time out.
@@ -119,7 +131,11 @@ impl Session {
 
     /// Whether the shell should read the socket.
     pub fn wants_input(&self) -> bool {
-        self.phase != Phase::Lost && !self.phase.holds_input() && !self.awaits_backend() && self.hold().is_none()
+        self.phase != Phase::Lost
+            && !self.phase.holds_input()
+            && !self.io.is_input_paused
+            && !self.awaits_backend()
+            && self.hold().is_none()
     }
 
     /// Why the socket of an open connection must not be read.
@@ -131,7 +147,7 @@ impl Session {
             (Hold::UnreadOutput, output.len() >= limits.output_bytes_max),
             (Hold::Commit, !self.has_room()),
             (Hold::Metadata, self.awaits_metadata()),
-            (Hold::WaitingChannel, memory.held >= limits.held_bytes_max),
+            (Hold::WaitingChannel, memory.held >= limits.held_bytes_max || self.io.is_input_paused),
             (Hold::DirectReplies, self.replies_in_transit.is_paused()),
             (Hold::InputBudget, memory.buffers.exceeded_limit().is_some()),
             (Hold::InFlightBudget, memory.back_pressure.is_paused()),
@@ -202,6 +218,12 @@ impl Session {
     #[inline]
     pub fn output_mut(&mut self) -> &mut Output {
         &mut self.io.output
+    }
+
+    /// How many bytes wait for the socket.
+    #[inline]
+    pub fn output_len(&self) -> usize {
+        self.io.output.len()
     }
 
     fn output_end(&self) -> u64 {

@@ -7,6 +7,9 @@ use super::events::Event;
 use super::{Effect, Refusal, Session};
 use crate::metadata::client::LAG_POLL_MS;
 
+/// What a client is told when its node stops or drains.
+pub const SHUTDOWN: &str = "broker forced connection closure with reason 'shutdown'";
+
 /// Maximum wait for each step of a session's end.
 pub const LINGER_MS: u64 = 10_000;
 /// Interval for checking timeouts while a queue owes an answer.
@@ -90,6 +93,8 @@ pub enum End<'a> {
     ByClient(&'a str),
     /// All further input is discarded, and the socket is closed after a delay.
     Refuse,
+    /// Like `Refuse`, but [`Event::CloseAnswerDue`] comes after the delay, and the protocol's answer is written.
+    AnswerLate,
     /// After [`Event::LoginRefused`]: the protocol has told the client, and reads its answer.
     AwaitAnswer,
     /// The socket is closed once the output is written.
@@ -131,6 +136,10 @@ impl Session {
                 let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
                 tracing::info!(%peer, %user, %vhost, reply_text = %text, "connection closed by its client");
                 self.enter_end(Phase::Answering, None);
+            }
+            (End::AnswerLate, _) => {
+                self.enter_end(Phase::Refused, Some(REFUSED_MS));
+                self.login.is_answered_late = true;
             }
             (End::AwaitAnswer, _) => self.enter_end(Phase::Closing, Some(REFUSED_MS)),
             (End::AfterOutput, _) => self.enter_end(Phase::Closed { by_client: false }, Some(CLOSE_MS)),
@@ -242,6 +251,10 @@ impl Session {
             if self.ending == Ending::No {
                 tracing::warn!(%peer, state = self.phase.name(), "handshake timed out");
             }
+            if std::mem::take(&mut self.login.is_answered_late) && self.phase == Phase::Refused {
+                self.events.push_back(Event::CloseAnswerDue);
+                return self.end(End::AfterOutput);
+            }
             self.end(End::HangUp);
         } else if self.phase == Phase::Switching {
             self.try_open(&self.vhost.clone());
@@ -278,6 +291,7 @@ impl Session {
             after(self.queues.needs_tick(), TICK_MS),
             heartbeat(self.io.heartbeat_ms),
             heartbeat(self.io.client_heartbeat_ms),
+            heartbeat(self.io.heartbeat_ms).map(|_| self.last_alive_ms() + 2 * self.io.heartbeat_ms),
             self.expiry_check_ms(),
             after(self.watches_for_hang_up(), HANG_UP_POLL_MS),
             after(self.awaits_metadata() || self.phase == Phase::Switching, LAG_POLL_MS),

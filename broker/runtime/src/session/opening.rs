@@ -12,7 +12,6 @@ use warren_core::model::table::PackedTable;
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
 
-use super::certificate::Certificate;
 use super::counts::LimitUsage;
 use super::describe::TlsInfo;
 use super::events::Event;
@@ -42,6 +41,8 @@ pub(super) struct Login {
     pub(super) mechanism: &'static str,
     /// The answer to [`Session::open`], if the socket was accepted only to give it.
     refusal: Option<Refusal>,
+    /// See [`End::AnswerLate`].
+    pub(super) is_answered_late: bool,
     /// The client is part of the broker, and has no socket.
     pub(super) is_internal: bool,
     /// When the session has to end, on the wall clock. `None` also once it is ending or relayed.
@@ -88,10 +89,6 @@ impl Session {
     /// Makes [`Session::open`] fail.
     pub(crate) fn refuse_open(&mut self, refusal: Refusal) {
         self.login.refusal = Some(refusal);
-    }
-
-    fn certificate(&self) -> Option<&Certificate> {
-        self.login.tls.as_ref()?.peer.as_ref()
     }
 
     /// The SASL mechanisms that this client can use.

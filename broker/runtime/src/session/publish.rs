@@ -43,6 +43,27 @@ impl Message<'_> {
         self.head.properties.len() + self.body_len()
     }
 
+    /// The message as queues store it, with these encoded annotations.
+    #[inline]
+    pub(super) fn to_publish<'a>(&'a self, annotations: &'a [u8]) -> Publish<'a> {
+        let attributes = &self.head.attributes;
+        Publish {
+            format: self.head.format,
+            persistent: attributes.persistent,
+            priority: attributes.priority,
+            ttl_ms: attributes.ttl_ms,
+            origin: attributes.origin,
+            is_moved: false,
+            is_repeat: attributes.is_repeat,
+            bcc: attributes.copies.as_ref().map_or(&[], |copies| &copies.bcc),
+            annotations,
+            exchange: self.exchange.as_bytes(),
+            routing_key: self.routing_key.as_bytes(),
+            properties: self.head.stored_properties(),
+            body: &self.body,
+        }
+    }
+
     /// The same message, to publish it later. It shares its bytes with this one.
     pub fn to_static(&self) -> Message<'static> {
         self.with(self.head.clone(), self.body.to_vec())
@@ -261,6 +282,17 @@ impl Session {
         }
     }
 
+    /// What the broker adds to a message that arrives, encoded.
+    #[inline]
+    pub(super) fn annotations(&self, message: &Message<'_>) -> Vec<u8> {
+        let mut annotations = self.limits.interceptors.incoming(self.limits.wall_ms, &self.limits.node_name);
+        if let Some(note) = message.head.attributes.note.as_deref() {
+            // Encoded messages that follow each other are decoded as one.
+            annotations.extend(Annotations { note: Some(note.clone()), ..Annotations::default() }.encode_to_vec());
+        }
+        annotations
+    }
+
     /// Sends a message to its queues and requesters, and returns whether any gets it. A commit passes the `number` under
     /// which the queues confirm it. In confirm mode, that is the channel's next sequence number.
     pub(crate) fn send(
@@ -274,27 +306,8 @@ impl Session {
         if self.is_traced {
             self.trace_publish(channel, message, groups);
         }
-        let attributes = &message.head.attributes;
-        let mut annotations = self.limits.interceptors.incoming(self.limits.wall_ms, &self.limits.node_name);
-        if let Some(note) = attributes.note.as_deref() {
-            // Encoded messages that follow each other are decoded as one.
-            annotations.extend(Annotations { note: Some(note.clone()), ..Annotations::default() }.encode_to_vec());
-        }
-        let publish = Publish {
-            format: message.head.format,
-            persistent: attributes.persistent,
-            priority: attributes.priority,
-            ttl_ms: attributes.ttl_ms,
-            origin: attributes.origin,
-            is_moved: false,
-            is_repeat: attributes.is_repeat,
-            bcc: attributes.copies.as_ref().map_or(&[], |copies| &copies.bcc),
-            annotations: &annotations,
-            exchange: message.exchange.as_bytes(),
-            routing_key: message.routing_key.as_bytes(),
-            properties: message.head.stored_properties(),
-            body: &message.body,
-        };
+        let annotations = self.annotations(message);
+        let publish = message.to_publish(&annotations);
         let is_routed = self.send_replies(&publish, &targets.requesters) || targets.is_routed;
         let outcome = match is_routed {
             true => RoutingOutcome::Routed(groups.len()),

@@ -1,13 +1,13 @@
 //! What a channel can ask of its session, and the answers.
 
-use warren_core::metadata::Destination;
+use warren_core::metadata::{Change, Destination};
 use warren_core::model::Table;
 use warren_core::name::QueueName;
 use warren_core::queue::client::ChannelId;
 use warren_proto::queue::Delete;
 
-use super::Session;
 use super::topology::{NewExchange, NewQueue};
+use super::{Operation, Session};
 
 /// A request that may have to wait for a queue or for the metadata group.
 pub enum Request<'a> {
@@ -32,6 +32,12 @@ pub enum Request<'a> {
     DeclareTemporary,
     /// Deletes such a queue. A channel that ends need not wait for that.
     DeleteTemporary(&'a str),
+    /// Declares the virtual host's MQTT store.
+    DeclareStore,
+    /// Declares this node's [inbox](Session::inbox).
+    DeclareInbox,
+    /// Deletes the queue with this group id, which the MQTT store has doomed.
+    DeleteDoomed(u64),
     /// Deletes a queue's ready messages.
     Purge(&'a str),
     /// Gets one message, if there is one. It arrives as [`Parcel::Got`](super::Parcel::Got), in place of an answer.
@@ -87,6 +93,9 @@ impl Session {
             Request::DeleteQueue(name, delete) => self.delete_queue(channel, name, delete),
             Request::DeclareTemporary => self.declare_temporary(channel),
             Request::DeleteTemporary(name) => self.delete_temporary(channel, name),
+            Request::DeclareStore => self.declare_store(channel),
+            Request::DeclareInbox => self.declare_inbox(channel),
+            Request::DeleteDoomed(group) => self.change(channel, Change::DeleteQueue { group }, Operation::Change),
             Request::Purge(name) => self.purge(channel, name),
             Request::Get { queue, no_ack } => self.get(channel, queue, no_ack),
             Request::Cancel(consumer) => self.cancel(consumer),

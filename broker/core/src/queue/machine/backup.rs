@@ -4,11 +4,12 @@
 //! they were settled meanwhile. Like the machine, it knows only where they are in the log. It is replicated state, and its
 //! log entries are live, so every later leader can read it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::task::Poll;
 
 use bytes::Bytes;
 use warren_proto::backup::{Message as Copied, Part};
+use warren_proto::mqtt::SavedSession;
 use warren_proto::queue::{ChangeCut, Restore, change_cut::Change};
 use warren_proto::record::{MessageTimes, Origin, Stored};
 
@@ -21,6 +22,9 @@ use crate::message::deduplication_key;
 
 /// What a message counts in addition to its size, so that a part of tiny messages takes no longer to read.
 const MESSAGE_BYTES: usize = 128;
+
+/// The publish payload of an MQTT session that has no will: all its fields are empty.
+const NO_MESSAGE: Bytes = Bytes::from_static(&[0; 8]);
 
 #[derive(Clone, Debug)]
 pub(super) struct Cut {
@@ -42,6 +46,9 @@ pub struct CutReader {
     delayed: DelayedMessages,
     attributes: AttributeIndex,
     stream: Option<StreamCut>,
+    /// An MQTT store's sessions: those without a will, and the others by the numbers of their wills.
+    sessions: Vec<SavedSession>,
+    wills: BTreeMap<u64, SavedSession>,
     /// The unfinished part, and its size.
     part: Vec<Copied>,
     part_bytes: usize,
@@ -65,8 +72,18 @@ impl QueueMachine {
 
     pub fn cut(&self, backup: u64) -> Option<CutState> {
         let Cut { opened, is_closed, queue } = self.cuts.get(&backup)?;
-        let messages = (queue.ready.len() + queue.delayed.len() + queue.dead_letters.len()) as u64;
+        let sessions = queue.saved_sessions().filter(|(will, _)| will.is_none()).count();
+        let messages = (queue.ready.len() + queue.delayed.len() + queue.dead_letters.len() + sessions) as u64;
         Some(CutState { opened: *opened, messages: is_closed.then(|| queue.stream().map_or(messages, Stream::len)) })
+    }
+
+    fn saved_sessions(&self) -> impl Iterator<Item = (Option<u64>, SavedSession)> {
+        let saved = self.store().into_iter().flat_map(|store| store.saved(self.now_ms));
+        // A will may have been lost with its log entry.
+        saved.map(|(will, saved)| match will.filter(|will| self.ready.contains(*will)) {
+            Some(will) => (Some(will), saved),
+            None => (None, SavedSession { will_delay_s: None, ..saved }),
+        })
     }
 
     /// Whether applying this would change anything.
@@ -110,6 +127,8 @@ impl QueueMachine {
             dead_letters: self.dead_letters.clone(),
             live_entries: self.live_entries.clone(),
             attribute_index: self.attribute_index.lookup_copy(),
+            store: self.store.clone(),
+            now_ms: self.now_ms,
             ..Self::new(self.declared.clone())
         });
         for (seq, unacked) in self.unacked.iter() {
@@ -180,6 +199,8 @@ impl QueueMachine {
                 offset: stream.first(),
                 stream: stream.clone(),
             }),
+            sessions: queue.saved_sessions().filter_map(|(will, saved)| will.is_none().then_some(saved)).collect(),
+            wills: queue.saved_sessions().filter_map(|(will, saved)| Some((will?, saved))).collect(),
             part: Vec::new(),
             part_bytes: 0,
             awaited: None,
@@ -227,6 +248,10 @@ impl QueueMachine {
                 failed: state.failed,
                 modified: None,
             });
+            return true;
+        }
+        if self.store.is_some() {
+            self.restore_to_store(log_ref, stored, state);
             return true;
         }
         let key = match self.config.settings.deduplicates {
@@ -298,7 +323,8 @@ impl CutReader {
         let Some(filled) = self.fill_part(bytes, entry) else { return Poll::Ready(None) };
         filled.map(|()| {
             let index = self.stream.as_ref().and_then(|cut| cut.index);
-            let has_more = index.is_some() || !self.messages.is_empty() || !self.dead_letters.is_empty();
+            let has_more =
+                index.is_some() || !self.messages.is_empty() || self.dead_letters.len() + self.sessions.len() > 0;
             self.position =
                 Position { messages: self.position.messages + self.part.len() as u64, index: index.unwrap_or(0) };
             self.part_bytes = 0;
@@ -334,6 +360,11 @@ impl CutReader {
         while self.part_bytes < bytes
             && let Some((at, state, modified)) = self.awaited.take().or_else(|| self.pop())
         {
+            if at.len == 0 {
+                self.part_bytes += MESSAGE_BYTES;
+                self.part.push(Copied { state: Some(state), payload: NO_MESSAGE });
+                continue;
+            }
             if last.as_ref().is_none_or(|(index, _)| *index != at.index) {
                 let Poll::Ready(read) = entry(at.index) else {
                     self.awaited = Some((at, state, modified));
@@ -362,12 +393,16 @@ impl CutReader {
             };
             return Some((letter.log_ref, state, letter.modified));
         }
-        let (seq, message) = self.messages.pop()?;
+        let Some((seq, message)) = self.messages.pop() else {
+            let session = Some(Box::new(self.sessions.pop()?));
+            return Some((LogRef::default(), Restore { session, ..Restore::default() }, None));
+        };
         let state = Restore {
             expires_ms: self.attributes.get(seq).expires_ms,
             delayed_until_ms: self.delayed.until_ms(seq).unwrap_or(0),
             acquired: message.acquired,
             failed: message.failed,
+            session: self.wills.remove(&seq).map(Box::new),
             ..Restore::default()
         };
         Some((message.log_ref, state, self.attributes.modified(seq).cloned()))

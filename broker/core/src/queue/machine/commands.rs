@@ -35,6 +35,7 @@ impl QueueMachine {
             let session = self.sessions.remove(slot);
             assert_eq!(session.unacked, 0, "a session gives back all its messages before its slot is reused");
             self.session_slots.remove(&session.id);
+            self.leave_store(session.id);
             if let Some(handover) = &mut self.handover {
                 handover.session_ended(session.id);
             }
@@ -300,6 +301,7 @@ impl QueueMachine {
             Command::Publish { payload, .. } | Command::Restore { payload, .. } => {
                 return Stored::decode(payload).is_ok();
             }
+            Command::Mqtt { request, .. } => self.answer_mqtt(slot, seq, request, out),
             Command::Settle { .. }
             | Command::Modify(_)
             | Command::Written(_)

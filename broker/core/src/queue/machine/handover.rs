@@ -105,8 +105,9 @@ impl QueueMachine {
         self.repeat_handover(out);
     }
 
-    /// Asks all sessions that the handover waits for.
+    /// Asks all sessions that the handover waits for. An MQTT store tells those that another connection waits for.
     pub fn repeat_handover(&self, out: &mut Vec<Effect>) {
+        self.repeat_oustings(out);
         for session in self.awaited_sessions().into_iter().flatten() {
             self.ask_to_fence(self.session_slots[&session], out);
         }

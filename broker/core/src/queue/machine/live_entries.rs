@@ -55,6 +55,16 @@ impl LiveEntries {
         self.had_messages = true;
     }
 
+    /// Like [`LiveEntries::add`], for the entry that is being applied or one that is live.
+    pub(super) fn add_to(&mut self, index: u64) {
+        if index == self.open.index { self.add() } else { self.restore(index, 1) }
+    }
+
+    /// The index of the entry that is being applied.
+    pub(super) fn open_index(&self) -> u64 {
+        self.open.index
+    }
+
     /// Records that a message of the entry at `index` was removed.
     #[inline]
     pub(super) fn remove(&mut self, index: u64) {

@@ -44,10 +44,12 @@ impl QueueMachine {
         self.losses
     }
 
-    /// Whether a session's command is ignored because of a salvage.
+    /// Whether a session's command is ignored because of a salvage. Those for an MQTT store name no message by its number.
     #[inline]
     pub(super) fn is_ignored(&self, command: &Command<'_>) -> bool {
-        self.salvage_since.is_some() && !matches!(command, Command::Publish { .. } | Command::Restore { .. })
+        self.salvage_since.is_some()
+            && !matches!(command, Command::Publish { .. } | Command::Restore { .. })
+            && self.store.is_none()
     }
 
     fn end_salvage(&mut self, out: &mut Vec<Effect>) {
@@ -134,6 +136,7 @@ impl QueueMachine {
             } else {
                 self.delayed.remove(seq);
             }
+            self.store.iter_mut().for_each(|store| store.forget(seq));
             self.attribute_index.remove(seq);
             self.live_entries.remove(index);
             self.totals.purged += 1;

@@ -242,6 +242,7 @@ impl QueueMachine {
             self.attribute_index.mark_not_ready(seq);
             let modified = self.attribute_index.remove(seq);
             let message = self.ready.remove(seq).expect("expiry times are only kept for ready messages");
+            self.store.iter_mut().for_each(|store| store.forget(seq));
             self.totals.expired += 1;
             self.remover().dead_letter_or_drop(message.log_ref, Reason::Expired, message.failed, modified);
         }
@@ -379,7 +380,8 @@ impl QueueMachine {
         let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.now_ms + 1));
         let delay_ends = self.delayed.first_due();
         let aged = self.stream.as_ref().and_then(|stream| stream.first_due(&self.config));
-        [message, timed_out, self.next_idle_check(), delay_ends, aged].into_iter().flatten().min()
+        let stored = self.store().and_then(|store| Some(store.next_deadline()?.max(self.now_ms + 1)));
+        [message, timed_out, self.next_idle_check(), delay_ends, aged, stored].into_iter().flatten().min()
     }
 
     /// When `x-expires` needs the next entry: to start the idle time, to show that the leader still works, or to end the

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! snapshot = format state (backup opened is_closed state)*     the queue, then the cuts of backups
-//! state    = header messages sessions attributes               see the functions that write them
+//! state    = header messages sessions attributes mqtt          see the functions that write them
 //! ```
 //!
 //! Values are in [postcard's format](https://postcard.jamesmunns.com/wire-format), which has no names or tags: the
@@ -29,9 +29,9 @@ use super::attribute_index::Attributes;
 use super::consumers::Consumer;
 use super::live_entries::LiveEntries;
 use super::ready::Level;
-use super::{Config, Cut, ENDED_SESSIONS_MAX, LogRef, QueueMachine, Session, Unacked};
+use super::{Config, Cut, ENDED_SESSIONS_MAX, LogRef, QueueMachine, Role, Session, Unacked};
 
-const FORMAT: u8 = 4;
+const FORMAT: u8 = 5;
 const CHUNK_LEN_MAX: usize = 1 << 20;
 /// The highest number that a snapshot may contain. Real counters never get near it, and numbers that continue from it
 /// cannot overflow.
@@ -140,6 +140,7 @@ impl QueueMachine {
         self.write_sessions(out);
         out.list(self.attribute_index.iter());
         out.list(self.attribute_index.all_modified().iter());
+        out.put((&self.store, &self.receipts));
     }
 
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
@@ -147,6 +148,9 @@ impl QueueMachine {
         self.read_messages(input)?;
         self.read_sessions(input)?;
         self.read_attributes(input)?;
+        (self.store, self.receipts) = input.take()?;
+        ensure(self.store.is_some() == (self.declared.settings.role == Role::Store), "store")?;
+        self.store.iter_mut().for_each(|store| store.finish_restore());
         self.check_restored()?;
         let log_refs = (self.ready.messages().map(|(_, log_ref)| *log_ref))
             .chain(self.stored_unacked().map(|(_, unacked)| unacked.log_ref))

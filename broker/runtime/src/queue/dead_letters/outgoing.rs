@@ -93,14 +93,14 @@ impl<'a> OutgoingMessage<'a> {
         })
     }
 
-    /// Builds the outgoing copy of a delayed message whose delay has passed: the published message, annotated so that
-    /// it is not delayed again. Returns `None` if the payload is not a valid message.
-    pub(super) fn from_delayed(payload: &'a Bytes) -> Option<Self> {
+    /// Builds the outgoing copy of a hidden queue's message: the published message. One whose delay has passed is annotated
+    /// so that it is not delayed again. Returns `None` if the payload is not a valid message.
+    pub(super) fn as_published(payload: &'a Bytes, was_delayed: bool) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties()?;
         let mut headers = properties.headers.unwrap_or_default();
         let routing_keys = Keys::of(&message.stored, &headers).all;
-        message.annotations.delayed_ms = Some(delay_of(&headers).unwrap_or_default().max(0));
+        message.annotations.delayed_ms = was_delayed.then(|| delay_of(&headers).unwrap_or_default().max(0));
         annotations::write_headers(&message.annotations, &mut headers);
         Some(Self {
             message,

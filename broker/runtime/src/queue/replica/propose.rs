@@ -22,7 +22,8 @@ const PROPOSE_INTERVAL_MS: u64 = 2;
 const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
 /// The size limit for what is added to a log entry at once. A single batch that is larger still gets an entry.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// The size limit for a stream's log entry. It is lower, because reading a single message requires the whole entry.
+/// The size limit for the log entry of a stream or an MQTT store. It is lower, because reading or keeping a single message
+/// requires the whole entry.
 const STREAM_ENTRY_BYTES_MAX: usize = 128 << 10;
 /// With more undelivered dead letters than this, publishes are throttled: sending those on takes longer than publishing.
 const DEAD_LETTERS_MAX: u64 = 50_000;
@@ -133,9 +134,10 @@ impl QueueReplica {
             }
             return;
         }
-        let bytes_max = match machine.stream() {
-            Some(_) => STREAM_ENTRY_BYTES_MAX,
-            None => ENTRY_BYTES_MAX,
+        let bytes_max = if machine.stream().is_some() || machine.store().is_some() {
+            STREAM_ENTRY_BYTES_MAX
+        } else {
+            ENTRY_BYTES_MAX
         };
         let all_fit = self.proposals.entry_bytes + self.pending.bytes() <= bytes_max && self.has_room_in_log();
         let batches = if may_propose || all_fit {

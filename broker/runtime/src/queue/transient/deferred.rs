@@ -1,4 +1,5 @@
-//! Batches that a transient queue defers while it cannot page out, because the disk does not keep up.
+//! Batches that a transient queue defers while it cannot page out, because the disk does not keep up, and an inbox
+//! while its connections do not.
 //!
 //! A deferred batch is not confirmed and still counts against its connection's memory, so its publisher slows down.
 //! The later batches of the same session wait behind it. Other sessions, such as those of consumers, go on.
@@ -7,7 +8,6 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::entries::Entries;
 use crate::queue::credit::{BatchId, id_of};
 
 /// How often a queue checks whether it can page out again.
@@ -28,8 +28,8 @@ pub(super) struct Deferred {
 
 impl Deferred {
     /// Keeps the batch for [`Deferred::pop`] if it has to wait. Returns whether it has to.
-    pub(super) fn defer(&mut self, bytes: &Bytes, entries: &Entries, now_ms: u64) -> bool {
-        if !entries.must_wait(bytes) && !self.has_batch_before(bytes) {
+    pub(super) fn defer(&mut self, bytes: &Bytes, must_wait: bool, now_ms: u64) -> bool {
+        if !must_wait && !self.has_batch_before(bytes) {
             return false;
         }
         if self.batches.is_empty() {
@@ -50,9 +50,9 @@ impl Deferred {
     }
 
     /// Returns the oldest batch if the queue can apply it now.
-    pub(super) fn pop(&mut self, entries: &Entries, now_ms: u64) -> Option<Bytes> {
+    pub(super) fn pop(&mut self, must_wait: impl FnOnce(&[u8]) -> bool, now_ms: u64) -> Option<Bytes> {
         let bytes = self.batches.front()?;
-        if entries.must_wait(bytes) && now_ms < self.since_ms + WAIT_MAX_MS {
+        if must_wait(bytes) && now_ms < self.since_ms + WAIT_MAX_MS {
             self.retry_ms = now_ms + RETRY_MS;
             return None;
         }

@@ -246,7 +246,7 @@ fn invalid_payloads_are_refused() {
 fn a_delayed_message_is_sent_as_published() {
     let headers = table(vec![("x-delay", Value::U32(5_000)), ("CC", keys(&["c"])), ("own", Value::I32(1))]);
     let payload = payload(Some(headers), Some("500"), &["b"], false);
-    let letter = OutgoingMessage::from_delayed(&payload).expect("a message");
+    let letter = OutgoingMessage::as_published(&payload, true).expect("a message");
     assert_eq!(letter.routing_keys, ["k", "c", "b"]);
     assert_eq!(letter.ttl_ms, Some(500), "its own time begins where it arrives");
     assert_eq!(letter.headers.get("x-delay"), Some(&Value::I64(-5_000)));
@@ -262,11 +262,11 @@ fn a_delayed_message_is_sent_as_published() {
 fn a_delay_applies_only_once() {
     for delay in [Value::I64(i64::MIN), Value::I64(-1), Value::LongStr("x".into())] {
         let payload = payload(Some(table(vec![("x-delay", delay)])), None, &[], false);
-        let letter = OutgoingMessage::from_delayed(&payload).expect("a message");
+        let letter = OutgoingMessage::as_published(&payload, true).expect("a message");
         let delay = letter.headers.get("x-delay").and_then(Value::as_i64);
         assert!(delay.is_some_and(|delay| delay <= 0), "{delay:?}");
     }
-    assert!(OutgoingMessage::from_delayed(&Bytes::from_static(b"no message")).is_none());
+    assert!(OutgoingMessage::as_published(&Bytes::from_static(b"no message", true)).is_none());
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn a_delayed_amqp10_message_keeps_its_sections_its_ttl_and_its_keys() {
         body: std::slice::from_ref(&body),
         ..Publish::default()
     });
-    let due = OutgoingMessage::from_delayed(&payload).expect("a message");
+    let due = OutgoingMessage::as_published(&payload, true).expect("a message");
     assert_eq!(due.ttl_ms, Some(9));
     assert_eq!(due.routing_keys, ["k", "c"]);
     let replayed = Revived::new(&sent(&due, "x", &payload), "q").expect("a message");

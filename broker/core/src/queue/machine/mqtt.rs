@@ -1,0 +1,68 @@
+//! Passes MQTT's requests and publishes to the part of the machine that they are for, and keeps the receipts of
+//! deliveries with QoS 2.
+//!
+//! A client forgets a packet id at PUBREL, and would take a redelivery for a new message. So PUBREC settles the message
+//! and leaves its number as a *receipt*, in one step. Until PUBCOMP removes the receipt, every owner sends PUBREL again.
+
+use warren_proto::mqtt::{Numbers, Receipts, answer::Kind as Answer, request::Kind as Request};
+use warren_proto::record::{Outcome, Stored};
+
+use super::store::answer;
+use super::{Effect, LogRef, QueueMachine, Role};
+
+impl QueueMachine {
+    /// Applies a request and answers it. Returns false if it is refused.
+    pub(super) fn apply_mqtt(
+        &mut self,
+        (slot, seq): (u32, u64),
+        request: Request,
+        message: Option<(LogRef, Stored<'_>)>,
+        out: &mut Vec<Effect>,
+    ) -> bool {
+        if self.store.is_some() {
+            return self.apply_to_store((self.sessions[slot].id, seq), request, message, out);
+        }
+        if let Request::Receipts(receipts) = &request {
+            self.record_receipts(slot, receipts);
+        }
+        self.answer_mqtt(slot, seq, &request, out);
+        true
+    }
+
+    /// Answers a request that was applied, now or earlier.
+    pub(super) fn answer_mqtt(&self, slot: u32, seq: u64, request: &Request, out: &mut Vec<Effect>) {
+        let session = self.sessions[slot].id;
+        if let (Request::Subscription(subscription), Role::Inbox) = (request, self.config.settings.role) {
+            out.push(Effect::Subscription { session, seq, subscription: Box::new(subscription.clone()) });
+        } else if let Request::Receipts(_) = request {
+            let numbers = self.receipts.iter().copied().collect();
+            out.push(answer(session, seq, Answer::Received(Numbers { numbers })));
+        } else {
+            self.answer_from_store(session, seq, request, out);
+        }
+    }
+
+    fn record_receipts(&mut self, slot: u32, Receipts { received, completed }: &Receipts) {
+        for &seq in received {
+            if self.unacked.get(seq).is_some_and(|unacked| unacked.session == slot) {
+                self.settle_matching(seq, seq, |_| true, Outcome::Ack);
+                self.receipts.insert(seq);
+            }
+        }
+        completed.iter().for_each(|seq| _ = self.receipts.remove(seq));
+    }
+
+    /// An inbox keeps no message. It only drops the duplicates of those that come from other queues.
+    pub(super) fn publish_to_inbox(&mut self, log_ref: LogRef, message: &Stored<'_>, out: &mut Vec<Effect>) -> bool {
+        if let Some(origin) = message.origin.filter(|_| !message.is_moved) {
+            if self.received_origins.contains(&origin) {
+                return true;
+            }
+            self.received_origins.record(&origin, log_ref.index);
+        }
+        self.totals.published += 1;
+        self.totals.acked += 1;
+        out.push(Effect::FanOut(log_ref));
+        true
+    }
+}

@@ -1,0 +1,357 @@
+//! One connection: decodes packets, passes the session's events on, and ends with the standard's codes.
+//!
+//! CONNECT, SUBSCRIBE and UNSUBSCRIBE are [jobs](job), which wait for the cluster. Acknowledgements and pings overtake a
+//! job, and all other packets stay in the input until it is done.
+
+use bytes::BytesMut;
+use warren_codec::mqtt::{Code, Fault, Packet, Properties, Version, kind, peek_len, peek_version};
+use warren_core::mqtt::Settings;
+use warren_core::name::ClientId;
+use warren_core::queue::client::ChannelId;
+use warren_runtime::session::describe::{Details, MqttInfo};
+use warren_runtime::session::life::SHUTDOWN;
+use warren_runtime::session::{Buffered, End, Event, Name, Parcel, Protocol, Reason, Refusal, Session};
+use warren_runtime::statistics::ClientGauges;
+
+use self::deliver::Deliveries;
+use self::job::Job;
+use self::publish::Publishes;
+use self::subscribe::Subscriptions;
+use crate::NAMES;
+
+mod connect;
+mod deliver;
+mod job;
+mod publish;
+mod subscribe;
+
+/// The size limit for all packets after CONNECT but PUBLISH.
+const CONTROL_SIZE_MAX: u32 = 1 << 20;
+
+/// The numbers of the three orders that can wait for their answers at the same time.
+const JOB: u8 = 0;
+const LOOKUP: u8 = 1;
+const RECEIPTS: u8 = 2;
+
+/// The protocol state of one client connection.
+pub struct Connection {
+    session: Session,
+    state: State,
+    client: Client,
+    /// The session's only channel, which has confirms.
+    channel: ChannelId,
+    /// The group id of the virtual host's store; 0 until it was asked for the client id.
+    store: u64,
+    /// The size of the incomplete packet in the input, and whether its full size was announced.
+    unfinished: usize,
+    is_announced: bool,
+    job: Option<Box<Job>>,
+    publishes: Publishes,
+    subscriptions: Subscriptions,
+    deliveries: Deliveries,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// Waits for CONNECT.
+    New,
+    /// The client waits for CONNACK.
+    Connecting,
+    /// It gets a CONNACK with this code after a delay.
+    Refused(Code),
+    Connected,
+    Ended,
+}
+
+/// What the client and the broker have agreed on.
+#[derive(Default)]
+struct Client {
+    version: Version,
+    id: ClientId,
+    clean_start: bool,
+    keep_alive_s: u16,
+    expiry_s: u32,
+    has_will: bool,
+    /// Whether its user may only connect through the loopback interface, and it does not.
+    is_too_far: bool,
+    /// Whether its session can outlive a connection, or has done so. Then it has a queue, and the store has its packet ids.
+    is_persistent: bool,
+    /// See [`warren_proto::mqtt::Connected::epoch`].
+    epoch: u64,
+    /// The most deliveries that it may have unacknowledged.
+    window: u16,
+    packet_size_max: u32,
+    topic_alias_max: u16,
+}
+
+impl Protocol for Connection {
+    fn name(&self) -> &'static Name {
+        &NAMES[self.client.version as usize - Version::V31 as usize]
+    }
+
+    fn session(&self) -> &Session {
+        &self.session
+    }
+
+    fn session_mut(&mut self) -> &mut Session {
+        &mut self.session
+    }
+
+    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
+        let mut packets = 0;
+        loop {
+            let overtakes =
+                input.first().map(|first| matches!(first >> 4, kind::PUBACK..=kind::PUBCOMP | kind::PINGREQ));
+            let must_wait = overtakes.is_some_and(|overtakes| !overtakes || self.state != State::Connected);
+            self.session.pause_input(must_wait && self.job.is_some());
+            if !self.session.takes_input(input, |_| overtakes == Some(false)) {
+                break;
+            }
+            match self.next_packet(input).and_then(|packet| packet.map(|packet| self.on_packet(packet)).transpose()) {
+                Ok(Some(())) => packets += 1,
+                Ok(None) => break,
+                Err(fault) => self.fail(&fault),
+            }
+        }
+        self.unfinished = if self.is_announced { input.len() } else { 0 };
+        packets
+    }
+
+    fn on_event(&mut self, event: Event) {
+        if let Err(fault) = self.handle(event) {
+            self.fail(&fault);
+        }
+    }
+
+    fn finish_work(&mut self) {
+        if let Err(fault) = self.continue_due_job() {
+            self.fail(&fault);
+        }
+        if self.state == State::Connected {
+            self.send_deliveries();
+        }
+    }
+
+    fn has_work(&self) -> bool {
+        self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms()) || self.can_deliver()
+    }
+
+    fn poll_ms(&self) -> Option<u64> {
+        Some(self.job_due_ms()?.saturating_sub(self.session.now_ms()))
+    }
+
+    fn buffered(&self) -> Buffered {
+        Buffered {
+            unfinished: self.unfinished,
+            held: self.job.as_ref().map_or(0, |job| job.bytes),
+            declared: self.publishes.memory() + self.subscriptions.memory() + self.deliveries.memory(),
+        }
+    }
+
+    fn details(&self) -> Details {
+        let Client { id, clean_start, keep_alive_s, expiry_s, has_will, window, .. } = &self.client;
+        let mqtt = MqttInfo {
+            client_id: id.into(),
+            clean_start: *clean_start,
+            keep_alive_s: *keep_alive_s,
+            session_expiry_s: *expiry_s,
+            has_will: *has_will,
+            exchange: self.settings().exchange.clone(),
+            prefetch: *window,
+            unconfirmed: self.publishes.unconfirmed() as u64,
+            unacknowledged: self.deliveries.unacknowledged() as u64,
+            subscriptions: self.subscriptions.describe(self.settings().topics),
+        };
+        Details { mqtt: Some(Box::new(mqtt)), ..Details::default() }
+    }
+
+    fn gauges(&self, _: u16) -> ClientGauges {
+        ClientGauges { consumers: u64::from(!self.subscriptions.is_empty()), ..ClientGauges::default() }
+    }
+}
+
+impl Connection {
+    /// A connection that was just accepted.
+    pub fn new(session: Session) -> Self {
+        Self {
+            session,
+            state: State::New,
+            client: Client::default(),
+            channel: ChannelId::default(),
+            store: 0,
+            unfinished: 0,
+            is_announced: false,
+            job: None,
+            publishes: Publishes::default(),
+            subscriptions: Subscriptions::default(),
+            deliveries: Deliveries::default(),
+        }
+    }
+
+    fn settings(&self) -> &Settings {
+        &self.session.limits().mqtt
+    }
+
+    /// Takes the next packet from the input, if it is complete and may be handled now.
+    fn next_packet(&mut self, input: &mut BytesMut) -> Result<Option<Packet>, Fault> {
+        let (packet_kind, settings) = (input[0] >> 4, self.settings());
+        let size_max = match (self.state, packet_kind) {
+            (State::New, kind::CONNECT) => settings.connect_size_max,
+            (State::New, _) => return Err(protocol_error("the first packet is not CONNECT")),
+            (_, kind::PUBLISH) => settings.packet_size_max,
+            _ => settings.packet_size_max.min(CONTROL_SIZE_MAX),
+        };
+        let Some(size) = peek_len(input)? else { return Ok(None) };
+        if size > size_max as usize {
+            return Err(Fault::new(Code::PACKET_TOO_LARGE, format!("a packet has {size} bytes, more than {size_max}")));
+        }
+        if packet_kind == kind::PUBLISH && self.session.is_alarmed() {
+            self.session.block();
+            // This tells the session that input is left, for when the alarm is over.
+            self.session.takes_input(input, |_| false);
+            return Ok(None);
+        }
+        if input.len() < size {
+            if !std::mem::replace(&mut self.is_announced, true) {
+                // Only the payload counts towards the broker's limit for messages, which is checked once it is known.
+                let size = self.session.limits().message_size_max.min(size as u64);
+                self.session.announce(size).map_err(fault)?;
+            }
+            return Ok(None);
+        }
+        self.is_announced = false;
+        if self.state == State::New {
+            // Only a client of version 5 is told why its CONNECT is malformed, and any client that its version is unknown.
+            self.client.version = peek_version(&input[..size]).unwrap_or_default();
+            self.state = State::Connecting;
+        }
+        Packet::decode(input, self.client.version)
+    }
+
+    fn on_packet(&mut self, packet: Packet) -> Result<(), Fault> {
+        match packet {
+            Packet::Connect(connect) if self.state == State::Connecting => self.on_connect(*connect),
+            Packet::Publish(publish) => self.on_publish(publish),
+            Packet::PubRel(id, _) => self.on_pubrel(id),
+            Packet::PubAck(id, code) => self.on_puback(id, code),
+            Packet::PubRec(id, code) => self.on_pubrec(id, code),
+            Packet::PubComp(id, _) => self.on_pubcomp(id),
+            Packet::Subscribe { id, subscription_id, filters } => self.on_subscribe(id, subscription_id, filters),
+            Packet::Unsubscribe(id, filters) => self.on_unsubscribe(id, filters),
+            Packet::PingReq => {
+                self.send(&Packet::PingResp);
+                Ok(())
+            }
+            Packet::Disconnect(code, properties) => self.on_disconnect(code, &properties),
+            Packet::Connect(_) => Err(protocol_error("a second CONNECT")),
+            Packet::Auth => Err(protocol_error("AUTH, although CONNECT has named no authentication method")),
+            Packet::ConnAck { .. } | Packet::SubAck(..) | Packet::UnsubAck(..) | Packet::PingResp => {
+                Err(protocol_error("a packet that only a server may send"))
+            }
+        }
+    }
+
+    fn handle(&mut self, event: Event) -> Result<(), Fault> {
+        match (event, self.state) {
+            (Event::Ended, _) => {
+                if !matches!(self.state, State::Refused(_)) {
+                    self.state = State::Ended;
+                }
+                self.session.pause_input(false);
+                self.drop_deliveries();
+                (self.job, self.publishes, self.subscriptions, self.is_announced, self.unfinished) = Default::default();
+            }
+            (Event::CloseAnswerDue, State::Refused(code)) => self.refuse(&Fault::new(code, "the login was refused")),
+            // It comes after the session's end has begun.
+            (Event::LoginRefused(_), _) => self.on_login_refused(),
+            (_, State::Refused(_) | State::Ended) => {}
+            (Event::LoggedIn { .. }, _) => self.on_logged_in()?,
+            (Event::Opened(result), _) => {
+                self.channel = result.and_then(|()| self.session.open_channel(1, true)).map_err(fault)?
+            }
+            (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
+            (Event::Decided, _) => self.on_decided()?,
+            (Event::Replied(_, number, result), _) => match (number, (*result).map_err(fault)?) {
+                (LOOKUP, (answer, payloads)) => self.on_found(answer, payloads),
+                (RECEIPTS, (answer, _)) => self.on_receipts(answer)?,
+                (_, (answer, _)) => self.on_replied(answer)?,
+            },
+            (Event::ConfirmsDue(_), _) => self.on_confirms()?,
+            (Event::Deliver(_, Parcel::Delivery(delivery)), _) => self.on_delivery(delivery),
+            (Event::Round(round, picks), _) => self.on_round(&round, &picks)?,
+            // A queue ends a consumer by itself only for that of a later owner.
+            (Event::Ousted | Event::ConsumerEnded(.., Some(_)), _) => return Err(taken_over()),
+            (Event::ConsumerEnded(..), _) => {
+                return Err(Fault::new(Code::ADMINISTRATIVE_ACTION, "a queue of the session was deleted"));
+            }
+            (Event::QueueGone(group), _) if group == self.store || group == self.subscriptions.inbox => {
+                return Err(Fault::new(Code::UNAVAILABLE, "the store of sessions or the node's inbox was deleted"));
+            }
+            (Event::Silent, _) => return Err(Fault::new(Code::KEEP_ALIVE_TIMEOUT, "the keep alive has passed")),
+            (Event::Close(refusal), _) => return Err(fault(refusal)),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, packet: &Packet) {
+        packet.encode(self.client.version, self.session.output_mut());
+    }
+
+    /// Ends the connection, and tells the client why as far as its version can.
+    fn fail(&mut self, fault: &Fault) {
+        let (peer, client_id, code) = (self.session.endpoints().peer, &self.client.id, fault.code.0);
+        match fault.code {
+            Code::TAKEN_OVER | Code::SHUTTING_DOWN | Code::ADMINISTRATIVE_ACTION | Code::KEEP_ALIVE_TIMEOUT => {
+                tracing::info!(%peer, ?client_id, code, reason = ?fault.text, "an MQTT connection is closed");
+            }
+            _ => tracing::warn!(%peer, ?client_id, code, reason = ?fault.text, "an MQTT connection has failed"),
+        }
+        match self.state {
+            State::Connecting => self.refuse(fault),
+            State::Connected if self.client.version == Version::V5 => {
+                let code = if fault.code == Code::UNAVAILABLE { Code::IMPLEMENTATION_ERROR } else { fault.code };
+                self.send(&Packet::Disconnect(code, self.reason(fault)));
+            }
+            _ => {}
+        }
+        self.close();
+    }
+
+    /// The Reason String, unless the client's packets are too small for it.
+    fn reason(&self, fault: &Fault) -> Properties {
+        let fits = fault.text.len() + 16 <= self.client.packet_size_max as usize;
+        Properties { reason: fits.then(|| fault.text.replace(char::is_control, " ")), ..Properties::default() }
+    }
+
+    fn close(&mut self) {
+        self.flush_receipts();
+        (self.state, self.job) = (State::Ended, None);
+        self.session.end(End::AfterOutput);
+    }
+}
+
+fn protocol_error(text: impl Into<String>) -> Fault {
+    Fault::new(Code::PROTOCOL_ERROR, text)
+}
+
+fn taken_over() -> Fault {
+    Fault::new(Code::TAKEN_OVER, "another connection has taken the session over, or an operator has ended it")
+}
+
+/// The code for a refusal of the session.
+fn fault(refusal: Refusal) -> Fault {
+    let code = match refusal.reason {
+        Reason::AccessRefused | Reason::NoVhostAccess | Reason::Forbidden => Code::NOT_AUTHORIZED,
+        Reason::NoVhost => Code::BAD_CREDENTIALS,
+        Reason::LimitReached | Reason::ClientLimit | Reason::Exhausted => Code::QUOTA_EXCEEDED,
+        Reason::Expired => Code::CONNECT_TIME_EXCEEDED,
+        Reason::Forced if refusal.text == SHUTDOWN => Code::SHUTTING_DOWN,
+        Reason::Forced => Code::ADMINISTRATIVE_ACTION,
+        Reason::InternalError | Reason::Undecided => Code::UNAVAILABLE,
+        Reason::NotFound | Reason::Locked | Reason::PreconditionFailed | Reason::Conflict | Reason::NotSupported => {
+            Code::UNSPECIFIED
+        }
+    };
+    Fault::new(code, refusal.text)
+}

@@ -1,0 +1,234 @@
+//! The client's publishes, and their acknowledgements, which leave in the order of the packets.
+//!
+//! A persistent session's publish with QoS 2 goes to the store together with its packet id, in one command, and the store
+//! sends it on. So a repeat through any node is recognized. A clean session ends with its connection, which can therefore
+//! keep the packet ids itself.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use warren_codec::mqtt::{Code, Fault, Packet, Publish, Qos, Version, kind};
+use warren_core::mqtt::RECEIVE_MAX;
+use warren_core::mqtt::message::Incoming;
+use warren_proto::mqtt::request::Kind as Question;
+use warren_runtime::session::publish::Message;
+use warren_runtime::session::{Confirm, Expect, NackCause, Need, Order, Reason};
+
+use super::job::{Stop, Task};
+use super::{Connection, protocol_error};
+
+#[derive(Default)]
+pub(super) struct Publishes {
+    /// The acknowledgements that the client waits for, the oldest first.
+    acks: VecDeque<Ack>,
+    /// How many of them are PUBACKs.
+    pubacks: usize,
+    /// The channel's last sequence number.
+    last_tag: u64,
+    /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
+    pub(super) unreleased: BTreeSet<u16>,
+    /// The client's topics by their aliases, from 1 on; empty: not set.
+    aliases: Vec<String>,
+}
+
+struct Ack {
+    /// The packet type.
+    kind: u8,
+    id: u16,
+    code: Code,
+    /// The sequence number whose confirm it waits for. If it waits for none, that of its predecessor.
+    tag: u64,
+    is_due: bool,
+}
+
+impl Publishes {
+    pub(super) fn unconfirmed(&self) -> usize {
+        self.acks.len()
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.acks.capacity() * size_of::<Ack>() + 8 * self.unreleased.len() + 512 * self.aliases.len()
+    }
+
+    fn push(&mut self, kind: u8, id: u16, code: Code, awaits_confirm: bool) {
+        self.last_tag += u64::from(awaits_confirm);
+        self.pubacks += usize::from(kind == kind::PUBACK);
+        self.acks.push_back(Ack { kind, id, code, tag: self.last_tag, is_due: !awaits_confirm });
+    }
+
+    fn find(&mut self, tag: u64) -> Option<&mut Ack> {
+        let at = self.acks.partition_point(|ack| ack.tag < tag);
+        self.acks.get_mut(at).filter(|ack| ack.tag == tag)
+    }
+}
+
+impl Connection {
+    pub(super) fn on_publish(&mut self, mut publish: Publish) -> Result<(), Fault> {
+        if !publish.properties.subscription_ids.is_empty() {
+            return Err(protocol_error("a client's PUBLISH has a Subscription Identifier"));
+        }
+        self.resolve_alias(&mut publish)?;
+        let Publishes { acks, pubacks, unreleased, .. } = &self.publishes;
+        match publish.qos {
+            Qos::AtLeastOnce if publish.dup && acks.iter().any(|ack| ack.id == publish.id) => {
+                self.session.add_work(acks.len() / 16);
+                return Ok(());
+            }
+            Qos::ExactlyOnce if unreleased.contains(&publish.id) => {
+                return self.acknowledge(kind::PUBREC, publish.id, Code::SUCCESS);
+            }
+            Qos::AtMostOnce => {}
+            _ if self.client.version == Version::V5 && pubacks + unreleased.len() >= RECEIVE_MAX.into() => {
+                return Err(Fault::new(Code::RECEIVE_MAX_EXCEEDED, format!("over {RECEIVE_MAX} unfinished publishes")));
+            }
+            _ => {}
+        }
+        match self.publish(&publish) {
+            Ok(()) => {}
+            Err(Stop::Fault(fault)) => return Err(fault),
+            Err(Stop::Wait(awaits)) => {
+                let bytes = publish.encoded_len(self.client.version);
+                self.put_job(Task::Publish(publish), bytes, awaits);
+            }
+        }
+        Ok(())
+    }
+
+    fn resolve_alias(&mut self, publish: &mut Publish) -> Result<(), Fault> {
+        let Some(alias) = publish.properties.topic_alias else { return Ok(()) };
+        let (max, aliases) = (self.session.limits().mqtt.topic_alias_max, &mut self.publishes.aliases);
+        if !(1..=max).contains(&alias) {
+            return Err(Fault::new(Code::INVALID_ALIAS, format!("the topic alias {alias} is not from 1 to {max}")));
+        }
+        aliases.resize(aliases.len().max(alias.into()), String::new());
+        match (&mut aliases[usize::from(alias) - 1], &mut publish.topic) {
+            (known, topic) if !topic.is_empty() => known.clone_from(topic),
+            (known, topic) if !known.is_empty() => topic.clone_from(known),
+            _ => return Err(protocol_error(format!("the topic alias {alias} is not set"))),
+        }
+        Ok(())
+    }
+
+    /// The message of a publish or a will. See [`Incoming::received_ms`].
+    pub(super) fn to_message<'a>(&self, publish: &'a Publish, received_ms: u64) -> Result<Message<'a>, Fault> {
+        let Publish { qos, retain, properties, payload, .. } = publish;
+        let (settings, size_max) = (self.settings(), self.session.limits().message_size_max);
+        let Some(key) = settings.topics.routing_key(&publish.topic) else {
+            return Err(Fault::new(Code::INVALID_TOPIC, "a topic's routing key has more than 255 bytes"));
+        };
+        if payload.len() as u64 > size_max {
+            let text = format!("a payload has {} bytes, more than {size_max}", payload.len());
+            return Err(Fault::new(Code::PACKET_TOO_LARGE, text));
+        }
+        let incoming = Incoming { qos: *qos, retain: *retain, client_id: &self.client.id, received_ms, properties };
+        Ok(Message {
+            exchange: settings.exchange.clone().into(),
+            routing_key: key.into(),
+            head: incoming.head(&settings.exchange, settings.topics),
+            body: std::slice::from_ref(payload).into(),
+            is_mandatory: false,
+            is_settled: *qos == Qos::AtMostOnce,
+        })
+    }
+
+    /// Sends a publish on, unless the user's backend has to be asked first.
+    pub(super) fn publish(&mut self, publish: &Publish) -> Result<(), Stop> {
+        let received_ms = publish.properties.message_expiry_s.map_or(0, |_| (self.session.limits().wall_ms)());
+        let message = self.to_message(publish, received_ms)?;
+        let is_routed = if publish.qos == Qos::ExactlyOnce && self.client.is_persistent {
+            self.session.check(Need::Publish(&message.exchange, Some(&message.routing_key))).map(|()| {
+                let order =
+                    Order { group: self.store, request: Question::Forward(publish.id.into()), message: Some(&message) };
+                self.session.order(self.channel, order, Expect::Confirm);
+                true
+            })
+        } else if publish.retain {
+            self.session.retain(self.channel, &message, self.store)
+        } else {
+            self.session.publish(self.channel, &message, None)
+        };
+        let code = match is_routed {
+            Ok(true) => Code::SUCCESS,
+            Ok(false) => Code::NO_SUBSCRIBERS,
+            Err(refusal) if refusal.reason == Reason::AccessRefused && !self.settings().disconnect_on_unauthorized => {
+                Code::NOT_AUTHORIZED
+            }
+            Err(refusal) => return Err(refusal.into()),
+        };
+        let kind = match publish.qos {
+            Qos::AtMostOnce => return Ok(()),
+            Qos::AtLeastOnce => kind::PUBACK,
+            Qos::ExactlyOnce => kind::PUBREC,
+        };
+        if code.is_error() {
+            return Ok(self.acknowledge(kind, publish.id, code)?);
+        }
+        self.publishes.unreleased.extend((kind == kind::PUBREC).then_some(publish.id));
+        // Subscribers that do not exist are no news to a publisher with QoS 2, and some clients take any code for an error.
+        self.publishes.push(kind, publish.id, if kind == kind::PUBREC { Code::SUCCESS } else { code }, true);
+        Ok(())
+    }
+
+    pub(super) fn on_pubrel(&mut self, id: u16) -> Result<(), Fault> {
+        if !self.publishes.unreleased.remove(&id) {
+            return self.acknowledge(kind::PUBCOMP, id, Code::UNKNOWN_PACKET_ID);
+        }
+        if !self.client.is_persistent {
+            return self.acknowledge(kind::PUBCOMP, id, Code::SUCCESS);
+        }
+        let order = Order { group: self.store, request: Question::Release(id.into()), message: None };
+        self.session.order(self.channel, order, Expect::Confirm);
+        self.publishes.push(kind::PUBCOMP, id, Code::SUCCESS, true);
+        Ok(())
+    }
+
+    /// Sends an acknowledgement that only waits for the earlier ones.
+    fn acknowledge(&mut self, kind: u8, id: u16, code: Code) -> Result<(), Fault> {
+        self.publishes.push(kind, id, code, false);
+        self.send_acks()
+    }
+
+    pub(super) fn on_confirms(&mut self) -> Result<(), Fault> {
+        let mut confirms = Vec::new();
+        self.session.take_confirms(self.channel, &mut confirms);
+        for confirm in confirms {
+            let (tag, code) = match confirm {
+                Confirm::Ack { tag, multiple: true } => {
+                    self.publishes.acks.iter_mut().take_while(|ack| ack.tag <= tag).for_each(|ack| ack.is_due = true);
+                    continue;
+                }
+                // Queues that are deleted have no subscribers.
+                Confirm::Ack { tag, .. } | Confirm::Nack { tag, cause: NackCause::Deleted } => (tag, None),
+                Confirm::Nack { tag, cause: NackCause::Full(_) } => (tag, Some(Code::QUOTA_EXCEEDED)),
+                Confirm::Nack { tag, cause: NackCause::Unavailable(_) } => (tag, Some(Code::IMPLEMENTATION_ERROR)),
+            };
+            if let Some(ack) = self.publishes.find(tag) {
+                (ack.is_due, ack.code) = (true, code.unwrap_or(ack.code));
+            }
+        }
+        self.send_acks()
+    }
+
+    fn send_acks(&mut self) -> Result<(), Fault> {
+        while let Some(Ack { kind, id, code, .. }) = self.publishes.acks.pop_front_if(|ack| ack.is_due) {
+            if let Code::QUOTA_EXCEEDED | Code::IMPLEMENTATION_ERROR = code {
+                // The client must repeat the packet after a reconnect if it cannot be told, or if the store may have it.
+                if self.client.version < Version::V5 || (kind != kind::PUBACK && self.client.is_persistent) {
+                    return Err(Fault::new(
+                        code,
+                        format!("a queue or the store has not taken the packet with the id {id}"),
+                    ));
+                }
+                if kind == kind::PUBREC {
+                    self.publishes.unreleased.remove(&id);
+                }
+            }
+            self.publishes.pubacks -= usize::from(kind == kind::PUBACK);
+            self.send(&match kind {
+                kind::PUBACK => Packet::PubAck(id, code),
+                kind::PUBREC => Packet::PubRec(id, code),
+                _ => Packet::PubComp(id, code),
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,444 @@
+//! SUBSCRIBE and UNSUBSCRIBE.
+//!
+//! | subscription | its messages come through | it is recorded in |
+//! |---|---|---|
+//! | of a clean session | the node's inbox | this connection and the inbox |
+//! | of a persistent session | the session's own queue | a binding, with RabbitMQ's arguments |
+//! | shared | the share's queue, which has one binding | the session's hold on that queue, in the store |
+//!
+//! A session holds a queue in the store before it binds it, so every queue with messages is deleted when its sessions end.
+
+use std::collections::BTreeMap;
+
+use warren_codec::mqtt::{Code, Fault, Options, Packet, Qos, split_shared};
+use warren_core::metadata::{Access, Bind, Destination, Kind};
+use warren_core::model::{Table, Value};
+use warren_core::mqtt::topic::Mapping;
+use warren_core::mqtt::{session_queue, share_queue};
+use warren_core::name::RoutingKey;
+use warren_proto::mqtt::{self, Hold, Status, request::Kind as Question};
+use warren_proto::queue::BridgeOwner;
+use warren_proto::record::SessionId;
+use warren_runtime::session::consume::Consume;
+use warren_runtime::session::topology::NewQueue;
+use warren_runtime::session::{Need, Refusal, Request};
+
+use super::Connection;
+use super::job::{Awaits, Progress, Stop, Task};
+
+/// The most subscriptions of a session, and the most shared ones.
+const SUBSCRIPTIONS_MAX: usize = 10_000;
+const SHARES_MAX: usize = 64;
+
+/// The estimated memory of a subscription in the connection and the inbox, or of a filter in a job, without its text.
+const SUBSCRIPTION_BYTES: usize = 256;
+const FILTER_BYTES: usize = 64;
+
+/// The cost of a filter that needs no request, in steps of a turn's work.
+const FILTER_STEPS: usize = 50;
+
+/// The argument of a binding that has the options.
+const OPTIONS: &str = "x-mqtt-subscription-opts";
+
+#[derive(Default)]
+pub(super) struct Subscriptions {
+    /// Those that are not shared, by their binding keys.
+    pub(super) by_key: BTreeMap<RoutingKey, Subscription>,
+    /// The total length of these keys.
+    key_bytes: usize,
+    /// The queues that the session holds and consumes.
+    pub(super) sources: Vec<Source>,
+    /// The group id of the inbox; 0 until it is used.
+    pub(super) inbox: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Subscription {
+    pub(super) options: Options,
+    /// The Subscription Identifier; 0: none.
+    pub(super) id: u32,
+}
+
+pub(super) struct Source {
+    pub(super) hold: Hold,
+    pub(super) consumer: u32,
+}
+
+/// A SUBSCRIBE or an UNSUBSCRIBE that has no answer yet.
+pub(super) struct Filters {
+    packet_id: u16,
+    subscription_id: u32,
+    filters: Vec<(String, Options)>,
+    /// One for each filter that is done.
+    codes: Vec<Code>,
+}
+
+/// A filter as the broker names its parts.
+struct Filter<'a> {
+    text: &'a str,
+    is_shared: bool,
+    key: RoutingKey,
+    /// A clean session has no such queue, but needs the permissions for it.
+    queue: String,
+}
+
+impl Source {
+    /// `None` unless the queue is that of a shared subscription.
+    pub(super) fn shared(&self) -> Option<Subscription> {
+        let options = Options::from_byte(self.hold.options as u8).filter(|_| !self.hold.filter.is_empty())?;
+        Some(Subscription { options, id: self.hold.subscription_id })
+    }
+
+    /// The highest QoS of the queue's messages. Only the session's own queue has QoS 2.
+    pub(super) fn qos_max(&self) -> Qos {
+        match self.shared() {
+            Some(shared) => shared.options.qos,
+            None if self.hold.queue.ends_with('0') => Qos::AtMostOnce,
+            None => Qos::ExactlyOnce,
+        }
+    }
+}
+
+impl Subscription {
+    /// Reads a binding's arguments. RabbitMQ has none before version 5, where the queue's name has the QoS.
+    fn of_binding(arguments: &Table, qos: Qos) -> Self {
+        let options = arguments.get(OPTIONS).and_then(Value::as_table);
+        let flag = |name| options.and_then(|options| options.get(name)?.as_bool()).unwrap_or_default();
+        let number = |name| u32::try_from(options?.get(name)?.as_i64()?).ok();
+        let options = Options {
+            qos: number("qos").and_then(|level| Qos::of(level.try_into().ok()?)).unwrap_or(qos),
+            no_local: flag("no-local"),
+            retain_as_published: flag("retain-as-published"),
+            retain_handling: number("retain-handling").unwrap_or(0).min(2) as u8,
+        };
+        // The identifier is a variable byte integer.
+        Self { options, id: number("id").filter(|id| *id < 1 << 28).unwrap_or(0) }
+    }
+
+    fn to_arguments(self, key: &str) -> Table {
+        let (mut options, mut arguments) = (Table::new(), Table::new());
+        options.insert("qos", self.options.qos as u8);
+        options.insert("no-local", self.options.no_local);
+        options.insert("retain-as-published", self.options.retain_as_published);
+        options.insert("retain-handling", self.options.retain_handling);
+        if self.id > 0 {
+            options.insert("id", self.id);
+        }
+        arguments.insert("x-binding-key", key.to_owned());
+        arguments.insert(OPTIONS, options);
+        arguments
+    }
+}
+
+impl Subscriptions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_key.is_empty() && self.sources.is_empty()
+    }
+
+    /// The group id of the queue whose deliveries have packet ids that last.
+    pub(super) fn own_queue(&self) -> Option<u64> {
+        self.sources.iter().find(|source| source.qos_max() == Qos::ExactlyOnce).map(|source| source.hold.group)
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.by_key.len() * SUBSCRIPTION_BYTES + 2 * self.key_bytes
+    }
+
+    /// Each filter with its highest QoS.
+    pub(super) fn describe(&self, topics: Mapping) -> Vec<(String, u8)> {
+        let own = self.by_key.iter().map(|(key, known)| (topics.filter(key), known.options.qos as u8));
+        let shared =
+            self.sources.iter().filter_map(|it| Some((it.hold.filter.clone(), it.shared()?.options.qos as u8)));
+        own.chain(shared).collect()
+    }
+
+    /// Returns whether the subscription is new.
+    fn insert(&mut self, key: RoutingKey, subscription: Subscription) -> bool {
+        let len = key.len();
+        let is_new = self.by_key.insert(key, subscription).is_none();
+        self.key_bytes += if is_new { len } else { 0 };
+        is_new
+    }
+}
+
+impl Connection {
+    pub(super) fn on_subscribe(
+        &mut self,
+        id: u16,
+        number: Option<u32>,
+        filters: Vec<(String, Options)>,
+    ) -> Result<(), Fault> {
+        let (filters, bytes) = Filters::new(id, number.unwrap_or(0), filters);
+        self.start_job(Task::Subscribe(filters), bytes)
+    }
+
+    pub(super) fn on_unsubscribe(&mut self, id: u16, filters: Vec<String>) -> Result<(), Fault> {
+        let (filters, bytes) =
+            Filters::new(id, 0, filters.into_iter().map(|text| (text, Options::default())).collect());
+        self.start_job(Task::Unsubscribe(filters), bytes)
+    }
+
+    /// The job of a SUBSCRIBE.
+    pub(super) fn subscribe(&mut self, job: &mut Filters, progress: &mut Progress) -> Result<(), Stop> {
+        let id = job.subscription_id;
+        let result = self.for_each_filter(job, progress, |connection, filter, options, progress| {
+            connection.add_subscription(filter, Subscription { options, id }, progress).map(|qos| Code(qos as u8))
+        })?;
+        self.send(&Packet::SubAck(job.packet_id, std::mem::take(&mut job.codes)));
+        Ok(result?)
+    }
+
+    /// The job of an UNSUBSCRIBE.
+    pub(super) fn unsubscribe(&mut self, job: &mut Filters, progress: &mut Progress) -> Result<(), Stop> {
+        let result = self.for_each_filter(job, progress, |connection, filter, _, progress| {
+            let existed = connection.remove_subscription(filter, progress)?;
+            Ok(if existed { Code::SUCCESS } else { Code::NO_SUBSCRIPTION })
+        })?;
+        self.send(&Packet::UnsubAck(job.packet_id, std::mem::take(&mut job.codes)));
+        Ok(result?)
+    }
+
+    /// Gives each filter its code. The inner error ends the connection after the answer.
+    fn for_each_filter(
+        &mut self,
+        job: &mut Filters,
+        progress: &mut Progress,
+        step: impl Fn(&mut Self, &Filter<'_>, Options, &mut Progress) -> Result<Code, Stop>,
+    ) -> Result<Result<(), Fault>, Stop> {
+        while let Some((text, options)) = job.filters.get(job.codes.len()) {
+            let result = match (progress.failure.take(), self.name_filter(text, options.qos)) {
+                (Some(fault), _) => Err(fault.into()),
+                (None, Some(filter)) => step(self, &filter, *options, progress),
+                (None, None) => Ok(Code::INVALID_FILTER),
+            };
+            match result {
+                Ok(code) => job.codes.push(code),
+                // After these, nobody knows what is in force.
+                Err(Stop::Fault(fault)) if !matches!(fault.code, Code::UNAVAILABLE | Code::TAKEN_OVER) => {
+                    if fault.code == Code::NOT_AUTHORIZED && self.settings().disconnect_on_unauthorized {
+                        job.codes.resize(job.filters.len(), fault.code);
+                        return Ok(Err(fault));
+                    }
+                    // A SUBACK has room for few codes.
+                    let is_known = matches!(fault.code, Code::NOT_AUTHORIZED | Code::QUOTA_EXCEEDED);
+                    job.codes.push(if is_known { fault.code } else { Code::UNSPECIFIED });
+                    tracing::debug!(client_id = ?self.client.id, reason = ?fault.text, "a filter was refused");
+                }
+                Err(stop) => return Err(stop),
+            }
+            *progress = Progress::new(self.session.now_ms());
+            self.session.add_work(FILTER_STEPS);
+            if job.codes.len() < job.filters.len() && !self.session.may_work() {
+                return Err(Stop::Wait(Awaits::Time(0)));
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    /// `None` if the filter is too long.
+    fn name_filter<'a>(&self, text: &'a str, qos: Qos) -> Option<Filter<'a>> {
+        let shared = split_shared(text);
+        let key = self.settings().topics.routing_key(shared.map_or(text, |(_, filter)| filter))?;
+        let queue = match shared {
+            Some((share, _)) => Some(share_queue(share, &key)).filter(|_| share.len() <= 255)?,
+            None => session_queue(&self.client.id, if self.client.is_persistent { Qos::AtLeastOnce } else { qos }),
+        };
+        Some(Filter { text, is_shared: shared.is_some(), key: key.into(), queue })
+    }
+
+    /// Returns the QoS that is granted, once publishes on any node reach the subscription.
+    fn add_subscription(
+        &mut self,
+        filter: &Filter<'_>,
+        mut wanted: Subscription,
+        progress: &mut Progress,
+    ) -> Result<Qos, Stop> {
+        let exchange = self.settings().exchange.clone();
+        self.session.check(Need::Queue(Access::Configure, &filter.queue))?;
+        self.session.check(Need::Queue(Access::Read, &filter.queue))?;
+        self.session.check(Need::Binding(&exchange, &Destination::Queue(filter.queue.as_str().into()), &filter.key))?;
+        self.session.catalog().expect_exchange(self.session.vhost(), &exchange).map_err(Refusal::from)?;
+        let Subscriptions { by_key, sources, .. } = &self.subscriptions;
+        let known = by_key.get(&filter.key).copied();
+        let is_full = match filter.is_shared {
+            true => sources.len() >= SHARES_MAX && !sources.iter().any(|source| source.hold.queue == filter.queue),
+            false => by_key.len() >= SUBSCRIPTIONS_MAX && known.is_none(),
+        };
+        if is_full {
+            return Err(Fault::new(Code::QUOTA_EXCEEDED, "the session has too many subscriptions").into());
+        }
+
+        if filter.is_shared {
+            // A message with QoS 2 could not go to another member when its own is gone.
+            wanted.options.qos = wanted.options.qos.min(Qos::AtLeastOnce);
+            let (options, subscription_id) = (wanted.options.to_byte().into(), wanted.id);
+            let hold =
+                Hold { queue: filter.queue.clone(), group: 0, filter: filter.text.into(), options, subscription_id };
+            self.hold(hold, progress)?;
+            self.bind(&filter.queue, &filter.key, Table::new(), progress)?;
+            return Ok(wanted.options.qos);
+        }
+        if self.client.is_persistent {
+            self.hold(Hold { queue: filter.queue.clone(), ..Hold::default() }, progress)?;
+            self.bind(&filter.queue, &filter.key, wanted.to_arguments(&filter.key), progress)?;
+            if known.is_some_and(|known| known != wanted) {
+                self.unbind(&filter.key, Some((&filter.queue, wanted)), progress)?;
+            }
+        } else if known.is_none() {
+            self.tell_inbox(&filter.key, true, progress)?;
+        }
+        let is_new = self.subscriptions.insert(filter.key.clone(), wanted);
+        if wanted.options.retain_handling == 0 || (wanted.options.retain_handling == 1 && is_new) {
+            self.deliveries.add_lookup(filter.key.clone(), wanted);
+        }
+        Ok(wanted.options.qos)
+    }
+
+    /// Returns whether the subscription has existed.
+    fn remove_subscription(&mut self, filter: &Filter<'_>, progress: &mut Progress) -> Result<bool, Stop> {
+        if filter.is_shared {
+            let Some(at) = self.subscriptions.sources.iter().position(|source| source.hold.queue == filter.queue)
+            else {
+                return Ok(false);
+            };
+            self.ask((self.store, Question::LetGo(filter.queue.clone())), None, progress)?;
+            self.session.detach(self.channel, self.subscriptions.sources.remove(at).consumer);
+            return Ok(true);
+        }
+        if !self.subscriptions.by_key.contains_key(&filter.key) {
+            return Ok(false);
+        }
+        match self.client.is_persistent {
+            true => self.unbind(&filter.key, None, progress)?,
+            false => self.tell_inbox(&filter.key, false, progress)?,
+        }
+        self.subscriptions.by_key.remove(&filter.key);
+        self.subscriptions.key_bytes -= filter.key.len();
+        Ok(true)
+    }
+
+    fn tell_inbox(&mut self, key: &str, is_wanted: bool, progress: &mut Progress) -> Result<(), Stop> {
+        if self.subscriptions.inbox == 0 {
+            let Some(inbox) = self.session.inbox() else { return Err(self.request(Request::DeclareInbox, progress)) };
+            self.subscriptions.inbox = inbox.group;
+        }
+        let subscription =
+            mqtt::Subscription { exchange: self.settings().exchange.clone(), key: key.into(), is_wanted };
+        if self.ask((self.subscriptions.inbox, Question::Subscription(subscription)), None, progress)?
+            != Status::Done.into()
+        {
+            return Err(Fault::new(Code::UNAVAILABLE, "the node's inbox cannot be bound to the exchange").into());
+        }
+        Ok(())
+    }
+
+    /// Makes sure that the queue exists, and that the session holds it in this way and consumes it.
+    fn hold(&mut self, mut hold: Hold, progress: &mut Progress) -> Result<(), Stop> {
+        let catalog = self.session.catalog();
+        let Some(queue) = catalog.queue(self.session.vhost(), &hold.queue) else {
+            // A quorum queue's delivery limit would drop the messages of a device that often loses its connection.
+            let mut arguments = Table::new();
+            arguments.insert("x-queue-type", Kind::Classic.name());
+            let new = NewQueue {
+                name: &hold.queue,
+                durable: true,
+                exclusive: false,
+                auto_delete: false,
+                arguments: &arguments,
+            };
+            return Err(self.request(Request::DeclareQueue { new, is_counted: false }, progress));
+        };
+        queue.check_access(SessionId::SYSTEM).map_err(Refusal::from)?;
+        hold.group = queue.group;
+        if self.subscriptions.sources.iter().any(|source| source.hold == hold) {
+            return Ok(());
+        }
+        match self.ask((self.store, Question::Hold(hold.clone())), None, progress)? {
+            done if done == Status::Done.into() => self.consume(&hold),
+            doomed if doomed == Status::Doomed.into() => Err(self.request(Request::DeleteDoomed(hold.group), progress)),
+            _ => Err(self.pause(progress)),
+        }
+    }
+
+    /// Makes sure that the session consumes a queue that it holds.
+    pub(super) fn consume(&mut self, hold: &Hold) -> Result<(), Stop> {
+        if let Some(source) = self.subscriptions.sources.iter_mut().find(|source| source.hold.group == hold.group) {
+            source.hold = hold.clone();
+            return Ok(());
+        }
+        // The session's own queue ends the consumer of an earlier owner, whose node may be cut off.
+        let owner = hold.filter.is_empty().then_some(BridgeOwner { bridge: 0, epoch: self.client.epoch });
+        let consume = Consume { prefetch: self.client.window, owner, ..Consume::default() };
+        let consumer = self.session.consume(self.channel, &hold.queue, "mqtt", consume)?;
+        self.subscriptions.sources.push(Source { hold: hold.clone(), consumer });
+        Err(Stop::Wait(Awaits::Consumer))
+    }
+
+    fn bind(&mut self, queue: &str, key: &RoutingKey, arguments: Table, progress: &mut Progress) -> Result<(), Stop> {
+        let bind = Bind {
+            vhost: self.session.vhost().into(),
+            source: self.settings().exchange.as_str().into(),
+            destination: Destination::Queue(queue.into()),
+            routing_key: key.clone(),
+            arguments,
+            session: SessionId::SYSTEM,
+        };
+        match self.session.catalog().check_bind(&bind).map_err(Refusal::from)? {
+            Some(_) => Ok(()),
+            None => Err(self.change_binding(bind, true, progress)),
+        }
+    }
+
+    /// Removes the bindings with this key from the session's queues, except that for this queue and subscription.
+    fn unbind(
+        &mut self,
+        key: &RoutingKey,
+        kept: Option<(&str, Subscription)>,
+        progress: &mut Progress,
+    ) -> Result<(), Stop> {
+        let mut bindings = self.bindings().into_iter();
+        match bindings.find(|(bind, of)| bind.routing_key == *key && kept != Some((bind.destination.name(), *of))) {
+            Some((bind, _)) => Err(self.change_binding(bind, false, progress)),
+            None => Ok(()),
+        }
+    }
+
+    fn change_binding(&mut self, bind: Bind, is_bound: bool, progress: &mut Progress) -> Stop {
+        let Bind { source, destination, routing_key: key, arguments, .. } = bind;
+        self.request(
+            Request::Bind { source: &source, destination, key: &key, arguments: &arguments, is_bound },
+            progress,
+        )
+    }
+
+    /// The bindings of the session's own queues, and the subscriptions that they stand for.
+    fn bindings(&mut self) -> Vec<(Bind, Subscription)> {
+        let (catalog, mut found) = (self.session.catalog(), Vec::new());
+        for source in self.subscriptions.sources.iter().filter(|source| source.shared().is_none()) {
+            let (queue, qos) =
+                (Destination::Queue(source.hold.queue.as_str().into()), source.qos_max().min(Qos::AtLeastOnce));
+            let bindings = catalog.bindings_to(self.session.vhost(), &queue);
+            let binds = bindings.filter(|binding| *binding.source == self.settings().exchange).map(|it| it.to_bind());
+            found.extend(
+                binds.map(|bind| (Subscription::of_binding(&bind.arguments, qos), bind)).map(|(of, bind)| (bind, of)),
+            );
+        }
+        self.session.add_work(found.len());
+        found
+    }
+
+    /// Takes over the subscriptions of a session that is resumed.
+    pub(super) fn load_subscriptions(&mut self) {
+        for (bind, subscription) in self.bindings() {
+            self.subscriptions.insert(bind.routing_key, subscription);
+        }
+    }
+}
+
+impl Filters {
+    /// Also returns its estimated memory.
+    fn new(packet_id: u16, subscription_id: u32, filters: Vec<(String, Options)>) -> (Self, usize) {
+        let bytes = filters.iter().map(|(text, _)| FILTER_BYTES + text.len()).sum();
+        (Self { packet_id, subscription_id, filters, codes: Vec::new() }, bytes)
+    }
+}

@@ -1,0 +1,203 @@
+//! An inbox: the transient queue through which a node's clean MQTT sessions of one virtual host get their messages.
+//!
+//! ```text
+//!   exchange ── a few bindings ──▶ inbox ── a round of messages, shared ──▶ each connection with a matching subscription
+//! ```
+//!
+//! So a device needs no queue and no binding of its own, and a message for all devices reaches each node once. The inbox
+//! stores nothing. While its connections have not had their turn for earlier rounds, publishes wait unconfirmed. A
+//! connection always takes its round, and decides itself what becomes of messages that its client is too slow for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
+use warren_core::metadata::Queue;
+use warren_core::mqtt::patterns;
+use warren_core::name::RoutingKey;
+use warren_core::queue::machine::Effect;
+use warren_core::queue::machine::store::answer;
+use warren_proto::mqtt::{Status, Subscription};
+use warren_proto::record::{SessionId, Stored};
+
+use self::bindings::Bindings;
+use crate::directory::{Directory, Inbound, Round, SessionEvent};
+use crate::mailbox::MailboxRef;
+use crate::metadata::client::MetadataClient;
+
+mod bindings;
+
+/// One round can be filled while the connections take the other.
+const ROUNDS_MAX: usize = 2;
+
+/// A round is sent once its messages, and their copies in the connections' outputs, have this size.
+const ROUND_BYTES_MAX: usize = 16 << 20;
+
+pub(super) struct Inbox {
+    queue: Arc<Queue>,
+    directory: Arc<Directory>,
+    bindings: Bindings,
+    /// By binding key.
+    subscriptions: BTreeMap<RoutingKey, Subscribers>,
+    /// By the numbers of their sessions.
+    sessions: FxHashMap<u64, Subscriber>,
+    /// The next round: its messages, its size, and the sessions that get any.
+    messages: Vec<Bytes>,
+    bytes: usize,
+    receivers: Vec<u64>,
+    /// The number of rounds that a connection has yet to take.
+    rounds: Arc<AtomicUsize>,
+}
+
+/// The sessions with one binding key.
+struct Subscribers {
+    sessions: BTreeSet<u64>,
+    /// The binding that brings their messages.
+    binding: bindings::Key,
+}
+
+struct Subscriber {
+    mailbox: MailboxRef<SessionEvent>,
+    keys: Vec<RoutingKey>,
+    /// The positions of its messages in the next round.
+    picks: Vec<u32>,
+}
+
+impl Inbox {
+    pub(super) fn new(queue: Arc<Queue>, directory: Arc<Directory>, metadata: MetadataClient) -> Self {
+        Self {
+            bindings: Bindings::new(Arc::clone(&queue), metadata),
+            queue,
+            directory,
+            subscriptions: BTreeMap::new(),
+            sessions: FxHashMap::default(),
+            messages: Vec::new(),
+            bytes: 0,
+            receivers: Vec::new(),
+            rounds: Arc::default(),
+        }
+    }
+
+    /// Whether publishes have to wait. [`Inbound::PeerLinkWritable`] for this node follows when that may have changed.
+    pub(super) fn is_busy(&self) -> bool {
+        self.rounds.load(Ordering::Acquire) >= ROUNDS_MAX
+    }
+
+    /// Performs an effect of this entry. Returns what is left of it for the outbox.
+    pub(super) fn perform(&mut self, effect: Effect, entry: &[u8], now_ms: u64) -> Option<Effect> {
+        match effect {
+            Effect::FanOut(at) => {
+                self.fan_out(&entry[at.offset as usize..][..at.len as usize]);
+                None
+            }
+            Effect::Subscription { session, seq, subscription } => self.subscribe(session, seq, &subscription, now_ms),
+            Effect::SessionEnded { session } => {
+                self.session_ended(session, now_ms);
+                Some(effect)
+            }
+            _ => Some(effect),
+        }
+    }
+
+    /// Adds a publish payload to the next round, if any session subscribes to it.
+    fn fan_out(&mut self, payload: &[u8]) {
+        let Some(key) = Stored::decode(payload).ok().and_then(|stored| str::from_utf8(stored.routing_key).ok()) else {
+            return;
+        };
+        let (position, mut copies) = (self.messages.len() as u32, 0);
+        patterns::matching(&self.subscriptions, key, |_, subscribers| {
+            for id in &subscribers.sessions {
+                let picks = &mut self.sessions.get_mut(id).expect("a subscription ends with its session").picks;
+                self.receivers.extend(picks.is_empty().then_some(*id));
+                if picks.last() != Some(&position) {
+                    picks.push(position);
+                    copies += 1;
+                }
+            }
+        });
+        if copies > 0 {
+            // A slice would keep its whole batch in memory for as long as it waits for a slow client.
+            self.messages.push(Bytes::copy_from_slice(payload));
+            self.bytes += copies * payload.len();
+        }
+    }
+
+    /// Sends the next round if it is large enough.
+    pub(super) fn end_batch(&mut self) {
+        if self.bytes >= ROUND_BYTES_MAX {
+            self.send_round();
+        }
+    }
+
+    fn send_round(&mut self) {
+        if self.messages.is_empty() {
+            return;
+        }
+        self.bytes = 0;
+        self.rounds.fetch_add(1, Ordering::AcqRel);
+        let (rounds, directory, group) = (Arc::clone(&self.rounds), Arc::clone(&self.directory), self.queue.group);
+        let round = Round::new(group, std::mem::take(&mut self.messages), move || {
+            if rounds.fetch_sub(1, Ordering::AcqRel) >= ROUNDS_MAX {
+                directory.deliver_always(group, Inbound::PeerLinkWritable(directory.node()));
+            }
+        });
+        for id in self.receivers.drain(..) {
+            if let Some(Subscriber { mailbox, picks, .. }) = self.sessions.get_mut(&id) {
+                // The mailbox bound can be ignored: there are only `ROUNDS_MAX` rounds.
+                mailbox.force_send(SessionEvent::Round(Arc::clone(&round), std::mem::take(picks)));
+            }
+        }
+    }
+
+    /// Starts or ends a subscription. The session is answered at once, or when the binding is in force.
+    fn subscribe(&mut self, session: SessionId, seq: u64, wish: &Subscription, now_ms: u64) -> Option<Effect> {
+        let key = RoutingKey::from(wish.key.as_str());
+        if !wish.is_wanted {
+            self.sessions.entry(session.id).and_modify(|subscriber| subscriber.keys.retain(|other| *other != key));
+            self.unsubscribe(session.id, &key, now_ms);
+            return Some(answer(session, seq, Status::Done.into()));
+        }
+        let mailbox = self.directory.session_mailbox(session)?;
+        let new = || Subscriber { mailbox, keys: Vec::new(), picks: Vec::new() };
+        let subscriber = self.sessions.entry(session.id).or_insert_with(new);
+        let subscribers = self.subscriptions.entry(key.clone()).or_insert_with(|| Subscribers {
+            sessions: BTreeSet::new(),
+            binding: self.bindings.acquire(&wish.exchange, &key, now_ms),
+        });
+        if subscribers.sessions.insert(session.id) {
+            subscriber.keys.push(key);
+        }
+        self.bindings.await_binding(&subscribers.binding, session, seq);
+        None
+    }
+
+    fn session_ended(&mut self, session: SessionId, now_ms: u64) {
+        if session.node == self.directory.node()
+            && let Some(subscriber) = self.sessions.remove(&session.id)
+        {
+            subscriber.keys.iter().for_each(|key| self.unsubscribe(session.id, key, now_ms));
+        }
+    }
+
+    fn unsubscribe(&mut self, id: u64, key: &RoutingKey, now_ms: u64) {
+        let Some(subscribers) = self.subscriptions.get_mut(key) else { return };
+        subscribers.sessions.remove(&id);
+        if subscribers.sessions.is_empty() {
+            self.bindings.release(&subscribers.binding, now_ms);
+            self.subscriptions.remove(key);
+        }
+    }
+
+    /// Sends the next round, and changes the bindings. Returns the answers to the subscriptions that are in force.
+    pub(super) fn flush(&mut self, now_ms: u64) -> Vec<Effect> {
+        self.send_round();
+        self.bindings.update(now_ms)
+    }
+
+    /// When [`Inbox::flush`] has to be called even if nothing happens.
+    pub(super) fn next_check_ms(&self) -> Option<u64> {
+        self.bindings.next_check_ms()
+    }
+}

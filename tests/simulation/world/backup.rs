@@ -257,7 +257,7 @@ impl World {
             for (message, offset) in messages.iter().zip(0..) {
                 let id =
                     message::Message::read(&message.payload).ok().and_then(|read| name(&read.body(&message.payload)));
-                let (id, state) = id.zip(message.state).ok_or("has a message that nobody published")?;
+                let (id, state) = id.zip(message.state.as_ref()).ok_or("has a message that nobody published")?;
                 if queue == STREAM && state.offset != offset {
                     return Err(format!("has offset {} of the stream at {offset}", state.offset));
                 }

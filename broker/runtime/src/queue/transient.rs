@@ -125,7 +125,7 @@ impl TransientQueue {
                     tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
                     return;
                 }
-                if self.deferred.defer(&bytes, must_wait(&self.entries, &self.inbox, &bytes), now_ms) {
+                if self.deferred.defer(&bytes, |bytes| must_wait(&self.entries, &self.inbox, bytes), now_ms) {
                     return;
                 }
                 self.apply_batch(bytes, now_ms);

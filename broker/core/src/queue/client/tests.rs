@@ -221,7 +221,7 @@ fn a_batch_is_kept_until_its_requests_are_answered() {
     client.tick(1_100, 30_000, &mut out);
     assert_eq!(numbers(&sent(&mut client)), [(1, 1)]);
     let stats = Reply::Stats(queue::Stats { ready: 3, consumers: 0 });
-    let answered = Events { replies: vec![(1, reply(stats))], ..applied(1) };
+    let answered = Events { replies: vec![(1, reply(stats.clone()))], ..applied(1) };
     assert_eq!(receive(&mut client, &answered, 1_200), [QueueNotice::Reply(CHANNEL, RequestKind::Stat, stats)]);
     assert_eq!(receive(&mut client, &answered, 1_200), []);
     assert!(!client.needs_tick());
@@ -450,7 +450,7 @@ fn a_timeout_that_may_be_older_than_the_consumer_is_ignored() {
     let mut client = client();
     attach(&mut client, 4, 10);
     for (term, replies, ends) in
-        [(2, vec![timed_out, attached], false), (1, vec![timed_out], false), (2, vec![timed_out], true)]
+        [(2, vec![timed_out.clone(), attached], false), (1, vec![timed_out.clone()], false), (2, vec![timed_out], true)]
     {
         let notices = receive(&mut client, &Events { term, replies, ..applied(1) }, 11);
         assert_eq!(notices.contains(&QueueNotice::ConsumerTimedOut(4)), ends);

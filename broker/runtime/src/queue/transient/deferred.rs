@@ -28,8 +28,8 @@ pub(super) struct Deferred {
 
 impl Deferred {
     /// Keeps the batch for [`Deferred::pop`] if it has to wait. Returns whether it has to.
-    pub(super) fn defer(&mut self, bytes: &Bytes, must_wait: bool, now_ms: u64) -> bool {
-        if !must_wait && !self.has_batch_before(bytes) {
+    pub(super) fn defer(&mut self, bytes: &Bytes, must_wait: impl FnOnce(&[u8]) -> bool, now_ms: u64) -> bool {
+        if !must_wait(bytes) && !self.has_batch_before(bytes) {
             return false;
         }
         if self.batches.is_empty() {
@@ -79,7 +79,7 @@ mod tests {
 
     use warren_proto::record::{BatchWriter, Command, Publish, SessionId, system};
 
-    use super::super::Pool;
+    use super::super::{Entries, Pool};
     use super::*;
     use crate::budget::NodeMemory;
 
@@ -108,20 +108,20 @@ mod tests {
         let resume = pool.files.pause();
         let (entries, mut deferred) = (backlogged(&pool), Deferred::default());
         let other_queue = Entries::new(pool.clone());
-        assert!(!deferred.defer(&batch(1, 1, LONG), &other_queue, 0), "it fits");
-        assert!(!deferred.defer(&batch(1, 1, 0), &entries, 0), "it is short");
+        assert!(!deferred.defer(&batch(1, 1, LONG), |bytes| other_queue.must_wait(bytes), 0), "it fits");
+        assert!(!deferred.defer(&batch(1, 1, 0), |bytes| entries.must_wait(bytes), 0), "it is short");
 
         let waiting = [batch(1, 2, LONG), batch(1, 3, 0), system(&Command::Tick)];
         for bytes in waiting.iter().chain(&waiting[..2]) {
-            assert!(deferred.defer(bytes, &entries, 0));
+            assert!(deferred.defer(bytes, |bytes| entries.must_wait(bytes), 0));
         }
-        assert!(!deferred.defer(&batch(2, 1, 0), &entries, 0), "another session");
-        assert_eq!(deferred.pop(&entries, RETRY_MS), None);
+        assert!(!deferred.defer(&batch(2, 1, 0), |bytes| entries.must_wait(bytes), 0), "another session");
+        assert_eq!(deferred.pop(|bytes| entries.must_wait(bytes), RETRY_MS), None);
         assert_eq!(deferred.next_retry_ms(), Some(2 * RETRY_MS));
 
         drop(resume);
         pool.files.settle();
-        let applied = std::iter::from_fn(|| deferred.pop(&entries, 2 * RETRY_MS));
+        let applied = std::iter::from_fn(|| deferred.pop(|bytes| entries.must_wait(bytes), 2 * RETRY_MS));
         assert_eq!(applied.collect::<Vec<_>>(), waiting);
         assert_eq!(deferred.next_retry_ms(), None);
     }
@@ -131,8 +131,8 @@ mod tests {
         let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
         let _resume = pool.files.pause();
         let (entries, mut deferred) = (backlogged(&pool), Deferred::default());
-        assert!((1..3).all(|seq| deferred.defer(&batch(1, seq, LONG), &entries, 0)));
-        assert_eq!(deferred.pop(&entries, WAIT_MAX_MS), Some(batch(1, 1, LONG)));
-        assert_eq!(deferred.pop(&entries, WAIT_MAX_MS), None);
+        assert!((1..3).all(|seq| deferred.defer(&batch(1, seq, LONG), |bytes| entries.must_wait(bytes), 0)));
+        assert_eq!(deferred.pop(|bytes| entries.must_wait(bytes), WAIT_MAX_MS), Some(batch(1, 1, LONG)));
+        assert_eq!(deferred.pop(|bytes| entries.must_wait(bytes), WAIT_MAX_MS), None);
     }
 }

@@ -489,5 +489,6 @@ fn describe(effect: &Effect) -> String {
         Effect::SessionEnded { session } => format!("{} session ended", name(*session)),
         Effect::ConsumerTimedOut { session, consumer } => format!("{} {consumer} timed out", name(*session)),
         Effect::QueueEnded => "queue ended".to_owned(),
+        Effect::FanOut(_) | Effect::Subscription { .. } => panic!("only an inbox has this effect"),
     }
 }

@@ -266,7 +266,7 @@ fn a_delay_applies_only_once() {
         let delay = letter.headers.get("x-delay").and_then(Value::as_i64);
         assert!(delay.is_some_and(|delay| delay <= 0), "{delay:?}");
     }
-    assert!(OutgoingMessage::as_published(&Bytes::from_static(b"no message", true)).is_none());
+    assert!(OutgoingMessage::as_published(&Bytes::from_static(b"no message"), true).is_none());
 }
 
 #[test]

@@ -172,6 +172,7 @@ impl Model {
             | Command::Lease(_)
             | Command::Read(_)
             | Command::EndHandover
+            | Command::Mqtt { .. }
             | Command::Configure(_) => {
                 panic!("not a command of these tests' sessions")
             }

@@ -100,12 +100,17 @@ impl Admin {
     }
 
     pub(super) fn replicated(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
-        let queue = self.queue_for_status(vhost, name)?;
+        let queue = self.store_named(vhost, name).map_or_else(|| self.queue_for_status(vhost, name), Ok)?;
         if queue.is_transient() {
             let text = format!("queue '{name}' in vhost '{vhost}' is transient: it has no replicas");
             return Err(Failure::invalid(text));
         }
         Ok(queue)
+    }
+
+    /// The vhost's MQTT store, if this is its name. Only the commands for replicas and `delete_queue` know that name.
+    pub(super) fn store_named(&self, vhost: &str, name: &str) -> Option<Arc<Queue>> {
+        self.view.catalog().store(vhost).filter(|_| name == Queue::STORE_NAME).cloned()
     }
 
     pub(super) async fn add_member(&self, vhost: &str, name: &str, node: &str) -> Rows {

@@ -46,7 +46,7 @@ impl Machine for QueueMachine {
     }
 
     fn live_bytes(&self) -> u64 {
-        self.stats().log_bytes()
+        self.log_bytes()
     }
 
     #[inline]

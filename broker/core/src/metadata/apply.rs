@@ -200,7 +200,8 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
         Change::QueueMoved { group, placement_epoch } => moves::queue_moved(edit, group, placement_epoch),
         Change::NoOp => {}
         Change::SkipEntry { group, entry } => {
-            if let Some(queue) = edit.catalog.queue_by_group(group).cloned().filter(|queue| !queue.is_hidden())
+            if let Some(queue) =
+                edit.catalog.queue_by_group(group).cloned().filter(|queue| !queue.is_delay() && !queue.is_history())
                 && let Err(at) = queue.skipped_entries.binary_search(&entry)
             {
                 let mut entries = queue.skipped_entries.clone();

@@ -295,13 +295,16 @@ impl Edit<'_> {
         let Some(queue) = self.catalog.groups.get(&group).cloned() else {
             return;
         };
-        // A hidden queue is only deleted with its exchange or its vhost.
-        if queue.is_hidden() {
-            return;
-        }
         let Some(space) = self.catalog.vhosts.get_mut(&*queue.vhost) else {
             return;
         };
+        if space.store.take_if(|store| *store == group).is_some() {
+            return self.forget_queue(&queue);
+        }
+        // Any other hidden queue is only deleted with its exchange.
+        if queue.is_hidden() {
+            return;
+        }
         space.queues.remove(&*queue.name);
         space.memory -= memory::of_queue(&queue);
         self.forget_queue(&queue);

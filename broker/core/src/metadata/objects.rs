@@ -117,6 +117,9 @@ pub struct Queue {
 }
 
 impl Queue {
+    /// What operators call a vhost's MQTT store.
+    pub const STORE_NAME: &str = "amq.mqtt.store";
+
     /// The hidden queue of an exchange.
     ///
     /// A delayed exchange's queue dead-letters due messages, at least once, through the exchange's own bindings. A
@@ -154,7 +157,7 @@ impl Queue {
             overflow: Overflow::RejectPublish,
             ..Arguments::default()
         };
-        Self::hidden(group, vhost, "amq.mqtt.store", (Purpose::Store, Kind::Classic, settings), placement)
+        Self::hidden(group, vhost, Self::STORE_NAME, (Purpose::Store, Kind::Classic, settings), placement)
     }
 
     fn hidden(

@@ -69,6 +69,7 @@ enum Row {
         group: GroupId,
         vhost: VhostName,
         placement: Placement,
+        skipped_entries: Vec<u64>,
     },
     Binding(Bind),
     /// The last row, with the number of rows before it, so that missing ones are noticed.
@@ -162,7 +163,8 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
         });
     }
     for store in catalog.vhosts.keys().filter_map(|vhost| catalog.store(vhost)) {
-        out.push(Row::Store { group: store.group, vhost: store.vhost.clone(), placement: store.placement.clone() });
+        let Queue { group, vhost, placement, skipped_entries, .. } = Queue::clone(store);
+        out.push(Row::Store { group, vhost, placement, skipped_entries });
     }
     for binding in catalog.vhosts.values().flat_map(|space| space.bindings.values()) {
         out.push(Row::Binding(binding.to_bind()));
@@ -318,10 +320,12 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
                 edit.skip_entries(&queue, skipped_entries);
             }
         }
-        Row::Store { group, vhost, placement } => {
+        Row::Store { group, vhost, placement, skipped_entries } => {
             edit.catalog.space(&vhost)?;
             edit.id = group;
             edit.add_store(vhost, placement);
+            let store = edit.catalog.queue_by_group(group).cloned().ok_or(Error::Order)?;
+            edit.skip_entries(&store, skipped_entries);
         }
         Row::Binding(bind) => edit.add_binding(bind),
     }

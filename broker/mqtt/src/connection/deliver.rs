@@ -461,5 +461,5 @@ impl Connection {
 
 /// The packet id of the message with this number in the session's own queue.
 fn id_of(seq: u64) -> u16 {
-    ((seq - 1) % u64::from(QUEUE_IDS)) as u16 + 1
+    (seq.saturating_sub(1) % u64::from(QUEUE_IDS)) as u16 + 1
 }

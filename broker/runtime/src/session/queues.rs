@@ -90,8 +90,8 @@ struct Counted {
 pub(crate) struct Queues {
     session: SessionId,
     pub(super) publish_counts: Arc<PublishCounts>,
-    /// The client of each queue, by group id.
-    entries: FxHashMap<u64, Entry>,
+    /// The client of each queue, by group id. Boxed, because most sessions fill few of the table's slots.
+    entries: FxHashMap<u64, Box<Entry>>,
     dirty: Vec<u64>,
     /// A batch could not be sent because its peer link or mailbox was full.
     has_unsent: bool,
@@ -133,12 +133,14 @@ impl Queues {
     /// The client of a queue, to send something to the queue. Created at first use.
     pub(crate) fn client(&mut self, group: u64) -> &mut QueueClient {
         let session = self.session;
-        let entry = self.entries.entry(group).or_insert_with(|| Entry {
-            client: QueueClient::new(session, group),
-            dirty: false,
-            counted: Counted::default(),
-            was_sent: false,
-            leader: None,
+        let entry = self.entries.entry(group).or_insert_with(|| {
+            Box::new(Entry {
+                client: QueueClient::new(session, group),
+                dirty: false,
+                counted: Counted::default(),
+                was_sent: false,
+                leader: None,
+            })
         });
         if !entry.dirty {
             entry.dirty = true;
@@ -249,7 +251,7 @@ impl Queues {
 
     /// The memory of the queue clients themselves.
     pub(crate) fn own_bytes(&self) -> usize {
-        self.entries.capacity() * size_of::<Entry>()
+        self.entries.len() * size_of::<Entry>()
     }
 
     /// Skips a delivery if the output has no room for it, and returns whether it did.
@@ -269,7 +271,7 @@ impl Queues {
         self.has_unsent = false;
         self.flush_dirty(unwritten, now_ms, sender);
         let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
-        self.fetching.take_if(|group| !self.entries.get(group).is_some_and(is_fetching));
+        self.fetching.take_if(|group| !self.entries.get(group).is_some_and(|entry| is_fetching(entry)));
         self.awaits_node &= unwritten.is_node_full;
         while self.fetching.is_none()
             && !self.awaits_node

@@ -52,7 +52,8 @@ pub(super) struct Connection {
     protocol: &'static str,
     pub(super) vhost: VhostName,
     pub(super) traffic: TimeSeries<Traffic>,
-    pub(super) channels: BTreeMap<u16, Channel>,
+    /// Boxed, because a tree's node has room for eleven.
+    pub(super) channels: BTreeMap<u16, Box<Channel>>,
     pub(super) gauges: ClientGauges,
 }
 
@@ -120,7 +121,7 @@ impl Clients {
             let mut channel = known.remove(&reported.id.number).unwrap_or_default();
             if channel.opening != reported.id.opening {
                 self.quota.release(&channel.items);
-                channel = Channel { opening: reported.id.opening, ..Channel::default() };
+                *channel = Channel { opening: reported.id.opening, ..Channel::default() };
             }
             for (item, counted) in reported.items.iter() {
                 channel.items.count(item, counted, &mut self.quota);

@@ -174,6 +174,11 @@ impl QueueMachine {
         (&self.initial_totals, &self.local_totals)
     }
 
+    /// [`Stats::log_bytes`], and about what the sessions of an MQTT store add to a snapshot.
+    pub fn log_bytes(&self) -> u64 {
+        self.stats().log_bytes() + 128 * self.store().map_or(0, |store| store.sessions_len().0 as u64)
+    }
+
     /// The current counts.
     pub fn stats(&self) -> Stats {
         Stats {

@@ -55,5 +55,5 @@ impl Reclaim {
 fn is_mostly_garbage(core: &GroupCore<QueueMachine>) -> bool {
     // An estimate may miss one large entry among many small ones, so it does not show that the log is small.
     let tolerated = if core.has_retained_entries() { 0 } else { IDLE_LOG_BYTES_MAX };
-    core.uncompacted_bytes() > tolerated + 2 * core.machine().stats().log_bytes()
+    core.uncompacted_bytes() > tolerated + 2 * core.machine().log_bytes()
 }

@@ -21,6 +21,7 @@ const PLACES = {
   connections: { title: "Connections", load: () => import("./pages/clients.js") },
   channels: { title: "Channels", load: () => import("./pages/channels.js") },
   consumers: { title: "Consumers", load: () => import("./pages/consumers.js") },
+  mqtt: { title: "MQTT", load: () => import("./pages/mqtt.js") },
   nodes: { title: "Nodes", load: () => import("./pages/nodes.js"), isFor: isMonitor },
   admin: { title: "Administration", load: () => import("./pages/admin.js"), isFor: isPolicymaker },
 };

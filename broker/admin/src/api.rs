@@ -13,6 +13,7 @@ use warren_host::resources;
 use warren_runtime::budget::Budget;
 use warren_runtime::statistics::Statistics;
 
+use super::clients::map_in_turns;
 use super::local::{Question, Replica};
 use super::{Admin, shrink};
 
@@ -94,7 +95,7 @@ impl Admin {
 
     pub(super) async fn read_all<T: for<'a> Deserialize<'a>>(&self, question: Question) -> Vec<T> {
         let rows = self.rows_of_all(question).await;
-        rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok()).collect()
+        map_in_turns(rows, |row| warren_admin_api::json::read(&row).ok()).await.into_iter().flatten().collect()
     }
 
     /// Whether every replica of the metadata and of the queues answers, and has its vote.

@@ -49,7 +49,7 @@ pub fn connection_fields(connection: &ConnectionInfo) -> Map<String, Value> {
         "state": connection.state,
         "flow_reason": optional(Some(&connection.flow_reason)),
         "container_id": optional(Some(&connection.container_id)),
-        "auth_mechanism": connection.auth_mechanism,
+        "auth_mechanism": if connection.mqtt.is_some() { "none" } else { &connection.auth_mechanism },
         "host": connection.local.ip(),
         "port": connection.local.port(),
         "peer_host": connection.peer.ip(),
@@ -112,6 +112,16 @@ pub fn consumer_fields(consumer: &Consumer) -> (Value, Table) {
     (fields, Table::decode(&Bytes::from(consumer.arguments.clone())).unwrap_or_default())
 }
 
+/// Lets the thread's other tasks run in between, because it may be the metadata's thread and there may be a crowd.
+pub(super) async fn map_in_turns<T, U>(items: Vec<T>, convert: impl Fn(T) -> U) -> Vec<U> {
+    let mut converted = Vec::with_capacity(items.len());
+    for item in items {
+        converted.push(convert(item));
+        tokio::task::consume_budget().await;
+    }
+    converted
+}
+
 impl Admin {
     pub(super) fn pid(&self, session: SessionId) -> String {
         pid(&self.name_of(session.node), session.id)
@@ -129,13 +139,14 @@ impl Admin {
             let (id, now) = (connection.session.id, connection.traffic.now);
             connection.traffic = Reading { now, ..statistics.traffic(id, spans).unwrap_or_default() };
             connection.channels.retain(|channel| with_channels && channel.amqp10.is_none());
+            connection.mqtt.iter_mut().for_each(|mqtt| mqtt.subscriptions.clear());
             for channel in &mut connection.channels {
                 (channel.messages, channel.idle_since_ms) =
                     statistics.channel(id, channel.number, spans).unwrap_or_default();
             }
             json(&connection)
         };
-        connections.into_iter().map(row).collect()
+        map_in_turns(connections, row).await
     }
 
     /// The connections of the nodes that answer.
@@ -143,19 +154,43 @@ impl Admin {
         self.read_all(Question::Connections { with_channels, spans: Spans::default() }).await
     }
 
+    fn connection_row(&self, connection: ConnectionInfo) -> String {
+        let mut fields = connection_fields(&connection);
+        fields.values_mut().filter(|value| value.is_null()).for_each(|value| *value = "".into());
+        let mut row = Value::Object(fields);
+        row["pid"] = self.pid(connection.session).into();
+        row["protocol"] = connection.protocol_version.into();
+        row["protocol_title"] = connection.protocol_title.into();
+        row["client_properties"] = json!(Arguments::from(&connection.client_properties));
+        row["memory"] = connection.memory.into();
+        if let Some(mqtt) = connection.mqtt {
+            let of_user = connection.client_properties.get("user_property").and_then(|value| value.as_table());
+            row["user_property"] = json!(of_user.map(Arguments::from).unwrap_or_default());
+            row["conn_name"] = connection.name.into();
+            row["connection_state"] = connection.state.into();
+            row["ssl_login_name"] =
+                if connection.auth_mechanism == "EXTERNAL" { &connection.user } else { "none" }.into();
+            row["client_id"] = mqtt.client_id.into();
+            row["clean_sess"] = mqtt.clean_start.into();
+            row["session_expiry_interval"] = mqtt.session_expiry_s.into();
+            row["will_msg"] = mqtt.has_will.into();
+            row["exchange"] = mqtt.exchange.into();
+            row["prefetch"] = mqtt.prefetch.into();
+            row["messages_unconfirmed"] = mqtt.unconfirmed.into();
+            row["messages_unacknowledged"] = mqtt.unacknowledged.into();
+        }
+        row.to_string()
+    }
+
     pub(super) async fn list_connections(&self) -> Rows {
-        let row = |connection: ConnectionInfo| {
-            let mut fields = connection_fields(&connection);
-            fields.values_mut().filter(|value| value.is_null()).for_each(|value| *value = "".into());
-            let mut row = Value::Object(fields);
-            row["pid"] = self.pid(connection.session).into();
-            row["protocol"] = connection.protocol_version.into();
-            row["protocol_title"] = connection.protocol_title.into();
-            row["client_properties"] = json!(Arguments::from(&connection.client_properties));
-            row["memory"] = connection.memory.into();
-            row.to_string()
-        };
-        Ok(self.reachable_connections(false).await.into_iter().map(row).collect())
+        Ok(map_in_turns(self.reachable_connections(false).await, |connection| self.connection_row(connection)).await)
+    }
+
+    /// The connections that have sent CONNECT, and whose protocol's title begins with `title`.
+    pub(super) async fn list_mqtt_connections(&self, title: &str) -> Rows {
+        let mut all = self.reachable_connections(false).await;
+        all.retain(|one| one.protocol_title.starts_with(title) && one.mqtt.iter().any(|it| !it.client_id.is_empty()));
+        Ok(map_in_turns(all, |connection| self.connection_row(connection)).await)
     }
 
     pub(super) async fn list_amqp10_connections(&self) -> Rows {

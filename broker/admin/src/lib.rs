@@ -61,6 +61,7 @@ pub mod log_line;
 mod logins;
 mod members;
 mod migration;
+mod mqtt;
 mod node;
 mod nodes;
 mod one_shot;
@@ -91,6 +92,8 @@ use votes::Votes;
 
 /// How long to wait for the answers of other nodes.
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many more times that wait is repeated for a listing of connections. The console waits 20 s for a response.
+const EXTENSIONS_MAX: u32 = 4;
 
 tokio::task_local! {
     /// The nodes that have timed out during the current request.
@@ -140,6 +143,7 @@ struct NodeInfo {
     /// The hash algorithm for new passwords.
     password_hashing: Algorithm,
     rules: Rules,
+    mqtt: warren_core::mqtt::Settings,
     /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
     traces: Traces,
@@ -232,6 +236,7 @@ impl Admin {
             loopback_users: config.users.loopback_users.clone(),
             password_hashing: config.users.password_hashing,
             rules: Rules::of(config),
+            mqtt: config.mqtt.settings(),
             environment: environment::of(config),
             traces: Traces::default(),
             consumer_timeout_ms: Arc::new(AtomicU64::new(config.amqp.consumer_timeout_ms)),
@@ -365,7 +370,9 @@ impl Admin {
             self.directory.tell(*node, Kind::AdminForward(AdminForward { request, call: call.clone() }));
         }
         let mut gathered = vec![(own, self.answer_locally(&question).await)];
-        let deadline = tokio::time::Instant::now() + NODES_TIMEOUT;
+        let mut deadline = tokio::time::Instant::now() + NODES_TIMEOUT;
+        // To describe a crowd of connections takes a node longer. That is waited for while the node is heard.
+        let mut extensions = if matches!(question, local::Question::Connections { .. }) { EXTENSIONS_MAX } else { 0 };
         let timed_out = TIMED_OUT.try_with(|nodes| nodes.borrow().clone()).unwrap_or_default();
         let mut awaited: BTreeSet<NodeId> = others.into_iter().filter(|node| !timed_out.contains(node)).collect();
         while !awaited.is_empty() {
@@ -373,6 +380,9 @@ impl Admin {
                 Ok(Some((node, answer))) => {
                     awaited.remove(&node);
                     gathered.push((node, answer.rows));
+                }
+                Err(_) if extensions > 0 && self.running_ids().iter().any(|node| awaited.contains(node)) => {
+                    (deadline, extensions) = (deadline + NODES_TIMEOUT, extensions - 1);
                 }
                 Ok(None) | Err(_) => break,
             }

@@ -7,8 +7,8 @@ use warren_admin_api::{ReplayRow, Scan};
 use warren_core::backup::Ask;
 use warren_core::metadata::GROUP;
 use warren_proto::record::SessionId;
-use warren_runtime::directory::Inbound;
 pub use warren_runtime::directory::Replica;
+use warren_runtime::directory::{Inbound, StoreQuery};
 use warren_runtime::mailbox::MailboxRef;
 use warren_runtime::statistics::{RowKind, Spans};
 
@@ -63,6 +63,12 @@ pub(super) enum Question {
     Migration { vhost: String },
     /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
     Browse { group: u64, scan: Scan, projection: Projection },
+    /// Asks the node that leads this MQTT store for one row, a [`StorePage`](warren_runtime::directory::StorePage).
+    StorePage { group: u64, query: StoreQuery },
+    /// Asks the node that leads this MQTT store for one row: the retained message with this routing key, or null.
+    Retained { group: u64, key: String },
+    /// Asks for a row for each of these MQTT connections that the node has, with the first of its subscriptions.
+    Subscriptions { sessions: Vec<SessionId>, each_max: usize },
     /// Asks those of these queues that the node leads to perform a step of a backup: one row for each.
     Backup(Ask),
     /// Asks for the part of the node's statistics that [`RowKind`] selects.
@@ -128,6 +134,11 @@ impl Admin {
                 Vec::new()
             }
             Question::Browse { group, scan, projection } => self.browse_here(*group, scan, *projection).await,
+            Question::StorePage { group, query } => {
+                self.store_page_here(*group, query.clone()).await.iter().map(json).collect()
+            }
+            Question::Retained { group, key } => Vec::from_iter(self.retained_here(*group, key).await),
+            Question::Subscriptions { sessions, each_max } => self.own_subscriptions(sessions, *each_max).await,
             Question::Backup(ask) => self.back_up_here(ask).await.0,
             Question::ForgetLogins { node } => {
                 if *node == self.directory.node() {

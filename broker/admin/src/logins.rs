@@ -19,7 +19,13 @@ const VHOSTS_MAX: usize = 50;
 fn claim(request: &Request) -> Result<Claim, Failure> {
     let peer = request.parse::<Option<IpAddr>>("from")?.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let password = (!request.is_set("certificate")).then(|| Password(request.name("password").into()));
-    Ok(Claim { peer, user: request.name("user").to_owned(), password, is_http: request.is_set("http") })
+    Ok(Claim {
+        peer,
+        user: request.name("user").to_owned(),
+        password,
+        is_http: request.is_set("http"),
+        client_id: None,
+    })
 }
 
 /// One line of an explanation, with the steps that have led to it.

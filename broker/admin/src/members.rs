@@ -100,7 +100,7 @@ impl Admin {
     }
 
     pub(super) fn replicated(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
-        let queue = self.store_named(vhost, name).map_or_else(|| self.queue_for_status(vhost, name), Ok)?;
+        let queue = self.queue_for_status(vhost, name)?;
         if queue.is_transient() {
             let text = format!("queue '{name}' in vhost '{vhost}' is transient: it has no replicas");
             return Err(Failure::invalid(text));

@@ -96,7 +96,7 @@ impl<'a> Dial<'a> {
         let check = |user: &str| tenant.map_or(Ok(()), |tenant| tenant.check_local_login(user));
         check(&uri.user)?;
         let (shared, password) = (&self.context.shared, Some(Password(uri.password.clone().into_bytes())));
-        let claim = Claim { peer: LOOPBACK, user: uri.user.clone(), password, is_http: false };
+        let claim = Claim { peer: LOOPBACK, user: uri.user.clone(), password, is_http: false, client_id: None };
         let principal = shared.limits.logins.log_in(shared.metadata.view(), &claim).await.map_err(|reason| {
             tracing::info!(bridge = self.name, %reason, "the login of a bridge was refused");
             Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused")

@@ -27,10 +27,13 @@ const REASONS = {
 const State = ({ state, reason }) =>
   html`<${Badge} tone=${STATES[state] ?? ""}>${state}<//>${reason && html` <small class="muted">${REASONS[reason] ?? reason}</small>`}`;
 
+const isMqtt = (connection) => connection.protocol.includes("MQTT");
+const ownName = (connection) => connection.user_provided_name || (isMqtt(connection) && connection.client_properties.client_id);
+
 /** The client's own name for the connection, and its addresses. */
 const Client = ({ connection }) =>
-  html`<${Link} at=${["connections", connection.name]}>${String(connection.user_provided_name || connection.name)}<//>
-    ${connection.user_provided_name && html`<small class="muted">${connection.name}</small>`}`;
+  html`<${Link} at=${["connections", connection.name]}>${String(ownName(connection) || connection.name)}<//>
+    ${ownName(connection) && html`<small class="muted">${connection.name}</small>`}`;
 
 const CONNECTIONS = [
   { name: "name", title: "Client", cell: (connection) => html`<span class="name"><${Client} connection=${connection} /></span>` },
@@ -140,7 +143,7 @@ function Connection({ name }) {
     });
   const { capabilities, ...properties } = connection.client_properties;
   const text = (value) => (typeof value === "object" ? JSON.stringify(value) : String(value));
-  return html`<${Page} title=${String(connection.user_provided_name || name)} above=${above}
+  return html`<${Page} title=${String(ownName(connection) || name)} above=${above}
     aside=${html`<button type="button" class="danger" onClick=${close}>Close</button>`}>
     <div class="columns">
       <${Card} title="Connection">
@@ -163,7 +166,9 @@ function Connection({ name }) {
         <${Facts} of=${Object.entries(properties).map(([key, value]) => [key, text(value)])} />
       <//>
     </div>
-    <${connection.protocol === "AMQP 1-0" ? SessionsOf : ChannelsOf} name=${name} />
+    ${isMqtt(connection)
+      ? html`<p><${Link} at=${["mqtt", "sessions"]} with=${{ vhost: connection.vhost, prefix: properties.client_id }}>Its session and subscriptions<//></p>`
+      : html`<${connection.protocol === "AMQP 1-0" ? SessionsOf : ChannelsOf} name=${name} />`}
   <//>`;
 }
 

@@ -11,7 +11,7 @@ function State({ active, ack_required: acknowledges, prefetch_count: prefetch, m
   return prefetch > 0 && held >= prefetch ? html`<${Badge} tone="warn">prefetch full<//>` : html`<${Badge} tone="good">ready<//>`;
 }
 
-export const consumerKey = (consumer) => `${consumer.channel_details.name} ${consumer.consumer_tag}`;
+export const consumerKey = (consumer) => `${consumer.channel_details.name || `${consumer.channel_details.connection_name} ${consumer.queue.name}`} ${consumer.consumer_tag}`;
 
 /** The columns of a table of consumers. Connections appear under the names that their clients gave them. */
 export function useConsumerColumns(hasConsumers) {

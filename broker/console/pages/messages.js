@@ -78,7 +78,7 @@ function partsOf({ amqp10, properties: { headers = {}, ...properties } }) {
   ];
 }
 
-function Body({ message }) {
+export function Body({ message }) {
   const form = useSignal(formOf(message));
   const isCut = message.isCut ?? isTruncated(message);
   const forms = Object.keys(FORMS).filter((name) => name !== "JSON" || formOf(message) === "JSON");

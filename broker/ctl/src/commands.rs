@@ -5,6 +5,7 @@ use super::command::Command;
 mod diagnostics;
 mod general;
 mod messages;
+mod mqtt;
 mod nodes;
 mod settings;
 
@@ -16,6 +17,7 @@ pub(super) fn all() -> Vec<Command> {
         diagnostics::queries,
         super::plugins::commands,
         messages::commands,
+        mqtt::commands,
         super::migration::commands,
         nodes::membership,
         nodes::one_node,

@@ -38,6 +38,14 @@ pub(super) fn rows(shown: &Shown<'_>) -> Printed {
     Ok(shown.style.rows(&shown.plan.columns, shown.rows))
 }
 
+/// Prints the `items` of a page. With a banner, it also says where the next page begins.
+pub(super) fn page(shown: &Shown<'_>) -> Printed {
+    let rows: Vec<Value> = items(&shown.first["items"]).cloned().collect();
+    let next = shown.first["next"].as_str().filter(|_| shown.style.banner);
+    let hint = next.map(|next| format!("There are more: --from={next:?}\n")).unwrap_or_default();
+    Ok(shown.style.rows(&shown.plan.columns, &rows) + &hint)
+}
+
 pub(super) fn check(shown: &Shown<'_>) -> Printed {
     checked(shown.style, &shown.plan.check.expect("the command is a check")(shown.first, shown.plan))
 }

@@ -66,6 +66,7 @@ impl Service {
         }
         let mut fields = vec![("username", claim.user.as_str())];
         fields.extend(password.map(|password| ("password", password)));
+        fields.extend(claim.client_id.as_deref().map(|id| ("client_id", id)));
         let tags = self.request(&self.options.user_url, &fields, trace).await.map_err(|denial| match denial {
             Denial::Disclosed(reason) if password.is_some_and(|password| quotes(&reason, password)) => {
                 Denial::Refused("the service denies it".into())
@@ -80,7 +81,7 @@ impl Service {
             expires_ms: None,
             rights: Rights::Remote(Remote {
                 backend: BackendKind::Http,
-                subject: String::new(),
+                subject: claim.client_id.as_deref().unwrap_or_default().to_owned(),
                 password: None,
                 allows_resources: false,
                 allows_topics: false,
@@ -88,7 +89,11 @@ impl Service {
         })
     }
 
-    async fn check(&self, Inquiry { user, tags, vhost, question, .. }: &Inquiry, trace: &Trace) -> Result<(), Denial> {
+    async fn check(
+        &self,
+        Inquiry { user, tags, remote, vhost, question }: &Inquiry,
+        trace: &Trace,
+    ) -> Result<(), Denial> {
         let HttpService { vhost_url, resource_url, topic_url, disclose_reasons, .. } = &self.options;
         let tags = tags.join(" ");
         let value = match question {
@@ -107,6 +112,8 @@ impl Service {
                 (topic_url, [of("topic", exchange), more].concat())
             }
         };
+        let client_id = if matches!(question, Question::Topic(..)) { "variable_map.client_id" } else { "client_id" };
+        fields.extend((!remote.subject.is_empty()).then_some((client_id, remote.subject.as_str())));
         fields.splice(..0, [("username", user.as_str()), ("vhost", vhost), ("tags", &tags)]);
         match self.request(url, &fields, trace).await {
             Ok(rest) if rest.is_empty() => Ok(()),

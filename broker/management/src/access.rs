@@ -118,8 +118,13 @@ impl Api {
 
     /// Fails unless the user may read the queue.
     pub(super) async fn check_read(&self, user: &Caller, vhost: &str, queue: &str) -> Result<(), Response> {
-        for question in [Question::Vhost(user.peer), Question::Queue(metadata::Access::Read, queue)] {
-            self.check(user, vhost, question).await.map_err(|denial| match denial {
+        self.check_all(user, vhost, &[Question::Queue(metadata::Access::Read, queue)]).await
+    }
+
+    /// Fails unless the user may enter the virtual host, and has all these permissions there.
+    pub(super) async fn check_all(&self, user: &Caller, vhost: &str, all: &[Question<&str>]) -> Result<(), Response> {
+        for question in [Question::Vhost(user.peer)].iter().chain(all) {
+            self.check(user, vhost, *question).await.map_err(|denial| match denial {
                 Denial::Failed(reason) => backend_failed(&reason),
                 Denial::Refused(_) | Denial::Disclosed(_) => Response::not_authorised("Access refused."),
             })?;

@@ -210,8 +210,9 @@ pub(super) fn consumer(api: &Api, queue: &Queue, consumer: &Consumer, client: Op
     row["channel_details"] = match client {
         None => json!({}),
         Some(client) => json!({
-            "name": channel_name(client, consumer.channel),
-            "number": consumer.channel,
+            // MQTT has no channels.
+            "name": if client.mqtt.is_some() { String::new() } else { channel_name(client, consumer.channel) },
+            "number": if client.mqtt.is_some() { 0 } else { consumer.channel },
             "connection_name": client.name,
             "node": client.node,
             "peer_host": client.peer.ip(),

@@ -21,6 +21,7 @@ use super::response::Response;
 
 pub(super) mod inspect;
 pub(super) mod messages;
+pub(super) mod mqtt;
 pub(super) mod queues;
 pub(super) mod replay;
 pub(super) mod search;

@@ -101,7 +101,7 @@ impl Api {
 }
 
 pub(super) fn claim(peer: IpAddr, user: &str, secret: &str) -> Claim {
-    Claim { peer, user: user.to_owned(), password: Some(Password(secret.into())), is_http: true }
+    Claim { peer, user: user.to_owned(), password: Some(Password(secret.into())), is_http: true, client_id: None }
 }
 
 /// 401: the credentials are not valid. The console ends its sign-in when it gets this.

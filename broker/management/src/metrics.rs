@@ -8,7 +8,7 @@
 //! | `/metrics/detailed?family=F&vhost=V&queue=REGEX` | per-object series that match the filters, with another prefix |
 //!
 //! A node reports only the queues that it leads and the connections that it serves; cluster totals are the sum over all
-//! nodes. Only `queue_info` also lists followers. A scrape queries neither queues nor other nodes.
+//! nodes. Only `queue_info` also lists followers. A scrape queries no other node, and no queue but MQTT's stores.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use warren_bridge::definition::Job;
 use warren_cluster::GroupId;
 use warren_core::RABBITMQ_VERSION;
 use warren_core::metadata::{Catalog, Exchange, Queue};
-use warren_core::name::node_id;
+use warren_core::name::{VhostName, node_id};
 use warren_runtime::statistics::{HTTP, Item, Items, LoginSource, Logins, Messages, SIZES, Spans, Statistics};
 
 use self::families::*;
@@ -311,6 +311,9 @@ impl Scrape<'_> {
             let labels = |strategy| labels(&[("queue_type", kind), ("dead_letter_strategy", strategy)]);
             dead_lettered.extend(STRATEGIES.into_iter().map(labels).zip(by_strategy));
         }
+        let of_vhost = |(vhost, store): (VhostName, _)| (labels(&[("vhost", &vhost)]), store);
+        let stores: Vec<_> = Box::pin(self.node.admin.own_stores()).await.into_iter().map(of_vhost).collect();
+        self.put_or_combine(STORES, &stores, u64::saturating_add).await;
         self.put(PROTOCOLS, &protocols).await;
         self.put(DELIVERED, &delivered).await;
         self.put(DEAD_LETTERED, &dead_lettered).await;

@@ -9,7 +9,7 @@ use hyper::Method;
 use warren_config::HttpRules;
 
 use super::access::Access;
-use super::console::{inspect, messages as browsing, queues as queue_table, replay, search};
+use super::console::{inspect, messages as browsing, mqtt, queues as queue_table, replay, search};
 use super::request::Call;
 use super::response::Handled;
 use super::sign_in::provider;
@@ -237,6 +237,12 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/warren/search" Management search::search "Anything with a name that contains a text";
     small GET "/warren/replays" Management replay::list "Replays that are under way, or ended lately";
     small DELETE "/warren/replays/{replay}" Management replay::stop "Stop a replay";
+
+    heavy GET "/warren/mqtt/{vhost}/sessions" Vhost mqtt::list("list_mqtt_sessions") "One page of the MQTT sessions, with their subscriptions";
+    small DELETE "/warren/mqtt/{vhost}/sessions/{client_id}" Vhost mqtt::delete_session "End an MQTT session";
+    heavy GET "/warren/mqtt/{vhost}/retained" Vhost mqtt::list("list_retained_messages") "One page of the retained messages, without payloads";
+    heavy GET "/warren/mqtt/{vhost}/retained/{topic}" Vhost mqtt::retained "A topic's retained message";
+    small DELETE "/warren/mqtt/{vhost}/retained/{topic}" Vhost mqtt::delete_retained "Delete it";
 
     heavy GET "/shovels" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The status of shovels";
     heavy GET "/shovels/{vhost}" PolicymakerOrMonitoring verbs::list("shovel_status", "name") "The same in a virtual host";

@@ -39,12 +39,14 @@ mod inbound;
 mod replies;
 mod round;
 mod session_ends;
+mod store_page;
 
 pub use description::{Consumer, Crash, Details, Replica};
 use inbound::Bounded;
 pub use inbound::{Inbound, MailboxPermit};
 pub use round::Round;
 use session_ends::PendingEnds;
+pub use store_page::{Retained, StorePage, StoreQuery};
 
 /// Events for a connection's actor that do not come from its socket.
 #[derive(Message, Debug)]

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::scopes::Scopes;
-use crate::name::UserName;
+use crate::name::{ClientId, UserName};
 
 /// What checks logins or permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub enum Rights {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Remote {
     pub backend: BackendKind,
-    /// The server's own name for the user, such as a distinguished name.
+    /// The server's own name for the user, such as a distinguished name. For the HTTP service, MQTT's client id.
     pub subject: String,
     /// Only kept if questions are asked in the user's name.
     pub password: Option<Password>,
@@ -205,4 +205,6 @@ pub struct Claim {
     pub password: Option<Password>,
     /// The client uses the HTTP API, which may have backends of its own.
     pub is_http: bool,
+    /// Only an MQTT client has one.
+    pub client_id: Option<ClientId>,
 }

@@ -190,7 +190,7 @@ pub(super) fn queries() -> Vec<Command> {
             .hidden()
             .ignores("[COLUMNS]... --stream=STREAM --reference=REFERENCE")
             .aliases(
-                "list_channel_interceptors list_mqtt_connections \
+                "list_channel_interceptors \
                  list_operator_policies_with_classic_queue_mirroring list_stomp_connections \
                  list_policies_with_classic_queue_mirroring list_stream_consumer_groups list_stream_consumers \
                  list_stream_group_consumers list_stream_publishers list_trust_store_certificates",

@@ -18,7 +18,7 @@ fn commands_without_a_call() {
         (&["list_deprecated_features", "--used"], ""),
         (&["autocomplete", "list_queues"], "list_queues\n"),
         (&["list_stream_connections"], ""),
-        (&["list_mqtt_connections", "--formatter", "json"], "[\n]\n"),
+        (&["list_stomp_connections", "--formatter", "json"], "[\n]\n"),
     ];
     for (line, expected) in cases {
         let exit = parse(line, &[]).expect_err("no call is made");

@@ -289,6 +289,13 @@ pub(super) const BRIDGES: Table<warren_bridge::Status> = table!(|of| {
         warren_bridge_unconfirmed_messages "Messages on their way" = of.unconfirmed;
 });
 
+/// The MQTT stores that this node leads.
+pub(super) const STORES: Table<warren_runtime::directory::StorePage> = table!(|of| {
+    []
+        warren_mqtt_sessions "MQTT sessions, with or without a connection" = of.sessions_len as u64;
+        warren_mqtt_retained_messages "Retained MQTT messages" = of.retained_len as u64;
+});
+
 /// Like [`BRIDGES`], but not to be summed.
 pub(super) const BRIDGE_AGES: Table<warren_bridge::Status> = table!(|of| {
     []

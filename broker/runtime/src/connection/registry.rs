@@ -19,6 +19,8 @@ use crate::session::life::SHUTDOWN;
 
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// So many connections are asked at a time, so that the queues on their threads do not wait behind a whole crowd.
+const DESCRIBED_AT_ONCE: usize = 2_048;
 /// How often a node that stops checks whether its connections have ended.
 const CLOSE_POLL: Duration = Duration::from_millis(20);
 
@@ -79,11 +81,19 @@ impl Registry {
 
     /// The state of every connection and its channels, ordered by session id.
     pub async fn describe(&self) -> Vec<ConnectionInfo> {
-        let connections: Vec<_> = self.connections().values().cloned().collect();
-        let asked = connections.iter().map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
-        let mut described: Vec<ConnectionInfo> =
-            join_all(asked).await.into_iter().filter_map(|described| described.ok().flatten()).collect();
-        described.sort_unstable_by_key(|described| described.session);
+        let mut sessions: Vec<u64> = self.connections().keys().copied().collect();
+        sessions.sort_unstable();
+        self.describe_some(sessions).await
+    }
+
+    /// The state of those of these sessions' connections that exist.
+    pub async fn describe_some(&self, sessions: Vec<u64>) -> Vec<ConnectionInfo> {
+        let mut described = Vec::with_capacity(sessions.len());
+        for part in sessions.chunks(DESCRIBED_AT_ONCE) {
+            let connections = part.iter().filter_map(|session| self.connections().get(session).cloned());
+            let asked = connections.map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
+            described.extend(join_all(asked).await.into_iter().filter_map(|one| one.ok().flatten()));
+        }
         described
     }
 

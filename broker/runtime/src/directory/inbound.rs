@@ -14,7 +14,7 @@ use warren_core::metadata::Queue;
 use warren_core::queue::machine::{BrowseFrom, BrowsedPart};
 use warren_proto::queue;
 
-use super::Replica;
+use super::{Replica, StorePage, StoreQuery};
 use crate::mailbox::{Mailbox, Refused};
 
 /// The byte limit for a mailbox. It applies to batches and to Raft messages separately.
@@ -97,6 +97,8 @@ pub enum Inbound {
         /// Receives the next page of messages.
         answer: oneshot::Sender<BrowsedPart>,
     },
+    /// List the sessions or the retained messages of an MQTT store. Only the leader answers.
+    ListStore { query: StoreQuery, answer: oneshot::Sender<StorePage> },
     /// Sample arriving messages for the live tail. Only the leader answers.
     Tail {
         /// The number of the first sample to return.

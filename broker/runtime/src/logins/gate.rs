@@ -206,7 +206,9 @@ impl Gate {
 
     /// `is_proven`: another backend has authenticated the user.
     pub(super) async fn log_in(&self, claim: &Claim, is_proven: bool, trace: &Trace) -> Result<Principal, Denial> {
-        let key = self.key((is_proven, &claim.user, &claim.password), trace);
+        // Only the HTTP service is told the client id, so for the others a crowd with one password is one login.
+        let client_id = claim.client_id.as_ref().filter(|_| self.kind == BackendKind::Http);
+        let key = self.key((is_proven, &claim.user, &claim.password, client_id), trace);
         let line = self.digest(source_of(claim.peer))[0];
         let (backend, claim, trace) = (Arc::clone(&self.backend), claim.clone(), trace.clone());
         let call = async move {

@@ -75,7 +75,10 @@ impl Node {
     async fn log_in(&self, user: &str, password: &str) -> Result<Principal, String> {
         let password = Some(Password(password.into()));
         self.logins
-            .log_in(&self.view, &Claim { peer: [10, 0, 0, 1].into(), user: user.into(), password, is_http: false })
+            .log_in(
+                &self.view,
+                &Claim { peer: [10, 0, 0, 1].into(), user: user.into(), password, is_http: false, client_id: None },
+            )
             .await
     }
 

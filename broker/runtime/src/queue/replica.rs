@@ -278,7 +278,9 @@ impl QueueReplica {
                 self.update_queue(queue);
                 self.propose_settings();
             }
-            Inbound::Describe { .. } | Inbound::Browse { .. } | Inbound::Backup { .. } => self.ask(message, now_ms)?,
+            Inbound::Describe { .. } | Inbound::Browse { .. } | Inbound::ListStore { .. } | Inbound::Backup { .. } => {
+                self.ask(message, now_ms)?
+            }
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
             Inbound::Tail { from, answer } => {
                 if self.role == Role::Leader {

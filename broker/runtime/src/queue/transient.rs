@@ -179,6 +179,7 @@ impl TransientQueue {
             | Inbound::NodeLeaving(_)
             | Inbound::Restart(_)
             | Inbound::Resume
+            | Inbound::ListStore { .. }
             | Inbound::Backup { .. }
             | Inbound::Retire(_) => {}
         }

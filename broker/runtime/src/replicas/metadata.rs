@@ -711,6 +711,7 @@ impl MetadataReplica {
             | Inbound::Browse { .. }
             | Inbound::Tail { .. }
             | Inbound::WatchDemand(_)
+            | Inbound::ListStore { .. }
             | Inbound::Backup { .. }
             | Inbound::Resync(_)
             | Inbound::IncarnationEnded { .. }

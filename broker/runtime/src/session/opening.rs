@@ -153,8 +153,16 @@ impl Session {
         self.login.claim = Some((user.chars().take(LOGGED_NAME_MAX).collect(), mechanism));
         self.phase = Phase::CheckingLogin;
         let password = password.map(|password| Password(password.into()));
-        let (catalog, claim) =
-            (self.catalog(), Claim { peer: self.endpoints.peer.ip(), user, password, is_http: false });
+        let (catalog, claim) = (
+            self.catalog(),
+            Claim {
+                peer: self.endpoints.peer.ip(),
+                user,
+                password,
+                is_http: false,
+                client_id: self.permissions.client_id.clone(),
+            },
+        );
         match self.limits.logins.known(&catalog, &claim) {
             Some(principal) => self.on_login_checked(Ok(Arc::new(principal))),
             None => self.effects.push(Effect::LogIn(Box::new(claim))),

@@ -55,7 +55,13 @@ impl Session {
         let pair = backends(&self.principal);
         if [pair.authn, pair.authz].contains(&BackendKind::OAuth2) {
             let (user, password) = (self.principal.name.to_string(), Some(Password(secret.to_vec())));
-            let claim = Claim { peer: self.endpoints.peer.ip(), user, password, is_http: false };
+            let claim = Claim {
+                peer: self.endpoints.peer.ip(),
+                user,
+                password,
+                is_http: false,
+                client_id: self.permissions.client_id.clone(),
+            };
             self.effects.push(Effect::Renew(pair, Box::new(claim)));
             self.renewal = Some(Renewal::Token);
         } else {

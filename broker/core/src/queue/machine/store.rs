@@ -259,13 +259,13 @@ impl QueueMachine {
         self.store.as_deref()
     }
 
-    /// The retained messages from this routing key on, ascending: the key, the message, and when it expires.
-    pub fn retained<'a>(&'a self, from: &'a str) -> impl Iterator<Item = (&'a RoutingKey, LogRef, Option<u64>)> {
+    /// The retained messages from this routing key on, ascending: the key, the number, the message, and when it expires.
+    pub fn retained<'a>(&'a self, from: &'a str) -> impl Iterator<Item = (&'a RoutingKey, u64, LogRef, Option<u64>)> {
         let bounds = (Bound::Included(from), Bound::Unbounded);
         self.store().into_iter().flat_map(move |store| store.retained.range::<str, _>(bounds)).filter_map(
             |(key, seq)| {
                 let expires_ms = Some(self.attribute_index.expires_ms(*seq)).filter(|at_ms| *at_ms < u64::MAX);
-                Some((key, self.ready.get(*seq)?.log_ref, expires_ms))
+                Some((key, *seq, self.ready.get(*seq)?.log_ref, expires_ms))
             },
         )
     }

@@ -43,6 +43,9 @@ impl QueueReplica {
                 log.end()?;
                 drop(answer.send(part));
             }
+            Inbound::ListStore { query, answer } if self.role == Role::Leader => {
+                drop(answer.send(query.read(self.shell.core().machine())));
+            }
             Inbound::Backup { id, step, answer } if self.serves_backups() => match self.back_up(id, step, now_ms)? {
                 Served::Done(outcome, record) => drop(answer.send((outcome, record))),
                 Served::Awaits(index) => self.put_aside(index, Inbound::Backup { id, step, answer }),

@@ -1,0 +1,128 @@
+// The MQTT sessions and the retained messages of a virtual host.
+import { html } from "../lib.js";
+import { path, usePoll } from "../api.js";
+import { bytes, count, duration, many } from "../format.js";
+import { adjust, route, to } from "../route.js";
+import { Table } from "../table.js";
+import { Awaiting, Badge, Card, Empty, Failure, Link, Page } from "../ui.js";
+import { ask } from "../actions.js";
+import { Body } from "./messages.js";
+
+const SCREEN = 50;
+/** How many of a session's subscriptions its row shows. */
+const FILTERS_MAX = 5;
+
+const left = (ms) => (ms ? `in ${duration(Math.max(0, ms - Date.now()))}` : "never");
+
+function Subscriptions({ subscriptions, subscription_count: all }) {
+  const shown = subscriptions.slice(0, FILTERS_MAX);
+  return html`${shown.map(({ filter, qos }) => html`<div class="name"><code>${filter}</code> <small class="muted">QoS ${qos}</small></div>`)}
+    ${all > shown.length && html`<small class="muted">and ${count(all - shown.length)} more</small>`}`;
+}
+
+/** The two lists, by their part of the path. `name` is the field that identifies a row, and `deletion` its confirmation. */
+const LISTS = {
+  sessions: {
+    title: "Sessions",
+    one: "session",
+    name: "client_id",
+    hint: "Beginning of a client id",
+    columns: (vhost) => [
+      { name: "client_id", title: "Client id", cell: (row) => html`<span class="name">${row.client_id}</span>` },
+      {
+        name: "state",
+        title: "State",
+        rank: 2,
+        cell: (row) => html`${row.connected ? html`<${Badge} tone="good" title=${row.node}>connected<//>` : html`<${Badge}>away for ${duration(Date.now() - row.disconnected_at)}<//>`}
+          ${row.has_will && html` <${Badge}>will<//>`}`,
+      },
+      { name: "subscriptions", title: "Subscriptions", rank: 2, cell: Subscriptions },
+      { name: "queue", title: "Messages", rank: 3, cell: ({ queue }) => (queue ? html`<${Link} at=${["queues", vhost, queue]}>Its queue<//>` : "–") },
+      { name: "ends", title: "Ends", rank: 3, cell: (row) => (row.connected ? (row.expiry_s === 0 ? "with its connection" : "–") : left(row.expires_at)) },
+    ],
+    deletion: (id) => ({
+      title: `End the session of ${id}?`,
+      text: "Its connection is closed and its will is published. Its subscriptions and the messages that wait for it are lost.",
+      button: "End the session",
+      done: "The session was ended.",
+      command: "delete_mqtt_session",
+    }),
+  },
+  retained: {
+    title: "Retained messages",
+    one: "retained message",
+    name: "topic",
+    hint: "Beginning of a topic",
+    columns: (vhost) => [
+      { name: "topic", title: "Topic", cell: ({ topic }) => html`<${Link} class="name" at=${["mqtt", "retained", vhost, topic]}>${topic}<//>` },
+      { name: "bytes", title: "Stored size", rank: 2, isNumber: true, cell: (row) => bytes(row.bytes) },
+      { name: "expires_at", title: "Expires", rank: 2, cell: (row) => left(row.expires_at) },
+    ],
+    deletion: (topic) => ({
+      title: `Delete the retained message of ${topic}?`,
+      text: "New subscribers no longer get it. Present ones are not told.",
+      button: "Delete the message",
+      done: "The message was deleted.",
+      command: "delete_retained_message",
+    }),
+  },
+};
+
+function List({ kind, vhost }) {
+  const { title, one, name, hint, columns, deletion } = LISTS[kind];
+  const { prefix = "", from = "" } = route.value.parameters;
+  const state = usePoll(path(["warren", "mqtt", vhost, kind], { prefix, from, count: SCREEN }));
+  const { data, error } = state.value;
+  const remove = (id) => {
+    const action = deletion(id);
+    ask({ ...action, isDangerous: true, request: ["DELETE", path(["warren", "mqtt", vhost, kind, id])], ctl: ["-p", vhost, action.command, "--", id] });
+  };
+  const actions = {
+    name: "actions",
+    title: html`<span class="hidden">Actions</span>`,
+    cell: (row) => html`<button type="button" class="quiet" aria-label=${`Delete ${row[name]}`} onClick=${() => remove(row[name])}>Delete</button>`,
+  };
+  return html`<form class="filters" role="search" onSubmit=${(event) => event.preventDefault()}>
+      <input type="search" value=${prefix} placeholder=${hint} aria-label=${hint} onInput=${(event) => adjust({ prefix: event.target.value, from: "" })} />
+      ${data && html`<span class="muted" role="status">${many(data.total, one)} in all</span>`}
+    </form>
+    <${Failure} error=${error} />
+    ${data
+      ? html`<${Table} caption=${title} columns=${[...columns(vhost), actions]} rows=${data.items} query=${state.value.where} keyOf=${(row) => row[name]}
+          empty=${prefix ? `No ${one} matches.` : `There are no ${one}s.`} />`
+      : !error && html`<${Awaiting} state=${state} />`}
+    ${(from || data?.next) &&
+    html`<nav class="pager" aria-label="Pages of the list">
+      <button type="button" disabled=${!from} onClick=${() => adjust({ from: "" })}>First</button>
+      <button type="button" disabled=${!data?.next} onClick=${() => adjust({ from: data.next })}>Next</button>
+    </nav>`}`;
+}
+
+function Retained({ vhost, topic }) {
+  const state = usePoll(path(["warren", "mqtt", vhost, "retained", topic]));
+  const { data, error } = state.value;
+  return html`<${Page} title=${topic} above=${html`<${Link} at=${["mqtt", "retained"]} with=${{ vhost }}>Retained messages<//>`}>
+    ${error?.status === 404
+      ? html`<${Empty}>This topic has no retained message.<//>`
+      : data ? html`<${Card} title="Retained message"><${Body} key=${data.payload_encoding} message=${data} /><//>` : html`<${Awaiting} state=${state} />`}
+  <//>`;
+}
+
+export default function Mqtt({ names: [part, ofTopic, topic] }) {
+  const vhosts = usePoll("vhosts?columns=name", 60_000);
+  if (topic !== undefined) return html`<${Retained} vhost=${ofTopic} topic=${topic} />`;
+  const names = vhosts.value.data?.map(({ name }) => name) ?? [];
+  const vhost = route.value.parameters.vhost ?? (names.includes("/") ? "/" : names[0]);
+  const kind = part === "retained" ? part : "sessions";
+  const choice = html`<select aria-label="Virtual host" value=${vhost} onChange=${(event) => adjust({ vhost: event.target.value, from: "" })}>
+    ${names.map((name) => html`<option key=${name} value=${name}>${name}</option>`)}
+  </select>`;
+  return html`<${Page} title="MQTT" aside=${names.length > 1 && choice}>
+    <nav class="tabs" aria-label="MQTT">
+      ${Object.entries(LISTS).map(([name, { title }]) => html`<a key=${name} href=${to(["mqtt", name], { vhost })} aria-current=${name === kind ? "page" : undefined}>${title}</a>`)}
+    </nav>
+    ${vhost !== undefined
+      ? html`<${List} key=${vhost} kind=${kind} vhost=${vhost} />`
+      : vhosts.value.data ? html`<${Empty}>You have no virtual host.<//>` : html`<${Awaiting} state=${vhosts} />`}
+  <//>`;
+}

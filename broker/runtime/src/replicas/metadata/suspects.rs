@@ -16,6 +16,10 @@ use super::MetadataReplica;
 /// The interval in ticks at which the leader asks about a suspect again, until it is heard or marked down.
 const ASK_AGAIN_TICKS: u32 = 10;
 
+/// An unreachable node's MQTT inboxes are deleted after five seconds, because every publish to them waits, and their
+/// bindings can be wide. If the node returns, it closes their subscribers. A leader that is cut off has stepped down by then.
+const INBOX_TICKS: u32 = 50;
+
 /// An incarnation that the leader wants to mark down.
 pub(super) struct Suspect {
     process: NodeIncarnation,
@@ -45,6 +49,12 @@ impl MetadataReplica {
             };
             let ticks = absent.entry(id).or_default();
             *ticks = ticks.saturating_add(1);
+            if self.role == Role::Leader
+                && ticks.checked_sub(INBOX_TICKS).is_some_and(|since| since % ASK_AGAIN_TICKS == 0)
+            {
+                let inboxes = catalog.exclusive_queues(node_incarnation.inbox_owner());
+                inboxes.for_each(|inbox| self.setup.client.remove_queue(inbox.group));
+            }
             let since = if ended {
                 ticks.saturating_sub(1)
             } else if *ticks >= self.setup.down_after_ticks {

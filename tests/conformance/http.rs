@@ -17,6 +17,7 @@ use crate::case::{Account, Case, ack, consume, ctl, differs, durable};
 
 mod figures;
 mod metrics;
+mod mqtt;
 mod tenants;
 
 const CASES: &str = include_str!("http/cases.txt");

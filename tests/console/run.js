@@ -1,6 +1,6 @@
 // The console in a real browser against a running cluster: run.js [PART OF A CASE'S NAME]...
 //
-// WARREN_TEST_HTTP and WARREN_TEST_AMQP name the nodes, HOST:PORT with commas; WARREN_TEST_NODES is a command that takes
+// WARREN_TEST_HTTP, _AMQP and _MQTT name the nodes, HOST:PORT with commas; WARREN_TEST_NODES is a command that takes
 // `kill N` and `start N`. CHROMIUM is the browser. Failed cases leave a screenshot in WARREN_TEST_SHOTS.
 // Timing limits are always printed, and enforced only with CONSOLE_STRICT=1, which needs an otherwise idle machine.
 // The last line is `N passed, N failed`.
@@ -9,7 +9,7 @@ import { chromium } from "playwright-core";
 import { Stage } from "./stage.js";
 
 const CASE_MS = 600_000;
-const FILES = ["access", "overview", "queues", "messages", "cluster", "forms", "commands", "names", "many"];
+const FILES = ["access", "overview", "queues", "messages", "cluster", "forms", "commands", "mqtt", "names", "many"];
 
 const wanted = process.argv.slice(2);
 const shots = process.env.WARREN_TEST_SHOTS ?? "/tmp/warren-console";

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use warren_core::name::percent_decode;
 use warren_tests::amqp::{Login, plain};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
+use warren_tests::mqtt;
 use warren_tests::tokens::{DISCOVERY, EVERYTHING, Key, Provider, base64, claims, now_s};
 
 use crate::http_rules::{GUEST, ask};
@@ -241,6 +242,14 @@ impl Service {
             drop(self.stall.read());
         }
         self.verdict.read().expect("no panic").unwrap_or(match request {
+            // Every question about the user `device` must name its client id.
+            _ if request.contains("username=device") => {
+                if request.contains("client_id=known") {
+                    "allow"
+                } else {
+                    "deny"
+                }
+            }
             _ if request.contains("password=outside") => "allow policymaker",
             _ if ["password=", "=secret", "vhost=local"].iter().any(|word| request.contains(word)) => "deny",
             _ => "allow",
@@ -281,6 +290,19 @@ fn a_services_user_signs_in_for_as_long_as_the_service_agrees() {
     assert_eq!(api.status(&first, "DELETE warren/session"), 204);
     assert_eq!(statuses_with(None), [401, 200, 200]);
     assert!(!cluster.log(0).contains("outside"));
+    cluster.finish();
+}
+
+#[test]
+fn a_service_is_told_the_client_id_of_an_mqtt_client() {
+    let mut cluster = Cluster::prepare(&[]);
+    start_single(&mut cluster, &(Arc::new(Service::default()).start() + "\nauth_cache.cache_ttl = 60000"));
+    let attempt = |id| {
+        let connect = mqtt::Connect { user: Some("device".into()), password: Some("p".into()), ..mqtt::clean(id) };
+        mqtt::Client::attempt(&cluster.mqtt_address(0), &connect)
+    };
+    attempt("known").expect("it is allowed").subscribe("a/b", 1);
+    assert_eq!(attempt("other").err(), Some(Some(mqtt::Code::BAD_CREDENTIALS)));
     cluster.finish();
 }
 

@@ -120,9 +120,10 @@ impl Admin {
                 let qos = arguments.get("x-mqtt-subscription-opts").and_then(|it| it.as_table()?.get("qos")?.as_i64());
                 shown.push(match hold.filter.as_str() {
                     // RabbitMQ's bindings have no arguments before MQTT 5, and the queue's name ends with the QoS.
-                    "" => {
-                        (topics.filter(&binding.routing_key), qos.map_or(name.ends_with('1').into(), |qos| qos as u8))
-                    }
+                    "" => (
+                        topics.filter(&binding.routing_key),
+                        qos.map_or_else(|| name.ends_with('1').into(), |qos| qos as u8),
+                    ),
                     shared => (shared.to_owned(), hold.options as u8 & 3),
                 });
             }

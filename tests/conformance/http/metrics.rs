@@ -48,7 +48,7 @@ fn series(text: &str) -> BTreeMap<String, f64> {
 }
 
 /// Scrapes every node and adds up the values of one series.
-fn sum(path: &str, series_name: &str) -> f64 {
+pub(super) fn sum(path: &str, series_name: &str) -> f64 {
     let of = |node: &String| {
         let found = series(&scrape(node, path).1);
         found.get(series_name).copied().unwrap_or_default()

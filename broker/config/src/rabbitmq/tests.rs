@@ -356,7 +356,7 @@ fn mqtt_listens_if_its_plugins_are_enabled() {
         let config = Machine::with(&[("enabled_plugins", plugins), ("rabbitmq.conf", conf)]).load(&[]);
         let listeners = config.map_err(|error| error.to_string())?.listeners();
         let of_mqtt = listeners.iter().filter(|listener| listener.name().contains("mqtt"));
-        Ok::<_, String>(of_mqtt.flat_map(|listener| &listener.addresses).map(|address| address.port()).collect())
+        Ok::<Vec<u16>, String>(of_mqtt.flat_map(|listener| &listener.addresses).map(|address| address.port()).collect())
     };
     let secured = "mqtt.listeners.tcp = none\nmqtt.listeners.ssl.1 = 8883\nssl_options.certfile = a\n\
                    web_mqtt.tcp.listener = none\nweb_mqtt.ssl.certfile = b";

@@ -45,7 +45,7 @@ fn only_a_fitting_request_is_upgraded() {
         (", mqtt", "", " 400 "),
         (": 13", ": 8", " 400 "),
         ("Key", "Lock", " 400 "),
-        ("Host", &long, " 431 "),
+        ("Host", long.as_str(), " 431 "),
     ] {
         let mut layer = new();
         layer.receive(REQUEST.replacen(part, other, 1).as_bytes(), &mut BytesMut::new());
@@ -59,7 +59,7 @@ fn only_a_fitting_request_is_upgraded() {
 fn payloads_are_one_stream_however_the_input_is_cut() {
     let all = bytes(70_000);
     let frames = [
-        REQUEST.into(),
+        REQUEST.as_bytes().to_vec(),
         frame(BINARY, &all[..3]),
         frame(FINAL | PING, b"first"),
         frame(CONTINUATION, &[]),
@@ -118,7 +118,7 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
     send(&mut socket, REQUEST.as_bytes()).await;
     let (mut output, mut received, mut rounds) = (Output::new(), Vec::new(), 0);
     output.share(bytes(LEN).into());
-    while !output.is_empty() {
+    while !output.is_empty() || received.len() < LEN {
         rounds += 1;
         send(&mut socket, &frame(FINAL | PING, b"ping").repeat(100)).await;
         while let Ok(written @ 1..) = socket.write(&output) {

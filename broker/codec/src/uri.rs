@@ -34,12 +34,17 @@ impl Uri {
 
     /// Parses a URI. Without a path, its vhost is `default_vhost`.
     pub fn parse(text: &str, default_vhost: &str) -> Result<Self, String> {
+        let (scheme, _) = text.split_once("://").unwrap_or_default();
+        match scheme.to_ascii_lowercase().as_str() {
+            "amqp" => Self::parse_any(text, default_vhost, false, 5672),
+            "amqps" => Self::parse_any(text, default_vhost, true, 5671),
+            _ => Err("a URI begins with amqp:// or amqps://".to_owned()),
+        }
+    }
+
+    /// Parses a URI of the same form whose scheme the caller has checked.
+    pub fn parse_any(text: &str, default_vhost: &str, is_tls: bool, default_port: u16) -> Result<Self, String> {
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
-        let (is_tls, default_port) = match scheme.to_ascii_lowercase().as_str() {
-            "amqp" => (false, 5672),
-            "amqps" => (true, 5671),
-            _ => return Err("a URI begins with amqp:// or amqps://".to_owned()),
-        };
         // A fragment means nothing. A `#` before an `@` belongs to the password.
         let rest = rest.split_once('#').filter(|(_, fragment)| !fragment.contains('@')).map_or(rest, |(rest, _)| rest);
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));

@@ -27,11 +27,12 @@ use self::{
     client::Watch,
     history::{History, check},
 };
-use crate::connection::{GOODBYE, open};
+use crate::connection::{GOODBYE, at_any_node, open};
 use crate::{Error, Options, topology};
 
 mod client;
 pub mod history;
+mod mqtt;
 
 /// How often the run looks at its clients.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -59,6 +60,8 @@ struct State {
     is_ending: bool,
     /// The number of signals so far.
     signals: u32,
+    /// How often an MQTT client was told that its session is not present.
+    lost_sessions: u32,
 }
 
 impl Shared {
@@ -123,7 +126,7 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
             }
         });
     }
-    declare(options).await?;
+    if options.is_mqtt() { mqtt::declare(options).await } else { declare(options).await }?;
     let mut clients = JoinSet::new();
     for index in 0..options.publishers + options.consumers {
         shared.state().watches.push(Watch::new());
@@ -216,7 +219,10 @@ async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
         }
     };
     write!(out, "{account}")?;
-    if account.lost() > 0 {
+    if let sessions @ 1.. = shared.state().lost_sessions {
+        return Err(Error::SessionsLost(sessions));
+    }
+    if account.lost() > 0 && !options.is_mqtt() {
         let ready =
             async { Ok::<_, Error>(topology::declare_queues(&mut connect(options).await?, options, true).await?) };
         match ready.await {
@@ -233,20 +239,16 @@ async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
 }
 
 async fn clean_up(options: &Options) -> Result<(), Error> {
+    if options.is_mqtt() {
+        return at_any_node(options, async |uri| crate::mqtt::delete_sessions(options, uri).await).await;
+    }
     let mut control = connect(options).await?;
     topology::delete(&mut control, options).await?;
     Ok(control.close(GOODBYE).await?)
 }
 
-/// Connects to the first node that accepts a connection.
 async fn connect(options: &Options) -> Result<Connection, Error> {
-    let mut opened = open(&options.uri[0], options.stall(), 0).await;
-    for uri in &options.uri[1..] {
-        if opened.is_err() {
-            opened = open(uri, options.stall(), 0).await;
-        }
-    }
-    opened
+    at_any_node(options, async |uri| open(uri, options.stall(), 0).await).await
 }
 
 /// Runs a shell command in a process group of its own, so that Ctrl-C does not interrupt it half-way.

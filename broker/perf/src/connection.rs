@@ -6,7 +6,7 @@ use tokio::{net::TcpStream, sync::oneshot, time::timeout};
 use warren_client::{Connection, Socket, Tuning, methods::client_properties};
 use warren_codec::amqp091::{Method, ShortStr};
 
-use super::{Error, uri::Uri};
+use super::{Error, Options, uri::Uri};
 
 /// The frame size to request if the server sets no limit.
 pub(super) const FRAME_MAX: u32 = 128 * 1024;
@@ -58,6 +58,20 @@ pub(super) async fn open(uri: &Uri, call_timeout: Duration, heartbeat_s: u16) ->
     connection.call(&Method::ChannelOpen {}).await?;
     connection.start_heartbeats();
     Ok(connection)
+}
+
+/// Tries `work` with one node after the other, until it succeeds.
+pub(super) async fn at_any_node<T>(
+    options: &Options,
+    mut work: impl AsyncFnMut(&Uri) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut result = work(&options.uri[0]).await;
+    for uri in &options.uri[1..] {
+        if result.is_err() {
+            result = work(uri).await;
+        }
+    }
+    result
 }
 
 /// Returns when the socket makes progress, and once when `stop` fires.

@@ -1,4 +1,4 @@
-//! One connection that consumes.
+//! One connection that consumes over AMQP.
 
 use tokio::sync::oneshot;
 use warren_client::{Connection, Event, methods::qos};
@@ -7,7 +7,7 @@ use warren_codec::amqp091::Method;
 use crate::amqp10::{self, receiver::Receiver};
 use crate::connection::{self, GOODBYE, Stop};
 use crate::meter::{Figures, Meter, now_ns};
-use crate::options::{AmqpVersion, Options};
+use crate::options::{Options, Protocol};
 use crate::template::{Template, stamp_of};
 use crate::{Error, topology::consume, unexpected};
 
@@ -42,9 +42,10 @@ impl Consumer {
     /// Connects consumer number `index`. Its first request leaves in [`Consumer::run`].
     pub(super) async fn open(options: &Options, index: u32) -> Result<Self, Error> {
         let (uri, queues) = (options.uri_of(options.publishers + index), options.queues_of(index, options.consumers));
-        let (mut connection, receiver) = match options.protocol {
-            AmqpVersion::Amqp091 => (connection::open(uri, options.stall(), 0).await?, None),
-            AmqpVersion::Amqp10 => Receiver::open(uri, options, &queues).await?,
+        let (mut connection, receiver) = if options.protocol == Protocol::Amqp10 {
+            Receiver::open(uri, options, &queues).await?
+        } else {
+            (connection::open(uri, options.stall(), 0).await?, None)
         };
         if receiver.is_none() && options.prefetch > 0 {
             connection.call(&qos(options.prefetch)).await?;

@@ -1,4 +1,5 @@
-//! A load generator for any AMQP 0-9-1 broker: `warren-perf`. Its publishers and consumers can also speak AMQP 1.0.
+//! A load generator for any AMQP 0-9-1 broker: `warren-perf`. Its publishers and consumers can also speak AMQP 1.0
+//! and MQTT.
 //!
 //! It must cost much less per message than the broker it measures, so a publish is encoded once and only its
 //! timestamp and sequence number are updated, and [`warren_client`] parses frames in place.
@@ -9,7 +10,8 @@
 //!              each counts into its own Meter; run reads them every second and at the end -> report
 //! ```
 //!
-//! With `--check` it does not measure, but accounts for every message while nodes fail: see [`check`].
+//! With `--check` it does not measure, but accounts for every message while nodes fail: see [`check`]. With `--crowd` it
+//! plays many idle devices: see [`crowd`].
 //!
 //! It is independent of Warren and relies only on the protocol and RabbitMQ's documentation of it.
 
@@ -21,8 +23,10 @@ mod amqp10;
 pub mod check;
 mod connection;
 mod consumer;
+pub mod crowd;
 mod latency;
 mod meter;
+mod mqtt;
 pub mod options;
 mod pace;
 mod process;
@@ -55,6 +59,10 @@ pub enum Error {
     OtherProtocol(Vec<u8>),
     #[error("the server sent a performative that cannot be read: {0}")]
     Performative(#[from] warren_core::amqp10::value::Error),
+    #[error("the server sent a packet that cannot be read: {0}")]
+    Packet(#[from] warren_codec::mqtt::Fault),
+    #[error("the server answered {packet} with the code {code:02X}")]
+    Answered { packet: &'static str, code: u8 },
     #[error("the server refused the login")]
     LoginRefused,
     #[error("the server ended the {what}: {reason}")]
@@ -71,6 +79,10 @@ pub enum Error {
     Undelivered(String),
     #[error("the broker broke its guarantees for {0} of the messages")]
     Violations(usize),
+    #[error("the broker had lost the session at {0} reconnects")]
+    SessionsLost(u32),
+    #[error("interrupted: {0}")]
+    Incomplete(String),
     #[error("a task of the load generator ended early: {0}")]
     Task(#[from] tokio::task::JoinError),
 }

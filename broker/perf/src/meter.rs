@@ -40,6 +40,8 @@ pub(super) struct Totals {
     pub(super) redelivered: Total,
     /// Messages sent and not confirmed.
     pub(super) unconfirmed: usize,
+    /// How often an MQTT subscriber lost its connection.
+    pub(super) disconnects: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -67,6 +69,7 @@ impl Totals {
             sum.consumed.add(one.consumed.count, one.consumed.last_ns);
             sum.redelivered.add(one.redelivered.count, one.redelivered.last_ns);
             sum.unconfirmed += one.unconfirmed;
+            sum.disconnects += one.disconnects;
         }
         sum
     }

@@ -4,6 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Parser, ValueEnum};
 use warren_codec::amqp091::ShortStr;
+use warren_codec::mqtt::{Qos, Version};
 
 use super::{Error, uri::Uri};
 
@@ -11,16 +12,17 @@ use super::{Error, uri::Uri};
 /// publish-to-delivery latency is not measured.
 pub const STAMP_LEN: usize = 16;
 
-/// Generates load on an AMQP broker and reports throughput and latency.
+/// Generates load on an AMQP or MQTT broker and reports throughput and latency.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "warren-perf", version)]
 pub struct Options {
-    /// A broker; given several times, connections are spread over them in turn
-    #[arg(long, value_name = "URI", default_value = "amqp://guest:guest@127.0.0.1:5672")]
+    /// A broker, as amqp://… or mqtt://…; given several times, connections are spread over them in turn
+    #[arg(long, value_name = "URI", default_value = "amqp://guest:guest@127.0.0.1:5672", value_parser = parse_uri)]
     pub uri: Vec<Uri>,
-    /// What publishers and consumers speak; queues are always declared and deleted over AMQP 0-9-1
+    /// What publishers and consumers speak; queues are always declared and deleted over AMQP 0-9-1. With an mqtt:// URI
+    /// the default is mqtt5
     #[arg(long, default_value = "amqp091")]
-    pub protocol: AmqpVersion,
+    pub protocol: Protocol,
 
     /// Connections that publish
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -28,10 +30,11 @@ pub struct Options {
     /// Connections that consume
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub consumers: u32,
-    /// Number of queues; they are assigned round-robin to publishers and to consumers
+    /// Number of queues; they are assigned round-robin to publishers and to consumers. With MQTT they are topics, and
+    /// each consumer of a topic gets all its messages
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub queues: u32,
-    /// Queues are named PREFIX-1, PREFIX-2, ...
+    /// Queues are named PREFIX-1, PREFIX-2, ..., as are MQTT clients; topics are PREFIX/1, ...
     #[arg(long, value_name = "PREFIX", default_value = "perf")]
     pub queue_prefix: String,
     /// x-queue-type of the queues; without it the broker decides
@@ -57,7 +60,7 @@ pub struct Options {
     ])]
     pub calls: bool,
 
-    /// Persistent messages (delivery mode 2)
+    /// Persistent messages (delivery mode 2); with MQTT, persistent sessions
     #[arg(long)]
     pub persistent: bool,
     /// Body size; latency to delivery is measured from 16 bytes on
@@ -70,7 +73,7 @@ pub struct Options {
     #[arg(long, value_name = "MSG/S")]
     pub rate: Option<f64>,
 
-    /// Unacknowledged messages per consumer, or its link credit (0: no limit)
+    /// Unacknowledged messages per consumer, its link credit, or its Receive Maximum (0: no limit)
     #[arg(long, value_name = "N", default_value_t = 500)]
     pub prefetch: u16,
     /// Send one acknowledgement for every N messages (at most the prefetch)
@@ -104,12 +107,27 @@ pub struct Options {
     /// Give up after S seconds without progress
     #[arg(long, value_name = "S", default_value_t = 60)]
     pub stall: u64,
-    /// Delete queues and exchanges afterwards
+    /// Delete queues and exchanges, or MQTT sessions, afterwards
     #[arg(long)]
     pub delete: bool,
 
+    /// MQTT: the quality of service of messages and subscriptions
+    #[arg(long, value_name = "0|1|2", default_value_t = 1, value_parser = clap::value_parser!(u8).range(..=2))]
+    pub qos: u8,
+    /// MQTT: a publisher stays at most N messages ahead of its subscribers, so that the broker need not drop any. Each
+    /// message that is lost all the same lowers N
+    #[arg(long, value_name = "N", conflicts_with_all = ["publish_only", "check"])]
+    pub ahead: Option<u32>,
+    /// MQTT: do not measure messages, but how long N devices with clean sessions take to connect and subscribe, at first
+    /// and whenever their node dies. They stay for --seconds. Several processes can share a crowd
+    #[arg(long, value_name = "N", conflicts_with_all = [
+        "publishers", "consumers", "queues", "persistent", "rate", "messages", "warmup", "publish_only", "ahead", "check",
+        "watch", "json",
+    ])]
+    pub crowd: Option<u32>,
+
     /// Do not measure, but check that no confirmed message is lost, doubled or reordered. Clients fail over to the next
-    /// --uri, and messages are persistent
+    /// --uri, and messages are persistent. With MQTT, sessions are, and each topic has one consumer
     #[arg(long, requires = "rate", conflicts_with_all = [
         "fanout", "topic_bindings", "no_ack", "messages", "warmup", "publish_only", "drain", "watch", "json",
     ])]
@@ -134,9 +152,28 @@ pub struct Options {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum AmqpVersion {
+pub enum Protocol {
     Amqp091,
     Amqp10,
+    Mqtt311,
+    Mqtt5,
+}
+
+impl Protocol {
+    /// The version of MQTT; `None` for AMQP.
+    pub fn mqtt(self) -> Option<Version> {
+        match self {
+            Self::Amqp091 | Self::Amqp10 => None,
+            Self::Mqtt311 => Some(Version::V311),
+            Self::Mqtt5 => Some(Version::V5),
+        }
+    }
+}
+
+const MQTT_SCHEME: &str = "mqtt://";
+
+fn parse_uri(text: &str) -> Result<Uri, String> {
+    if text.starts_with(MQTT_SCHEME) { Uri::parse_any(text, "/", false, 1883) } else { text.parse() }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -194,12 +231,37 @@ impl Options {
         if self.size > 128 << 20 {
             return usage("--size is at most 128 MiB");
         }
-        if self.protocol == AmqpVersion::Amqp10 {
+        if self.protocol == Protocol::Amqp091 && self.uri[0].shown.starts_with(MQTT_SCHEME) {
+            self.protocol = Protocol::Mqtt5;
+        }
+        if self.uri.iter().any(|uri| uri.shown.starts_with(MQTT_SCHEME) != self.is_mqtt()) {
+            return usage("each --uri begins with mqtt:// for MQTT, and with amqp:// for AMQP");
+        }
+        if self.is_mqtt() {
+            let is_for_queues = self.queue_type.is_some() || self.transient || self.drain || self.no_ack || self.calls;
+            if is_for_queues || self.exchange_type().is_some() {
+                return usage("MQTT has no queue types, exchanges, --drain, --no-ack or --calls");
+            }
+            if self.consumers > self.queues && (self.check || !self.consumers.is_multiple_of(self.queues)) {
+                return usage("with MQTT all --queues have the same number of --consumers, which is 1 for --check");
+            }
+            if self.qos > 0 && self.confirm == 0 {
+                return usage("--confirm is at least 1 with a --qos of 1 or 2");
+            }
+            if self.ahead.is_some_and(|ahead| ahead == 0 || self.consumers == 0 || !self.is_stamped()) {
+                return usage("--ahead is at least 1, and needs consumers and a --size of at least 16");
+            }
+            self.confirm = if self.qos == 0 { 0 } else { self.confirm };
+            self.persistent |= self.check;
+        } else if self.ahead.or(self.crowd).is_some() {
+            return usage("--ahead and --crowd need an mqtt:// URI");
+        }
+        if self.protocol == Protocol::Amqp10 {
             if self.get {
                 return usage("AMQP 1.0 has no basic.get: use --prefetch 1 instead of --get");
             }
             if self.check {
-                return usage("--check speaks only AMQP 0-9-1");
+                return usage("--check does not speak AMQP 1.0");
             }
             // A publisher waits until the session's window has room for all frames of a message.
             if self.size > 16 << 20 {
@@ -208,7 +270,7 @@ impl Options {
         }
         if self.check {
             if self.confirm == 0 || !self.is_stamped() {
-                return usage("--check needs confirms, and a --size of at least 16");
+                return usage("--check needs confirms or a --qos above 0, and a --size of at least 16");
             }
             if self.publishers.min(self.consumers) < self.queues {
                 return usage("--check needs a publisher and a consumer for each queue");
@@ -229,6 +291,14 @@ impl Options {
             self.ack_every = self.ack_every.min(self.prefetch.into());
         }
         Ok(self)
+    }
+
+    pub fn is_mqtt(&self) -> bool {
+        self.protocol.mqtt().is_some()
+    }
+
+    pub fn qos(&self) -> Qos {
+        Qos::of(self.qos).unwrap_or_default()
     }
 
     pub fn is_stamped(&self) -> bool {
@@ -253,8 +323,11 @@ impl Options {
         &self.uri[connection as usize % self.uri.len()]
     }
 
-    /// How many queues take each message.
+    /// How many queues, or MQTT subscribers, take each message.
     pub fn copies(&self) -> u64 {
+        if self.is_mqtt() {
+            return self.consumers.div_ceil(self.queues).into();
+        }
         if self.fanout { self.queues.into() } else { 1 }
     }
 

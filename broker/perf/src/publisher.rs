@@ -6,11 +6,12 @@ use tokio::{task::yield_now, time::timeout};
 use warren_client::{Connection, Event};
 use warren_codec::amqp091::Method;
 
-use crate::amqp10::{self, sender::Sender};
 use crate::connection::{self, GOODBYE, Stop};
 use crate::meter::{Figures, Meter, now_ns};
-use crate::options::{AmqpVersion, Options};
-use crate::{Error, pace::Pace, template::Template, topology::routing_keys, unexpected, window::Window};
+use crate::mqtt::sender::Arrivals;
+use crate::options::{Options, Protocol};
+use crate::template::{PUBLISHER_BIT, Template};
+use crate::{Error, amqp10, mqtt, pace::Pace, topology::routing_keys, unexpected, window::Window};
 
 /// The size of a write batch. Smaller batches cost more system calls; larger ones add queueing delay to the latencies.
 const BATCH_LEN: usize = 64 * 1024;
@@ -19,8 +20,9 @@ pub(super) struct Publisher {
     connection: Connection,
     /// One pre-encoded publish per queue or routing key, used in turn; not empty.
     templates: Vec<Template>,
-    /// The link, if the connection speaks AMQP 1.0.
-    sender: Option<Sender>,
+    sender: Sender,
+    /// The sequence number of the first message.
+    first: u64,
     /// The number of messages sent, and of all that are to be sent.
     sent: u64,
     share: u64,
@@ -31,24 +33,36 @@ pub(super) struct Publisher {
     meter: Meter,
 }
 
+/// What a protocol adds to the connection.
+enum Sender {
+    Amqp091,
+    Amqp10(amqp10::sender::Sender),
+    Mqtt(Box<mqtt::sender::Sender>),
+}
+
 impl Publisher {
     /// Connects publisher number `index`, and encodes a message for each of its routing keys.
-    pub(super) async fn open(options: &Options, index: u32, meter: Meter) -> Result<Self, Error> {
+    pub(super) async fn open(options: &Options, index: u32, meter: Meter, arrivals: &Arrivals) -> Result<Self, Error> {
         let (uri, keys) = (options.uri_of(index), routing_keys(options, index));
-        let (connection, templates, sender) = if options.protocol == AmqpVersion::Amqp10 {
-            Sender::open(uri, options, &keys).await?
+        let (connection, templates, sender) = if options.is_mqtt() {
+            let (connection, templates, sender) = mqtt::sender::Sender::open(options, index, arrivals.clone()).await?;
+            (connection, templates, Sender::Mqtt(Box::new(sender)))
+        } else if options.protocol == Protocol::Amqp10 {
+            let (connection, templates, sender) = amqp10::sender::Sender::open(uri, options, &keys).await?;
+            (connection, templates, Sender::Amqp10(sender))
         } else {
             let mut connection = connection::open(uri, options.stall(), 0).await?;
             if options.confirm > 0 {
                 connection.call(&Method::ConfirmSelect { no_wait: false }).await?;
             }
             let frame_max = connection.tuning.frame_max;
-            (connection, keys.into_iter().map(|key| Template::new(options, key, frame_max)).collect(), None)
+            (connection, keys.into_iter().map(|key| Template::new(options, key, frame_max)).collect(), Sender::Amqp091)
         };
         let share = options.messages.map_or(u64::MAX, |messages| options.share_of(messages, index));
         let window = (options.confirm > 0).then(|| Window::new(options.confirm));
         let rate = options.rate.map(|rate| rate / f64::from(options.publishers));
-        Ok(Self { connection, templates, sender, sent: 0, share, window, rate, meter })
+        let first = u64::from(index) << PUBLISHER_BIT;
+        Ok(Self { connection, templates, sender, first, sent: 0, share, window, rate, meter })
     }
 
     /// Publishes until told to stop or all messages are sent, then waits for the outstanding confirms.
@@ -60,8 +74,9 @@ impl Publisher {
             let left = if stop.is_terminated() { 0 } else { self.share - self.sent };
             if left == 0 && self.unconfirmed() == 0 && self.connection.socket.is_flushed() {
                 return match self.sender {
-                    Some(_) => amqp10::close(&mut self.connection).await,
-                    None => Ok(self.connection.close(GOODBYE).await?),
+                    Sender::Amqp091 => Ok(self.connection.close(GOODBYE).await?),
+                    Sender::Amqp10(_) => amqp10::close(&mut self.connection).await,
+                    Sender::Mqtt(_) => mqtt::close(&mut self.connection).await,
                 };
             }
             let (now, room) = (now_ns(), left.min(self.room()));
@@ -70,10 +85,14 @@ impl Publisher {
             pace.iter_mut().for_each(|pace| pace.sent(batch));
             let wait_ns = pace.as_ref().filter(|_| due == 0 && room > 0).map(|pace| pace.next().saturating_sub(now));
             let turn = connection::turn(&mut self.connection.socket, &mut stop);
-            match wait_ns {
+            match (wait_ns, &self.sender) {
                 // The timeout is not an error: the next message is due.
-                Some(wait_ns) => timeout(Duration::from_nanos(wait_ns), turn).await.unwrap_or(Ok(()))?,
-                None => turn.await?,
+                (Some(wait_ns), _) => timeout(Duration::from_nanos(wait_ns), turn).await.unwrap_or(Ok(()))?,
+                (None, Sender::Mqtt(sender)) if room == 0 => tokio::select! {
+                    turned = turn => turned?,
+                    () = sender.arrival() => {}
+                },
+                (None, _) => turn.await?,
             }
             self.read()?;
             if due > batch {
@@ -89,7 +108,12 @@ impl Publisher {
 
     /// How many messages the server and the window allow now.
     fn room(&self) -> u64 {
-        let credit = if self.connection.is_flowing { self.sender.as_ref().map_or(u64::MAX, Sender::room) } else { 0 };
+        let credit = match &self.sender {
+            Sender::Amqp091 if self.connection.is_flowing => u64::MAX,
+            Sender::Amqp091 => 0,
+            Sender::Amqp10(sender) => sender.room(),
+            Sender::Mqtt(sender) => sender.room(),
+        };
         self.window.as_ref().map_or(credit, |window| credit.min(window.room() as u64))
     }
 
@@ -97,9 +121,12 @@ impl Publisher {
     fn write(&mut self, due: u64, now: u64) -> u64 {
         let (out, mut batch) = (&mut self.connection.socket.output, 0);
         while batch < due && out.len() < BATCH_LEN {
-            let frames = self.templates[self.sent as usize % self.templates.len()].put(out, now, self.sent);
-            if let Some(sender) = &mut self.sender {
-                sender.number(frames);
+            let frames =
+                self.templates[self.sent as usize % self.templates.len()].put(out, now, self.first + self.sent);
+            match &mut self.sender {
+                Sender::Amqp091 => {}
+                Sender::Amqp10(sender) => sender.number(frames),
+                Sender::Mqtt(sender) => sender.number(frames),
             }
             self.sent += 1;
             batch += 1;
@@ -126,8 +153,11 @@ impl Publisher {
             totals.unconfirmed = window.unconfirmed();
             Ok(())
         };
-        if let Some(sender) = &mut self.sender {
-            return sender.read(&mut self.connection.socket, |tag, is_accepted| confirm(tag, false, is_accepted));
+        let (socket, confirm_one) = (&mut self.connection.socket, |tag, is_accepted| confirm(tag, false, is_accepted));
+        match &mut self.sender {
+            Sender::Amqp091 => {}
+            Sender::Amqp10(sender) => return sender.read(socket, confirm_one),
+            Sender::Mqtt(sender) => return sender.read(socket, confirm_one),
         }
         while let Some(event) = self.connection.next_event()? {
             match event {

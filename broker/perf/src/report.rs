@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::{
     latency::Summary,
     meter::{Total, Totals},
-    options::{AmqpVersion, Options},
+    options::{Options, Protocol},
 };
 
 /// The result of a run. Latencies are in microseconds.
@@ -26,6 +26,10 @@ pub struct Report {
     /// Messages still unconfirmed after the final wait.
     pub unconfirmed: u64,
     pub redelivered: u64,
+    /// MQTT: the deliveries of the whole run that were due and never came, or only with the DUP flag.
+    pub lost: u64,
+    /// MQTT: how often a subscriber lost its connection during the whole run.
+    pub disconnects: u64,
     /// The time from a publish to its confirm.
     pub confirm_latency: Option<Summary>,
     /// The time from a publish to its delivery.
@@ -43,7 +47,7 @@ pub struct Report {
 /// The parameters of the run.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Setup {
-    pub protocol: AmqpVersion,
+    pub protocol: Protocol,
     pub publishers: u32,
     pub consumers: u32,
     pub queues: u32,
@@ -58,6 +62,8 @@ pub struct Setup {
     pub rate: Option<f64>,
     pub prefetch: u16,
     pub ack_every: Option<u32>,
+    pub qos: Option<u8>,
+    pub ahead: Option<u32>,
 }
 
 impl Setup {
@@ -78,6 +84,8 @@ impl Setup {
             rate: options.rate,
             prefetch: options.prefetch,
             ack_every: (!options.no_ack).then_some(options.ack_every),
+            qos: options.is_mqtt().then_some(options.qos),
+            ahead: options.ahead,
         }
     }
 }
@@ -132,9 +140,13 @@ impl fmt::Display for Report {
                 writeln!(f, "{name:<12} p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p999}  max {max} ms")?;
             }
         }
-        for (name, count) in
-            [("refused", self.nacked), ("unconfirmed", self.unconfirmed), ("redelivered", self.redelivered)]
-        {
+        for (name, count) in [
+            ("refused", self.nacked),
+            ("unconfirmed", self.unconfirmed),
+            ("redelivered", self.redelivered),
+            ("lost", self.lost),
+            ("disconnects", self.disconnects),
+        ] {
             if count > 0 {
                 writeln!(f, "{name:<12} {:>12}", grouped(count))?;
             }

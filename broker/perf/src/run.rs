@@ -9,6 +9,7 @@ use warren_client::Connection;
 use crate::connection::{self, GOODBYE};
 use crate::latency::{Latencies, Summary};
 use crate::meter::{Meter, Totals, now_ns};
+use crate::mqtt::{self, sender::Arrivals};
 use crate::report::{Report, Setup, Span, grouped, ms};
 use crate::{Error, Options, consumer::Consumer, process::Cpu, publisher::Publisher, topology};
 
@@ -18,14 +19,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A drain ends when nothing has been delivered for this long and the queues report no ready messages.
 const DRAINED_AFTER_NS: u64 = 1_000_000_000;
 
+/// The messages that MQTT subscribers still miss count as lost when nothing has been delivered for this long.
+const LOST_AFTER_NS: u64 = 3_000_000_000;
+
 pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
+    if options.is_mqtt() {
+        mqtt::delete_sessions(options, &options.uri[0]).await?;
+        let report = Benchmark::new(options, 0).perform(None).await?;
+        if options.delete {
+            mqtt::delete_sessions(options, &options.uri[0]).await?;
+        }
+        return Ok(report);
+    }
     let mut control = connection::open(&options.uri[0], options.stall(), 0).await?;
     let waiting = topology::declare(&mut control, options).await?;
     if options.calls && waiting > 0 {
         return Err(Error::QueueInUse(format!("{} or {}", options.queue_name(0), options.queue_name(1))));
     }
-    let mut run = Benchmark { options, waiting, meters: Vec::new(), tasks: JoinSet::new(), progress: Progress::new() };
-    let report = run.perform(&mut control).await?;
+    let report = Benchmark::new(options, waiting).perform(Some(&mut control)).await?;
     if options.delete {
         topology::delete(&mut control, options).await?;
     }
@@ -38,6 +49,7 @@ struct Benchmark<'a> {
     /// The number of messages in the queues before the run.
     waiting: u64,
     meters: Vec<Meter>,
+    arrivals: Arrivals,
     tasks: JoinSet<Result<(), Error>>,
     progress: Progress,
 }
@@ -49,13 +61,19 @@ struct Reading {
     cpu: Cpu,
 }
 
-impl Benchmark<'_> {
-    async fn perform(&mut self, control: &mut Connection) -> Result<Report, Error> {
+impl<'a> Benchmark<'a> {
+    fn new(options: &'a Options, waiting: u64) -> Self {
+        let arrivals = (0..options.publishers).map(|_| Default::default()).collect();
+        Self { options, waiting, meters: Vec::new(), arrivals, tasks: JoinSet::new(), progress: Progress::new() }
+    }
+
+    /// `control` has declared the queues. MQTT needs none.
+    async fn perform(&mut self, mut control: Option<&mut Connection>) -> Result<Report, Error> {
         let options = self.options;
         let (mut from, mut to) = (self.begin(), None);
         let (mut publishers, mut stop_publishers) = (Vec::new(), Vec::new());
         for index in 0..options.publishers {
-            publishers.push(Publisher::open(options, index, self.meter()).await?);
+            publishers.push(Publisher::open(options, index, self.meter(), &self.arrivals).await?);
         }
         let stop_consumers = self.start_consumers().await?;
         if !options.drain {
@@ -69,7 +87,7 @@ impl Benchmark<'_> {
 
         self.progress = Progress::new();
         if options.drain || options.messages.is_some() {
-            self.until_done(control).await?;
+            self.until_done(control.as_deref_mut()).await?;
         } else {
             if options.warmup > 0.0 {
                 until_interrupted(self.watch(Duration::from_secs_f64(options.warmup), None, None)).await?;
@@ -79,11 +97,24 @@ impl Benchmark<'_> {
             to = Some(self.reading());
         }
         // Dropping the senders of the stop signals stops the publisher and consumer tasks.
-        for (stops, left) in [(stop_publishers, stop_consumers.len()), (stop_consumers, 0)] {
-            drop(stops);
-            self.watch(Duration::MAX, Some(left), Some("the last confirms and the closing of connections")).await?;
+        drop(stop_publishers);
+        self.watch(Duration::MAX, Some(stop_consumers.len()), Some("the last confirms")).await?;
+        let stopped_ns = now_ns();
+        while self.missing() > 0 && now_ns() < Totals::of(&self.meters).consumed.last_ns.max(stopped_ns) + LOST_AFTER_NS
+        {
+            self.watch(POLL_INTERVAL, None, None).await?;
         }
-        Ok(self.report(&from, to, connection::product(control)))
+        drop(stop_consumers);
+        self.watch(Duration::MAX, Some(0), Some("the closing of connections")).await?;
+        let server = control.map_or_else(|| options.uri[0].shown.clone(), |control| connection::product(control));
+        Ok(self.report(&from, to, server))
+    }
+
+    /// The deliveries that MQTT subscribers still miss. With AMQP, what is not consumed stays in the queues.
+    fn missing(&self) -> u64 {
+        let Totals { published, nacked, consumed, redelivered, .. } = Totals::of(&self.meters);
+        let due = if self.options.is_mqtt() { (published.count - nacked.count) * self.options.copies() } else { 0 };
+        due.saturating_sub(consumed.count - redelivered.count)
     }
 
     /// Starts to record latencies, or starts again.
@@ -113,13 +144,24 @@ impl Benchmark<'_> {
             let ((stop_tx, stop), (ready_tx, ready_rx)) = (oneshot::channel(), oneshot::channel());
             // A call counts once, when its reply arrives.
             let meter = if options.calls && index == 0 { Meter::default() } else { self.meter() };
-            self.tasks.spawn(Consumer::open(options, index).await?.run(meter, ready_tx, stop));
+            if options.is_mqtt() {
+                self.tasks.spawn(mqtt::subscriber::run(
+                    options.clone(),
+                    index,
+                    meter,
+                    self.arrivals.clone(),
+                    ready_tx,
+                    stop,
+                ));
+            } else {
+                self.tasks.spawn(Consumer::open(options, index).await?.run(meter, ready_tx, stop));
+            }
             stops.push(stop_tx);
             ready.push(ready_rx);
         }
         for ready in ready {
             if timeout(options.stall(), ready).await.is_err() {
-                return Err(self.stalled("the server has not answered basic.consume"));
+                return Err(self.stalled("the server has not accepted a consumer"));
             }
             // A failed consumer task drops the sender of its ready signal, which also ends the wait above. Return that
             // task's error.
@@ -144,18 +186,19 @@ impl Benchmark<'_> {
     }
 
     /// Lets the tasks run until all requested messages are published and consumed, or the queues are empty.
-    async fn until_done(&mut self, control: &mut Connection) -> Result<(), Error> {
+    async fn until_done(&mut self, mut control: Option<&mut Connection>) -> Result<(), Error> {
         let (options, consumers, began) = (self.options, self.options.consumers as usize, Instant::now());
         let due = options.messages.unwrap_or(0) * options.copies() + self.waiting;
         loop {
             let totals = Totals::of(&self.meters);
-            let is_consumed = consumers == 0 || totals.consumed.count >= due;
+            let is_consumed = consumers == 0 || options.is_mqtt() || totals.consumed.count >= due;
             let is_over = |seconds| began.elapsed().as_secs() >= u64::from(seconds);
             if (is_consumed && self.tasks.len() <= consumers) || options.stop_after.is_some_and(is_over) {
                 return Ok(());
             }
             if options.drain
                 && self.progress.moved_ns.max(totals.consumed.last_ns) + DRAINED_AFTER_NS < now_ns()
+                && let Some(control) = &mut control
                 && topology::declare_queues(control, options, true).await? == 0
             {
                 // The queues are empty, so another client has consumed the remaining messages.
@@ -225,6 +268,8 @@ impl Benchmark<'_> {
             nacked: span.rate(|totals| totals.nacked).count,
             unconfirmed: Totals::of(&self.meters).unconfirmed as u64,
             redelivered: span.rate(|totals| totals.redelivered).count,
+            lost: self.missing(),
+            disconnects: Totals::of(&self.meters).disconnects,
             confirm_latency,
             deliver_latency,
             cpu_s: own,

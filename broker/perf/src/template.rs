@@ -12,6 +12,15 @@ pub(super) fn stamp_of(body: &[u8]) -> Option<u64> {
     u64_of(body.get(..STAMP_LEN)?).map(|(stamp, _)| stamp)
 }
 
+/// The bits of a sequence number from this one up are the index of its publisher.
+pub(super) const PUBLISHER_BIT: u32 = 40;
+
+/// The publish timestamp of a message, and the index of its publisher.
+pub(super) fn origin_of(body: &[u8]) -> Option<(u64, usize)> {
+    let (stamp, rest) = u64_of(body)?;
+    Some((stamp, (u64_of(rest)?.0 >> PUBLISHER_BIT) as usize))
+}
+
 /// The two numbers that [`Template::put`] wrote into a body. `None` if the rest of the body is not that of `filler`.
 pub(super) fn numbers_of(body: &[u8], filler: &[u8]) -> Option<(u64, u64)> {
     let (stamp, rest) = u64_of(body)?;

@@ -65,6 +65,8 @@ fn modes_and_counts_agree() {
     assert_eq!((publish.publishers, publish.consumers), (3, 0));
     assert_eq!(options("--prefetch 10").ack_every, 10);
     assert_eq!(options("--prefetch 0").ack_every, 100);
+    let mqtt = options("--uri mqtt://h --qos 0 --queues 2 --consumers 6");
+    assert_eq!((mqtt.is_mqtt(), mqtt.uri[0].port, mqtt.confirm, mqtt.copies()), (true, 1883, 0, 3));
     for bad in [
         "--drain --publish-only",
         "--drain --messages 1",
@@ -90,6 +92,17 @@ fn modes_and_counts_agree() {
         "--check --rate 1 --queue-type stream",
         "--check --rate 1 --fault name cause",
         "--fault name cause mend",
+        "--protocol mqtt5",
+        "--crowd 5",
+        "--uri mqtt://h --uri amqp://h",
+        "--uri mqtt://h --protocol amqp10",
+        "--uri mqtt://h --fanout",
+        "--uri mqtt://h --qos 3",
+        "--uri mqtt://h --confirm 0",
+        "--uri mqtt://h --queues 2 --consumers 3",
+        "--uri mqtt://h --ahead 5 --size 1",
+        "--uri mqtt://h --check --rate 1 --qos 0",
+        "--uri mqtt://h --check --rate 1 --consumers 2",
     ] {
         assert!(try_options(bad).is_err(), "{bad}");
     }

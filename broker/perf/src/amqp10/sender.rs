@@ -35,7 +35,7 @@ impl Sender {
         uri: &Uri,
         options: &Options,
         keys: &[ShortStr],
-    ) -> Result<(Connection, Vec<Template>, Option<Self>), Error> {
+    ) -> Result<(Connection, Vec<Template>, Self), Error> {
         let (mut connection, _) = open(uri, options.stall()).await?;
         let exchange = options.exchange_name();
         let address_of = |key: &ShortStr| match exchange.as_str() {
@@ -63,7 +63,7 @@ impl Sender {
         let part_len = (connection.tuning.frame_max as usize).saturating_sub(overhead).max(crate::options::STAMP_LEN);
         let sender = Self { frames_per_message: options.size.div_ceil(part_len).max(1) as u32, ..Self::default() };
         let templates = heads.iter().map(|head| template(options, head, part_len)).collect();
-        Ok((connection, templates, Some(sender)))
+        Ok((connection, templates, sender))
     }
 
     /// How many messages the link's credit and the session's window allow now.

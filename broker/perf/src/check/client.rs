@@ -10,14 +10,14 @@ use warren_client::{Connection, Event, Message, methods::qos};
 use warren_codec::amqp091::Method;
 
 use super::history::{Key, Receipt, Sending};
-use super::{Shared, State};
+use super::{Shared, State, mqtt::Session};
 use crate::connection::{self, GOODBYE};
 use crate::template::{Template, filler, numbers_of};
 use crate::{Error, meter::now_ns, pace::Pace, topology::consume, window::Window};
 
 /// The shortest heartbeat timeout that AMQP can express. A peer counts as dead after twice this time of silence.
 const HEARTBEAT_S: u16 = 1;
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How often a client that hears nothing publishes what is due, or tries the next node.
 const TICK: Duration = Duration::from_millis(10);
@@ -42,7 +42,7 @@ impl Watch {
         Self { progressed: Instant::now(), longest: Duration::ZERO, error: None, awaits_confirms: false }
     }
 
-    fn on_progress(&mut self) {
+    pub(super) fn on_progress(&mut self) {
         (self.longest, self.progressed) = (self.longest_pause(), Instant::now());
     }
 
@@ -60,7 +60,8 @@ impl Watch {
 pub(super) async fn run(shared: Arc<Shared>, index: u32) {
     let options = &shared.options;
     let rate = options.rate.expect("--check requires --rate") / f64::from(options.publishers);
-    let mut outbox = Outbox { pace: Pace::new(rate, now_ns()), messages: 0, unconfirmed: BTreeSet::new(), channel: 0 };
+    let mut outbox = Outbox { pace: Pace::new(rate, now_ns()), messages: 0, unconfirmed: BTreeSet::new() };
+    let (mut session, mut channel) = (options.is_mqtt().then(|| Session::new(options, index)), 0);
     let queue = index % options.queues;
     // The node that the client uses when all is well. The clients of one queue use different nodes.
     let home = (queue + index / options.queues) as usize % options.uri.len();
@@ -68,10 +69,22 @@ pub(super) async fn run(shared: Arc<Shared>, index: u32) {
     loop {
         let away_since = (node != home).then(|| shared.state().mended);
         let served = async {
-            let connection = connection::open(&options.uri[node], CALL_TIMEOUT, HEARTBEAT_S).await?;
-            let mut client = Client { shared: &shared, index, queue, connection, away_since };
-            if index < options.publishers { client.publish(&mut outbox).await } else { client.consume().await }?;
-            Ok::<_, Error>(client.connection.close(GOODBYE).await?)
+            let connection = match &mut session {
+                Some(session) => session.resume(&shared, &options.uri[node]).await,
+                None => connection::open(&options.uri[node], CALL_TIMEOUT, HEARTBEAT_S).await,
+            }?;
+            channel += 1;
+            let mut client = Client { shared: &shared, index, queue, connection, channel, away_since };
+            match (&mut session, index < options.publishers) {
+                (Some(session), true) => session.publish(&mut client, &mut outbox.pace).await,
+                (Some(session), false) => session.consume(&mut client).await,
+                (None, true) => client.publish(&mut outbox).await,
+                (None, false) => client.consume().await,
+            }?;
+            match session {
+                Some(_) => crate::mqtt::close(&mut client.connection).await,
+                None => Ok(client.connection.close(GOODBYE).await?),
+            }
         };
         if let Err(error) = served.await {
             shared.state().watches[index as usize].error = Some(error.to_string());
@@ -83,30 +96,36 @@ pub(super) async fn run(shared: Arc<Shared>, index: u32) {
     }
 }
 
+/// The record of a delivery with this body.
+pub(super) fn receipt(body: &[u8], filler: &[u8], redelivered: bool) -> Receipt {
+    let key = numbers_of(body, filler).and_then(|(id, attempt)| Some((id.try_into().ok()?, attempt)));
+    Receipt { key: key.unwrap_or(DAMAGED), redelivered }
+}
+
 /// What a publisher keeps from one connection to the next.
 struct Outbox {
     pace: Pace,
     /// The number of distinct messages so far, and those of them that are not confirmed.
     messages: u64,
     unconfirmed: BTreeSet<u64>,
-    /// The number of connections so far.
-    channel: u32,
 }
 
 /// A client on one connection. It works until that fails or it is time to return to the client's own node.
-struct Client<'a> {
-    shared: &'a Shared,
+pub(super) struct Client<'a> {
+    pub(super) shared: &'a Shared,
     /// The position of its [`Watch`], and a publisher's id.
-    index: u32,
-    queue: u32,
-    connection: Connection,
+    pub(super) index: u32,
+    pub(super) queue: u32,
+    pub(super) connection: Connection,
+    /// The number of the client's connections so far.
+    pub(super) channel: u32,
     /// If the client has failed over: the number of faults that were mended before.
     away_since: Option<u32>,
 }
 
 impl Client<'_> {
     /// Gives the socket a turn. Returns false instead if the client should return to its own node.
-    async fn turn(&mut self) -> Result<bool, Error> {
+    pub(super) async fn turn(&mut self) -> Result<bool, Error> {
         let stays = self.away_since.is_none_or(|mended| mended == self.shared.state().mended);
         if stays {
             timeout(TICK, self.connection.socket.turn()).await.unwrap_or(Ok(()))?;
@@ -121,7 +140,6 @@ impl Client<'_> {
         let mut window = Window::new(options.confirm);
         // The messages to send again before any new one.
         let mut again = outbox.unconfirmed.clone();
-        outbox.channel += 1;
         self.connection.send(&Method::ConfirmSelect { no_wait: false });
         while self.turn().await? {
             let State { history, watches, is_ending, .. } = &mut *self.shared.state();
@@ -147,7 +165,7 @@ impl Client<'_> {
                 && let Some(message) = again.pop_first().or_else(|| (!*is_ending).then_some(outbox.messages + 1))
             {
                 template.put(&mut self.connection.socket.output, self.index.into(), sendings.len() as u64);
-                sendings.push(Sending { message, channel: outbox.channel, confirmed: false });
+                sendings.push(Sending { message, channel: self.channel, confirmed: false });
                 window.sent(1, sendings.len() as u64);
                 outbox.messages = outbox.messages.max(message);
                 outbox.unconfirmed.insert(message);
@@ -174,8 +192,7 @@ impl Client<'_> {
             while let Some(event) = self.connection.next_event()? {
                 if event == Event::Message {
                     let Message { tag, redelivered, ref body, .. } = self.connection.message;
-                    let key = numbers_of(body, &filler).and_then(|(id, attempt)| Some((id.try_into().ok()?, attempt)));
-                    state.history.receipts[position].push(Receipt { key: key.unwrap_or(DAMAGED), redelivered });
+                    state.history.receipts[position].push(receipt(body, &filler, redelivered));
                     unacked = Some(tag);
                 }
             }

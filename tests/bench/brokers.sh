@@ -1,4 +1,4 @@
-# Sourced by the benchmarks: runs Warren or RabbitMQ on this machine, one at a time, and warren-perf against them.
+# Sourced by the benchmarks: runs Warren, RabbitMQ or mosquitto on this machine, one at a time, and warren-perf against them.
 # Expects $TOP, $out (the report's directory), $nodes, $spread; starts and stops $broker's processes.
 #
 # $sync_ms (default 0) adds that many milliseconds to every sync of either broker, by preloading slow_disk.c.
@@ -7,10 +7,11 @@
 # WARREN_BENCH_RABBITMQ: a script that runs RabbitMQ on 127.0.0.1:5681 and so on: `up N` starts an empty cluster of N
 #   nodes, `down` stops it and deletes its data. Without it only Warren is measured. It has to pass SYNC_MS, READ_MS and
 #   LD_PRELOAD on to its nodes. In a chroot, they need a copy of that library at the same path.
-# WARREN_BENCH_RABBITMQ_BASE (5681): another first port.
+#   If MQTT_BASE is set, its nodes also serve MQTT from that port on, with `mqtt.prefetch` set to MQTT_PREFETCH.
+# WARREN_BENCH_RABBITMQ_BASE (5681): another first port. MQTT_BASE is 10 above it, and mosquitto's port 20.
 # WARREN_BIN: a directory with the program `warren` to use, instead of building it.
 # WARREN_BENCH_DIR (~/.cache/warren-bench): the cluster's data, on the disk that is to be measured.
-# WARREN_AMQP_BASE (26872), WARREN_CLUSTER_BASE (28101): Warren's first ports.
+# WARREN_AMQP_BASE (26872), WARREN_CLUSTER_BASE (28101), WARREN_MQTT_BASE (WARREN_AMQP_BASE + 10): Warren's first ports.
 # shellcheck shell=bash disable=SC2154 # the sourcing script sets these variables
 
 # shellcheck source-path=SCRIPTDIR source=../../deploy/prepare.sh
@@ -19,21 +20,25 @@
 BENCH=$(realpath -m "${WARREN_BENCH_DIR:-$HOME/.cache/warren-bench}")
 export WARREN_CLUSTER_DIR=$BENCH/cluster
 export WARREN_AMQP_BASE=${WARREN_AMQP_BASE:-26872} WARREN_CLUSTER_BASE=${WARREN_CLUSTER_BASE:-28101}
+export WARREN_MQTT_BASE=${WARREN_MQTT_BASE:-$((WARREN_AMQP_BASE + 10))}
 RABBITMQ=${WARREN_BENCH_RABBITMQ:-}
 RABBITMQ_BASE=${WARREN_BENCH_RABBITMQ_BASE:-5681}
+RABBITMQ_MQTT_BASE=$((RABBITMQ_BASE + 10)) MOSQUITTO_PORT=$((RABBITMQ_BASE + 20))
 # Whether a run failed.
 # shellcheck disable=SC2034 # the status of the script that sources this
 failed=0
 running=''
+# The processes in the background that must not outlive the script.
+clients=()
 sync_ms=${sync_ms:-0} read_ms=${read_ms:-0}
 
 # prepare ONLY: lists the brokers to measure in `brokers`, and sets up the tools and the report's directory.
 prepare() {
   brokers=(warren rabbitmq)
   if [ -n "$1" ]; then brokers=("$1"); fi
-  if [ -z "$RABBITMQ" ]; then
+  if [ -z "$RABBITMQ" ] && is_in rabbitmq "${brokers[@]}"; then
     [ "$1" != rabbitmq ] || die "WARREN_BENCH_RABBITMQ does not say how RabbitMQ is run"
-    say "Only Warren is measured: WARREN_BENCH_RABBITMQ does not say how RabbitMQ is run."
+    say "RabbitMQ is not measured: WARREN_BENCH_RABBITMQ does not say how it is run."
     brokers=(warren)
   fi
   # shellcheck disable=SC2046 # a list of words
@@ -71,7 +76,16 @@ facts() {
   echo "read_ms=$read_ms"
 }
 
-base_of() { if [ "$1" = warren ]; then echo "$WARREN_AMQP_BASE"; else echo "$RABBITMQ_BASE"; fi; }
+# base_of BROKER: its first port for the protocol $scheme, by default AMQP.
+base_of() {
+  case $1-${scheme:-amqp} in
+    warren-amqp) echo "$WARREN_AMQP_BASE" ;;
+    warren-mqtt) echo "$WARREN_MQTT_BASE" ;;
+    mosquitto-*) echo "$MOSQUITTO_PORT" ;;
+    *-amqp) echo "$RABBITMQ_BASE" ;;
+    *-mqtt) echo "$RABBITMQ_MQTT_BASE" ;;
+  esac
+}
 
 # The processes that listen on a broker's ports, node by node.
 pids_of() {
@@ -85,7 +99,7 @@ pids_of() {
 # start BROKER: starts an empty cluster, after checking for running brokers that would distort the measurement.
 start() {
   local other busy pid slower=(env)
-  for other in warren rabbitmq; do
+  for other in warren rabbitmq mosquitto; do
     [ -n "$(pids_of $other)" ] || continue
     busy="Something listens on port $(base_of $other) or one of the next"
     [[ " ${brokers[*]} " != *" $other "* ]] || die "$busy: stop it, it would be measured too."
@@ -96,6 +110,8 @@ start() {
   if [ "$1" = warren ]; then
     rm -rf "$WARREN_CLUSTER_DIR"
     "${slower[@]}" "WARREN_NODES=$nodes" "$TOP/deploy/cluster.sh" up
+  elif [ "$1" = mosquitto ]; then
+    start_mosquitto "${slower[@]}"
   else
     "${slower[@]}" bash "$RABBITMQ" up "$nodes"
   fi >>"$out/runs/log" 2>&1 || die "$1 did not start: $out/runs/log"
@@ -106,10 +122,21 @@ start() {
   done
 }
 
+# start_mosquitto PREFIX...: it limits deliveries by each client's Receive Maximum, and drops no message for a slow client.
+start_mosquitto() {
+  printf '%s\n' "listener $MOSQUITTO_PORT 127.0.0.1" 'allow_anonymous true' 'set_tcp_nodelay true' 'log_type error' \
+    'max_inflight_messages 1000' 'max_queued_messages 1000000' >"$BENCH/mosquitto.conf"
+  PATH=$PATH:/usr/sbin "$@" mosquitto -c "$BENCH/mosquitto.conf" &
+  mosquitto_pid=$!
+  until [ -n "$(pids_of mosquitto)" ]; do kill -0 "$mosquitto_pid" || return; sleep 0.1; done
+}
+
 stop() {
   if [ "$1" = warren ]; then
     [ ! -d "$WARREN_CLUSTER_DIR" ] || "$TOP/deploy/cluster.sh" down
     rm -rf "$WARREN_CLUSTER_DIR"
+  elif [ "$1" = mosquitto ]; then
+    kill "$mosquitto_pid" && wait "$mosquitto_pid"
   else
     bash "$RABBITMQ" down
   fi >>"$out/runs/log" 2>&1 || die "$1 did not stop: $out/runs/log"
@@ -120,6 +147,7 @@ stop() {
 cleanup() {
   local status=$?
   trap - EXIT INT TERM
+  [ ${#clients[@]} -eq 0 ] || kill "${clients[@]}" 2>/dev/null || true
   [ -z "$running" ] || (stop "$running") || true
   exit "$status"
 }
@@ -130,7 +158,7 @@ perf() {
   shift
   base=$(base_of "$broker")
   for n in $(seq 0 $((nodes - 1))); do
-    options+=(--uri "amqp://${login:-guest:guest}@127.0.0.1:$((base + n))")
+    options+=(--uri "${scheme:-amqp}://${login:-guest:guest}@127.0.0.1:$((base + n))")
     [ "$spread" = 1 ] || break
   done
   for pid in $(pids_of "$broker"); do options+=(--watch "$pid"); done

@@ -7,6 +7,7 @@
 #   cluster.sh freeze N    SIGSTOP node N: it keeps its connections, and answers nobody
 #   cluster.sh start N     start node N again, or let it go on if it is frozen
 #   cluster.sh drill [S]   for S (30) seconds, kill and freeze nodes while clients work; then account for every message
+#   cluster.sh drill S mqtt   the same with persistent MQTT sessions and QoS 2
 #   cluster.sh join        start one more node, which joins the cluster
 #   cluster.sh logs N [-f] the end of node N's log (-f: and what follows)
 #   cluster.sh ctl ARGS... warrenctl, on a node that runs
@@ -329,14 +330,19 @@ status() {
 
 # Each node is killed and frozen in turn, one at a time. `warren perf` runs the clients and the faults, and cleans up.
 drill() {
-  local seconds=$1 n pid turn self arguments=()
+  local seconds=$1 scheme=$2 n pid turn self arguments=(--queues 3) what='3 durable queues'
+  case $scheme in
+    amqp) ;;
+    mqtt) arguments=(--queues 9 --qos 2) what='9 topics with QoS 2' ;;
+    *) die "A drill with $scheme? amqp or mqtt" ;;
+  esac
   if ! [[ $seconds =~ ^[1-9][0-9]{0,5}$ ]] || [ "$seconds" -gt $DRILL_S_MAX ]; then
     die "A drill of $seconds seconds? 1 to $DRILL_S_MAX"
   fi
   any_node >/dev/null
   for n in "${NODES[@]}"; do
     if ! pid=$(pid_of "$n") || is_frozen "$pid"; then die "A drill begins with all nodes at work: $0 start $n"; fi
-    arguments+=(--uri "amqp://guest:guest@127.0.0.1:$(amqp_port "$n")")
+    arguments+=(--uri "$scheme://guest:guest@127.0.0.1:$("${scheme}_port" "$n")")
   done
   # shellcheck disable=SC2016 # the faults' shell expands it
   self='"$CLUSTER_SH"'
@@ -349,10 +355,10 @@ drill() {
       fi
     done
   done
-  say "For $seconds s, 9 publishers and 9 consumers work on 3 durable queues while nodes fail. Ctrl-C ends it early."
+  say "For $seconds s, 9 publishers and 9 consumers work on $what while nodes fail. Ctrl-C ends it early."
   [ "$SIZE" -ge 3 ] || say "With fewer than 3 nodes, no majority is left when one fails: clients wait until it is back."
   CLUSTER_SH=$TOP/deploy/cluster.sh exec "$BIN/warren" perf --check --seconds "$seconds" --rate $DRILL_RATE \
-    --queues 3 --publishers 9 --consumers 9 --size 256 --queue-prefix "drill-$$" --delete "${arguments[@]}"
+    --publishers 9 --consumers 9 --size 256 --queue-prefix "drill-$$" --delete "${arguments[@]}"
 }
 
 case ${1:-} in
@@ -360,7 +366,7 @@ case ${1:-} in
   join) join ;;
   down) down ;;
   status) status ;;
-  drill) drill "${2:-30}" ;;
+  drill) drill "${2:-30}" "${3:-amqp}" ;;
   kill)
     n=$(number "${2:-}") || exit
     pid=$(pid_of "$n") || die "Node $n does not run"

@@ -11,7 +11,7 @@
 # WARREN_BENCH_RABBITMQ_BASE (5681): another first port. MQTT_BASE is 10 above it, and mosquitto's port 20.
 # WARREN_BIN: a directory with the program `warren` to use, instead of building it.
 # WARREN_BENCH_DIR (~/.cache/warren-bench): the cluster's data, on the disk that is to be measured.
-# WARREN_AMQP_BASE (26872), WARREN_CLUSTER_BASE (28101), WARREN_MQTT_BASE (WARREN_AMQP_BASE + 10): Warren's first ports.
+# WARREN_AMQP_BASE (26872), WARREN_CLUSTER_BASE (28101), WARREN_MQTT_BASE (WARREN_AMQP_BASE + 50): Warren's first ports.
 # shellcheck shell=bash disable=SC2154 # the sourcing script sets these variables
 
 # shellcheck source-path=SCRIPTDIR source=../../deploy/prepare.sh
@@ -20,7 +20,7 @@
 BENCH=$(realpath -m "${WARREN_BENCH_DIR:-$HOME/.cache/warren-bench}")
 export WARREN_CLUSTER_DIR=$BENCH/cluster
 export WARREN_AMQP_BASE=${WARREN_AMQP_BASE:-26872} WARREN_CLUSTER_BASE=${WARREN_CLUSTER_BASE:-28101}
-export WARREN_MQTT_BASE=${WARREN_MQTT_BASE:-$((WARREN_AMQP_BASE + 10))}
+WARREN_MQTT_BASE=${WARREN_MQTT_BASE:-$((WARREN_AMQP_BASE + 50))}
 RABBITMQ=${WARREN_BENCH_RABBITMQ:-}
 RABBITMQ_BASE=${WARREN_BENCH_RABBITMQ_BASE:-5681}
 RABBITMQ_MQTT_BASE=$((RABBITMQ_BASE + 10)) MOSQUITTO_PORT=$((RABBITMQ_BASE + 20))

@@ -55,7 +55,6 @@ wave() {
 }
 
 prepare warren
-export WARREN_AMQP_CONNECTIONS_MAX=$((devices + 1000)) WARREN_MQTT_CONNECTIONS_MAX=$((devices + 1000))
 start warren
 "$PERF" --uri "amqp://127.0.0.1:$WARREN_AMQP_BASE" --persistent --rate "$rate" --seconds 86400 >"$out/runs/amqp" \
   2>"$out/runs/amqp-progress" &

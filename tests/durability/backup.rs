@@ -23,9 +23,9 @@ use warren_tests::{amqp10, of};
 use crate::members::ctl;
 
 /// The only node of a small cluster. No larger cluster here has a node of its name.
-const ALONE: usize = 3;
+pub(crate) const ALONE: usize = 3;
 
-fn cluster_of_one() -> Cluster {
+pub(crate) fn cluster_of_one() -> Cluster {
     let mut cluster = Cluster::prepare(&[]);
     cluster.has_members(&[]);
     cluster.prepare_new(ALONE);

@@ -9,21 +9,26 @@ use warren_tests::cluster::{Cluster, PATIENCE, await_some, send};
 use warren_tests::program::{own, warren};
 use warren_tests::script::{Scripted, script};
 
-/// A check that runs until it gets a signal. It is killed if the test fails first.
-struct Running {
+/// A load generator that runs until it gets a signal. It is killed if the test fails first.
+pub(crate) struct Running {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
 impl Running {
-    fn start(command: &mut Command) -> Self {
+    pub(crate) fn start(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).spawn().expect("it runs");
         let lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
         Self { child, lines }
     }
 
+    /// The next line of the output; empty at its end.
+    pub(crate) fn next_line(&mut self) -> String {
+        self.lines.next().and_then(Result::ok).unwrap_or_default()
+    }
+
     /// Sends the signal, and returns the exit status and the rest of the output.
-    fn end(mut self, signal: &str) -> (Option<i32>, String) {
+    pub(crate) fn end(mut self, signal: &str) -> (Option<i32>, String) {
         assert!(send(self.child.id(), signal));
         let lines: Vec<String> = self.lines.by_ref().map_while(Result::ok).collect();
         (self.child.wait().expect("it ends").code(), lines.join("\n"))
@@ -50,7 +55,7 @@ fn row(output: &str, name: &str) -> u64 {
 }
 
 #[track_caller]
-fn assert_good(cluster: &Scripted, output: &str) {
+pub(crate) fn assert_good(cluster: &Scripted, output: &str) {
     assert!(row(output, "confirmed") > 0, "{output}");
     assert!(row(output, "delivered") >= row(output, "confirmed"), "{output}");
     for name in ["lost", "delivered twice without the flag", "out of order"] {
@@ -88,7 +93,7 @@ fn the_check_fails_when_a_message_is_lost() {
             .args("perf --check --rate 200 --seconds 600 --stall 10 --fault nothing true true --uri".split(' '))
             .arg(format!("amqp://{}", cluster.address(0))),
     );
-    assert!(check.lines.next().is_some(), "its clients work");
+    assert!(!check.next_line().is_empty(), "its clients work");
 
     // A consumer that the check does not know takes one message for good. The next one goes back to the queue.
     let mut thief = Connection::open(&cluster.address(1), PATIENCE).expect("the cluster serves");

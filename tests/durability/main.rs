@@ -28,6 +28,7 @@ mod liveness;
 mod members;
 mod migration;
 mod minority;
+mod mqtt;
 mod nodes;
 mod oauth2;
 mod operators;

@@ -12,7 +12,7 @@ use warren_tests::certificates::Authority;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 
 /// The configuration lines for the certificate, key and CA files.
-fn files(authority: &Authority, prefix: &str, label: &str) -> String {
+pub(crate) fn files(authority: &Authority, prefix: &str, label: &str) -> String {
     format!(
         "{prefix}cert_file = {:?}\n{prefix}key_file = {:?}\n{prefix}ca_file = {:?}",
         authority.file(&format!("{label}.pem")),

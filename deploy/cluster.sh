@@ -65,6 +65,8 @@ STOP_S=30
 # A drill keeps a record of each message in memory, so its length and its rate, in messages per second, are limited.
 DRILL_S_MAX=3600
 DRILL_RATE=3000
+# A subscriber has only ten deliveries unfinished, and each waits for two commits.
+DRILL_MQTT_RATE=450
 
 # These variables would override the nodes' configuration files.
 unset WARREN_NODE WARREN_NODE_NAME WARREN_NODE_DATA_DIR WARREN_AMQP_LISTEN WARREN_MANAGEMENT_LISTEN WARREN_PROMETHEUS_LISTEN \
@@ -330,10 +332,10 @@ status() {
 
 # Each node is killed and frozen in turn, one at a time. `warren perf` runs the clients and the faults, and cleans up.
 drill() {
-  local seconds=$1 scheme=$2 n pid turn self arguments=(--queues 3) what='3 durable queues'
+  local seconds=$1 scheme=$2 n pid turn self arguments=(--queues 3 --rate $DRILL_RATE) what='3 durable queues'
   case $scheme in
     amqp) ;;
-    mqtt) arguments=(--queues 9 --qos 2) what='9 topics with QoS 2' ;;
+    mqtt) arguments=(--queues 9 --qos 2 --rate $DRILL_MQTT_RATE) what='9 topics with QoS 2' ;;
     *) die "A drill with $scheme? amqp or mqtt" ;;
   esac
   if ! [[ $seconds =~ ^[1-9][0-9]{0,5}$ ]] || [ "$seconds" -gt $DRILL_S_MAX ]; then
@@ -357,7 +359,7 @@ drill() {
   done
   say "For $seconds s, 9 publishers and 9 consumers work on $what while nodes fail. Ctrl-C ends it early."
   [ "$SIZE" -ge 3 ] || say "With fewer than 3 nodes, no majority is left when one fails: clients wait until it is back."
-  CLUSTER_SH=$TOP/deploy/cluster.sh exec "$BIN/warren" perf --check --seconds "$seconds" --rate $DRILL_RATE \
+  CLUSTER_SH=$TOP/deploy/cluster.sh exec "$BIN/warren" perf --check --seconds "$seconds" \
     --publishers 9 --consumers 9 --size 256 --queue-prefix "drill-$$" --delete "${arguments[@]}"
 }
 

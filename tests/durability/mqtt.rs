@@ -176,7 +176,7 @@ fn a_crowd_changes_the_metadata_less_often_than_it_has_devices() {
         rows[0]["Commit Index"].as_u64().expect("a number")
     };
     // A node has at most 256 exact bindings. The second crowd finds a wide one.
-    let crowds = [1..270, 0..5].map(|expected| {
+    let crowds = [1..280, 0..5].map(|expected| {
         let (before, uri) = (entries(), format!("mqtt://{}", cluster.mqtt_address(ALONE)));
         let mut crowd =
             Running::start(own(warren()).args(["perf", "--crowd", "500", "--seconds", "600", "--uri", &uri]));

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_cluster::GroupId;
 use warren_core::metadata::{Change, NodeIncarnation, Outcome, Request, View};
+use warren_core::name::VhostName;
 
 use crate::mailbox::{Mailbox, MailboxRef};
 
@@ -34,6 +35,15 @@ pub struct Submit {
     pub answer: Option<oneshot::Sender<Outcome>>,
     /// See [`Change::is_topology`].
     pub is_topology: bool,
+    /// Requests with the same key share one change while that is on its way.
+    pub shared: Option<Shared>,
+}
+
+/// The declarations that each MQTT client asks for until they are made, so that a crowd would repeat them for every device.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shared {
+    Store(VhostName),
+    Inbox(VhostName),
 }
 
 /// A handle to this node's replica of the metadata. Clones refer to the same replica.
@@ -117,8 +127,21 @@ impl MetadataClient {
         }
         let request = self.request();
         let command = change.encode(request);
+        let shared = match &change {
+            Change::DeclareStore { vhost, .. } => Some(Shared::Store(vhost.clone())),
+            Change::DeclareQueue(queue) if queue.exclusive_owner == Some(self.node_incarnation.inbox_owner()) => {
+                Some(Shared::Inbox(queue.vhost.clone()))
+            }
+            _ => None,
+        };
         // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its answer.
-        self.actor.force_send(Submit { request, command, answer: Some(answer), is_topology: change.is_topology() });
+        self.actor.force_send(Submit {
+            request,
+            command,
+            answer: Some(answer),
+            is_topology: change.is_topology(),
+            shared,
+        });
         outcome
     }
 
@@ -127,7 +150,13 @@ impl MetadataClient {
         let request = self.request();
         let command = change.encode(request);
         // The mailbox bound can be ignored: these changes follow from node and queue events, not from client traffic.
-        self.actor.force_send(Submit { request, command, answer: None, is_topology: change.is_topology() });
+        self.actor.force_send(Submit {
+            request,
+            command,
+            answer: None,
+            is_topology: change.is_topology(),
+            shared: None,
+        });
     }
 
     /// Submits the deletion of a queue from the metadata, after its state machine has ended.

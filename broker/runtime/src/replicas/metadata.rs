@@ -29,7 +29,7 @@ use warren_proto::node::{Barrier, BarrierPassed};
 
 use super::exchange::Update;
 use crate::directory::{Deleted, Directory, Inbound, SessionEvent};
-use crate::metadata::client::{MetadataClient, Submit};
+use crate::metadata::client::{MetadataClient, Shared, Submit};
 
 mod barriers;
 mod membership;
@@ -184,7 +184,8 @@ pub type Updates = BTreeMap<u64, Vec<Update>>;
 /// A metadata change that this node has requested and that has no outcome yet.
 struct Waiter {
     command: Bytes,
-    answer: Option<oneshot::Sender<Outcome>>,
+    /// Empty if nobody waits for the outcome.
+    answers: Vec<oneshot::Sender<Outcome>>,
     is_topology: bool,
     age: u32,
     /// The request's age when it was last sent to the leader.
@@ -207,6 +208,8 @@ pub struct MetadataReplica {
     pending: Vec<Bytes>,
     role: Role,
     requests: BTreeMap<u64, Waiter>,
+    /// The latest request for each shared change. Those that have ended are removed at a tick.
+    shared: BTreeMap<Shared, u64>,
     /// For how many ticks requests have waited without an answer to any.
     unanswered_ticks: u32,
     barriers: barriers::Barriers,
@@ -279,6 +282,7 @@ impl MetadataReplica {
             pending: Vec::new(),
             role: Role::Follower,
             requests: BTreeMap::new(),
+            shared: BTreeMap::new(),
             unanswered_ticks: 0,
             barriers: barriers::Barriers::default(),
             next_barrier: 1,
@@ -454,10 +458,10 @@ impl MetadataReplica {
     fn effect(&mut self, effect: Effect, rollout: &mut Rollout) {
         match effect {
             Effect::Answer { request, outcome } => {
-                if let Some(waiter) = self.take_waiter(request)
-                    && let Some(answer) = waiter.answer
-                {
-                    rollout.applied.answers.push((answer, outcome, waiter.is_topology));
+                if let Some(Waiter { answers, is_topology, .. }) = self.take_waiter(request) {
+                    let outcomes = std::iter::repeat_n(outcome, answers.len());
+                    let answers = answers.into_iter().zip(outcomes);
+                    rollout.applied.answers.extend(answers.map(|(answer, outcome)| (answer, outcome, is_topology)));
                 }
             }
             // Dropping the waiter tells the requester that the change may or may not have taken effect.
@@ -670,8 +674,9 @@ impl MetadataReplica {
             if waiter.sent_at.is_some_and(|at| waiter.age - at >= REPEAT_TICKS) {
                 again.push(waiter.send());
             }
-            waiter.answer.is_none() || waiter.age.min(self.unanswered_ticks) < WAIT_TICKS
+            waiter.answers.is_empty() || waiter.age.min(self.unanswered_ticks) < WAIT_TICKS
         });
+        self.shared.retain(|_, id| self.requests.contains_key(id));
         for command in again {
             self.forward(command);
         }
@@ -731,14 +736,18 @@ impl MetadataReplica {
 
     /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
     pub fn submit(&mut self, message: Submit) {
-        let Submit { request: Request { id, .. }, command, answer, is_topology } = message;
+        let Submit { request: Request { id, .. }, command, answer, is_topology, shared } = message;
+        if let Some(first) = shared.as_ref().and_then(|key| self.requests.get_mut(self.shared.get(key)?)) {
+            return first.answers.extend(answer);
+        }
+        self.shared.extend(shared.map(|key| (key, id)));
         if self.requests.len() >= WAITING_MAX {
             // Dropping the reply channel fails the request.
             return;
         }
-        let mut waiter = Waiter { command, answer, is_topology, age: 0, sent_at: None };
+        let mut waiter = Waiter { command, answers: Vec::from_iter(answer), is_topology, age: 0, sent_at: None };
         // The node's own changes, such as the end of another node, do not wait behind those of clients.
-        if waiter.answer.is_none() {
+        if waiter.answers.is_empty() {
             self.forward(waiter.send());
         }
         self.requests.insert(id, waiter);

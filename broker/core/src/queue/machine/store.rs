@@ -83,6 +83,8 @@ pub struct Client {
     epoch: u64,
     /// Whether the owner has found a session.
     was_present: bool,
+    /// Whether a publish of the owner was refused. The client repeats it after a reconnect, and no later one may pass it.
+    is_refused: bool,
 }
 
 /// A ready message that is published after its client's connection has ended.
@@ -423,6 +425,7 @@ impl QueueMachine {
             will: will.map(|(log_ref, will)| self.keep_will(log_ref, &will, connect.will_delay_s)),
             epoch: store.epoch,
             was_present: was_present || !client.holds.is_empty(),
+            is_refused: false,
             ..client
         };
         store.put(id, client);
@@ -503,11 +506,12 @@ impl QueueMachine {
         if self.salvage_since.is_none() {
             let is_full = self.dead_letters.len() >= DEAD_LETTERS_MAX
                 || retain.as_ref().is_some_and(|retain| !self.may_retain(store, log_ref, retain));
-            let Some(Client { unreleased, .. }) = store.owned_by(session) else { return false };
+            let Some(Client { unreleased, is_refused, .. }) = store.owned_by(session) else { return false };
             if unreleased.contains(&id) {
                 return true;
             }
-            if is_full || unreleased.len() >= RECEIVE_MAX.into() {
+            *is_refused |= is_full || unreleased.len() >= RECEIVE_MAX.into();
+            if *is_refused {
                 return false;
             }
             unreleased.insert(id);

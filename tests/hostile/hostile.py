@@ -26,6 +26,7 @@ import traceback
 
 import amqp
 import attacks10  # noqa: F401 (it adds its cases)
+import devices  # noqa: F401 (it adds its cases)
 import nodes
 import slow_reads  # noqa: F401 (it adds its cases)
 import strangers  # noqa: F401 (it adds its cases)

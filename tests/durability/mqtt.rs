@@ -98,6 +98,30 @@ fn a_will_is_sent_once_when_its_node_is_killed_and_an_expired_session_loses_its_
     cluster.finish();
 }
 
+#[test]
+fn publishers_pass_a_frozen_node_whose_clean_subscribers_learn_of_the_gap() {
+    let mut cluster = Cluster::start();
+    let mut frozen = connect(&cluster, 0, &with_will(clean("frozen"), 0));
+    frozen.subscribe("news", 1);
+    let mut watcher = connect(&cluster, 1, &persistent("watcher"));
+    watcher.subscribe("wills", 2);
+    let mut publisher = connect(&cluster, 2, &clean("publisher"));
+
+    cluster.freeze(0);
+    publisher.publish(message("news", 1, "missed"));
+    // The node does not count as down yet, which would have sent the will.
+    assert_no_will(&cluster, 1, &mut [&mut watcher]);
+    cluster.thaw(0);
+    frozen.ended();
+    assert_eq!(text(&watcher.take()), "frozen");
+
+    let mut back = connect(&cluster, 0, &clean("frozen"));
+    back.subscribe("news", 1);
+    publisher.publish(message("news", 1, "seen"));
+    assert_eq!(text(&back.take()), "seen");
+    cluster.finish();
+}
+
 /// Leaves messages for the absent session `keeper`, and a will of the client `round` that waits for an hour.
 fn leave_state(cluster: &Cluster, node: usize, round: &str) {
     let mut client = connect(cluster, node, &with_will(persistent(round), 3_600));

@@ -273,6 +273,14 @@ impl Packet {
         }
     }
 
+    /// The size of the whole packet.
+    pub fn encoded_len(&self, version: Version) -> usize {
+        match self {
+            Self::Publish(publish) => publish.encoded_len(version),
+            _ => encode::packet_len(self, version),
+        }
+    }
+
     /// Appends the packet. What the version lacks is left out.
     pub fn encode(&self, version: Version, out: &mut impl Sink) {
         encode::packet(self, version, out);

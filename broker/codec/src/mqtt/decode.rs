@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
         self.version = self.protocol()?;
         let flags = self.byte()?;
         let has = |flag: u8| flags & flag != 0;
-        form(!has(0x01), "the reserved flag of CONNECT is set")?;
+        form(!has(0x01) || self.version == Version::V31, "the reserved flag of CONNECT is set")?;
         form(has(0x04) || !has(0x38), "CONNECT has the flags of a will, but no will")?;
         form(has(0x80) || !has(0x40) || self.version == Version::V5, "CONNECT has a password, but no user name")?;
         let qos = Qos::of(flags >> 3 & 3).ok_or_else(|| malformed("the will has QoS 3"))?;

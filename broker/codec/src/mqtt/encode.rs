@@ -29,6 +29,12 @@ pub(super) fn publish(publish: &Publish, version: Version, sink: &mut impl Sink)
     }
 }
 
+/// For any packet but PUBLISH.
+pub(super) fn packet_len(packet: &Packet, version: Version) -> usize {
+    let len = count(|out| out.body(packet, version));
+    1 + count(|out| out.varint(len)) + len
+}
+
 pub(super) fn packet(packet: &Packet, version: Version, sink: &mut impl Sink) {
     let kind = match packet {
         Packet::Connect(_) => CONNECT,

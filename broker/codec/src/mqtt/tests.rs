@@ -154,6 +154,7 @@ fn check_any(mut input: BytesMut, version: Version) {
         let (len, before) = (peek_len(&input), input.len());
         let Ok(Some(packet)) = Packet::decode(&mut input, version) else { return };
         assert_eq!(len, Ok(Some(before - input.len())));
+        assert_eq!(packet.encoded_len(version), encoded(&packet, version).len());
         let again = decoded(encoded(&packet, version), version);
         assert!(again == packet || matches!((version, &packet), (V31, Packet::ConnAck { .. })), "{packet:?}");
     }

@@ -70,6 +70,10 @@ impl Connection {
             self.client.id = client_id(&self.session.random_name(""));
             properties.assigned_client_id = Some((&self.client.id).into());
         }
+        let connack = Packet::ConnAck { is_present: false, code: Code::SUCCESS, properties: properties.clone() };
+        if connack.encoded_len(version) > self.client.packet_size_max as usize {
+            return Err(Fault::new(Code::PACKET_TOO_LARGE, "the client's Maximum Packet Size has no room for CONNACK"));
+        }
         let (vhost, identity) = self.identify(connect.user.as_deref(), connect.password.clone())?;
         let user_properties =
             asked.user().map(|(name, value)| (ShortStr::cut(name), Value::from(value.to_owned()))).collect::<Table>();
@@ -264,7 +268,11 @@ impl Connection {
             }
             code => code,
         };
-        self.send(&Packet::ConnAck { is_present: false, code, properties: self.reason(fault) });
+        let connack = Packet::ConnAck { is_present: false, code, properties: self.reason(fault) };
+        // The limit is 0 if CONNECT could not be read.
+        if !(1..connack.encoded_len(self.client.version)).contains(&(self.client.packet_size_max as usize)) {
+            self.send(&connack);
+        }
     }
 
     pub(super) fn on_disconnect(&mut self, code: Code, properties: &Properties) -> Result<(), Fault> {

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use warren_codec::mqtt::{Code, Fault, Packet, Publish, Qos};
+use warren_codec::mqtt::{Code, Fault, PACKET_LEN_MAX, Packet, Publish, Qos};
 use warren_core::message::content::Content;
 use warren_core::mqtt::message::Outgoing;
 use warren_core::mqtt::patterns;
@@ -325,10 +325,8 @@ impl Connection {
         if known.is_some() {
             publish.topic.clear();
         }
-        let fits = |publish: &Publish| {
-            self.client.packet_size_max == u32::MAX
-                || publish.encoded_len(self.client.version) <= self.client.packet_size_max as usize
-        };
+        let size_max = PACKET_LEN_MAX.min(self.client.packet_size_max as usize);
+        let fits = |publish: &Publish| publish.encoded_len(self.client.version) <= size_max;
         publish.properties.topic_alias = publish.properties.topic_alias.filter(|_| known.is_some() || fits(publish));
         if !fits(publish) {
             return false;
@@ -368,7 +366,7 @@ impl Connection {
         let Some(flight) = self.deliveries.flights.get_mut(&id) else {
             // The message with this id may be about to be sent again, and PUBREL would make it a new one.
             if !code.is_error() && self.subscriptions.own_queue().is_none() {
-                self.send(&Packet::PubRel(id, Code::UNKNOWN_PACKET_ID));
+                self.send(&Packet::PubRel(id, Code::SUCCESS));
             }
             return Ok(());
         };

@@ -21,6 +21,7 @@
 #   image        the image, the packages, Kubernetes' pods, monitoring and the guide's commands, in containers; it needs
 #                root or sudo, and micromamba or conda. WARREN_TEST_PROGRAM names another program to pack
 #   logins       Keycloak, slapd and an HTTP service, and the same configurations on a RabbitMQ; needs root or sudo
+#   mqtt         the tests that mosquitto and paho have for an MQTT broker
 # tests/run.sh fresh [all] runs the README's commands on a bare Debian: see tests/install/fresh.sh.
 # A suite that mostly waits runs beside one that does not. Each gets a line when it ends, with the output of what failed.
 # With -v, they run one after the other and show all their output. The last line is `N passed, N failed`, and the status
@@ -34,7 +35,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
 QUICK=(unit simulation conformance durability)
 LONG=(chaos hostile console interop single seeds fuzz)
-SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins)
+SUITES=("${QUICK[@]}" "${LONG[@]}" clients strict image logins mqtt)
 # The suites that wait for timers and disks, and those that need the machine for themselves.
 WAITING=(chaos hostile durability interop)
 ALONE=(strict image)
@@ -245,7 +246,14 @@ interop() {
 
 clients() {
   cluster_up clients
-  live python3 tests/interop/run.py --only '^(pika|amqp10 python|tutorial .*)$'
+  live python3 tests/interop/run.py --only '^(pika|amqp10 python|mqtt paho|tutorial .*)$'
+}
+
+mqtt() {
+  WARREN_MQTT_TOPIC_ALIAS_MAX=10 cluster_up mqtt
+  deploy/cluster.sh ctl add_user p p
+  deploy/cluster.sh ctl set_permissions p '.*' '.*' '.*'
+  live python3 -B tests/interop/mqtt/suites.py "${WARREN_TEST_MQTT%%,*}"
 }
 
 console() {
@@ -273,10 +281,10 @@ logins() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/logins/run.sh "$W
 
 # packages SUITE: prints the Debian packages that it needs and that are missing.
 packages() {
-  case $1 in interop | clients | console | hostile | strict | image | logins) missing openssl openssl ;; esac
-  case $1 in interop | clients | chaos | hostile | strict | image | logins) missing python3 python3 ;; esac
+  case $1 in interop | clients | console | hostile | strict | image | logins | mqtt) missing openssl openssl ;; esac
+  case $1 in interop | clients | chaos | hostile | strict | image | logins | mqtt) missing python3 python3 ;; esac
   case $1 in interop | console | image | logins) missing node nodejs; missing npm npm ;; esac
-  case $1 in interop | clients | chaos | image | logins)
+  case $1 in interop | clients | chaos | image | logins | mqtt)
     missing ip iproute2; python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv ;;
   esac
   case $1 in interop | clients) missing python3-config python3-dev; pkg-config --exists openssl || echo libssl-dev ;; esac
@@ -287,7 +295,8 @@ packages() {
       missing curl curl; missing lintian lintian ;;
     chaos) missing mkfs.ext4 e2fsprogs; missing mount mount; missing strace strace; missing iptables iptables
       missing ping iputils-ping ;;
-    interop) missing go golang-go; missing javac default-jdk-headless; missing mvn maven; missing amqp-publish amqp-tools ;;
+    interop) missing go golang-go; missing javac default-jdk-headless; missing mvn maven; missing amqp-publish amqp-tools
+      missing mosquitto_pub mosquitto-clients; missing chromium chromium ;;
   esac
 }
 

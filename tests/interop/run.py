@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Stock AMQP clients against running brokers.
+"""Stock AMQP and MQTT clients against running brokers.
 
     run.py --amqp HOST:PORT[,HOST:PORT...] [--ctl COMMAND] [--only PATTERN] [--jobs N] [--dashboards DIRECTORY]
 
@@ -130,6 +130,10 @@ def amqp10_python():
     return python(HERE / "python" / "requirements-amqp10.txt")
 
 
+def mqtt_python():
+    return python(HERE / "python" / "requirements-mqtt.txt")
+
+
 def node(name="node"):
     return cached("node", files(name), lambda target: call("npm", "ci", "--no-audit", "--no-fund", cwd=copied(name, target)))
 
@@ -175,6 +179,13 @@ def amqp10_go():
         call("cp", "-RT", "--no-preserve=mode", sources, target / "module")
 
     return cached("amqp10-go", files("amqp10/go"), build)
+
+
+def mqtt_go():
+    def build(target):
+        call(recent_go(), "build", "-o", "client", ".", cwd=copied("mqtt/go", target))
+
+    return cached("mqtt-go", files("mqtt/go"), build) / "client"
 
 
 def nestjs():
@@ -318,6 +329,21 @@ def cases(ctl):
     yield Case("pika tls", script("python/pika_tls_client.py"), environment=certificates)
     yield Case("amqplib tls", lambda: ["node", node() / "client.js", "tls"], environment=certificates)
     yield Case("java tls", lambda: java_command("tls"), environment=certificates)
+
+    def devices():
+        if not os.environ.get("WARREN_TEST_MQTT"):
+            raise CannotBuild("needs WARREN_TEST_MQTT, _MQTTS, _WS and _WSS, the brokers' addresses for MQTT")
+        return {}
+
+    for name, command in (
+        ("paho", script("mqtt/paho_client.py", mqtt_python)),
+        ("paho.golang", lambda: [mqtt_go()]),
+        ("hivemq", lambda: ["java", "-cp", "{0}/classes:{0}/dependency/*".format(java("mqtt/java") / "target"), "Devices"]),
+        ("mosquitto-clients", script("mqtt/tools.py", mqtt_python)),
+        ("mqtt.js in chromium", lambda: ["node", node("mqtt/node") / "browser.js"]),
+    ):
+        yield Case("mqtt " + name, command, environment=devices)
+
     def nodes():
         if not os.environ.get("WARREN_TEST_NODES") or not os.environ.get("WARREN_TEST_AMQP"):
             raise CannotBuild("needs WARREN_TEST_NODES, a command that takes `kill N` and `start N`, and WARREN_TEST_AMQP")

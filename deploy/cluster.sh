@@ -23,6 +23,7 @@
 # clients for theirs, and its nodes talk with TLS as well. Unset: no TLS.
 # WARREN_HTTPS_BASE (WARREN_METRICS_BASE + 10): the same for the HTTP API with TLS, which is there if WARREN_TLS_BASE is set.
 # WARREN_MQTTS_BASE (8883, or WARREN_MQTT_BASE + 10), WARREN_WSS_BASE (WARREN_HTTPS_BASE + 10): likewise for MQTT.
+# WARREN_DRILL_RATE (3000; with MQTT 450): a drill's messages per second.
 # A cluster remembers the ports that it was given.
 set -euo pipefail
 
@@ -64,9 +65,9 @@ READY_S=120
 STOP_S=30
 # A drill keeps a record of each message in memory, so its length and its rate, in messages per second, are limited.
 DRILL_S_MAX=3600
-DRILL_RATE=3000
+DRILL_RATE=${WARREN_DRILL_RATE:-3000}
 # A subscriber has only ten deliveries unfinished, and each waits for two commits.
-DRILL_MQTT_RATE=450
+DRILL_MQTT_RATE=${WARREN_DRILL_RATE:-450}
 
 # These variables would override the nodes' configuration files.
 unset WARREN_NODE WARREN_NODE_NAME WARREN_NODE_DATA_DIR WARREN_AMQP_LISTEN WARREN_MANAGEMENT_LISTEN WARREN_PROMETHEUS_LISTEN \
@@ -332,10 +333,10 @@ status() {
 
 # Each node is killed and frozen in turn, one at a time. `warren perf` runs the clients and the faults, and cleans up.
 drill() {
-  local seconds=$1 scheme=$2 n pid turn self arguments=(--queues 3 --rate $DRILL_RATE) what='3 durable queues'
+  local seconds=$1 scheme=$2 n pid turn self arguments=(--queues 3 --rate "$DRILL_RATE") what='3 durable queues'
   case $scheme in
     amqp) ;;
-    mqtt) arguments=(--queues 9 --qos 2 --rate $DRILL_MQTT_RATE) what='9 topics with QoS 2' ;;
+    mqtt) arguments=(--queues 9 --qos 2 --rate "$DRILL_MQTT_RATE") what='9 topics with QoS 2' ;;
     *) die "A drill with $scheme? amqp or mqtt" ;;
   esac
   if ! [[ $seconds =~ ^[1-9][0-9]{0,5}$ ]] || [ "$seconds" -gt $DRILL_S_MAX ]; then

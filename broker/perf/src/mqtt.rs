@@ -16,7 +16,7 @@ use crate::{Error, Options, connection::connect, unexpected, uri::Uri};
 pub(super) mod sender;
 pub(super) mod subscriber;
 
-const PINGREQ: [u8; 2] = [kind::PINGREQ << 4, 0];
+pub(super) const PINGREQ: [u8; 2] = [kind::PINGREQ << 4, 0];
 
 /// How long a persistent session of MQTT 5 outlives its connection.
 const SESSION_EXPIRY_S: u32 = 3600;

@@ -17,7 +17,7 @@ use crate::{Error, meter::now_ns, pace::Pace, topology::consume, window::Window}
 
 /// The shortest heartbeat timeout that AMQP can express. A peer counts as dead after twice this time of silence.
 const HEARTBEAT_S: u16 = 1;
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How often a client that hears nothing publishes what is due, or tries the next node.
 const TICK: Duration = Duration::from_millis(10);

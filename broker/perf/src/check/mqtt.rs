@@ -4,18 +4,22 @@
 //! neither subscribes again nor forgets a packet id (MQTT 5, section 4.4). With QoS 1 a repeated PUBLISH is a new attempt
 //! in the history. With QoS 2 it is the same attempt, and no delivery counts as flagged: any second one is a violation.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use warren_client::Connection;
 use warren_codec::mqtt::{Qos, kind};
 
-use super::client::{CALL_TIMEOUT, Client, receipt};
+use super::client::{Client, receipt};
 use super::{Shared, State, history::Sending};
 use crate::mqtt::{self, Answer, id_of, put_ack, set_id};
 use crate::{Error, Options, meter::now_ns, pace::Pace, template::filler, unexpected, uri::Uri};
 
-/// A client gives its node up after this time of silence, as it does with AMQP.
-const KEEP_ALIVE_S: u16 = 2;
+/// A client gives its node up after this time of silence, as it does with AMQP. It announces no keep alive, because a broker
+/// may apply that to the wait for CONNACK.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// CONNACK may have to wait until the session's last connection is given up.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The DUP flag in the first byte of a PUBLISH.
 const DUP: u8 = 8;
@@ -47,12 +51,13 @@ pub(super) async fn declare(options: &Options) -> Result<(), Error> {
 impl Session {
     pub(super) fn new(options: &Options, index: u32) -> Self {
         let mut client = mqtt::Client::new(options, index);
-        (client.call_timeout, client.connect.keep_alive_s) = (CALL_TIMEOUT, KEEP_ALIVE_S);
+        client.call_timeout = CONNECT_TIMEOUT;
         Self { client, messages: 0, unfinished: BTreeMap::new() }
     }
 
     pub(super) async fn resume(&mut self, shared: &Shared, uri: &Uri) -> Result<Connection, Error> {
-        let connection = self.client.open(uri).await?;
+        let mut connection = self.client.open(uri).await?;
+        connection.socket.start_heartbeats(&mqtt::PINGREQ, SILENCE_MAX / 4, Some(SILENCE_MAX));
         shared.state().lost_sessions += u32::from(!self.client.is_present);
         Ok(connection)
     }

@@ -1,0 +1,85 @@
+//! Messages cross to and from both versions of AMQP through `amq.topic`.
+
+use warren_core::mqtt::properties::{CONTENT_TYPE, CORRELATION_DATA, RESPONSE_TOPIC};
+use warren_tests::amqp::wire::{self, Table, Value};
+use warren_tests::amqp10::{self, annotations, application, binary, data, symbol};
+use warren_tests::{map, of};
+
+use super::*;
+
+const SINGLE: [(u8, &str); 3] = [(CONTENT_TYPE, "text/plain"), (RESPONSE_TOPIC, "r/s"), (CORRELATION_DATA, "id")];
+
+#[test]
+fn amqp_consumers_get_converted_messages() {
+    let stage = Stage::new();
+    let mut old = stage.amqp();
+    for queue in ["old", "new"] {
+        old.call(1, &durable(queue));
+        old.call(1, &bind(queue, "amq.topic", "a.*"));
+    }
+    let mut new = amqp10::Client::connect(&stage.account.login(2));
+    let link = new.receiver("/queues/new");
+    // With QoS 2, a persistent session's message takes another way than all others.
+    for (connect, qos) in [(clean("c"), 0), (clean("c"), 1), (persistent("c"), 2)] {
+        let mut publisher = stage.connect(1, connect);
+        publisher.publish(having(message("a/b", qos, "body"), |sent| {
+            (sent.forwarded, sent.message_expiry_s) = (forwarded(&SINGLE, &[("x-b", "1"), ("a", "2")]), Some(60));
+        }));
+        let (got, _) = old.until("a message", |old| old.get(1, "old", true));
+        assert_eq!([&*got.exchange, &got.routing_key, &got.text()], ["amq.topic", "a.b", "body"]);
+        let properties = got.content.properties();
+        let expected = wire::Properties {
+            content_type: Some("text/plain".to_owned()),
+            headers: Some(Table::from([("a", "2"), ("x-b", "1"), ("x-reply-to-topic", "r.s")])),
+            delivery_mode: Some(qos.min(1) + 1),
+            correlation_id: Some("id".to_owned()),
+            expiration: Some("60000".to_owned()),
+            timestamp: properties.timestamp.or(Some(0)),
+            ..Default::default()
+        };
+        assert_eq!(properties, expected);
+
+        let got = new.take(link);
+        assert_eq!(got.header["durable"].is_true(), qos > 0);
+        got.header["ttl"].has(60_000u32);
+        got.annotations.has(map! { symbol("x-b") => "1", symbol("x-routing-key") => "a.b" });
+        got.properties.has(of!(properties: reply_to = "/exchanges/amq.topic/r.s", correlation_id = binary("id"), content_type = symbol("text/plain")));
+        got.application.has(map! { "a" => "2" });
+        got.body.has(binary("body"));
+    }
+}
+
+#[test]
+fn subscribers_get_converted_messages_of_amqp() {
+    let stage = Stage::new();
+    let mut clients = sessions().map(|connect| stage.subscriber(2, connect, "a/+", 2));
+    let mut check = |qos, message_expiry_s| {
+        let expected = having(message("a/b", qos, "body"), |sent| {
+            (sent.forwarded, sent.message_expiry_s) = (forwarded(&SINGLE, &[("n", "7")]), message_expiry_s);
+        });
+        clients.iter_mut().for_each(|client| assert_eq!(Publish { id: 0, ..client.take() }, expected));
+    };
+    let mut old = stage.amqp();
+    let mut properties = wire::Properties {
+        content_type: Some("text/plain".to_owned()),
+        headers: Some(Table::from([
+            ("n", Value::from(7)),
+            ("x-reply-to-topic", "r.s".into()),
+            ("list", Value::Array(vec![])),
+        ])),
+        correlation_id: Some("id".to_owned()),
+        ..Default::default()
+    };
+    old.publish(1, "amq.topic", "a.b", &properties, b"body");
+    check(0, None);
+    (properties.delivery_mode, properties.expiration) = (Some(2), Some("60000".to_owned()));
+    old.publish(1, "amq.topic", "a.b", &properties, b"body");
+    check(2, Some(60));
+
+    let mut new = amqp10::Client::connect(&stage.account.login(1));
+    let link = new.sender("/exchanges/amq.topic/a.b");
+    let properties = of!(properties: reply_to = "/exchanges/amq.topic/r.s", correlation_id = "id", content_type = symbol("text/plain"));
+    let list = annotations(map! { symbol("x-list") => amqp10::Value::List(vec![]) });
+    new.publish(link, &[of!(header: durable = true), list, properties, application(map! { "n" => 7 }), data("body")]);
+    check(2, None);
+}

@@ -1,0 +1,68 @@
+//! Permissions are those of AMQP, for the exchange, the client's queue and the routing key.
+
+use super::*;
+
+#[test]
+fn publishing_needs_write_and_subscribing_needs_the_queue_and_the_exchange() {
+    let stage = Stage::new();
+    let (queue, exchange) = ("^mqtt-subscription-", "^amq.topic$");
+    let both = format!("'{queue}|{exchange}'");
+    for (rights, may_publish, may_subscribe) in [
+        (format!("{queue} {queue} {both}"), false, true),
+        (format!("'^$' {both} {both}"), true, false),
+        (format!("{queue} {both} {queue}"), true, false),
+    ] {
+        stage.ctl(&format!("set_permissions -p NAME NAME {rights}"));
+        for connect in sessions() {
+            // A session with a queue could not even be resumed without the permissions for that.
+            let mut client =
+                stage.connect(0, Connect { client_id: format!("{} {rights}", connect.client_id), ..connect });
+            let code = client.subscribe_with("t", at(1), None);
+            assert_eq!(code, if may_subscribe { Code(1) } else { Code::NOT_AUTHORIZED }, "{rights}");
+            if !may_subscribe {
+                client.ended();
+            }
+        }
+        let mut publisher = stage.publisher();
+        let id = publisher.post(message("other", 1, ""));
+        match publisher.answer() {
+            Packet::PubAck(other, code) => assert!(may_publish && other == id && !code.is_error(), "{rights}"),
+            other => assert!(!may_publish && matches!(other, Packet::Disconnect(Code::NOT_AUTHORIZED, _)), "{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn topic_permissions_see_the_routing_key_and_the_escaped_client_id() {
+    let stage = Stage::new();
+    stage.ctl(r"set_topic_permissions -p NAME NAME amq.topic '^{client_id}\.' '^{client_id}\.'");
+    let mut own = stage.subscriber(0, clean("a"), "a/#", 1);
+    own.publish(message("a/t", 1, "own"));
+    expect(&mut own, &["own"]);
+    for id in ["b", ".*", "a|b"] {
+        let mut other = stage.connect(0, clean(id));
+        other.post(message("a/t", 1, "foreign"));
+        assert_eq!(other.ended(), Some(Code::NOT_AUTHORIZED), "{id}");
+    }
+    // Neither a retained message nor a will gets around the permission.
+    let mut other = stage.connect(0, persistent("b"));
+    other.post(retained(message("a/t", 2, "foreign")));
+    assert_eq!(other.ended(), Some(Code::NOT_AUTHORIZED));
+    assert_eq!(
+        stage.refusal(Connect { will: Some(message("a/t", 0, "will")), ..clean("b") }),
+        Some(Code::NOT_AUTHORIZED)
+    );
+    own.subscribe("a/t", 1);
+    own.publish(message("a/t", 1, "own"));
+    expect(&mut own, &["own"]);
+
+    for (version, refused, filter) in
+        [(V5, Code::NOT_AUTHORIZED, "a/#"), (V311, Code::UNSPECIFIED, "#"), (V5, Code::NOT_AUTHORIZED, "$share/b/a/#")]
+    {
+        let mut other = stage.connect(0, in_version(version, clean("b")));
+        let filters = ["b/1", filter, "b/2"].map(|filter| (filter.to_owned(), at(1))).into();
+        let answer = other.call(Packet::Subscribe { id: 1, subscription_id: None, filters });
+        assert_eq!(answer, Packet::SubAck(1, vec![Code(1), refused, refused]));
+        other.ended();
+    }
+}

@@ -1,0 +1,82 @@
+//! Retained messages.
+
+use super::*;
+
+/// Subscribes, and returns the retained messages that arrive before a live one, sorted.
+#[track_caller]
+fn retained_for(client: &mut Client, filter: &str, options: Options) -> Vec<String> {
+    client.subscribe_with(filter, options, None);
+    client.publish(message("$end", 1, ""));
+    let all = std::iter::repeat_with(|| client.take()).take_while(|message| message.retain);
+    let mut all = Vec::from_iter(all.map(|message| format!("{}={}", message.topic, text(&message))));
+    all.sort();
+    all
+}
+
+#[test]
+fn every_node_has_the_last_retained_message_of_each_matching_topic() {
+    let stage = Stage::new();
+    for connect in sessions() {
+        let mut publisher = stage.connect(1, connect);
+        for (topic, qos, payload) in
+            [("a/1", 2, "old"), ("a/1", 2, "new"), ("a/2/3", 2, "x"), ("b", 2, "x"), ("b", 2, ""), ("$c", 2, "x")]
+        {
+            publisher.publish(retained(message(topic, qos, payload)));
+        }
+        publisher.publish(retained(message("a", 0, "x")));
+        publisher.publish(retained(message("never", 1, "")));
+        publisher.publish(message("a/1", 1, "live"));
+    }
+    for (node, connect) in [0, 2].into_iter().zip(sessions()) {
+        let mut client = stage.subscriber(node, connect, "$end", 1);
+        assert_eq!(retained_for(&mut client, "#", at(1)), ["a/1=new", "a/2/3=x", "a=x"]);
+        assert_eq!(retained_for(&mut client, "+/+", at(0)), ["a/1=new"]);
+        assert_eq!(retained_for(&mut client, "$c", at(2)), ["$c=x"]);
+        assert_eq!(retained_for(&mut client, "b", at(1)), [""; 0]);
+    }
+}
+
+#[test]
+fn retain_handling_says_which_subscriptions_get_them() {
+    let stage = Stage::new();
+    stage.publisher().publish(retained(message("t", 1, "x")));
+    for connect in sessions() {
+        let mut client = stage.subscriber(0, connect, "$end", 1);
+        for (filter, retain_handling, count) in [("t", 1, 1), ("t", 1, 0), ("t", 0, 1), ("+", 2, 0)] {
+            assert_eq!(retained_for(&mut client, filter, Options { retain_handling, ..at(1) }).len(), count);
+        }
+    }
+}
+
+#[test]
+fn a_retained_message_follows_the_suback_with_its_properties_and_the_identifier() {
+    let stage = Stage::new();
+    let sent = having(retained(message("t", 2, "x")), |sent| sent.forwarded = forwarded(&[], &[("a", "b")]));
+    stage.publisher().publish(having(sent.clone(), |sent| sent.message_expiry_s = Some(1_000)));
+    for connect in sessions() {
+        let mut client = stage.connect(0, connect);
+        client.send(Packet::Subscribe { id: 1, subscription_id: Some(7), filters: vec![("t".to_owned(), at(1))] });
+        assert_eq!(client.try_read(PATIENCE), Ok(Some(Packet::SubAck(1, vec![Code(1)]))));
+        let mut got = client.take();
+        assert!(got.properties.message_expiry_s.take().is_some_and(|left_s| (900..=1_000).contains(&left_s)));
+        assert_eq!(
+            got,
+            having(Publish { id: got.id, qos: QOS[1], ..sent.clone() }, |sent| sent.subscription_ids = vec![7])
+        );
+    }
+}
+
+#[test]
+fn many_retained_messages_pass_a_small_window_and_expired_ones_vanish() {
+    let stage = Stage::new();
+    let mut publisher = stage.publisher();
+    publisher.publish(having(retained(message("brief", 1, "x")), |sent| sent.message_expiry_s = Some(1)));
+    (0..300).for_each(|number| _ = publisher.post(retained(message(&format!("t/{number}"), 1, "x"))));
+    (0..300).for_each(|_| assert!(matches!(publisher.answer(), Packet::PubAck(_, code) if !code.is_error())));
+    let mut client = stage.subscriber(0, asking(clean("c"), |asked| asked.receive_max = Some(3)), "$end", 1);
+    let mut all = retained_for(&mut client, "t/#", at(1));
+    assert_eq!(all.len(), 300);
+    all.dedup();
+    assert_eq!(all.len(), 300);
+    await_some("the expiry", PATIENCE, || retained_for(&mut client, "brief", at(1)).pop().map_or(Ok(()), Err));
+}

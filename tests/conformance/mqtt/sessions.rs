@@ -1,0 +1,152 @@
+//! Sessions that outlive their connections, and takeovers.
+
+use super::*;
+
+const QUEUE: &str = "mqtt-subscription-cqos1";
+
+#[test]
+fn a_session_keeps_its_subscriptions_and_messages_until_a_clean_start() {
+    let stage = Stage::new();
+    let mut publisher = stage.publisher();
+    for version in [V311, V5] {
+        let resume = |node| stage.connect(node, in_version(version, persistent("c")));
+        let first = resume(0);
+        assert!(!first.is_present);
+        first.disconnect();
+        let mut second = resume(1);
+        assert!(second.is_present, "a session without a subscription");
+        second.subscribe_with("t", at(2), Some(9));
+        second.disconnect();
+        (0..3).for_each(|qos| publisher.publish(message("t", qos, "kept")));
+        let mut third = resume(2);
+        for qos in QOS {
+            let got = third.take();
+            assert_eq!(
+                (got.qos, got.dup, got.properties.subscription_ids.first().copied()),
+                (qos, false, (version == V5).then_some(9))
+            );
+        }
+        third.disconnect();
+
+        publisher.publish(message("t", 1, "lost"));
+        let mut new = stage.connect(0, in_version(version, clean("c")));
+        assert!(!new.is_present);
+        new.subscribe("end", 1);
+        ["t", "end"].into_iter().for_each(|topic| publisher.publish(message(topic, 1, topic)));
+        expect(&mut new, &["end"]);
+        new.disconnect();
+        stage.await_no_queue(QUEUE);
+    }
+}
+
+#[test]
+fn a_clean_start_begins_an_empty_persistent_session() {
+    let stage = Stage::new();
+    stage.subscriber(0, persistent("c"), "old", 1).disconnect();
+    let mut publisher = stage.publisher();
+    publisher.publish(message("old", 1, "before"));
+    let mut client = stage.subscriber(2, Connect { clean_start: true, ..persistent("c") }, "new", 1);
+    ["old", "new"].into_iter().for_each(|topic| publisher.publish(message(topic, 1, topic)));
+    expect(&mut client, &["new"]);
+}
+
+#[test]
+fn a_session_expires_as_connect_or_disconnect_says() {
+    let stage = Stage::new();
+    let lasting = |expiry_s| asking(persistent("c"), |asked| asked.session_expiry_s = Some(expiry_s));
+    let mut client = stage.subscriber(0, lasting(u32::MAX), "t", 1);
+    assert_eq!(client.granted.session_expiry_s, Some(86_400));
+    client.send(Packet::Disconnect(OK, Properties { session_expiry_s: Some(0), ..Properties::default() }));
+    stage.await_no_queue(QUEUE);
+
+    let client = stage.subscriber(1, lasting(1), "t", 1);
+    assert!(!client.is_present);
+    let began = Instant::now();
+    drop(client);
+    stage.await_no_queue(QUEUE);
+    assert!(since(began) >= Duration::from_secs(1));
+    assert!(!stage.connect(2, lasting(1)).is_present);
+}
+
+#[test]
+fn a_resumed_session_without_an_expiry_gets_its_messages_and_then_ends() {
+    let stage = Stage::new();
+    stage.subscriber(0, persistent("c"), "t", 1).disconnect();
+    stage.publisher().publish(message("t", 1, "kept"));
+    let mut client = stage.connect(2, Connect { clean_start: false, ..clean("c") });
+    assert!(client.is_present);
+    expect(&mut client, &["kept"]);
+    client.disconnect();
+    stage.await_no_queue(QUEUE);
+}
+
+#[test]
+fn unfinished_deliveries_are_repeated_in_order_with_their_packet_ids() {
+    let stage = Stage::new();
+    let mut client = stage.subscriber(0, persistent("c"), "t", 2);
+    let mut publisher = stage.publisher();
+    for (qos, payload) in [(2, "received"), (0, "once"), (1, "acknowledged"), (1, "first"), (2, "second")] {
+        publisher.publish(message("t", qos, payload));
+    }
+    let [received, _, acknowledged, first, second] = [(); 5].map(|()| client.receive());
+    client.acknowledge(&acknowledged);
+    assert_eq!(client.call(Packet::PubRec(received.id, OK)), Packet::PubRel(received.id, OK));
+    drop(client);
+
+    for node in [1, 2] {
+        let mut client = stage.connect(node, persistent("c"));
+        assert_eq!(client.answer(), Packet::PubRel(received.id, OK));
+        for message in [&first, &second] {
+            assert_eq!(client.receive(), Publish { dup: true, ..message.clone() });
+        }
+    }
+    let mut client = stage.connect(0, persistent("c"));
+    assert_eq!(client.answer(), Packet::PubRel(received.id, OK));
+    client.send(Packet::PubComp(received.id, OK));
+    expect(&mut client, &["first", "second"]);
+    client.disconnect();
+
+    let mut client = stage.connect(1, persistent("c"));
+    publisher.publish(message("t", 1, "end"));
+    expect(&mut client, &["end"]);
+    client.ping();
+}
+
+#[test]
+fn a_second_connection_takes_over_on_any_node() {
+    let stage = Stage::new();
+    for connect in sessions() {
+        let mut old = stage.subscriber(0, connect.clone(), "t", 1);
+        for node in [0, 1, 2] {
+            let mut new = stage.connect(node, connect.clone());
+            assert_eq!((new.is_present, old.ended()), (!connect.clean_start, Some(Code::TAKEN_OVER)));
+            if connect.clean_start {
+                new.subscribe("t", 1);
+            }
+            new.publish(message("t", 1, [node as u8]));
+            assert_eq!(new.take().payload, [node as u8][..]);
+            // The acknowledgement has arrived before the next takeover.
+            new.ping();
+            old = new;
+        }
+        old.disconnect();
+    }
+}
+
+#[test]
+fn a_waiting_message_expires_or_says_how_long_it_has_left() {
+    let stage = Stage::new();
+    stage.subscriber(0, persistent("c"), "t", 1).disconnect();
+    let mut publisher = stage.publisher();
+    for expiry_s in [1, 1_000] {
+        publisher.publish(having(message("t", 1, expiry_s.to_string()), |sent| sent.message_expiry_s = Some(expiry_s)));
+    }
+    let stored = Instant::now();
+    stage.amqp().until("the first message's end", |old| (old.call(1, &passive(QUEUE)).messages == 1).then_some(()));
+    await_some("a whole second", PATIENCE, || {
+        (stored.elapsed().as_millis() > 1_001).then_some(()).ok_or_else(String::new)
+    });
+    let got = stage.connect(2, persistent("c")).take();
+    assert_eq!(got.payload, "1000");
+    assert!(got.properties.message_expiry_s.is_some_and(|left_s| (900..1_000).contains(&left_s)), "{got:?}");
+}

@@ -1,0 +1,157 @@
+//! Filters, subscription options, flow control and shared subscriptions.
+
+use super::*;
+
+#[test]
+fn filters_match_by_levels_and_wildcards_spare_dollar_topics() {
+    let stage = Stage::new();
+    let topics = ["a", "a/b", "a/b/c", "a/", "/a", "b", "$x/b"];
+    let filters: [(&str, &[&str]); 7] = [
+        ("a", &["a"]),
+        ("a/#", &["a", "a/b", "a/b/c", "a/"]),
+        ("a/+", &["a/b", "a/"]),
+        ("+", &["a", "b"]),
+        ("+/+", &["a/b", "a/", "/a"]),
+        ("#", &["a", "a/b", "a/b/c", "a/", "/a", "b"]),
+        ("$x/#", &["$x/b"]),
+    ];
+    let mut publisher = stage.publisher();
+    for connect in sessions() {
+        let mut client = stage.subscriber(0, connect, "$end", 1);
+        for (filter, matching) in filters {
+            client.subscribe(filter, 1);
+            topics.iter().chain(&["$end"]).for_each(|topic| publisher.publish(message(topic, 1, topic)));
+            expect(&mut client, &[matching, &["$end"]].concat());
+            let answer = client.call(Packet::Unsubscribe(1, vec![filter.to_owned(), "never".to_owned()]));
+            assert_eq!(answer, Packet::UnsubAck(1, vec![OK, Code::NO_SUBSCRIPTION]));
+        }
+    }
+}
+
+#[test]
+fn a_message_has_the_lower_qos_and_a_filter_replaces_itself() {
+    let stage = Stage::new();
+    let mut publisher = stage.publisher();
+    for connect in sessions() {
+        let mut client = stage.connect(0, connect);
+        for granted in [2, 0, 1] {
+            client.subscribe("t", granted);
+            for sent in 0..3 {
+                publisher.publish(message("t", sent, [granted, sent]));
+                assert_eq!(Publish { id: 0, ..client.take() }, message("t", granted.min(sent), [granted, sent]));
+            }
+        }
+    }
+}
+
+#[test]
+fn overlapping_filters_get_one_copy_with_the_highest_qos_and_all_identifiers() {
+    let stage = Stage::new();
+    let mut publisher = stage.publisher();
+    for connect in sessions() {
+        let mut client = stage.connect(0, connect);
+        for (filter, qos, id) in
+            [("a/#", 0, Some(268_435_455)), ("a/+", 1, Some(2)), ("+/b", 0, None), ("c", 2, Some(3))]
+        {
+            assert_eq!(client.subscribe_with(filter, at(qos), id), Code(qos));
+        }
+        publisher.publish(message("a/b", 2, "both"));
+        publisher.publish(message("c", 2, "end"));
+        let mut got = client.take();
+        got.properties.subscription_ids.sort_unstable();
+        assert_eq!((got.qos, got.properties.subscription_ids), (QOS[1], vec![2, 268_435_455]));
+        expect(&mut client, &["end"]);
+    }
+}
+
+#[test]
+fn no_local_spares_the_publisher_and_retain_as_published_keeps_the_flag() {
+    let stage = Stage::new();
+    for connect in sessions() {
+        let mut client = stage.connect(0, connect);
+        let fresh = Options { retain_handling: 2, ..at(1) };
+        client.subscribe_with("foreign", Options { no_local: true, ..fresh }, None);
+        client.subscribe_with("kept", Options { retain_as_published: true, ..fresh }, None);
+        ["foreign", "kept"].into_iter().for_each(|topic| client.publish(retained(message(topic, 1, "own"))));
+        stage.publisher().publish(retained(message("foreign", 1, "other")));
+        assert_eq!(Publish { id: 0, ..client.take() }, retained(message("kept", 1, "own")));
+        assert_eq!(Publish { id: 0, ..client.take() }, message("foreign", 1, "other"));
+    }
+}
+
+#[test]
+fn the_prefetch_limit_and_the_receive_maximum_bound_unacknowledged_messages() {
+    let stage = Stage::new();
+    let mut publisher = stage.publisher();
+    for (connect, (receive_max, window)) in
+        sessions().into_iter().flat_map(|connect| [(connect.clone(), (None, 10)), (connect, (Some(2), 2))])
+    {
+        let mut client = stage.subscriber(0, asking(connect, |asked| asked.receive_max = receive_max), "t", 1);
+        (0..=window).for_each(|number| publisher.publish(message("t", 1, [number])));
+        let held = Vec::from_iter((0..window).map(|_| client.receive()));
+        // A SUBACK takes longer than the delivery of a message that is already confirmed.
+        client.subscribe(&format!("unused/{window}"), 1);
+        assert_eq!(client.ping(), 0);
+        held.iter().for_each(|message| client.acknowledge(message));
+        assert_eq!(client.take().payload, [window][..]);
+        client.disconnect();
+    }
+}
+
+#[test]
+fn refused_and_oversized_messages_become_dead_letters() {
+    let stage = Stage::new();
+    stage.ctl(
+        r#"set_policy -p NAME dead ^mqtt-subscription- '{"dead-letter-exchange":"amq.fanout"}' --apply-to queues"#,
+    );
+    let mut old = stage.amqp();
+    old.call(1, &durable("dead"));
+    old.call(1, &bind("dead", "amq.fanout", ""));
+    let mut clients = sessions()
+        .map(|connect| stage.subscriber(0, asking(connect, |asked| asked.packet_size_max = Some(20)), "t", 1));
+    let mut publisher = stage.publisher();
+    // The packet has 8 bytes besides its payload.
+    let (large, fitting) = ("13 characters", "12 character");
+    [large, fitting].into_iter().for_each(|payload| publisher.publish(message("t", 1, payload)));
+    for client in &mut clients {
+        let got = client.receive();
+        assert_eq!(got.payload, fitting);
+        client.send(Packet::PubAck(got.id, Code::UNSPECIFIED));
+    }
+    for payload in [large, fitting] {
+        let (dead, _) = old.until("a dead letter", |old| old.get(1, "dead", true));
+        let reason = dead.content.properties().headers.and_then(|headers| headers.get("x-first-death-reason").cloned());
+        assert_eq!((&*dead.text(), reason), (payload, Some("rejected".into())));
+    }
+}
+
+#[test]
+fn the_members_of_a_shared_subscription_get_each_message_once() {
+    let stage = Stage::new();
+    let mut publisher = stage.publisher();
+    publisher.publish(retained(message("t/old", 1, "retained")));
+    let mut one = stage.connect(0, asking(clean("one"), |asked| asked.receive_max = Some(1)));
+    assert_eq!(one.subscribe_with("$share/g/t/+", at(2), Some(5)), Code(1));
+    let mut other_group = stage.subscriber(0, clean("other"), "$share/h/t/+", 1);
+    publisher.publish(message("t/a", 2, "0"));
+    let held = one.receive();
+    assert_eq!(
+        (&*held.topic, &*text(&held), held.qos, held.properties.subscription_ids),
+        ("t/a", "0", QOS[1], vec![5])
+    );
+
+    // The first member's window is full, so the second gets the rest, and then what the first has left behind.
+    let mut two = stage.subscriber(2, in_version(V311, clean("two")), "$share/g/t/+", 1);
+    ["1", "2"].into_iter().for_each(|payload| publisher.publish(message("t/a", 1, payload)));
+    expect(&mut two, &["1", "2"]);
+    drop(one);
+    expect(&mut two, &["0"]);
+    expect(&mut other_group, &["0", "1", "2"]);
+
+    two.call(Packet::Unsubscribe(1, vec!["$share/g/t/+".to_owned()]));
+    other_group.disconnect();
+    await_some("the end of both queues", PATIENCE, || {
+        let queues = stage.ctl("list_queues -p NAME name");
+        if queues.contains("mqtt-share-") { Err(queues) } else { Ok(()) }
+    });
+}

@@ -162,9 +162,11 @@ impl State {
 }
 
 impl Ticket {
-    /// Frees the slot of a connection whose login has succeeded.
-    pub fn on_logged_in(self) {
-        self.admission.state().note_login(self.source, self.number, Instant::now());
+    /// From now on the connection is not evicted, although it keeps its slot. Further calls do nothing.
+    pub fn on_logged_in(&self) {
+        let mut state = self.admission.state();
+        state.note_login(self.source, self.number, Instant::now());
+        state.remove(self.source, self.number);
     }
 }
 
@@ -215,6 +217,18 @@ mod tests {
         }
         drop(connections);
         assert!(admission.state().sources.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_client_that_has_logged_in_is_not_evicted_and_makes_the_next_one_wait() {
+        let admission = Admission::new(1);
+        let (ticket, mut eviction) = admission.admit(host(1)).await;
+        ticket.on_logged_in();
+        admission.state().evict(1, Instant::now() + 100 * GRACE);
+        assert!(eviction.try_recv().is_err());
+        assert_eq!(admission.permits.available_permits(), 0);
+        drop(ticket);
+        assert_eq!(admission.permits.available_permits(), 1);
     }
 
     #[tokio::test]

@@ -136,6 +136,10 @@ impl Protocol for Connection {
         self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms()) || self.can_deliver()
     }
 
+    fn is_connecting(&self) -> bool {
+        self.state == State::Connecting
+    }
+
     fn poll_ms(&self) -> Option<u64> {
         Some(self.job_due_ms()?.saturating_sub(self.session.now_ms()))
     }

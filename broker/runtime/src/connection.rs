@@ -111,7 +111,8 @@ struct ConnectionActor {
     read_len: usize,
     /// The timer for the core's next tick, and when it fires.
     timer: Option<(SpawnHandle, u64)>,
-    /// The connection's slot among those that have not authenticated yet. Released when the client has logged in.
+    /// The connection's slot among those that have not authenticated yet. Released when the client has logged in
+    /// and is no longer [connecting](Protocol::is_connecting).
     ticket: Option<Ticket>,
     /// The socket's send buffer is full, and a future waits until it has room.
     awaits_writable: bool,
@@ -212,8 +213,11 @@ impl ConnectionActor {
         self.host.report(&mut *self.core);
         self.follow_relay(context);
         let session = self.core.session();
-        if let Some(ticket) = self.ticket.take_if(|_| session.has_logged_in()) {
+        if let Some(ticket) = self.ticket.as_ref().filter(|_| session.has_logged_in()) {
             ticket.on_logged_in();
+            // A cluster that does not answer one client must not keep the others out for long.
+            let is_late = self.host.now_ms() >= session.limits().handshake_timeout_ms;
+            self.ticket.take_if(|_| is_late || !self.core.is_connecting());
         }
         let (phase, is_over) = (session.phase(), session.is_over());
         if is_over {

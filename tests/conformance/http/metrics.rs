@@ -48,7 +48,7 @@ fn series(text: &str) -> BTreeMap<String, f64> {
 }
 
 /// Scrapes every node and adds up the values of one series.
-pub(super) fn sum(path: &str, series_name: &str) -> f64 {
+fn sum(path: &str, series_name: &str) -> f64 {
     let of = |node: &String| {
         let found = series(&scrape(node, path).1);
         found.get(series_name).copied().unwrap_or_default()
@@ -57,7 +57,7 @@ pub(super) fn sum(path: &str, series_name: &str) -> f64 {
 }
 
 #[track_caller]
-fn until(path: &str, series_name: &str, is_so: impl Fn(f64) -> bool) {
+pub(super) fn until(path: &str, series_name: &str, is_so: impl Fn(f64) -> bool) {
     await_some(&format!("{path} has the expected {series_name}"), PATIENCE, || {
         let found = sum(path, series_name);
         if is_so(found) { Ok(()) } else { Err(format!("it is {found}")) }

@@ -56,7 +56,7 @@ fn mqtt_sessions_are_listed_and_ended() {
         assert_has(&get(&format!("{sessions}?{query}")), &json!({"items": [second], "next": null}));
     }
     assert_eq!(ctl(&format!("-s -p {name} list_mqtt_sessions client_id subscription_count")), "a/way\t2\nhere\t1\n");
-    assert_eq!(metrics::sum("/metrics/per-object", &format!("warren_mqtt_sessions{{vhost=\"{name}\"}}")), 2.0);
+    metrics::until("/metrics/per-object", &format!("warren_mqtt_sessions{{vhost=\"{name}\"}}"), |sum| sum == 2.0);
 
     let row =
         json!({"protocol": "MQTT 5-0", "client_properties": {"client_id": "here"}, "timeout": 600, "channels": 0});
@@ -112,16 +112,19 @@ fn a_retained_mqtt_payload_is_only_for_those_who_may_read_its_topic() {
 
 #[test]
 fn mqtt_over_websocket_is_listed_as_such() {
-    if lacks_tenant_rules() {
-        return;
-    }
-    let (case, mut socket) = (Case::new(), TcpStream::connect(&addresses("WS")[0]).expect("it listens"));
+    let case = Case::new();
+    let Some(id) = tenant(&case) else { return };
+    let mut socket = TcpStream::connect(&addresses("WS")[0]).expect("it listens");
     socket.set_read_timeout(Some(PATIENCE)).expect("a time is given");
     let request = "GET /ws HTTP/1.1\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-key: a\r\n\
                    sec-websocket-version: 13\r\nsec-websocket-protocol: mqtt\r\n\r\n";
-    let (id, len) = (case.prefix(), case.prefix().len() as u8);
-    let frame = [&[0x82, 0x80 | (14 + len), 0, 0, 0, 0, 0x10, 12 + len][..], b"\0\x04MQTT\x04\x02\0\0\0", &[len]];
-    socket.write_all(&[request.as_bytes(), &frame.concat(), id.as_bytes()].concat()).expect("it reads");
+    let mut connect = b"\0\x04MQTT\x04\xc2\0\0".to_vec();
+    for text in [id.clone(), format!("{id}:{id}"), "secret".to_owned()] {
+        connect.extend([0, text.len() as u8]);
+        connect.extend(text.bytes());
+    }
+    let headers = [0x82, 0x80 | (2 + connect.len() as u8), 0, 0, 0, 0, 0x10, connect.len() as u8];
+    socket.write_all(&[request.as_bytes(), &headers[..], &connect[..]].concat()).expect("it reads");
     let mut answer = Vec::new();
     while !answer.ends_with(b"\r\n\r\n\x82\x04\x20\x02\0\0") {
         let mut byte = [0];

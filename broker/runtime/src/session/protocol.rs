@@ -46,6 +46,12 @@ pub trait Protocol: std::any::Any {
     /// Whether [`Protocol::finish_work`] has more to do at once.
     fn has_work(&self) -> bool;
 
+    /// Whether a client that has logged in still waits for the cluster before it is connected. Only so many clients wait
+    /// at a time, and the rest of a wave stays in the listener's backlog.
+    fn is_connecting(&self) -> bool {
+        false
+    }
+
     /// After how many milliseconds it needs a turn even if nothing happens.
     fn poll_ms(&self) -> Option<u64>;
 

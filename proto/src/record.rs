@@ -196,6 +196,8 @@ pub struct Origin {
 impl Origin {
     /// This bit of `group` keeps the numbers of a queue's messages apart from those of its dead letters.
     pub const FORWARDED: u64 = 1 << 63;
+    /// This bit of `group` marks an MQTT store, whose dead letters are wills and publishes that are confirmed already.
+    pub const STORE: u64 = 1 << 62;
 
     /// The origin of the message with the number `seq` in the queue that `group` identifies.
     pub fn forwarded(group: u64, seq: u64) -> Self {

@@ -34,6 +34,11 @@ pub fn share_queue(share: &str, binding_key: &str) -> String {
     format!("mqtt-share-{}-{}", fitted(share, 200), digest(binding_key))
 }
 
+/// What the store keeps of a session's user.
+pub fn user_digest(name: &str) -> u64 {
+    Sha256::digest(name)[..8].iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
 /// The name itself if it can be part of a queue's name, or else its beginning and its digest.
 fn fitted(name: &str, len_max: usize) -> String {
     if name.len() <= len_max && !name.contains(['\r', '\n']) {

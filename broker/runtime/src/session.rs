@@ -20,7 +20,7 @@
 //! | channels | `open_channel` `request` `check` `close_channel` `drop_channel` |
 //! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
 //! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `next_tag` `count_untaken` `is_untaken_full` `settle` |
-//! | MQTT | `certificate` `identify_client` `inbox` `order` `retain` `count_deliveries` |
+//! | MQTT | `certificate` `identify_client` `inbox` `order` `retain`, `limited_queues` `count_deliveries` |
 //! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` |
 //!
 //! Arguments and properties have the types of [`warren_core::model`].

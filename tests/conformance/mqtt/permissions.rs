@@ -66,3 +66,58 @@ fn topic_permissions_see_the_routing_key_and_the_escaped_client_id() {
         other.ended();
     }
 }
+
+#[test]
+fn a_client_id_with_a_wildcard_gets_no_topics_of_its_own() {
+    let stage = Stage::new();
+    stage.ctl(r"set_topic_permissions -p NAME NAME amq.topic '' '^{client_id}(\.t)?$'");
+    for (id, filter) in [("*", "+/t"), ("#", "#")] {
+        assert_eq!(stage.connect(0, clean(id)).subscribe_with(filter, at(1), None), Code::NOT_AUTHORIZED, "{id}");
+    }
+    stage.subscriber(0, clean("a"), "a/t", 1);
+}
+
+#[test]
+fn resuming_a_session_needs_the_permissions_for_its_subscriptions() {
+    let stage = Stage::new();
+    let filters = ["secret/#", "$share/s/secret/#"];
+    filters.iter().for_each(|filter| stage.subscriber(0, persistent(filter), filter, 1).disconnect());
+    stage.publisher().publish(message("secret/1", 1, "kept"));
+    stage.ctl("set_topic_permissions -p NAME NAME amq.topic '' '^public'");
+    filters.iter().for_each(|id| assert_eq!(stage.refusal(persistent(id)), Some(Code::NOT_AUTHORIZED), "{id}"));
+    stage.ctl("clear_topic_permissions -p NAME NAME");
+    filters.iter().for_each(|id| expect(&mut stage.connect(0, persistent(id)), &["kept"]));
+}
+
+#[test]
+fn another_users_session_is_only_taken_with_the_permissions_for_its_queue() {
+    let (stage, other) = (Stage::new(), Stage::new());
+    let (vhost, user) = (&stage.account.name, &other.account.name);
+    let intruder = Connect { user: Some(format!("{vhost}:{user}")), ..stage.login(clean("device")) };
+    stage.ctl("set_permissions -p NAME NAME '^$' '.*' '^$'");
+    stage.ctl(&format!("set_permissions -p NAME {user} '^$' '.*' '^$'"));
+    // Its own user needs none.
+    let mut first = stage.connect(0, clean("device"));
+    let mut device = stage.connect(1, clean("device"));
+    assert_eq!(first.ended(), Some(Code::TAKEN_OVER));
+
+    assert_eq!(Client::attempt(&address(0), &intruder).err(), Some(Some(Code::NOT_AUTHORIZED)));
+    device.ping();
+    stage.ctl(&format!("set_permissions -p NAME {user} '^mqtt-' '.*' '^mqtt-'"));
+    let _successor = Client::connect(&address(0), &intruder);
+    assert_eq!(device.ended(), Some(Code::TAKEN_OVER));
+}
+
+#[test]
+fn the_default_exchange_does_not_reach_an_inbox() {
+    let stage = Stage::new();
+    let mut subscriber = stage.subscriber(0, clean("subscriber"), "#", 1);
+    let queues = stage.ctl("list_queues -p NAME name");
+    let inbox = queues.split_whitespace().find(|name| name.starts_with("amq.mqtt.inbox.")).expect("it is listed");
+    let (mut intruder, properties) = (stage.amqp(), amqp::wire::Properties::persistent());
+    intruder.confirm(1);
+    intruder.publish(1, "", inbox, &properties, b"forged");
+    intruder.publish(1, "amq.topic", "t", &properties, b"routed");
+    intruder.confirmed(1);
+    expect(&mut subscriber, &["routed"]);
+}

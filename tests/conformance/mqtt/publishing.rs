@@ -38,6 +38,35 @@ fn a_full_queue_refuses_a_message() {
 }
 
 #[test]
+fn a_full_session_refuses_qos_2_before_pubrec_and_still_gets_a_will() {
+    let stage = Stage::new();
+    stage.ctl(r#"set_policy -p NAME one fullqos1 '{"max-length":1,"overflow":"reject-publish"}'"#);
+    stage.subscriber(0, persistent("full"), "t", 2).disconnect();
+    let (mut operator, queue) = (stage.amqp(), "mqtt-subscription-fullqos1");
+    let mut await_len = |len: u32| {
+        operator.until("the queue's length", |client| {
+            Some(client.call(1, &passive(queue)))
+                .filter(|found| (found.message_count, found.consumer_count) == (len, 0))
+        });
+    };
+    await_len(0);
+    let mut client = stage.connect(1, Connect { will: Some(message("t", 2, "will")), ..persistent("publisher") });
+    client.publish(message("t", 2, "first"));
+    await_len(1);
+    assert_eq!(client.try_publish(message("t", 2, "refused")), Code::QUOTA_EXCEEDED);
+    let mut old = stage.connect(0, in_version(V311, persistent("old")));
+    old.post(message("t", 2, "refused"));
+    assert_eq!(old.socket.rest(PATIENCE), b"");
+    drop(client);
+    await_len(2);
+
+    let mut subscriber = stage.connect(2, persistent("full"));
+    expect(&mut subscriber, &["first", "will"]);
+    stage.connect(1, persistent("publisher")).publish(message("t", 2, "last"));
+    expect(&mut subscriber, &["last"]);
+}
+
+#[test]
 fn a_packet_id_of_qos_2_publishes_once_until_it_is_released() {
     let stage = Stage::new();
     let mut subscriber = stage.subscriber(0, clean("subscriber"), "t", 1);

@@ -270,7 +270,8 @@ impl Queue {
     /// The number under which other queues deduplicate what comes from this one. It changes with a forced recovery,
     /// because the queue may have lost part of its log and then reuses the numbers of messages and dead letters.
     pub fn source_number(&self) -> u64 {
-        (self.group ^ self.recovery_epoch().rotate_left(32)) & !Origin::FORWARDED
+        let number = (self.group ^ self.recovery_epoch().rotate_left(32)) & !(Origin::FORWARDED | Origin::STORE);
+        if self.purpose == Purpose::Store { number | Origin::STORE } else { number }
     }
 
     /// Whether all replicas, and so all of the queue's messages, were lost permanently.

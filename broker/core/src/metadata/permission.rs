@@ -138,7 +138,9 @@ impl TopicPermissions {
         fn texts(permission: &TopicPermission) -> [&str; 2] {
             [&permission.write.text, &permission.read.text]
         }
-        let fill = |known| TopicPermission::filled(user, vhost, &pattern::escape(client_id), texts(known));
+        // An id with a wildcard matches nothing, or it would allow a binding key that covers all other clients.
+        let id = if client_id.contains(['*', '#']) { "(?!)".into() } else { pattern::escape(client_id) };
+        let fill = |known| TopicPermission::filled(user, vhost, &id, texts(known));
         let has_variable = self.0.values().flat_map(texts).any(|text| text.contains(CLIENT_ID));
         has_variable.then(|| Self(self.0.iter().map(|(exchange, known)| (exchange.clone(), fill(known))).collect()))
     }

@@ -423,8 +423,9 @@ impl Catalog {
         let space = self.vhosts.get(vhost).ok_or(Unroutable::NoExchange)?;
         if exchange.is_empty() {
             arrival.work.take(arrival.routing_keys.len());
-            let mut queues: Vec<_> =
-                arrival.routing_keys.iter().filter_map(|key| space.queues.get(*key).cloned()).collect();
+            let named = arrival.routing_keys.iter().filter_map(|key| space.queues.get(*key));
+            // An inbox would give the message to the subscribers of its first key, past their exchange's permissions.
+            let mut queues: Vec<_> = named.filter(|queue| !queue.is_inbox()).cloned().collect();
             if queues.len() > 1 {
                 queues.sort_unstable_by_key(|queue| queue.group);
                 queues.dedup_by_key(|queue| queue.group);

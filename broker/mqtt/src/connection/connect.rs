@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use warren_codec::mqtt::{Code, Connect, Fault, Packet, Properties, Publish, Qos, Version};
 use warren_core::auth::{Credentials, Identity, Mechanism, may_connect_from};
-use warren_core::metadata::Access;
 use warren_core::model::{ShortStr, Table, Value};
 use warren_core::mqtt::{RECEIVE_MAX, client_id, session_queue};
 use warren_proto::mqtt::{self, Hold, Status, answer::Kind as Answer, request::Kind as Question};
@@ -25,6 +24,8 @@ pub(super) struct Connecting {
     properties: Properties,
     /// The store gets Clean Start: the client has asked for it, or its session has lost a queue.
     starts_over: bool,
+    /// The store has said that the session is another user's.
+    is_foreign: bool,
     /// The question that the store has got, and its answer if that has made this connection the owner.
     attempt: Option<mqtt::Connect>,
     connected: Option<mqtt::Connected>,
@@ -87,7 +88,8 @@ impl Connection {
 
         let (starts_over, will) = (clean_start, connect.will);
         let bytes = will.as_ref().map_or(0, |will| will.encoded_len(Version::V5));
-        let connecting = Connecting { vhost, will, properties, starts_over, attempt: None, connected: None };
+        let connecting =
+            Connecting { vhost, will, properties, starts_over, is_foreign: false, attempt: None, connected: None };
         self.put_job(Task::Connect(Box::new(connecting)), bytes, Awaits::Answer);
         self.session.log_in(Ok(identity));
         Ok(())
@@ -177,6 +179,7 @@ impl Connection {
         }
         (self.client.epoch, self.client.is_persistent) =
             (connected.epoch, connected.is_present || self.client.expiry_s > 0);
+        self.check_subscriptions(&connected.holds, progress)?;
         for hold in &connected.holds {
             self.consume(hold)?;
         }
@@ -185,7 +188,7 @@ impl Connection {
             Some(group) => self.ask((group, Question::Receipts(mqtt::Receipts::default())), None, progress)?,
             None => Status::Done.into(),
         };
-        self.load_subscriptions();
+        self.load_subscriptions(&connected.holds);
         self.publishes.unreleased = connected.unreleased.iter().map(|id| *id as u16).collect();
         let properties = std::mem::take(&mut connecting.properties);
         self.send(&Packet::ConnAck { is_present: connected.is_present, code: Code::SUCCESS, properties });
@@ -211,6 +214,9 @@ impl Connection {
                 if let Some(will) = &will {
                     self.session.check(Need::Publish(&will.exchange, Some(&will.routing_key)))?;
                 }
+                if connecting.is_foreign {
+                    self.check_queue(&session_queue(&self.client.id, Qos::AtLeastOnce))?;
+                }
                 let (found, settings) = (self.find_queues()?, self.settings());
                 mqtt::Connect {
                     client_id: (&self.client.id).into(),
@@ -219,6 +225,9 @@ impl Connection {
                     will_delay_s: connecting.will.as_ref().and_then(|will| will.properties.will_delay_s).unwrap_or(0),
                     is_forced: self.session.now_ms() >= progress.began_ms + TAKEOVER_MS,
                     found,
+                    // The session fills it in.
+                    user: 0,
+                    may_replace: connecting.is_foreign,
                     limits: Some(mqtt::Limits {
                         sessions: settings.sessions_max,
                         retained: settings.retained_max,
@@ -234,7 +243,8 @@ impl Connection {
                 let text = "the virtual host has reached mqtt.sessions_max or mqtt.retained_bytes_max";
                 Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
             }
-            _ => {
+            other => {
+                connecting.is_foreign |= other == Status::Foreign.into();
                 connecting.attempt = None;
                 Err(self.pause(progress))
             }
@@ -248,8 +258,7 @@ impl Connection {
             if let Some(queue) =
                 catalog.queue(self.session.vhost(), &name).filter(|queue| queue.exclusive_owner.is_none())
             {
-                self.session.check(Need::Queue(Access::Configure, &name))?;
-                self.session.check(Need::Queue(Access::Read, &name))?;
+                self.check_queue(&name)?;
                 found.push(Hold { queue: name, group: queue.group, ..Hold::default() });
             }
         }

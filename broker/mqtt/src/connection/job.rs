@@ -30,7 +30,7 @@ pub(super) enum Task {
     Connect(Box<Connecting>),
     Subscribe(Filters),
     Unsubscribe(Filters),
-    /// The user's backend has not allowed it yet.
+    /// The user's backend has not allowed it yet, or a queue is asked for room.
     Publish(Publish),
 }
 
@@ -39,6 +39,8 @@ pub(super) enum Task {
 pub(super) struct Progress {
     pub(super) began_ms: u64,
     requests: u8,
+    /// How far a list of checks has come: the number of a session's subscriptions, or the group id of a message's queue.
+    pub(super) checked: u64,
     /// The last question to a queue, and its answer until that is taken.
     asked: Option<(Question, Option<Answer>)>,
     /// Why the last request has failed.
@@ -91,8 +93,8 @@ impl Job {
 
 impl Connection {
     /// Makes this the job, which waits for something.
-    pub(super) fn put_job(&mut self, task: Task, bytes: usize, awaits: Awaits) {
-        self.job = Some(Box::new(Job { task, progress: Progress::new(self.session.now_ms()), awaits, bytes }));
+    pub(super) fn put_job(&mut self, task: Task, bytes: usize, awaits: Awaits) -> &mut Job {
+        self.job.insert(Box::new(Job { task, progress: Progress::new(self.session.now_ms()), awaits, bytes }))
     }
 
     pub(super) fn start_job(&mut self, task: Task, bytes: usize) -> Result<(), Fault> {
@@ -106,7 +108,7 @@ impl Connection {
             Task::Connect(connecting) => self.connect(connecting, &mut job.progress),
             Task::Subscribe(filters) => self.subscribe(filters, &mut job.progress),
             Task::Unsubscribe(filters) => self.unsubscribe(filters, &mut job.progress),
-            Task::Publish(publish) => self.publish(publish),
+            Task::Publish(publish) => self.publish(publish, &mut job.progress),
         };
         match result {
             Ok(()) => self.session.pause_input(false),

@@ -9,11 +9,11 @@ use std::collections::{BTreeSet, VecDeque};
 use warren_codec::mqtt::{Code, Fault, Packet, Publish, Qos, Version, kind};
 use warren_core::mqtt::RECEIVE_MAX;
 use warren_core::mqtt::message::Incoming;
-use warren_proto::mqtt::request::Kind as Question;
+use warren_proto::mqtt::{Status, request::Kind as Question};
 use warren_runtime::session::publish::Message;
-use warren_runtime::session::{Confirm, Expect, NackCause, Need, Order, Reason};
+use warren_runtime::session::{Confirm, Expect, NackCause, Order, Reason};
 
-use super::job::{Stop, Task};
+use super::job::{Progress, Stop, Task};
 use super::{Connection, protocol_error};
 
 #[derive(Default)]
@@ -38,6 +38,7 @@ struct Ack {
     /// The sequence number whose confirm it waits for. If it waits for none, that of its predecessor.
     tag: u64,
     is_due: bool,
+    awaits_confirm: bool,
 }
 
 impl Publishes {
@@ -52,7 +53,7 @@ impl Publishes {
     fn push(&mut self, kind: u8, id: u16, code: Code, awaits_confirm: bool) {
         self.last_tag += u64::from(awaits_confirm);
         self.pubacks += usize::from(kind == kind::PUBACK);
-        self.acks.push_back(Ack { kind, id, code, tag: self.last_tag, is_due: !awaits_confirm });
+        self.acks.push_back(Ack { kind, id, code, tag: self.last_tag, is_due: !awaits_confirm, awaits_confirm });
     }
 
     fn find(&mut self, tag: u64) -> Option<&mut Ack> {
@@ -82,12 +83,13 @@ impl Connection {
             }
             _ => {}
         }
-        match self.publish(&publish) {
+        let mut progress = Progress::default();
+        match self.publish(&publish, &mut progress) {
             Ok(()) => {}
             Err(Stop::Fault(fault)) => return Err(fault),
             Err(Stop::Wait(awaits)) => {
                 let bytes = publish.encoded_len(self.client.version);
-                self.put_job(Task::Publish(publish), bytes, awaits);
+                self.put_job(Task::Publish(publish), bytes, awaits).progress = progress;
             }
         }
         Ok(())
@@ -130,12 +132,16 @@ impl Connection {
         })
     }
 
-    /// Sends a publish on, unless the user's backend has to be asked first.
-    pub(super) fn publish(&mut self, publish: &Publish) -> Result<(), Stop> {
+    /// Sends a publish on, unless the user's backend or a queue has to be asked first.
+    pub(super) fn publish(&mut self, publish: &Publish, progress: &mut Progress) -> Result<(), Stop> {
         let received_ms = publish.properties.message_expiry_s.map_or(0, |_| (self.session.limits().wall_ms)());
         let message = self.to_message(publish, received_ms)?;
         let is_routed = if publish.qos == Qos::ExactlyOnce && self.client.is_persistent {
-            self.session.check(Need::Publish(&message.exchange, Some(&message.routing_key))).map(|()| {
+            let limited = self.session.limited_queues(&message);
+            if !self.have_room(limited.as_deref().unwrap_or_default(), publish, progress)? {
+                return Ok(self.acknowledge(kind::PUBREC, publish.id, Code::QUOTA_EXCEEDED)?);
+            }
+            limited.map(|_| {
                 let order =
                     Order { group: self.store, request: Question::Forward(publish.id.into()), message: Some(&message) };
                 self.session.order(self.channel, order, Expect::Confirm);
@@ -166,6 +172,20 @@ impl Connection {
         // Subscribers that do not exist are no news to a publisher with QoS 2, and some clients take any code for an error.
         self.publishes.push(kind, publish.id, if kind == kind::PUBREC { Code::SUCCESS } else { code }, true);
         Ok(())
+    }
+
+    /// Asks these queues one after the other. They cannot refuse the message once the store has confirmed it.
+    fn have_room(&mut self, groups: &[u64], publish: &Publish, progress: &mut Progress) -> Result<bool, Stop> {
+        while let Some(&group) = groups.iter().find(|group| **group > progress.checked) {
+            if self.ask((group, Question::Room(publish.payload.len() as u32)), None, progress)? == Status::Full.into() {
+                // An older client cannot be told, and no later publish may pass the one that it will repeat.
+                let text = format!("a queue has no room for the packet with the id {}", publish.id);
+                let is_told = self.client.version == Version::V5;
+                return if is_told { Ok(false) } else { Err(Fault::new(Code::QUOTA_EXCEEDED, text).into()) };
+            }
+            progress.checked = group;
+        }
+        Ok(true)
     }
 
     pub(super) fn on_pubrel(&mut self, id: u16) -> Result<(), Fault> {
@@ -209,8 +229,9 @@ impl Connection {
     }
 
     fn send_acks(&mut self) -> Result<(), Fault> {
-        while let Some(Ack { kind, id, code, .. }) = self.publishes.acks.pop_front_if(|ack| ack.is_due) {
-            if let Code::QUOTA_EXCEEDED | Code::IMPLEMENTATION_ERROR = code {
+        while let Some(Ack { kind, id, code, awaits_confirm, .. }) = self.publishes.acks.pop_front_if(|ack| ack.is_due)
+        {
+            if awaits_confirm && matches!(code, Code::QUOTA_EXCEEDED | Code::IMPLEMENTATION_ERROR) {
                 // The client must repeat the packet after a reconnect if it cannot be told, or if the store may have it.
                 if self.client.version < Version::V5 || (kind != kind::PUBACK && self.client.is_persistent) {
                     return Err(Fault::new(

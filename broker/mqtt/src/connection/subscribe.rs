@@ -246,6 +246,21 @@ impl Connection {
         Some(Filter { text, is_shared: shared.is_some(), key: key.into(), queue })
     }
 
+    /// Checks that the user may read the queue with this name, and have it made and deleted.
+    pub(super) fn check_queue(&mut self, name: &str) -> Result<(), Refusal> {
+        [Access::Configure, Access::Read].into_iter().try_for_each(|it| self.session.check(Need::Queue(it, name)))
+    }
+
+    /// Checks that the user may have all subscriptions of a session that it resumes. Another user may have made them, or
+    /// its permissions may have changed.
+    pub(super) fn check_subscriptions(&mut self, holds: &[Hold], progress: &mut Progress) -> Result<(), Refusal> {
+        for (bind, _) in self.bindings(holds).into_iter().skip(progress.checked as usize) {
+            self.session.check(Need::Binding(&bind.source, &bind.destination, &bind.routing_key))?;
+            progress.checked += 1;
+        }
+        Ok(())
+    }
+
     /// Returns the QoS that is granted, once publishes on any node reach the subscription.
     fn add_subscription(
         &mut self,
@@ -254,8 +269,7 @@ impl Connection {
         progress: &mut Progress,
     ) -> Result<Qos, Stop> {
         let exchange = self.settings().exchange.clone();
-        self.session.check(Need::Queue(Access::Configure, &filter.queue))?;
-        self.session.check(Need::Queue(Access::Read, &filter.queue))?;
+        self.check_queue(&filter.queue)?;
         self.session.check(Need::Binding(&exchange, &Destination::Queue(filter.queue.as_str().into()), &filter.key))?;
         self.session.catalog().expect_exchange(self.session.vhost(), &exchange).map_err(Refusal::from)?;
         let Subscriptions { by_key, sources, .. } = &self.subscriptions;
@@ -396,7 +410,9 @@ impl Connection {
         kept: Option<(&str, Subscription)>,
         progress: &mut Progress,
     ) -> Result<(), Stop> {
-        let mut bindings = self.bindings().into_iter();
+        let own = self.subscriptions.sources.iter().filter(|source| source.shared().is_none());
+        let own: Vec<_> = own.map(|source| source.hold.clone()).collect();
+        let mut bindings = self.bindings(&own).into_iter();
         match bindings.find(|(bind, of)| bind.routing_key == *key && kept != Some((bind.destination.name(), *of))) {
             Some((bind, _)) => Err(self.change_binding(bind, false, progress)),
             None => Ok(()),
@@ -411,12 +427,12 @@ impl Connection {
         )
     }
 
-    /// The bindings of the session's own queues, and the subscriptions that they stand for.
-    fn bindings(&mut self) -> Vec<(Bind, Subscription)> {
+    /// The bindings of these queues, and the subscriptions that they stand for.
+    fn bindings<'a>(&mut self, holds: impl IntoIterator<Item = &'a Hold>) -> Vec<(Bind, Subscription)> {
         let (catalog, mut found) = (self.session.catalog(), Vec::new());
-        for source in self.subscriptions.sources.iter().filter(|source| source.shared().is_none()) {
-            let (queue, qos) =
-                (Destination::Queue(source.hold.queue.as_str().into()), source.qos_max().min(Qos::AtLeastOnce));
+        for Hold { queue, .. } in holds {
+            let qos = if queue.ends_with('0') { Qos::AtMostOnce } else { Qos::AtLeastOnce };
+            let queue = Destination::Queue(queue.as_str().into());
             let bindings = catalog.bindings_to(self.session.vhost(), &queue);
             let binds = bindings.filter(|binding| *binding.source == self.settings().exchange).map(|it| it.to_bind());
             found.extend(
@@ -428,8 +444,8 @@ impl Connection {
     }
 
     /// Takes over the subscriptions of a session that is resumed.
-    pub(super) fn load_subscriptions(&mut self) {
-        for (bind, subscription) in self.bindings() {
+    pub(super) fn load_subscriptions(&mut self, holds: &[Hold]) {
+        for (bind, subscription) in self.bindings(holds.iter().filter(|hold| hold.filter.is_empty())) {
             self.subscriptions.insert(bind.routing_key, subscription);
         }
     }

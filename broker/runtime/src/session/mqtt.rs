@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use warren_core::metadata::{Change, DeclareQueue, Kind, NodeIncarnation, Placement, Queue, place_hidden_queue};
 use warren_core::model::Table;
+use warren_core::mqtt::user_digest;
 use warren_core::name::ClientId;
 use warren_core::queue::client::{ChannelId, RequestKind};
 use warren_proto::mqtt::{self, answer::Kind as Answer, request::Kind as Request};
@@ -95,8 +96,19 @@ impl Session {
         self.change(channel, Change::DeclareStore { vhost: self.vhost.clone(), placement }, Operation::Change)
     }
 
+    /// Checks the permissions for a message, and returns the group ids of those of its queues that refuse messages when
+    /// they are full, ascending.
+    pub fn limited_queues(&mut self, message: &Message<'_>) -> Result<Vec<u64>, Refusal> {
+        let (groups, catalog) = (self.route(message)?.groups, self.catalog());
+        let is_limited = |group: &u64| catalog.queue_by_group(*group).is_some_and(|it| it.settings.refuses_when_full());
+        Ok(groups.iter().copied().filter(is_limited).collect())
+    }
+
     /// Sends a request to a queue. The protocol has [checked](Session::check) the permissions for it.
-    pub fn order(&mut self, channel: ChannelId, Order { group, request, message }: Order<'_>, expect: Expect) {
+    pub fn order(&mut self, channel: ChannelId, Order { group, mut request, message }: Order<'_>, expect: Expect) {
+        if let Request::Connect(connect) = &mut request {
+            connect.user = user_digest(&self.principal.name);
+        }
         let mut payload = BytesMut::new();
         if let Some(message) = message {
             message.to_publish(&self.annotations(message)).encode(&mut payload);

@@ -279,6 +279,12 @@ fn stricter_limit(one: i64, other: i64) -> i64 {
 }
 
 impl Arguments {
+    /// Whether the queue has a length limit at which it refuses new messages.
+    #[inline]
+    pub fn refuses_when_full(&self) -> bool {
+        (self.len_max.is_some() || self.bytes_max.is_some()) && self.overflow != Overflow::DropHead
+    }
+
     /// Parses the arguments, ignoring malformed ones.
     pub fn read(kind: Kind, arguments: &Table) -> Self {
         Self::merged(kind, arguments, &Definition::new())

@@ -1,6 +1,6 @@
 //! What happens to a message: publishing, delivery, settlement, requeueing, expiry, length limits, dead-lettering.
 
-use warren_proto::record::{Command, NumberRange, Outcome, Speculation, Stored, system};
+use warren_proto::record::{Command, NumberRange, Origin, Outcome, Speculation, Stored, system};
 
 use super::attribute_index::{AttributeIndex, Attributes};
 use super::commands::more_waits_effect;
@@ -13,6 +13,10 @@ use super::{
     QueueMachine, Reason, Totals, Unacked,
 };
 use crate::message::{self, deduplication_key};
+
+/// The messages and bytes by which an MQTT store's dead letters may exceed a length limit. Their publishers cannot be
+/// refused any more. If they waited in the store, later ones would pass them, and its next leader would route them anew.
+const STORE_OVERSHOOT: (u64, u64) = (4_096, 64 << 20);
 
 /// If this many dead letters wait for delivery, messages that exceed a length limit are dropped instead of
 /// dead-lettered. Otherwise dead letters could pile up without bound, and the limit would have no effect.
@@ -108,9 +112,9 @@ impl QueueMachine {
         }
         let size = self.size(payload);
         // A migrated message is older than those of clients, so it must not push one of them out.
-        let may_refuse = self.refuses_when_full() || (is_migrated && self.totals.published > self.totals.migrated);
-        if !is_salvaged && may_refuse && self.exceeds_limit(size, origin.is_some_and(|origin| origin.is_dead_letter()))
-        {
+        let may_refuse =
+            self.config.settings.refuses_when_full() || (is_migrated && self.totals.published > self.totals.migrated);
+        if !is_salvaged && may_refuse && self.exceeds_limit(size, origin) {
             self.totals.refused += 1;
             if self.config.settings.overflow == Overflow::RejectPublishDlx
                 && !(message.is_moved || is_retry || is_migrated)
@@ -178,25 +182,23 @@ impl QueueMachine {
             || (overflow == Overflow::DropHead && self.dead_letters_len() < OVERFLOWED_MAX as u64 / 16)
     }
 
-    #[inline]
-    pub(super) fn refuses_when_full(&self) -> bool {
-        let Arguments { len_max, bytes_max, overflow, .. } = self.config.settings;
-        (len_max.is_some() || bytes_max.is_some()) && overflow != Overflow::DropHead
-    }
-
     /// Whether the queue must refuse a message because it would exceed a length limit. Dead letters that wait for
     /// delivery count as part of the queue, except when the new message is itself a dead letter: it may be one of this
     /// queue's own that is routed back here, and would then block its own delivery forever.
-    fn exceeds_limit(&self, size: u32, is_dead_letter: bool) -> bool {
+    pub(super) fn exceeds_limit(&self, size: u32, origin: Option<Origin>) -> bool {
         let Arguments { len_max, bytes_max, .. } = self.config.settings;
         // The message would go to a consumer at once, so the length limits do not apply.
         if self.consumers.any_credit() && self.handover.is_none() {
             return false;
         }
-        let dead_letters = if is_dead_letter { 0 } else { self.dead_letters.len() };
+        let dead_letter = origin.filter(Origin::is_dead_letter);
+        let dead_letters = if dead_letter.is_some() { 0 } else { self.dead_letters.len() };
+        let is_from_store = dead_letter.is_some_and(|origin| origin.group & Origin::STORE != 0);
+        let (more_len, more_bytes) = if is_from_store { STORE_OVERSHOOT } else { (0, 0) };
         let len = (self.ready.len() + self.delayed.len() + dead_letters) as u64;
-        len_max.is_some_and(|max| len >= max)
-            || bytes_max.is_some_and(|max| self.attribute_index.ready_size() + u64::from(size) > max)
+        let bytes = self.attribute_index.ready_size() + u64::from(size);
+        len_max.is_some_and(|max| len >= max.saturating_add(more_len))
+            || bytes_max.is_some_and(|max| bytes > max.saturating_add(more_bytes))
     }
 
     /// Removes messages from the head of the queue while it exceeds a length limit.

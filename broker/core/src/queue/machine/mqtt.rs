@@ -4,7 +4,7 @@
 //! A client forgets a packet id at PUBREL, and would take a redelivery for a new message. So PUBREC settles the message
 //! and leaves its number as a *receipt*, in one step. Until PUBCOMP removes the receipt, every owner sends PUBREL again.
 
-use warren_proto::mqtt::{Numbers, Receipts, answer::Kind as Answer, request::Kind as Request};
+use warren_proto::mqtt::{Numbers, Receipts, Status, answer::Kind as Answer, request::Kind as Request};
 use warren_proto::record::{Outcome, Stored};
 
 use super::store::answer;
@@ -37,6 +37,9 @@ impl QueueMachine {
         } else if let Request::Receipts(_) = request {
             let numbers = self.receipts.iter().copied().collect();
             out.push(answer(session, seq, Answer::Received(Numbers { numbers })));
+        } else if let Request::Room(size) = request {
+            let is_full = self.config.settings.refuses_when_full() && self.exceeds_limit(*size, None);
+            out.push(answer(session, seq, if is_full { Status::Full } else { Status::Done }.into()));
         } else {
             self.answer_from_store(session, seq, request, out);
         }

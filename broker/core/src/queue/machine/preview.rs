@@ -309,7 +309,7 @@ impl QueueMachine {
     /// a consumer has got, and its publisher would send it again unmarked.
     #[inline]
     fn allows_speculation(&self) -> bool {
-        self.config.kind == Kind::Classic && !self.refuses_when_full()
+        self.config.kind == Kind::Classic && !self.config.settings.refuses_when_full()
     }
 
     /// Whether this is a classic queue with a waiting consumer, and its lease does not allow speculation yet. That part

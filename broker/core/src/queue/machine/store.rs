@@ -81,6 +81,8 @@ pub struct Client {
     /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
     pub unreleased: BTreeSet<u16>,
     epoch: u64,
+    /// See [`mqtt::Connect::user`].
+    user: u64,
     /// Whether the owner has found a session.
     was_present: bool,
     /// Whether a publish of the owner was refused. The client repeats it after a reconnect, and no later one may pass it.
@@ -188,6 +190,7 @@ impl Store {
             };
             let saved = SavedSession {
                 client_id: id.into(),
+                user: client.user,
                 expiry_s: left_s(client.expiry_s),
                 holds: client.holds.clone(),
                 will_delay_s: client.will.as_ref().map(|will| left_s(will.delay_s)),
@@ -335,7 +338,7 @@ impl QueueMachine {
                 }
             }
             Request::QueuesDeleted(deleted) => deleted.numbers.iter().for_each(|group| _ = store.doomed.remove(group)),
-            Request::Subscription(_) | Request::Receipts(_) => return Performed::Refused,
+            Request::Subscription(_) | Request::Receipts(_) | Request::Room(_) => return Performed::Refused,
         }
         Performed::Accepted
     }
@@ -391,6 +394,9 @@ impl QueueMachine {
         {
             return Performed::Failed(Status::Full);
         }
+        if known.is_some_and(|known| known.user != connect.user) && !connect.may_replace {
+            return Performed::Failed(Status::Foreign);
+        }
         let rival = known.and_then(|known| known.owner).filter(|owner| *owner != session);
         rival.into_iter().for_each(|rival| store.oust(rival, out));
         let is_will_on_its_way = store.sent_wills.get(&id).is_some_and(|letter| self.dead_letters.contains(*letter));
@@ -424,6 +430,7 @@ impl QueueMachine {
             expiry_s: connect.expiry_s,
             will: will.map(|(log_ref, will)| self.keep_will(log_ref, &will, connect.will_delay_s)),
             epoch: store.epoch,
+            user: connect.user,
             was_present: was_present || !client.holds.is_empty(),
             is_refused: false,
             ..client
@@ -641,7 +648,8 @@ impl QueueMachine {
                 return;
             }
             let will = saved.will_delay_s.map(|delay_s| machine.keep_will(log_ref, message, delay_s));
-            let mut client = Client { left_ms: machine.now_ms, expiry_s: saved.expiry_s, will, ..Client::default() };
+            let SavedSession { expiry_s, user, .. } = **saved;
+            let mut client = Client { left_ms: machine.now_ms, expiry_s, user, will, ..Client::default() };
             saved.holds.iter().for_each(|hold| store.hold(&mut client.holds, hold));
             store.put(saved.client_id.as_str().into(), client);
         });

@@ -51,6 +51,9 @@ fn digest(text: &str) -> String {
     Sha256::digest(text)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// The consumer of a session's own queue fences its predecessor as a bridge's consumer does, under this number.
+pub const NO_BRIDGE: u64 = 0;
+
 /// The quality of service: how often a message may arrive (MQTT 5, section 4.3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]

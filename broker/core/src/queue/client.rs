@@ -239,6 +239,9 @@ pub struct QueueClient {
     unanswered_allowances: BTreeMap<u32, u64>,
     /// The consumers about whose credit the queue has sent something that is not reported yet.
     unreported: BTreeSet<u32>,
+    /// Whether the queue keeps an MQTT client's id or subscriptions for this session. Then even an idle session has to find
+    /// out whether the queue has ended it with its node, which a resync does.
+    is_registered: bool,
     /// Whether to send a resync request.
     needs_resync: bool,
     /// Whether deliveries were skipped or left out of a resync, and the session has not requested them again yet.
@@ -406,6 +409,7 @@ impl QueueClient {
         {
             consumer_state.is_requeuing |= cancel.requeue;
         }
+        self.is_registered |= matches!(asked, RequestKind::Mqtt(_));
         let get = if let Command::Get(get) = command { Some(*get) } else { None };
         let seq = self.push_command(now_ms, 0, |batch| batch.push(command));
         self.requests.push_back(PendingRequest { seq, asked, channel, since_ms: now_ms, get });
@@ -483,7 +487,7 @@ impl QueueClient {
         self.sent = 0;
         self.sent_bytes = 0;
         self.rewound_ms = now_ms;
-        self.needs_resync = !self.consumers.is_empty() || !self.ended_consumers.is_empty();
+        self.needs_resync = self.has_use_for_resync();
     }
 
     /// Whether [`QueueClient::tick`] must be called regularly.

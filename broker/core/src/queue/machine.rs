@@ -580,7 +580,7 @@ impl QueueMachine {
                 let is_accepted = match self.config.settings.role {
                     _ if self.ended => false,
                     Role::Queue => self.publish(log_ref, &message, payload, batch.speculation),
-                    Role::Store => self.publish_to_store(log_ref, &message),
+                    Role::Store => self.publish_to_store(self.sessions[slot].id, log_ref, &message),
                     Role::Inbox => self.publish_to_inbox(log_ref, &message, out),
                 };
                 if !is_accepted {

@@ -14,7 +14,7 @@ use warren_codec::mqtt::{Code, Fault, Options, Packet, Qos, split_shared};
 use warren_core::metadata::{Access, Bind, Destination, Kind};
 use warren_core::model::{Table, Value};
 use warren_core::mqtt::topic::Mapping;
-use warren_core::mqtt::{session_queue, share_queue};
+use warren_core::mqtt::{NO_BRIDGE, session_queue, share_queue};
 use warren_core::name::RoutingKey;
 use warren_proto::mqtt::{self, Hold, Status, request::Kind as Question};
 use warren_proto::queue::BridgeOwner;
@@ -381,7 +381,7 @@ impl Connection {
             return Ok(());
         }
         // The session's own queue ends the consumer of an earlier owner, whose node may be cut off.
-        let owner = hold.filter.is_empty().then_some(BridgeOwner { bridge: 0, epoch: self.client.epoch });
+        let owner = hold.filter.is_empty().then_some(BridgeOwner { bridge: NO_BRIDGE, epoch: self.client.epoch });
         let consume = Consume { prefetch: self.client.window, owner, ..Consume::default() };
         let consumer = self.session.consume(self.channel, &hold.queue, "mqtt", consume)?;
         self.subscriptions.sources.push(Source { hold: hold.clone(), consumer });
@@ -420,6 +420,11 @@ impl Connection {
     }
 
     fn change_binding(&mut self, bind: Bind, is_bound: bool, progress: &mut Progress) -> Stop {
+        // The metadata know no owners, and a connection that is cut off from the store is not told of a takeover. No hold
+        // has the empty name, so the store only answers whether this connection still has the session.
+        if let Err(stop) = self.ask((self.store, Question::LetGo(String::new())), None, progress) {
+            return stop;
+        }
         let Bind { source, destination, routing_key: key, arguments, .. } = bind;
         self.request(
             Request::Bind { source: &source, destination, key: &key, arguments: &arguments, is_bound },

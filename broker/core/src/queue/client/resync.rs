@@ -53,10 +53,14 @@ impl QueueClient {
         self.start_resync(share, now_ms)
     }
 
+    pub(super) fn has_use_for_resync(&self) -> bool {
+        self.is_registered || !self.consumers.is_empty() || !self.ended_consumers.is_empty()
+    }
+
     fn start_resync(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
         self.needs_resync = false;
         self.pending_resync = None;
-        if self.consumers.is_empty() && self.ended_consumers.is_empty() {
+        if !self.has_use_for_resync() {
             return None;
         }
         self.resynced_ms = now_ms;

@@ -241,6 +241,11 @@ impl QueueMachine {
                 self.ready.requeue(seq, message);
             }
         }
+        if !handover.leased.is_empty() {
+            // An MQTT connection must not get a message twice, so one that may have unclaimed messages has to end.
+            let devices = self.consumers.of_bridge(crate::mqtt::NO_BRIDGE).into_keys();
+            self.disconnect(devices.filter(|slot| self.sessions[*slot].unfenced_term > 0).collect(), out);
+        }
         self.expire();
         if !self.has_expired_left() {
             self.deliver_ready(out);

@@ -538,11 +538,13 @@ impl QueueMachine {
         self.totals.dead_lettered += 1;
     }
 
-    /// Replaces the retained message with this one's routing key. Returns false if a limit refuses it.
-    pub(super) fn publish_to_store(&mut self, log_ref: LogRef, message: &Stored<'_>) -> bool {
+    /// Replaces the retained message with this one's routing key. Returns false if a limit refuses it, or if the session
+    /// is no owner: its client may have retained a later value through its next connection.
+    pub(super) fn publish_to_store(&mut self, session: SessionId, log_ref: LogRef, message: &Stored<'_>) -> bool {
         let retain = Retain::of(message);
         let accepted = self.with_store(|machine, store| {
-            let may = machine.salvage_since.is_some() || machine.may_retain(store, log_ref, &retain);
+            let may = machine.salvage_since.is_some()
+                || (store.owners.contains_key(&session) && machine.may_retain(store, log_ref, &retain));
             may.then(|| machine.retain(store, log_ref, retain))
         });
         accepted.flatten().is_some()

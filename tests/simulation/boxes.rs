@@ -80,8 +80,10 @@ impl Boxes {
     /// Closes the mailbox of an actor that has stopped.
     pub(crate) fn close(&self, target: Target) {
         let mut state = self.state.lock().expect("one thread");
-        state.boxes.remove(&target);
+        let letters = state.boxes.remove(&target);
         state.closed.push(target);
+        // An inbox's round sends a letter when it is dropped.
+        drop((state, letters));
     }
 
     fn put(&self, target: Target, letter: Letter, bounded: bool) -> Result<(), Refused> {

@@ -72,6 +72,12 @@ impl World {
             return;
         };
         let peers = process.net.peers();
+        if let Some(devices) = &mut self.devices {
+            let is_up = |node: NodeId| node == id || peers.iter().any(|(peer, state)| *peer == node && state.is_up());
+            for node in self.nodes.keys().filter(|node| !is_up(**node)) {
+                devices.doubt(*node, process.applied().0, self.now_us);
+            }
+        }
         for seat in &self.seats {
             let Some((node, number, _)) = seat.server else { continue };
             let runs = self.nodes[&node].process.as_ref().is_some_and(|there| there.number == number);

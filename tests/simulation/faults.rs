@@ -374,12 +374,15 @@ impl World {
                 self.after(delay, Event::Ended(ended));
             }
         }
+        let delay = if killed { 500 } else { 1_000_000 };
         for at in 0..self.seats.len() {
             if self.seats[at].server.is_some_and(|(node, ..)| node == id) {
                 let connection = self.seats[at].connection;
-                let delay = if killed { 500 } else { 1_000_000 };
                 self.after(delay, Event::ToClient(at, connection, None));
             }
+        }
+        for key in self.devices.as_mut().map(|devices| devices.orphan(id, self.now_us)).unwrap_or_default() {
+            self.after(delay, Event::ToClient(crate::devices::SEAT, key, None));
         }
         let down_ms = if self.healed { 50 } else { *self.faults.pick(&[5, 50, 300, 2_000, 6_000]) };
         self.after(1_000 * down_ms, Event::Start(id));

@@ -18,6 +18,7 @@ mod boxes;
 mod checker;
 mod client;
 mod damage;
+mod devices;
 mod disk;
 mod early;
 mod faults;
@@ -136,6 +137,7 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                             found.1.shrunk += summary.shrunk;
                             found.1.expelled += summary.expelled;
                             found.1.routing.include(&summary.routing);
+                            found.1.devices.include(summary.devices);
                         }
                         Err(violation) => {
                             println!("seed {seed}: {}\n  {}", violation.0, replay(seed));
@@ -220,6 +222,16 @@ fn random_seeds_with_login_backends_violate_no_invariant() {
     assert!(sum.confirmed > 0 && sum.delivered > 0, "nothing happened");
 }
 
+/// Runs a third as many seeds, or for a third of the time.
+#[test]
+fn random_seeds_with_devices_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(devices::FIRST_SEED + first, count.div_ceil(3), limit / 3);
+    println!("with devices: {done} runs, {} events, {:?}", sum.events, sum.devices);
+    assert!(violations.is_empty(), "{} of {done} seeds found something: {:?}", violations.len(), violations[0]);
+    assert!(done < 60 || sum.devices.is_complete(), "some promises to devices were never checked: {:?}", sum.devices);
+}
+
 /// Stamps the nodes' log lines with simulated time.
 struct SimulatedTime;
 
@@ -256,7 +268,7 @@ fn regression_seeds_violate_no_invariant() {
 
 #[test]
 fn a_seed_gives_the_same_run_every_time() {
-    for seed in 1..=5 {
+    for seed in (1..=5).chain([devices::FIRST_SEED + 1]) {
         let first = simulate(seed, None, false);
         assert_eq!(first, simulate(seed, None, false), "seed {seed}");
     }

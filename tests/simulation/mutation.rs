@@ -6,6 +6,7 @@ use warren_cluster::NodeId;
 use warren_cluster::log::Write;
 use warren_cluster::log::bodies::Change;
 use warren_cluster::machine::Meta;
+use warren_codec::mqtt::{Code, Packet, Qos};
 use warren_core::metadata::GROUP;
 use warren_core::queue::machine::{Config, QueueMachine};
 use warren_proto::record::{
@@ -133,9 +134,19 @@ pub(crate) enum Mutation {
     ExtendsTokens,
     /// A session is sometimes not told its backend's answer.
     LosesAnswers,
+    /// One node acknowledges publishes with QoS 1 that it routes to nobody.
+    RoutesNowhere,
+    /// A QoS 2 message that a device sends again is taken for a new one.
+    ForgetsPacketIds,
+    /// A connection is not told that another one has taken its session over.
+    IgnoresTakeover,
+    /// A will is published without its delay.
+    HurriesWills,
+    /// One node ignores the retain flag.
+    RetainsNothing,
 }
 
-pub(crate) const ALL: [Mutation; 57] = [
+pub(crate) const ALL: [Mutation; 62] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -193,6 +204,11 @@ pub(crate) const ALL: [Mutation; 57] = [
     Mutation::NeverRevokes,
     Mutation::ExtendsTokens,
     Mutation::LosesAnswers,
+    Mutation::RoutesNowhere,
+    Mutation::ForgetsPacketIds,
+    Mutation::IgnoresTakeover,
+    Mutation::HurriesWills,
+    Mutation::RetainsNothing,
 ];
 
 impl Mutation {
@@ -218,6 +234,11 @@ impl Mutation {
             Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers => {
                 crate::logins::FIRST_SEED
             }
+            Self::RoutesNowhere
+            | Self::ForgetsPacketIds
+            | Self::IgnoresTakeover
+            | Self::HurriesWills
+            | Self::RetainsNothing => crate::devices::FIRST_SEED,
             _ => 1,
         }
     }
@@ -257,6 +278,26 @@ impl Mutation {
                 _ => {}
             }
         }
+    }
+
+    /// Applies this mutation to a device's packet for a node. Returns what the node makes of it.
+    pub(crate) fn spoil_packet(self, mut packet: Packet, node: NodeId) -> Vec<Packet> {
+        match (self, &mut packet) {
+            (Self::RoutesNowhere, Packet::Publish(publish))
+                if node == 1 && publish.qos == Qos::AtLeastOnce && !publish.retain =>
+            {
+                publish.topic = "nowhere".into();
+            }
+            (Self::ForgetsPacketIds, Packet::Publish(publish)) if publish.dup && publish.qos == Qos::ExactlyOnce => {
+                return vec![Packet::PubRel(publish.id, Code::SUCCESS), packet];
+            }
+            (Self::HurriesWills, Packet::Connect(connect)) => {
+                connect.will.iter_mut().for_each(|will| will.properties.will_delay_s = None);
+            }
+            (Self::RetainsNothing, Packet::Publish(publish)) => publish.retain &= node != 1,
+            _ => {}
+        }
+        vec![packet]
     }
 
     /// Applies this mutation to a message between replicas. `None` unless it is an answer to a repair.

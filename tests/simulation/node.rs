@@ -674,7 +674,10 @@ impl NodeProcess {
                 session.leaders.on_tick(now_ms);
                 session.core.act(session::Session::on_tick);
             }
-            Turn::Event(event) => {
+            Turn::Event(mut event) => {
+                if let (Some(Mutation::IgnoresTakeover), SessionEvent::Events(events)) = (self.mutation, &mut event) {
+                    events.replies.retain(|(seq, _)| *seq > 0);
+                }
                 session.leaders.observe(&event);
                 session.core.act(|session| session.on_event(event));
             }

@@ -98,6 +98,8 @@ pub(crate) struct Options {
     pub(crate) amqp10: bool,
     /// Whether the clients come from outside the user table.
     pub(crate) logins: bool,
+    /// Whether MQTT devices work beside the other clients.
+    pub(crate) devices: bool,
     /// The total number of messages per publisher.
     pub(crate) messages: u64,
     pub(crate) body_max: u64,
@@ -240,7 +242,8 @@ impl Options {
             rots_everywhere: false,
             broadcasts: false,
             amqp10: false,
-            logins: seed >= crate::logins::FIRST_SEED,
+            logins: (crate::logins::FIRST_SEED..crate::devices::FIRST_SEED).contains(&seed),
+            devices: seed >= crate::devices::FIRST_SEED,
             batch_bytes_max: usize::MAX,
             joins: false,
             founds_alone: false,
@@ -332,6 +335,9 @@ impl Options {
             Some(Mutation::SkipsCorrupt) => options.faults.rots = 20,
             _ => {}
         }
+        if options.devices {
+            options.make_room_for_devices(&mut Random::new(seed, 1884));
+        }
         if options.shrinks {
             // With five nodes, the metadata group keeps its quorum when two are lost.
             options.nodes = 5;
@@ -341,5 +347,18 @@ impl Options {
             options.faulty_ms = options.faulty_ms.max(15_000);
         }
         options
+    }
+
+    /// Leaves most of the run's work to the devices.
+    fn make_room_for_devices(&mut self, random: &mut Random) {
+        self.queues.truncate(1);
+        (self.publishers, self.consumers, self.messages, self.faulty_ms) = (1, 1, 30, self.faulty_ms.min(20_000));
+        (self.getters, self.stream, self.amqp10, self.broadcasts, self.subscribers) = Default::default();
+        // All groups tick at the same instant, so a peer link needs room for a heartbeat of each.
+        self.link = self.link.max(64);
+        if random.below(3) > 0 {
+            // Delays and expiry can only be checked as closely as the clocks agree.
+            (self.skew_ms, self.faults.clock_jumps) = (self.skew_ms.min(5), 0);
+        }
     }
 }

@@ -68,7 +68,7 @@ impl World {
 
     /// Describes why the cluster is not quiescent yet; empty if it is.
     pub(super) fn unrest(&self) -> String {
-        let mut unrest = self.backup_unrest();
+        let mut unrest = self.backup_unrest() + &self.device_unrest();
         if self.task != Task::Idle {
             unrest += &format!("an operator is at {:?}; ", self.task);
         }
@@ -117,8 +117,9 @@ impl World {
                     unrest += &format!("group {group} knows {session:?}, which is no more; ");
                 }
                 let mut stats = machine.stats();
-                if machine.stream().is_some() {
-                    // Reading a stream does not remove its messages.
+                // Reading removes no message from a stream or an MQTT store. A forced recovery leaves sessions behind.
+                let is_left = self.has_recovered && replica.queue().name.starts_with("mqtt-");
+                if machine.stream().is_some() || machine.store().is_some() || is_left {
                     stats.ready = 0;
                 }
                 let status = replica.core().status();
@@ -206,8 +207,12 @@ impl World {
         let mut kept = String::new();
         for (id, node) in &self.nodes {
             for (group, replica) in node.process.iter().flat_map(NodeProcess::replicas) {
-                let is_stream = replica.core().machine().stream().is_some();
-                let bytes = if is_stream { 0 } else { node.store.log_bytes(group) };
+                let machine = replica.core().machine();
+                let bytes = if machine.stream().is_some() || machine.stats().ready > 0 {
+                    0
+                } else {
+                    node.store.log_bytes(group)
+                };
                 if bytes > IDLE_LOG_BYTES_MAX {
                     let (counted, status) = (replica.core().uncompacted_bytes(), replica.core().status());
                     kept += &format!(
@@ -282,6 +287,7 @@ impl World {
         }
         self.checker.end(&self.options);
         self.check_backups();
+        self.check_devices();
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
         let latest = processes.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied);
         let (_, catalog) = latest.expect("a quiescent cluster has running nodes");

@@ -16,6 +16,7 @@ use self::seats::Seat;
 use super::boxes::{Letter, Target};
 use super::checker::{Checker, Violation};
 use super::client::Purpose;
+use super::devices::{self, Devices};
 use super::disk::Store;
 use super::faults::CRASH;
 use super::mutation::Mutation;
@@ -81,6 +82,8 @@ pub(crate) enum Event {
     ToClient(usize, u64, Option<Bytes>),
     /// A client performs its next action.
     Act(usize),
+    /// The MQTT devices act.
+    Devices,
     /// A fault is injected.
     Fault,
     /// A node fails right after it has sent an early delivery.
@@ -168,6 +171,7 @@ pub(crate) struct Summary {
     /// The pumps that were started.
     pub(crate) bridge_starts: u64,
     pub(crate) routing: Coverage,
+    pub(crate) devices: devices::Coverage,
     /// A digest of the order of events.
     pub(crate) trace: u64,
 }
@@ -186,6 +190,7 @@ pub(crate) struct World {
     pub(crate) members: Vec<NodeId>,
     pub(crate) links: BTreeMap<(NodeId, NodeId), PeerLink>,
     pub(crate) seats: Vec<Seat>,
+    pub(crate) devices: Option<Box<Devices>>,
     pub(crate) checker: Checker,
     /// Randomness for event order and timing.
     pub(crate) pace: Random,
@@ -236,6 +241,7 @@ impl World {
             nodes: BTreeMap::new(),
             links: BTreeMap::new(),
             seats: Vec::new(),
+            devices: options.devices.then(|| Box::new(Devices::new(Random::new(seed, 1883), false, verbose))),
             checker: Checker::new(verbose),
             pace: Random::new(seed, 2),
             network: Random::new(seed, 3),
@@ -307,6 +313,9 @@ impl World {
             }
         }
         world.seat_clients();
+        if world.options.devices {
+            world.after(1_000, Event::Devices);
+        }
         world.begin_operations();
         world.after(1_500_000, Event::Fault);
         if world.options.panics > 0 {
@@ -445,6 +454,8 @@ impl World {
                 let turn = bytes.map_or(Turn::Lost, Turn::Bytes);
                 self.turn(node, key, turn);
             }
+            Event::ToClient(devices::SEAT, key, bytes) => self.for_device(key, bytes),
+            Event::Devices => self.run_devices(),
             Event::ToClient(at, connection, bytes) => self.for_client(at, connection, bytes),
             Event::Act(at) => self.act(at),
             Event::Fault => self.fault(),

@@ -19,6 +19,7 @@ use warren_runtime::directory::Inbound;
 use super::{Event, World};
 use crate::checker::{MessageId, name};
 use crate::client::STREAM;
+use crate::devices::Stored;
 use crate::mutation::Mutation;
 use crate::random::Random;
 
@@ -54,6 +55,8 @@ struct File {
     confirmed: BTreeMap<MessageId, u64>,
     /// Those that were settled when all cuts were open.
     settled: BTreeSet<MessageId>,
+    /// What the MQTT store had at the start.
+    stored: Stored,
     names: BTreeMap<GroupId, String>,
     /// The numbers in the header, without the queues that were deleted since.
     counts: BTreeMap<GroupId, u64>,
@@ -84,7 +87,7 @@ impl World {
             let core =
                 Backup::new(self.now_us, *backups.random.pick(&[2, 10, 100]) * (200 + self.options.body_max as usize));
             backups.late = None;
-            let file = File { confirmed, ..File::default() };
+            let file = File { confirmed, stored: self.stored_for_devices(), ..File::default() };
             backups.tool = Some(Tool { core, file, wait: None, renewed_ms: 0, blocked_until_ms: 0, reader: 0 });
         }
         self.after(backups.random.from(1_000, 60_000), Event::Backup);
@@ -253,6 +256,9 @@ impl World {
             if messages.len() as u64 != *count {
                 return Err(format!("has {} messages of {queue}, and its header says {count}", messages.len()));
             }
+            if queue.contains("mqtt") {
+                continue;
+            }
             let mut last = BTreeMap::new();
             for (message, offset) in messages.iter().zip(0..) {
                 let id =
@@ -269,6 +275,10 @@ impl World {
                     return Err(format!("has {id:?} twice or out of order in {queue}"));
                 }
             }
+        }
+        let stores = file.messages.iter().filter(|(group, _)| file.names[group] == "amq.mqtt.store");
+        if !self.has_recovered {
+            file.stored.check(stores.flat_map(|(_, messages)| messages))?;
         }
         let mut dropped = self.checker.dropped.clone();
         for id in file.confirmed.keys().filter(|id| !self.checker.is_pardoned(**id)) {

@@ -5,6 +5,7 @@ mod generate;
 mod model;
 mod modified;
 mod properties;
+mod store;
 mod stream;
 mod table;
 

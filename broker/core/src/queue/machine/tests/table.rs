@@ -5,12 +5,12 @@
 //! new [OPTION]...                    creates an empty queue. Options: limit=N (delivery limit), auto-delete, quorum,
 //!                                      ttl=MS, expires=MS, len=N, bytes=N, reject, reject-dlx, dead-letters, single,
 //!                                      max-priority=N, retry=MS [retry-max=MS] [retry-failed] [retry-returned],
-//!                                      deduplicates
+//!                                      deduplicates, store
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
 //!                                      get [no-ack] · peek POSITION · purge · stat · delete [if-unused] [if-empty]
 //!                                      attach C [prefetch=N] [priority=N] [no-ack] [exclusive] [timeout=MS]
-//!                                               [allowance=N] [link]
+//!                                               [allowance=N] [link] [device]
 //!                                      credit C N · grant C UPTO [allowance=N] [echo=N] [drain]
 //!                                      cancel C [requeue]
 //!                                      claim C DELIVERY RANGE [acquired=N] [settled] · fenced TERM
@@ -18,6 +18,7 @@
 //!                                      ack|discard|reject|release RANGE[,RANGE]...
 //!                                      modify RANGE [failed] [undeliverable] [at=MS]
 //!                                      garbage (a command that cannot be decoded) · skip (leaves out one number)
+//!                                      and those for MQTT, in `store.rs`
 //! A again FROM [TO]                  session A sends its commands from number FROM on (up to TO) again
 //! tick                               an entry that only lets time pass
 //! delivered RANGE[,RANGE]...         these dead letters were delivered to all their target queues
@@ -61,6 +62,7 @@ fn the_machine_answers_as_the_scripts_say() {
     check_file("allowances.txt", include_str!("cases/allowances.txt"));
     check_file("link_credit.txt", include_str!("cases/link_credit.txt"));
     check_file("handover.txt", include_str!("cases/handover.txt"));
+    check_file("mqtt.txt", include_str!("cases/mqtt.txt"));
 }
 
 fn check_file(name: &str, text: &str) {
@@ -83,8 +85,8 @@ fn check_file(name: &str, text: &str) {
     }
 }
 
-struct World {
-    machine: QueueMachine,
+pub(super) struct World {
+    pub(super) machine: QueueMachine,
     index: u64,
     term: u64,
     time_ms: u64,
@@ -100,7 +102,7 @@ fn session(name: &str) -> SessionId {
     SessionId { node: number(node), incarnation: number(incarnation), id: u64::from(letter - b'a') + 1 }
 }
 
-fn number<T: std::str::FromStr>(text: &str) -> T {
+pub(super) fn number<T: std::str::FromStr>(text: &str) -> T {
     text.parse().ok().unwrap_or_else(|| panic!("not a number: {text:?}"))
 }
 
@@ -112,7 +114,7 @@ fn name(session: SessionId) -> String {
     }
 }
 
-fn ranges(text: &str) -> Vec<NumberRange> {
+pub(super) fn ranges(text: &str) -> Vec<NumberRange> {
     let range = |range: &str| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (first, last): (u64, u64) = (number(first), number(last));
@@ -131,7 +133,7 @@ fn expand(command: &str) -> Vec<String> {
 }
 
 /// The value of the option `key=value`.
-fn option<T: std::str::FromStr>(words: &[&str], key: &str) -> Option<T> {
+pub(super) fn option<T: std::str::FromStr>(words: &[&str], key: &str) -> Option<T> {
     words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('=')).map(number)
 }
 
@@ -155,6 +157,7 @@ fn config(words: &[&str]) -> Config {
             dead_letter_exchange: words.contains(&"dead-letters").then(|| "dead".into()),
             single_active_consumer: words.contains(&"single"),
             priority_max: option(words, "max-priority"),
+            role: if words.contains(&"store") { Role::Store } else { Role::Queue },
             deduplicates: words.contains(&"deduplicates"),
             delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
                 failed: !words.contains(&"retry-returned"),
@@ -168,7 +171,7 @@ fn config(words: &[&str]) -> Config {
 }
 
 impl World {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             machine: QueueMachine::new(Config::default()),
             index: 0,
@@ -179,7 +182,7 @@ impl World {
         }
     }
 
-    fn perform(&mut self, line: &str) -> String {
+    pub(super) fn perform(&mut self, line: &str) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
         match *words.as_slice() {
             ["new", ..] => {
@@ -322,7 +325,8 @@ impl World {
             None => String::new(),
             Some(due_ms) => format!(", due in {}", due_ms.saturating_sub(self.time_ms)),
         };
-        writeln!(text, "= ready {ready}, unacked {unacked}, consumers {consumers}{dead_letters}{due}{ended}")
+        let store = super::store::summary(&self.machine);
+        writeln!(text, "= ready {ready}, unacked {unacked}, consumers {consumers}{dead_letters}{due}{ended}{store}")
             .expect("a string grows");
         text
     }
@@ -388,6 +392,7 @@ fn push(batch: &mut BatchWriter, command: &str) {
             priority: option(&words, "priority").unwrap_or(0),
             timeout_ms: option(&words, "timeout").unwrap_or(0),
             allowance: option(&words, "allowance"),
+            owner: flag("device").then_some(queue::BridgeOwner { bridge: crate::mqtt::NO_BRIDGE, epoch: 1 }),
             upto: flag("link").then_some(0),
             ..queue::Attach::default()
         })),
@@ -418,11 +423,11 @@ fn push(batch: &mut BatchWriter, command: &str) {
             batch.push(&Command::Written(queue::Written { consumer: number(words[1]), written: number(words[2]) }));
         }
         "down" => batch.push(&Command::SessionDown(session(words[1]))),
-        unknown => panic!("no command {unknown:?}"),
+        _ => super::store::push(batch, &words),
     }
 }
 
-const MESSAGE: Publish<'static> = Publish {
+pub(super) const MESSAGE: Publish<'static> = Publish {
     persistent: true,
     priority: None,
     ttl_ms: None,
@@ -457,6 +462,9 @@ fn describe(effect: &Effect) -> String {
         Effect::Refused { session, range } => {
             format!("{} refused {}-{}", name(*session), range.first, range.first + u64::from(range.len) - 1)
         }
+        Effect::Reply { session, seq, reply: queue::Reply { kind: Some(ReplyKind::Mqtt(answer)) } } => {
+            format!("{} reply {seq} {}", name(*session), super::store::describe(answer))
+        }
         Effect::Reply { session, seq, reply } => {
             let kind = reply.kind.as_ref().map(|kind| format!("{kind:?}")).unwrap_or_default();
             // The Debug text is `Variant(Message { .. })`. The variant and the message have the same name, so print
@@ -478,7 +486,11 @@ fn describe(effect: &Effect) -> String {
             log_ref,
             ..
         } => {
-            let recipient = if *consumer == 0 { format!("get {get_seq}") } else { format!("{consumer}#{delivery_id}") };
+            let recipient = match *consumer {
+                0 => format!("get {get_seq}"),
+                super::super::store::LOOKUP => format!("lookup#{delivery_id}"),
+                _ => format!("{consumer}#{delivery_id}"),
+            };
             let mut text = format!("{} {recipient} <- message {seq}, entry {}", name(*session), log_ref.index);
             if *redelivered {
                 write!(text, ", again, acquired {acquired}, failed {failed}").expect("a string grows");

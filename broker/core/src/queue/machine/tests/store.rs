@@ -1,0 +1,141 @@
+//! MQTT's commands for the scripts of `table.rs`, and random scripts for a store, which `new store` creates.
+//!
+//! ```text
+//! connect CLIENT [clean] [forced] [expiry=S] [found=GROUP] [will=DELAY_S [MESSAGE]]
+//! disconnect [keep-will] [expiry=S] · hold GROUP [queue=N] · let-go GROUP
+//! forward PACKET_ID [MESSAGE] · pubrel PACKET_ID · retain MESSAGE · lookup BINDING_KEY [before=N]
+//! end-session CLIENT · delete-retained KEY · deleted GROUP
+//! pubrec RANGES · pubcomp RANGES      to a session's own queue
+//! MESSAGE = [retained=KEY] [body=BYTES] [ttl=MS]
+//! ```
+//!
+//! The store has room for three sessions, three retained messages and 1,000 bytes.
+
+use bytes::BytesMut;
+use proptest::prelude::*;
+use warren_proto::mqtt::{self, Status, answer::Kind as Answer};
+
+use super::table::{MESSAGE, World, number, option, ranges};
+use super::*;
+use crate::mqtt::message::Incoming;
+use crate::mqtt::topic::Mapping;
+use crate::mqtt::{Properties, Qos};
+
+pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
+    let flag = |name| words.contains(&name);
+    let key: Option<String> = option(words, "retained");
+    let (retain, properties) = (key.is_some(), &Properties::default());
+    let head = Incoming { qos: Qos::ExactlyOnce, retain, client_id: "", received_ms: 0, properties };
+    let head = head.head("", Mapping::default());
+    let message = Publish {
+        format: head.format,
+        properties: &head.properties,
+        routing_key: key.as_deref().unwrap_or("t").as_bytes(),
+        ttl_ms: option(words, "ttl"),
+        body: &[Bytes::from(vec![b'x'; option(words, "body").unwrap_or(1)])],
+        ..MESSAGE
+    };
+    let hold = |group| {
+        let queue = option::<u64>(words, "queue").unwrap_or(group).to_string();
+        mqtt::Hold { queue, group, ..mqtt::Hold::default() }
+    };
+    let numbers = || ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect();
+    let (expiry_s, will_delay_s) = (option(words, "expiry").unwrap_or(0), option(words, "will"));
+    let request = match words[0] {
+        "retain" => return batch.publish(&message),
+        "connect" => Request::Connect(mqtt::Connect {
+            client_id: words[1].into(),
+            clean_start: flag("clean"),
+            expiry_s,
+            will_delay_s: will_delay_s.unwrap_or(0),
+            is_forced: flag("forced"),
+            found: option(words, "found").map(hold).into_iter().collect(),
+            limits: Some(mqtt::Limits { sessions: 3, retained: 3, bytes: 1_000 }),
+        }),
+        "disconnect" => Request::Disconnect(mqtt::Disconnect { keeps_will: flag("keep-will"), expiry_s }),
+        "hold" => Request::Hold(hold(number(words[1]))),
+        "let-go" => Request::LetGo(words[1].into()),
+        "forward" => Request::Forward(number(words[1])),
+        "pubrel" => Request::Release(number(words[1])),
+        "lookup" => {
+            let before = option(words, "before").unwrap_or(0);
+            Request::Lookup(mqtt::Lookup { key: words[1].into(), from: String::new(), before })
+        }
+        "end-session" => Request::EndSession(words[1].into()),
+        "delete-retained" => Request::DeleteRetained(words[1].into()),
+        "deleted" => Request::QueuesDeleted(mqtt::Numbers { numbers: numbers() }),
+        "pubrec" => Request::Receipts(mqtt::Receipts { received: numbers(), completed: Vec::new() }),
+        "pubcomp" => Request::Receipts(mqtt::Receipts { received: Vec::new(), completed: numbers() }),
+        unknown => panic!("no command {unknown:?}"),
+    };
+    let mut payload = BytesMut::new();
+    if will_delay_s.is_some() || words[0] == "forward" {
+        message.encode(&mut payload);
+    }
+    batch.push(&Command::Mqtt { offset: 0, payload: &payload, request });
+}
+
+pub(super) fn describe(answer: &mqtt::Answer) -> String {
+    match answer.kind.as_ref().expect("an answer has a kind") {
+        Answer::Status(status) => format!("{:?}", Status::try_from(*status).expect("a status")),
+        Answer::Connected(mqtt::Connected { is_present, holds, unreleased, .. }) => {
+            let groups = Vec::from_iter(holds.iter().map(|hold| hold.group));
+            format!("Connected, present: {is_present}, holds {groups:?}, unreleased {unreleased:?}")
+        }
+        Answer::Found(found) => format!("Found {}", found.count),
+        Answer::Received(receipts) => format!("Received {:?}", receipts.numbers),
+    }
+}
+
+/// Checks a store's invariants, and describes its state. Empty for another queue.
+pub(super) fn summary(machine: &QueueMachine) -> String {
+    let Some(store) = machine.store() else { return String::new() };
+    let doomed = Vec::from_iter(store.doomed());
+    let (mut owners, mut wills, mut clients) = (BTreeSet::new(), 0, Vec::new());
+    for (id, client) in store.clients("") {
+        assert!(client.owner.is_none_or(|owner| owners.insert(owner) && machine.session_slots.contains_key(&owner)));
+        assert!(client.ends_ms().is_none_or(|ends_ms| machine.next_deadline().is_some_and(|due_ms| due_ms <= ends_ms)));
+        assert!(client.holds.iter().all(|hold| !doomed.contains(&hold.group)), "a session holds a doomed queue");
+        wills += usize::from(client.will.is_some());
+        clients.push(format!("{id}{}", if client.owner.is_some() { "" } else { " (away)" }));
+    }
+    let retained = Vec::from_iter(machine.retained("").map(|(key, ..)| key.to_string()));
+    assert_eq!((store.sessions_len().1, store.retained_len()), (owners.len(), retained.len()));
+    assert_eq!(machine.ready.len(), wills + retained.len(), "a ready message is a will or retained");
+    format!(", sessions [{}], retained [{}], doomed {doomed:?}", clients.join(", "), retained.join(", "))
+}
+
+/// One line of a script. Few names and small numbers make the commands meet.
+fn line() -> impl Strategy<Value = String> {
+    let message = "( retained=(k|k\\.a|k\\.b|l))?( body=(0|300))?( ttl=[1-9]000)?";
+    let commands = [
+        format!("connect [wxyz]( clean)?( forced)?( expiry=[259])?( found=[1-4])?( will=[03]{message})?"),
+        format!("connect [xy] forced expiry=9 will=[03]{message}"),
+        format!("forward [12]{message}|pubrel [12]"),
+        format!("retain{message}|lookup (#|k\\.\\*|l)"),
+        "hold [1-4]( queue=1)?|let-go [1-4]|deleted [1-4]".to_owned(),
+        "disconnect( keep-will)?( expiry=5)?|end-session [xy]|delete-retained k".to_owned(),
+    ];
+    let (session, command) = ("[a-f]@[12]\\.1", commands.join("|"));
+    let others = format!("down {session}|node-unreachable 2 1|tick|new-term|leader|delivered [1-9]|delivered 1-20");
+    let matching = |pattern: &str| proptest::string::string_regex(pattern).expect("a regular expression");
+    prop_oneof![4 => matching(&format!("{session} ({command})(; ({command}))?")), 1 => matching(&others)]
+}
+
+proptest! {
+    #[test]
+    fn a_snapshot_of_a_store_and_the_rest_of_its_log_equal_the_whole_log(
+        script in proptest::collection::vec((line(), proptest::bool::weighted(0.2)), 1..80),
+    ) {
+        let (mut whole, mut restored) = (World::new(), World::new());
+        let end = ["node-down 1 1", "node-down 2 1", "wait 9000", "tick"].map(|line| (line.to_owned(), false));
+        for (line, is_snapshot) in [("new store".to_owned(), false)].into_iter().chain(script).chain(end) {
+            if is_snapshot {
+                restored.perform("snapshot");
+            }
+            prop_assert_eq!(whole.perform(&line), restored.perform(&line), "{}", line);
+        }
+        prop_assert_eq!(whole.machine.snapshot(), restored.machine.snapshot());
+        prop_assert_eq!(whole.machine.store().map(Store::sessions_len), Some((0, 0)), "all sessions expire");
+    }
+}

@@ -14,7 +14,7 @@
 //!
 //! | for | methods |
 //! |---|---|
-//! | facts | `limits` `endpoints` `vhost` `catalog` `now_ms` `random_name` |
+//! | facts | `limits` `endpoints` `vhost` `catalog` `is_catalog_outdated` `now_ms` `random_name` |
 //! | the start and the end | `phase` `greeting` `introduce` `log_in` `tune` `open` `renew` `end` |
 //! | bytes and pace | `takes_input` `pause_input` `output_mut` `output_len` `add_work` `may_work` `requests_max` |
 //! | channels | `open_channel` `request` `check` `close_channel` `drop_channel` |

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{broker, sources, words};
 
 /// Before you raise this, see whether the session can do the work itself.
-const METHODS_MAX: usize = 47;
+const METHODS_MAX: usize = 48;
 const PROTOCOLS: [&str; 3] = ["amqp091/src", "amqp10/src", "mqtt/src"];
 
 #[test]

@@ -179,6 +179,10 @@ impl Connection {
         }
         (self.client.epoch, self.client.is_persistent) =
             (connected.epoch, connected.is_present || self.client.expiry_s > 0);
+        // The bindings are the subscriptions, and they are only read once.
+        if !connected.holds.is_empty() && self.session.is_catalog_outdated() {
+            return Err(self.pause(progress));
+        }
         self.check_subscriptions(&connected.holds, progress)?;
         for hold in &connected.holds {
             self.consume(hold)?;

@@ -108,10 +108,16 @@ impl Session {
             || self.awaits_metadata()
     }
 
+    /// Whether the catalog lacks a change that was complete before the client's last input, because this node lags.
+    #[inline]
+    pub fn is_catalog_outdated(&self) -> bool {
+        self.io.reached < self.io.required
+    }
+
     /// A handshake does not wait: it would time out.
     #[inline]
     pub(super) fn awaits_metadata(&self) -> bool {
-        self.io.needs_metadata && self.io.reached < self.io.required && self.phase == Phase::Running
+        self.io.needs_metadata && self.is_catalog_outdated() && self.phase == Phase::Running
     }
 
     /// Whether the protocol may handle a frame that it has held back: it has had all events, no earlier frame is

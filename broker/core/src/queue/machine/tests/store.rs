@@ -51,6 +51,7 @@ pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
             is_forced: flag("forced"),
             found: option(words, "found").map(hold).into_iter().collect(),
             limits: Some(mqtt::Limits { sessions: 3, retained: 3, bytes: 1_000 }),
+            ..mqtt::Connect::default()
         }),
         "disconnect" => Request::Disconnect(mqtt::Disconnect { keeps_will: flag("keep-will"), expiry_s }),
         "hold" => Request::Hold(hold(number(words[1]))),

@@ -45,8 +45,7 @@ fn a_full_session_refuses_qos_2_before_pubrec_and_still_gets_a_will() {
     let (mut operator, queue) = (stage.amqp(), "mqtt-subscription-fullqos1");
     let mut await_len = |len: u32| {
         operator.until("the queue's length", |client| {
-            Some(client.call(1, &passive(queue)))
-                .filter(|found| (found.message_count, found.consumer_count) == (len, 0))
+            Some(client.call(1, &passive(queue))).filter(|found| (found.messages, found.consumers) == (len, 0))
         });
     };
     await_len(0);

@@ -64,7 +64,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("model", ""),
     ("node", "alarms clock directory fatal mailbox replicas"),
     ("queue/client", "message queue/machine"),
-    ("queue/machine", "amqp10 amqp10/message backup message mqtt name queue_settings"),
+    ("queue/machine", "amqp10 amqp10/message backup message mqtt mqtt/message name queue_settings"),
     ("queue_settings", "name"),
     ("recovery", "cluster_port metadata name replicas"),
     ("replicas", "clock contain directory exchange fatal mailbox metadata queue"),

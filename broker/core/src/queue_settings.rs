@@ -45,14 +45,14 @@ pub struct Arguments {
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
     pub segment_bytes: Option<u64>,
-    /// No argument or policy sets it, and a queue with another role than the default has no policies.
+    /// No argument or policy sets it, and a queue with another duty than the default has no policies.
     #[serde(skip)]
-    pub role: Role,
+    pub duty: Duty,
 }
 
 /// What the machine does with messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Role {
+pub enum Duty {
     /// It keeps them for consumers.
     #[default]
     Queue,

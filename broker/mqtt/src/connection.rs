@@ -288,8 +288,12 @@ impl Connection {
             (Event::ConsumerEnded(..), _) => {
                 return Err(Fault::new(Code::ADMINISTRATIVE_ACTION, "a queue of the session was deleted"));
             }
-            (Event::QueueGone(group), _) if group == self.store || group == self.subscriptions.inbox => {
-                return Err(Fault::new(Code::UNAVAILABLE, "the store of sessions or the node's inbox was deleted"));
+            (Event::QueueGone(group), _) if group == self.store => {
+                return Err(Fault::new(Code::UNAVAILABLE, "the store of sessions was deleted"));
+            }
+            (Event::QueueGone(group), _) if group == self.subscriptions.inbox => {
+                let text = "the node's inbox is gone, as after the node was unreachable: messages may be missing";
+                return Err(Fault::new(Code::UNAVAILABLE, text));
             }
             (Event::Silent, _) => return Err(Fault::new(Code::KEEP_ALIVE_TIMEOUT, "the keep alive has passed")),
             (Event::Close(refusal), _) => return Err(fault(refusal)),

@@ -15,7 +15,7 @@ use super::{Effect, memory};
 use crate::exchange::{self, Target};
 use crate::model::table::PackedTable;
 use crate::name::{ExchangeName, UserName, VhostName};
-use crate::queue_settings::Role;
+use crate::queue_settings::Duty;
 
 /// The predeclared exchanges of every vhost: name, type, internal.
 const PREDECLARED: [(&str, exchange::Kind, bool); 7] = [
@@ -231,7 +231,7 @@ impl Edit<'_> {
     pub(super) fn add_queue(&mut self, declare: DeclareQueue, configured: Option<u64>) -> Option<Arc<Queue>> {
         let kind = Kind::of(&declare.arguments);
         let (policies, settings) = if declare.exclusive_owner.is_some_and(|owner| owner.id == 0) {
-            (Default::default(), Arguments { role: Role::Inbox, ..Arguments::default() })
+            (Default::default(), Arguments { duty: Duty::Inbox, ..Arguments::default() })
         } else {
             let policies = self.catalog.policies_of_queue(&declare.vhost, kind, &declare.name);
             let settings = policies.settings(kind, &declare.arguments);

@@ -20,7 +20,7 @@ use crate::auth::PasswordHash;
 use crate::exchange::{self, Matcher, Target};
 use crate::model::table::PackedTable;
 use crate::name::{ExchangeName, QueueName, RoutingKey, UserName, VhostName};
-use crate::queue_settings::Role;
+use crate::queue_settings::Duty;
 
 /// The size limit for a recent-history exchange's messages. Every newly bound destination gets a copy of them.
 const HISTORY_BYTES_MAX: u64 = 64 << 20;
@@ -152,7 +152,7 @@ impl Queue {
     /// A vhost's MQTT store.
     pub(super) fn store(group: GroupId, vhost: VhostName, placement: Placement) -> Self {
         let settings = Arguments {
-            role: Role::Store,
+            duty: Duty::Store,
             dead_letter_strategy: DeadLetterStrategy::AtLeastOnce,
             overflow: Overflow::RejectPublish,
             ..Arguments::default()
@@ -200,7 +200,7 @@ impl Queue {
 
     /// Whether this is a node's inbox for clean MQTT sessions.
     pub fn is_inbox(&self) -> bool {
-        self.settings.role == Role::Inbox
+        self.settings.duty == Duty::Inbox
     }
 
     /// Whether this is the hidden queue of an exchange, or an MQTT store.

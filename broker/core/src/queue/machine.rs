@@ -93,7 +93,7 @@ use self::slab::Slab;
 pub use self::stats::{ConsumerRow, LocalTotals, Stats, Totals};
 use self::store::Store;
 pub use self::stream::Stream;
-pub use crate::queue_settings::{Arguments, DelayedRetry, Kind, Overflow, Role};
+pub use crate::queue_settings::{Arguments, DelayedRetry, Duty, Kind, Overflow};
 
 /// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive late; otherwise such
 /// a batch would create the session again.
@@ -397,7 +397,7 @@ impl QueueMachine {
             consumers: Consumers::new(config.active_consumers()),
             declared: config.clone(),
             stream: (config.kind == Kind::Stream).then(Box::default),
-            store: (config.settings.role == Role::Store).then(Box::default),
+            store: (config.settings.duty == Duty::Store).then(Box::default),
             receipts: BTreeSet::new(),
             config,
             config_version: 0,
@@ -577,11 +577,11 @@ impl QueueMachine {
                     return false;
                 };
                 let log_ref = LogRef { index, offset, len };
-                let is_accepted = match self.config.settings.role {
+                let is_accepted = match self.config.settings.duty {
                     _ if self.ended => false,
-                    Role::Queue => self.publish(log_ref, &message, payload, batch.speculation),
-                    Role::Store => self.publish_to_store(self.sessions[slot].id, log_ref, &message),
-                    Role::Inbox => self.publish_to_inbox(log_ref, &message, out),
+                    Duty::Queue => self.publish(log_ref, &message, payload, batch.speculation),
+                    Duty::Store => self.publish_to_store(self.sessions[slot].id, log_ref, &message),
+                    Duty::Inbox => self.publish_to_inbox(log_ref, &message, out),
                 };
                 if !is_accepted {
                     self.record_refused(slot, seq);

@@ -8,7 +8,7 @@ use warren_proto::mqtt::{Numbers, Receipts, Status, answer::Kind as Answer, requ
 use warren_proto::record::{Outcome, Stored};
 
 use super::store::answer;
-use super::{Effect, LogRef, QueueMachine, Role};
+use super::{Duty, Effect, LogRef, QueueMachine};
 
 impl QueueMachine {
     /// Applies a request and answers it. Returns false if it is refused.
@@ -32,7 +32,7 @@ impl QueueMachine {
     /// Answers a request that was applied, now or earlier.
     pub(super) fn answer_mqtt(&self, slot: u32, seq: u64, request: &Request, out: &mut Vec<Effect>) {
         let session = self.sessions[slot].id;
-        if let (Request::Subscription(subscription), Role::Inbox) = (request, self.config.settings.role) {
+        if let (Request::Subscription(subscription), Duty::Inbox) = (request, self.config.settings.duty) {
             out.push(Effect::Subscription { session, seq, subscription: Box::new(subscription.clone()) });
         } else if let Request::Receipts(_) = request {
             let numbers = self.receipts.iter().copied().collect();

@@ -29,7 +29,7 @@ use super::attribute_index::Attributes;
 use super::consumers::Consumer;
 use super::live_entries::LiveEntries;
 use super::ready::Level;
-use super::{Config, Cut, ENDED_SESSIONS_MAX, LogRef, QueueMachine, Role, Session, Unacked};
+use super::{Config, Cut, Duty, ENDED_SESSIONS_MAX, LogRef, QueueMachine, Session, Unacked};
 
 const FORMAT: u8 = 5;
 const CHUNK_LEN_MAX: usize = 1 << 20;
@@ -149,7 +149,7 @@ impl QueueMachine {
         self.read_sessions(input)?;
         self.read_attributes(input)?;
         (self.store, self.receipts) = input.take()?;
-        ensure(self.store.is_some() == (self.declared.settings.role == Role::Store), "store")?;
+        ensure(self.store.is_some() == (self.declared.settings.duty == Duty::Store), "store")?;
         self.store.iter_mut().for_each(|store| store.finish_restore());
         self.check_restored()?;
         let log_refs = (self.ready.messages().map(|(_, log_ref)| *log_ref))

@@ -157,7 +157,7 @@ fn config(words: &[&str]) -> Config {
             dead_letter_exchange: words.contains(&"dead-letters").then(|| "dead".into()),
             single_active_consumer: words.contains(&"single"),
             priority_max: option(words, "max-priority"),
-            role: if words.contains(&"store") { Role::Store } else { Role::Queue },
+            duty: if words.contains(&"store") { Duty::Store } else { Duty::Queue },
             deduplicates: words.contains(&"deduplicates"),
             delayed_retry: option(words, "retry").map(|min_ms: u64| DelayedRetry {
                 failed: !words.contains(&"retry-returned"),

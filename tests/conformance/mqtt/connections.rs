@@ -187,6 +187,6 @@ fn the_options_of_a_node_take_effect() {
     client.publish(retained(message("a/b.c*%", 1, "m")));
     assert_eq!(client.take().topic, "a/b.c*%");
     assert_eq!(client.try_publish(retained(message("a", 1, "m"))), Code::QUOTA_EXCEEDED);
-    cluster.stop(0);
+    cluster.finish();
     assert_eq!(client.ended(), Some(Code::SHUTTING_DOWN));
 }

@@ -28,7 +28,7 @@ SOURCES = "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ht
 DIFFERENT = {
     r"v.* CONNECT 10 (Username (zero length|flag 1) ok|Password with 0x0000)":
         "the login has no password or a wrong one, which mosquitto takes for anonymous",
-    r"v5.0 PUBLISH ALLOWED PROPERTIES subscription-identifier=(1|0x(FF)*7F|0x(80)+01) .*":
+    r"v5.0 PUBLISH ALLOWED PROPERTIES subscription-identifier=(1|0x(FF){0,3}7F|0x(80){1,3}01) .*":
         "a client must not send a Subscription Identifier (MQTT-3.3.4-6)",
     r"v5.0 PUBREL (62 unsolicited len=\d( ok| fail| rc=fail)?|ALLOWED .* with (reason-string |(2\*)?user-)property)":
         "PUBCOMP says that the packet id is unknown (92)",

@@ -221,11 +221,12 @@ impl ConnectionActor {
         }
         let (phase, is_over) = (session.phase(), session.is_over());
         if is_over {
-            if phase == (Phase::Closed { by_client: true })
+            if let Phase::Closed { by_client } = phase
+                && (by_client || session.has_logged_in())
                 && let Some(socket) = self.socket.take()
             {
                 let lingering = Arc::clone(&self.port.service.lingering);
-                actix_rt::spawn(linger::until_client_closes(socket, lingering));
+                actix_rt::spawn(linger::until_client_closes(socket, lingering, by_client));
             }
             self.hang_up();
             return context.stop();

@@ -63,9 +63,15 @@ pub(crate) struct Turn {
     began_ms: u64,
     /// When the latest handler ended.
     handled_ms: u64,
+    /// By how much it may be longer than [`TURN_MS`].
+    extra_ms: u64,
 }
 
 impl Turn {
+    pub(crate) fn longer_by(extra_ms: u64) -> Self {
+        Self { extra_ms, ..Self::default() }
+    }
+
     /// Must be called at the end of a handler that ran from `began_ms` to `now_ms`. After [`TURN_MS`] without a break,
     /// makes the actor yield before its next message.
     pub(crate) fn handled<A>(&mut self, ctx: &mut actix::Context<A>, began_ms: u64, now_ms: u64)
@@ -76,7 +82,7 @@ impl Turn {
             self.began_ms = began_ms;
         }
         self.handled_ms = now_ms;
-        if now_ms >= self.began_ms + TURN_MS {
+        if now_ms >= self.began_ms + TURN_MS + self.extra_ms {
             self.began_ms = now_ms;
             METRICS.ended_turns.inc();
             ctx.wait(fut::wrap_future(yield_fairly()));

@@ -2,7 +2,9 @@
 
 use warren_core::metadata::Queue;
 use warren_core::metadata::arguments::Arguments;
-use warren_core::queue::machine;
+use warren_core::queue::machine::{self, Duty};
+
+use crate::fairness::Turn;
 
 pub mod actor;
 pub mod bodies;
@@ -35,6 +37,17 @@ pub fn declared(queue: &Queue) -> machine::Config {
         return config(queue);
     }
     machine_config(queue, Arguments::read(queue.kind, &queue.arguments.unpack()))
+}
+
+/// The capacity of a queue's mailbox, in messages, and its actor's turn.
+///
+/// An MQTT store or inbox can get a message from each device at once. If its mailbox dropped them, and Raft's messages
+/// with them, the devices' repeats would keep it full. With a common turn it would fall behind its thread's connections.
+fn allowance(queue: &Queue) -> (usize, Turn) {
+    match queue.settings.duty {
+        Duty::Queue => (1_024, Turn::default()),
+        Duty::Store | Duty::Inbox => (1 << 18, Turn::longer_by(25)),
+    }
 }
 
 /// The settings now in force, with policies applied.

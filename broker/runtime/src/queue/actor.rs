@@ -17,8 +17,6 @@ use crate::fatal;
 use crate::mailbox::start_registered;
 use crate::metadata::client::MetadataClient;
 
-/// The capacity of the mailbox, in messages.
-const MAILBOX: usize = 1_024;
 /// The length of a Raft tick.
 const TICK: Duration = Duration::from_millis(100);
 
@@ -43,7 +41,8 @@ impl QueueActor {
         options: Options,
         register: impl FnOnce(Addr<Self>),
     ) {
-        start_registered(arbiter, MAILBOX, register, move |ctx| {
+        let (capacity, turn) = super::allowance(&queue);
+        start_registered(arbiter, capacity, register, move |ctx| {
             let environment = Environment {
                 directory,
                 metadata,
@@ -56,7 +55,7 @@ impl QueueActor {
                 replica: SupervisedReplica::new(queue, environment).with_head_timestamp(),
                 ticking: None,
                 timer: QueueTimer::default(),
-                turn: Turn::default(),
+                turn,
                 is_filtering: false,
             }
         });

@@ -16,9 +16,6 @@ use crate::mailbox::start_registered;
 use crate::metadata::client::MetadataClient;
 use crate::queue::timer::{HasTimer, QueueTimer};
 
-/// The capacity of the mailbox, in messages.
-const MAILBOX: usize = 1_024;
-
 /// The actor around a transient queue's core.
 pub struct TransientActor {
     core: TransientQueue,
@@ -39,12 +36,13 @@ impl TransientActor {
         panics_on: Option<Bytes>,
         register: impl FnOnce(Addr<Self>),
     ) {
-        start_registered(arbiter, MAILBOX, register, move |ctx| {
+        let (capacity, turn) = crate::queue::allowance(&queue);
+        start_registered(arbiter, capacity, register, move |ctx| {
             let dead_letter_events = Arc::new(ctx.address().recipient::<SessionEvent>());
             Self {
                 core: TransientQueue::new(queue, directory, metadata, pool, dead_letter_events, now_ms()),
                 timer: QueueTimer::default(),
-                turn: Turn::default(),
+                turn,
                 panics_on,
             }
         });

@@ -21,6 +21,8 @@ use crate::metadata::client::MetadataClient;
 const EXACT_MAX: u64 = 256;
 /// After a burst, one more exact binding may be made in each such interval.
 const EXACT_INTERVAL_MS: u64 = 250;
+/// While subscribers wait for this many bindings, they are a crowd, and get no further exact ones.
+const AWAITED_MAX: usize = 32;
 /// The most bindings of both kinds, without that for `#`.
 const BINDINGS_MAX: usize = 320;
 /// How long a wide binding stays without a subscription.
@@ -72,7 +74,10 @@ impl Bindings {
         // A subscriber's own `a.#` must not keep those of `a.b` from being exact.
         let is_usable = |at: &usize| self.all.get(&choices[*at]).is_some_and(|known| *at == 0 || known.is_wide);
         let at = (0..choices.len()).find(is_usable).unwrap_or_else(|| {
-            if self.all.len() < EXACT_MAX as usize && spent_until_ms <= now_ms + EXACT_MAX * EXACT_INTERVAL_MS {
+            if self.all.len() < EXACT_MAX as usize
+                && spent_until_ms <= now_ms + EXACT_MAX * EXACT_INTERVAL_MS
+                && self.all.values().filter(|binding| !binding.waiting.is_empty()).count() < AWAITED_MAX
+            {
                 self.spent_until_ms = spent_until_ms;
                 0
             } else {

@@ -262,10 +262,13 @@ impl DeadLetterPublisher {
                 }
                 None => break,
             }
-            if let Some((id, dead_letter)) = next {
-                self.route(id, &dead_letter, floor, source, now_ms);
-            }
             looked_at += 1;
+            if let Some((id, dead_letter)) = next {
+                let payload = source.read(dead_letter.log_ref);
+                // The replica may have to step down for a repair, and no later dead letter should pass this one.
+                looked_at = if payload.is_some() { looked_at } else { DEAD_LETTERS_MAX };
+                self.route(id, &dead_letter, floor, (payload, source.machine()), now_ms);
+            }
         }
         let was_full = !self.session.as_ref()?.has_room();
         self.flush(now_ms);
@@ -284,7 +287,14 @@ impl DeadLetterPublisher {
     }
 
     /// Routes a dead letter. If it has targets, stores it in the session's `fanout`, from which its copies are sent.
-    fn route(&mut self, id: u64, dead_letter: &DeadLetter, floor: u64, source: &mut impl MessageSource, now_ms: u64) {
+    fn route(
+        &mut self,
+        id: u64,
+        dead_letter: &DeadLetter,
+        floor: u64,
+        (payload, machine): (Option<Bytes>, &QueueMachine),
+        now_ms: u64,
+    ) {
         let at_least_once = self.is_at_least_once();
         let queue = Arc::clone(&self.queue);
         let Some(session) = &mut self.session else { return };
@@ -292,7 +302,6 @@ impl DeadLetterPublisher {
         if queue.settings.dead_letter_exchange.is_none() && !queue.is_hidden() {
             return session.delivered.push(id);
         }
-        let payload = source.read(dead_letter.log_ref);
         let outgoing = payload.as_ref().and_then(|payload| match queue.is_hidden() {
             true => OutgoingMessage::as_published(payload, queue.is_delay()),
             false => OutgoingMessage::from_dead_letter(&queue, dead_letter, payload),
@@ -356,7 +365,7 @@ impl DeadLetterPublisher {
         }
         session.at_least_once = at_least_once;
         // A transient queue has no next leader.
-        let is_kept = at_least_once || (!queue.is_transient() && source.machine().has_room_for_dead_letters());
+        let is_kept = at_least_once || (!queue.is_transient() && machine.has_room_for_dead_letters());
         if is_kept {
             let groups = targets.iter().map(|target| target.group).collect();
             session.undelivered.insert(id, groups);

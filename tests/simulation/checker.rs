@@ -357,6 +357,10 @@ impl Checker {
         }
     }
 
+    pub(crate) fn deleted(&mut self, group: GroupId) {
+        self.ended.insert(group);
+    }
+
     /// Checks a replica of any group after a step.
     pub(crate) fn group<M: Machine>(&mut self, node: u64, group: GroupId, core: &GroupCore<M>) {
         if self.ended.contains(&group) {

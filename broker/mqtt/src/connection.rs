@@ -46,6 +46,8 @@ pub struct Connection {
     unfinished: usize,
     is_announced: bool,
     job: Option<Box<Job>>,
+    /// Set from CONNACK until the client's first packet is done: when to stop waiting for that packet.
+    first_packet_ms: Option<u64>,
     publishes: Publishes,
     subscriptions: Subscriptions,
     deliveries: Deliveries,
@@ -127,6 +129,7 @@ impl Protocol for Connection {
         if let Err(fault) = self.continue_due_job() {
             self.fail(&fault);
         }
+        self.first_packet_ms.take_if(|due_ms| *due_ms <= self.session.now_ms() && self.job.is_none());
         if self.state == State::Connected {
             self.send_deliveries();
         }
@@ -137,11 +140,12 @@ impl Protocol for Connection {
     }
 
     fn is_connecting(&self) -> bool {
-        self.state == State::Connecting
+        self.state == State::Connecting || self.first_packet_ms.is_some()
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        Some(self.job_due_ms()?.saturating_sub(self.session.now_ms()))
+        let due_ms = self.job_due_ms().or(self.first_packet_ms.filter(|_| self.job.is_none()))?;
+        Some(due_ms.saturating_sub(self.session.now_ms()))
     }
 
     fn buffered(&self) -> Buffered {
@@ -186,6 +190,7 @@ impl Connection {
             unfinished: 0,
             is_announced: false,
             job: None,
+            first_packet_ms: None,
             publishes: Publishes::default(),
             subscriptions: Subscriptions::default(),
             deliveries: Deliveries::default(),
@@ -233,6 +238,7 @@ impl Connection {
     }
 
     fn on_packet(&mut self, packet: Packet) -> Result<(), Fault> {
+        self.first_packet_ms = self.first_packet_ms.map(|_| 0);
         match packet {
             Packet::Connect(connect) if self.state == State::Connecting => self.on_connect(*connect),
             Packet::Publish(publish) => self.on_publish(publish),

@@ -16,6 +16,10 @@ use super::{Client, Connection, State, fault, protocol_error};
 /// needs longer than two commits.
 const TAKEOVER_MS: u64 = 2_000;
 
+/// A client keeps its place among those that are being let in while its first SUBSCRIBE is answered, if that comes within
+/// this time. Otherwise all of a crowd could wait for their bindings at once.
+const FIRST_PACKET_MS: u64 = 500;
+
 /// A CONNECT that has no answer yet.
 pub(super) struct Connecting {
     vhost: String,
@@ -196,7 +200,7 @@ impl Connection {
         self.publishes.unreleased = connected.unreleased.iter().map(|id| *id as u16).collect();
         let properties = std::mem::take(&mut connecting.properties);
         self.send(&Packet::ConnAck { is_present: connected.is_present, code: Code::SUCCESS, properties });
-        self.state = State::Connected;
+        (self.state, self.first_packet_ms) = (State::Connected, Some(self.session.now_ms() + FIRST_PACKET_MS));
         self.resume_deliveries(receipts);
         Ok(())
     }

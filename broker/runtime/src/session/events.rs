@@ -118,6 +118,7 @@ pub(super) struct Arrived {
 impl Session {
     /// Handles an event from the cluster. To be called through [`Drive::act`](super::Drive::act).
     pub fn on_event(&mut self, event: SessionEvent) {
+        self.queues.silent_ticks = 0;
         match event {
             SessionEvent::Events(events) => self.on_queue_events(events),
             SessionEvent::Round(round, picks) => self.events.push_back(Event::Round(round, picks)),

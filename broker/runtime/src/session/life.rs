@@ -283,12 +283,14 @@ impl Session {
             Ending::Draining { until_ms } | Ending::Deleting { until_ms } => Some(until_ms),
             Ending::No | Ending::Done => None,
         };
+        // A crowd of devices that waits backs off. Its ticks alone could keep the node from answering it.
+        let backoff = if self.permissions.client_id.is_some() { 2 * self.queues.silent_ticks.min(2) } else { 0 };
         [
             self.deadline_ms,
             ending,
             self.requester_deadline_ms,
             after(self.queues.has_unsent(), RETRY_MS),
-            after(self.queues.needs_tick(), TICK_MS),
+            after(self.queues.needs_tick(), TICK_MS << backoff),
             heartbeat(self.io.heartbeat_ms),
             heartbeat(self.io.client_heartbeat_ms),
             heartbeat(self.io.heartbeat_ms).map(|_| self.last_alive_ms() + 2 * self.io.heartbeat_ms),

@@ -46,7 +46,7 @@ pub trait Protocol: std::any::Any {
     /// Whether [`Protocol::finish_work`] has more to do at once.
     fn has_work(&self) -> bool;
 
-    /// Whether a client that has logged in still waits for the cluster before it is connected. Only so many clients wait
+    /// Whether a client that has logged in has yet to finish what it needs the cluster for at its start. Only so many clients wait
     /// at a time, and the rest of a wave stays in the listener's backlog.
     fn is_connecting(&self) -> bool {
         false

@@ -107,6 +107,8 @@ pub(crate) struct Queues {
     /// Whether classic queues may deliver this session's messages, and deliver to its new consumers, before the publishes
     /// are committed. A failure can then duplicate a message, so this is not for transactions or for moving messages.
     pub(super) speculates: bool,
+    /// The number of ticks since the session last heard of a queue.
+    pub(super) silent_ticks: u8,
     unapplied_bytes: usize,
     unapplied_commands: u64,
     /// Number of queue clients that wait for something that can time out.
@@ -238,6 +240,7 @@ impl Queues {
 
     /// Handles timeouts: requests that waited longer than `timeout_ms` fail, and lost batches are sent again.
     pub(crate) fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
+        self.silent_ticks = self.silent_ticks.saturating_add(self.needs_tick().into());
         for (&group, entry) in &mut self.entries {
             if entry.client.needs_tick() {
                 entry.client.tick(now_ms, timeout_ms, out);

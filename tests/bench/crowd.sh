@@ -16,8 +16,8 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 out=${1:-} devices=${2:-50000} rate=${3:-1000} spread=0
 [[ $out == [^-]* && $devices =~ ^[1-9][0-9]*$ && $rate =~ ^[1-9][0-9]*$ ]] || { usage >&2; exit 64; }
 ulimit -n "$(ulimit -Hn)"
-# The devices of one process, whether node or generator. A tenth of its files is left for other uses.
-most=$(($(ulimit -n) * 9 / 10))
+# The devices of one process, whether node or generator. A node keeps a quarter of its files for other uses.
+most=$(($(ulimit -n) * 7 / 10))
 generators=$(((devices + most - 1) / most))
 nodes=$((generators < 2 ? 3 : generators + 1))
 [ "$nodes" -le 9 ] || die "$devices devices need $nodes nodes: raise the limit for open files"

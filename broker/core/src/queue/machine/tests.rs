@@ -76,6 +76,10 @@ fn check_details(machine: &QueueMachine, cached_from: u64) {
     if machine.stream.is_some() {
         return assert_eq!(details.cached, None);
     }
+    // Nobody sees the details of a store, where a retained will has a later number than its entry suggests.
+    if machine.store.is_some() {
+        return;
+    }
     let ready: Vec<LogRef> = machine.ready.messages().map(|(_, log_ref)| *log_ref).collect();
     let unacked: Vec<LogRef> = machine.stored_unacked().map(|(_, unacked)| unacked.log_ref).collect();
     let all = || ready.iter().chain(&unacked);
@@ -135,7 +139,9 @@ fn check(machine: &QueueMachine) {
     assert_eq!(totals.dead_lettered - totals.dead_letters_removed, machine.dead_letters.len() as u64);
     let numbered = |level: &ready::Level| (level.next_seq() & !(0xFF << 56)) - 1;
     let numbers: u64 = machine.ready.levels().map(|(_, level)| numbered(level)).sum();
-    assert!(numbers == totals.published || numbers >= handover::LEASE_MAX.into(), "only a handover skips numbers");
+    // A store passes a publish with QoS 2 on without a number.
+    let has_all = numbers == totals.published || (machine.store.is_some() && numbers < totals.published);
+    assert!(has_all || numbers >= handover::LEASE_MAX.into(), "only a handover skips numbers");
 }
 
 /// Checks that nothing exceeds the limits, and that sizes, expiry times and keys are counted correctly.

@@ -144,7 +144,7 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        let due_ms = self.job_due_ms().or(self.first_packet_ms.filter(|_| self.job.is_none()))?;
+        let due_ms = if self.job.is_some() { self.job_due_ms() } else { self.first_packet_ms }?;
         Some(due_ms.saturating_sub(self.session.now_ms()))
     }
 

@@ -685,15 +685,8 @@ impl World {
                 if let Some(replica) = supervised.replica() {
                     role = replica.core().role();
                     self.summary.repairs += u64::from(replica.core().is_repairing());
-                    // The metadata delete an MQTT session's queue without a word to its group.
                     let processes = self.members.iter().filter_map(|id| self.nodes.get(id)?.process.as_ref());
-                    let mut catalogs = processes.map(|process| process.catalog());
-                    if role == Role::Leader
-                        && replica.queue().name.starts_with("mqtt-")
-                        && catalogs.any(|it| it.routing_version() >= group && it.queue_by_group(group).is_none())
-                    {
-                        self.checker.deleted(group);
-                    }
+                    self.checker.note_deletion(replica, processes);
                     self.checker.queue(id, replica);
                 }
             }

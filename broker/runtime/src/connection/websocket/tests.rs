@@ -120,6 +120,8 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
     output.share(bytes(LEN).into());
     while !output.is_empty() || received.len() < LEN {
         rounds += 1;
+        // The runtime learns that a socket is ready again only while this task waits.
+        tokio::task::yield_now().await;
         send(&mut socket, &frame(FINAL | PING, b"ping").repeat(100)).await;
         while let Ok(written @ 1..) = socket.write(&output) {
             output.advance(written);

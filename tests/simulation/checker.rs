@@ -11,7 +11,7 @@ use warren_core::queue::machine::QueueMachine;
 use warren_proto::record::{Events, SessionId};
 use warren_runtime::queue::replica::QueueReplica;
 
-use super::node::Process;
+use super::node::NodeProcess;
 use super::options::Options;
 use super::routing::RoutingChecker;
 
@@ -359,8 +359,8 @@ impl Checker {
     }
 
     /// The metadata delete an MQTT session's queue without a word to its group.
-    pub(crate) fn note_deletion<'a>(&mut self, replica: &QueueReplica, members: impl Iterator<Item = &'a Process>) {
-        let (group, mut catalogs) = (replica.queue().group, members.map(Process::catalog));
+    pub(crate) fn note_deletion<'a>(&mut self, replica: &QueueReplica, members: impl Iterator<Item = &'a NodeProcess>) {
+        let (group, mut catalogs) = (replica.queue().group, members.map(NodeProcess::catalog));
         if replica.core().role() == Role::Leader
             && replica.queue().name.starts_with("mqtt-")
             && catalogs.any(|it| it.routing_version() >= group && it.queue_by_group(group).is_none())

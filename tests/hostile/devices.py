@@ -151,8 +151,8 @@ def mqtt_floods_of_filters_that_all_match(end, me):
     They use different nodes, because the flood holds up its inbox's other subscribers."""
     device = Device(MQTT[me])
     if me:
-        for _ in until(end):
-            filters = [f"{random.randbytes(4).hex()}/+/{'a' * 200}" for _ in range(300)]
+        for rounds, _ in enumerate(until(end)):
+            filters = [f"{random.randbytes(4).hex()}/+/{'a' * 200}" for _ in range(1 << min(rounds, 10))]
             device.call(subscribe(filters), "suback")
             device.call(unsubscribe(filters), "unsuback")
     else:

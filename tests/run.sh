@@ -163,7 +163,8 @@ unit() {
   cargo test --release --workspace --no-fail-fast --lib --bins "${targets[@]}"
 }
 
-simulation() { test_binary simulation; }
+# It takes all processors and has no real timers, so the suite beside it goes first.
+simulation() { nice cargo test --release --workspace --test simulation; }
 conformance() { test_binary conformance; }
 durability() { test_binary durability; }
 single() { WARREN_NODES=1 conformance; }

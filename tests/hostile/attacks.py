@@ -5,6 +5,7 @@ import http.client
 import itertools
 import json
 import random
+import select
 import socket
 import struct
 import time
@@ -12,7 +13,7 @@ from base64 import b64encode
 
 import amqp
 from amqp import Closed, Connection, frame, method, publish, short, table
-from nodes import HTTP, PORTS
+from nodes import HTTP, PORTS, REACH_S
 
 # `(setup, attack)` by name. The setup does not count as part of the attack.
 CASES = {}
@@ -785,7 +786,7 @@ def queues_come_and_go(end, me):
 
 def ask(verb, path, body=None):
     """Sends a request to the HTTP API of the bystander's node, reads the response, and returns its status."""
-    connection = http.client.HTTPConnection("127.0.0.1", HTTP[0], timeout=20, source_address=(amqp.source, 0))
+    connection = http.client.HTTPConnection("127.0.0.1", HTTP[0], timeout=REACH_S, source_address=(amqp.source, 0))
     with contextlib.closing(connection), contextlib.suppress(http.client.HTTPException):
         connection.request(verb, f"/api{path}", body, {"authorization": "Basic " + b64encode(b"guest:guest").decode()})
         response = connection.getresponse()
@@ -856,6 +857,9 @@ def browsed_messages_are_never_read(end, me):
     sockets = [amqp.connect(HTTP[0], 1) for _ in range(15)]
     for reader in sockets:
         reader.sendall(request)
+    # Only a few requests are served at a time, and they can be any of these. A new round would wait behind them.
+    for reader in select.select(sockets, [], [], REACH_S)[0]:
+        amqp.see(f"http {reader.recv(12, socket.MSG_PEEK)[9:].decode()}")
     stay(end)
 
 

@@ -32,7 +32,7 @@ import slow_reads  # noqa: F401 (it adds its cases)
 import strangers  # noqa: F401 (it adds its cases)
 from amqp import Closed, Connection, method, publish
 from attacks import CASES
-from nodes import PATIENCE_S, PORTS
+from nodes import PATIENCE_S, PORTS, REACH_S
 
 SECONDS = float(os.environ.get("HOSTILE_S", 2))
 STRICT = os.environ.get("HOSTILE_STRICT") == "1"
@@ -208,7 +208,7 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
     def seen():
         return {line for own in answers for line in own.value.decode(errors="replace").splitlines()}
 
-    while time.monotonic() < end + (PATIENCE_S if attack and missing(attack, seen()) else 0):
+    while time.monotonic() < end + (REACH_S if attack and missing(attack, seen()) else 0):
         time.sleep(0.05)
         growth, peak = max(growth, outcome.grown()), max(peak, *map(nodes.memory, before))
         files = max(files, *map(nodes.open_files, before))

@@ -10,6 +10,8 @@ from pathlib import Path
 
 # Timeout for any operation of a well-behaved client, however busy the machine is.
 PATIENCE_S = 30
+# How long an attack may need to reach its target. A node may serve an attacker as slowly as it likes.
+REACH_S = 180
 
 
 def ports(variable):

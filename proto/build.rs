@@ -2,6 +2,8 @@
 
 fn main() -> std::io::Result<()> {
     const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
+    // Without this, a change of any file of this crate rebuilds the workspace.
+    println!("cargo::rerun-if-changed=schema");
     let files = ["transport", "queue", "mqtt", "node", "backup"].map(|name| format!("schema/{name}.proto"));
     tonic_prost_build::configure()
         .codec_path("crate::grpc::Codec")

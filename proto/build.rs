@@ -13,5 +13,6 @@ fn main() -> std::io::Result<()> {
         .boxed(".warren.queue.Restore.session")
         .type_attribute(".warren.mqtt.Hold", SERDE)
         .type_attribute(".warren.mqtt.Limits", SERDE)
+        .type_attribute(".warren.mqtt.Pending", SERDE)
         .compile_protos(&files, &["schema".to_owned()])
 }

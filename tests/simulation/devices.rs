@@ -5,7 +5,8 @@
 //! 2. QoS 2 arrives exactly once.
 //! 3. A connection that was taken over cannot change the session, and is closed.
 //! 4. A will is published once if its connection ends abnormally, and never before its delay.
-//! 5. A subscription gets the last retained messages that were acknowledged, or later ones; in the end, the same on all nodes.
+//! 5. A subscription gets the last retained messages that were acknowledged, or later ones, even if a
+//!    persistent session loses its connection meanwhile. In the end, all nodes retain the same.
 //! 6. After the faults, every device connects and gets new messages, and the queues of expired sessions are deleted.
 //! 7. A backup has the sessions and the retained messages.
 //!
@@ -237,7 +238,11 @@ impl Devices {
     /// Describes a device that is not done, or a message that has not arrived.
     fn find_unrest(&self) -> Option<String> {
         let Shared { connections, promises, .. } = &self.shared;
+        let is_replaced = |(topic, number): (&String, &usize)| {
+            promises.messages[number + 1..].iter().any(|later| later.retain && later.topic == *topic)
+        };
         let is_done = |device: &Device| match device.current.map(|key| &connections[&key]) {
+            _ if !device.owed.iter().all(is_replaced) => false,
             Some(it) => {
                 it.is_subscribed && it.awaited.is_empty() && it.left_us.is_none() && !self.lacks_progress(device)
             }

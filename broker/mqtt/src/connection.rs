@@ -6,7 +6,7 @@
 use bytes::BytesMut;
 use warren_codec::mqtt::{Code, Fault, Packet, Properties, Version, kind, peek_len, peek_version};
 use warren_core::mqtt::Settings;
-use warren_core::name::ClientId;
+use warren_core::name::{ClientId, RoutingKey};
 use warren_core::queue::client::ChannelId;
 use warren_runtime::session::describe::{Details, MqttInfo};
 use warren_runtime::session::life::SHUTDOWN;
@@ -16,6 +16,7 @@ use warren_runtime::statistics::ClientGauges;
 use self::deliver::Deliveries;
 use self::job::Job;
 use self::publish::Publishes;
+use self::retained::Retained;
 use self::subscribe::Subscriptions;
 use crate::NAMES;
 
@@ -23,15 +24,17 @@ mod connect;
 mod deliver;
 mod job;
 mod publish;
+mod retained;
 mod subscribe;
 
 /// The size limit for all packets after CONNECT but PUBLISH.
 const CONTROL_SIZE_MAX: u32 = 1 << 20;
 
-/// The numbers of the three orders that can wait for their answers at the same time.
+/// The numbers of the orders that can wait for their answers at the same time.
 const JOB: u8 = 0;
 const LOOKUP: u8 = 1;
 const RECEIPTS: u8 = 2;
+const PENDING: u8 = 3;
 
 /// The protocol state of one client connection.
 pub struct Connection {
@@ -51,6 +54,7 @@ pub struct Connection {
     publishes: Publishes,
     subscriptions: Subscriptions,
     deliveries: Deliveries,
+    retained: Retained,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +77,8 @@ struct Client {
     clean_start: bool,
     keep_alive_s: u16,
     expiry_s: u32,
-    has_will: bool,
+    /// The routing key of its will, if it has one.
+    will: Option<RoutingKey>,
     /// Whether its user may only connect through the loopback interface, and it does not.
     is_too_far: bool,
     /// Whether its session can outlive a connection, or has done so. Then it has a queue, and the store has its packet ids.
@@ -152,18 +157,21 @@ impl Protocol for Connection {
         Buffered {
             unfinished: self.unfinished,
             held: self.job.as_ref().map_or(0, |job| job.bytes),
-            declared: self.publishes.memory() + self.subscriptions.memory() + self.deliveries.memory(),
+            declared: self.publishes.memory()
+                + self.subscriptions.memory()
+                + self.deliveries.memory()
+                + self.retained.memory(),
         }
     }
 
     fn details(&self) -> Details {
-        let Client { id, clean_start, keep_alive_s, expiry_s, has_will, window, .. } = &self.client;
+        let Client { id, clean_start, keep_alive_s, expiry_s, will, window, .. } = &self.client;
         let mqtt = MqttInfo {
             client_id: id.into(),
             clean_start: *clean_start,
             keep_alive_s: *keep_alive_s,
             session_expiry_s: *expiry_s,
-            has_will: *has_will,
+            has_will: will.is_some(),
             exchange: self.settings().exchange.clone(),
             prefetch: *window,
             unconfirmed: self.publishes.unconfirmed() as u64,
@@ -194,6 +202,7 @@ impl Connection {
             publishes: Publishes::default(),
             subscriptions: Subscriptions::default(),
             deliveries: Deliveries::default(),
+            retained: Retained::default(),
         }
     }
 
@@ -268,7 +277,9 @@ impl Connection {
                     self.state = State::Ended;
                 }
                 self.session.pause_input(false);
+                self.check_will();
                 self.drop_deliveries();
+                self.drop_retained();
                 (self.job, self.publishes, self.subscriptions, self.is_announced, self.unfinished) = Default::default();
             }
             (Event::CloseAnswerDue, State::Refused(code)) => self.refuse(&Fault::new(code, "the login was refused")),
@@ -284,6 +295,7 @@ impl Connection {
             (Event::Replied(_, number, result), _) => match (number, (*result).map_err(fault)?) {
                 (LOOKUP, (answer, payloads)) => self.on_found(answer, payloads),
                 (RECEIPTS, (answer, _)) => self.on_receipts(answer)?,
+                (PENDING, (answer, _)) => self.on_recorded(&answer)?,
                 (_, (answer, _)) => self.on_replied(answer)?,
             },
             (Event::ConfirmsDue(_), _) => self.on_confirms()?,
@@ -340,6 +352,7 @@ impl Connection {
 
     fn close(&mut self) {
         self.flush_receipts();
+        self.record_pending();
         (self.state, self.job) = (State::Ended, None);
         self.session.end(End::AfterOutput);
     }

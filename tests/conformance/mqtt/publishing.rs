@@ -78,7 +78,7 @@ fn a_packet_id_of_qos_2_publishes_once_until_it_is_released() {
         }
         assert_eq!(client.call(sent("once", true)), Packet::PubRec(7, OK));
         assert_eq!(client.call(Packet::PubRel(7, OK)), Packet::PubComp(7, OK));
-        assert_eq!(client.call(Packet::PubRel(7, OK)), Packet::PubComp(7, Code::UNKNOWN_PACKET_ID));
+        assert_eq!(client.call(Packet::PubRel(7, OK)), Packet::PubComp(7, OK));
         assert_eq!(client.call(sent("next", false)), Packet::PubRec(7, OK));
         expect(&mut subscriber, &["once", "next"]);
     }

@@ -80,3 +80,30 @@ fn many_retained_messages_pass_a_small_window_and_expired_ones_vanish() {
     assert_eq!(all.len(), 300);
     await_some("the expiry", PATIENCE, || retained_for(&mut client, "brief", at(1)).pop().map_or(Ok(()), Err));
 }
+
+#[test]
+fn a_persistent_session_gets_its_retained_messages_across_connections() {
+    let stage = Stage::new();
+    let mut publisher = stage.publisher();
+    for (topic, qos) in [("a", 2), ("b", 1), ("c", 2), ("d", 2), ("e", 2)] {
+        publisher.publish(retained(message(topic, qos, topic)));
+    }
+    let connect = || {
+        let mut connect = persistent("c");
+        connect.properties.receive_max = Some(4);
+        connect
+    };
+    let mut client = stage.subscriber(0, connect(), "+", 2);
+    let [a, b, c, d] = [(); 4].map(|()| client.receive());
+    assert_eq!(client.call(Packet::PubRec(a.id, OK)), Packet::PubRel(a.id, OK));
+    drop(client);
+    publisher.publish(retained(message("c", 1, "later")));
+
+    let mut client = stage.connect(2, persistent("c"));
+    assert_eq!(client.answer(), Packet::PubRel(a.id, OK));
+    assert_eq!(client.answer(), Packet::PubRel(c.id, OK), "the id of a message that was replaced is released");
+    for message in [b, d] {
+        assert_eq!(client.receive(), Publish { dup: true, ..message });
+    }
+    assert_eq!([(); 2].map(|()| text(&client.receive())), ["e", "later"]);
+}

@@ -1,6 +1,7 @@
 //! Sessions that outlive their connections, and takeovers.
 
 use super::*;
+use crate::case::counts;
 
 const QUEUE: &str = "mqtt-subscription-cqos1";
 
@@ -149,4 +150,17 @@ fn a_waiting_message_expires_or_says_how_long_it_has_left() {
     let got = stage.connect(2, persistent("c")).take();
     assert_eq!(got.payload, "1000");
     assert!(got.properties.message_expiry_s.is_some_and(|left_s| (900..1_000).contains(&left_s)), "{got:?}");
+}
+
+#[test]
+fn the_packet_id_of_a_message_that_is_dropped_before_its_repeat_is_released() {
+    let stage = Stage::new();
+    let mut client = stage.subscriber(0, persistent("c"), "t", 2);
+    stage.publisher().publish(message("t", 2, "purged"));
+    let id = client.receive().id;
+    client.disconnect();
+    let mut amqp = stage.amqp();
+    amqp.until("the message's return", |amqp| (counts(amqp, 1, QUEUE) == (1, 0)).then_some(()));
+    stage.ctl(&format!("purge_queue -p NAME {QUEUE}"));
+    assert_eq!(stage.connect(1, persistent("c")).answer(), Packet::PubRel(id, OK));
 }

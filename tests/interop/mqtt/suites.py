@@ -30,8 +30,6 @@ DIFFERENT = {
         "the login has no password or a wrong one, which mosquitto takes for anonymous",
     r"v5.0 PUBLISH ALLOWED PROPERTIES subscription-identifier=(1|0x(FF){0,3}7F|0x(80){1,3}01) .*":
         "a client must not send a Subscription Identifier (MQTT-3.3.4-6)",
-    r"v5.0 PUBREL (62 unsolicited len=\d( ok| fail| rc=fail)?|ALLOWED .* with (reason-string |(2\*)?user-)property)":
-        "PUBCOMP says that the packet id is unknown (92)",
     "test_subscribe_failure": "it wants the code 80 for a refused filter; a missing permission gives 87, not authorized",
 }
 

@@ -53,8 +53,13 @@ pub(super) struct Device {
     subscription: Option<usize>,
     /// In the order of their first PUBLISH.
     flights: Vec<Flight>,
-    /// The QoS 2 deliveries that wait for their PUBREL, by packet id: the message, and whether it was retained.
-    unreleased: BTreeMap<u16, (usize, bool)>,
+    /// The QoS 2 deliveries that wait for their PUBREL, by packet id.
+    unreleased: BTreeMap<u16, usize>,
+    /// How many SUBSCRIBEs its session has sent, and how often each retained message has reached it with QoS 2.
+    subscribes: usize,
+    retained_copies: BTreeMap<usize, usize>,
+    /// The retained messages that earlier connections of its session were granted and have not got, by topic.
+    pub(super) owed: BTreeMap<String, usize>,
 }
 
 impl Device {
@@ -73,6 +78,9 @@ impl Device {
             subscription: None,
             flights: Vec::new(),
             unreleased: BTreeMap::new(),
+            subscribes: 0,
+            retained_copies: BTreeMap::new(),
+            owed: BTreeMap::new(),
         }
     }
 
@@ -136,7 +144,7 @@ impl Device {
             shared.promises.subscriptions[at].has_ended = true;
         }
         self.flights.clear();
-        self.unreleased.clear();
+        (self.unreleased, self.subscribes, self.retained_copies, self.owed) = Default::default();
     }
 
     /// Stops using the current connection.
@@ -146,6 +154,10 @@ impl Device {
         let connection = shared.connection(key);
         connection.may_end(now_us);
         let (is_accepted, is_open) = (connection.accepted_us.is_some(), connection.is_open);
+        if self.is_lasting && connection.is_subscribed {
+            // A topic ends with its QoS.
+            self.owed.extend(connection.awaited.clone().into_iter().filter(|(topic, _)| !topic.ends_with('0')));
+        }
         if connection.expiry_s == 0 {
             let may_have_gaps = connection.is_doubted && connection.clean_start;
             self.subscription.iter().for_each(|at| shared.promises.subscriptions[*at].may_have_gaps = may_have_gaps);
@@ -250,8 +262,6 @@ impl Device {
         if !is_present {
             self.forget_session(shared);
         }
-        // The broker forgets a retained message on its way to a subscriber with the connection, and never releases its id.
-        self.unreleased.retain(|_, (_, is_retained)| !*is_retained);
         for Flight { number, publish, is_received } in &self.flights {
             shared.promises.messages[*number].copies += usize::from(publish.qos == Qos::AtLeastOnce);
             shared.coverage.resent_publishes += u64::from(publish.qos == Qos::ExactlyOnce && !is_received);
@@ -293,23 +303,31 @@ impl Device {
         let filters = vec![(filter_of(&subscriptions[at]), Options { qos: *qos, ..Options::default() })];
         let connection = shared.connection(key);
         connection.awaited = awaited;
+        self.subscribes += 1;
         connection.output.push(Packet::Subscribe { id: REQUEST_ID, subscription_id: None, filters });
     }
 
     fn receive(&mut self, key: u64, publish: &Publish, shared: &mut Shared) -> Result<Option<Packet>, String> {
         let number = shared.promises.identify(publish, shared.now_us)?;
         let at = self.subscription.ok_or_else(|| format!("{publish:?} arrives without a subscription"))?;
-        let known =
-            (publish.qos == Qos::ExactlyOnce).then(|| self.unreleased.insert(publish.id, (number, publish.retain)));
+        let known = (publish.qos == Qos::ExactlyOnce).then(|| self.unreleased.insert(publish.id, number));
         let connection = shared.connection(key);
-        match known.flatten().map(|(known, _)| known) {
+        match known.flatten() {
             Some(known) if known == number && publish.dup => shared.coverage.resent_deliveries += 1,
             Some(known) => {
                 return Err(format!("{publish:?} has the packet id of message {known}, which is not released"));
             }
             None if publish.retain => {
                 connection.retained.insert(publish.topic.clone(), number);
-                if let Some(least) = connection.awaited.remove(&publish.topic) {
+                let copies = self.retained_copies.entry(number).or_default();
+                *copies += usize::from(publish.qos == Qos::ExactlyOnce);
+                if self.is_lasting && *copies > self.subscribes {
+                    return Err(format!("the retained message {number} arrives more often than it has subscribed"));
+                }
+                self.owed.remove(&publish.topic);
+                // It may belong to a SUBSCRIBE of an earlier connection.
+                let is_late = !connection.clean_start && connection.awaited.get(&publish.topic) > Some(&number);
+                if !is_late && let Some(least) = connection.awaited.remove(&publish.topic) {
                     shared.coverage.retained += 1;
                     if number < least {
                         return Err(format!(

@@ -10,6 +10,9 @@ use crate::name::RoutingKey;
 /// Up to this many patterns are compared one by one.
 const FEW: usize = 8;
 
+/// The cost of a search among the patterns, in the steps of [`Work`](crate::exchange::Work).
+const SEARCH_STEPS: usize = 4;
+
 /// Whether the routing key matches the pattern.
 #[inline]
 pub fn matches(pattern: &str, key: &str) -> bool {
@@ -29,14 +32,19 @@ pub fn literal_prefix(pattern: &str) -> &str {
     &pattern[..len.saturating_sub(1)]
 }
 
-/// Calls `visit` once for each of the patterns that the routing key matches.
+/// Calls `visit` once for each of the patterns that the routing key matches. Returns the cost in steps.
 #[inline]
-pub fn matching<'a, T>(patterns: &'a BTreeMap<RoutingKey, T>, key: &str, mut visit: impl FnMut(&'a str, &'a T)) {
+pub fn matching<'a, T>(
+    patterns: &'a BTreeMap<RoutingKey, T>,
+    key: &str,
+    mut visit: impl FnMut(&'a str, &'a T),
+) -> usize {
     if patterns.len() <= FEW {
         let found = patterns.iter().filter(|(pattern, _)| matches(pattern, key));
-        return found.for_each(|(pattern, value)| visit(pattern, value));
+        found.for_each(|(pattern, value)| visit(pattern, value));
+        return patterns.len();
     }
-    walk(patterns, &mut String::with_capacity(key.len() + 2), Some(key), &mut visit);
+    walk(patterns, &mut String::with_capacity(key.len() + 2), Some(key), &mut visit)
 }
 
 /// Searches the sorted patterns as a trie. `path` is empty or ends with a dot, and `rest` has the key's remaining words.
@@ -45,12 +53,12 @@ fn walk<'a, T>(
     path: &mut String,
     rest: Option<&str>,
     visit: &mut dyn FnMut(&'a str, &'a T),
-) {
+) -> usize {
     let next = patterns.range::<str, _>((Bound::Included(path.as_str()), Bound::Unbounded)).next();
     if !next.is_some_and(|(pattern, _)| pattern.starts_with(path.as_str())) {
-        return;
+        return SEARCH_STEPS;
     }
-    let len = path.len();
+    let (len, mut steps) = (path.len(), SEARCH_STEPS);
     let (word, rest) =
         rest.map(|rest| rest.split_once('.').map_or((rest, None), |(word, rest)| (word, Some(rest)))).unzip();
     let literal = word.filter(|word| !matches!(*word, "*" | "#"));
@@ -63,10 +71,11 @@ fn walk<'a, T>(
         }
         if wanted != "#" {
             path.push('.');
-            walk(patterns, path, rest.flatten(), visit);
+            steps += walk(patterns, path, rest.flatten(), visit);
         }
         path.truncate(len);
     }
+    steps
 }
 
 #[cfg(test)]

@@ -336,9 +336,9 @@ impl QueueClient {
     }
 
     /// Adds a command that the queue confirms or refuses, as it does a publish.
-    pub fn tell(&mut self, command: &Command<'_>, size_hint: usize, confirm: (ChannelId, u64), now_ms: u64) {
+    pub fn tell(&mut self, command: &Command<'_>, size_hint: usize, confirm: Option<(ChannelId, u64)>, now_ms: u64) {
         let seq = self.push_command(now_ms, size_hint, |batch| batch.push(command));
-        self.await_confirm(seq, Some(confirm), now_ms);
+        self.await_confirm(seq, confirm, now_ms);
     }
 
     #[inline]

@@ -353,8 +353,8 @@ pub struct QueueMachine {
     /// The stream's messages; `None` if the queue is not a stream.
     stream: Option<Box<Stream>>,
     store: Option<Box<Store>>,
-    /// See `machine/mqtt.rs`.
-    receipts: BTreeSet<u64>,
+    /// `None` unless the queue is an MQTT session's own.
+    packet_ids: Option<Box<mqtt::PacketIds>>,
     /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if the queue does not
     /// expire.
     last_used_ms: u64,
@@ -398,7 +398,7 @@ impl QueueMachine {
             declared: config.clone(),
             stream: (config.kind == Kind::Stream).then(Box::default),
             store: (config.settings.duty == Duty::Store).then(Box::default),
-            receipts: BTreeSet::new(),
+            packet_ids: None,
             config,
             config_version: 0,
             ended: false,

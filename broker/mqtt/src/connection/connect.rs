@@ -5,8 +5,9 @@ use warren_codec::mqtt::{Code, Connect, Fault, Packet, Properties, Publish, Qos,
 use warren_core::auth::{Credentials, Identity, Mechanism, may_connect_from};
 use warren_core::model::{ShortStr, Table, Value};
 use warren_core::mqtt::{RECEIVE_MAX, client_id, session_queue};
+use warren_core::name::RoutingKey;
 use warren_proto::mqtt::{self, Hold, Status, answer::Kind as Answer, request::Kind as Question};
-use warren_runtime::session::{End, Expect, Need, Order, Request};
+use warren_runtime::session::{End, Expect, Need, Order, Reason, Request};
 
 use super::deliver::WINDOW_MAX;
 use super::job::{Awaits, Progress, Stop, Task};
@@ -58,7 +59,6 @@ impl Connection {
             clean_start,
             keep_alive_s: properties.server_keep_alive_s.unwrap_or(connect.keep_alive_s),
             expiry_s: properties.session_expiry_s.unwrap_or(expiry_s),
-            has_will: connect.will.is_some(),
             window: asked.receive_max.unwrap_or(u16::MAX).min(settings.prefetch).clamp(1, WINDOW_MAX),
             packet_size_max: asked.packet_size_max.unwrap_or(u32::MAX),
             topic_alias_max: asked.topic_alias_max.unwrap_or(0).min(settings.topic_alias_max),
@@ -201,8 +201,8 @@ impl Connection {
         let properties = std::mem::take(&mut connecting.properties);
         self.send(&Packet::ConnAck { is_present: connected.is_present, code: Code::SUCCESS, properties });
         (self.state, self.first_packet_ms) = (State::Connected, Some(self.session.now_ms() + FIRST_PACKET_MS));
-        self.resume_deliveries(receipts);
-        Ok(())
+        self.resume_retained(&connected.pending);
+        Ok(self.on_receipts(receipts)?)
     }
 
     /// Makes this connection the owner of its client id.
@@ -221,6 +221,7 @@ impl Connection {
             None => {
                 if let Some(will) = &will {
                     self.session.check(Need::Publish(&will.exchange, Some(&will.routing_key)))?;
+                    self.client.will = Some(RoutingKey::from(&*will.routing_key));
                 }
                 if connecting.is_foreign {
                     self.check_queue(&session_queue(&self.client.id, Qos::AtLeastOnce))?;
@@ -298,18 +299,27 @@ impl Connection {
             return Err(protocol_error("DISCONNECT has a Session Expiry Interval, and CONNECT had none"));
         }
         let expiry_s = expiry_s.min(self.settings().session_expiry_max_s);
-        if std::mem::replace(&mut self.client.expiry_s, expiry_s) != expiry_s || self.client.has_will {
+        if std::mem::replace(&mut self.client.expiry_s, expiry_s) != expiry_s || self.client.will.is_some() {
             self.tell_disconnect(code != Code::SUCCESS);
         }
         self.close();
         Ok(())
     }
 
+    /// Cancels the will if its user has lost the permission for it since CONNECT, or was deleted.
+    pub(super) fn check_will(&mut self) {
+        let (Some(key), exchange) = (self.client.will.take(), self.settings().exchange.clone()) else { return };
+        let checked = self.session.check(Need::Publish(&exchange, Some(&key)));
+        if checked.is_err_and(|refusal| refusal.reason == Reason::AccessRefused) {
+            self.tell_disconnect(false);
+        }
+    }
+
     /// The store applies this before it hears of the session's end.
     fn tell_disconnect(&mut self, keeps_will: bool) {
         let request = Question::Disconnect(mqtt::Disconnect { keeps_will, expiry_s: self.client.expiry_s });
         if self.store > 0 {
-            self.session.order(self.channel, Order { group: self.store, request, message: None }, Expect::Confirm);
+            self.session.order(self.channel, Order { group: self.store, request, message: None }, Expect::Nothing);
         }
     }
 }

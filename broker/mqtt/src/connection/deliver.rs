@@ -1,4 +1,5 @@
-//! Messages for the client: retained ones first, then those from the inbox and the session's queues in their order.
+//! Messages for the client: [retained](super::retained) ones first, then those from the inbox and the session's queues
+//! in their order.
 //!
 //! The connection matches each message with its own subscriptions, which gives the QoS, the identifiers and No Local.
 //!
@@ -12,28 +13,30 @@ use warren_codec::mqtt::{Code, Fault, PACKET_LEN_MAX, Packet, Publish, Qos};
 use warren_core::message::content::Content;
 use warren_core::mqtt::message::Outgoing;
 use warren_core::mqtt::patterns;
-use warren_core::name::RoutingKey;
-use warren_proto::mqtt::{self, Receipts, answer::Kind as Answer, request::Kind as Question};
+use warren_core::queue::machine::store::PAGE_KEYS;
+use warren_proto::mqtt::{Receipts, Unreleased, answer::Kind as Answer, request::Kind as Question};
 use warren_proto::record::{Delivery, Outcome};
 use warren_runtime::directory::Round;
 use warren_runtime::metrics::count_slow_subscriber;
 use warren_runtime::session::{Expect, Order, Parcel, Tags};
 
+use super::retained::done;
 use super::subscribe::Subscription;
-use super::{Connection, LOOKUP, RECEIPTS, State, protocol_error, taken_over};
+use super::{Connection, RECEIPTS, State, protocol_error, taken_over};
 
 /// The packet ids up to this one are for the session's own queue, and the others are the connection's.
 const QUEUE_IDS: u16 = 60_000;
 
-/// The most unacknowledged deliveries. The connection has more packet ids than that.
+/// The most unacknowledged deliveries. The connection has packet ids for them and a page of retained messages.
 pub(super) const WINDOW_MAX: u16 = 4_096;
+const _: () = assert!(WINDOW_MAX as usize + PAGE_KEYS <= (u16::MAX - QUEUE_IDS) as usize);
 
 /// While this much waits for the socket, further messages are not encoded.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
 /// The memory of a waiting message in addition to its payload, or of a lookup or an alias with its text.
-const WAITING_BYTES: usize = 128;
-const TEXT_BYTES: usize = 512;
+pub(super) const WAITING_BYTES: usize = 128;
+pub(super) const TEXT_BYTES: usize = 512;
 
 /// An empty list of waiting messages keeps room for this many.
 const KEPT_SLOTS: usize = 16;
@@ -41,16 +44,10 @@ const KEPT_SLOTS: usize = 16;
 #[derive(Default)]
 pub(super) struct Deliveries {
     waiting: VecDeque<Waiting>,
-    /// The new subscriptions whose retained messages are due. No other message is sent meanwhile.
-    lookups: VecDeque<Lookup>,
-    /// How many lookups there were when the store was asked; 0 unless its answer is awaited.
-    asked_lookups: usize,
-    /// The retained messages that the first lookup has found, and that are not sent yet.
-    page: VecDeque<Bytes>,
     /// The next message waits for a packet id.
-    is_stalled: bool,
+    pub(super) is_stalled: bool,
     /// The deliveries with QoS 1 or 2 that are not complete, by their packet ids.
-    flights: BTreeMap<u16, Flight>,
+    pub(super) flights: BTreeMap<u16, Flight>,
     /// Counts the connection's own packet ids.
     last_id: u64,
     /// What the session's own queue has yet to be told, and what it has been told and not answered.
@@ -63,38 +60,38 @@ pub(super) struct Deliveries {
 }
 
 /// A message that is not sent yet.
-enum Waiting {
-    /// The publish payloads of a message from the inbox, and of a retained message for a new subscription.
+pub(super) enum Waiting {
+    /// The publish payload of a message from the inbox.
     Live(Bytes),
-    Retained(Bytes, Subscription),
+    /// That of a retained message for the first lookup, and the packet id that the store has for it, or 0.
+    Retained(Bytes, u16),
     Queued(Box<Delivery>),
 }
 
-struct Lookup {
-    key: RoutingKey,
-    subscription: Subscription,
-    /// Where the next page begins; `None` after the last one.
-    from: Option<String>,
-    /// See [`mqtt::Lookup::before`]. What is retained after the subscription has begun arrives as any other message.
-    before: u64,
-}
-
 #[derive(Clone, Copy)]
-struct Flight {
+pub(super) struct Flight {
     awaits: Awaits,
     /// The delivery tag, if the message is from a queue and not settled; else 0.
     tag: u64,
     /// The message's number, if it is from the session's own queue; else 0.
     seq: u64,
+    /// Whether it is a retained message that the store has as pending.
+    is_pending: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Awaits {
+pub(super) enum Awaits {
     PubAck,
     PubRec,
     PubComp,
-    /// The answer of the session's own queue to a receipt, or to its completion.
+    /// The answer of the session's own queue or the store to a receipt, or to its completion.
     Queue,
+}
+
+impl Flight {
+    pub(super) fn pending(awaits: Awaits) -> Self {
+        Self { awaits, tag: 0, seq: 0, is_pending: true }
+    }
 }
 
 impl Waiting {
@@ -107,18 +104,13 @@ impl Waiting {
 }
 
 impl Deliveries {
-    pub(super) fn add_lookup(&mut self, key: RoutingKey, subscription: Subscription) {
-        self.lookups.push_back(Lookup { key, subscription, from: Some(String::new()), before: 0 });
-        self.is_stalled = false;
-    }
-
     pub(super) fn unacknowledged(&self) -> usize {
         self.flights.len()
     }
 
     /// The memory without that of messages, which the session counts as untaken.
     pub(super) fn memory(&self) -> usize {
-        (self.lookups.len() + self.aliases.len()) * TEXT_BYTES + self.flights.len() * 2 * size_of::<Flight>()
+        self.aliases.len() * TEXT_BYTES + self.flights.len() * 2 * size_of::<Flight>()
     }
 }
 
@@ -148,20 +140,10 @@ impl Connection {
         Ok(())
     }
 
-    /// Takes the store's answer to a lookup. After any other than `Found`, the lookup is repeated.
-    pub(super) fn on_found(&mut self, answer: Answer, payloads: Vec<Bytes>) {
-        let Deliveries { lookups, asked_lookups, page, .. } = &mut self.deliveries;
-        let (asked, Answer::Found(found)) = (std::mem::take(asked_lookups), answer) else { return };
-        lookups.iter_mut().take(asked).filter(|lookup| lookup.before == 0).for_each(|it| it.before = found.next_number);
-        lookups[0].from = found.next;
-        self.session.count_untaken(payloads.iter().map(|payload| WAITING_BYTES + payload.len()).sum(), 0);
-        page.extend(payloads);
-    }
-
     /// Whether [`Connection::send_deliveries`] can go on. A new subscription's messages must follow its SUBACK.
     pub(super) fn can_deliver(&self) -> bool {
-        let Deliveries { waiting, lookups, asked_lookups, is_stalled, .. } = &self.deliveries;
-        !(waiting.is_empty() && lookups.is_empty() || *is_stalled || *asked_lookups > 0)
+        let Deliveries { waiting, is_stalled, .. } = &self.deliveries;
+        !(waiting.is_empty() && self.retained.is_empty() || *is_stalled || self.retained.awaits_store())
             && self.state == State::Connected
             && self.session.output_len() < OUTPUT_BYTES_MAX
             && !self.job.as_ref().is_some_and(|job| job.is_subscribe())
@@ -171,13 +153,15 @@ impl Connection {
         let mut topic = String::new();
         while self.can_deliver() && self.session.may_work() {
             self.session.add_work(1);
-            let Some(message) = self.next_message() else { continue };
+            let next =
+                if self.retained.is_empty() { self.deliveries.waiting.pop_front() } else { self.next_retained() };
+            let Some(message) = next else { continue };
             let mut publish = self.prepare(&message, std::mem::take(&mut topic));
             if let Some(publish) = publish.as_mut().filter(|publish| publish.qos > Qos::AtMostOnce) {
                 let Some(id) = self.free_id(&message) else {
                     self.deliveries.is_stalled = true;
                     match message {
-                        Waiting::Retained(payload, _) => self.deliveries.page.push_front(payload),
+                        Waiting::Retained(payload, id) => self.retained.put_back(payload, id),
                         other => self.deliveries.waiting.push_front(other),
                     }
                     break;
@@ -198,33 +182,13 @@ impl Connection {
         if self.deliveries.asked_receipts.is_none() {
             self.flush_receipts();
         }
-    }
-
-    /// `None` if the lookups have taken a step instead.
-    fn next_message(&mut self) -> Option<Waiting> {
-        let Deliveries { waiting, lookups, asked_lookups, page, .. } = &mut self.deliveries;
-        let Some(lookup) = lookups.front() else { return waiting.pop_front() };
-        if let Some(payload) = page.pop_front() {
-            return Some(Waiting::Retained(payload, lookup.subscription));
+        if !self.retained.is_recording() {
+            self.record_pending();
         }
-        match lookup.from.clone().filter(|_| self.subscriptions.by_key.contains_key(&lookup.key)) {
-            Some(from) => {
-                *asked_lookups = lookups.len();
-                let request = Question::Lookup(mqtt::Lookup { key: (&lookup.key).into(), from, before: lookup.before });
-                self.session.order(
-                    self.channel,
-                    Order { group: self.store, request, message: None },
-                    Expect::Reply(LOOKUP),
-                );
-            }
-            None if lookups.len() == 1 => (*lookups, *page) = Default::default(),
-            None => drop(lookups.pop_front()),
-        }
-        None
     }
 
     /// The packet for a message, without packet id and alias; `None` if the client must not get it. `topic` is a buffer.
-    fn prepare(&self, message: &Waiting, mut topic: String) -> Option<Publish> {
+    pub(super) fn prepare(&mut self, message: &Waiting, mut topic: String) -> Option<Publish> {
         let content = Content::read(message.payload(), None).ok()?;
         let key = str::from_utf8(content.routing_key).ok().filter(|key| !key.is_empty())?;
         let topics = self.settings().topics;
@@ -234,7 +198,8 @@ impl Connection {
                 let source = self.subscriptions.sources.iter().find(|source| source.consumer == delivery.consumer)?;
                 (Some(source), delivery.redelivered)
             }
-            _ => (None, false),
+            Waiting::Retained(..) => (None, self.retained.lookup().is_repeat()),
+            Waiting::Live(_) => (None, false),
         };
         let mut publish = Publish::default();
         let (mut is_matched, mut granted) = (false, None);
@@ -248,15 +213,17 @@ impl Connection {
                 publish.properties.subscription_ids.extend((id > 0).then_some(id));
             }
         };
+        let mut steps = 0;
         match (message, source.and_then(|source| Some((source.shared()?, &source.hold.filter)))) {
-            (Waiting::Retained(_, subscription), _) => add(&self.deliveries.lookups[0].key, *subscription, true),
+            (Waiting::Retained(..), _) => add(&self.retained.lookup().key, self.retained.lookup().subscription, true),
             (_, Some((shared, filter))) => add(filter.splitn(3, '/').last()?, shared, false),
-            _ => patterns::matching(&self.subscriptions.by_key, key, |pattern, known| add(pattern, *known, false)),
+            _ => steps = patterns::matching(&self.subscriptions.by_key, key, |key, known| add(key, *known, false)),
         }
+        self.session.add_work(steps);
         // A queue may have got the message before its subscription ended, or through an operator's binding.
         let unmatched = source.filter(|_| !is_matched).map(|_| if dup { Qos::ExactlyOnce } else { Qos::AtLeastOnce });
         publish.qos = granted.or(unmatched)?.min(outgoing.qos).min(source.map_or(Qos::ExactlyOnce, |it| it.qos_max()));
-        publish.dup = dup && source.is_some_and(|source| source.shared().is_none());
+        publish.dup = dup && source.is_none_or(|source| source.shared().is_none());
         // The client may have got a message before. With QoS 0 it must not get it twice, and otherwise it waits for it.
         if (dup && publish.qos == Qos::AtMostOnce) || (!publish.dup && outgoing.expiry_s == Some(0)) {
             return None;
@@ -275,20 +242,25 @@ impl Connection {
 
     /// The message's packet id; `None` while that is in use or the window is full.
     fn free_id(&mut self, message: &Waiting) -> Option<u16> {
-        let own = self.own_seq(message).map(id_of);
-        let Deliveries { flights, last_id, .. } = &mut self.deliveries;
-        if flights.len() >= self.client.window.into() {
+        if self.deliveries.flights.len() >= self.client.window.into() {
             return None;
         }
-        let mut next = || {
+        match (message, self.own_seq(message)) {
+            (Waiting::Retained(_, id @ 1..), _) => Some(*id),
+            (_, Some(seq)) => Some(id_of(seq)).filter(|id| !self.deliveries.flights.contains_key(id)),
+            _ => Some(self.next_id()),
+        }
+    }
+
+    /// The next of the connection's own packet ids that no flight has.
+    pub(super) fn next_id(&mut self) -> u16 {
+        let Deliveries { flights, last_id, .. } = &mut self.deliveries;
+        let next = || {
             *last_id += 1;
             let first = if self.client.is_persistent { QUEUE_IDS } else { 0 };
             first + 1 + ((*last_id - 1) % u64::from(u16::MAX - first)) as u16
         };
-        match own {
-            Some(id) => (!flights.contains_key(&id)).then_some(id),
-            None => std::iter::repeat_with(&mut next).find(|id| !flights.contains_key(id)),
-        }
+        std::iter::repeat_with(next).find(|id| !flights.contains_key(id)).expect("the ids do not end")
     }
 
     /// Writes the packet if there is one, and settles a message that needs no acknowledgement.
@@ -304,14 +276,18 @@ impl Connection {
             }
             self.deliveries.counts[usize::from(flight.is_some())] += u64::from(!matches!(message, Waiting::Queued(_)));
         }
+        let is_pending = matches!(message, Waiting::Retained(_, 1..));
         let tag = match message {
+            Waiting::Retained(_, id @ 1..) if flight.is_none() => return self.give_up(id),
             Waiting::Queued(delivery) => {
                 self.session.deliver(self.channel, Parcel::Delivery(*delivery), |_, _, tag, _| tag)
             }
             _ => None,
         };
         match flight {
-            Some((id, awaits)) => _ = self.deliveries.flights.insert(id, Flight { awaits, tag: tag.unwrap_or(0), seq }),
+            Some((id, awaits)) => {
+                _ = self.deliveries.flights.insert(id, Flight { awaits, tag: tag.unwrap_or(0), seq, is_pending })
+            }
             None => tag.into_iter().for_each(|tag| self.settle(tag, outcome)),
         }
     }
@@ -347,7 +323,10 @@ impl Connection {
     fn complete(&mut self, id: u16, code: Code) {
         self.deliveries.is_stalled = false;
         match self.deliveries.flights.remove(&id) {
-            Some(Flight { tag: 0, seq, .. }) => self.deliveries.counts[2] += u64::from(seq == 0),
+            Some(Flight { tag: 0, seq, is_pending, .. }) => {
+                self.deliveries.counts[2] += u64::from(seq == 0);
+                self.retained.changes.extend(is_pending.then(|| done(id, "")));
+            }
             Some(Flight { tag, .. }) => self.settle(tag, if code.is_error() { Outcome::Discard } else { Outcome::Ack }),
             None => {}
         }
@@ -378,6 +357,7 @@ impl Connection {
                 flight.awaits = Awaits::Queue;
                 self.deliveries.receipts.received.push(flight.seq);
             }
+            Awaits::PubRec if flight.is_pending => self.record_receipt(id),
             Awaits::PubRec | Awaits::PubComp => {
                 flight.awaits = Awaits::PubComp;
                 self.send(&Packet::PubRel(id, Code::SUCCESS));
@@ -415,45 +395,48 @@ impl Connection {
         }
     }
 
+    /// Takes the own queue's answer to receipts. The first one follows CONNACK, and has those of earlier connections.
     pub(super) fn on_receipts(&mut self, answer: Answer) -> Result<(), Fault> {
-        let (Some(asked), Answer::Received(kept)) = (self.deliveries.asked_receipts.take(), answer) else {
-            return Ok(());
-        };
+        let Answer::Unreleased(Unreleased { received, dropped }) = answer else { return Ok(()) };
+        let asked = self.deliveries.asked_receipts.take();
+        let asked = asked.map_or_else(|| Receipts { received: received.clone(), completed: Vec::new() }, |it| *it);
         for seq in asked.received {
-            if kept.numbers.binary_search(&seq).is_err() {
+            if received.binary_search(&seq).is_err() {
                 // The queue has taken the message back before.
                 return Err(taken_over());
             }
             self.release(seq);
         }
-        asked.completed.into_iter().for_each(|seq| self.complete(id_of(seq), Code::SUCCESS));
+        for seq in asked.completed {
+            if self.deliveries.flights.get(&id_of(seq)).is_some_and(|flight| flight.seq == seq) {
+                self.complete(id_of(seq), Code::SUCCESS);
+            }
+        }
+        if dropped.is_empty() || !self.subscriptions.has_exactly_once() {
+            self.deliveries.receipts.completed.extend(dropped);
+            return Ok(());
+        }
+        for seq in dropped {
+            if !self.deliveries.flights.contains_key(&id_of(seq)) {
+                self.release(seq);
+            }
+        }
         Ok(())
     }
 
-    /// Sends PUBREL for a message of which the session's own queue has the receipt.
+    /// Sends PUBREL for a message that has left the session's own queue.
     fn release(&mut self, seq: u64) {
-        let before = self.deliveries.flights.insert(id_of(seq), Flight { awaits: Awaits::PubComp, tag: 0, seq });
+        let flight = Flight { awaits: Awaits::PubComp, tag: 0, seq, is_pending: false };
+        let before = self.deliveries.flights.insert(id_of(seq), flight);
         // The queue has removed the message already, and only the session's ledger still has it.
         before.into_iter().for_each(|flight| self.settle(flight.tag, Outcome::Ack));
         self.send(&Packet::PubRel(id_of(seq), Code::SUCCESS));
     }
 
-    /// Goes on after CONNACK, with the queue's answer to a question for its receipts.
-    pub(super) fn resume_deliveries(&mut self, receipts: Answer) {
-        if self.client.is_persistent {
-            // The client may still remember ids that an earlier connection has used for retained messages.
-            self.deliveries.last_id = self.client.epoch.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        }
-        if let Answer::Received(kept) = receipts {
-            kept.numbers.into_iter().for_each(|seq| self.release(seq));
-        }
-    }
-
     /// The queues take their messages back when they are told that the session has ended.
     pub(super) fn drop_deliveries(&mut self) {
-        let Deliveries { waiting, page, .. } = std::mem::take(&mut self.deliveries);
-        let payloads = waiting.iter().map(Waiting::payload).chain(&page);
-        self.session.count_untaken(0, payloads.map(|payload| WAITING_BYTES + payload.len()).sum());
+        let Deliveries { waiting, .. } = std::mem::take(&mut self.deliveries);
+        self.session.count_untaken(0, waiting.iter().map(|message| WAITING_BYTES + message.payload().len()).sum());
     }
 }
 

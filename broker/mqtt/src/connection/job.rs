@@ -39,7 +39,8 @@ pub(super) enum Task {
 pub(super) struct Progress {
     pub(super) began_ms: u64,
     requests: u8,
-    /// How far a list of checks has come: the number of a session's subscriptions, or the group id of a message's queue.
+    /// How far a list of checks has come: the number of a session's subscriptions, the group id of a message's queue, or
+    /// 1 once the store has heard of a filter.
     pub(super) checked: u64,
     /// The last question to a queue, and its answer until that is taken.
     asked: Option<(Question, Option<Answer>)>,

@@ -189,10 +189,8 @@ impl Connection {
     }
 
     pub(super) fn on_pubrel(&mut self, id: u16) -> Result<(), Fault> {
-        if !self.publishes.unreleased.remove(&id) {
-            return self.acknowledge(kind::PUBCOMP, id, Code::UNKNOWN_PACKET_ID);
-        }
-        if !self.client.is_persistent {
+        // An unknown id is that of a repeat after a reconnect. Some clients would take the code for it as an error.
+        if !self.publishes.unreleased.remove(&id) || !self.client.is_persistent {
             return self.acknowledge(kind::PUBCOMP, id, Code::SUCCESS);
         }
         let order = Order { group: self.store, request: Question::Release(id.into()), message: None };

@@ -25,6 +25,7 @@ use warren_runtime::session::{Need, Refusal, Request};
 
 use super::Connection;
 use super::job::{Awaits, Progress, Stop, Task};
+use super::retained::{Lookup, done};
 
 /// The most subscriptions of a session, and the most shared ones.
 const SUBSCRIPTIONS_MAX: usize = 10_000;
@@ -152,12 +153,14 @@ impl Subscriptions {
         own.chain(shared).collect()
     }
 
-    /// Returns whether the subscription is new.
-    fn insert(&mut self, key: RoutingKey, subscription: Subscription) -> bool {
+    /// Whether the client has asked for QoS 2, and so knows PUBREL.
+    pub(super) fn has_exactly_once(&self) -> bool {
+        self.by_key.values().any(|known| known.options.qos == Qos::ExactlyOnce)
+    }
+
+    fn insert(&mut self, key: RoutingKey, subscription: Subscription) {
         let len = key.len();
-        let is_new = self.by_key.insert(key, subscription).is_none();
-        self.key_bytes += if is_new { len } else { 0 };
-        is_new
+        self.key_bytes += if self.by_key.insert(key, subscription).is_none() { len } else { 0 };
     }
 }
 
@@ -218,6 +221,11 @@ impl Connection {
                     if fault.code == Code::NOT_AUTHORIZED && self.settings().disconnect_on_unauthorized {
                         job.codes.resize(job.filters.len(), fault.code);
                         return Ok(Err(fault));
+                    }
+                    if let Some(filter) =
+                        self.name_filter(text, options.qos).filter(|it| !it.is_shared && progress.checked > 0)
+                    {
+                        self.forget_lookup(&filter.key);
                     }
                     // A SUBACK has room for few codes.
                     let is_known = matches!(fault.code, Code::NOT_AUTHORIZED | Code::QUOTA_EXCEEDED);
@@ -289,11 +297,19 @@ impl Connection {
             let hold =
                 Hold { queue: filter.queue.clone(), group: 0, filter: filter.text.into(), options, subscription_id };
             self.hold(hold, progress)?;
+            self.tell_store(None, progress)?;
             self.bind(&filter.queue, &filter.key, Table::new(), progress)?;
             return Ok(wanted.options.qos);
         }
+        let wants_retained =
+            wanted.options.retain_handling == 0 || (wanted.options.retain_handling == 1 && known.is_none());
+        let lookup = wants_retained.then(|| Lookup::new(filter.key.clone(), wanted));
         if self.client.is_persistent {
             self.hold(Hold { queue: filter.queue.clone(), ..Hold::default() }, progress)?;
+            if wants_retained {
+                self.cancel_lookup(&filter.key);
+            }
+            self.tell_store(lookup.as_ref().map(Lookup::to_pending), progress)?;
             self.bind(&filter.queue, &filter.key, wanted.to_arguments(&filter.key), progress)?;
             if known.is_some_and(|known| known != wanted) {
                 self.unbind(&filter.key, Some((&filter.queue, wanted)), progress)?;
@@ -301,10 +317,8 @@ impl Connection {
         } else if known.is_none() {
             self.tell_inbox(&filter.key, true, progress)?;
         }
-        let is_new = self.subscriptions.insert(filter.key.clone(), wanted);
-        if wanted.options.retain_handling == 0 || (wanted.options.retain_handling == 1 && is_new) {
-            self.deliveries.add_lookup(filter.key.clone(), wanted);
-        }
+        self.subscriptions.insert(filter.key.clone(), wanted);
+        lookup.into_iter().for_each(|lookup| self.add_lookup(lookup));
         Ok(wanted.options.qos)
     }
 
@@ -322,13 +336,27 @@ impl Connection {
         if !self.subscriptions.by_key.contains_key(&filter.key) {
             return Ok(false);
         }
-        match self.client.is_persistent {
-            true => self.unbind(&filter.key, None, progress)?,
-            false => self.tell_inbox(&filter.key, false, progress)?,
+        self.cancel_lookup(&filter.key);
+        if self.client.is_persistent {
+            self.tell_store(Some(done(0, &filter.key)), progress)?;
+            self.unbind(&filter.key, None, progress)?;
+        } else {
+            self.tell_inbox(&filter.key, false, progress)?;
         }
         self.subscriptions.by_key.remove(&filter.key);
         self.subscriptions.key_bytes -= filter.key.len();
         Ok(true)
+    }
+
+    /// Tells the store once what a filter changes about the session's lookups. Its answer also shows that this connection
+    /// may change bindings: the metadata know no owners, and a connection that is cut off is not told of a takeover.
+    fn tell_store(&mut self, change: Option<mqtt::Pending>, progress: &mut Progress) -> Result<(), Stop> {
+        if progress.checked == 0 {
+            let changes = mqtt::PendingChanges { changes: Vec::from_iter(change) };
+            self.ask((self.store, Question::Pending(changes)), None, progress)?;
+            progress.checked = 1;
+        }
+        Ok(())
     }
 
     fn tell_inbox(&mut self, key: &str, is_wanted: bool, progress: &mut Progress) -> Result<(), Stop> {
@@ -420,11 +448,6 @@ impl Connection {
     }
 
     fn change_binding(&mut self, bind: Bind, is_bound: bool, progress: &mut Progress) -> Stop {
-        // The metadata know no owners, and a connection that is cut off from the store is not told of a takeover. No hold
-        // has the empty name, so the store only answers whether this connection still has the session.
-        if let Err(stop) = self.ask((self.store, Question::LetGo(String::new())), None, progress) {
-            return stop;
-        }
         let Bind { source, destination, routing_key: key, arguments, .. } = bind;
         self.request(
             Request::Bind { source: &source, destination, key: &key, arguments: &arguments, is_bound },

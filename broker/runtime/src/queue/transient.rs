@@ -235,6 +235,7 @@ impl TransientQueue {
     }
 
     fn apply_deferred(&mut self, now_ms: u64) {
+        self.inbox.iter_mut().for_each(|inbox| inbox.work());
         while let Some(bytes) = self.deferred.pop(|bytes| must_wait(&self.entries, &self.inbox, bytes), now_ms) {
             self.apply_batch(bytes, now_ms);
         }
@@ -276,7 +277,7 @@ impl TransientQueue {
                 false => self.entries.poll(at),
             });
         }
-        self.inbox.iter_mut().for_each(|inbox| inbox.end_batch());
+        self.inbox.iter_mut().for_each(|inbox| inbox.work());
     }
 
     fn flush(&mut self, now_ms: u64) {

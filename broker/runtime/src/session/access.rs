@@ -9,6 +9,7 @@ use warren_core::metadata::{Access, Destination, Permission, TopicPermissions, c
 use warren_core::name::ClientId;
 
 use super::grants::Grants;
+use super::life::Ending;
 use super::opening::printable;
 use super::{Reason, Refusal, Session, precondition};
 use crate::direct_reply::is_reply_name;
@@ -176,6 +177,8 @@ impl Session {
         match decision {
             Some(true) => Some(Ok(())),
             Some(false) => Some(Err(Denial::Refused(String::new()))),
+            // Nobody would hear the backend's answer.
+            None if self.ending != Ending::No => None,
             None => self.permissions.grants.decide(question, self.now_ms, &mut self.effects),
         }
     }

@@ -30,6 +30,8 @@ pub enum Expect {
     Confirm,
     /// [`Event::Replied`] follows with this number.
     Reply(u8),
+    /// Nothing follows. Such an order is still possible at [`Event::Ended`].
+    Nothing,
 }
 
 /// The deliveries that precede the answer to a lookup.
@@ -115,6 +117,7 @@ impl Session {
         }
         let command = Command::Mqtt { offset: 0, payload: &payload, request };
         match (expect, self.ledgers.get(channel)) {
+            (Expect::Nothing, _) => self.queues.client(group).tell(&command, payload.len(), None, self.now_ms),
             (_, None) => {}
             (Expect::Reply(number), _) => self.ask(group, channel, RequestKind::Mqtt(number), &command),
             (Expect::Confirm, Some(ledger)) => {
@@ -123,7 +126,7 @@ impl Session {
                     let (size, routed) = (message.body_len(), RoutingOutcome::Routed(1));
                     ledger.tally.publish(&mut self.tally, &message.exchange, &[group].into(), size, routed, Some(tag));
                 }
-                self.queues.client(group).tell(&command, payload.len(), (channel, tag), self.now_ms);
+                self.queues.client(group).tell(&command, payload.len(), Some((channel, tag)), self.now_ms);
             }
         }
     }

@@ -92,6 +92,9 @@ impl QueueMachine {
         if !self.consumers.admits(attach.exclusive) || rivals.values().any(|epoch| *epoch > owner.epoch) {
             return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: true });
         }
+        if attach.owner.is_some() && owner.bridge == crate::mqtt::NO_BRIDGE {
+            self.packet_ids.get_or_insert_default();
+        }
         if !attach.is_mover {
             self.record_use();
         }

@@ -227,6 +227,7 @@ impl QueueMachine {
             if is_claimed {
                 overtaken = priority;
             } else if let Some(mut message) = self.ready.remove(seq) {
+                self.packet_ids.iter_mut().filter(|_| is_unknown).for_each(|it| _ = it.returned.insert(seq));
                 if handover.is_purged {
                     self.attribute_index.mark_not_ready(seq);
                     self.attribute_index.remove(seq);

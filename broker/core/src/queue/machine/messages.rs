@@ -432,6 +432,7 @@ impl QueueMachine {
             now_ms,
             local_totals,
             acked_by_sessions,
+            packet_ids,
             ..
         } = self;
         let now_ms = *now_ms;
@@ -472,7 +473,7 @@ impl QueueMachine {
                     totals.discarded += 1;
                     return dead_letter_or_drop(attribute_index, totals, Reason::Rejected);
                 }
-                Outcome::Reject | Outcome::Release => {}
+                Outcome::Reject | Outcome::Release => packet_ids.iter_mut().for_each(|it| _ = it.returned.insert(seq)),
             }
             // The delivery limit is checked only when a delivery fails. So a lowered limit affects a message at its
             // next failure.
@@ -547,6 +548,7 @@ impl QueueMachine {
         self.attribute_index.mark_not_ready(seq);
         self.totals.delivered += 1;
         self.totals.redelivered += u64::from(unacked.acquired > 0);
+        self.packet_ids.iter_mut().for_each(|it| _ = it.returned.remove(&seq));
         self.add_unacked(seq, unacked);
     }
 

@@ -3,12 +3,25 @@
 //!
 //! A client forgets a packet id at PUBREL, and would take a redelivery for a new message. So PUBREC settles the message
 //! and leaves its number as a *receipt*, in one step. Until PUBCOMP removes the receipt, every owner sends PUBREL again.
+//! It also does for a message that was sent and is then dropped, or the client would take the next one with that id for a
+//! repeat.
 
-use warren_proto::mqtt::{Numbers, Receipts, Status, answer::Kind as Answer, request::Kind as Request};
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use warren_proto::mqtt::{Receipts, Status, Unreleased, answer::Kind as Answer, request::Kind as Request};
 use warren_proto::record::{Outcome, Stored};
 
 use super::store::answer;
 use super::{Duty, Effect, LogRef, QueueMachine};
+
+/// The numbers of the messages that are not unacked, and whose packet ids a device may hold.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct PacketIds {
+    receipts: BTreeSet<u64>,
+    /// Those that came back from a consumer, and were not delivered again.
+    pub(super) returned: BTreeSet<u64>,
+}
 
 impl QueueMachine {
     /// Applies a request and answers it. Returns false if it is refused.
@@ -35,8 +48,8 @@ impl QueueMachine {
         if let (Request::Subscription(subscription), Duty::Inbox) = (request, self.config.settings.duty) {
             out.push(Effect::Subscription { session, seq, subscription: Box::new(subscription.clone()) });
         } else if let Request::Receipts(_) = request {
-            let numbers = self.receipts.iter().copied().collect();
-            out.push(answer(session, seq, Answer::Received(Numbers { numbers })));
+            let unreleased = self.packet_ids.as_deref().map(|ids| self.unreleased(ids));
+            out.push(answer(session, seq, Answer::Unreleased(unreleased.unwrap_or_default())));
         } else if let Request::Room(size) = request {
             let is_full = self.config.settings.refuses_when_full() && self.exceeds_limit(*size, None);
             out.push(answer(session, seq, if is_full { Status::Full } else { Status::Done }.into()));
@@ -45,14 +58,21 @@ impl QueueMachine {
         }
     }
 
+    fn unreleased(&self, PacketIds { receipts, returned }: &PacketIds) -> Unreleased {
+        let dropped = returned.iter().filter(|seq| !self.ready.contains(**seq) && !self.delayed.contains(**seq));
+        Unreleased { received: receipts.iter().copied().collect(), dropped: dropped.copied().collect() }
+    }
+
     fn record_receipts(&mut self, slot: u32, Receipts { received, completed }: &Receipts) {
         for &seq in received {
             if self.unacked.get(seq).is_some_and(|unacked| unacked.session == slot) {
                 self.settle_matching(seq, seq, |_| true, Outcome::Ack);
-                self.receipts.insert(seq);
+                self.packet_ids.get_or_insert_default().receipts.insert(seq);
             }
         }
-        completed.iter().for_each(|seq| _ = self.receipts.remove(seq));
+        if let Some(PacketIds { receipts, returned }) = self.packet_ids.as_deref_mut() {
+            completed.iter().for_each(|seq| _ = receipts.remove(seq) || returned.remove(seq));
+        }
     }
 
     /// An inbox keeps no message. It only drops the duplicates of those that come from other queues.

@@ -140,7 +140,7 @@ impl QueueMachine {
         self.write_sessions(out);
         out.list(self.attribute_index.iter());
         out.list(self.attribute_index.all_modified().iter());
-        out.put((&self.store, &self.receipts));
+        out.put((&self.store, &self.packet_ids));
     }
 
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
@@ -148,7 +148,7 @@ impl QueueMachine {
         self.read_messages(input)?;
         self.read_sessions(input)?;
         self.read_attributes(input)?;
-        (self.store, self.receipts) = input.take()?;
+        (self.store, self.packet_ids) = input.take()?;
         ensure(self.store.is_some() == (self.declared.settings.duty == Duty::Store), "store")?;
         self.store.iter_mut().for_each(|store| store.finish_restore());
         self.check_restored()?;

@@ -34,7 +34,7 @@ pub const LOOKUP: u32 = u32::MAX;
 
 /// A page of a lookup ends at this size, or when it has visited this many routing keys.
 const PAGE_BYTES: usize = 256 << 10;
-const PAGE_KEYS: usize = 2_048;
+pub const PAGE_KEYS: usize = 1_024;
 
 /// With this many dead letters, the store refuses publishes with QoS 2. It never refuses to send a will.
 const DEAD_LETTERS_MAX: usize = 50_000;
@@ -80,6 +80,8 @@ pub struct Client {
     pub will: Option<Will>,
     /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
     pub unreleased: BTreeSet<u16>,
+    /// The retained messages that it has yet to get, by packet id or else by binding key.
+    pending: BTreeMap<(u32, String), mqtt::Pending>,
     epoch: u64,
     /// See [`mqtt::Connect::user`].
     user: u64,
@@ -133,6 +135,14 @@ impl Client {
     fn due_ms(&self) -> Option<u64> {
         let will = self.will.as_ref().filter(|_| self.owner.is_none());
         will.map(|will| self.after(will.delay_s)).into_iter().chain(self.ends_ms()).min()
+    }
+
+    fn change_pending(&mut self, change: &mqtt::Pending) {
+        let id = (change.packet_id, if change.packet_id == 0 { change.key.clone() } else { String::new() });
+        match change.is_done {
+            true => self.pending.remove(&id),
+            false => self.pending.insert(id, change.clone()),
+        };
     }
 
     fn after(&self, seconds: u32) -> u64 {
@@ -325,6 +335,10 @@ impl QueueMachine {
                 let Some(client) = store.owned_by(session) else { return Performed::Refused };
                 client.unreleased.remove(&(*id as u16));
             }
+            Request::Pending(pending) => {
+                let Some(client) = store.owned_by(session) else { return Performed::Failed(Status::Ousted) };
+                pending.changes.iter().for_each(|change| client.change_pending(change));
+            }
             Request::Lookup(_) => {}
             Request::EndSession(id) => {
                 let id = ClientId::from(id.as_str());
@@ -353,13 +367,16 @@ impl QueueMachine {
                 epoch: client.epoch,
                 holds: client.holds.clone(),
                 unreleased: client.unreleased.iter().copied().map(u32::from).collect(),
+                pending: client.pending.values().cloned().collect(),
             }),
-            (Request::Hold(_) | Request::LetGo(_), None) => Status::Ousted.into(),
+            (Request::Hold(_) | Request::LetGo(_) | Request::Pending(_), None) => Status::Ousted.into(),
             (Request::Hold(hold), Some(client)) if client.holds.contains(hold) => Status::Done.into(),
             (Request::Hold(hold), _) if store.doomed.contains(&hold.group) => Status::Doomed.into(),
             (Request::Connect(_) | Request::Hold(_), _) => Status::Busy.into(),
             (Request::Lookup(lookup), _) => self.look_up(store, session, lookup, out),
-            (Request::LetGo(_) | Request::EndSession(_) | Request::DeleteRetained(_), _) => Status::Done.into(),
+            (Request::LetGo(_) | Request::Pending(_) | Request::EndSession(_) | Request::DeleteRetained(_), _) => {
+                Status::Done.into()
+            }
             _ => return,
         };
         out.push(answer(session, seq, reply));

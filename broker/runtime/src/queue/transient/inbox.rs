@@ -5,15 +5,17 @@
 //! ```
 //!
 //! So a device needs no queue and no binding of its own, and a message for all devices reaches each node once. The inbox
-//! stores nothing. While its connections have not had their turn for earlier rounds, publishes wait unconfirmed. A
-//! connection always takes its round, and decides itself what becomes of messages that its client is too slow for.
+//! stores nothing. While it has messages left to match, or its connections have not had their turn for earlier rounds,
+//! publishes wait unconfirmed. A connection always takes its round, and decides itself what becomes of messages that its
+//! client is too slow for.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
+use warren_core::exchange::TURN_STEPS_MAX;
 use warren_core::metadata::Queue;
 use warren_core::mqtt::patterns;
 use warren_core::name::RoutingKey;
@@ -23,6 +25,7 @@ use warren_proto::mqtt::{Status, Subscription};
 use warren_proto::record::{SessionId, Stored};
 
 use self::bindings::Bindings;
+use super::entries::payload_at;
 use crate::directory::{Directory, Inbound, Round, SessionEvent};
 use crate::mailbox::MailboxRef;
 use crate::metadata::client::MetadataClient;
@@ -43,6 +46,9 @@ pub(super) struct Inbox {
     subscriptions: BTreeMap<RoutingKey, Subscribers>,
     /// By the numbers of their sessions.
     sessions: FxHashMap<u64, Subscriber>,
+    /// The publish payloads that wait to be matched, and the cost of this turn so far.
+    unmatched: VecDeque<Bytes>,
+    steps: usize,
     /// The next round: its messages, its size, and the sessions that get any.
     messages: Vec<Bytes>,
     bytes: usize,
@@ -73,6 +79,8 @@ impl Inbox {
             directory,
             subscriptions: BTreeMap::new(),
             sessions: FxHashMap::default(),
+            unmatched: VecDeque::new(),
+            steps: 0,
             messages: Vec::new(),
             bytes: 0,
             receivers: Vec::new(),
@@ -82,14 +90,18 @@ impl Inbox {
 
     /// Whether publishes have to wait. [`Inbound::PeerLinkWritable`] for this node follows when that may have changed.
     pub(super) fn is_busy(&self) -> bool {
+        !self.unmatched.is_empty() || self.awaits_connections()
+    }
+
+    fn awaits_connections(&self) -> bool {
         self.rounds.load(Ordering::Acquire) >= ROUNDS_MAX
     }
 
     /// Performs an effect of this entry. Returns what is left of it for the outbox.
-    pub(super) fn perform(&mut self, effect: Effect, entry: &[u8], now_ms: u64) -> Option<Effect> {
+    pub(super) fn perform(&mut self, effect: Effect, entry: &Bytes, now_ms: u64) -> Option<Effect> {
         match effect {
             Effect::FanOut(at) => {
-                self.fan_out(&entry[at.offset as usize..][..at.len as usize]);
+                self.unmatched.push_back(payload_at(entry, at));
                 None
             }
             Effect::Subscription { session, seq, subscription } => self.subscribe(session, seq, &subscription, now_ms),
@@ -107,7 +119,9 @@ impl Inbox {
             return;
         };
         let (position, mut copies) = (self.messages.len() as u32, 0);
-        patterns::matching(&self.subscriptions, key, |_, subscribers| {
+        let mut visits = 0;
+        let steps = patterns::matching(&self.subscriptions, key, |_, subscribers| {
+            visits += subscribers.sessions.len();
             for id in &subscribers.sessions {
                 let picks = &mut self.sessions.get_mut(id).expect("a subscription ends with its session").picks;
                 self.receivers.extend(picks.is_empty().then_some(*id));
@@ -117,6 +131,8 @@ impl Inbox {
                 }
             }
         });
+        // A visit is several times cheaper than a step.
+        self.steps += 1 + steps + visits / 4;
         if copies > 0 {
             // A slice would keep its whole batch in memory for as long as it waits for a slow client.
             self.messages.push(Bytes::copy_from_slice(payload));
@@ -124,10 +140,16 @@ impl Inbox {
         }
     }
 
-    /// Sends the next round if it is large enough.
-    pub(super) fn end_batch(&mut self) {
-        if self.bytes >= ROUND_BYTES_MAX {
-            self.send_round();
+    /// Matches messages until this turn has cost enough. A subscriber chooses its filters, and so what a message costs.
+    pub(super) fn work(&mut self) {
+        while self.steps < TURN_STEPS_MAX as usize
+            && !self.awaits_connections()
+            && let Some(payload) = self.unmatched.pop_front()
+        {
+            self.fan_out(&payload);
+            if self.bytes >= ROUND_BYTES_MAX {
+                self.send_round();
+            }
         }
     }
 
@@ -193,11 +215,12 @@ impl Inbox {
     /// Sends the next round, and changes the bindings. Returns the answers to the subscriptions that are in force.
     pub(super) fn flush(&mut self, now_ms: u64) -> Vec<Effect> {
         self.send_round();
+        self.steps = 0;
         self.bindings.update(now_ms)
     }
 
-    /// When [`Inbox::flush`] has to be called even if nothing happens.
+    /// When [`Inbox::work`] and [`Inbox::flush`] have to be called even if nothing happens.
     pub(super) fn next_check_ms(&self) -> Option<u64> {
-        self.bindings.next_check_ms()
+        if self.unmatched.is_empty() || self.awaits_connections() { self.bindings.next_check_ms() } else { Some(0) }
     }
 }

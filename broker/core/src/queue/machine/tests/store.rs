@@ -84,7 +84,10 @@ pub(super) fn describe(answer: &mqtt::Answer) -> String {
             format!("Connected, present: {is_present}, holds {groups:?}, unreleased {unreleased:?}")
         }
         Answer::Found(found) => format!("Found {}", found.count),
-        Answer::Received(receipts) => format!("Received {:?}", receipts.numbers),
+        Answer::Unreleased(mqtt::Unreleased { received, dropped }) => match dropped.is_empty() {
+            true => format!("Received {received:?}"),
+            false => format!("Received {received:?}, dropped {dropped:?}"),
+        },
     }
 }
 

@@ -11,6 +11,7 @@ fn main() -> std::io::Result<()> {
         .btree_map(".")
         .boxed(".warren.queue.Reply.kind.mqtt")
         .boxed(".warren.queue.Restore.session")
+        .type_attribute(".warren.mqtt.Bindings", SERDE)
         .type_attribute(".warren.mqtt.Hold", SERDE)
         .type_attribute(".warren.mqtt.Limits", SERDE)
         .type_attribute(".warren.mqtt.Pending", SERDE)

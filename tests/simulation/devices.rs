@@ -5,8 +5,8 @@
 //! 2. QoS 2 arrives exactly once.
 //! 3. A connection that was taken over cannot change the session, and is closed.
 //! 4. A will is published once if its connection ends abnormally, and never before its delay.
-//! 5. A subscription gets the last retained messages that were acknowledged, or later ones, even if a
-//!    persistent session loses its connection meanwhile. In the end, all nodes retain the same.
+//! 5. A subscription gets the last retained messages that were acknowledged, or later ones, even if they race with it
+//!    or a persistent session loses its connection meanwhile. In the end, all nodes retain the same.
 //! 6. After the faults, every device connects and gets new messages, and the queues of expired sessions are deleted.
 //! 7. A backup has the sessions and the retained messages.
 //!
@@ -420,7 +420,8 @@ impl World {
     /// Whether the broker would handle a packet now. If not, it may close the socket without having read it.
     fn reads_at_once(&self, key: u64, connection: &Connection) -> bool {
         let process = self.nodes[&connection.node].process.as_ref();
-        let session = process.and_then(|process| process.sessions.get(&key)).map(|session| session.core.session());
+        let core = process.and_then(|process| process.sessions.get(&key)).map(|session| &session.core);
+        let session = core.filter(|core| !core.holds_input()).map(|core| core.session());
         connection.output.is_empty() && session.is_some_and(|it| it.phase() == Phase::Running && it.wants_input())
     }
 

@@ -8,12 +8,14 @@ use warren_codec::mqtt::{Code, Fault, Packet, Properties, Version, kind, peek_le
 use warren_core::mqtt::Settings;
 use warren_core::name::{ClientId, RoutingKey};
 use warren_core::queue::client::ChannelId;
+use warren_runtime::metadata::client::LAG_POLL_MS;
 use warren_runtime::session::describe::{Details, MqttInfo};
 use warren_runtime::session::life::SHUTDOWN;
 use warren_runtime::session::{Buffered, End, Event, Name, Parcel, Protocol, Reason, Refusal, Session};
 use warren_runtime::statistics::ClientGauges;
 
 use self::deliver::Deliveries;
+use self::held::Held;
 use self::job::Job;
 use self::publish::Publishes;
 use self::retained::Retained;
@@ -22,6 +24,7 @@ use crate::NAMES;
 
 mod connect;
 mod deliver;
+mod held;
 mod job;
 mod publish;
 mod retained;
@@ -51,6 +54,7 @@ pub struct Connection {
     job: Option<Box<Job>>,
     /// Set from CONNACK until the client's first packet is done: when to stop waiting for that packet.
     first_packet_ms: Option<u64>,
+    held: Held,
     publishes: Publishes,
     subscriptions: Subscriptions,
     deliveries: Deliveries,
@@ -85,6 +89,8 @@ struct Client {
     is_persistent: bool,
     /// See [`warren_proto::mqtt::Connected::epoch`].
     epoch: u64,
+    /// See [`warren_proto::mqtt::Bindings::has_lowered_qos`].
+    has_lowered_qos: bool,
     /// The most deliveries that it may have unacknowledged.
     window: u16,
     packet_size_max: u32,
@@ -107,10 +113,17 @@ impl Protocol for Connection {
     fn on_input(&mut self, input: &mut BytesMut) -> u64 {
         let mut packets = 0;
         loop {
+            // If a DISCONNECT waited for the store, the client's next connection could take over and set off the will.
+            if input.first().is_some_and(|first| first >> 4 == kind::DISCONNECT)
+                && self.session.may_work()
+                && let Err(fault) = self.abandon_held()
+            {
+                self.fail(&fault);
+            }
             let overtakes =
                 input.first().map(|first| matches!(first >> 4, kind::PUBACK..=kind::PUBCOMP | kind::PINGREQ));
             let must_wait = overtakes.is_some_and(|overtakes| !overtakes || self.state != State::Connected);
-            self.session.pause_input(must_wait && self.job.is_some());
+            self.session.pause_input(must_wait && (self.job.is_some() || self.waits_for_held(input[0])));
             if !self.session.takes_input(input, |_| overtakes == Some(false)) {
                 break;
             }
@@ -141,7 +154,14 @@ impl Protocol for Connection {
     }
 
     fn has_work(&self) -> bool {
-        self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms()) || self.can_deliver()
+        self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms())
+            || self.can_deliver()
+            || self.can_route_held()
+    }
+
+    /// Only the end of a SUBSCRIBE makes sure that a session holds the queue that was declared for it.
+    fn holds_input(&self) -> bool {
+        !self.held.is_empty() || self.job.as_ref().is_some_and(|job| job.is_subscribe())
     }
 
     fn is_connecting(&self) -> bool {
@@ -149,6 +169,9 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
+        if self.held.is_first_ready() && self.session.is_catalog_outdated() {
+            return Some(LAG_POLL_MS);
+        }
         let due_ms = if self.job.is_some() { self.job_due_ms() } else { self.first_packet_ms }?;
         Some(due_ms.saturating_sub(self.session.now_ms()))
     }
@@ -156,7 +179,7 @@ impl Protocol for Connection {
     fn buffered(&self) -> Buffered {
         Buffered {
             unfinished: self.unfinished,
-            held: self.job.as_ref().map_or(0, |job| job.bytes),
+            held: self.held.bytes + self.job.as_ref().map_or(0, |job| job.bytes),
             declared: self.publishes.memory()
                 + self.subscriptions.memory()
                 + self.deliveries.memory()
@@ -174,7 +197,7 @@ impl Protocol for Connection {
             has_will: will.is_some(),
             exchange: self.settings().exchange.clone(),
             prefetch: *window,
-            unconfirmed: self.publishes.unconfirmed() as u64,
+            unconfirmed: (self.held.len() + self.publishes.unconfirmed()) as u64,
             unacknowledged: self.deliveries.unacknowledged() as u64,
             subscriptions: self.subscriptions.describe(self.settings().topics),
         };
@@ -199,6 +222,7 @@ impl Connection {
             is_announced: false,
             job: None,
             first_packet_ms: None,
+            held: Held::default(),
             publishes: Publishes::default(),
             subscriptions: Subscriptions::default(),
             deliveries: Deliveries::default(),
@@ -280,7 +304,8 @@ impl Connection {
                 self.check_will();
                 self.drop_deliveries();
                 self.drop_retained();
-                (self.job, self.publishes, self.subscriptions, self.is_announced, self.unfinished) = Default::default();
+                (self.job, self.held, self.publishes, self.subscriptions, self.is_announced, self.unfinished) =
+                    Default::default();
             }
             (Event::CloseAnswerDue, State::Refused(code)) => self.refuse(&Fault::new(code, "the login was refused")),
             // It comes after the session's end has begun.
@@ -351,6 +376,8 @@ impl Connection {
     }
 
     fn close(&mut self) {
+        // The connection has its reason to end already.
+        let _fault = self.abandon_held();
         self.flush_receipts();
         self.record_pending();
         (self.state, self.job) = (State::Ended, None);

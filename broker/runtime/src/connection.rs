@@ -109,6 +109,8 @@ struct ConnectionActor {
     input: BytesMut,
     /// Size of the next read.
     read_len: usize,
+    /// The last read has found the socket closed.
+    is_input_over: bool,
     /// The timer for the core's next tick, and when it fires.
     timer: Option<(SpawnHandle, u64)>,
     /// The connection's slot among those that have not authenticated yet. Released when the client has logged in
@@ -159,6 +161,7 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
             gate,
             input: BytesMut::new(),
             read_len: READ_MIN,
+            is_input_over: false,
             timer: None,
             ticket: Some(ticket),
             awaits_writable: false,
@@ -234,7 +237,11 @@ impl ConnectionActor {
         if phase == Phase::Lost {
             self.hang_up();
         }
-        self.gate.set_open(self.core.session_mut().decide_reading());
+        let is_finishing = self.is_input_over && self.core.holds_input();
+        if phase == Phase::Running && self.has_handled_all_input() {
+            self.act(context, Session::on_lost);
+        }
+        self.gate.set_open(self.core.session_mut().decide_reading() && !is_finishing);
         self.gate.set_has_work(self.core.has_unfinished_work());
         self.arm(context);
     }
@@ -305,10 +312,19 @@ impl ConnectionActor {
             self.choose_protocol();
             self.core.receive(&mut self.input, total);
         }
-        // Report a closed socket only after all buffered input is handled. The next read detects the close again.
-        if is_lost && !self.core.session().has_input_left() {
+        // A quiet client keeps no buffer.
+        if self.input.is_empty() && self.read_len == READ_MIN {
+            self.input = BytesMut::new();
+        }
+        self.is_input_over = is_lost;
+        if self.has_handled_all_input() {
             self.lose();
         }
+    }
+
+    /// Whether the socket is closed, and the session may learn that.
+    fn has_handled_all_input(&self) -> bool {
+        self.is_input_over && !self.core.session().has_input_left() && !self.core.holds_input()
     }
 
     fn write(&mut self, context: &mut Context<Self>) {

@@ -348,6 +348,19 @@ impl Session {
         self.replies_in_transit.update(&self.effects, self.now_ms);
     }
 
+    /// Frees the buffers and caches that only an active client needs.
+    fn shrink(&mut self) {
+        self.operations.shrink_to_fit();
+        self.events.shrink_to_fit();
+        self.notices.shrink_to_fit();
+        self.permissions.granted = VecDeque::new();
+        self.routes.trim(0);
+        self.queues.shrink();
+        if self.io.output.is_empty() {
+            self.io.output = Default::default();
+        }
+    }
+
     /// Adds to the cost of this turn.
     pub fn add_work(&mut self, steps: usize) {
         self.work = self.work.saturating_add(u32::try_from(steps).unwrap_or(u32::MAX));

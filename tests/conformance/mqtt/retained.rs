@@ -73,12 +73,14 @@ fn many_retained_messages_pass_a_small_window_and_expired_ones_vanish() {
     publisher.publish(having(retained(message("brief", 1, "x")), |sent| sent.message_expiry_s = Some(1)));
     (0..300).for_each(|number| _ = publisher.post(retained(message(&format!("t/{number}"), 1, "x"))));
     (0..300).for_each(|_| assert!(matches!(publisher.answer(), Packet::PubAck(_, code) if !code.is_error())));
-    let mut client = stage.subscriber(0, asking(clean("c"), |asked| asked.receive_max = Some(3)), "$end", 1);
-    let mut all = retained_for(&mut client, "t/#", at(1));
-    assert_eq!(all.len(), 300);
-    all.dedup();
-    assert_eq!(all.len(), 300);
-    await_some("the expiry", PATIENCE, || retained_for(&mut client, "brief", at(1)).pop().map_or(Ok(()), Err));
+    for connect in sessions() {
+        let mut client = stage.subscriber(0, asking(connect, |asked| asked.receive_max = Some(3)), "$end", 1);
+        let mut all = retained_for(&mut client, "t/#", at(1));
+        assert_eq!(all.len(), 300);
+        all.dedup();
+        assert_eq!(all.len(), 300);
+        await_some("the expiry", PATIENCE, || retained_for(&mut client, "brief", at(1)).pop().map_or(Ok(()), Err));
+    }
 }
 
 #[test]
@@ -106,4 +108,44 @@ fn a_persistent_session_gets_its_retained_messages_across_connections() {
         assert_eq!(client.receive(), Publish { dup: true, ..message });
     }
     assert_eq!([(); 2].map(|()| text(&client.receive())), ["e", "later"]);
+}
+
+#[test]
+fn a_subscription_misses_no_message_that_is_being_retained() {
+    const COUNT: usize = 300;
+    let stage = Stage::new();
+    for round in 0..12 {
+        let mut publisher = stage.connect(round, clean("publisher"));
+        // With another subscriber, the inbox has the binding already, and the second subscription is in force at once.
+        let filter = format!("{round}/#");
+        let mut first = stage.subscriber(round / 3, clean("first"), &filter, 0);
+        let mut second = stage.connect(round / 3, clean("second"));
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                (0..COUNT)
+                    .for_each(|nth| _ = publisher.post(retained(message(&format!("{round}/{nth}"), 1, [0; 2_000]))));
+                (0..COUNT).for_each(|_| assert!(matches!(publisher.answer(), Packet::PubAck(_, OK))));
+            });
+            (0..COUNT / 2).for_each(|_| _ = first.take());
+            second.subscribe(&filter, 1);
+        });
+        publisher.publish(message(&format!("{round}/end"), 1, ""));
+        let topics = std::iter::repeat_with(|| second.take().topic).take_while(|topic| !topic.ends_with("end"));
+        assert_eq!(std::collections::BTreeSet::from_iter(topics).len(), COUNT, "round {round}");
+    }
+}
+
+#[test]
+fn retained_messages_keep_their_place_among_others_even_if_the_publisher_leaves_at_once() {
+    let stage = Stage::new();
+    let mut subscriber = stage.subscriber(0, clean("c"), "t", 1);
+    subscriber.publish(message("t", 1, "the lookup is over"));
+    subscriber.take();
+    for leave in [Client::disconnect, drop] {
+        let mut publisher = stage.publisher();
+        publisher.post(retained(message("t", 1, "retained")));
+        publisher.post(message("t", 0, "behind it"));
+        leave(publisher);
+        expect(&mut subscriber, &["retained", "behind it"]);
+    }
 }

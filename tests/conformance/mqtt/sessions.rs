@@ -164,3 +164,17 @@ fn the_packet_id_of_a_message_that_is_dropped_before_its_repeat_is_released() {
     stage.ctl(&format!("purge_queue -p NAME {QUEUE}"));
     assert_eq!(stage.connect(1, persistent("c")).answer(), Packet::PubRel(id, OK));
 }
+
+#[test]
+fn a_delivery_with_qos_2_is_completed_although_the_client_has_lowered_its_limits() {
+    let stage = Stage::new();
+    let mut client = stage.subscriber(0, persistent("c"), "t", 2);
+    let mut publisher = stage.publisher();
+    [1, 1_000].into_iter().for_each(|len| publisher.publish(message("t", 2, "x".repeat(len))));
+    let [small, large] = [(); 2].map(|()| client.receive());
+    client.subscribe("t", 1);
+    drop(client);
+    let mut client = stage.connect(1, asking(persistent("c"), |asked| asked.packet_size_max = Some(500)));
+    assert_eq!(client.receive(), Publish { dup: true, ..small });
+    assert_eq!(client.answer(), Packet::PubRel(large.id, OK));
+}

@@ -209,6 +209,10 @@ impl Device {
                 }
                 if !code.is_error() {
                     shared.promises.acknowledged(number);
+                    let message = &mut shared.promises.messages[number];
+                    let was_cut_off = shared.missed.values().any(|(_, at_us)| *at_us >= message.sent_us);
+                    message.undisturbed_until_us =
+                        (!was_cut_off && message.stale_index.is_none()).then_some(shared.now_us);
                     shared.progress(key, number);
                     shared.coverage.acknowledged += 1;
                 }
@@ -310,6 +314,9 @@ impl Device {
     fn receive(&mut self, key: u64, publish: &Publish, shared: &mut Shared) -> Result<Option<Packet>, String> {
         let number = shared.promises.identify(publish, shared.now_us)?;
         let at = self.subscription.ok_or_else(|| format!("{publish:?} arrives without a subscription"))?;
+        if shared.promises.messages[number].retain {
+            shared.promises.subscriptions[at].retained.insert(publish.topic.clone(), number);
+        }
         let known = (publish.qos == Qos::ExactlyOnce).then(|| self.unreleased.insert(publish.id, number));
         let connection = shared.connection(key);
         match known.flatten() {

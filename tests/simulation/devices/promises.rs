@@ -20,6 +20,8 @@ pub(super) struct Message {
     /// How often the broker may take it for a new message.
     pub(super) copies: usize,
     pub(super) is_acknowledged: bool,
+    /// When it was acknowledged, if no node has been cut off since it was sent.
+    pub(super) undisturbed_until_us: Option<u64>,
     /// The connection whose will it is.
     pub(super) will_of: Option<u64>,
     /// When a subscriber first got it.
@@ -41,6 +43,8 @@ pub(super) struct Subscription {
     /// It was a clean session's, and the cluster may have gone on without its node's inbox before it ended.
     pub(super) may_have_gaps: bool,
     pub(super) arrivals: BTreeMap<usize, Arrival>,
+    /// For each topic, the last message that it has got and that was published with retain.
+    pub(super) retained: BTreeMap<String, usize>,
 }
 
 #[derive(Debug)]
@@ -124,10 +128,26 @@ impl Promises {
         })
     }
 
+    /// The messages that were being retained when a subscription was granted, and that its lookup has not found.
+    fn raced<'a>(&'a self, to: &'a Subscription) -> impl Iterator<Item = (usize, &'a Message)> {
+        self.messages.iter().enumerate().filter(move |(number, message)| {
+            let span_us = message.sent_us..message.undisturbed_until_us.unwrap_or(0);
+            to.granted.is_some_and(|(granted_us, _)| span_us.contains(&granted_us))
+                && message.retain
+                && to.qos > Qos::AtMostOnce
+                && !to.is_shared
+                && message.topic.starts_with(&to.prefix)
+                && to.retained.get(&message.topic) < Some(number)
+        })
+    }
+
     /// Describes a message that a session is still waiting for.
     pub(super) fn missing(&self, connections: &Connections) -> Option<String> {
         self.subscriptions.iter().filter(|to| !to.has_ended).find_map(|to| {
-            let (number, message) = self.owed(to, connections).find(|(number, _)| !to.arrivals.contains_key(number))?;
+            let (number, message) = self
+                .owed(to, connections)
+                .chain(self.raced(to))
+                .find(|(number, _)| !to.arrivals.contains_key(number))?;
             Some(format!("{} lacks message {number}: {message:?}", to.owner))
         })
     }

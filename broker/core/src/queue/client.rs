@@ -275,6 +275,13 @@ impl QueueClient {
         Self { session, group, next_seq: 1, credit_bytes: SENT_BYTES_MAX, ..Self::default() }
     }
 
+    /// Frees the unused room of its lists.
+    pub fn shrink(&mut self) {
+        self.unapplied.shrink_to_fit();
+        self.unconfirmed.shrink_to_fit();
+        self.requests.shrink_to_fit();
+    }
+
     /// The queue's group.
     #[inline]
     pub fn group(&self) -> u64 {

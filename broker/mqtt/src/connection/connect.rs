@@ -7,7 +7,7 @@ use warren_core::model::{ShortStr, Table, Value};
 use warren_core::mqtt::{RECEIVE_MAX, client_id, session_queue};
 use warren_core::name::RoutingKey;
 use warren_proto::mqtt::{self, Hold, Status, answer::Kind as Answer, request::Kind as Question};
-use warren_runtime::session::{End, Expect, Need, Order, Reason, Request};
+use warren_runtime::session::{End, Need, Reason, Request};
 
 use super::deliver::WINDOW_MAX;
 use super::job::{Awaits, Progress, Stop, Task};
@@ -21,7 +21,12 @@ const TAKEOVER_MS: u64 = 2_000;
 /// this time. Otherwise all of a crowd could wait for their bindings at once.
 const FIRST_PACKET_MS: u64 = 500;
 
+/// A node has caught up with the metadata once a change of its own is answered. Clients share the declaration of a store,
+/// so only the second one has certainly begun after the CONNECT.
+const BARRIERS: u8 = 2;
+
 /// A CONNECT that has no answer yet.
+#[derive(Default)]
 pub(super) struct Connecting {
     vhost: String,
     will: Option<Publish>,
@@ -31,6 +36,8 @@ pub(super) struct Connecting {
     starts_over: bool,
     /// The store has said that the session is another user's.
     is_foreign: bool,
+    /// See [`BARRIERS`].
+    barriers: u8,
     /// The question that the store has got, and its answer if that has made this connection the owner.
     attempt: Option<mqtt::Connect>,
     connected: Option<mqtt::Connected>,
@@ -92,8 +99,7 @@ impl Connection {
 
         let (starts_over, will) = (clean_start, connect.will);
         let bytes = will.as_ref().map_or(0, |will| will.encoded_len(Version::V5));
-        let connecting =
-            Connecting { vhost, will, properties, starts_over, is_foreign: false, attempt: None, connected: None };
+        let connecting = Connecting { vhost, will, properties, starts_over, ..Connecting::default() };
         self.put_job(Task::Connect(Box::new(connecting)), bytes, Awaits::Answer);
         self.session.log_in(Ok(identity));
         Ok(())
@@ -184,8 +190,10 @@ impl Connection {
         (self.client.epoch, self.client.is_persistent) =
             (connected.epoch, connected.is_present || self.client.expiry_s > 0);
         // The bindings are the subscriptions, and they are only read once.
-        if !connected.holds.is_empty() && self.session.is_catalog_outdated() {
-            return Err(self.pause(progress));
+        let bindings = connected.bindings.unwrap_or_default();
+        if catalog.routing_version() < bindings.routing_version && connecting.barriers < BARRIERS {
+            connecting.barriers += 1;
+            return Err(self.request(Request::DeclareStore, progress));
         }
         self.check_subscriptions(&connected.holds, progress)?;
         for hold in &connected.holds {
@@ -197,6 +205,10 @@ impl Connection {
             None => Status::Done.into(),
         };
         self.load_subscriptions(&connected.holds);
+        self.client.has_lowered_qos = bindings.has_lowered_qos;
+        if connecting.barriers > 0 {
+            self.record_bindings(catalog.routing_version());
+        }
         self.publishes.unreleased = connected.unreleased.iter().map(|id| *id as u16).collect();
         let properties = std::mem::take(&mut connecting.properties);
         self.send(&Packet::ConnAck { is_present: connected.is_present, code: Code::SUCCESS, properties });
@@ -319,7 +331,7 @@ impl Connection {
     fn tell_disconnect(&mut self, keeps_will: bool) {
         let request = Question::Disconnect(mqtt::Disconnect { keeps_will, expiry_s: self.client.expiry_s });
         if self.store > 0 {
-            self.session.order(self.channel, Order { group: self.store, request, message: None }, Expect::Nothing);
+            self.notify_store(request);
         }
     }
 }

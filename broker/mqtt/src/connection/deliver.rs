@@ -38,9 +38,6 @@ const OUTPUT_BYTES_MAX: usize = 1 << 20;
 pub(super) const WAITING_BYTES: usize = 128;
 pub(super) const TEXT_BYTES: usize = 512;
 
-/// An empty list of waiting messages keeps room for this many.
-const KEPT_SLOTS: usize = 16;
-
 #[derive(Default)]
 pub(super) struct Deliveries {
     waiting: VecDeque<Waiting>,
@@ -173,7 +170,11 @@ impl Connection {
             topic = publish.map(|publish| publish.topic).unwrap_or_default();
         }
         if self.deliveries.waiting.is_empty() {
-            self.deliveries.waiting.shrink_to(KEPT_SLOTS);
+            self.deliveries.waiting = VecDeque::new();
+        }
+        if self.deliveries.flights.is_empty() {
+            // An emptied tree keeps its root.
+            self.deliveries.flights = BTreeMap::new();
         }
         if self.deliveries.counts != [0; 3] {
             let group = Some(self.subscriptions.inbox).filter(|inbox| *inbox > 0).unwrap_or(self.store);
@@ -221,8 +222,12 @@ impl Connection {
         }
         self.session.add_work(steps);
         // A queue may have got the message before its subscription ended, or through an operator's binding.
-        let unmatched = source.filter(|_| !is_matched).map(|_| if dup { Qos::ExactlyOnce } else { Qos::AtLeastOnce });
-        publish.qos = granted.or(unmatched)?.min(outgoing.qos).min(source.map_or(Qos::ExactlyOnce, |it| it.qos_max()));
+        let mut qos = granted.or_else(|| source.filter(|_| !is_matched).map(|_| Qos::AtLeastOnce))?;
+        // With a lower QoS than before, the client would keep the packet id, and drop the next message that has it.
+        if dup && source.is_some() && outgoing.qos == Qos::ExactlyOnce && (self.client.has_lowered_qos || !is_matched) {
+            qos = Qos::ExactlyOnce;
+        }
+        publish.qos = qos.min(outgoing.qos).min(source.map_or(Qos::ExactlyOnce, |it| it.qos_max()));
         publish.dup = dup && source.is_none_or(|source| source.shared().is_none());
         // The client may have got a message before. With QoS 0 it must not get it twice, and otherwise it waits for it.
         if (dup && publish.qos == Qos::AtMostOnce) || (!publish.dup && outgoing.expiry_s == Some(0)) {
@@ -270,6 +275,11 @@ impl Connection {
         if let Some(publish) = publish {
             if !self.write(publish) {
                 outcome = Outcome::Discard;
+                // An earlier connection may have allowed a larger packet.
+                if seq > 0 && publish.dup && publish.qos == Qos::ExactlyOnce {
+                    flight = Some((publish.id, Awaits::Queue));
+                    self.deliveries.receipts.received.push(seq);
+                }
             } else if publish.qos > Qos::AtMostOnce {
                 flight =
                     Some((publish.id, if publish.qos == Qos::AtLeastOnce { Awaits::PubAck } else { Awaits::PubRec }));
@@ -412,7 +422,8 @@ impl Connection {
                 self.complete(id_of(seq), Code::SUCCESS);
             }
         }
-        if dropped.is_empty() || !self.subscriptions.has_exactly_once() {
+        // A client that has never asked for QoS 2 may not know PUBREL.
+        if dropped.is_empty() || !(self.client.has_lowered_qos || self.subscriptions.has_exactly_once()) {
             self.deliveries.receipts.completed.extend(dropped);
             return Ok(());
         }

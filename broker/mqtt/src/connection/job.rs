@@ -3,7 +3,7 @@
 //! A job's function compares what should be with what is, starts the first request that is missing, and stops. After the
 //! answer it runs again from its beginning. So it also copes with all that other connections have changed meanwhile.
 
-use warren_codec::mqtt::{Code, Fault, Publish};
+use warren_codec::mqtt::{Code, Fault};
 use warren_proto::mqtt::{Status, answer::Kind as Answer, request::Kind as Question};
 use warren_runtime::session::publish::Message;
 use warren_runtime::session::{Expect, Order, Reason, Refusal, Request};
@@ -30,8 +30,8 @@ pub(super) enum Task {
     Connect(Box<Connecting>),
     Subscribe(Filters),
     Unsubscribe(Filters),
-    /// The user's backend has not allowed it yet, or a queue is asked for room.
-    Publish(Publish),
+    /// For a [held](super::held) publish, the user's backend is asked for a permission or a queue for room.
+    Publish,
 }
 
 /// How far the current step has come. A step is a CONNECT, or one filter.
@@ -39,9 +39,10 @@ pub(super) enum Task {
 pub(super) struct Progress {
     pub(super) began_ms: u64,
     requests: u8,
-    /// How far a list of checks has come: the number of a session's subscriptions, the group id of a message's queue, or
-    /// 1 once the store has heard of a filter.
+    /// How far a list of checks has come: the number of a session's subscriptions, or the group id of a message's queue.
     pub(super) checked: u64,
+    /// Whether the store has heard of the filter.
+    pub(super) has_told_store: bool,
     /// The last question to a queue, and its answer until that is taken.
     asked: Option<(Question, Option<Answer>)>,
     /// Why the last request has failed.
@@ -109,7 +110,7 @@ impl Connection {
             Task::Connect(connecting) => self.connect(connecting, &mut job.progress),
             Task::Subscribe(filters) => self.subscribe(filters, &mut job.progress),
             Task::Unsubscribe(filters) => self.unsubscribe(filters, &mut job.progress),
-            Task::Publish(publish) => self.publish(publish, &mut job.progress),
+            Task::Publish => self.continue_held(&mut job.progress),
         };
         match result {
             Ok(()) => self.session.pause_input(false),
@@ -149,6 +150,9 @@ impl Connection {
     }
 
     pub(super) fn continue_due_job(&mut self) -> Result<(), Fault> {
+        if self.can_route_held() && self.session.may_work() {
+            return self.start_job(Task::Publish, 0);
+        }
         let is_due = self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms());
         if is_due && self.session.may_work() { self.continue_job() } else { Ok(()) }
     }
@@ -178,6 +182,11 @@ impl Connection {
         progress.asked = Some((question.clone(), None));
         self.session.order(self.channel, Order { group, request: question, message }, Expect::Reply(JOB));
         Err(Stop::Wait(Awaits::Answer))
+    }
+
+    /// Sends the store a request whose outcome nobody waits for.
+    pub(super) fn notify_store(&mut self, request: Question) {
+        self.session.order(self.channel, Order { group: self.store, request, message: None }, Expect::Nothing);
     }
 
     /// Has the job run again after half of the time that its step has taken, unless that is too long.

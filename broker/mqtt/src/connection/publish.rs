@@ -11,8 +11,9 @@ use warren_core::mqtt::RECEIVE_MAX;
 use warren_core::mqtt::message::Incoming;
 use warren_proto::mqtt::{Status, request::Kind as Question};
 use warren_runtime::session::publish::Message;
-use warren_runtime::session::{Confirm, Expect, NackCause, Order, Reason};
+use warren_runtime::session::{Confirm, Expect, NackCause, Order, Reason, Refusal};
 
+use super::held::Stage;
 use super::job::{Progress, Stop, Task};
 use super::{Connection, protocol_error};
 
@@ -23,7 +24,7 @@ pub(super) struct Publishes {
     /// How many of them are PUBACKs.
     pubacks: usize,
     /// The channel's last sequence number.
-    last_tag: u64,
+    pub(super) last_tag: u64,
     /// The packet ids of the publishes with QoS 2 that wait for PUBREL.
     pub(super) unreleased: BTreeSet<u16>,
     /// The client's topics by their aliases, from 1 on; empty: not set.
@@ -35,7 +36,7 @@ struct Ack {
     kind: u8,
     id: u16,
     code: Code,
-    /// The sequence number whose confirm it waits for. If it waits for none, that of its predecessor.
+    /// The sequence number whose confirm it waits for. If it waits for none, the channel's last one before it.
     tag: u64,
     is_due: bool,
     awaits_confirm: bool,
@@ -56,9 +57,12 @@ impl Publishes {
         self.acks.push_back(Ack { kind, id, code, tag: self.last_tag, is_due: !awaits_confirm, awaits_confirm });
     }
 
-    fn find(&mut self, tag: u64) -> Option<&mut Ack> {
-        let at = self.acks.partition_point(|ack| ack.tag < tag);
-        self.acks.get_mut(at).filter(|ack| ack.tag == tag)
+    /// Takes the confirm for the sequence numbers from `first` to `last`.
+    fn confirm(&mut self, first: u64, last: u64, code: Code) {
+        let from = self.acks.partition_point(|ack| ack.tag < first);
+        for ack in self.acks.range_mut(from..).take_while(|ack| ack.tag <= last).filter(|ack| !ack.is_due) {
+            (ack.is_due, ack.code) = (true, if code.is_error() { code } else { ack.code });
+        }
     }
 }
 
@@ -83,13 +87,19 @@ impl Connection {
             }
             _ => {}
         }
+        let stage =
+            if publish.retain && !self.is_forwarded(&publish) { Stage::New } else { Stage::Ready(Code::SUCCESS) };
+        if stage == Stage::New || !self.held.is_empty() {
+            self.held.push(publish, stage, self.publishes.last_tag);
+            return self.start_job(Task::Publish, 0);
+        }
         let mut progress = Progress::default();
-        match self.publish(&publish, &mut progress) {
+        match self.publish(&publish, stage, &mut progress) {
             Ok(()) => {}
             Err(Stop::Fault(fault)) => return Err(fault),
             Err(Stop::Wait(awaits)) => {
-                let bytes = publish.encoded_len(self.client.version);
-                self.put_job(Task::Publish(publish), bytes, awaits).progress = progress;
+                self.held.push(publish, stage, self.publishes.last_tag);
+                self.put_job(Task::Publish, 0, awaits).progress = progress;
             }
         }
         Ok(())
@@ -132,11 +142,36 @@ impl Connection {
         })
     }
 
+    fn received_ms(&self, publish: &Publish) -> u64 {
+        publish.properties.message_expiry_s.map_or(0, |_| (self.session.limits().wall_ms)())
+    }
+
+    /// Whether the store routes the message, and retains it in the same step.
+    fn is_forwarded(&self, publish: &Publish) -> bool {
+        publish.qos == Qos::ExactlyOnce && self.client.is_persistent
+    }
+
+    /// The code for a publish that the session has refused, if the connection goes on.
+    fn refusal_code(&self, refusal: Refusal) -> Result<Code, Stop> {
+        let goes_on = refusal.reason == Reason::AccessRefused && !self.settings().disconnect_on_unauthorized;
+        if goes_on { Ok(Code::NOT_AUTHORIZED) } else { Err(refusal.into()) }
+    }
+
+    /// Sends a message to the store, unless the user's backend has to be asked first.
+    pub(super) fn retain(&mut self, publish: &Publish) -> Result<Stage, Stop> {
+        let message = self.to_message(publish, self.received_ms(publish))?;
+        if let Err(refusal) = self.session.retain(self.channel, &message, self.store) {
+            return self.refusal_code(refusal).map(Stage::Ready);
+        }
+        self.publishes.last_tag += u64::from(!message.is_settled);
+        Ok(if message.is_settled { Stage::Ready(Code::SUCCESS) } else { Stage::AwaitsStore })
+    }
+
     /// Sends a publish on, unless the user's backend or a queue has to be asked first.
-    pub(super) fn publish(&mut self, publish: &Publish, progress: &mut Progress) -> Result<(), Stop> {
-        let received_ms = publish.properties.message_expiry_s.map_or(0, |_| (self.session.limits().wall_ms)());
-        let message = self.to_message(publish, received_ms)?;
-        let is_routed = if publish.qos == Qos::ExactlyOnce && self.client.is_persistent {
+    pub(super) fn publish(&mut self, publish: &Publish, stage: Stage, progress: &mut Progress) -> Result<(), Stop> {
+        let mut message = self.to_message(publish, self.received_ms(publish))?;
+        message.is_settled |= stage == Stage::Abandoned;
+        let is_routed = if self.is_forwarded(publish) {
             let limited = self.session.limited_queues(&message);
             if !self.have_room(limited.as_deref().unwrap_or_default(), publish, progress)? {
                 return Ok(self.acknowledge(kind::PUBREC, publish.id, Code::QUOTA_EXCEEDED)?);
@@ -147,30 +182,29 @@ impl Connection {
                 self.session.order(self.channel, order, Expect::Confirm);
                 true
             })
-        } else if publish.retain {
-            self.session.retain(self.channel, &message, self.store)
         } else {
             self.session.publish(self.channel, &message, None)
         };
         let code = match is_routed {
             Ok(true) => Code::SUCCESS,
             Ok(false) => Code::NO_SUBSCRIBERS,
-            Err(refusal) if refusal.reason == Reason::AccessRefused && !self.settings().disconnect_on_unauthorized => {
-                Code::NOT_AUTHORIZED
-            }
-            Err(refusal) => return Err(refusal.into()),
+            Err(refusal) => self.refusal_code(refusal)?,
         };
-        let kind = match publish.qos {
-            Qos::AtMostOnce => return Ok(()),
-            Qos::AtLeastOnce => kind::PUBACK,
-            Qos::ExactlyOnce => kind::PUBREC,
-        };
+        if message.is_settled {
+            return Ok(());
+        }
+        let kind = if publish.qos == Qos::AtLeastOnce { kind::PUBACK } else { kind::PUBREC };
         if code.is_error() {
             return Ok(self.acknowledge(kind, publish.id, code)?);
         }
         self.publishes.unreleased.extend((kind == kind::PUBREC).then_some(publish.id));
-        // Subscribers that do not exist are no news to a publisher with QoS 2, and some clients take any code for an error.
-        self.publishes.push(kind, publish.id, if kind == kind::PUBREC { Code::SUCCESS } else { code }, true);
+        let code = match stage {
+            Stage::Ready(of_store) if of_store.is_error() => of_store,
+            // Subscribers that do not exist are no news with QoS 2, and some clients take any code for an error.
+            _ if kind == kind::PUBREC => Code::SUCCESS,
+            _ => code,
+        };
+        self.publishes.push(kind, publish.id, code, true);
         Ok(())
     }
 
@@ -209,19 +243,17 @@ impl Connection {
         let mut confirms = Vec::new();
         self.session.take_confirms(self.channel, &mut confirms);
         for confirm in confirms {
-            let (tag, code) = match confirm {
-                Confirm::Ack { tag, multiple: true } => {
-                    self.publishes.acks.iter_mut().take_while(|ack| ack.tag <= tag).for_each(|ack| ack.is_due = true);
-                    continue;
-                }
+            let (first, last, code) = match confirm {
+                Confirm::Ack { tag, multiple: true } => (0, tag, Code::SUCCESS),
                 // Queues that are deleted have no subscribers.
-                Confirm::Ack { tag, .. } | Confirm::Nack { tag, cause: NackCause::Deleted } => (tag, None),
-                Confirm::Nack { tag, cause: NackCause::Full(_) } => (tag, Some(Code::QUOTA_EXCEEDED)),
-                Confirm::Nack { tag, cause: NackCause::Unavailable(_) } => (tag, Some(Code::IMPLEMENTATION_ERROR)),
+                Confirm::Ack { tag, .. } | Confirm::Nack { tag, cause: NackCause::Deleted } => {
+                    (tag, tag, Code::SUCCESS)
+                }
+                Confirm::Nack { tag, cause: NackCause::Full(_) } => (tag, tag, Code::QUOTA_EXCEEDED),
+                Confirm::Nack { tag, cause: NackCause::Unavailable(_) } => (tag, tag, Code::IMPLEMENTATION_ERROR),
             };
-            if let Some(ack) = self.publishes.find(tag) {
-                (ack.is_due, ack.code) = (true, code.unwrap_or(ack.code));
-            }
+            self.held.confirm(first, last, code);
+            self.publishes.confirm(first, last, code);
         }
         self.send_acks()
     }
@@ -229,7 +261,7 @@ impl Connection {
     fn send_acks(&mut self) -> Result<(), Fault> {
         while let Some(Ack { kind, id, code, awaits_confirm, .. }) = self.publishes.acks.pop_front_if(|ack| ack.is_due)
         {
-            if awaits_confirm && matches!(code, Code::QUOTA_EXCEEDED | Code::IMPLEMENTATION_ERROR) {
+            if awaits_confirm && code.is_error() {
                 // The client must repeat the packet after a reconnect if it cannot be told, or if the store may have it.
                 if self.client.version < Version::V5 || (kind != kind::PUBACK && self.client.is_persistent) {
                     return Err(Fault::new(

@@ -23,6 +23,10 @@ use super::deliver::{Awaits, Flight, TEXT_BYTES, WAITING_BYTES, WINDOW_MAX, Wait
 use super::subscribe::Subscription;
 use super::{Connection, LOOKUP, PENDING, taken_over};
 
+/// A page that the store records has as many messages as the client's window, or this many. Then their records, which
+/// outlive the connection, take less memory than the session's queue is charged with.
+const RECORDED_MIN: u16 = 32;
+
 #[derive(Default)]
 pub(super) struct Retained {
     /// No other message is sent while there are any.
@@ -170,7 +174,14 @@ impl Connection {
             Some(_) if lacks_ids => self.deliveries.is_stalled = true,
             Some(from) => {
                 *asked_lookups = lookups.len();
-                let request = Question::Lookup(mqtt::Lookup { key: (&lookup.key).into(), from, before: lookup.before });
+                let is_recorded = self.client.is_persistent && lookup.subscription.options.qos > Qos::AtMostOnce;
+                let count_max = if is_recorded { self.client.window.max(RECORDED_MIN).into() } else { u32::MAX };
+                let request = Question::Lookup(mqtt::Lookup {
+                    key: (&lookup.key).into(),
+                    from,
+                    before: lookup.before,
+                    count_max,
+                });
                 let order = Order { group: self.store, request, message: None };
                 self.session.order(self.channel, order, Expect::Reply(LOOKUP));
             }

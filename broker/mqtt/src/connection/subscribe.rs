@@ -153,7 +153,7 @@ impl Subscriptions {
         own.chain(shared).collect()
     }
 
-    /// Whether the client has asked for QoS 2, and so knows PUBREL.
+    /// Whether a subscription has QoS 2.
     pub(super) fn has_exactly_once(&self) -> bool {
         self.by_key.values().any(|known| known.options.qos == Qos::ExactlyOnce)
     }
@@ -172,13 +172,34 @@ impl Connection {
         filters: Vec<(String, Options)>,
     ) -> Result<(), Fault> {
         let (filters, bytes) = Filters::new(id, number.unwrap_or(0), filters);
+        self.announce_changes(&filters);
         self.start_job(Task::Subscribe(filters), bytes)
     }
 
     pub(super) fn on_unsubscribe(&mut self, id: u16, filters: Vec<String>) -> Result<(), Fault> {
         let (filters, bytes) =
             Filters::new(id, 0, filters.into_iter().map(|text| (text, Options::default())).collect());
+        self.announce_changes(&filters);
         self.start_job(Task::Unsubscribe(filters), bytes)
+    }
+
+    /// Tells the store what these filters may do to the session's bindings. It answers a later request before any changes.
+    fn announce_changes(&mut self, job: &Filters) {
+        let lowers = |(text, options): &(String, Options)| {
+            let key = self.settings().topics.routing_key(text).filter(|_| options.qos < Qos::ExactlyOnce);
+            let known = key.and_then(|key| self.subscriptions.by_key.get(key.as_str()));
+            known.is_some_and(|known| known.options.qos == Qos::ExactlyOnce)
+        };
+        self.client.has_lowered_qos |= self.client.is_persistent && job.filters.iter().any(lowers);
+        self.record_bindings(u64::MAX);
+    }
+
+    /// See [`mqtt::Bindings`].
+    pub(super) fn record_bindings(&mut self, routing_version: u64) {
+        if self.client.is_persistent {
+            let has_lowered_qos = self.client.has_lowered_qos;
+            self.notify_store(Question::Bindings(mqtt::Bindings { routing_version, has_lowered_qos }));
+        }
     }
 
     /// The job of a SUBSCRIBE.
@@ -223,7 +244,7 @@ impl Connection {
                         return Ok(Err(fault));
                     }
                     if let Some(filter) =
-                        self.name_filter(text, options.qos).filter(|it| !it.is_shared && progress.checked > 0)
+                        self.name_filter(text, options.qos).filter(|it| !it.is_shared && progress.has_told_store)
                     {
                         self.forget_lookup(&filter.key);
                     }
@@ -240,6 +261,8 @@ impl Connection {
                 return Err(Stop::Wait(Awaits::Time(0)));
             }
         }
+        let routing_version = self.session.catalog().routing_version();
+        self.record_bindings(routing_version);
         Ok(Ok(()))
     }
 
@@ -351,10 +374,10 @@ impl Connection {
     /// Tells the store once what a filter changes about the session's lookups. Its answer also shows that this connection
     /// may change bindings: the metadata know no owners, and a connection that is cut off is not told of a takeover.
     fn tell_store(&mut self, change: Option<mqtt::Pending>, progress: &mut Progress) -> Result<(), Stop> {
-        if progress.checked == 0 {
+        if !progress.has_told_store {
             let changes = mqtt::PendingChanges { changes: Vec::from_iter(change) };
             self.ask((self.store, Question::Pending(changes)), None, progress)?;
-            progress.checked = 1;
+            progress.has_told_store = true;
         }
         Ok(())
     }

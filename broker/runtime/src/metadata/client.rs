@@ -16,7 +16,7 @@ use crate::mailbox::{Mailbox, MailboxRef};
 /// The metadata count as stalled after this long without progress: several elections, or a very large entry.
 const STALLED_MS: u64 = 5_000;
 /// How often a request checks whether its lagging node has [reached](View::reached) what it requires.
-pub(crate) const LAG_POLL_MS: u64 = 50;
+pub const LAG_POLL_MS: u64 = 50;
 
 /// The change may or may not take effect: no majority answered in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -244,6 +244,11 @@ impl Session {
             ledger.tally.report(&mut self.tally, ledger.channel, gauges);
         }
         let report = self.tally.take_report(self.io.traffic, self.io.output.len() as u64);
-        SessionReport { user: self.user.clone(), vhost: self.vhost.clone(), ..report }
+        SessionReport {
+            is_device: self.permissions.client_id.is_some(),
+            user: self.user.clone(),
+            vhost: self.vhost.clone(),
+            ..report
+        }
     }
 }

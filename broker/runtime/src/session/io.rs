@@ -41,7 +41,7 @@ pub(super) struct Io {
     is_input_paused: bool,
     /// [`View::required`](super::View::required) at the last read, and [`View::served`](super::View::served) at the
     /// turn's start.
-    required: u64,
+    pub(super) required: u64,
     pub(super) reached: u64,
     /// The next frame has had to wait for the metadata.
     needs_metadata: bool,

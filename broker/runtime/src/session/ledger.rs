@@ -191,6 +191,10 @@ impl Session {
         if let Some(Ledger { confirms: Some(confirms), tally, .. }) = self.ledgers.get(channel)
             && confirms.is_ready()
         {
+            if self.permissions.client_id.is_some() {
+                // MQTT routes a retained message after its confirm, which needs all bindings so far.
+                self.io.required = self.view.required();
+            }
             tally.confirm(&mut self.tally, confirms.acked(), confirms.lowest());
             confirms.drain(out);
         }

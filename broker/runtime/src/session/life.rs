@@ -246,6 +246,9 @@ impl Session {
             session.time_out_history_reads(out);
         });
         self.time_out_requesters();
+        if now_ms >= self.last_alive_ms().max(self.io.written_ms) + TICK_MS {
+            self.shrink();
+        }
         let (heartbeat_ms, client_ms) = (self.io.heartbeat_ms, self.io.client_heartbeat_ms);
         if self.deadline_ms.is_some_and(|deadline_ms| now_ms >= deadline_ms) {
             if self.ending == Ending::No {

@@ -11,6 +11,7 @@ use warren_core::queue::client::{ChannelId, RequestKind};
 use warren_proto::mqtt::{self, answer::Kind as Answer, request::Kind as Request};
 use warren_proto::record::{Command, Delivery};
 
+use super::ledger::Ledger;
 use super::publish::Message;
 use super::{Certificate, Event, Operation, Reason, Refusal, Session, Step};
 use crate::statistics::RoutingOutcome;
@@ -126,16 +127,22 @@ impl Session {
                     let (size, routed) = (message.body_len(), RoutingOutcome::Routed(1));
                     ledger.tally.publish(&mut self.tally, &message.exchange, &[group].into(), size, routed, Some(tag));
                 }
+                ledger.tally.uncounted_confirms += usize::from(message.is_none());
                 self.queues.client(group).tell(&command, payload.len(), Some((channel, tag)), self.now_ms);
             }
         }
     }
 
-    /// Like [`Session::publish`]. The store with this group id retains the message, which its confirm waits for.
-    pub fn retain(&mut self, channel: ChannelId, message: &Message<'_>, store: u64) -> Result<bool, Refusal> {
-        let mut targets = self.route(message)?;
-        targets.groups = targets.groups.iter().copied().chain([store]).collect();
-        Ok(self.send(channel, message, &targets, None))
+    /// Has the store with this group id retain a message, if the user may publish it. It is confirmed as a publish is, but
+    /// neither routed nor counted.
+    pub fn retain(&mut self, channel: ChannelId, message: &Message<'_>, store: u64) -> Result<(), Refusal> {
+        self.check_target(&message.exchange, Some(&message.routing_key))?;
+        let annotations = self.annotations(message);
+        let Some(Ledger { confirms: Some(confirms), tally, .. }) = self.ledgers.get(channel) else { return Ok(()) };
+        let confirm = (!message.is_settled).then(|| (channel, confirms.publish(1)));
+        tally.uncounted_confirms += usize::from(confirm.is_some());
+        self.queues.client(store).publish(&message.to_publish(&annotations), confirm, self.now_ms);
+        Ok(())
     }
 
     /// Counts messages from the inbox or the store for the statistics: those sent without and with a packet id, and those

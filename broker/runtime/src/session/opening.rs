@@ -191,7 +191,7 @@ impl Session {
         if !may_connect_from(name, self.endpoints.peer.ip(), &self.limits.loopback_users) {
             return self.refuse_login(mechanism, &format!("user '{name}' can only connect via localhost"));
         }
-        self.tally.report.logins.succeeded += 1;
+        self.tally.report().logins.succeeded += 1;
         (self.login.mechanism, self.login.password_epoch) =
             (mechanism.name(), account.map_or(0, |user| user.password_epoch));
         self.set_principal(principal);
@@ -216,7 +216,7 @@ impl Session {
     }
 
     fn refuse_login(&mut self, mechanism: Mechanism, reason: &str) {
-        self.tally.report.logins.failed += 1;
+        self.tally.report().logins.failed += 1;
         tracing::warn!(peer = %self.endpoints.peer, reason = %printable(reason), "a login was refused");
         self.end(End::Refuse);
         let text = format!(
@@ -315,7 +315,7 @@ impl Session {
         self.count_declared()?;
         self.add_work(CHANNEL_OPEN_STEPS);
         let channel = self.ledgers.add(number, confirms.then(Default::default));
-        self.tally.report.churn.channel_created += 1;
+        self.tally.report().churn.channel_created += 1;
         self.count_channels();
         let is_limited = self.channels_max().is_some();
         self.effects.extend(is_limited.then_some(Effect::CountConnections(Some(channel))));

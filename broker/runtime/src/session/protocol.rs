@@ -52,6 +52,11 @@ pub trait Protocol: std::any::Any {
         false
     }
 
+    /// Whether it has read something that it must finish even if the client has hung up.
+    fn holds_input(&self) -> bool {
+        false
+    }
+
     /// After how many milliseconds it needs a turn even if nothing happens.
     fn poll_ms(&self) -> Option<u64>;
 

@@ -252,6 +252,10 @@ impl Queues {
         }
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.entries.values_mut().for_each(|entry| entry.client.shrink());
+    }
+
     /// The memory of the queue clients themselves.
     pub(crate) fn own_bytes(&self) -> usize {
         self.entries.len() * size_of::<Entry>()

@@ -183,7 +183,7 @@ impl Session {
     }
 
     pub(super) fn declare_queue(&mut self, channel: ChannelId, new: &NewQueue<'_>, is_counted: bool) -> Step {
-        self.tally.report.churn.queue_declared += 1;
+        self.tally.report().churn.queue_declared += 1;
         check_arguments(new.arguments)?;
         let name = if new.name.is_empty() {
             check_server_named(new.arguments)?;
@@ -197,7 +197,7 @@ impl Session {
     }
 
     pub(super) fn declare_temporary(&mut self, channel: ChannelId) -> Step {
-        self.tally.report.churn.queue_declared += 1;
+        self.tally.report().churn.queue_declared += 1;
         let name = QueueName::from(self.random_name(TEMPORARY_PREFIX));
         let new = NewQueue { name: "", durable: false, exclusive: true, auto_delete: false, arguments: &Table::new() };
         self.declare_as(channel, name, &new, false)

@@ -15,6 +15,10 @@ use super::session::{SessionReport, Tally};
 /// How many login sources are counted separately. All further ones share one entry per protocol.
 const SOURCES_MAX: usize = 1_000;
 
+/// On a node with more connections, each device only has counters and rates. Its history and its counts by exchange and
+/// queue would take half as much memory as all the rest of it.
+const DETAILED_MAX: usize = 1_000;
+
 /// Statistics of this node's client connections.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
@@ -50,6 +54,8 @@ pub(super) struct Connection {
     /// The client's IP address.
     pub(super) address: String,
     protocol: &'static str,
+    /// See [`DETAILED_MAX`].
+    is_brief: bool,
     pub(super) vhost: VhostName,
     pub(super) traffic: TimeSeries<Traffic>,
     /// Boxed, because a tree's node has room for eleven.
@@ -88,6 +94,7 @@ pub(super) struct Sum {
 
 impl Clients {
     pub(super) fn report(&mut self, session: u64, report: SessionReport) {
+        let is_brief = report.is_device && self.connections.len() > DETAILED_MAX;
         let Some(connection) = self.connections.get_mut(&session) else {
             return;
         };
@@ -123,7 +130,7 @@ impl Clients {
                 self.quota.release(&channel.items);
                 *channel = Channel { opening: reported.id.opening, ..Channel::default() };
             }
-            for (item, counted) in reported.items.iter() {
+            for (item, counted) in reported.items.iter().filter(|_| !is_brief) {
                 channel.items.count(item, counted, &mut self.quota);
             }
             if reported.messages != Messages::default() || channel.gauges != reported.gauges {
@@ -138,7 +145,7 @@ impl Clients {
         of_protocol.tally.add(&report.tally);
         of_protocol.gauges.replace(&connection.gauges, &gauges);
         all.gauges.replace(&connection.gauges, &gauges);
-        connection.protocol = report.protocol;
+        (connection.protocol, connection.is_brief) = (report.protocol, is_brief);
         connection.gauges = gauges;
         connection.vhost = report.vhost;
         if report.logins != Logins::default() {
@@ -170,9 +177,9 @@ impl Clients {
         self.all.traffic.sample(tick);
         self.all.churn.sample(tick);
         for connection in self.connections.values_mut() {
-            connection.traffic.sample(tick);
+            connection.traffic.sample_as(tick, connection.is_brief);
             for channel in connection.channels.values_mut() {
-                channel.messages.sample(tick);
+                channel.messages.sample_as(tick, connection.is_brief);
                 channel.items.prune(&connection.vhost, catalog, &mut self.quota);
             }
         }

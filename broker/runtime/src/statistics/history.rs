@@ -59,6 +59,8 @@ pub(super) struct TimeSeries<T> {
     last: u64,
     /// One entry per field of `T`, or empty before the first change. A ring is allocated when its field first changes.
     rings: Vec<Option<Box<Ring>>>,
+    /// In place of the rings: each field's change at the tick `last`.
+    changes: Box<[f32]>,
 }
 
 #[expect(clippy::cast_precision_loss, reason = "see `Ring`")]
@@ -75,6 +77,17 @@ impl<T: Figures> TimeSeries<T> {
     /// Starts with `now` as the baseline, so that these values do not count as a change.
     pub(super) fn starting_at(now: T) -> Self {
         Self { now, sampled: now, ..Self::default() }
+    }
+
+    /// Like [`TimeSeries::sample`]. If it `is_brief`, it forgets the history and keeps only what the rates need.
+    pub(super) fn sample_as(&mut self, tick: u64, is_brief: bool) {
+        if !is_brief {
+            self.sample(tick);
+        } else if self.now != self.sampled {
+            self.changes =
+                (0..T::NAMES.len()).map(|index| change(self.sampled.at(index), self.now.at(index))).collect();
+            (self.sampled, self.last, self.rings) = (self.now, tick, Vec::new());
+        }
     }
 
     /// Records the deltas since the last sample.
@@ -100,13 +113,13 @@ impl<T: Figures> TimeSeries<T> {
                 slots[(slot % level.len as u64) as usize] += change;
             }
         }
-        self.sampled = self.now;
+        (self.sampled, self.changes) = (self.now, Box::default());
     }
 
     /// How much the statistic at `index` has changed between the time `tick` and the last sample.
     fn since(&self, index: usize, tick: u64, now: u64) -> f64 {
         let Some(Some(ring)) = self.rings.get(index) else {
-            return 0.0;
+            return self.changes.get(index).filter(|_| tick < self.last).map_or(0.0, |change| f64::from(*change));
         };
         // Use the finest resolution that reaches back to `tick`.
         let reaches = |level: &&Level| now / level.ticks <= tick / level.ticks + level.len as u64;
@@ -358,16 +371,19 @@ mod tests {
 
     #[test]
     fn a_rate_is_the_change_of_the_last_interval() {
-        let mut track = TimeSeries::starting_at(lengths(100));
-        assert!(track.read(clock(9), None).rates.is_empty());
-        for (tick, messages, rate) in
-            [(10, 150, 10.0), (11, 150, 0.0), (12, 100, -10.0), (13, 100, 0.0), (200, 105, 1.0)]
-        {
-            track.now = lengths(messages);
-            track.sample(tick);
-            let reading = track.read(clock(tick), None);
-            let found = reading.rates.first().copied().unwrap_or_default();
-            assert_eq!((reading.now, found), (lengths(messages), rate), "at {tick}");
+        for is_brief in [false, true] {
+            let mut track = TimeSeries::starting_at(lengths(100));
+            assert!(track.read(clock(9), None).rates.is_empty());
+            for (tick, messages, rate) in
+                [(10, 150, 10.0), (11, 150, 0.0), (12, 100, -10.0), (13, 100, 0.0), (200, 105, 1.0)]
+            {
+                track.now = lengths(messages);
+                track.sample_as(tick, is_brief);
+                let reading = track.read(clock(tick), None);
+                let found = reading.rates.first().copied().unwrap_or_default();
+                assert_eq!((reading.now, found), (lengths(messages), rate), "at {tick}");
+            }
+            assert_eq!(track.rings.is_empty(), is_brief);
         }
     }
 

@@ -77,6 +77,8 @@ impl Tally {
 pub struct SessionReport {
     /// The label of the protocol in metrics.
     pub(crate) protocol: &'static str,
+    /// Whether the client speaks MQTT.
+    pub(crate) is_device: bool,
     pub(crate) user: UserName,
     pub(crate) vhost: VhostName,
     /// The network traffic. Only these counters are cumulative since the connection was accepted.
@@ -105,31 +107,39 @@ pub struct ChannelReport {
 /// The counters shared by all channels of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct SessionTally {
-    /// The next report. Its `traffic` and `send_pend` are still those of the last one.
-    pub(crate) report: SessionReport,
+    /// The next report; `None` until something is counted for it.
+    next: Option<Box<SessionReport>>,
+    /// The `traffic` and `send_pend` of the last one.
+    reported: (Traffic, u64),
     quota: SessionQuota,
     pub(crate) pace: Pace,
 }
 
 impl SessionTally {
+    /// The next report.
+    #[inline]
+    pub(crate) fn report(&mut self) -> &mut SessionReport {
+        self.next.get_or_insert_default()
+    }
+
     /// Keeps the unreported counts of a closed channel.
     pub(crate) fn end_channel(&mut self, mut channel: ChannelTally) {
         let (_, items) = channel.take(self);
         self.quota.release(&items);
-        self.report.ended_routes.count_routes(&items, &mut self.quota);
-        self.report.churn.channel_closed += 1;
+        self.next.get_or_insert_default().ended_routes.count_routes(&items, &mut self.quota);
+        self.report().churn.channel_closed += 1;
     }
 
     /// Whether the traffic or `send_pend` have changed since the last report, or a channel has closed.
     pub(crate) fn has_changed(&self, traffic: Traffic, send_pend: u64) -> bool {
-        self.report.traffic != traffic || self.report.send_pend != send_pend || self.report.churn.channel_closed > 0
+        self.reported != (traffic, send_pend) || self.next.as_ref().is_some_and(|next| next.churn.channel_closed > 0)
     }
 
     /// Takes the report, after [`ChannelTally::report`] of each channel, and begins the next one.
     pub(crate) fn take_report(&mut self, traffic: Traffic, send_pend: u64) -> SessionReport {
         self.quota = SessionQuota::default();
-        let next = SessionReport { traffic, send_pend, ..SessionReport::default() };
-        SessionReport { traffic, send_pend, ..std::mem::replace(&mut self.report, next) }
+        self.reported = (traffic, send_pend);
+        SessionReport { traffic, send_pend, ..*self.next.take().unwrap_or_default() }
     }
 }
 
@@ -137,6 +147,8 @@ impl SessionTally {
 #[derive(Debug, Default)]
 pub(crate) struct ChannelTally {
     pub(crate) has_published: bool,
+    /// So many confirms are for commands that the client does not see as publishes.
+    pub(crate) uncounted_confirms: usize,
     /// Attributes confirms to exchanges. Each entry is the first sequence number of consecutive publishes to one
     /// exchange; the last entry is the current exchange.
     exchanges: VecDeque<(u64, ExchangeName)>,
@@ -159,7 +171,7 @@ impl ChannelTally {
     /// Adds the channel to the session's next report.
     pub(crate) fn report(&mut self, session: &mut SessionTally, id: ChannelId, gauges: ClientGauges) {
         let (messages, items) = self.take(session);
-        session.report.channels.push(ChannelReport { id, gauges, messages, items });
+        session.report().channels.push(ChannelReport { id, gauges, messages, items });
     }
 
     /// Removes and returns the counts since the last report, and adds them to the session's.
@@ -167,7 +179,7 @@ impl ChannelTally {
         let Some(mut deltas) = self.deltas.take() else { return Default::default() };
         deltas.flush_queue(session);
         deltas.flush_exchange(session);
-        session.report.tally.messages.add(&deltas.total);
+        session.report().tally.messages.add(&deltas.total);
         (deltas.total, deltas.items)
     }
 
@@ -191,7 +203,7 @@ impl ChannelTally {
             RoutingOutcome::Returned => deltas.of_exchange.return_unroutable += 1,
             RoutingOutcome::Dropped => deltas.of_exchange.drop_unroutable += 1,
         }
-        let tally = &mut session.report.tally;
+        let tally = &mut session.report().tally;
         tally.sizes[SIZES.iter().position(|bound| size as u64 <= *bound).unwrap_or(SIZES.len())] += 1;
         tally.bytes += size as u64;
         let Some(number) = confirm else { return };
@@ -204,8 +216,10 @@ impl ChannelTally {
     /// Counts the confirms for `numbers`. No publish below `lowest` is still unconfirmed.
     pub(crate) fn confirm(&mut self, session: &mut SessionTally, numbers: &[u64], lowest: u64) {
         let deltas = self.deltas.get_or_insert_default();
+        let uncounted = self.uncounted_confirms.min(numbers.len());
+        self.uncounted_confirms -= uncounted;
         // With one exchange, all confirms are counted at once.
-        for same in numbers.chunks(if self.exchanges.len() == 1 { usize::MAX } else { 1 }) {
+        for same in numbers[uncounted..].chunks(if self.exchanges.len() == 1 { usize::MAX } else { 1 }) {
             let after = self.exchanges.partition_point(|(first, _)| *first <= same[0]);
             if let Some((_, exchange)) = self.exchanges.get(after.saturating_sub(1)) {
                 deltas.exchange(session, exchange).confirm += same.len() as u64;
@@ -251,7 +265,7 @@ impl Deltas {
     fn exchange(&mut self, session: &mut SessionTally, name: &str) -> &mut Messages {
         if self.exchange != *name {
             self.flush_exchange(session);
-            let known = session.report.exchanges.get_key_value(name);
+            let known = session.report().exchanges.get_key_value(name);
             self.exchange = known.map_or_else(|| name.into(), |(known, _)| known.clone());
         }
         &mut self.of_exchange
@@ -276,9 +290,9 @@ impl Deltas {
         self.total.add(&counted);
         self.items.count(&Item::Exchange(self.exchange.clone()), &counted, &mut session.quota);
         self.flush_targets(session);
-        let of_session = session.report.exchanges.entry(self.exchange.clone()).or_default();
+        let of_session = session.report().exchanges.entry(self.exchange.clone()).or_default();
         of_session.add(&ExchangeMessages { publish_out, ..counted.into() });
-        session.report.tally.routed += publish_out;
+        session.report().tally.routed += publish_out;
     }
 
     fn flush_targets(&mut self, session: &mut SessionTally) {
@@ -295,7 +309,7 @@ impl Deltas {
         counted.deliver_get = counted.deliver + counted.deliver_no_ack + counted.get + counted.get_no_ack;
         self.total.add(&counted);
         self.items.count(&Item::Queue(self.queue), &counted, &mut session.quota);
-        session.report.tally.by_kind[self.kind as usize].add(&counted);
+        session.report().tally.by_kind[self.kind as usize].add(&counted);
     }
 }
 

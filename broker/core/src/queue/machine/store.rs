@@ -82,6 +82,7 @@ pub struct Client {
     pub unreleased: BTreeSet<u16>,
     /// The retained messages that it has yet to get, by packet id or else by binding key.
     pending: BTreeMap<(u32, String), mqtt::Pending>,
+    bindings: mqtt::Bindings,
     epoch: u64,
     /// See [`mqtt::Connect::user`].
     user: u64,
@@ -190,7 +191,8 @@ impl Store {
         }
     }
 
-    /// The sessions that belong in a backup at this time, each with the number of its will.
+    /// The sessions that belong in a backup at this time, each with the number of its will. Packet ids do not: by the
+    /// restore, a client has used them for other messages, which would be taken for repeats.
     pub(super) fn saved(&self, now_ms: u64) -> impl Iterator<Item = (Option<u64>, SavedSession)> {
         let worth_saving = self.clients.iter().filter(|(_, client)| client.expiry_s > 0 || client.will.is_some());
         worth_saving.map(move |(id, client)| {
@@ -339,6 +341,10 @@ impl QueueMachine {
                 let Some(client) = store.owned_by(session) else { return Performed::Failed(Status::Ousted) };
                 pending.changes.iter().for_each(|change| client.change_pending(change));
             }
+            Request::Bindings(bindings) => {
+                let Some(client) = store.owned_by(session) else { return Performed::Refused };
+                client.bindings = *bindings;
+            }
             Request::Lookup(_) => {}
             Request::EndSession(id) => {
                 let id = ClientId::from(id.as_str());
@@ -368,6 +374,7 @@ impl QueueMachine {
                 holds: client.holds.clone(),
                 unreleased: client.unreleased.iter().copied().map(u32::from).collect(),
                 pending: client.pending.values().cloned().collect(),
+                bindings: Some(client.bindings),
             }),
             (Request::Hold(_) | Request::LetGo(_) | Request::Pending(_), None) => Status::Ousted.into(),
             (Request::Hold(hold), Some(client)) if client.holds.contains(hold) => Status::Done.into(),
@@ -624,7 +631,7 @@ impl QueueMachine {
         let mut found = mqtt::Found { index, next_number: self.ready.next_seq(), ..mqtt::Found::default() };
         let mut bytes = 0;
         for (visited, (key, seq)) in keys.enumerate() {
-            if bytes >= PAGE_BYTES || visited == PAGE_KEYS {
+            if bytes >= PAGE_BYTES || visited == PAGE_KEYS || found.count == lookup.count_max {
                 found.next = Some(key.into());
                 break;
             }

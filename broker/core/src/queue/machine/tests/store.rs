@@ -60,7 +60,7 @@ pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
         "pubrel" => Request::Release(number(words[1])),
         "lookup" => {
             let before = option(words, "before").unwrap_or(0);
-            Request::Lookup(mqtt::Lookup { key: words[1].into(), from: String::new(), before })
+            Request::Lookup(mqtt::Lookup { key: words[1].into(), from: String::new(), before, count_max: u32::MAX })
         }
         "end-session" => Request::EndSession(words[1].into()),
         "delete-retained" => Request::DeleteRetained(words[1].into()),

@@ -187,6 +187,8 @@ fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
     cluster.finish();
 
     let cluster = cluster_of_one();
+    // A device has come back before the restore, so the store has its will.
+    let _early = connect(&cluster, ALONE, &with_will(clean("early"), 0));
     ctl(&cluster, ALONE, &["restore", &file]);
     assert_state(&cluster, ALONE, &["first", "second"], vec!["wills brief".to_owned()]);
     await_queues(&cluster, ALONE, 2);

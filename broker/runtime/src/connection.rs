@@ -12,8 +12,6 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use bytes::BytesMut;
-use futures_util::FutureExt as _;
-use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use warren_cluster::admission::{Admission, Eviction, Ticket};
@@ -25,6 +23,7 @@ use crate::alarms::ActiveAlarms;
 use crate::contain::contain;
 use crate::directory::SessionEvent;
 use crate::session::describe::ConnectionInfo;
+use crate::session::hold::Hold;
 use crate::session::host::{Host, Shared};
 use crate::session::{Drive as _, Endpoints, Offer, Phase, Protocol, Refusal, Session};
 
@@ -111,6 +110,8 @@ struct ConnectionActor {
     read_len: usize,
     /// The last read has found the socket closed.
     is_input_over: bool,
+    /// A write has failed. What the client has sent before is still handled.
+    is_output_over: bool,
     /// The timer for the core's next tick, and when it fires.
     timer: Option<(SpawnHandle, u64)>,
     /// The connection's slot among those that have not authenticated yet. Released when the client has logged in
@@ -162,6 +163,7 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
             input: BytesMut::new(),
             read_len: READ_MIN,
             is_input_over: false,
+            is_output_over: false,
             timer: None,
             ticket: Some(ticket),
             awaits_writable: false,
@@ -208,6 +210,9 @@ impl ConnectionActor {
         self.core.end_turn(&mut self.host.leaders);
         self.perform(context);
         self.write(context);
+        if self.is_socket_spent() {
+            self.lose();
+        }
         self.core.flush(&mut self.host.leaders);
         self.perform(context);
         for group in self.host.leaders.end_turn() {
@@ -238,9 +243,6 @@ impl ConnectionActor {
             self.hang_up();
         }
         let is_finishing = self.is_input_over && self.core.holds_input();
-        if phase == Phase::Running && self.has_handled_all_input() {
-            self.act(context, Session::on_lost);
-        }
         self.gate.set_open(self.core.session_mut().decide_reading() && !is_finishing);
         self.gate.set_has_work(self.core.has_unfinished_work());
         self.arm(context);
@@ -278,7 +280,10 @@ impl ConnectionActor {
             true => READ_MAX,
         };
         self.read_len = self.read_len.min(read_max);
-        while total < read_max {
+        // A layer reads in bulk, however little of that is for the protocol.
+        let has_layers = !socket.layers.is_empty();
+        let mut reads = 0..if has_layers { 1 + read_max.div_ceil(READ_BULK) } else { usize::MAX };
+        while total < read_max && reads.next().is_some() {
             match socket.read(&mut self.input, self.read_len, read_max) {
                 Ok(0) => {
                     is_lost = true;
@@ -307,7 +312,7 @@ impl ConnectionActor {
             }
         }
         socket.layers.iter_mut().for_each(|layer| layer.report(self.core.session_mut()));
-        self.gate.set_busy(total >= READ_BULK);
+        self.gate.set_busy(total >= READ_BULK || (has_layers && socket.readiness().is_some()));
         if total > 0 {
             self.choose_protocol();
             self.core.receive(&mut self.input, total);
@@ -327,8 +332,19 @@ impl ConnectionActor {
         self.is_input_over && !self.core.session().has_input_left() && !self.core.holds_input()
     }
 
+    /// Whether the socket is closed or has failed, and the rest of its input is handled or could wait for long.
+    fn is_socket_spent(&self) -> bool {
+        let session = self.core.session();
+        let is_held_up = || session.hold().is_some_and(|hold| hold != Hold::WaitingChannel);
+        match session.phase() {
+            Phase::Running => self.has_handled_all_input() || (self.is_output_over && is_held_up()),
+            Phase::Lost => false,
+            _ => self.is_output_over,
+        }
+    }
+
     fn write(&mut self, context: &mut Context<Self>) {
-        if self.awaits_writable {
+        if self.awaits_writable || self.is_output_over {
             return;
         }
         let Some(socket) = &mut self.socket else { return };
@@ -345,7 +361,8 @@ impl ConnectionActor {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => {
                     tracing::debug!(%error, "a client's socket cannot be written");
-                    return self.lose();
+                    self.is_output_over = true;
+                    return;
                 }
             }
         }
@@ -353,13 +370,8 @@ impl ConnectionActor {
         let socket = Rc::clone(&socket.stream);
         let writable = async move { socket.writable().await.is_ok() }.into_actor(self);
         context.spawn(writable.map(|is_writable, actor, context| {
-            actor.awaits_writable = false;
-            actor.contained(context, |actor, context| {
-                actor.begin(context);
-                if !is_writable {
-                    actor.lose();
-                }
-            });
+            (actor.awaits_writable, actor.is_output_over) = (false, !is_writable);
+            actor.contained(context, Self::begin);
         }));
     }
 
@@ -369,7 +381,7 @@ impl ConnectionActor {
 
     /// Whether the client has closed its socket, even if there is input left to read.
     fn has_client_hung_up(&self) -> bool {
-        let ready = self.socket.as_ref().and_then(|socket| socket.stream.ready(Interest::READABLE).now_or_never());
+        let ready = self.socket.as_ref().and_then(Layered::readiness);
         ready.is_some_and(|ready| ready.map_or(true, |ready| ready.is_read_closed()))
     }
 

@@ -184,7 +184,8 @@ impl Node {
     }
 }
 
-/// MQTT has its own limit of connections and its own admission. It shares all budgets of memory with AMQP.
+/// MQTT has its own limit of connections, its own admission, and its own threads: a thread serves its actors in turn, so a
+/// queue or an AMQP client would wait behind a whole crowd at each step. It shares all budgets of memory with AMQP.
 fn mqtt_service(config: &Config, amqp: &Service) -> Service {
     let Config { mqtt, users, .. } = config;
     let limits = Limits {
@@ -197,13 +198,17 @@ fn mqtt_service(config: &Config, amqp: &Service) -> Service {
     for name in warren_mqtt::NAMES.iter().filter(|_| mqtt.listens()) {
         amqp.shared.directory.statistics().add_protocol(name.label);
     }
+    let threads = match mqtt.listens() {
+        true => amqp.shared.threads.iter().map(|_| Arbiter::new().handle()).collect(),
+        false => Arc::clone(&amqp.shared.threads),
+    };
     let files = Sockets::of_process().clients;
     let connections_max = if mqtt.connections_max == 0 { files } else { mqtt.connections_max.min(files) };
     Service {
         connections_max,
         admission: Admission::new(unauthenticated_max(connections_max)),
         connections: amqp.connections.with_own_count(),
-        shared: Arc::new(host::Shared { limits: Arc::new(limits), ..host::Shared::clone(&amqp.shared) }),
+        shared: Arc::new(host::Shared { limits: Arc::new(limits), threads, ..host::Shared::clone(&amqp.shared) }),
         ..amqp.clone()
     }
 }

@@ -96,8 +96,11 @@ fn another_users_session_is_only_taken_with_the_permissions_for_its_queue() {
     let intruder = Connect { user: Some(format!("{vhost}:{user}")), ..stage.login(clean("device")) };
     stage.ctl("set_permissions -p NAME NAME '^$' '.*' '^$'");
     stage.ctl(&format!("set_permissions -p NAME {user} '^$' '.*' '^$'"));
+    // A session that keeps nothing does not lock its client id.
+    Client::connect(&address(0), &asking(intruder.clone(), |asked| asked.session_expiry_s = Some(1_000))).disconnect();
+    let attempt = || Client::attempt(&address(0), &stage.login(clean("device"))).map_err(|code| format!("{code:?}"));
+    let mut first = await_some("the intruder's end", PATIENCE, attempt);
     // Its own user needs none.
-    let mut first = stage.connect(0, clean("device"));
     let mut device = stage.connect(1, clean("device"));
     assert_eq!(first.ended(), Some(Code::TAKEN_OVER));
 

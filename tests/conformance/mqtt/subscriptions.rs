@@ -155,3 +155,11 @@ fn the_members_of_a_shared_subscription_get_each_message_once() {
         if queues.contains("mqtt-share-") { Err(queues) } else { Ok(()) }
     });
 }
+
+#[test]
+fn a_clean_session_subscribes_although_no_more_queues_are_allowed() {
+    let stage = Stage::new();
+    stage.ctl(r#"set_vhost_limits -p NAME '{"max-queues":0}'"#);
+    stage.subscriber(0, clean("clean"), "t", 1);
+    assert_eq!(stage.connect(0, persistent("c")).subscribe_with("t", at(1), None), Code::QUOTA_EXCEEDED);
+}

@@ -91,3 +91,21 @@ fn a_will_is_not_published_once_its_user_has_lost_the_permission() {
     successor.publish(message("will", 1, "after"));
     expect(&mut heir, &["after"]);
 }
+
+#[test]
+fn the_last_packets_count_although_their_answers_cannot_be_written() {
+    let stage = Stage::new();
+    let mut heir = stage.subscriber(0, clean("heir"), "will", 1);
+    for node in 0..6 {
+        let mut client = stage.connect(node, with_will(persistent("c"), "never", 0));
+        let filters = ["a", "b", "c"];
+        filters.into_iter().for_each(|filter| client.subscribe(filter, 1));
+        let mut last_words = bytes::BytesMut::new();
+        let goodbye = [Packet::Publish(message("will", 0, "goodbye")), Packet::Disconnect(OK, Properties::default())];
+        let packets = filters.map(|filter| Packet::Unsubscribe(1, vec![filter.to_owned()])).into_iter().chain(goodbye);
+        packets.for_each(|packet| packet.encode(V5, &mut last_words));
+        client.socket.send(&last_words);
+        drop(client);
+        expect(&mut heir, &["goodbye"]);
+    }
+}

@@ -88,7 +88,8 @@ impl Admin {
             let is_there = match queue.role() {
                 Role::Stream | Role::Queue => catalog.queue(&queue.vhost, &queue.name).is_some(),
                 Role::Delays | Role::History => catalog.exchange(&queue.vhost, &queue.name).is_some(),
-                Role::Store => false,
+                // Devices return by themselves, and a store keeps what they have stored.
+                Role::Store => continue,
             };
             match find(catalog, queue) {
                 Some(found) => existing.push((found.group, queue)),

@@ -363,7 +363,9 @@ fn declare_queue(mut edit: Edit<'_>, declare: DeclareQueue) -> Result<Outcome, R
         check_alive(edit.catalog, NodeIncarnation { node: owner.node, incarnation: owner.incarnation })?;
     }
     let space = edit.catalog.space(&declare.vhost)?;
-    if let Some(max) = space.vhost.limits.queues_max()
+    // Without its inbox, a node could serve no clean MQTT subscriber. It has only one in each virtual host.
+    let is_inbox = matches!(declare.placement, Placement::Transient { home } if declare.exclusive_owner == Some(home.inbox_owner()));
+    if let Some(max) = space.vhost.limits.queues_max().filter(|_| !is_inbox)
         && space.queues.len() as u64 >= max
     {
         return Err(Refusal::QueueLimit { queue: declare.name, vhost: declare.vhost, max });

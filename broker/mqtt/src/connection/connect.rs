@@ -21,9 +21,8 @@ const TAKEOVER_MS: u64 = 2_000;
 /// this time. Otherwise all of a crowd could wait for their bindings at once.
 const FIRST_PACKET_MS: u64 = 500;
 
-/// A node has caught up with the metadata once a change of its own is answered. Clients share the declaration of a store,
-/// so only the second one has certainly begun after the CONNECT.
-const BARRIERS: u8 = 2;
+/// The largest will during an alarm. It takes about as much room as its CONNECT does anyway.
+const ALARMED_WILL_BYTES_MAX: usize = 1 << 10;
 
 /// A CONNECT that has no answer yet.
 #[derive(Default)]
@@ -36,8 +35,8 @@ pub(super) struct Connecting {
     starts_over: bool,
     /// The store has said that the session is another user's.
     is_foreign: bool,
-    /// See [`BARRIERS`].
-    barriers: u8,
+    /// The catalog may have lacked some of the session's bindings, so the job has waited for the metadata.
+    has_caught_up: bool,
     /// The question that the store has got, and its answer if that has made this connection the owner.
     attempt: Option<mqtt::Connect>,
     connected: Option<mqtt::Connected>,
@@ -191,9 +190,9 @@ impl Connection {
             (connected.epoch, connected.is_present || self.client.expiry_s > 0);
         // The bindings are the subscriptions, and they are only read once.
         let bindings = connected.bindings.unwrap_or_default();
-        if catalog.routing_version() < bindings.routing_version && connecting.barriers < BARRIERS {
-            connecting.barriers += 1;
-            return Err(self.request(Request::DeclareStore, progress));
+        if catalog.routing_version() < bindings.routing_version && !connecting.has_caught_up {
+            connecting.has_caught_up = true;
+            return Err(self.request(Request::Barrier, progress));
         }
         self.check_subscriptions(&connected.holds, progress)?;
         for hold in &connected.holds {
@@ -206,7 +205,7 @@ impl Connection {
         };
         self.load_subscriptions(&connected.holds);
         self.client.has_lowered_qos = bindings.has_lowered_qos;
-        if connecting.barriers > 0 {
+        if connecting.has_caught_up {
             self.record_bindings(catalog.routing_version());
         }
         self.publishes.unreleased = connected.unreleased.iter().map(|id| *id as u16).collect();
@@ -233,6 +232,9 @@ impl Connection {
             None => {
                 if let Some(will) = &will {
                     self.session.check(Need::Publish(&will.exchange, Some(&will.routing_key)))?;
+                    if self.session.is_alarmed() && will.size() > ALARMED_WILL_BYTES_MAX {
+                        return Err(Fault::new(Code::UNAVAILABLE, "a node has an alarm, and the will is large").into());
+                    }
                     self.client.will = Some(RoutingKey::from(&*will.routing_key));
                 }
                 if connecting.is_foreign {

@@ -150,8 +150,13 @@ impl Connection {
         let mut topic = String::new();
         while self.can_deliver() && self.session.may_work() {
             self.session.add_work(1);
-            let next =
-                if self.retained.is_empty() { self.deliveries.waiting.pop_front() } else { self.next_retained() };
+            // The standard wants repeats first. They are also older than what a new lookup finds.
+            let is_repeat = matches!(self.deliveries.waiting.front(), Some(Waiting::Queued(it)) if it.redelivered);
+            let next = if self.retained.is_empty() || (is_repeat && self.retained.awaits_new_page()) {
+                self.deliveries.waiting.pop_front()
+            } else {
+                self.next_retained()
+            };
             let Some(message) = next else { continue };
             let mut publish = self.prepare(&message, std::mem::take(&mut topic));
             if let Some(publish) = publish.as_mut().filter(|publish| publish.qos > Qos::AtMostOnce) {
@@ -224,7 +229,7 @@ impl Connection {
         // A queue may have got the message before its subscription ended, or through an operator's binding.
         let mut qos = granted.or_else(|| source.filter(|_| !is_matched).map(|_| Qos::AtLeastOnce))?;
         // With a lower QoS than before, the client would keep the packet id, and drop the next message that has it.
-        if dup && source.is_some() && outgoing.qos == Qos::ExactlyOnce && (self.client.has_lowered_qos || !is_matched) {
+        if dup && source.is_some() && outgoing.qos == Qos::ExactlyOnce && self.client.has_lowered_qos {
             qos = Qos::ExactlyOnce;
         }
         publish.qos = qos.min(outgoing.qos).min(source.map_or(Qos::ExactlyOnce, |it| it.qos_max()));

@@ -29,7 +29,7 @@ const RECORDED_MIN: u16 = 32;
 
 #[derive(Default)]
 pub(super) struct Retained {
-    /// No other message is sent while there are any.
+    /// While there are any, no other message is sent for the first time.
     lookups: VecDeque<Lookup>,
     /// How many lookups there were when the store was asked; 0 unless its answer is awaited.
     asked_lookups: usize,
@@ -105,6 +105,11 @@ impl Retained {
     /// The lookup that the page belongs to.
     pub(super) fn lookup(&self) -> &Lookup {
         &self.lookups[0]
+    }
+
+    /// Whether its next message has yet to be looked up, and is no repeat.
+    pub(super) fn awaits_new_page(&self) -> bool {
+        self.page.is_empty() && !self.lookup().is_repeat()
     }
 
     pub(super) fn awaits_store(&self) -> bool {

@@ -5,6 +5,8 @@ use std::io::{self, IoSlice};
 use std::rc::Rc;
 
 use bytes::{BufMut as _, BytesMut};
+use futures_util::FutureExt as _;
+use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
 use warren_core::output::Output;
 
@@ -13,6 +15,8 @@ use crate::session::describe::ConnectionInfo;
 
 /// Maximum number of slices in one vectored write.
 pub(super) const SLICES: usize = 64;
+/// The most consecutive reads of a layer that yield no data. The second one finds the socket empty, unless it is flooded.
+pub(super) const EMPTY_READS_MAX: usize = 2;
 
 /// Transforms the bytes of one connection. Like a socket that does not block, it fails with `WouldBlock` if it must wait.
 pub trait Layer {
@@ -74,6 +78,11 @@ pub(super) struct Layered {
 }
 
 impl Layered {
+    /// What the runtime knows of the socket's input; `None` if a read has found it empty since the last arrival.
+    pub(super) fn readiness(&self) -> Option<io::Result<Ready>> {
+        self.stream.ready(Interest::READABLE).now_or_never()
+    }
+
     pub(super) fn read(&mut self, input: &mut BytesMut, len: usize, len_max: usize) -> io::Result<usize> {
         Stack(&self.stream, &mut self.layers).read(input, len, len_max)
     }

@@ -41,10 +41,9 @@ async fn discard(socket: &mut Layered) {
     while socket.stream.readable().await.is_ok() {
         match socket.read(&mut BytesMut::new(), READ_LEN, READ_LEN) {
             Ok(0) => return,
-            // A client that keeps sending must not block the thread's other connections.
-            Ok(_) => tokio::task::yield_now().await,
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-            Err(_) => return,
+            Err(error) if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => return,
+            // A client that keeps sending must not block the thread's other connections, even if a layer drops it all.
+            _ => tokio::task::yield_now().await,
         }
     }
 }

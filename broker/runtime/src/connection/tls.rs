@@ -11,14 +11,12 @@ use bytes::{Buf as _, BytesMut};
 use openssl::ssl::{ErrorCode, SslStream};
 use warren_cluster::tls::{Credentials, clear_errors, failure};
 
-use super::layer::{Layer, NewLayer, Stack};
+use super::layer::{EMPTY_READS_MAX, Layer, NewLayer, Stack};
 use crate::session::describe::TlsInfo;
 use crate::session::{Certificate, Session};
 
 /// Size of one read from the socket and of one part of the output, enough for several TLS records.
 const PART_LEN: usize = 64 << 10;
-/// Maximum number of consecutive reads that yield no data for the connection. A handshake needs two or three.
-const EMPTY_READS_MAX: usize = 8;
 /// Limit for ciphertext that waits for the socket. Only a client that provokes alerts and does not read reaches it.
 const UNSENT_LEN_MAX: usize = 4 * PART_LEN;
 

@@ -11,14 +11,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
 
-use super::layer::{Layer, NewLayer, SLICES, Stack};
+use super::layer::{EMPTY_READS_MAX, Layer, NewLayer, SLICES, Stack};
 use crate::session::Session;
 use crate::session::describe::ConnectionInfo;
 
 /// Size of one read from below, and the most that one outgoing frame has with its header. TLS encrypts as much at a time.
 const PART_LEN: usize = 64 << 10;
-/// Maximum number of consecutive reads that yield no data for the connection.
-const EMPTY_READS_MAX: usize = 8;
 /// Limits for the HTTP request. A browser's cookies are most of it.
 const REQUEST_LEN_MAX: usize = 16 << 10;
 const HEADERS_MAX: usize = 100;

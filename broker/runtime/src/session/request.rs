@@ -32,6 +32,8 @@ pub enum Request<'a> {
     DeclareTemporary,
     /// Deletes such a queue. A channel that ends need not wait for that.
     DeleteTemporary(&'a str),
+    /// Is answered when the catalog has all changes that were complete before, on any node.
+    Barrier,
     /// Declares the virtual host's MQTT store.
     DeclareStore,
     /// Declares this node's [inbox](Session::inbox).
@@ -93,6 +95,7 @@ impl Session {
             Request::DeleteQueue(name, delete) => self.delete_queue(channel, name, delete),
             Request::DeclareTemporary => self.declare_temporary(channel),
             Request::DeleteTemporary(name) => self.delete_temporary(channel, name),
+            Request::Barrier => self.change(channel, Change::NoOp, Operation::Change),
             Request::DeclareStore => self.declare_store(channel),
             Request::DeclareInbox => self.declare_inbox(channel),
             Request::DeleteDoomed(group) => self.change(channel, Change::DeleteQueue { group }, Operation::Change),

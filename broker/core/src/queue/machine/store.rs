@@ -138,6 +138,11 @@ impl Client {
         will.map(|will| self.after(will.delay_s)).into_iter().chain(self.ends_ms()).min()
     }
 
+    /// Whether its user would lose nothing if another one took it.
+    fn is_vacant(&self) -> bool {
+        self.owner.is_none() && self.will.is_none() && self.holds.is_empty() && self.unreleased.is_empty()
+    }
+
     fn change_pending(&mut self, change: &mqtt::Pending) {
         let id = (change.packet_id, if change.packet_id == 0 { change.key.clone() } else { String::new() });
         match change.is_done {
@@ -418,7 +423,7 @@ impl QueueMachine {
         {
             return Performed::Failed(Status::Full);
         }
-        if known.is_some_and(|known| known.user != connect.user) && !connect.may_replace {
+        if known.is_some_and(|known| known.user != connect.user && !known.is_vacant()) && !connect.may_replace {
             return Performed::Failed(Status::Foreign);
         }
         let rival = known.and_then(|known| known.owner).filter(|owner| *owner != session);

@@ -3,6 +3,7 @@
 use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some};
 use warren_tests::load::{cluster_with, publish, publisher};
+use warren_tests::mqtt::{Client, Code, Connect, Publish, clean, message, text};
 
 use crate::members::ctl;
 
@@ -81,23 +82,54 @@ fn a_blocked_client_stores_nothing_and_its_deliveries_are_requeued_when_it_disco
     cluster.finish();
 }
 
+/// The size of the largest node's store.
+fn largest_mib(cluster: &Cluster) -> u64 {
+    let files = |node| std::fs::read_dir(cluster.data(node).join("log")).expect("a store");
+    let size = |node| -> u64 { files(node).filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum() };
+    (0..NODES).map(size).max().unwrap_or(0) >> 20
+}
+
+fn await_small_stores(cluster: &Cluster, limit_mib: u64) {
+    await_some("the stores are small", PATIENCE, || match largest_mib(cluster) {
+        mib if mib < limit_mib => Ok(()),
+        mib => Err(format!("{mib} MiB")),
+    });
+}
+
+/// 64 KiB that differ for each number.
+fn body(number: u64) -> Vec<u8> {
+    (0..8_192).flat_map(|at: u64| (at ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()).collect()
+}
+
 #[test]
 fn a_purge_gives_the_disk_space_back_without_further_traffic() {
     let cluster = cluster_with(&[(QUEUE, "quorum")]);
-    let largest_mib = || {
-        let files = |node| std::fs::read_dir(cluster.data(node).join("log")).expect("a store");
-        let size = |node| -> u64 { files(node).filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum() };
-        (0..NODES).map(size).max().unwrap_or(0) >> 20
-    };
-    let body = |number: u64| {
-        (0..8_192).flat_map(|at: u64| (at ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()).collect()
-    };
     publish(&mut publisher(&cluster, 0), QUEUE, (0..1_000).map(body));
-    assert!(largest_mib() >= 60);
+    assert!(largest_mib(&cluster) >= 60);
     ctl(&cluster, 0, &["purge_queue", QUEUE]);
-    await_some("the stores are small", PATIENCE, || match largest_mib() {
-        0..8 => Ok(()),
-        mib => Err(format!("{mib} MiB")),
-    });
+    await_small_stores(&cluster, 8);
+    cluster.finish();
+}
+
+#[test]
+fn retained_messages_do_not_keep_the_space_of_replaced_ones_and_no_large_will_passes_an_alarm() {
+    let cluster = Cluster::start();
+    let mut device = Client::connect(&cluster.mqtt_address(0), &clean("device"));
+    for number in 0..1_000 {
+        device.post(Publish { retain: true, ..message(&format!("kept/{number:03}"), 0, number.to_string()) });
+        device.post(Publish { retain: true, ..message("replaced", 0, body(number)) });
+    }
+    device.publish(Publish { retain: true, ..message("replaced", 1, "") });
+    await_small_stores(&cluster, 30);
+    device.subscribe("kept/+", 0);
+    (0..1_000).for_each(|number| assert_eq!(text(&device.take()), number.to_string()));
+
+    ctl(&cluster, 0, &["set_disk_free_limit", "1000000GB"]);
+    let attempt = |len| {
+        let connect = Connect { will: Some(message("will", 1, vec![0; len])), ..clean("testator") };
+        Client::attempt(&cluster.mqtt_address(0), &connect).map(Client::disconnect)
+    };
+    let refusal = await_some("the alarm", PATIENCE, || attempt(2_000).err().ok_or_else(String::new));
+    assert_eq!((refusal, attempt(10)), (Some(Code::UNAVAILABLE), Ok(())));
     cluster.finish();
 }

@@ -3,7 +3,9 @@
 use warren_tests::amqp::Socket;
 use warren_tests::certificates::Authority;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
-use warren_tests::mqtt::{Client, Code, Connect, Packet, Properties, Publish, clean, message, persistent, text};
+use warren_tests::mqtt::{
+    Client, Code, Connect, Packet, Properties, Publish, Version, clean, message, persistent, text,
+};
 use warren_tests::program::{own, warren};
 use warren_tests::script::{Scripted, script};
 use warren_tests::tokens::{EVERYTHING, Key, claims, now_s};
@@ -110,6 +112,9 @@ fn publishers_pass_a_frozen_node_whose_clean_subscribers_learn_of_the_gap() {
     let mut publisher = connect(&cluster, 2, &clean("publisher"));
 
     cluster.freeze(0);
+    // A CONNECT whose client has given up must not take the session over after the thaw.
+    Client::over(Socket::dial_to(&cluster.mqtt_address(0)), Version::V5)
+        .send(Packet::Connect(Box::new(clean("publisher"))));
     publisher.publish(message("news", 1, "missed"));
     // The node does not count as down yet, which would have sent the will.
     assert_no_will(&cluster, 1, &mut [&mut watcher]);

@@ -147,8 +147,7 @@ def mqtt_subscribers_do_not_read(end, me):
 @case
 @expects("suback", "unsuback", "flooded")
 def mqtt_floods_of_filters_that_all_match(end, me):
-    """One attacker subscribes and unsubscribes without end. The other has a thousand filters that match its messages.
-    They use different nodes, because the flood holds up its inbox's other subscribers."""
+    """One attacker subscribes and unsubscribes without end. The other has a thousand filters that match its messages."""
     device = Device(MQTT[me])
     if me:
         for rounds, _ in enumerate(until(end)):

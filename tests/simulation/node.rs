@@ -632,6 +632,8 @@ impl NodeProcess {
             unread_bytes_max: if key.is_multiple_of(3) { 500 } else { usize::MAX },
             publish_timeout_ms: 10_000,
             members: self.members.clone(),
+            // No run reaches this limit, but it is so low that a store often rewrites its messages.
+            mqtt: warren_core::mqtt::Settings { retained_bytes_max: 1 << 20, ..Default::default() },
             ..Limits::default()
         };
         let neighbours = Neighbours { replies: self.directory.replies().clone(), ..Neighbours::default() };

@@ -18,6 +18,10 @@ pub mod topic;
 /// How many publishes with QoS 1 or 2 a client may have unfinished.
 pub const RECEIVE_MAX: u16 = 1_024;
 
+/// Neither an alarm nor a full store refuses a will up to this size, or one client could keep all others from connecting.
+/// It takes about as much room as its session does anyway.
+pub const SMALL_WILL_BYTES: u32 = 1 << 10;
+
 /// A client id as the broker keeps it, which fits into the name of a queue.
 pub fn client_id(sent: &str) -> ClientId {
     fitted(sent, 233).into()

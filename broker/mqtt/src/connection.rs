@@ -16,7 +16,7 @@ use warren_runtime::statistics::ClientGauges;
 
 use self::deliver::Deliveries;
 use self::held::Held;
-use self::job::Job;
+use self::job::{Awaits, Job};
 use self::publish::Publishes;
 use self::retained::Retained;
 use self::subscribe::Subscriptions;
@@ -147,7 +147,8 @@ impl Protocol for Connection {
         if let Err(fault) = self.continue_due_job() {
             self.fail(&fault);
         }
-        self.first_packet_ms.take_if(|due_ms| *due_ms <= self.session.now_ms() && self.job.is_none());
+        self.first_packet_ms
+            .take_if(|due_ms| *due_ms <= self.session.now_ms() && self.job.as_deref().is_none_or(Job::is_long));
         if self.state == State::Connected {
             self.send_deliveries();
         }
@@ -316,9 +317,12 @@ impl Connection {
                 self.channel = result.and_then(|()| self.session.open_channel(1, true)).map_err(fault)?
             }
             (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
-            (Event::Decided, _) => self.on_decided()?,
+            (Event::Decided, _) => self.on_arrived(Awaits::Decision)?,
             (Event::Replied(_, number, result), _) => match (number, (*result).map_err(fault)?) {
-                (LOOKUP, (answer, payloads)) => self.on_found(answer, payloads),
+                (LOOKUP, (answer, payloads)) => {
+                    self.on_found(answer, payloads);
+                    self.on_arrived(Awaits::Page)?;
+                }
                 (RECEIPTS, (answer, _)) => self.on_receipts(answer)?,
                 (PENDING, (answer, _)) => self.on_recorded(&answer)?,
                 (_, (answer, _)) => self.on_replied(answer)?,

@@ -20,6 +20,7 @@ pub(crate) struct Metrics {
     pub(crate) discarded_batches: IntCounter,
     dropped_messages: IntCounter,
     slow_subscribers: IntCounter,
+    pub(crate) rewritten_bytes: IntCounter,
     pub(crate) mailbox_full: IntCounter,
     pub(crate) throttled_proposals: IntCounter,
     pub(crate) early_deliveries: IntCounter,
@@ -63,6 +64,10 @@ impl Metrics {
             slow_subscribers: counter(
                 "warren_mqtt_slow_subscribers_total",
                 "Clean sessions that were ended, because their clients were too slow for messages with QoS 1 or 2",
+            ),
+            rewritten_bytes: counter(
+                "warren_mqtt_rewritten_bytes_total",
+                "Wills and retained messages that were written again, to free their old log entries",
             ),
             mailbox_full: counter("warren_mailbox_full_total", "Messages for which a queue's mailbox had no room"),
             throttled_proposals: counter(

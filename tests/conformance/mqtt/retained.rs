@@ -149,3 +149,18 @@ fn retained_messages_keep_their_place_among_others_even_if_the_publisher_leaves_
         expect(&mut subscriber, &["retained", "behind it"]);
     }
 }
+
+#[test]
+fn a_message_that_is_retained_after_the_suback_arrives_once() {
+    let stage = Stage::new();
+    let mut publisher = stage.publisher();
+    ["a/1", "a/2"].into_iter().for_each(|topic| publisher.publish(retained(message(topic, 1, topic))));
+    // The second lookup waits behind the first one, whose messages do not fit into the window.
+    let mut client = stage.subscriber(0, asking(persistent("c"), |asked| asked.receive_max = Some(1)), "a/+", 1);
+    client.receive();
+    client.subscribe("b", 2);
+    drop(client);
+    publisher.publish(retained(message("b", 2, "once")));
+    publisher.publish(message("b", 2, "end"));
+    expect(&mut stage.connect(2, persistent("c")), &["a/1", "a/2", "once", "end"]);
+}

@@ -163,3 +163,13 @@ fn a_clean_session_subscribes_although_no_more_queues_are_allowed() {
     stage.subscriber(0, clean("clean"), "t", 1);
     assert_eq!(stage.connect(0, persistent("c")).subscribe_with("t", at(1), None), Code::QUOTA_EXCEEDED);
 }
+
+#[test]
+fn each_of_many_filters_with_wildcards_matches_only_its_own_topics() {
+    let stage = Stage::new();
+    let (mut client, mut publisher) = (stage.connect(0, clean("c")), stage.publisher());
+    (0..40).for_each(|nth| client.subscribe(&format!("t/+/{nth}"), 1));
+    assert_eq!(client.call(Packet::Unsubscribe(1, vec!["t/+/38".to_owned()])), Packet::UnsubAck(1, vec![OK]));
+    ["t/a/0", "t/a", "t/a/38", "t/a/39"].into_iter().for_each(|topic| publisher.publish(message(topic, 1, topic)));
+    expect(&mut client, &["t/a/0", "t/a/39"]);
+}

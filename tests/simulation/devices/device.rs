@@ -314,8 +314,11 @@ impl Device {
     fn receive(&mut self, key: u64, publish: &Publish, shared: &mut Shared) -> Result<Option<Packet>, String> {
         let number = shared.promises.identify(publish, shared.now_us)?;
         let at = self.subscription.ok_or_else(|| format!("{publish:?} arrives without a subscription"))?;
-        if shared.promises.messages[number].retain {
-            shared.promises.subscriptions[at].retained.insert(publish.topic.clone(), number);
+        let (message, subscription) = (&shared.promises.messages[number], &mut shared.promises.subscriptions[at]);
+        subscription.retained.extend(message.retain.then(|| (publish.topic.clone(), number)));
+        let is_later = subscription.granted.is_some_and(|(granted_us, _)| granted_us < message.sent_us);
+        if publish.retain && is_later && self.subscribes == 1 && self.role == Role::Subscriber {
+            return Err(format!("message {number} was published after the SUBACK, and arrives as a retained one"));
         }
         let known = (publish.qos == Qos::ExactlyOnce).then(|| self.unreleased.insert(publish.id, number));
         let connection = shared.connection(key);

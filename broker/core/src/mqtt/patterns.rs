@@ -12,6 +12,8 @@ const FEW: usize = 8;
 
 /// The cost of a search among the patterns, in the steps of [`Work`](crate::exchange::Work).
 const SEARCH_STEPS: usize = 4;
+/// Comparing so much of a pattern is one step.
+const BYTES_PER_STEP: usize = 16;
 
 /// Whether the routing key matches the pattern.
 #[inline]
@@ -44,38 +46,56 @@ pub fn matching<'a, T>(
         found.for_each(|(pattern, value)| visit(pattern, value));
         return patterns.len();
     }
-    walk(patterns, &mut String::with_capacity(key.len() + 2), Some(key), &mut visit)
+    // A search may follow one path to its end, and take as long as it would to compare all patterns.
+    let steps_max = SEARCH_STEPS * 2 * key.len() + patterns.len();
+    let mut search = Search { patterns, key, visit: &mut visit, steps: 0, steps_max };
+    search.walk(&mut String::with_capacity(key.len() + 2), Some(key));
+    search.steps
 }
 
-/// Searches the sorted patterns as a trie. `path` is empty or ends with a dot, and `rest` has the key's remaining words.
-fn walk<'a, T>(
+/// Searches the sorted patterns as a trie.
+struct Search<'a, 'b, T> {
     patterns: &'a BTreeMap<RoutingKey, T>,
-    path: &mut String,
-    rest: Option<&str>,
-    visit: &mut dyn FnMut(&'a str, &'a T),
-) -> usize {
-    let next = patterns.range::<str, _>((Bound::Included(path.as_str()), Bound::Unbounded)).next();
-    if !next.is_some_and(|(pattern, _)| pattern.starts_with(path.as_str())) {
-        return SEARCH_STEPS;
-    }
-    let (len, mut steps) = (path.len(), SEARCH_STEPS);
-    let (word, rest) =
-        rest.map(|rest| rest.split_once('.').map_or((rest, None), |(word, rest)| (word, Some(rest)))).unzip();
-    let literal = word.filter(|word| !matches!(*word, "*" | "#"));
-    for wanted in [Some("#"), word.map(|_| "*"), literal].into_iter().flatten() {
-        path.push_str(wanted);
-        if (wanted == "#" || rest == Some(None))
-            && let Some((pattern, value)) = patterns.get_key_value(path.as_str())
-        {
-            visit(pattern, value);
+    key: &'b str,
+    visit: &'b mut dyn FnMut(&'a str, &'a T),
+    steps: usize,
+    /// From here on, the patterns below a path are compared one by one.
+    steps_max: usize,
+}
+
+impl<T> Search<'_, '_, T> {
+    /// `path` is empty or ends with a dot, and `rest` has the key's remaining words.
+    fn walk(&mut self, path: &mut String, rest: Option<&str>) {
+        self.steps += SEARCH_STEPS;
+        let following = self.patterns.range::<str, _>((Bound::Included(path.as_str()), Bound::Unbounded));
+        let below = following.take_while(|(pattern, _)| pattern.starts_with(path.as_str()));
+        if self.steps > self.steps_max || below.clone().nth(1).is_none() {
+            for (pattern, value) in below {
+                self.steps += 1 + pattern.len() / BYTES_PER_STEP;
+                if matches(pattern, self.key) {
+                    (self.visit)(pattern, value);
+                }
+            }
+            return;
         }
-        if wanted != "#" {
-            path.push('.');
-            steps += walk(patterns, path, rest.flatten(), visit);
+        let len = path.len();
+        let (word, rest) =
+            rest.map(|rest| rest.split_once('.').map_or((rest, None), |(word, rest)| (word, Some(rest)))).unzip();
+        let literal = word.filter(|word| !matches!(*word, "*" | "#"));
+        for wanted in [Some("#"), word.map(|_| "*"), literal].into_iter().flatten() {
+            path.push_str(wanted);
+            if (wanted == "#" || rest == Some(None))
+                && let Some((pattern, value)) = self.patterns.get_key_value(path.as_str())
+            {
+                (self.visit)(pattern, value);
+            }
+            if wanted != "#" {
+                path.push('.');
+                self.walk(path, rest.flatten());
+            }
+            path.truncate(len);
         }
-        path.truncate(len);
     }
-    steps
 }
 
 #[cfg(test)]
@@ -97,6 +117,17 @@ mod tests {
         ] {
             assert_eq!(matches(pattern, key), is_match, "{pattern} and {key}");
         }
+    }
+
+    #[test]
+    fn deep_patterns_cost_no_more_than_comparing_them() {
+        let tail = "a.".repeat(100);
+        let start = |bits: u32| String::from_iter((1..10).map(|at| if bits >> at & 1 == 0 { "a." } else { "*." }));
+        let patterns = (0..1_024).map(|bits| (format!("{}{tail}{}", start(bits), bits % 2).into(), ())).collect();
+        let mut found = 0;
+        let steps = matching(&patterns, &format!("{}{tail}0", start(0)), |_, ()| found += 1);
+        assert_eq!(found, 512);
+        assert!(steps < 20 * 1_024, "{steps} steps");
     }
 
     proptest! {

@@ -443,6 +443,7 @@ impl QueueMachine {
         self.open_entry(meta, payload, out);
         self.apply_batches(meta.index, batches(payload), out);
         self.live_entries.close();
+        self.count_store_entry(meta.index, payload.len());
         if let Some(stream) = &mut self.stream {
             let dropped = stream.close(payload, &self.config, self.now_ms);
             self.totals.expired += dropped.expired;
@@ -730,8 +731,14 @@ impl QueueMachine {
                 Some(Ok(Command::ChangeCut(change))) => self.cut_changes.push(change),
                 Some(Ok(Command::Configure(configure))) => self.configure(&configure),
                 Some(Ok(Command::Lease(lease))) => self.set_lease(lease),
-                Some(Ok(Command::Mqtt { request: request @ Request::QueuesDeleted(_), .. })) => {
-                    self.apply_to_store((SessionId::SYSTEM, 0), request, None, out);
+                Some(Ok(Command::Mqtt {
+                    request: request @ (Request::QueuesDeleted(_) | Request::Rewrite(_)),
+                    offset,
+                    payload,
+                })) => {
+                    let log_ref = LogRef { index: self.live_entries.open_index(), offset, len: payload.len() as u32 };
+                    let message = Stored::decode(payload).ok().map(|message| (log_ref, message));
+                    self.apply_to_store((SessionId::SYSTEM, 0), request, message, out);
                 }
                 Some(Ok(Command::EndHandover)) => self.end_handover(out),
                 Some(_) | None => {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use warren_codec::mqtt::{Code, Connect, Fault, Packet, Properties, Publish, Qos, Version};
 use warren_core::auth::{Credentials, Identity, Mechanism, may_connect_from};
 use warren_core::model::{ShortStr, Table, Value};
-use warren_core::mqtt::{RECEIVE_MAX, client_id, session_queue};
+use warren_core::mqtt::{RECEIVE_MAX, SMALL_WILL_BYTES, client_id, session_queue};
 use warren_core::name::RoutingKey;
 use warren_proto::mqtt::{self, Hold, Status, answer::Kind as Answer, request::Kind as Question};
 use warren_runtime::session::{End, Need, Reason, Request};
@@ -21,14 +21,12 @@ const TAKEOVER_MS: u64 = 2_000;
 /// this time. Otherwise all of a crowd could wait for their bindings at once.
 const FIRST_PACKET_MS: u64 = 500;
 
-/// The largest will during an alarm. It takes about as much room as its CONNECT does anyway.
-const ALARMED_WILL_BYTES_MAX: usize = 1 << 10;
-
 /// A CONNECT that has no answer yet.
 #[derive(Default)]
 pub(super) struct Connecting {
     vhost: String,
     will: Option<Publish>,
+    has_begun: bool,
     /// For CONNACK.
     properties: Properties,
     /// The store gets Clean Start: the client has asked for it, or its session has lost a queue.
@@ -168,6 +166,10 @@ impl Connection {
     /// The job of a CONNECT, once the channel is open.
     pub(super) fn connect(&mut self, connecting: &mut Connecting, progress: &mut Progress) -> Result<(), Stop> {
         progress.failure.take().map_or(Ok(()), Err)?;
+        // A client may have given up on this node and connected to another one. The turn's end shows if it has hung up.
+        if !std::mem::replace(&mut connecting.has_begun, true) {
+            return Err(Stop::Wait(Awaits::Time(0)));
+        }
         if connecting.connected.is_none() {
             connecting.connected = Some(self.take_client_id(connecting, progress)?);
         }
@@ -232,7 +234,7 @@ impl Connection {
             None => {
                 if let Some(will) = &will {
                     self.session.check(Need::Publish(&will.exchange, Some(&will.routing_key)))?;
-                    if self.session.is_alarmed() && will.size() > ALARMED_WILL_BYTES_MAX {
+                    if self.session.is_alarmed() && will.size() > SMALL_WILL_BYTES as usize {
                         return Err(Fault::new(Code::UNAVAILABLE, "a node has an alarm, and the will is large").into());
                     }
                     self.client.will = Some(RoutingKey::from(&*will.routing_key));

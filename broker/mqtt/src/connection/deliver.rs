@@ -15,7 +15,7 @@ use warren_core::mqtt::message::Outgoing;
 use warren_core::mqtt::patterns;
 use warren_core::queue::machine::store::PAGE_KEYS;
 use warren_proto::mqtt::{Receipts, Unreleased, answer::Kind as Answer, request::Kind as Question};
-use warren_proto::record::{Delivery, Outcome};
+use warren_proto::record::{Delivery, Outcome, Stored};
 use warren_runtime::directory::Round;
 use warren_runtime::metrics::count_slow_subscriber;
 use warren_runtime::session::{Expect, Order, Parcel, Tags};
@@ -119,12 +119,21 @@ impl Connection {
 
     /// Takes messages from the inbox. They can wait nowhere else, so a client that is too far behind loses them.
     pub(super) fn on_round(&mut self, round: &Round, picks: &[u32]) -> Result<(), Fault> {
+        let mut qos_max = None;
         for payload in picks.iter().map(|pick| &round.messages[*pick as usize]) {
             let (message, is_full) = (Waiting::Live(payload.clone()), self.session.is_untaken_full());
             if !is_full {
                 self.session.count_untaken(WAITING_BYTES + payload.len(), 0);
                 self.deliveries.waiting.push_back(message);
-            } else if let Some(Publish { qos, .. }) = self.prepare(&message, String::new()) {
+                continue;
+            }
+            // Its filters may be so costly that the turn is over before the round is.
+            let qos = match self.session.may_work() {
+                true => self.prepare(&message, String::new()).map(|publish| publish.qos),
+                false if Stored::decode(payload).is_ok_and(|stored| !stored.persistent) => Some(Qos::AtMostOnce),
+                false => Some(*qos_max.get_or_insert_with(|| self.subscriptions.qos_max())),
+            };
+            if let Some(qos) = qos {
                 count_slow_subscriber(qos > Qos::AtMostOnce);
                 if qos > Qos::AtMostOnce {
                     return Err(Fault::new(
@@ -428,7 +437,7 @@ impl Connection {
             }
         }
         // A client that has never asked for QoS 2 may not know PUBREL.
-        if dropped.is_empty() || !(self.client.has_lowered_qos || self.subscriptions.has_exactly_once()) {
+        if dropped.is_empty() || !(self.client.has_lowered_qos || self.subscriptions.qos_max() == Qos::ExactlyOnce) {
             self.deliveries.receipts.completed.extend(dropped);
             return Ok(());
         }

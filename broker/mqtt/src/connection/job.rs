@@ -18,6 +18,9 @@ const REQUESTS_MAX: u8 = 32;
 /// The longest pause before a job looks again at something of which it is not told.
 const PAUSE_MS_MAX: u64 = 200;
 
+/// A new client with more filters does not keep others from being let in until all are answered.
+const FEW_FILTERS: usize = 16;
+
 pub(super) struct Job {
     task: Task,
     pub(super) progress: Progress,
@@ -41,7 +44,7 @@ pub(super) struct Progress {
     requests: u8,
     /// How far a list of checks has come: the number of a session's subscriptions, or the group id of a message's queue.
     pub(super) checked: u64,
-    /// Whether the store has heard of the filter.
+    /// Whether the store has heard of the filter, or after the last one, that all are done.
     pub(super) has_told_store: bool,
     /// The last question to a queue, and its answer until that is taken.
     asked: Option<(Question, Option<Answer>)>,
@@ -55,6 +58,8 @@ pub(super) enum Awaits {
     /// The start of a consumer, which the session cannot do without.
     Consumer,
     Decision,
+    /// The store's answer to a lookup.
+    Page,
     /// In the session's milliseconds.
     Time(u64),
 }
@@ -86,6 +91,11 @@ impl Progress {
 impl Job {
     pub(super) fn connecting(&self) -> Option<&Connecting> {
         if let Task::Connect(connecting) = &self.task { Some(connecting) } else { None }
+    }
+
+    /// Whether it has more filters than a device's first SUBSCRIBE usually has.
+    pub(super) fn is_long(&self) -> bool {
+        matches!(&self.task, Task::Subscribe(job) | Task::Unsubscribe(job) if job.filters.len() > FEW_FILTERS)
     }
 
     pub(super) fn is_subscribe(&self) -> bool {
@@ -141,8 +151,9 @@ impl Connection {
         self.continue_job()
     }
 
-    pub(super) fn on_decided(&mut self) -> Result<(), Fault> {
-        if self.job.as_ref().is_some_and(|job| job.awaits == Awaits::Decision) { self.continue_job() } else { Ok(()) }
+    /// Continues the job if it waits for this.
+    pub(super) fn on_arrived(&mut self, awaited: Awaits) -> Result<(), Fault> {
+        if self.job.as_ref().is_some_and(|job| job.awaits == awaited) { self.continue_job() } else { Ok(()) }
     }
 
     pub(super) fn job_due_ms(&self) -> Option<u64> {

@@ -4,7 +4,7 @@
 //!
 //! | before the client gets | the store has |
 //! |---|---|
-//! | SUBACK | the lookup |
+//! | SUBACK | the lookup, and which messages are too new for it |
 //! | a page's messages | their routing keys and packet ids, and where the next page begins |
 //! | PUBREL | the packet id alone |
 //!
@@ -20,6 +20,7 @@ use warren_proto::mqtt::{self, Pending, PendingChanges, Status, answer::Kind as 
 use warren_runtime::session::{Expect, Order};
 
 use super::deliver::{Awaits, Flight, TEXT_BYTES, WAITING_BYTES, WINDOW_MAX, Waiting};
+use super::job::{self, Stop};
 use super::subscribe::Subscription;
 use super::{Connection, LOOKUP, PENDING, taken_over};
 
@@ -33,6 +34,8 @@ pub(super) struct Retained {
     lookups: VecDeque<Lookup>,
     /// How many lookups there were when the store was asked; 0 unless its answer is awaited.
     asked_lookups: usize,
+    /// Whether it was asked for any messages.
+    takes_page: bool,
     /// What the first lookup has found, and is not sent yet: see [`Waiting::Retained`].
     page: VecDeque<(Bytes, u16)>,
     /// How many answers to changes must come before the page is sent.
@@ -169,39 +172,57 @@ impl Connection {
 
     /// `None` if the lookups have taken a step instead.
     pub(super) fn next_retained(&mut self) -> Option<Waiting> {
-        let Retained { lookups, asked_lookups, page, .. } = &mut self.retained;
+        let lacks_ids = self.lacks_ids();
+        let Retained { lookups, page, .. } = &mut self.retained;
         if let Some((payload, packet_id)) = page.pop_front() {
             return Some(Waiting::Retained(payload, packet_id));
         }
-        let lookup = lookups.front()?;
-        let lacks_ids = self.client.is_persistent && self.deliveries.flights.len() > WINDOW_MAX.into();
-        match lookup.from.clone() {
+        match lookups.front()?.from {
             Some(_) if lacks_ids => self.deliveries.is_stalled = true,
-            Some(from) => {
-                *asked_lookups = lookups.len();
-                let is_recorded = self.client.is_persistent && lookup.subscription.options.qos > Qos::AtMostOnce;
-                let count_max = if is_recorded { self.client.window.max(RECORDED_MIN).into() } else { u32::MAX };
-                let request = Question::Lookup(mqtt::Lookup {
-                    key: (&lookup.key).into(),
-                    from,
-                    before: lookup.before,
-                    count_max,
-                });
-                let order = Order { group: self.store, request, message: None };
-                self.session.order(self.channel, order, Expect::Reply(LOOKUP));
-            }
+            Some(_) => self.ask_for_page(),
             None if lookups.len() == 1 => (*lookups, *page) = Default::default(),
             None => drop(lookups.pop_front()),
         }
         None
     }
 
+    /// Whether the connection's own packet ids might not suffice for another page.
+    fn lacks_ids(&self) -> bool {
+        self.client.is_persistent && self.deliveries.flights.len() > WINDOW_MAX.into()
+    }
+
+    /// Makes a SUBACK wait until its lookups know their [ends](Lookup::before), or a later message could arrive twice.
+    pub(super) fn await_lookups(&mut self) -> Result<(), Stop> {
+        if self.retained.lookups.back().is_none_or(|last| last.before > 0) {
+            return Ok(());
+        }
+        if self.retained.asked_lookups == 0 {
+            self.ask_for_page();
+        }
+        Err(Stop::Wait(job::Awaits::Page))
+    }
+
+    /// Asks for the first lookup's next page, or for an empty one if there is no room for that.
+    fn ask_for_page(&mut self) {
+        let Lookup { key, subscription, from, before, .. } = self.retained.lookup();
+        let count_max = match self.client.is_persistent && subscription.options.qos > Qos::AtMostOnce {
+            _ if from.is_none() || !self.retained.page.is_empty() || self.lacks_ids() => 0,
+            true => self.client.window.max(RECORDED_MIN).into(),
+            false => u32::MAX,
+        };
+        let lookup =
+            mqtt::Lookup { key: key.into(), from: from.clone().unwrap_or_default(), before: *before, count_max };
+        (self.retained.asked_lookups, self.retained.takes_page) = (self.retained.lookups.len(), count_max > 0);
+        let order = Order { group: self.store, request: Question::Lookup(lookup), message: None };
+        self.session.order(self.channel, order, Expect::Reply(LOOKUP));
+    }
+
     /// Takes the store's answer to a lookup. After any other than `Found`, the lookup is repeated.
     pub(super) fn on_found(&mut self, answer: Answer, mut payloads: Vec<Bytes>) {
-        let Retained { lookups, asked_lookups, .. } = &mut self.retained;
+        let Retained { lookups, asked_lookups, takes_page, .. } = &mut self.retained;
         let (asked, Answer::Found(found)) = (std::mem::take(asked_lookups), answer) else { return };
         lookups.iter_mut().take(asked).filter(|lookup| lookup.before == 0).for_each(|it| it.before = found.next_number);
-        let Some(lookup) = lookups.front_mut().filter(|lookup| lookup.from.is_some()) else { return };
+        let Some(lookup) = lookups.front_mut().filter(|lookup| *takes_page && lookup.from.is_some()) else { return };
         let packet_id = lookup.packet_id;
         lookup.from = found.next.filter(|_| packet_id == 0);
         payloads.retain(|payload| packet_id == 0 || key_of(payload) == Some(lookup.key.as_str()));

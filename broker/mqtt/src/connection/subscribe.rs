@@ -69,7 +69,7 @@ pub(super) struct Source {
 pub(super) struct Filters {
     packet_id: u16,
     subscription_id: u32,
-    filters: Vec<(String, Options)>,
+    pub(super) filters: Vec<(String, Options)>,
     /// One for each filter that is done.
     codes: Vec<Code>,
 }
@@ -153,9 +153,9 @@ impl Subscriptions {
         own.chain(shared).collect()
     }
 
-    /// Whether a subscription has QoS 2.
-    pub(super) fn has_exactly_once(&self) -> bool {
-        self.by_key.values().any(|known| known.options.qos == Qos::ExactlyOnce)
+    /// The highest QoS of those that are not shared.
+    pub(super) fn qos_max(&self) -> Qos {
+        self.by_key.values().map(|known| known.options.qos).max().unwrap_or_default()
     }
 
     fn insert(&mut self, key: RoutingKey, subscription: Subscription) {
@@ -208,6 +208,9 @@ impl Connection {
         let result = self.for_each_filter(job, progress, |connection, filter, options, progress| {
             connection.add_subscription(filter, Subscription { options, id }, progress).map(|qos| Code(qos as u8))
         })?;
+        if result.is_ok() {
+            self.await_lookups()?;
+        }
         self.send(&Packet::SubAck(job.packet_id, std::mem::take(&mut job.codes)));
         Ok(result?)
     }
@@ -261,8 +264,10 @@ impl Connection {
                 return Err(Stop::Wait(Awaits::Time(0)));
             }
         }
-        let routing_version = self.session.catalog().routing_version();
-        self.record_bindings(routing_version);
+        if !std::mem::replace(&mut progress.has_told_store, true) {
+            let routing_version = self.session.catalog().routing_version();
+            self.record_bindings(routing_version);
+        }
         Ok(Ok(()))
     }
 
@@ -285,7 +290,7 @@ impl Connection {
     /// Checks that the user may have all subscriptions of a session that it resumes. Another user may have made them, or
     /// its permissions may have changed.
     pub(super) fn check_subscriptions(&mut self, holds: &[Hold], progress: &mut Progress) -> Result<(), Refusal> {
-        for (bind, _) in self.bindings(holds).into_iter().skip(progress.checked as usize) {
+        for (bind, _) in self.bindings(holds, None).into_iter().skip(progress.checked as usize) {
             self.session.check(Need::Binding(&bind.source, &bind.destination, &bind.routing_key))?;
             progress.checked += 1;
         }
@@ -463,8 +468,8 @@ impl Connection {
     ) -> Result<(), Stop> {
         let own = self.subscriptions.sources.iter().filter(|source| source.shared().is_none());
         let own: Vec<_> = own.map(|source| source.hold.clone()).collect();
-        let mut bindings = self.bindings(&own).into_iter();
-        match bindings.find(|(bind, of)| bind.routing_key == *key && kept != Some((bind.destination.name(), *of))) {
+        let mut bindings = self.bindings(&own, Some(key)).into_iter();
+        match bindings.find(|(bind, of)| kept != Some((bind.destination.name(), *of))) {
             Some((bind, _)) => Err(self.change_binding(bind, false, progress)),
             None => Ok(()),
         }
@@ -478,25 +483,30 @@ impl Connection {
         )
     }
 
-    /// The bindings of these queues, and the subscriptions that they stand for.
-    fn bindings<'a>(&mut self, holds: impl IntoIterator<Item = &'a Hold>) -> Vec<(Bind, Subscription)> {
-        let (catalog, mut found) = (self.session.catalog(), Vec::new());
+    /// The bindings of these queues, with this key if one is given, and the subscriptions that they stand for.
+    fn bindings<'a>(
+        &mut self,
+        holds: impl IntoIterator<Item = &'a Hold>,
+        key: Option<&RoutingKey>,
+    ) -> Vec<(Bind, Subscription)> {
+        let (catalog, mut found, mut visited) = (self.session.catalog(), Vec::new(), 0);
         for Hold { queue, .. } in holds {
             let qos = if queue.ends_with('0') { Qos::AtMostOnce } else { Qos::AtLeastOnce };
             let queue = Destination::Queue(queue.as_str().into());
-            let bindings = catalog.bindings_to(self.session.vhost(), &queue);
+            let bindings = catalog.bindings_to(self.session.vhost(), &queue).inspect(|_| visited += 1);
+            let bindings = bindings.filter(|binding| key.is_none_or(|key| binding.routing_key == *key));
             let binds = bindings.filter(|binding| *binding.source == self.settings().exchange).map(|it| it.to_bind());
             found.extend(
                 binds.map(|bind| (Subscription::of_binding(&bind.arguments, qos), bind)).map(|(of, bind)| (bind, of)),
             );
         }
-        self.session.add_work(found.len());
+        self.session.add_work(visited);
         found
     }
 
     /// Takes over the subscriptions of a session that is resumed.
     pub(super) fn load_subscriptions(&mut self, holds: &[Hold]) {
-        for (bind, subscription) in self.bindings(holds.iter().filter(|hold| hold.filter.is_empty())) {
+        for (bind, subscription) in self.bindings(holds.iter().filter(|hold| hold.filter.is_empty()), None) {
             self.subscriptions.insert(bind.routing_key, subscription);
         }
     }

@@ -107,6 +107,7 @@ pub struct QueueReplica {
     questions: Vec<(u64, Inbound)>,
     /// When this leader of an MQTT store has last asked for the deletion of queues.
     deleted_ms: u64,
+    rewrites: Option<Box<store::Rewrites>>,
 }
 
 impl QueueReplica {
@@ -187,6 +188,7 @@ impl QueueReplica {
             demand: DemandWatchers::default(),
             questions: Vec::new(),
             deleted_ms: 0,
+            rewrites: None,
         })
     }
 
@@ -435,8 +437,8 @@ impl QueueReplica {
         self.report_truncation();
         self.propose_and_perform(now_ms)?;
         // Each call sends only a limited number of dead letters, so that they do not hold up other work.
-        if let Some(delivered) = self.send_dead_letters(now_ms)? {
-            self.pending.push(delivered);
+        for batch in [self.send_dead_letters(now_ms)?, self.rewrite_messages()?].into_iter().flatten() {
+            self.pending.push(batch);
             self.propose_and_perform(now_ms)?;
         }
         self.resume_questions(now_ms)?;

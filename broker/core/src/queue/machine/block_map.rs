@@ -157,9 +157,15 @@ impl<T: Copy + Default> BlockMap<T> {
 
     /// All records with their numbers, ascending by number.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
-        self.blocks.iter().flat_map(|(key, block)| {
+        self.iter_from(0)
+    }
+
+    /// The same from this number on.
+    pub(super) fn iter_from(&self, first: u64) -> impl Iterator<Item = (u64, &T)> {
+        let records = self.blocks.range(first / BLOCK_LEN..).flat_map(|(key, block)| {
             ones(block.present).map(move |slot| (key * BLOCK_LEN + u64::from(slot), &block.slots[slot as usize]))
-        })
+        });
+        records.skip_while(move |(number, _)| *number < first)
     }
 }
 

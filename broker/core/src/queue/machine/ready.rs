@@ -149,8 +149,8 @@ impl Level {
         let skipped = from.saturating_sub(self.dense_first());
         let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(self.dense.span());
         let dense = (self.dense_first() + skipped as u64..).zip(self.dense.positions().skip(skipped));
-        let sparse = self.sparse.iter().filter(move |(seq, _)| *seq >= from);
-        sparse
+        self.sparse
+            .iter_from(from)
             .map(|(seq, message)| (seq, *message))
             .chain(dense.filter_map(|(seq, log_ref)| Some((seq, Message::new(*log_ref?)))))
     }

@@ -22,12 +22,15 @@ use warren_proto::mqtt::{self, Hold, SavedSession, Status, answer::Kind as Answe
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{SessionId, Stored};
 
+use self::rewrite::Sweep;
 use super::attribute_index::Attributes;
 use super::ready::Message;
 use super::{DeadLetter, EXPIRED_MAX, Effect, LogRef, QueueMachine, Reason};
 use crate::mqtt::message::is_retained;
-use crate::mqtt::{RECEIVE_MAX, patterns};
+use crate::mqtt::{RECEIVE_MAX, SMALL_WILL_BYTES, patterns};
 use crate::name::{ClientId, RoutingKey};
+
+mod rewrite;
 
 /// The consumer number in the deliveries that answer a lookup. No session counts so far.
 pub const LOOKUP: u32 = u32::MAX;
@@ -38,6 +41,10 @@ pub const PAGE_KEYS: usize = 1_024;
 
 /// With this many dead letters, the store refuses publishes with QoS 2. It never refuses to send a will.
 const DEAD_LETTERS_MAX: usize = 50_000;
+
+/// How long a client waits for its last will to arrive. Wills can be held up by the inbox of an unreachable node, until that
+/// is deleted after five seconds.
+const WILL_WAIT_MS: u64 = 8_000;
 
 /// The sessions and the index of the retained messages.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -52,6 +59,7 @@ pub struct Store {
     /// The dead letters that are wills, each after its client id. Those that were delivered are removed late.
     sent_wills: BTreeMap<ClientId, u64>,
     limits: mqtt::Limits,
+    sweep: Sweep,
     /// The number of connects so far.
     epoch: u64,
     #[serde(skip)]
@@ -113,7 +121,7 @@ struct Retain {
 enum Performed {
     /// It is confirmed, or its answer follows from the new state.
     Accepted,
-    /// Nothing has changed, and this is its answer.
+    /// It was not performed, and this is its answer.
     Failed(Status),
     /// Nothing has changed, and it is refused as a publish is.
     Refused,
@@ -349,8 +357,14 @@ impl QueueMachine {
             Request::Bindings(bindings) => {
                 let Some(client) = store.owned_by(session) else { return Performed::Refused };
                 client.bindings = *bindings;
+                if bindings.routing_version < u64::MAX {
+                    // What is retained from now on reaches the new subscriptions as any other message.
+                    let new = client.pending.values_mut().filter(|pending| pending.before == 0);
+                    new.for_each(|lookup| lookup.before = self.ready.next_seq());
+                }
             }
             Request::Lookup(_) => {}
+            Request::Rewrite(original) => message.into_iter().for_each(|copy| self.rewrite(store, original, copy)),
             Request::EndSession(id) => {
                 let id = ClientId::from(id.as_str());
                 let Some(client) = store.take(&id) else { return Performed::Failed(Status::NotFound) };
@@ -418,7 +432,9 @@ impl QueueMachine {
         let replaced =
             known.and_then(|known| self.ready.get(known.will.as_ref()?.seq)).map_or(0, |old| old.log_ref.len);
         if (known.is_none() && store.clients.len() as u64 >= store.limits.sessions)
-            || will.is_some_and(|(log_ref, _)| !self.has_room_for(store, log_ref.len, replaced))
+            || will.is_some_and(|(log_ref, _)| {
+                !self.has_room_for(store, log_ref.len, replaced) && log_ref.len > SMALL_WILL_BYTES
+            })
             || store.owners.get(&session).is_some_and(|own| *own != id)
         {
             return Performed::Failed(Status::Full);
@@ -428,8 +444,7 @@ impl QueueMachine {
         }
         let rival = known.and_then(|known| known.owner).filter(|owner| *owner != session);
         rival.into_iter().for_each(|rival| store.oust(rival, out));
-        let is_will_on_its_way = store.sent_wills.get(&id).is_some_and(|letter| self.dead_letters.contains(*letter));
-        if !connect.is_forced && (rival.is_some() || is_will_on_its_way) {
+        if rival.is_some() && !connect.is_forced {
             return Performed::Failed(Status::Busy);
         }
         rival.into_iter().for_each(|rival| self.leave(store, rival));
@@ -437,6 +452,11 @@ impl QueueMachine {
         self.act_on_deadline(store, &id);
 
         let mut kept = store.take(&id);
+        if store.sent_wills.get(&id).is_some_and(|letter| self.is_awaited(*letter)) {
+            // The client is back, so its session must not expire meanwhile.
+            kept.into_iter().for_each(|kept| store.put(id.clone(), Client { left_ms: self.now_ms, ..kept }));
+            return Performed::Failed(Status::Busy);
+        }
         if let Some(mut ended) = kept.take_if(|_| connect.clean_start) {
             // An owner that starts over has not ended.
             self.cancel_will(ended.will.take_if(|_| ended.owner.is_some()));
@@ -466,6 +486,12 @@ impl QueueMachine {
         };
         store.put(id, client);
         Performed::Accepted
+    }
+
+    /// Whether the will that has become this dead letter is still on its way, and its client has to wait for that.
+    fn is_awaited(&self, letter: u64) -> bool {
+        let found = self.dead_letters.from(letter).next().filter(|(number, _)| *number == letter);
+        found.is_some_and(|(_, will)| self.now_ms.abs_diff(will.time_ms) < WILL_WAIT_MS)
     }
 
     /// Must be called for each session that ends.
@@ -531,8 +557,15 @@ impl QueueMachine {
         };
         store.sent_wills.insert(id.clone(), self.dead_letters.next());
         self.send_on(message.log_ref);
-        // It has counted towards the size limit as a will.
-        will.retain.into_iter().for_each(|retain| self.retain(store, message.log_ref, *retain));
+        // It may always replace a value such as "online". A restored store knows no limits until its first Connect.
+        let fits = |retain: &Retain| {
+            store.epoch == 0
+                || store.retained.contains_key(&retain.key)
+                || self.may_retain(store, message.log_ref, retain)
+        };
+        if let Some(retain) = will.retain.filter(|retain| fits(retain)) {
+            self.retain(store, message.log_ref, *retain);
+        }
     }
 
     /// Accepts a publish with QoS 2, unless its packet id shows that it is a repeat. Returns false if it is refused.

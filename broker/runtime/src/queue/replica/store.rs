@@ -1,16 +1,55 @@
-//! The leader of an MQTT store deletes the queues that no session holds any more.
+//! The leader of an MQTT store deletes the queues that no session holds any more, and writes old messages again.
 
+use bytes::Bytes;
 use warren_cluster::group::Role;
-use warren_proto::mqtt::{Numbers, request::Kind as Request};
-use warren_proto::record::{Command, system};
+use warren_proto::mqtt::{Numbers, Rewrite, request::Kind as Request};
+use warren_proto::record::{BatchWriter, Command, SessionId, system};
 
-use super::QueueReplica;
+use super::{Error, Log, QueueReplica};
+use crate::metrics::METRICS;
+use crate::queue::dead_letters::MessageSource as _;
 
 /// The leader asks for this many deletions at once, and looks after this interval which of them were made.
 const DELETIONS_MAX: usize = 256;
 const INTERVAL_MS: u64 = 1_000;
 
+/// A batch of rewritten messages ends at this size. Only one is on its way at a time.
+const REWRITE_BYTES: usize = 256 << 10;
+
+/// A batch of a sweep: see `core/src/queue/machine/store/rewrite.rs`.
+pub(super) struct Rewrites {
+    /// Its first message, and the number after its last one.
+    first: Rewrite,
+    next_seq: u64,
+    /// `None` once it is proposed.
+    batch: Option<BatchWriter>,
+}
+
 impl QueueReplica {
+    /// Reads messages that have to be written again, until one waits for the disk. Returns their batch when it is complete.
+    pub(super) fn rewrite_messages(&mut self) -> Result<Option<Bytes>, Error> {
+        let may = self.role == Role::Leader && self.losses_before.is_none();
+        let Some((_, first)) = self.shell.core().machine().next_rewrite(0).filter(|_| may) else {
+            self.rewrites = None;
+            return Ok(None);
+        };
+        self.rewrites.take_if(|rewrites| rewrites.batch.is_none() && rewrites.first != first);
+        let new = || Box::new(Rewrites { first, next_seq: 0, batch: Some(BatchWriter::new(SessionId::SYSTEM, 0)) });
+        let Rewrites { next_seq, batch, .. } = &mut **self.rewrites.get_or_insert_with(new);
+        let mut log = Log::of(&mut self.shell);
+        while let Some(batch) = batch.as_mut().filter(|batch| batch.len() < REWRITE_BYTES)
+            && let Some((log_ref, original)) = log.machine().next_rewrite(*next_seq)
+        {
+            let Some(payload) = log.fetch(log_ref).then(|| log.read(log_ref)).flatten() else {
+                return log.end().map(|()| None);
+            };
+            batch.push(&Command::Mqtt { offset: 0, payload: &payload, request: Request::Rewrite(original) });
+            METRICS.rewritten_bytes.inc_by(log_ref.len.into());
+            *next_seq = original.seq + 1;
+        }
+        log.end().map(|()| batch.take().map(BatchWriter::finish))
+    }
+
     /// When [`QueueReplica::delete_doomed`] has to be called.
     pub(super) fn next_deletion_ms(&self) -> Option<u64> {
         self.shell.core().machine().store()?.doomed().next().map(|_| self.deleted_ms + INTERVAL_MS)

@@ -38,6 +38,10 @@ const ROUNDS_MAX: usize = 2;
 /// A round is sent once its messages, and their copies in the connections' outputs, have this size.
 const ROUND_BYTES_MAX: usize = 16 << 20;
 
+/// The most keys with `*` that the inbox matches for a session, since each can make a search branch. Of further ones it
+/// only matches the words before the `*`. The session's connection does the rest, in its own turns.
+const BRANCHING_MAX: usize = 32;
+
 pub(super) struct Inbox {
     queue: Arc<Queue>,
     directory: Arc<Directory>,
@@ -66,9 +70,40 @@ struct Subscribers {
 
 struct Subscriber {
     mailbox: MailboxRef<SessionEvent>,
-    keys: Vec<RoutingKey>,
+    /// Its binding keys, ascending, each with the key that stands for it in [`Inbox::subscriptions`].
+    keys: Vec<(RoutingKey, RoutingKey)>,
+    /// How many of the latter have `*`.
+    branching: usize,
     /// The positions of its messages in the next round.
     picks: Vec<u32>,
+}
+
+fn branches(key: &str) -> bool {
+    key.split('.').any(|word| word == "*")
+}
+
+impl Subscriber {
+    /// Returns the key that stands for this one.
+    fn add(&mut self, key: RoutingKey) -> RoutingKey {
+        let at = self.keys.binary_search_by(|(known, _)| known.cmp(&key)).unwrap_or_else(|at| {
+            let matched = match patterns::literal_prefix(&key) {
+                _ if !branches(&key) || self.branching < BRANCHING_MAX => key.clone(),
+                "" => "#".into(),
+                prefix => format!("{prefix}.#").into(),
+            };
+            self.branching += usize::from(branches(&matched));
+            self.keys.insert(at, (key.clone(), matched));
+            at
+        });
+        self.keys[at].1.clone()
+    }
+
+    /// Returns the key that has stood for this one, unless it stands for another one too.
+    fn remove(&mut self, key: &RoutingKey) -> Option<RoutingKey> {
+        let (_, matched) = self.keys.remove(self.keys.binary_search_by(|(known, _)| known.cmp(key)).ok()?);
+        self.branching -= usize::from(branches(&matched));
+        self.keys.iter().all(|(_, other)| *other != matched).then_some(matched)
+    }
 }
 
 impl Inbox {
@@ -177,20 +212,19 @@ impl Inbox {
     fn subscribe(&mut self, session: SessionId, seq: u64, wish: &Subscription, now_ms: u64) -> Option<Effect> {
         let key = RoutingKey::from(wish.key.as_str());
         if !wish.is_wanted {
-            self.sessions.entry(session.id).and_modify(|subscriber| subscriber.keys.retain(|other| *other != key));
-            self.unsubscribe(session.id, &key, now_ms);
+            if let Some(key) = self.sessions.get_mut(&session.id).and_then(|subscriber| subscriber.remove(&key)) {
+                self.unsubscribe(session.id, &key, now_ms);
+            }
             return Some(answer(session, seq, Status::Done.into()));
         }
         let mailbox = self.directory.session_mailbox(session)?;
-        let new = || Subscriber { mailbox, keys: Vec::new(), picks: Vec::new() };
-        let subscriber = self.sessions.entry(session.id).or_insert_with(new);
+        let new = || Subscriber { mailbox, keys: Vec::new(), branching: 0, picks: Vec::new() };
+        let key = self.sessions.entry(session.id).or_insert_with(new).add(key);
         let subscribers = self.subscriptions.entry(key.clone()).or_insert_with(|| Subscribers {
             sessions: BTreeSet::new(),
             binding: self.bindings.acquire(&wish.exchange, &key, now_ms),
         });
-        if subscribers.sessions.insert(session.id) {
-            subscriber.keys.push(key);
-        }
+        subscribers.sessions.insert(session.id);
         self.bindings.await_binding(&subscribers.binding, session, seq);
         None
     }
@@ -199,7 +233,7 @@ impl Inbox {
         if session.node == self.directory.node()
             && let Some(subscriber) = self.sessions.remove(&session.id)
         {
-            subscriber.keys.iter().for_each(|key| self.unsubscribe(session.id, key, now_ms));
+            subscriber.keys.iter().for_each(|(_, key)| self.unsubscribe(session.id, key, now_ms));
         }
     }
 

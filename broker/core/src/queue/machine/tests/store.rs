@@ -109,6 +109,38 @@ pub(super) fn summary(machine: &QueueMachine) -> String {
     format!(", sessions [{}], retained [{}], doomed {doomed:?}", clients.join(", "), retained.join(", "))
 }
 
+#[test]
+fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
+    let mut world = World::new();
+    world.perform("new store");
+    let (mut machine, mut salvage) = (world.machine.clone(), world.machine.clone());
+    let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 1);
+    for command in ["connect x will=0 retained=w", "retain retained=k", "retain retained=l", "retain body=9000"] {
+        push(&mut batch, &Vec::from_iter(command.split(' ')));
+    }
+    let entry = batch.finish();
+    machine.apply(&meta(1), &entry, &mut Vec::new());
+
+    let mut copies = BatchWriter::new(SessionId::SYSTEM, 0);
+    for (at, original) in std::iter::successors(machine.next_rewrite(0), |(_, last)| machine.next_rewrite(last.seq + 1))
+    {
+        let payload = &entry[at.offset as usize..][..at.len as usize];
+        copies.push(&Command::Mqtt { offset: 0, payload, request: Request::Rewrite(original) });
+    }
+    let (copies, mut newer) = (copies.finish(), BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 5));
+    push(&mut newer, &["retain", "retained=l"]);
+    let newer = newer.finish();
+    salvage.apply_lost(1);
+    for machine in [&mut machine, &mut salvage] {
+        machine.apply(&meta(2), &newer, &mut Vec::new());
+        machine.apply(&meta(3), &copies, &mut Vec::new());
+        let retained = Vec::from_iter(machine.retained("").map(|(key, _, at, _)| (key.as_str(), at.index)));
+        assert_eq!(retained, [("k", 3), ("l", 2)]);
+        assert!(!machine.is_live(1) && machine.next_rewrite(0).is_none());
+    }
+    assert_eq!(machine.ready.len(), 3, "the will has moved too");
+}
+
 /// One line of a script. Few names and small numbers make the commands meet.
 fn line() -> impl Strategy<Value = String> {
     let message = "( retained=(k|k\\.a|k\\.b|l))?( body=(0|300))?( ttl=[1-9]000)?";

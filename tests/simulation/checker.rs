@@ -63,6 +63,8 @@ pub(crate) struct Checker {
     offsets: BTreeMap<MessageId, u64>,
     /// Groups whose queue was deleted. A lagging node may recreate a group that the others have removed.
     ended: BTreeSet<GroupId>,
+    /// The queues of MQTT sessions that no node is known to have deleted.
+    session_queues: BTreeSet<GroupId>,
     /// Queues that went through a forced recovery: their messages may be lost or delivered again.
     pardoned: BTreeSet<usize>,
     /// Leaders by (group, recovery epoch, term).
@@ -359,14 +361,12 @@ impl Checker {
     }
 
     /// The metadata delete an MQTT session's queue without a word to its group.
-    pub(crate) fn note_deletion<'a>(&mut self, replica: &QueueReplica, members: impl Iterator<Item = &'a NodeProcess>) {
-        let (group, mut catalogs) = (replica.queue().group, members.map(NodeProcess::catalog));
-        if replica.core().role() == Role::Leader
-            && replica.queue().name.starts_with("mqtt-")
-            && catalogs.any(|it| it.routing_version() >= group && it.queue_by_group(group).is_none())
-        {
-            self.ended.insert(group);
-        }
+    pub(crate) fn note_deletions(&mut self, process: &NodeProcess) {
+        let catalog = process.catalog();
+        let is_deleted = |group: &u64| catalog.routing_version() >= *group && catalog.queue_by_group(*group).is_none();
+        self.ended.extend(self.session_queues.extract_if(.., is_deleted));
+        let named = catalog.all_queues().filter(|queue| queue.name.starts_with("mqtt-"));
+        self.session_queues.extend(named.map(|queue| queue.group));
     }
 
     /// Checks a replica of any group after a step.

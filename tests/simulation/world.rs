@@ -671,6 +671,9 @@ impl World {
             Target::Metadata => {
                 role = process.metadata.core().role();
                 self.checker.group(id, GROUP, process.metadata.core());
+                if self.devices.is_some() {
+                    self.checker.note_deletions(process);
+                }
             }
             Target::Queue(group) => {
                 if let Some(queue) = process.transients.get(&group) {
@@ -685,8 +688,6 @@ impl World {
                 if let Some(replica) = supervised.replica() {
                     role = replica.core().role();
                     self.summary.repairs += u64::from(replica.core().is_repairing());
-                    let processes = self.members.iter().filter_map(|id| self.nodes.get(id)?.process.as_ref());
-                    self.checker.note_deletion(replica, processes);
                     self.checker.queue(id, replica);
                 }
             }

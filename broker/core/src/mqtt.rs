@@ -22,6 +22,9 @@ pub const RECEIVE_MAX: u16 = 1_024;
 /// It takes about as much room as its session does anyway.
 pub const SMALL_WILL_BYTES: u32 = 1 << 10;
 
+/// An argument that tells a binding from an earlier one with the same key, so that a late Unbind cannot remove it.
+pub const GENERATION: &str = "x-mqtt-generation";
+
 /// A client id as the broker keeps it, which fits into the name of a queue.
 pub fn client_id(sent: &str) -> ClientId {
     fitted(sent, 233).into()

@@ -89,8 +89,9 @@ struct Client {
     is_persistent: bool,
     /// See [`warren_proto::mqtt::Connected::epoch`].
     epoch: u64,
-    /// See [`warren_proto::mqtt::Bindings::has_lowered_qos`].
+    /// See [`warren_proto::mqtt::Bindings`].
     has_lowered_qos: bool,
+    generation: u32,
     /// The most deliveries that it may have unacknowledged.
     window: u16,
     packet_size_max: u32,

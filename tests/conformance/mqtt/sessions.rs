@@ -178,3 +178,20 @@ fn a_delivery_with_qos_2_is_completed_although_the_client_has_lowered_its_limits
     assert_eq!(client.receive(), Publish { dup: true, ..small });
     assert_eq!(client.answer(), Packet::PubRel(large.id, OK));
 }
+
+#[test]
+fn a_session_outlives_the_queue_of_its_shared_subscription() {
+    let stage = Stage::new();
+    let mut client = stage.subscriber(0, persistent("c"), "own", 1);
+    client.subscribe("$share/workers/jobs", 1);
+    client.disconnect();
+    let mut publisher = stage.publisher();
+    publisher.publish(message("own", 1, "kept"));
+    let share = warren_core::mqtt::share_queue("workers", "jobs");
+    stage.ctl(&format!("delete_queue -p NAME {share}"));
+    stage.await_no_queue(&share);
+    let mut client = stage.connect(0, persistent("c"));
+    expect(&mut client, &["kept"]);
+    publisher.publish(message("jobs", 1, "shared"));
+    expect(&mut client, &["shared"]);
+}

@@ -320,6 +320,10 @@ impl Device {
         if publish.retain && is_later && self.subscribes == 1 && self.role == Role::Subscriber {
             return Err(format!("message {number} was published after the SUBACK, and arrives as a retained one"));
         }
+        // A lookup that waits behind an earlier connection's skips what is replaced meanwhile.
+        if message.retain && !publish.retain && !shared.connections[&key].clean_start {
+            shared.connection(key).awaited.retain(|topic, least| *topic != publish.topic || *least >= number);
+        }
         let known = (publish.qos == Qos::ExactlyOnce).then(|| self.unreleased.insert(publish.id, number));
         let connection = shared.connection(key);
         match known.flatten() {

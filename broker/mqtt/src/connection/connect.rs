@@ -173,14 +173,17 @@ impl Connection {
         if connecting.connected.is_none() {
             connecting.connected = Some(self.take_client_id(connecting, progress)?);
         }
-        let (Some(attempt), Some(connected)) = (&connecting.attempt, &connecting.connected) else { return Ok(()) };
+        let (Some(attempt), Some(connected)) = (&connecting.attempt, &mut connecting.connected) else { return Ok(()) };
         let catalog = self.session.catalog();
-        if let Some(missing) = connected.holds.iter().find(|hold| catalog.queue_by_group(hold.group).is_none()) {
-            // Unless this node only lags, an operator has deleted the queue. The client must learn that it has no session.
-            if catalog.routing_version() >= missing.group {
-                (connecting.starts_over, connecting.attempt, connecting.connected) = (true, None, None);
+        for missing in connected.holds.iter_mut().filter(|hold| catalog.queue_by_group(hold.group).is_none()) {
+            if catalog.routing_version() < missing.group {
+                return Err(self.pause(progress));
             }
-            return Err(self.pause(progress));
+            // The queue was deleted. If it was the session's own, the client must learn that it has no session.
+            if !self.renew_share(missing, progress)? {
+                (connecting.starts_over, connecting.attempt, connecting.connected) = (true, None, None);
+                return Err(self.pause(progress));
+            }
         }
         // A new queue cannot have the name of a doomed one.
         for found in &attempt.found {
@@ -207,6 +210,7 @@ impl Connection {
         };
         self.load_subscriptions(&connected.holds);
         self.client.has_lowered_qos = bindings.has_lowered_qos;
+        self.client.generation = bindings.generation.wrapping_add((bindings.routing_version == u64::MAX).into());
         if connecting.has_caught_up {
             self.record_bindings(catalog.routing_version());
         }

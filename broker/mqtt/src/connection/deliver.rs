@@ -161,7 +161,7 @@ impl Connection {
             self.session.add_work(1);
             // The standard wants repeats first. They are also older than what a new lookup finds.
             let is_repeat = matches!(self.deliveries.waiting.front(), Some(Waiting::Queued(it)) if it.redelivered);
-            let next = if self.retained.is_empty() || (is_repeat && self.retained.awaits_new_page()) {
+            let next = if self.retained.is_empty() || (is_repeat && self.retained.gives_way(self.client.window)) {
                 self.deliveries.waiting.pop_front()
             } else {
                 self.next_retained()

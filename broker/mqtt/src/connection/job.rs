@@ -138,6 +138,10 @@ impl Connection {
         match (result, job.awaits) {
             // A later owner has a consumer.
             (Err(refusal), Awaits::Consumer) if refusal.reason == Reason::Forbidden => return Err(taken_over()),
+            // This node had not heard of the queue's deletion. The client's next connection does without it.
+            (Err(refusal), Awaits::Consumer) if refusal.reason == Reason::NotFound => {
+                return Err(Fault::new(Code::UNAVAILABLE, refusal.text));
+            }
             (Err(refusal), Awaits::Consumer) => return Err(fault(refusal)),
             (result, _) => job.progress.failure = result.err().map(fault),
         }

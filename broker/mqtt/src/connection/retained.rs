@@ -110,9 +110,10 @@ impl Retained {
         &self.lookups[0]
     }
 
-    /// Whether its next message has yet to be looked up, and is no repeat.
-    pub(super) fn awaits_new_page(&self) -> bool {
-        self.page.is_empty() && !self.lookup().is_repeat()
+    /// Whether a queue's repeats go before its next message. If its own repeats fill the window, no other message can have
+    /// been sent after them.
+    pub(super) fn gives_way(&self, window: u16) -> bool {
+        self.page.is_empty() && (!self.lookup().is_repeat() || self.lookups.len() >= window.into())
     }
 
     pub(super) fn awaits_store(&self) -> bool {

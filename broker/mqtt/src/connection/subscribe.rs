@@ -14,7 +14,7 @@ use warren_codec::mqtt::{Code, Fault, Options, Packet, Qos, split_shared};
 use warren_core::metadata::{Access, Bind, Destination, Kind};
 use warren_core::model::{Table, Value};
 use warren_core::mqtt::topic::Mapping;
-use warren_core::mqtt::{NO_BRIDGE, session_queue, share_queue};
+use warren_core::mqtt::{GENERATION, NO_BRIDGE, session_queue, share_queue};
 use warren_core::name::RoutingKey;
 use warren_proto::mqtt::{self, Hold, Status, request::Kind as Question};
 use warren_proto::queue::BridgeOwner;
@@ -23,9 +23,9 @@ use warren_runtime::session::consume::Consume;
 use warren_runtime::session::topology::NewQueue;
 use warren_runtime::session::{Need, Refusal, Request};
 
-use super::Connection;
 use super::job::{Awaits, Progress, Stop, Task};
 use super::retained::{Lookup, done};
+use super::{Client, Connection};
 
 /// The most subscriptions of a session, and the most shared ones.
 const SUBSCRIPTIONS_MAX: usize = 10_000;
@@ -86,8 +86,7 @@ struct Filter<'a> {
 impl Source {
     /// `None` unless the queue is that of a shared subscription.
     pub(super) fn shared(&self) -> Option<Subscription> {
-        let options = Options::from_byte(self.hold.options as u8).filter(|_| !self.hold.filter.is_empty())?;
-        Some(Subscription { options, id: self.hold.subscription_id })
+        Subscription::of_hold(&self.hold)
     }
 
     /// The highest QoS of the queue's messages. Only the session's own queue has QoS 2.
@@ -101,6 +100,11 @@ impl Source {
 }
 
 impl Subscription {
+    fn of_hold(hold: &Hold) -> Option<Self> {
+        let options = Options::from_byte(hold.options as u8).filter(|_| !hold.filter.is_empty())?;
+        Some(Self { options, id: hold.subscription_id })
+    }
+
     /// Reads a binding's arguments. RabbitMQ has none before version 5, where the queue's name has the QoS.
     fn of_binding(arguments: &Table, qos: Qos) -> Self {
         let options = arguments.get(OPTIONS).and_then(Value::as_table);
@@ -116,7 +120,7 @@ impl Subscription {
         Self { options, id: number("id").filter(|id| *id < 1 << 28).unwrap_or(0) }
     }
 
-    fn to_arguments(self, key: &str) -> Table {
+    fn to_arguments(self, key: &str, generation: u32) -> Table {
         let (mut options, mut arguments) = (Table::new(), Table::new());
         options.insert("qos", self.options.qos as u8);
         options.insert("no-local", self.options.no_local);
@@ -126,6 +130,9 @@ impl Subscription {
             options.insert("id", self.id);
         }
         arguments.insert("x-binding-key", key.to_owned());
+        if generation > 0 {
+            arguments.insert(GENERATION, generation);
+        }
         arguments.insert(OPTIONS, options);
         arguments
     }
@@ -197,8 +204,8 @@ impl Connection {
     /// See [`mqtt::Bindings`].
     pub(super) fn record_bindings(&mut self, routing_version: u64) {
         if self.client.is_persistent {
-            let has_lowered_qos = self.client.has_lowered_qos;
-            self.notify_store(Question::Bindings(mqtt::Bindings { routing_version, has_lowered_qos }));
+            let Client { has_lowered_qos, generation, .. } = self.client;
+            self.notify_store(Question::Bindings(mqtt::Bindings { routing_version, has_lowered_qos, generation }));
         }
     }
 
@@ -338,8 +345,8 @@ impl Connection {
                 self.cancel_lookup(&filter.key);
             }
             self.tell_store(lookup.as_ref().map(Lookup::to_pending), progress)?;
-            self.bind(&filter.queue, &filter.key, wanted.to_arguments(&filter.key), progress)?;
-            if known.is_some_and(|known| known != wanted) {
+            self.bind(&filter.queue, &filter.key, wanted.to_arguments(&filter.key, self.client.generation), progress)?;
+            if known.is_some_and(|known| known != wanted || self.client.generation > 0) {
                 self.unbind(&filter.key, Some((&filter.queue, wanted)), progress)?;
             }
         } else if known.is_none() {
@@ -348,6 +355,17 @@ impl Connection {
         self.subscriptions.insert(filter.key.clone(), wanted);
         lookup.into_iter().for_each(|lookup| self.add_lookup(lookup));
         Ok(wanted.options.qos)
+    }
+
+    /// Gives a shared subscription a new queue in place of a deleted one. Returns false for any other hold.
+    pub(super) fn renew_share(&mut self, hold: &mut Hold, progress: &mut Progress) -> Result<bool, Stop> {
+        let filter = self.name_filter(&hold.filter, Qos::AtLeastOnce);
+        let Some((filter, shared)) = filter.zip(Subscription::of_hold(hold)) else { return Ok(false) };
+        self.add_subscription(&filter, shared, progress)?;
+        let renewed = self.subscriptions.sources.iter().find(|source| source.hold.queue == filter.queue);
+        *hold = renewed.expect("a shared subscription has a source").hold.clone();
+        *progress = Progress::new(self.session.now_ms());
+        Ok(true)
     }
 
     /// Returns whether the subscription has existed.
@@ -459,7 +477,7 @@ impl Connection {
         }
     }
 
-    /// Removes the bindings with this key from the session's queues, except that for this queue and subscription.
+    /// Removes the bindings with this key from the session's queues, except the current one for this queue and subscription.
     fn unbind(
         &mut self,
         key: &RoutingKey,
@@ -469,7 +487,10 @@ impl Connection {
         let own = self.subscriptions.sources.iter().filter(|source| source.shared().is_none());
         let own: Vec<_> = own.map(|source| source.hold.clone()).collect();
         let mut bindings = self.bindings(&own, Some(key)).into_iter();
-        match bindings.find(|(bind, of)| kept != Some((bind.destination.name(), *of))) {
+        let is_current = |bind: &Bind| {
+            bind.arguments.get(GENERATION).and_then(Value::as_i64).unwrap_or(0) == i64::from(self.client.generation)
+        };
+        match bindings.find(|(bind, of)| kept != Some((bind.destination.name(), *of)) || !is_current(bind)) {
             Some((bind, _)) => Err(self.change_binding(bind, false, progress)),
             None => Ok(()),
         }

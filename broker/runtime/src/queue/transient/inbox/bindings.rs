@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 use warren_core::metadata::{Bind, Change, Destination, Outcome, Queue};
+use warren_core::model::Table;
+use warren_core::mqtt::GENERATION;
 use warren_core::name::{ExchangeName, RoutingKey};
 use warren_core::queue::machine::Effect;
 use warren_core::queue::machine::store::answer;
@@ -128,12 +130,15 @@ impl Bindings {
             if matches!(outcome, Some(Err(TryRecvError::Empty))) {
                 return true;
             }
+            // The node's previous inbox had the same name, and an Unbind of it may still be on its way.
+            let mut arguments = Table::new();
+            arguments.insert(GENERATION, queue.group.cast_signed());
             let bind = Bind {
                 vhost: queue.vhost.clone(),
                 source: exchange.clone(),
                 destination: Destination::Queue(queue.name.clone()),
                 routing_key: key.clone(),
-                arguments: Default::default(),
+                arguments,
                 session: queue.exclusive_owner.unwrap_or_default(),
             };
             let is_wanted = binding.users > 0 || now_ms < binding.until_ms;

@@ -97,7 +97,7 @@ impl Drop for Stage {
 }
 
 /// The address of a node; the number wraps around.
-fn address(node: usize) -> String {
+pub(crate) fn address(node: usize) -> String {
     let mut all = brokers::addresses("MQTT");
     all.swap_remove(node % all.len())
 }

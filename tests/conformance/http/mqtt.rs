@@ -21,7 +21,7 @@ fn tenant(case: &Case) -> Option<String> {
 
 fn connect(name: &str, node: usize, connect: Connect) -> Client {
     let connect = Connect { user: Some(format!("{name}:{name}")), password: Some("secret".into()), ..connect };
-    Client::connect(&addresses("MQTT")[node], &connect)
+    Client::connect(&crate::mqtt::address(node), &connect)
 }
 
 fn ask_as(name: &str, method: &str, path: &str) -> Response {

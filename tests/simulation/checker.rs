@@ -149,6 +149,7 @@ impl Checker {
         self.leaders.clear();
         self.states.clear();
         self.ended.clear();
+        self.session_queues.clear();
     }
 
     /// Records whether the operator is deleting lost queues while each message goes to a queue and to the stream. A

@@ -154,6 +154,8 @@ impl World {
             is_in_snapshot |= entry.index <= state.snapshot_index;
             self.nodes[&id].store.memory().corrupt(Record::Entry(group, state.generation, entry.index));
         }
+        // A client's first login may have come before its user existed.
+        let connections = Vec::from_iter(self.seats.iter().map(|seat| seat.connection.max(1)));
         // A restart finds the damage, or a scrub, or a delivery.
         let restarts = self.faults.below(3) == 0;
         if restarts {
@@ -170,7 +172,8 @@ impl World {
         if losses.entries < missing.min(1) || !(least..=publishes(payload).count() as u64).contains(&losses.messages) {
             return Err(Violation(format!("{missing} messages are missing, and the queue reports {losses:?}")));
         }
-        if let Some(seat) = self.seats.iter().find(|seat| seat.connection > 1 && !restarts) {
+        let mut seats = self.seats.iter().zip(connections.into_iter().chain(std::iter::repeat(1)));
+        if let Some((seat, _)) = seats.find(|(seat, before)| seat.connection > *before && !restarts) {
             return Err(Violation(format!("a lost entry has interrupted {}", seat.client.describe())));
         }
         self.summary.lost_entries += losses.entries;

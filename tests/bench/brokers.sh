@@ -9,7 +9,8 @@
 #   LD_PRELOAD on to its nodes. In a chroot, they need a copy of that library at the same path.
 #   If MQTT_BASE is set, its nodes also serve MQTT from that port on, with `mqtt.prefetch` set to MQTT_PREFETCH.
 # WARREN_BENCH_RABBITMQ_BASE (5681): another first port. MQTT_BASE is 10 above it, and mosquitto's port 20.
-# WARREN_BIN: a directory with the program `warren` to use, instead of building it.
+# WARREN_BIN: a directory with the program `warren` to use, instead of building it. An older program may not know today's
+#   options, so the directory `deploy` of its own commit may lie beside it.
 # WARREN_BENCH_DIR (~/.cache/warren-bench): the cluster's data, on the disk that is to be measured.
 # WARREN_AMQP_BASE (26872), WARREN_CLUSTER_BASE (28101), WARREN_MQTT_BASE (WARREN_AMQP_BASE + 50): Warren's first ports.
 # shellcheck shell=bash disable=SC2154 # the sourcing script sets these variables
@@ -98,7 +99,7 @@ pids_of() {
 
 # start BROKER: starts an empty cluster, after checking for running brokers that would distort the measurement.
 start() {
-  local other busy pid slower=(env)
+  local other busy pid slower=(env) script=$WARREN_BIN/deploy/cluster.sh
   for other in warren rabbitmq mosquitto; do
     [ -n "$(pids_of $other)" ] || continue
     busy="Something listens on port $(base_of $other) or one of the next"
@@ -109,7 +110,8 @@ start() {
   if [ "$sync_ms$read_ms" != 00 ]; then slower+=("SYNC_MS=$sync_ms" "READ_MS=$read_ms" "LD_PRELOAD=$SLOW_DISK"); fi
   if [ "$1" = warren ]; then
     rm -rf "$WARREN_CLUSTER_DIR"
-    "${slower[@]}" "WARREN_NODES=$nodes" "$TOP/deploy/cluster.sh" up
+    [ -x "$script" ] || script=$TOP/deploy/cluster.sh
+    "${slower[@]}" "WARREN_NODES=$nodes" "$script" up
   elif [ "$1" = mosquitto ]; then
     start_mosquitto "${slower[@]}"
   else

@@ -18,7 +18,7 @@ build_reference() {
   target=$(realpath -m "$CARGO_TARGET_DIR")
   work=$target/reference/work
   WARREN_REFERENCE_BIN=$target/reference/$commit-$(cargo --version | cut -d ' ' -f 2)
-  [ ! -x "$WARREN_REFERENCE_BIN/warren" ] || return 0
+  [ ! -x "$WARREN_REFERENCE_BIN/warren" ] || [ ! -d "$WARREN_REFERENCE_BIN/deploy" ] || return 0
   rm -rf "$target/reference"
   mkdir -p "$work/source" "$work/target/release" "$WARREN_REFERENCE_BIN"
   git -C "$TOP" archive "$commit" | tar -x -C "$work/source"
@@ -32,7 +32,7 @@ build_reference() {
   git -C "$TOP" diff --quiet "$commit" -- .cargo deploy/c++ || configured=$work/source
   CARGO_TARGET_DIR=$work/target build "the reference" env -C "$configured" \
     cargo build --release --locked --workspace --bins --manifest-path "$work/source/Cargo.toml" --target-dir "$work/target"
-  mv "$work/target/release/warren" "$WARREN_REFERENCE_BIN"
+  mv "$work/target/release/warren" "$work/source/deploy" "$WARREN_REFERENCE_BIN"
   rm -rf "$work"
 }
 

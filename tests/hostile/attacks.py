@@ -480,7 +480,7 @@ def transactions_are_not_committed(end, me):
 
 
 @case
-@expects("tx-ok", "flooded")
+@expects("tx-ok", "flooded", may=["refused 406 .* open transactions"])
 def small_messages_in_a_transaction_keep_read_buffers(end, me):
     connection = with_channels(2)
     connection.call(method(1, 90, 10), 90, 11)

@@ -34,6 +34,8 @@ use crate::startup;
 /// The protocols of the AMQP ports.
 const AMQP: &[Offer] = &[warren_amqp091::OFFER, warren_amqp10::OFFER];
 const MQTT: &[Offer] = &[warren_mqtt::OFFER];
+/// Unless its limit is set, MQTT leaves so many sockets to AMQP, or a quarter of all if that is less.
+const KEPT_FOR_AMQP: usize = 512;
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
@@ -203,7 +205,8 @@ fn mqtt_service(config: &Config, amqp: &Service) -> Service {
         false => Arc::clone(&amqp.shared.threads),
     };
     let files = Sockets::of_process().clients;
-    let connections_max = if mqtt.connections_max == 0 { files } else { mqtt.connections_max.min(files) };
+    let connections_max =
+        if mqtt.connections_max == 0 { files - KEPT_FOR_AMQP.min(files / 4) } else { mqtt.connections_max.min(files) };
     Service {
         connections_max,
         admission: Admission::new(unauthenticated_max(connections_max)),

@@ -90,6 +90,6 @@ fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
         body: content.body(),
         sections: content.own_sections(),
         is_repeat: delivery.redelivered,
-        origin: queue.map(|queue| Origin::forwarded(queue.source_number(), delivery.seq)),
+        origin: queue.map(|queue| Origin::forwarded(queue.source_number(queue.recovery_epoch()), delivery.seq)),
     }
 }

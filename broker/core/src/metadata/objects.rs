@@ -269,8 +269,8 @@ impl Queue {
 
     /// The number under which other queues deduplicate what comes from this one. It changes with a forced recovery,
     /// because the queue may have lost part of its log and then reuses the numbers of messages and dead letters.
-    pub fn source_number(&self) -> u64 {
-        let number = (self.group ^ self.recovery_epoch().rotate_left(32)) & !(Origin::FORWARDED | Origin::STORE);
+    pub fn source_number(&self, recovery_epoch: u64) -> u64 {
+        let number = (self.group ^ recovery_epoch.rotate_left(32)) & !(Origin::FORWARDED | Origin::STORE);
         if self.purpose == Purpose::Store { number | Origin::STORE } else { number }
     }
 
@@ -556,7 +556,7 @@ pub struct Node {
     #[serde(rename = "directory")]
     pub data_dir_id: u64,
     /// Groups with ids below this one predate the node's data directory. If the node has no data for such a group, it
-    /// may have lost that group's log.
+    /// may have lost that group's log. 0 for a founder's first directory.
     pub first_group: GroupId,
     /// The id of the command that added the node; 0 for a founder of the cluster.
     pub joined: u64,

@@ -69,6 +69,11 @@ const CHANNEL: ChannelId = ChannelId { number: 0, opening: 0 };
 pub(super) trait MessageSource {
     fn machine(&self) -> &QueueMachine;
 
+    /// The latest forced recovery that the machine has been through. The metadata may be ahead of that, or behind.
+    fn recovery_epoch(&self) -> u64 {
+        0
+    }
+
     /// Reads a publish payload.
     fn read(&mut self, at: LogRef) -> Option<Bytes>;
 
@@ -267,7 +272,8 @@ impl DeadLetterPublisher {
                 let payload = source.read(dead_letter.log_ref);
                 // The replica may have to step down for a repair, and no later dead letter should pass this one.
                 looked_at = if payload.is_some() { looked_at } else { DEAD_LETTERS_MAX };
-                self.route(id, &dead_letter, floor, (payload, source.machine()), now_ms);
+                let origin = Origin { group: self.queue.source_number(source.recovery_epoch()), id, floor };
+                self.route(origin, &dead_letter, (payload, source.machine()), now_ms);
             }
         }
         let was_full = !self.session.as_ref()?.has_room();
@@ -289,9 +295,8 @@ impl DeadLetterPublisher {
     /// Routes a dead letter. If it has targets, stores it in the session's `fanout`, from which its copies are sent.
     fn route(
         &mut self,
-        id: u64,
+        origin @ Origin { id, .. }: Origin,
         dead_letter: &DeadLetter,
-        floor: u64,
         (payload, machine): (Option<Bytes>, &QueueMachine),
         now_ms: u64,
     ) {
@@ -384,7 +389,7 @@ impl DeadLetterPublisher {
         outgoing.routing_keys = fallback.unwrap_or(outgoing.routing_keys);
         let message = outgoing.to_publish(exchange, payload);
         session.fanout = Some(DeadLetterFanout {
-            origin: Origin { group: queue.source_number(), id, floor },
+            origin,
             broadcast: session.clients.next_broadcast(&message.as_publish(), targets.len()),
             message,
             targets,

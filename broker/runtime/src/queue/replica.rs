@@ -140,7 +140,7 @@ impl QueueReplica {
         let founders = if may_have_lost_log && queue.placement_epoch() > 0 { &[] } else { queue.founders() };
         let mut shell = GroupShell::open(io.clone(), group, founders, machine, options)?;
         shell.core_mut().force_recovery(queue.founders(), queue.recovery_epoch());
-        // A founder that starts late gets its replicas in the same way, but has had no other data directory.
+        // A node that joins gets its replicas in the same way, but has had no other data directory.
         let had_other_data = catalog.node(io.node).is_some_and(|known| known.data_dir_id != io.data_dir_id);
         if new && had_other_data && shell.core().may_have_lost_log() {
             tracing::warn!(group, queue = %queue.resource(), "the replica on this node may have lost its log; its leader restores it");
@@ -732,6 +732,10 @@ impl<'a> Log<'a> {
 impl MessageSource for Log<'_> {
     fn machine(&self) -> &QueueMachine {
         self.core.machine()
+    }
+
+    fn recovery_epoch(&self) -> u64 {
+        self.core.recovery_epoch()
     }
 
     fn fetch(&mut self, at: LogRef) -> bool {

@@ -59,8 +59,17 @@ const KEPT_UNCHANGED: &[u64] = &[658, 1248];
 /// Regression seeds with AMQP 1.0 clients.
 const KEPT_AMQP10: &[u64] = &[4894];
 /// Regression seeds that run exactly as they are drawn.
-const KEPT_PLAIN: &[u64] =
-    &[7_700_018, 7_700_340, 7_700_660, 7_701_203, 1_163_324_665, devices::FIRST_SEED + 26, devices::FIRST_SEED + 233];
+const KEPT_PLAIN: &[u64] = &[
+    7_700_018,
+    7_700_340,
+    7_700_660,
+    7_701_203,
+    1_163_324_665,
+    1_454_720_002,
+    1_454_721_048,
+    devices::FIRST_SEED + 26,
+    devices::FIRST_SEED + 233,
+];
 /// Enough seeds for every kind of fault to occur, and few enough for a run that somebody waits for.
 const SEEDS_BY_DEFAULT: u64 = 200;
 /// Number of seeds within which an injected bug must be caught.

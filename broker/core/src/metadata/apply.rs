@@ -426,7 +426,9 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
     let draining = known.as_ref().is_some_and(|known| known.process == process && known.draining);
     let first_group = match &known {
         Some(known) if known.data_dir_id == data_dir_id => known.first_group,
-        _ => edit.id,
+        Some(_) => edit.id,
+        // A founder starts no replica before the metadata know it.
+        None => 0,
     };
     let joined = known.as_ref().map_or(0, |known| known.joined);
     // An earlier `NodeUp` of this incarnation may arrive again. It must not decrease `sessions_from`.

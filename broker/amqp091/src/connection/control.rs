@@ -36,7 +36,7 @@ impl Connection {
             let fault = Fault::new(ReplyCode::UnexpectedFrame, "expected method frame, got non method frame instead");
             return self.fault(0, fault);
         }
-        let method = match Method::decode(&frame.payload) {
+        let method = match Method::decode_limited(&frame.payload) {
             Ok(method) => method,
             Err(error) => {
                 let id = peek_id(&frame.payload).unwrap_or_default();

@@ -26,6 +26,8 @@ pub enum Error {
     UnknownFieldType(u8),
     #[error("cannot decode the arguments: tables are nested too deep")]
     TooDeep,
+    #[error("a table has more than {} values", warren_core::model::table::VALUES_MAX)]
+    TooManyValues,
 }
 
 impl From<encoding::Error> for Error {
@@ -35,6 +37,7 @@ impl From<encoding::Error> for Error {
             encoding::Error::MalformedUtf8 => Self::MalformedUtf8,
             encoding::Error::UnknownFieldType(tag) => Self::UnknownFieldType(tag),
             encoding::Error::TooDeep => Self::TooDeep,
+            encoding::Error::TooManyValues => Self::TooManyValues,
             // `UnknownFlags` only occurs in content headers.
             encoding::Error::Trailing | encoding::Error::UnknownFlags => Self::Trailing,
         }
@@ -68,7 +71,15 @@ macro_rules! methods {
         impl Method {
             /// Decodes a method frame's payload, which must hold the method and nothing else.
             pub fn decode(payload: &Bytes) -> Result<Self, Error> {
-                let mut reader = Reader::new(payload);
+                Self::read(Reader::new(payload))
+            }
+
+            /// Like [`Method::decode`], at the small cost that a client may cause before its login.
+            pub fn decode_limited(payload: &Bytes) -> Result<Self, Error> {
+                Self::read(Reader::limited(payload))
+            }
+
+            fn read(mut reader: Reader<'_>) -> Result<Self, Error> {
                 let (class, method) = (reader.short()?, reader.short()?);
                 let decoded = match (class, method) {
                     $(($class, $method) => {

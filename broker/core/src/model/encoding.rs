@@ -18,6 +18,8 @@ pub enum Error {
     UnknownFieldType(u8),
     #[error("tables are nested more than {} deep", super::table::DEPTH_MAX)]
     TooDeep,
+    #[error("a table has more than {} values", super::table::VALUES_MAX)]
+    TooManyValues,
     #[error("unknown property flags")]
     UnknownFlags,
 }
@@ -38,12 +40,18 @@ pub struct Reader<'a> {
     bits: u8,
     /// The next bit's mask; 0 if the next bit starts a new octet.
     bit: u8,
+    pub(super) limits_tables: bool,
 }
 
 impl<'a> Reader<'a> {
     #[inline]
     pub fn new(source: &'a Bytes) -> Self {
-        Self { source, at: 0, end: source.len(), bits: 0, bit: 0 }
+        Self { source, at: 0, end: source.len(), bits: 0, bit: 0, limits_tables: false }
+    }
+
+    /// A reader that gives up on a table after [`VALUES_MAX`](super::table::VALUES_MAX) values.
+    pub fn limited(source: &'a Bytes) -> Self {
+        Self { limits_tables: true, ..Self::new(source) }
     }
 
     #[inline]
@@ -157,7 +165,7 @@ impl<'a> Reader<'a> {
     pub fn nested(&mut self) -> Result<Self, Error> {
         let len = self.long()? as usize;
         let at = self.skip(len)?;
-        Ok(Self { source: self.source, at, end: at + len, bits: 0, bit: 0 })
+        Ok(Self { at, end: at + len, bits: 0, bit: 0, ..*self })
     }
 }
 

@@ -13,6 +13,10 @@ pub use super::encoding::Error;
 /// Maximum nesting depth of tables and arrays. It bounds the recursion of all code that walks a table.
 pub const DEPTH_MAX: usize = 256;
 
+/// Maximum number of values in the client properties, or in the arguments of an exchange, a queue, a binding or a
+/// consumer. A decoded value can take 40 times as much memory as it has bytes in a frame.
+pub const VALUES_MAX: usize = 4_096;
+
 /// A field table. It preserves the order of its fields, and duplicate names.
 ///
 /// Two tables are equal if they hold the same fields, in whatever order: a client's map has no order of its own, and
@@ -93,13 +97,15 @@ impl Table {
         Ok(table)
     }
 
-    /// Decodes fields without a length prefix, as in the response of `AMQPLAIN`.
+    /// Decodes up to [`VALUES_MAX`] values in fields without a length prefix, as in the response of `AMQPLAIN`.
     pub fn decode_fields(bytes: &Bytes) -> Result<Self, Error> {
-        read_fields(Reader::new(bytes), DEPTH_MAX)
+        let mut values_left = VALUES_MAX;
+        read_fields(Reader::new(bytes), DEPTH_MAX, &mut values_left)
     }
 
     pub fn read(reader: &mut Reader<'_>) -> Result<Self, Error> {
-        read_fields(reader.nested()?, DEPTH_MAX)
+        let mut values_left = if reader.limits_tables { VALUES_MAX } else { usize::MAX };
+        read_fields(reader.nested()?, DEPTH_MAX, &mut values_left)
     }
 
     /// Appends the table, its four-octet length first.
@@ -315,7 +321,8 @@ impl Value {
         }
     }
 
-    fn read(reader: &mut Reader<'_>, depth_left: usize) -> Result<Self, Error> {
+    fn read(reader: &mut Reader<'_>, depth_left: usize, values_left: &mut usize) -> Result<Self, Error> {
+        *values_left = values_left.checked_sub(1).ok_or(Error::TooManyValues)?;
         Ok(match reader.octet()? {
             b't' => Self::Bool(reader.octet()? != 0),
             b'b' => Self::I8(reader.octet()?.cast_signed()),
@@ -334,12 +341,12 @@ impl Value {
                 let depth_left = depth_left.checked_sub(1).ok_or(Error::TooDeep)?;
                 let mut values = Vec::new();
                 while !nested.is_at_end() {
-                    values.push(Self::read(&mut nested, depth_left)?);
+                    values.push(Self::read(&mut nested, depth_left, values_left)?);
                 }
                 Self::Array(values)
             }
             b'T' => Self::Timestamp(reader.long_long()?),
-            b'F' => Self::Table(read_fields(reader.nested()?, depth_left)?),
+            b'F' => Self::Table(read_fields(reader.nested()?, depth_left, values_left)?),
             b'x' => Self::ByteArray(reader.long_str()?),
             b'V' => Self::Void,
             other => return Err(Error::UnknownFieldType(other)),
@@ -347,11 +354,11 @@ impl Value {
     }
 }
 
-fn read_fields(mut reader: Reader<'_>, depth_left: usize) -> Result<Table, Error> {
+fn read_fields(mut reader: Reader<'_>, depth_left: usize, values_left: &mut usize) -> Result<Table, Error> {
     let depth_left = depth_left.checked_sub(1).ok_or(Error::TooDeep)?;
     let mut fields = Vec::new();
     while !reader.is_at_end() {
-        fields.push((reader.short_str()?, Value::read(&mut reader, depth_left)?));
+        fields.push((reader.short_str()?, Value::read(&mut reader, depth_left, values_left)?));
     }
     Ok(Table(fields))
 }

@@ -39,9 +39,6 @@ pub const REPLY_POLL_MS: u64 = 1;
 /// After this time, direct replies in transit no longer pause their replier, so that an unreachable node does not block
 /// the replies to other nodes.
 pub const REPLY_STALLED_MS: u64 = 250;
-/// Maximum number of values in the client properties, or in the arguments of an exchange, a queue, a binding or a
-/// consumer. A decoded value can take 40 times as much memory as it has bytes in a frame.
-pub(crate) const TABLE_VALUES_MAX: usize = 4_096;
 /// Maximum number of requests of one connection that are in flight.
 pub const REQUESTS_MAX: usize = 16;
 /// Maximum size of one connection's cache of routes.

@@ -8,14 +8,13 @@ use warren_core::auth::{
 };
 use warren_core::metadata;
 use warren_core::model::Table;
-use warren_core::model::table::PackedTable;
+use warren_core::model::table::{PackedTable, VALUES_MAX};
 use warren_core::name::UserName;
 use warren_core::queue::client::ChannelId;
 
 use super::counts::LimitUsage;
 use super::describe::TlsInfo;
 use super::events::Event;
-use super::limits::TABLE_VALUES_MAX;
 use super::{DONE, Effect, End, Operation, Phase, Reason, Refusal, Session};
 
 /// Maximum length of a refused user name in the log. No valid name is longer.
@@ -113,8 +112,8 @@ impl Session {
 
     /// Keeps what the client says of itself, for listings.
     pub fn introduce(&mut self, properties: &Table) -> Result<(), Refusal> {
-        if properties.count_values() > TABLE_VALUES_MAX {
-            return over_limit(format!("the client properties have more than {TABLE_VALUES_MAX} values"));
+        if properties.count_values() > VALUES_MAX {
+            return over_limit(format!("the client properties have more than {VALUES_MAX} values"));
         }
         self.login.client_properties = properties.into();
         Ok(())

@@ -13,6 +13,7 @@ use warren_core::metadata::{
     Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
     place_hidden_queue, place_replicas,
 };
+use warren_core::model::table::VALUES_MAX;
 use warren_core::model::{Table, Value};
 use warren_core::name::{ExchangeName, QueueName, RoutingKey};
 use warren_core::queue::client::{ChannelId, RequestKind};
@@ -21,7 +22,7 @@ use warren_proto::record::Command;
 
 use super::consume::refuse_stream;
 use super::history::History;
-use super::limits::{FEW_DECLARATIONS, TABLE_VALUES_MAX};
+use super::limits::FEW_DECLARATIONS;
 use super::operation::Asked;
 use super::undecided::{Retry, decided};
 use super::{Answer, DONE, Effect, Operation, Progress, Reason, Refusal, Session, Step, precondition};
@@ -57,10 +58,10 @@ pub fn without_line_breaks(name: &str) -> Cow<'_, str> {
 
 pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
     let count = arguments.count_values();
-    if count <= TABLE_VALUES_MAX {
+    if count <= VALUES_MAX {
         return Ok(());
     }
-    precondition(format!("the arguments have {count} values, more than {TABLE_VALUES_MAX}"))
+    precondition(format!("the arguments have {count} values, more than {VALUES_MAX}"))
 }
 
 impl Session {
@@ -335,8 +336,8 @@ mod tests {
             table.insert("a", Value::Array(vec![Value::Void; count]));
             table
         };
-        assert_eq!(check_arguments(&nested(TABLE_VALUES_MAX - 1)).err(), None);
-        let refusal = check_arguments(&nested(TABLE_VALUES_MAX)).expect_err("too many");
+        assert_eq!(check_arguments(&nested(VALUES_MAX - 1)).err(), None);
+        let refusal = check_arguments(&nested(VALUES_MAX)).expect_err("too many");
         assert_eq!(refusal.reason, Reason::PreconditionFailed);
     }
 }

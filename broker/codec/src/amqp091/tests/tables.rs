@@ -6,7 +6,8 @@ use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 
 use super::generate::Generate;
-use warren_core::model::table::{DEPTH_MAX, Error, Table, Value};
+use crate::amqp091::Method;
+use warren_core::model::table::{DEPTH_MAX, Error, Table, VALUES_MAX, Value};
 
 #[track_caller]
 fn check_bytes(value: Value, expected: &[u8]) {
@@ -198,5 +199,21 @@ proptest! {
         prop_assert!(table.cmp(&shuffled).is_eq());
         prop_assert_eq!(table == other, table.cmp(&other).is_eq());
         prop_assert_eq!(table.cmp(&other), other.cmp(&table).reverse());
+    }
+}
+
+#[test]
+fn a_login_decodes_only_so_many_values_however_they_are_nested() {
+    let half = VALUES_MAX / 2 - 1;
+    for (more, fits) in [(0, true), (1, false)] {
+        let mut client_properties = Table::new();
+        client_properties.insert("a", vec![Value::Void; half]);
+        client_properties.insert("b", vec![Value::Void; half + more]);
+        assert_eq!(Table::decode_fields(&client_properties.to_bytes().slice(4..)).is_ok(), fits);
+
+        let (mechanism, response, locale) = Default::default();
+        let mut payload = BytesMut::new();
+        Method::ConnectionStartOk { client_properties, mechanism, response, locale }.encode(&mut payload);
+        assert_eq!(Method::decode_limited(&payload.freeze()).is_ok(), fits);
     }
 }

@@ -75,7 +75,7 @@ class Device:
                 if byte < 128:
                     break
             body = self.read(size)
-            code = {"connack": body[1:2], "disconnect": body[:1], "suback": body[-1:]}.get(name, b"")
+            code = {"connack": body[1:2], "disconnect": body[:1], "puback": body[2:3], "suback": body[-1:]}.get(name, b"")
             amqp.see(f"{name} {code.hex()}")
             if name == answer:
                 return body
@@ -160,13 +160,14 @@ def mqtt_floods_of_filters_that_all_match(end, me):
 
 
 @case
-@expects("puback", "publish", "flooded")
+@expects("puback 97", "publish", "flooded")
 def mqtt_floods_of_retained_messages_and_searches(end, me):
     device = Device()
     if me:
         for _ in until(end):
             topics = (f"many/{random.randbytes(4).hex()}/{'a/' * 100}" for _ in range(500))
-            device.call(b"".join(publish(one, bytes(100), retain=True) for one in topics) + publish("a", b"", 1), "puback")
+            last = publish(next(topics), b"last", 1, retain=True)
+            device.call(b"".join(publish(one, bytes(100), retain=True) for one in topics) + last, "puback")
     else:
         device.call(publish("one", b"1", retain=True) + subscribe(["one"]), "publish")
         flood(end, device, subscribe(["+/+/none", "#"] * 100))

@@ -144,9 +144,11 @@ pub(crate) enum Mutation {
     HurriesWills,
     /// One node ignores the retain flag.
     RetainsNothing,
+    /// A message keeps its retain flag on its way to the subscribers that were there before it.
+    KeepsRetainFlag,
 }
 
-pub(crate) const ALL: [Mutation; 62] = [
+pub(crate) const ALL: [Mutation; 63] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -209,6 +211,7 @@ pub(crate) const ALL: [Mutation; 62] = [
     Mutation::IgnoresTakeover,
     Mutation::HurriesWills,
     Mutation::RetainsNothing,
+    Mutation::KeepsRetainFlag,
 ];
 
 impl Mutation {
@@ -239,7 +242,8 @@ impl Mutation {
             | Self::ForgetsPacketIds
             | Self::IgnoresTakeover
             | Self::HurriesWills
-            | Self::RetainsNothing => crate::devices::FIRST_SEED,
+            | Self::RetainsNothing
+            | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
             _ => 1,
         }
     }
@@ -296,6 +300,9 @@ impl Mutation {
                 connect.will.iter_mut().for_each(|will| will.properties.will_delay_s = None);
             }
             (Self::RetainsNothing, Packet::Publish(publish)) => publish.retain &= node != 1,
+            (Self::KeepsRetainFlag, Packet::Subscribe { filters, .. }) => {
+                filters.iter_mut().for_each(|(_, options)| options.retain_as_published = true);
+            }
             _ => {}
         }
         vec![packet]

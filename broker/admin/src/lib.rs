@@ -236,7 +236,7 @@ impl Admin {
             loopback_users: config.users.loopback_users.clone(),
             password_hashing: config.users.password_hashing,
             rules: Rules::of(config),
-            mqtt: config.mqtt.settings(),
+            mqtt: config.mqtt.settings(&config.limits),
             environment: environment::of(config),
             traces: Traces::default(),
             consumer_timeout_ms: Arc::new(AtomicU64::new(config.amqp.consumer_timeout_ms)),

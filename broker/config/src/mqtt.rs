@@ -9,7 +9,7 @@ use crate::options::parsers::*;
 use crate::options::{Opt, fields, prefixed, sections};
 use crate::rabbitmq::Spelling::{Count, Limit, Path, Same, Switch, Words};
 use crate::sections::SAN_TYPES;
-use crate::{Address, tls};
+use crate::{Address, Limits, tls};
 
 const CLIENT_IDS: &[(&str, Option<CertLogin>)] = &[
     ("none", None),
@@ -29,7 +29,7 @@ sections! {
         tls_listen: Vec<Address> => addresses(),
         /// Clients come through a proxy that announces their addresses with the PROXY protocol
         proxy_protocol: bool => switch().rabbitmq("mqtt.proxy_protocol", Switch),
-        /// Maximum MQTT connections on this node; 0: as many as it may open files
+        /// Maximum MQTT connections on this node; 0: as many as it may open files, less a reserve for AMQP
         connections_max: usize => count().rabbitmq("mqtt.max_connections", Count),
         /// Whether a client without a user name logs in as users.anonymous_login_user
         allow_anonymous: bool = true => switch().rabbitmq("mqtt.allow_anonymous", Switch),
@@ -97,11 +97,11 @@ fn protocol() -> Vec<Opt<Settings>> {
 }
 
 impl Mqtt {
-    /// What the protocol needs to know.
-    pub fn settings(&self) -> Settings {
+    /// What the protocol needs to know. The accounts of a store together stay below `limits.client_memory_max`.
+    pub fn settings(&self, limits: &Limits) -> Settings {
         let (san_type, san_index) = (self.cert_client_id_san_type, self.cert_client_id_san_index);
         let cert_client_id = self.cert_client_id_from.map(|from| CertName { from, san_type, san_index });
-        Settings { cert_client_id, ..self.protocol.clone() }
+        Settings { cert_client_id, store_memory_max: limits.client_bytes_max() as u64 / 4, ..self.protocol.clone() }
     }
 
     /// Whether any of its ports is open.

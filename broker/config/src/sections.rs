@@ -326,7 +326,7 @@ sections! {
         /// Recent log entries that a queue's leader keeps in memory
         queue_cached_bytes_max: u64 = 2 << 20 => bytes(64 << 10..=1 << 30),
         /// Limit for each category of memory held for clients: a fraction of RAM (0.15) or a size (1GiB)
-        /// The categories are: unread deliveries; channels and consumers; queues, exchanges and bindings.
+        /// The categories are: unread deliveries; channels and consumers; queues, exchanges and bindings; an MQTT store.
         client_memory_max: Watermark = Watermark::Part(150) => memory(),
         /// Memory use above which publishers are blocked: a fraction of RAM (0.6) or a size (2GiB)
         memory_high_watermark: Watermark = Watermark::Part(600) => memory(),

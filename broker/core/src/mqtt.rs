@@ -18,7 +18,7 @@ pub mod topic;
 /// How many publishes with QoS 1 or 2 a client may have unfinished.
 pub const RECEIVE_MAX: u16 = 1_024;
 
-/// Neither an alarm nor a full store refuses a will up to this size, or one client could keep all others from connecting.
+/// Neither an alarm nor retained messages refuse a will up to this size, or one client could keep all others from connecting.
 /// It takes about as much room as its session does anyway.
 pub const SMALL_WILL_BYTES: u32 = 1 << 10;
 

@@ -191,7 +191,7 @@ impl Node {
 fn mqtt_service(config: &Config, amqp: &Service) -> Service {
     let Config { mqtt, users, .. } = config;
     let limits = Limits {
-        mqtt: mqtt.settings(),
+        mqtt: mqtt.settings(&config.limits),
         handshake_timeout_ms: mqtt.login_timeout_ms,
         mechanisms: Mechanism::ALL.to_vec(),
         anonymous: users.anonymous().filter(|_| mqtt.allow_anonymous),

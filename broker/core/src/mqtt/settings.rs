@@ -36,6 +36,8 @@ pub struct Settings {
     pub retained_max: u64,
     /// The largest total size of a virtual host's retained messages and wills.
     pub retained_bytes_max: u64,
+    /// The limit in bytes for each of a virtual host's [`Accounts`](crate::queue::machine::store::Accounts).
+    pub store_memory_max: u64,
 }
 
 impl Default for Settings {
@@ -56,6 +58,7 @@ impl Default for Settings {
             sessions_max: 1_000_000,
             retained_max: 1_000_000,
             retained_bytes_max: 1 << 30,
+            store_memory_max: 256 << 20,
         }
     }
 }

@@ -294,6 +294,10 @@ pub(super) const STORES: Table<warren_runtime::directory::StorePage> = table!(|o
     []
         warren_mqtt_sessions "MQTT sessions, with or without a connection" = of.sessions_len as u64;
         warren_mqtt_retained_messages "Retained MQTT messages" = of.retained_len as u64;
+        warren_mqtt_retained_memory_bytes "Memory for the index of retained messages" = of.accounts.retained;
+        warren_mqtt_sessions_memory_bytes "Memory for sessions without a connection" = of.accounts.sessions;
+        warren_mqtt_wills_memory_bytes "Memory for wills that wait for their queues" = of.accounts.wills;
+        warren_mqtt_memory_limit_bytes "The limit for each of the three kinds of memory" = of.account_max;
 });
 
 /// Like [`BRIDGES`], but not to be summed.

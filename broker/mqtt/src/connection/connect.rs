@@ -261,6 +261,7 @@ impl Connection {
                         sessions: settings.sessions_max,
                         retained: settings.retained_max,
                         bytes: settings.retained_bytes_max,
+                        memory: settings.store_memory_max,
                     }),
                 }
             }
@@ -269,7 +270,11 @@ impl Connection {
         match self.ask((store.group, Question::Connect(attempt)), will.as_ref(), progress)? {
             Answer::Connected(connected) => Ok(connected),
             full if full == Status::Full.into() => {
-                let text = "the virtual host has reached mqtt.sessions_max or mqtt.retained_bytes_max";
+                let text = "the virtual host's sessions have reached mqtt.sessions_max or limits.client_memory_max";
+                Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
+            }
+            full if full == Status::NoRoomForWill.into() => {
+                let text = "the virtual host's wills have reached mqtt.retained_bytes_max or limits.client_memory_max";
                 Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
             }
             other => {

@@ -44,7 +44,7 @@ pub(super) struct Progress {
     requests: u8,
     /// How far a list of checks has come: the number of a session's subscriptions, or the group id of a message's queue.
     pub(super) checked: u64,
-    /// Whether the store has heard of the filter, or after the last one, that all are done.
+    /// Whether the store has heard of the filter.
     pub(super) has_told_store: bool,
     /// The last question to a queue, and its answer until that is taken.
     asked: Option<(Question, Option<Answer>)>,

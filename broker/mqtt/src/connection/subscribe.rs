@@ -72,6 +72,8 @@ pub(super) struct Filters {
     pub(super) filters: Vec<(String, Options)>,
     /// One for each filter that is done.
     codes: Vec<Code>,
+    /// Whether the store has been told that all are done.
+    is_recorded: bool,
 }
 
 /// A filter as the broker names its parts.
@@ -271,7 +273,7 @@ impl Connection {
                 return Err(Stop::Wait(Awaits::Time(0)));
             }
         }
-        if !std::mem::replace(&mut progress.has_told_store, true) {
+        if !std::mem::replace(&mut job.is_recorded, true) {
             let routing_version = self.session.catalog().routing_version();
             self.record_bindings(routing_version);
         }
@@ -444,6 +446,10 @@ impl Connection {
         match self.ask((self.store, Question::Hold(hold.clone())), None, progress)? {
             done if done == Status::Done.into() => self.consume(&hold),
             doomed if doomed == Status::Doomed.into() => Err(self.request(Request::DeleteDoomed(hold.group), progress)),
+            full if full == Status::Full.into() => {
+                let text = "the virtual host's sessions have reached limits.client_memory_max";
+                Err(Fault::new(Code::QUOTA_EXCEEDED, text).into())
+            }
             _ => Err(self.pause(progress)),
         }
     }
@@ -537,6 +543,6 @@ impl Filters {
     /// Also returns its estimated memory.
     fn new(packet_id: u16, subscription_id: u32, filters: Vec<(String, Options)>) -> (Self, usize) {
         let bytes = filters.iter().map(|(text, _)| FILTER_BYTES + text.len()).sum();
-        (Self { packet_id, subscription_id, filters, codes: Vec::new() }, bytes)
+        (Self { packet_id, subscription_id, filters, codes: Vec::new(), is_recorded: false }, bytes)
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use warren_core::name::{ClientId, RoutingKey};
 use warren_core::queue::machine::QueueMachine;
-use warren_core::queue::machine::store::Client;
+use warren_core::queue::machine::store::{Accounts, Client};
 
 /// A page ends after so many rows, or when its names have so many bytes.
 const ROWS_MAX: usize = 1_000;
@@ -28,6 +28,9 @@ pub struct StorePage {
     /// The totals of the store.
     pub sessions_len: usize,
     pub retained_len: usize,
+    /// Its memory, and the limit for each account.
+    pub accounts: Accounts,
+    pub account_max: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,7 +48,8 @@ impl StoreQuery {
     pub(crate) fn read(&self, machine: &QueueMachine) -> StorePage {
         let Some(store) = machine.store() else { return StorePage::default() };
         let (sessions_len, retained_len) = (store.sessions_len().0, store.retained_len());
-        let mut page = StorePage { sessions_len, retained_len, ..StorePage::default() };
+        let (accounts, account_max) = store.accounts();
+        let mut page = StorePage { sessions_len, retained_len, accounts, account_max, ..StorePage::default() };
         let (from, mut rows, mut bytes) = (self.from.as_str().max(&self.prefix), 0, 0);
         let mut takes = |name: &str, more_bytes: usize| {
             let is_wanted = name.starts_with(&self.prefix);

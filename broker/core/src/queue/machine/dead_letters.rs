@@ -111,10 +111,6 @@ impl DeadLetters {
         self.by_number.len()
     }
 
-    pub(super) fn contains(&self, number: u64) -> bool {
-        self.by_number.contains_key(&number)
-    }
-
     pub(super) fn next(&self) -> u64 {
         self.next
     }

@@ -302,6 +302,7 @@ impl QueueMachine {
                 totals.dead_letters_removed += 1;
                 live_entries.remove(dead_letter.log_ref.index);
             });
+            self.store.iter_mut().for_each(|store| store.forget_letters(range.first..=last));
         }
     }
 

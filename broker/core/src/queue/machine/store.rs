@@ -15,13 +15,14 @@
 //! - A queue is doomed when its last holder lets go. It is never held again, and the leader deletes it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 
 use serde::{Deserialize, Serialize};
 use warren_proto::mqtt::{self, Hold, SavedSession, Status, answer::Kind as Answer, request::Kind as Request};
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{SessionId, Stored};
 
+pub use self::accounts::Accounts;
 use self::rewrite::Sweep;
 use super::attribute_index::Attributes;
 use super::ready::Message;
@@ -30,6 +31,7 @@ use crate::mqtt::message::is_retained;
 use crate::mqtt::{RECEIVE_MAX, SMALL_WILL_BYTES, patterns};
 use crate::name::{ClientId, RoutingKey};
 
+mod accounts;
 mod rewrite;
 
 /// The consumer number in the deliveries that answer a lookup. No session counts so far.
@@ -39,8 +41,11 @@ pub const LOOKUP: u32 = u32::MAX;
 const PAGE_BYTES: usize = 256 << 10;
 pub const PAGE_KEYS: usize = 1_024;
 
-/// With this many dead letters, the store refuses publishes with QoS 2. It never refuses to send a will.
-const DEAD_LETTERS_MAX: usize = 50_000;
+/// While this many publishes with QoS 2 have not reached all their queues, the store refuses further ones.
+const FORWARDS_MAX: usize = 50_000;
+
+/// How many packet ids a session may have unreleased while [`Accounts::sessions`] is full. They cost what a session does.
+const UNRELEASED_MIN: usize = 64;
 
 /// How long a client waits for its last will to arrive. Wills can be held up by the inbox of an unreachable node, until that
 /// is deleted after five seconds.
@@ -56,8 +61,8 @@ pub struct Store {
     doomed: BTreeSet<u64>,
     /// The sessions that were told to go, and have not ended yet.
     ousted: BTreeSet<SessionId>,
-    /// The dead letters that are wills, each after its client id. Those that were delivered are removed late.
-    sent_wills: BTreeMap<ClientId, u64>,
+    /// The dead letters that are wills, each with its client id.
+    sent_wills: BTreeMap<u64, ClientId>,
     limits: mqtt::Limits,
     sweep: Sweep,
     /// The number of connects so far.
@@ -73,6 +78,11 @@ pub struct Store {
     /// The reverse of `retained`.
     #[serde(skip)]
     retained_keys: BTreeMap<u64, RoutingKey>,
+    /// The reverse of `sent_wills`.
+    #[serde(skip)]
+    wills_by_client: BTreeSet<(ClientId, u64)>,
+    #[serde(skip)]
+    accounts: Accounts,
 }
 
 /// The session of one client id.
@@ -159,6 +169,11 @@ impl Client {
         };
     }
 
+    /// Whether this is a new shared subscription that can outlive the connection. A queue of its own counts as topology.
+    fn grows_by(&self, hold: &Hold) -> bool {
+        self.expiry_s > 0 && !hold.filter.is_empty() && self.holds.iter().all(|known| known.queue != hold.queue)
+    }
+
     fn after(&self, seconds: u32) -> u64 {
         self.left_ms.saturating_add(1_000 * u64::from(seconds))
     }
@@ -179,6 +194,11 @@ impl Store {
         self.retained.len()
     }
 
+    /// The store's memory, and the limit for each account.
+    pub fn accounts(&self) -> (Accounts, u64) {
+        (self.accounts, self.limits.memory)
+    }
+
     /// The group ids of the queues that the leader has to delete. It reports that with `queues_deleted`.
     pub fn doomed(&self) -> impl Iterator<Item = u64> {
         self.doomed.iter().copied()
@@ -192,12 +212,34 @@ impl Store {
     pub(super) fn forget(&mut self, seq: u64) {
         if let Some(key) = self.retained_keys.remove(&seq) {
             self.retained.remove(&key);
+            self.accounts.retained -= accounts::item(key.len());
         }
+    }
+
+    /// Must be called when the dead letters with these numbers are delivered.
+    pub(super) fn forget_letters(&mut self, numbers: RangeInclusive<u64>) {
+        for (letter, id) in self.sent_wills.extract_if(numbers, |_, _| true) {
+            self.accounts.wills -= accounts::item(id.len());
+            self.wills_by_client.remove(&(id, letter));
+        }
+    }
+
+    fn add_sent_will(&mut self, letter: u64, id: ClientId) {
+        self.accounts.wills += accounts::item(id.len());
+        self.wills_by_client.insert((id.clone(), letter));
+        self.sent_wills.insert(letter, id);
+    }
+
+    /// Whether sessions that outlive their connections must neither be added nor grow.
+    fn are_sessions_full(&self) -> bool {
+        self.accounts.sessions >= self.limits.memory
     }
 
     /// Rebuilds what a snapshot leaves out.
     pub(super) fn finish_restore(&mut self) {
         self.retained_keys = self.retained.iter().map(|(key, seq)| (*seq, key.clone())).collect();
+        self.accounts.retained = self.retained.keys().map(|key| accounts::item(key.len())).sum();
+        std::mem::take(&mut self.sent_wills).into_iter().for_each(|(letter, id)| self.add_sent_will(letter, id));
         for (id, client) in std::mem::take(&mut self.clients) {
             client.holds.iter().for_each(|hold| *self.holders.entry(hold.group).or_default() += 1);
             self.put(id, client);
@@ -227,12 +269,14 @@ impl Store {
     /// Removes a client, to change it and [put](Store::put) it back.
     fn take(&mut self, id: &ClientId) -> Option<Client> {
         let client = self.clients.remove(id)?;
+        self.accounts.sessions -= accounts::session(id, &client);
         client.owner.map(|owner| self.owners.remove(&owner));
         client.due_ms().map(|due_ms| self.deadlines.remove(&(due_ms, id.clone())));
         Some(client)
     }
 
     fn put(&mut self, id: ClientId, client: Client) {
+        self.accounts.sessions += accounts::session(&id, &client);
         self.owners.extend(client.owner.map(|owner| (owner, id.clone())));
         self.deadlines.extend(client.due_ms().map(|due_ms| (due_ms, id.clone())));
         self.clients.insert(id, client);
@@ -339,7 +383,14 @@ impl QueueMachine {
                 client.expiry_s = disconnect.expiry_s;
                 self.cancel_will(client.will.take_if(|_| !disconnect.keeps_will));
             }
-            Request::Hold(hold) => store.change_holds(session, |store, holds| store.hold(holds, hold)),
+            Request::Hold(hold) => {
+                if store.are_sessions_full() && store.owned_by(session).is_some_and(|client| client.grows_by(hold)) {
+                    // Its sender may have declared the queue for this hold.
+                    store.doomed.extend(Some(hold.group).filter(|group| !store.holders.contains_key(group)));
+                    return Performed::Failed(Status::Full);
+                }
+                store.change_holds(session, |store, holds| store.hold(holds, hold));
+            }
             Request::LetGo(queue) => store.change_holds(session, |store, holds| store.let_go(holds, Some(queue))),
             Request::Forward(id) => {
                 if !message.is_some_and(|message| self.forward(store, session, *id as u16, message)) {
@@ -429,15 +480,15 @@ impl QueueMachine {
         let id = ClientId::from(connect.client_id.as_str());
         store.limits = connect.limits.unwrap_or(store.limits);
         let known = store.clients.get(&id);
-        let replaced =
-            known.and_then(|known| self.ready.get(known.will.as_ref()?.seq)).map_or(0, |old| old.log_ref.len);
+        let begins_to_last = connect.expiry_s > 0 && known.is_none_or(|known| known.expiry_s == 0);
         if (known.is_none() && store.clients.len() as u64 >= store.limits.sessions)
-            || will.is_some_and(|(log_ref, _)| {
-                !self.has_room_for(store, log_ref.len, replaced) && log_ref.len > SMALL_WILL_BYTES
-            })
+            || (begins_to_last && store.are_sessions_full())
             || store.owners.get(&session).is_some_and(|own| *own != id)
         {
             return Performed::Failed(Status::Full);
+        }
+        if will.is_some_and(|(log_ref, _)| !self.may_keep_will(store, log_ref, known)) {
+            return Performed::Failed(Status::NoRoomForWill);
         }
         if known.is_some_and(|known| known.user != connect.user && !known.is_vacant()) && !connect.may_replace {
             return Performed::Failed(Status::Foreign);
@@ -452,7 +503,7 @@ impl QueueMachine {
         self.act_on_deadline(store, &id);
 
         let mut kept = store.take(&id);
-        if store.sent_wills.get(&id).is_some_and(|letter| self.is_awaited(*letter)) {
+        if self.awaits_will(store, &id) {
             // The client is back, so its session must not expire meanwhile.
             kept.into_iter().for_each(|kept| store.put(id.clone(), Client { left_ms: self.now_ms, ..kept }));
             return Performed::Failed(Status::Busy);
@@ -488,9 +539,18 @@ impl QueueMachine {
         Performed::Accepted
     }
 
-    /// Whether the will that has become this dead letter is still on its way, and its client has to wait for that.
-    fn is_awaited(&self, letter: u64) -> bool {
-        let found = self.dead_letters.from(letter).next().filter(|(number, _)| *number == letter);
+    /// A will that is kept will be sent, so this is the only time at which it can be refused.
+    fn may_keep_will(&self, store: &Store, will: LogRef, known: Option<&Client>) -> bool {
+        let replaced = known.and_then(|known| self.ready.get(known.will.as_ref()?.seq));
+        store.accounts.wills < store.limits.memory
+            && (will.len <= SMALL_WILL_BYTES
+                || self.has_room_for(store, will.len, replaced.map_or(0, |old| old.log_ref.len)))
+    }
+
+    /// Whether the client's last will is still on its way, and the client has to wait for that.
+    fn awaits_will(&self, store: &Store, id: &ClientId) -> bool {
+        let last = store.wills_by_client.range((id.clone(), 0)..=(id.clone(), u64::MAX)).next_back();
+        let found = last.and_then(|(_, letter)| self.dead_letters.from(*letter).next());
         found.is_some_and(|(_, will)| self.now_ms.abs_diff(will.time_ms) < WILL_WAIT_MS)
     }
 
@@ -516,9 +576,6 @@ impl QueueMachine {
             let due = store.deadlines.iter().take_while(|(due_ms, _)| *due_ms <= machine.now_ms).take(EXPIRED_MAX);
             for id in due.map(|(_, id)| id.clone()).collect::<Vec<_>>() {
                 machine.act_on_deadline(store, &id);
-            }
-            if machine.dead_letters.len() < store.sent_wills.len().div_ceil(2) {
-                store.sent_wills.retain(|_, letter| machine.dead_letters.contains(*letter));
             }
         });
     }
@@ -555,7 +612,7 @@ impl QueueMachine {
         else {
             return;
         };
-        store.sent_wills.insert(id.clone(), self.dead_letters.next());
+        store.add_sent_will(self.dead_letters.next(), id.clone());
         self.send_on(message.log_ref);
         // It may always replace a value such as "online". A restored store knows no limits until its first Connect.
         let fits = |retain: &Retain| {
@@ -573,13 +630,14 @@ impl QueueMachine {
         let (log_ref, retain) = (message.0, is_retained(&message.1).then(|| Retain::of(&message.1)));
         // A salvage may have missed the Connect or a Release, and the publish was confirmed.
         if self.salvage_since.is_none() {
-            let is_full = self.dead_letters.len() >= DEAD_LETTERS_MAX
+            let is_full = self.dead_letters.len() >= store.sent_wills.len() + FORWARDS_MAX
                 || retain.as_ref().is_some_and(|retain| !self.may_retain(store, log_ref, retain));
+            let unreleased_max = if store.are_sessions_full() { UNRELEASED_MIN } else { RECEIVE_MAX.into() };
             let Some(Client { unreleased, is_refused, .. }) = store.owned_by(session) else { return false };
             if unreleased.contains(&id) {
                 return true;
             }
-            *is_refused |= is_full || unreleased.len() >= RECEIVE_MAX.into();
+            *is_refused |= is_full || unreleased.len() >= unreleased_max;
             if *is_refused {
                 return false;
             }
@@ -614,7 +672,8 @@ impl QueueMachine {
 
     fn may_retain(&self, store: &Store, log_ref: LogRef, retain: &Retain) -> bool {
         let replaced = store.retained.get(&retain.key).and_then(|seq| self.ready.get(*seq));
-        let has_slot = replaced.is_some() || (store.retained.len() as u64) < store.limits.retained;
+        let has_slot = replaced.is_some()
+            || ((store.retained.len() as u64) < store.limits.retained && store.accounts.retained < store.limits.memory);
         retain.is_empty
             || (has_slot && self.has_room_for(store, log_ref.len, replaced.map_or(0, |old| old.log_ref.len)))
     }
@@ -627,6 +686,7 @@ impl QueueMachine {
         self.delete_retained(store, &key);
         if !is_empty {
             let seq = self.keep(log_ref, ttl_ms.map_or(0, |ttl_ms| self.now_ms.saturating_add(ttl_ms).max(1)));
+            store.accounts.retained += accounts::item(key.len());
             store.retained_keys.insert(seq, key.clone());
             store.retained.insert(key, seq);
         }

@@ -1,8 +1,8 @@
 //! MQTT's commands for the scripts of `table.rs`, and random scripts for a store, which `new store` creates.
 //!
 //! ```text
-//! connect CLIENT [clean] [forced] [expiry=S] [found=GROUP] [will=DELAY_S [MESSAGE]]
-//! disconnect [keep-will] [expiry=S] · hold GROUP [queue=N] · let-go GROUP
+//! connect CLIENT [clean] [forced] [expiry=S] [found=GROUP] [memory=BYTES] [will=DELAY_S [MESSAGE]]
+//! disconnect [keep-will] [expiry=S] · hold GROUP [queue=N] [share=FILTER] · let-go GROUP
 //! forward PACKET_ID [MESSAGE] · pubrel PACKET_ID · retain MESSAGE · lookup BINDING_KEY [before=N]
 //! end-session CLIENT · delete-retained KEY · deleted GROUP
 //! pubrec RANGES · pubcomp RANGES      to a session's own queue
@@ -37,10 +37,11 @@ pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
     };
     let hold = |group| {
         let queue = option::<u64>(words, "queue").unwrap_or(group).to_string();
-        mqtt::Hold { queue, group, ..mqtt::Hold::default() }
+        mqtt::Hold { queue, group, filter: option(words, "share").unwrap_or_default(), ..mqtt::Hold::default() }
     };
     let numbers = || ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect();
     let (expiry_s, will_delay_s) = (option(words, "expiry").unwrap_or(0), option(words, "will"));
+    let memory = option(words, "memory").unwrap_or(u64::MAX);
     let request = match words[0] {
         "retain" => return batch.publish(&message),
         "connect" => Request::Connect(mqtt::Connect {
@@ -50,7 +51,7 @@ pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
             will_delay_s: will_delay_s.unwrap_or(0),
             is_forced: flag("forced"),
             found: option(words, "found").map(hold).into_iter().collect(),
-            limits: Some(mqtt::Limits { sessions: 3, retained: 3, bytes: 1_000 }),
+            limits: Some(mqtt::Limits { sessions: 3, retained: 3, bytes: 1_000, memory }),
             ..mqtt::Connect::default()
         }),
         "disconnect" => Request::Disconnect(mqtt::Disconnect { keeps_will: flag("keep-will"), expiry_s }),
@@ -145,11 +146,13 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
 fn line() -> impl Strategy<Value = String> {
     let message = "( retained=(k|k\\.a|k\\.b|l))?( body=(0|300))?( ttl=[1-9]000)?";
     let commands = [
-        format!("connect [wxyz]( clean)?( forced)?( expiry=[259])?( found=[1-4])?( will=[03]{message})?"),
+        format!(
+            "connect [wxyz]( clean)?( forced)?( expiry=[259])?( found=[1-4])?( memory=[36]00)?( will=[03]{message})?"
+        ),
         format!("connect [xy] forced expiry=9 will=[03]{message}"),
         format!("forward [12]{message}|pubrel [12]"),
         format!("retain{message}|lookup (#|k\\.\\*|l)"),
-        "hold [1-4]( queue=1)?|let-go [1-4]|deleted [1-4]".to_owned(),
+        "hold [1-4]( queue=1)?( share=s)?|let-go [1-4]|deleted [1-4]".to_owned(),
         "disconnect( keep-will)?( expiry=5)?|end-session [xy]|delete-retained k".to_owned(),
     ];
     let (session, command) = ("[a-f]@[12]\\.1", commands.join("|"));
@@ -170,6 +173,7 @@ proptest! {
                 restored.perform("snapshot");
             }
             prop_assert_eq!(whole.perform(&line), restored.perform(&line), "{}", line);
+            prop_assert_eq!(whole.machine.store().map(Store::accounts), restored.machine.store().map(Store::accounts));
         }
         prop_assert_eq!(whole.machine.snapshot(), restored.machine.snapshot());
         prop_assert_eq!(whole.machine.store().map(Store::sessions_len), Some((0, 0)), "all sessions expire");

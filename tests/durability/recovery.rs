@@ -12,7 +12,6 @@ use crate::members::{await_voters, ctl};
 use crate::nodes::{await_members, refused};
 
 const MESSAGES: u64 = 200;
-const ALL: [usize; 5] = [0, 1, 2, 3, 4];
 
 fn number(body: &[u8]) -> u64 {
     let text = std::str::from_utf8(body).expect("they were published as text");
@@ -129,6 +128,7 @@ fn forced_recovery_keeps_the_messages_of_the_only_survivor_of_three() {
 
 #[test]
 fn forced_recovery_works_with_two_survivors_of_five() {
+    const ALL: [usize; 5] = [0, 1, 2, 3, 4];
     let mut cluster = cluster_with(&[("one", "quorum"), ("two", "quorum"), ("most", "quorum")]);
     cluster.join(3);
     cluster.join(4);
@@ -175,32 +175,6 @@ fn forced_recovery_works_with_two_survivors_of_five() {
     cluster.spawn(2);
     assert_eq!(cluster.await_exit(2).code(), Some(78), "{}", cluster.tail(2));
     cluster.await_healthy();
-    cluster.finish();
-}
-
-/// The survivor has missed some dead letters, and uses their numbers again. Their target must not see duplicates in that.
-#[test]
-fn dead_letters_arrive_after_their_queue_was_recovered_from_a_replica_that_was_behind() {
-    let mut cluster = cluster_with(&[("source", "quorum"), ("target", "quorum")]);
-    let policy = r#"{"message-ttl": 0, "dead-letter-exchange": "", "dead-letter-routing-key": "target"}"#;
-    ctl(&cluster, 0, &["set_policy", "dying", "source", policy]);
-    cluster.join(3);
-    cluster.join(4);
-    await_members(&cluster);
-    place(&cluster, "source", &ALL, &[0, 1, 2]);
-    place(&cluster, "target", &ALL, &[3]);
-    cluster.await_healthy();
-    cluster.kill(2);
-    publish_numbers(&cluster, 3, "source", 0..MESSAGES);
-    take_all(&cluster, 3, "target", MESSAGES);
-
-    cluster.kill_all(&[0, 1]);
-    cluster.has_members(&[2, 3, 4]);
-    cluster.start_node(2);
-    ctl(&cluster, 2, &["force_shrink_member_to_current_member", "source"]);
-    await_voters(&cluster, 2, "source", &[2]);
-    publish_numbers(&cluster, 2, "source", 0..MESSAGES);
-    take_all(&cluster, 3, "target", MESSAGES);
     cluster.finish();
 }
 

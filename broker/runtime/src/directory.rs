@@ -152,6 +152,8 @@ pub struct Directory {
 struct Ended {
     /// Incarnations up to this one are dead or replaced, according to the failure detector's latest report.
     detected: u64,
+    /// According to the same report, the node cannot be reached.
+    is_down: bool,
     /// Incarnations up to this one are marked down in the metadata. One that was only partitioned may return.
     concluded: u64,
     /// The latest incarnation that was marked alive, and a session number: that incarnation's sessions with lower
@@ -256,10 +258,15 @@ impl Directory {
     pub fn peer_is(&self, node: NodeId, state: PeerState) {
         let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
         let ended = ended.entry(node).or_default();
+        ended.is_down = !matches!(state, PeerState::Up { .. });
         ended.detected = match state {
             PeerState::Dead { incarnation } => incarnation,
             PeerState::Up { incarnation } | PeerState::Unreachable { incarnation } => incarnation.saturating_sub(1),
         };
+    }
+
+    fn is_down(&self, node: NodeId) -> bool {
+        self.ended.read().unwrap_or_else(PoisonError::into_inner).get(&node).is_some_and(|ended| ended.is_down)
     }
 
     /// Records that the metadata mark the node's incarnations up to this one as down.
@@ -477,7 +484,12 @@ impl Directory {
             return;
         }
         entry.leader_epoch = leader_epoch;
-        if leader.is_some() {
+        if leader.is_some_and(|node| self.is_down(node)) && self.home(group).is_none() {
+            // No further report would come if that node stayed away, so the sessions must go on asking who leads.
+            if entry.leader.take().is_some() {
+                self.notify(group, entry);
+            }
+        } else if leader.is_some() {
             (entry.announced_epoch, entry.leader) = (leader_epoch, leader);
             entry.crashed.clear();
             self.notify(group, entry);
@@ -528,6 +540,7 @@ impl Directory {
     }
 
     /// Clears the leader of the groups that an unreachable node led. Their sessions wait for the next leader.
+    /// [`Directory::peer_is`] must come first.
     pub fn node_down(&self, node: NodeId) {
         let mut groups = self.groups();
         for (group, entry) in groups.iter_mut() {

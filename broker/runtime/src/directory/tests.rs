@@ -140,3 +140,17 @@ fn sessions_of_a_run_that_was_counted_as_ended_do_not_come_back_with_it() {
     directory.marked_down(2, 5);
     assert!(directory.has_ended(numbered(5, 4)) && !directory.has_ended(numbered(6, 1)));
 }
+
+#[test]
+fn a_leader_counts_as_unknown_while_it_is_unreachable() {
+    let directory = alone();
+    let watch = || directory.watch(7, session(1, 1));
+    watch();
+    directory.leader_is(7, (0, 1), Some(3));
+    directory.peer_is(2, PeerState::Unreachable { incarnation: 1 });
+    directory.leader_is(7, (0, 2), Some(2));
+    assert!(matches!(watch(), Leader::Unknown));
+    directory.peer_is(2, PeerState::Up { incarnation: 1 });
+    directory.leader_is(7, (0, 2), Some(2));
+    assert!(matches!(watch(), Leader::Remote(2)));
+}

@@ -17,8 +17,6 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use warren_cluster::NodeId;
 use warren_codec::mqtt::Qos;
-use warren_core::metadata::Destination;
-use warren_core::name::QueueName;
 use warren_runtime::session::Phase;
 use warren_runtime::session::life::LINGER_MS;
 
@@ -445,10 +443,7 @@ impl World {
             let is_closed = |key: &&u64| devices.shared.connections.get(key).is_some_and(|it| !it.is_open);
             let session = process.sessions.keys().find(is_closed).map(|key| format!("connection {key} has not ended"));
             let catalog = process.catalog();
-            // No session holds a queue whose connection has ended between its declaration and its binding.
-            let is_bound = |name: &QueueName| catalog.bindings_to("/", &Destination::Queue(name.clone())).count() > 0;
-            let mut queues = catalog.all_queues().filter(|queue| queue.name.contains(&format!("{root}-Visitor")));
-            let expired = queues.find(|queue| is_bound(&queue.name));
+            let expired = catalog.all_queues().find(|queue| queue.name.contains(&format!("{root}-Visitor")));
             session.or_else(|| expired.map(|queue| format!("{} outlives its session", queue.name)))
         })
     }

@@ -318,7 +318,8 @@ impl SubmitRead for Disk {
 impl Submit for Disk {
     fn submit(&self, request: Request) -> Result<(), Stopped> {
         self.queue.lock().expect("one thread").waiting.push(request);
-        if self.inline.load(Ordering::Relaxed) {
+        // A second panic, in a destructor that writes, would abort the runs of all seeds.
+        if self.inline.load(Ordering::Relaxed) && !std::thread::panicking() {
             // Complete all earlier requests first, including the write in progress.
             {
                 let mut queue = self.queue.lock().expect("one thread");

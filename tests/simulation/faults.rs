@@ -150,7 +150,7 @@ impl World {
                 // forced recovery.
                 let may = !self.has_recovered
                     && !matches!(self.task, Task::Forget(_) | Task::Shrink(..))
-                    && (!self.is_only_founder(id) || self.ready_nodes().len() == self.members.len());
+                    && (!self.is_only_founder(id) || self.may_calm());
                 if may && self.is_whole() && self.is_spread(2) {
                     self.lose_disk(id);
                 }
@@ -158,9 +158,7 @@ impl World {
             11 => self.move_queue(id),
             12 => self.rot(id),
             15 => self.fail_reads(id),
-            _ if !self.is_whole() || self.ready_nodes().len() < self.members.len() => {}
-            // These faults end all others, which would let a frozen node's new events overtake its deferred ones.
-            _ if self.nodes.values().any(|node| node.frozen_until_us >= now_us) => {}
+            _ if !self.is_whole() || !self.may_calm() => {}
             13 => self.copy_or_restore(id),
             14 => self.make_hole(id),
             _ => self.doubt_all_stores(),
@@ -249,6 +247,12 @@ impl World {
             // The only founder has no other seeds, so its peers must reach it before it bootstraps a new cluster.
             self.calm();
         }
+    }
+
+    /// Whether all nodes run. [`World::calm`] would let a frozen node's new events overtake its deferred ones.
+    fn may_calm(&self) -> bool {
+        self.ready_nodes().len() >= self.members.len()
+            && self.nodes.values().all(|node| node.frozen_until_us < self.now_us)
     }
 
     /// Suspends faults for a while and unblocks the peer links.

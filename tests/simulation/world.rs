@@ -836,7 +836,7 @@ impl World {
         let mut processes = self.nodes.values().filter_map(|node| node.process.as_ref());
         let is_agreed = processes.any(|process| process.catalog().version() == version::NEXT);
         let is_large = is_agreed && self.members.len() >= self.options.nodes as usize && self.task == Task::Idle;
-        if self.options.loses_node && (!is_changing || is_large && self.is_spread(3)) {
+        if self.options.loses_node && (!is_changing || is_large && self.assembled && self.is_spread(3)) {
             self.lose_node();
         }
         self.scrub_all();

@@ -314,6 +314,7 @@ impl Scrape<'_> {
         let of_vhost = |(vhost, store): (VhostName, _)| (labels(&[("vhost", &vhost)]), store);
         let stores: Vec<_> = Box::pin(self.node.admin.own_stores()).await.into_iter().map(of_vhost).collect();
         self.put_or_combine(STORES, &stores, u64::saturating_add).await;
+        self.put_or_combine(STORE_MEMORY, &stores, u64::max).await;
         self.put(PROTOCOLS, &protocols).await;
         self.put(DELIVERED, &delivered).await;
         self.put(DEAD_LETTERED, &dead_lettered).await;

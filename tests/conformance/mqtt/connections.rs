@@ -186,7 +186,9 @@ fn the_options_of_a_node_take_effect() {
     client.subscribe("a/+", 1);
     client.publish(retained(message("a/b.c*%", 1, "m")));
     assert_eq!(client.take().topic, "a/b.c*%");
-    assert_eq!(client.try_publish(retained(message("a", 1, "m"))), Code::QUOTA_EXCEEDED);
+    assert_eq!(client.try_publish(retained(message("a/refused", 1, "m"))), Code::QUOTA_EXCEEDED);
+    client.publish(message("a/next", 1, "m"));
+    assert_eq!(client.take().topic, "a/next");
     cluster.finish();
     assert_eq!(client.ended(), Some(Code::SHUTTING_DOWN));
 }

@@ -77,7 +77,9 @@ impl Scenario {
             world = world.with_backups(seed);
         }
         world.say(|| format!("{self:?}: {:#?}", world.options));
-        world.wait_until("a backlog exists", |world| world.checker.confirmed >= 50 && world.is_whole())?;
+        world.wait_until("a backlog exists", |world| {
+            world.checker.confirmed >= 50 && world.is_whole() && world.catalog_of(1).all_queues().next().is_some()
+        })?;
         let groups = Vec::from_iter(world.catalog_of(1).all_queues().map(|queue| queue.group));
         let (group, id) = (*world.faults.pick(&groups), world.faults.from(1, 3));
         match self {

@@ -732,7 +732,7 @@ impl QueueMachine {
                 Some(Ok(Command::Configure(configure))) => self.configure(&configure),
                 Some(Ok(Command::Lease(lease))) => self.set_lease(lease),
                 Some(Ok(Command::Mqtt {
-                    request: request @ (Request::QueuesDeleted(_) | Request::Rewrite(_)),
+                    request: request @ (Request::QueuesDeleted(_) | Request::Checked(_) | Request::Rewrite(_)),
                     offset,
                     payload,
                 })) => {

@@ -294,6 +294,11 @@ pub(super) const STORES: Table<warren_runtime::directory::StorePage> = table!(|o
     []
         warren_mqtt_sessions "MQTT sessions, with or without a connection" = of.sessions_len as u64;
         warren_mqtt_retained_messages "Retained MQTT messages" = of.retained_len as u64;
+});
+
+/// Like [`STORES`], but not to be summed: each store has its own limit.
+pub(super) const STORE_MEMORY: Table<warren_runtime::directory::StorePage> = table!(|of| {
+    []
         warren_mqtt_retained_memory_bytes "Memory for the index of retained messages" = of.accounts.retained;
         warren_mqtt_sessions_memory_bytes "Memory for sessions without a connection" = of.accounts.sessions;
         warren_mqtt_wills_memory_bytes "Memory for wills that wait for their queues" = of.accounts.wills;

@@ -35,8 +35,10 @@ pub(super) enum Stage {
     /// The store has yet to get it. Only the last one can be so.
     New,
     AwaitsStore,
-    /// It can be routed. The code is an error if the store has refused it.
+    /// It can be routed. The code is an error if the store has not confirmed it.
     Ready(Code),
+    /// The store has no room for it. It is not routed, or each of its client's attempts would be.
+    Refused,
     /// It is routed and not acknowledged, because the connection ends.
     Abandoned,
 }
@@ -47,7 +49,7 @@ impl Entry {
     }
 
     fn is_ready(&self) -> bool {
-        matches!(self.stage, Stage::Ready(_) | Stage::Abandoned)
+        matches!(self.stage, Stage::Ready(_) | Stage::Refused | Stage::Abandoned)
     }
 }
 
@@ -78,7 +80,8 @@ impl Held {
     pub(super) fn confirm(&mut self, first: u64, last: u64, code: Code) {
         let from = self.entries.partition_point(|entry| entry.tag < first);
         let covered = self.entries.range_mut(from..).take_while(|entry| entry.tag <= last);
-        covered.filter(|entry| entry.stage == Stage::AwaitsStore).for_each(|entry| entry.stage = Stage::Ready(code));
+        let stage = if code == Code::QUOTA_EXCEEDED { Stage::Refused } else { Stage::Ready(code) };
+        covered.filter(|entry| entry.stage == Stage::AwaitsStore).for_each(|entry| entry.stage = stage);
     }
 }
 
@@ -100,6 +103,7 @@ impl Connection {
         if self.held.is_empty() || self.job.is_some() {
             return Ok(());
         }
+        self.held.entries.retain(|entry| entry.stage != Stage::Refused);
         self.held.entries.iter_mut().for_each(|entry| entry.stage = Stage::Abandoned);
         self.start_job(Task::Publish, 0)
     }

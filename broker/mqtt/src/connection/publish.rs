@@ -17,6 +17,9 @@ use super::held::Stage;
 use super::job::{Progress, Stop, Task};
 use super::{Connection, protocol_error};
 
+const RETAINED_FULL: &str =
+    "the retained messages have reached mqtt.retained_max, mqtt.retained_bytes_max or limits.client_memory_max";
+
 #[derive(Default)]
 pub(super) struct Publishes {
     /// The acknowledgements that the client waits for, the oldest first.
@@ -169,12 +172,16 @@ impl Connection {
 
     /// Sends a publish on, unless the user's backend or a queue has to be asked first.
     pub(super) fn publish(&mut self, publish: &Publish, stage: Stage, progress: &mut Progress) -> Result<(), Stop> {
+        let kind = if publish.qos == Qos::AtLeastOnce { kind::PUBACK } else { kind::PUBREC };
+        if stage == Stage::Refused {
+            return Ok(self.refuse_publish(kind, publish.id, RETAINED_FULL)?);
+        }
         let mut message = self.to_message(publish, self.received_ms(publish))?;
         message.is_settled |= stage == Stage::Abandoned;
         let is_routed = if self.is_forwarded(publish) {
             let limited = self.session.limited_queues(&message);
             if !self.have_room(limited.as_deref().unwrap_or_default(), publish, progress)? {
-                return Ok(self.acknowledge(kind::PUBREC, publish.id, Code::QUOTA_EXCEEDED)?);
+                return Ok(self.refuse_publish(kind, publish.id, "a queue has no room")?);
             }
             limited.map(|_| {
                 let order =
@@ -193,7 +200,6 @@ impl Connection {
         if message.is_settled {
             return Ok(());
         }
-        let kind = if publish.qos == Qos::AtLeastOnce { kind::PUBACK } else { kind::PUBREC };
         if code.is_error() {
             return Ok(self.acknowledge(kind, publish.id, code)?);
         }
@@ -212,14 +218,19 @@ impl Connection {
     fn have_room(&mut self, groups: &[u64], publish: &Publish, progress: &mut Progress) -> Result<bool, Stop> {
         while let Some(&group) = groups.iter().find(|group| **group > progress.checked) {
             if self.ask((group, Question::Room(publish.payload.len() as u32)), None, progress)? == Status::Full.into() {
-                // An older client cannot be told, and no later publish may pass the one that it will repeat.
-                let text = format!("a queue has no room for the packet with the id {}", publish.id);
-                let is_told = self.client.version == Version::V5;
-                return if is_told { Ok(false) } else { Err(Fault::new(Code::QUOTA_EXCEEDED, text).into()) };
+                return Ok(false);
             }
             progress.checked = group;
         }
         Ok(true)
+    }
+
+    /// An older client cannot be told, and no later publish may pass the one that it will repeat.
+    fn refuse_publish(&mut self, kind: u8, id: u16, reason: &str) -> Result<(), Fault> {
+        if self.client.version < Version::V5 {
+            return Err(Fault::new(Code::QUOTA_EXCEEDED, format!("the packet with the id {id} is refused: {reason}")));
+        }
+        self.acknowledge(kind, id, Code::QUOTA_EXCEEDED)
     }
 
     pub(super) fn on_pubrel(&mut self, id: u16) -> Result<(), Fault> {

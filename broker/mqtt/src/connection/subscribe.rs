@@ -426,6 +426,9 @@ impl Connection {
     fn hold(&mut self, mut hold: Hold, progress: &mut Progress) -> Result<(), Stop> {
         let catalog = self.session.catalog();
         let Some(queue) = catalog.queue(self.session.vhost(), &hold.queue) else {
+            if self.ask((self.store, Question::Announce(hold.queue.clone())), None, progress)? != Status::Done.into() {
+                return Err(self.pause(progress));
+            }
             // A quorum queue's delivery limit would drop the messages of a device that often loses its connection.
             let mut arguments = Table::new();
             arguments.insert("x-queue-type", Kind::Classic.name());

@@ -12,7 +12,8 @@
 //! Invariants:
 //! - A client id has at most one owner, which is a session of the queue. Only the owner changes the client's session.
 //! - A will leaves the store once: as a dead letter, or because it is cancelled.
-//! - A queue is doomed when its last holder lets go. It is never held again, and the leader deletes it.
+//! - A queue is doomed when its last holder lets go, or if it never gets one. It is never held again, and the leader
+//!   deletes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
@@ -23,6 +24,7 @@ use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{SessionId, Stored};
 
 pub use self::accounts::Accounts;
+use self::orphans::Announced;
 use self::rewrite::Sweep;
 use super::attribute_index::Attributes;
 use super::ready::Message;
@@ -32,6 +34,7 @@ use crate::mqtt::{RECEIVE_MAX, SMALL_WILL_BYTES, patterns};
 use crate::name::{ClientId, RoutingKey};
 
 mod accounts;
+mod orphans;
 mod rewrite;
 
 /// The consumer number in the deliveries that answer a lookup. No session counts so far.
@@ -61,10 +64,11 @@ pub struct Store {
     doomed: BTreeSet<u64>,
     /// The sessions that were told to go, and have not ended yet.
     ousted: BTreeSet<SessionId>,
-    /// The dead letters that are wills, each with its client id.
-    sent_wills: BTreeMap<u64, ClientId>,
+    /// The dead letters that are wills, each with its client id and its size.
+    sent_wills: BTreeMap<u64, (ClientId, u32)>,
     limits: mqtt::Limits,
     sweep: Sweep,
+    announced: Announced,
     /// The number of connects so far.
     epoch: u64,
     #[serde(skip)]
@@ -81,6 +85,8 @@ pub struct Store {
     /// The reverse of `sent_wills`.
     #[serde(skip)]
     wills_by_client: BTreeSet<(ClientId, u64)>,
+    #[serde(skip)]
+    sent_will_bytes: u64,
     #[serde(skip)]
     accounts: Accounts,
 }
@@ -218,16 +224,18 @@ impl Store {
 
     /// Must be called when the dead letters with these numbers are delivered.
     pub(super) fn forget_letters(&mut self, numbers: RangeInclusive<u64>) {
-        for (letter, id) in self.sent_wills.extract_if(numbers, |_, _| true) {
+        for (letter, (id, len)) in self.sent_wills.extract_if(numbers, |_, _| true) {
+            self.sent_will_bytes -= u64::from(len);
             self.accounts.wills -= accounts::item(id.len());
             self.wills_by_client.remove(&(id, letter));
         }
     }
 
-    fn add_sent_will(&mut self, letter: u64, id: ClientId) {
+    fn add_sent_will(&mut self, letter: u64, (id, len): (ClientId, u32)) {
+        self.sent_will_bytes += u64::from(len);
         self.accounts.wills += accounts::item(id.len());
         self.wills_by_client.insert((id.clone(), letter));
-        self.sent_wills.insert(letter, id);
+        self.sent_wills.insert(letter, (id, len));
     }
 
     /// Whether sessions that outlive their connections must neither be added nor grow.
@@ -239,7 +247,7 @@ impl Store {
     pub(super) fn finish_restore(&mut self) {
         self.retained_keys = self.retained.iter().map(|(key, seq)| (*seq, key.clone())).collect();
         self.accounts.retained = self.retained.keys().map(|key| accounts::item(key.len())).sum();
-        std::mem::take(&mut self.sent_wills).into_iter().for_each(|(letter, id)| self.add_sent_will(letter, id));
+        std::mem::take(&mut self.sent_wills).into_iter().for_each(|(letter, will)| self.add_sent_will(letter, will));
         for (id, client) in std::mem::take(&mut self.clients) {
             client.holds.iter().for_each(|hold| *self.holders.entry(hold.group).or_default() += 1);
             self.put(id, client);
@@ -385,8 +393,6 @@ impl QueueMachine {
             }
             Request::Hold(hold) => {
                 if store.are_sessions_full() && store.owned_by(session).is_some_and(|client| client.grows_by(hold)) {
-                    // Its sender may have declared the queue for this hold.
-                    store.doomed.extend(Some(hold.group).filter(|group| !store.holders.contains_key(group)));
                     return Performed::Failed(Status::Full);
                 }
                 store.change_holds(session, |store, holds| store.hold(holds, hold));
@@ -415,6 +421,12 @@ impl QueueMachine {
                 }
             }
             Request::Lookup(_) => {}
+            Request::Announce(name) => {
+                if !store.announce(name, self.now_ms) {
+                    return Performed::Failed(Status::Busy);
+                }
+            }
+            Request::Checked(checked) => store.doom_orphans(checked),
             Request::Rewrite(original) => message.into_iter().for_each(|copy| self.rewrite(store, original, copy)),
             Request::EndSession(id) => {
                 let id = ClientId::from(id.as_str());
@@ -449,7 +461,10 @@ impl QueueMachine {
             (Request::Hold(_) | Request::LetGo(_) | Request::Pending(_), None) => Status::Ousted.into(),
             (Request::Hold(hold), Some(client)) if client.holds.contains(hold) => Status::Done.into(),
             (Request::Hold(hold), _) if store.doomed.contains(&hold.group) => Status::Doomed.into(),
-            (Request::Connect(_) | Request::Hold(_), _) => Status::Busy.into(),
+            (Request::Announce(name), _) if store.announced().next_back().is_some_and(|(.., last)| last == name) => {
+                Status::Done.into()
+            }
+            (Request::Connect(_) | Request::Hold(_) | Request::Announce(_), _) => Status::Busy.into(),
             (Request::Lookup(lookup), _) => self.look_up(store, session, lookup, out),
             (Request::LetGo(_) | Request::Pending(_) | Request::EndSession(_) | Request::DeleteRetained(_), _) => {
                 Status::Done.into()
@@ -542,9 +557,9 @@ impl QueueMachine {
     /// A will that is kept will be sent, so this is the only time at which it can be refused.
     fn may_keep_will(&self, store: &Store, will: LogRef, known: Option<&Client>) -> bool {
         let replaced = known.and_then(|known| self.ready.get(known.will.as_ref()?.seq));
-        store.accounts.wills < store.limits.memory
-            && (will.len <= SMALL_WILL_BYTES
-                || self.has_room_for(store, will.len, replaced.map_or(0, |old| old.log_ref.len)))
+        let has_room = store.sent_will_bytes < store.limits.bytes
+            && self.has_room_for(store, will.len, replaced.map_or(0, |old| old.log_ref.len));
+        store.accounts.wills < store.limits.memory && (has_room || will.len <= SMALL_WILL_BYTES)
     }
 
     /// Whether the client's last will is still on its way, and the client has to wait for that.
@@ -612,7 +627,7 @@ impl QueueMachine {
         else {
             return;
         };
-        store.add_sent_will(self.dead_letters.next(), id.clone());
+        store.add_sent_will(self.dead_letters.next(), (id.clone(), message.log_ref.len));
         self.send_on(message.log_ref);
         // It may always replace a value such as "online". A restored store knows no limits until its first Connect.
         let fits = |retain: &Retain| {

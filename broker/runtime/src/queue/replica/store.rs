@@ -1,8 +1,9 @@
-//! The leader of an MQTT store deletes the queues that no session holds any more, and writes old messages again.
+//! The leader of an MQTT store deletes the queues that no session holds, and writes old messages again.
 
 use bytes::Bytes;
 use warren_cluster::group::Role;
-use warren_proto::mqtt::{Numbers, Rewrite, request::Kind as Request};
+use warren_core::metadata::Destination;
+use warren_proto::mqtt::{Checked, Numbers, Rewrite, request::Kind as Request};
 use warren_proto::record::{BatchWriter, Command, SessionId, system};
 
 use super::{Error, Log, QueueReplica};
@@ -12,6 +13,9 @@ use crate::queue::dead_letters::MessageSource as _;
 /// The leader asks for this many deletions at once, and looks after this interval which of them were made.
 const DELETIONS_MAX: usize = 256;
 const INTERVAL_MS: u64 = 1_000;
+
+/// It checks this many announced queues in an interval.
+const CHECKS_MAX: usize = 4_096;
 
 /// A batch of rewritten messages ends at this size. Only one is on its way at a time.
 const REWRITE_BYTES: usize = 256 << 10;
@@ -52,7 +56,9 @@ impl QueueReplica {
 
     /// When [`QueueReplica::delete_doomed`] has to be called.
     pub(super) fn next_deletion_ms(&self) -> Option<u64> {
-        self.shell.core().machine().store()?.doomed().next().map(|_| self.deleted_ms + INTERVAL_MS)
+        let store = self.shell.core().machine().store()?;
+        let due_ms = if store.doomed().next().is_some() { 0 } else { store.announced().next()?.1 };
+        Some(due_ms.max(self.deleted_ms + INTERVAL_MS))
     }
 
     /// A group id is never used again, so a late or repeated deletion does no harm.
@@ -66,8 +72,16 @@ impl QueueReplica {
             catalog.queue_by_group(*group).is_none() && catalog.routing_version() >= *group
         });
         others.into_iter().take(DELETIONS_MAX).for_each(|group| self.metadata.remove_queue(group));
-        if !gone.is_empty() {
-            let request = Request::QueuesDeleted(Numbers { numbers: gone });
+        let deleted = (!gone.is_empty()).then_some(Request::QueuesDeleted(Numbers { numbers: gone }));
+
+        let (mut checked, vhost) = (Checked::default(), &self.queue.vhost);
+        let is_due = |due_ms| due_ms <= now_ms && self.directory.is_up_to_date();
+        for (number, _, name) in store.announced().take(CHECKS_MAX).take_while(|(_, due_ms, _)| is_due(*due_ms)) {
+            let is_unbound = catalog.bindings_to(vhost, &Destination::Queue(name.into())).next().is_none();
+            checked.unbound.extend(catalog.queue(vhost, name).filter(|_| is_unbound).map(|queue| queue.group));
+            checked.last = number;
+        }
+        for request in deleted.into_iter().chain((checked.last > 0).then_some(Request::Checked(checked))) {
             self.pending.push(system(&Command::Mqtt { offset: 0, payload: &[], request }));
         }
     }

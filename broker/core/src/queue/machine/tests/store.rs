@@ -1,10 +1,10 @@
 //! MQTT's commands for the scripts of `table.rs`, and random scripts for a store, which `new store` creates.
 //!
 //! ```text
-//! connect CLIENT [clean] [forced] [expiry=S] [found=GROUP] [memory=BYTES] [will=DELAY_S [MESSAGE]]
+//! connect CLIENT [clean] [forced] [expiry=S] [found=GROUP] [bytes=LIMIT] [memory=LIMIT] [will=DELAY_S [MESSAGE]]
 //! disconnect [keep-will] [expiry=S] · hold GROUP [queue=N] [share=FILTER] · let-go GROUP
 //! forward PACKET_ID [MESSAGE] · pubrel PACKET_ID · retain MESSAGE · lookup BINDING_KEY [before=N]
-//! end-session CLIENT · delete-retained KEY · deleted GROUP
+//! end-session CLIENT · delete-retained KEY · deleted GROUP · announce NAME · checked GROUPS
 //! pubrec RANGES · pubcomp RANGES      to a session's own queue
 //! MESSAGE = [retained=KEY] [body=BYTES] [ttl=MS]
 //! ```
@@ -41,7 +41,7 @@ pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
     };
     let numbers = || ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect();
     let (expiry_s, will_delay_s) = (option(words, "expiry").unwrap_or(0), option(words, "will"));
-    let memory = option(words, "memory").unwrap_or(u64::MAX);
+    let (bytes, memory) = (option(words, "bytes").unwrap_or(1_000), option(words, "memory").unwrap_or(u64::MAX));
     let request = match words[0] {
         "retain" => return batch.publish(&message),
         "connect" => Request::Connect(mqtt::Connect {
@@ -51,7 +51,7 @@ pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
             will_delay_s: will_delay_s.unwrap_or(0),
             is_forced: flag("forced"),
             found: option(words, "found").map(hold).into_iter().collect(),
-            limits: Some(mqtt::Limits { sessions: 3, retained: 3, bytes: 1_000, memory }),
+            limits: Some(mqtt::Limits { sessions: 3, retained: 3, bytes, memory }),
             ..mqtt::Connect::default()
         }),
         "disconnect" => Request::Disconnect(mqtt::Disconnect { keeps_will: flag("keep-will"), expiry_s }),
@@ -66,6 +66,8 @@ pub(super) fn push(batch: &mut BatchWriter, words: &[&str]) {
         "end-session" => Request::EndSession(words[1].into()),
         "delete-retained" => Request::DeleteRetained(words[1].into()),
         "deleted" => Request::QueuesDeleted(mqtt::Numbers { numbers: numbers() }),
+        "announce" => Request::Announce(words[1].into()),
+        "checked" => Request::Checked(mqtt::Checked { last: u64::MAX, unbound: numbers() }),
         "pubrec" => Request::Receipts(mqtt::Receipts { received: numbers(), completed: Vec::new() }),
         "pubcomp" => Request::Receipts(mqtt::Receipts { received: Vec::new(), completed: numbers() }),
         unknown => panic!("no command {unknown:?}"),
@@ -152,7 +154,7 @@ fn line() -> impl Strategy<Value = String> {
         format!("connect [xy] forced expiry=9 will=[03]{message}"),
         format!("forward [12]{message}|pubrel [12]"),
         format!("retain{message}|lookup (#|k\\.\\*|l)"),
-        "hold [1-4]( queue=1)?( share=s)?|let-go [1-4]|deleted [1-4]".to_owned(),
+        "hold [1-4]( queue=1)?( share=s)?|let-go [1-4]|deleted [1-4]|announce [1-4]|checked [1-4]".to_owned(),
         "disconnect( keep-will)?( expiry=5)?|end-session [xy]|delete-retained k".to_owned(),
     ];
     let (session, command) = ("[a-f]@[12]\\.1", commands.join("|"));

@@ -130,6 +130,8 @@ pub(crate) struct Session {
     metadata: MetadataClient,
     directory: Arc<Directory>,
     input: BytesMut,
+    /// How many of its bytes the session has not been told of. On a node that lags, they wait for later metadata.
+    unread: usize,
     outcomes: Vec<(Option<ChannelId>, oneshot::Receiver<Outcome>)>,
     /// The client's index and connection number; `None` once the socket is closed.
     pub(crate) client: Option<(usize, u64)>,
@@ -645,6 +647,7 @@ impl NodeProcess {
             metadata: self.client.clone(),
             directory: self.directory.clone(),
             input: BytesMut::new(),
+            unread: 0,
             outcomes: Vec::new(),
             client,
             timer_us: None,
@@ -667,7 +670,10 @@ impl NodeProcess {
         WALL_MS.set(now_us / 1_000);
         session.core.begin(now_ms);
         match input {
-            Turn::Bytes(bytes) => session.input.extend_from_slice(&bytes),
+            Turn::Bytes(bytes) => {
+                session.input.extend_from_slice(&bytes);
+                session.unread += bytes.len();
+            }
             Turn::Lost => {
                 session.client = None;
                 session.core.act(session::Session::on_lost);
@@ -695,8 +701,9 @@ impl NodeProcess {
             session.outcomes_to_core();
             let waiting = session.input.len();
             if session.core.has_unfinished_work() {
-                session.core.receive(&mut session.input, 0);
+                session.core.receive(&mut session.input, std::mem::take(&mut session.unread));
             } else if session.core.session().wants_input() && waiting > 0 {
+                session.unread = 0;
                 session.core.receive(&mut session.input, waiting);
             }
             let moved = session.input.len() < waiting;

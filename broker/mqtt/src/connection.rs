@@ -161,7 +161,7 @@ impl Protocol for Connection {
             || self.can_route_held()
     }
 
-    /// Only the end of a SUBSCRIBE makes sure that a session holds the queue that was declared for it.
+    /// A persistent session keeps a subscription whose client has not waited for the SUBACK.
     fn holds_input(&self) -> bool {
         !self.held.is_empty() || self.job.as_ref().is_some_and(|job| job.is_subscribe())
     }

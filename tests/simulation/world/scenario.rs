@@ -77,9 +77,7 @@ impl Scenario {
             world = world.with_backups(seed);
         }
         world.say(|| format!("{self:?}: {:#?}", world.options));
-        world.wait_until("a backlog exists", |world| {
-            world.checker.confirmed >= 50 && world.is_whole() && world.catalog_of(1).all_queues().next().is_some()
-        })?;
+        world.wait_until("a backlog exists", |world| world.checker.confirmed >= 50 && world.is_whole())?;
         let groups = Vec::from_iter(world.catalog_of(1).all_queues().map(|queue| queue.group));
         let (group, id) = (*world.faults.pick(&groups), world.faults.from(1, 3));
         match self {
@@ -139,11 +137,16 @@ impl World {
             self.seat(Purpose::Consume(0), drawn.amqp10);
             self.wait_until("a consumer holds messages", |world| world.checker.delivered > 0)?;
         }
-        let machine = self.replicas(group).next().expect("no node has failed").core().machine();
-        let (is_stream, mut entries) = (machine.stream().is_some(), self.nodes[&id].store.intact_entries(group));
-        for copies in holders.iter().map(|id| self.nodes[id].store.intact_entries(group)) {
-            entries.retain(|entry| machine.is_live(entry.index) && copies.contains(entry));
-        }
+        let common = |world: &Self| {
+            let machine = world.replicas(group).next().expect("no node has failed").core().machine();
+            let mut entries = world.nodes[&id].store.intact_entries(group);
+            for copies in holders.iter().map(|id| world.nodes[id].store.intact_entries(group)) {
+                entries.retain(|entry| machine.is_live(entry.index) && copies.contains(entry));
+            }
+            (machine.stream().is_some(), entries)
+        };
+        self.wait_until("all replicas have a live entry", |world| !common(world).1.is_empty())?;
+        let (is_stream, entries) = common(self);
         let entry = self.faults.pick(&entries);
         let payload = &entry.data[ENTRY_HEADER_LEN..];
         let read = |(at, len): (u32, u32)| name(Stored::decode(&payload[at as usize..][..len as usize]).ok()?.body);

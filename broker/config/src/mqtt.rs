@@ -97,7 +97,7 @@ fn protocol() -> Vec<Opt<Settings>> {
 }
 
 impl Mqtt {
-    /// What the protocol needs to know. The accounts of a store together stay below `limits.client_memory_max`.
+    /// What the protocol needs to know. Each account of a store gets a quarter of `limits.client_memory_max`.
     pub fn settings(&self, limits: &Limits) -> Settings {
         let (san_type, san_index) = (self.cert_client_id_san_type, self.cert_client_id_san_index);
         let cert_client_id = self.cert_client_id_from.map(|from| CertName { from, san_type, san_index });

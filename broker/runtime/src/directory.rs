@@ -169,9 +169,8 @@ pub type LeaderEpoch = (u64, u64);
 struct Group {
     mailbox: Option<MailboxRef<Inbound>>,
     leader: Option<NodeId>,
+    /// The latest epoch that is known to have had a leader.
     leader_epoch: LeaderEpoch,
-    /// The epoch for which the watchers were told of `leader`.
-    announced_epoch: LeaderEpoch,
     watchers: FxHashSet<SessionId>,
     /// The nodes that have reported a crashed replica since this node last asked who leads the group.
     crashed: BTreeSet<NodeId>,
@@ -475,12 +474,13 @@ impl Directory {
         }
     }
 
-    /// Records the group's leader for an epoch. `None` only advances the epoch.
+    /// Records the group's leader for an epoch. `None` says nothing: a replica that campaigns and is then removed
+    /// has an epoch that its group may never reach.
     pub fn leader_is(&self, group: GroupId, leader_epoch: LeaderEpoch, leader: Option<NodeId>) {
         let mut groups = self.groups();
-        let Some(entry) = groups.get_mut(&group) else { return };
+        let Some(entry) = groups.get_mut(&group).filter(|_| leader.is_some()) else { return };
         // A leader that is elected again is announced again: it may have dropped deliveries in between.
-        if leader_epoch < entry.leader_epoch || (leader_epoch, leader) == (entry.announced_epoch, entry.leader) {
+        if leader_epoch < entry.leader_epoch || (leader_epoch, leader) == (entry.leader_epoch, entry.leader) {
             return;
         }
         entry.leader_epoch = leader_epoch;
@@ -489,8 +489,8 @@ impl Directory {
             if entry.leader.take().is_some() {
                 self.notify(group, entry);
             }
-        } else if leader.is_some() {
-            (entry.announced_epoch, entry.leader) = (leader_epoch, leader);
+        } else {
+            entry.leader = leader;
             entry.crashed.clear();
             self.notify(group, entry);
         }

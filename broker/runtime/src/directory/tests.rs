@@ -154,3 +154,12 @@ fn a_leader_counts_as_unknown_while_it_is_unreachable() {
     directory.leader_is(7, (0, 2), Some(2));
     assert!(matches!(watch(), Leader::Remote(2)));
 }
+
+#[test]
+fn a_term_without_a_leader_does_not_hide_the_leader_of_an_earlier_one() {
+    let directory = alone();
+    directory.watch(7, session(1, 1));
+    directory.leader_is(7, (0, 6), None);
+    directory.leader_is(7, (0, 5), Some(2));
+    assert!(matches!(directory.watch(7, session(1, 1)), Leader::Remote(2)));
+}

@@ -164,6 +164,10 @@ impl Session {
             }
             (Asked::Get { .. }, Reply::GetEmpty(_)) => self.got_nothing(channel, queue.group, queue.kind),
             (Asked::Attach(_), Reply::Attached(_)) => DONE,
+            (Asked::Attach(_), Reply::Cancelled(_)) => Err(Refusal::new(
+                Reason::Forced,
+                format!("the node was cut off from the leader of {}", queue.resource()),
+            )),
             // A queue refuses a consumer only for exclusive use, or because the queue is ending.
             (Asked::Attach(_), Reply::AttachRefused(refused)) if !refused.exclusive => Err(self.no_queue(&queue.name)),
             (Asked::Attach(_), _) => {

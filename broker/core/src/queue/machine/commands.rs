@@ -316,8 +316,11 @@ impl QueueMachine {
             Command::Attach(attach) => {
                 let kind = match self.sessions[slot].consumers.get(&attach.consumer) {
                     Some(known) => ReplyKind::Attached(attached(&self.consumers.get(*known).attach)),
-                    // The consumer does not exist: it was refused, or was cancelled after it had started. Refusing is
-                    // safe in both cases, because the session of a cancelled consumer no longer waits for this reply.
+                    // The consumer does not exist: it was refused, or was cancelled after it had started. Its session
+                    // still waits if the queue has cancelled it, because its node was unreachable.
+                    None if !self.ended && attach.owner.is_none() && self.consumers.admits(attach.exclusive) => {
+                        ReplyKind::Cancelled(queue::Cancelled::default())
+                    }
                     None => ReplyKind::AttachRefused(queue::AttachRefused { exclusive: !self.ended }),
                 };
                 self.reply(slot, seq, kind, out);

@@ -17,6 +17,8 @@ impl Model {
                 let known = self.consumers_of(session).iter().any(|(number, _)| *number == attach.consumer);
                 if known {
                     ReplyKind::Attached(queue::Attached { offset: None })
+                } else if !self.ended && self.attached().all(|other| !attach.exclusive && !other.attach.exclusive) {
+                    ReplyKind::Cancelled(queue::Cancelled::default())
                 } else {
                     ReplyKind::AttachRefused(queue::AttachRefused { exclusive: !self.ended })
                 }

@@ -307,7 +307,10 @@ impl Client {
                 let (id, wanted) = (self.id, self.position);
                 return checker.fail(format!("reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"));
             }
-            if let Some(id) = checker.read(self.id, self.position, body) {
+            if self.starts_over {
+                // It was on its way during a forced recovery, after which another message may get its offset.
+                self.position += 1;
+            } else if let Some(id) = checker.read(self.id, self.position, body) {
                 self.position += 1;
                 self.held.insert(delivery_tag, id);
             }

@@ -30,6 +30,8 @@ pub(crate) struct Backups {
     /// A step that arrives again, much later.
     late: Option<Ask>,
     has_abandoned: bool,
+    /// When each queue last had no room for another cut.
+    full_ms: BTreeMap<u64, u64>,
 }
 
 struct Tool {
@@ -71,8 +73,14 @@ impl World {
         let is_drawn = random.below(3) == 0 && !kept.contains(&seed) || crate::number("SIMULATION_BACKUPS").is_some();
         let is_needed = |bug| matches!(bug, Mutation::ClosesEarly | Mutation::ResumesTooFar | Mutation::NeverRenews);
         if self.mutation.map_or(is_drawn, is_needed) {
-            self.backups =
-                Some(Box::new(Backups { random, tool: None, files: Vec::new(), late: None, has_abandoned: false }));
+            self.backups = Some(Box::new(Backups {
+                random,
+                tool: None,
+                files: Vec::new(),
+                late: None,
+                has_abandoned: false,
+                full_ms: BTreeMap::new(),
+            }));
             self.after(1_000_000, Event::Backup);
         }
         self
@@ -112,8 +120,8 @@ impl World {
         }
         if let Err(error) = self.take_reply(&mut tool, random) {
             // Late and lost steps leave cuts behind, whose timeouts begin again with each leader.
-            let is_full = |group| self.replicas(group).any(|it| it.core().machine().backups().count() == CUTS_MAX);
-            let is_crowded_out = matches!(error, Error::Stalled(group) if is_full(group));
+            let was_full = |group| backups.full_ms.get(&group).is_some_and(|full_ms| now_ms < full_ms + RENEW_MS);
+            let is_crowded_out = matches!(error, Error::Stalled(group) if was_full(group));
             let is_spoiled = self.checker.destroyed.as_ref().is_some_and(|entry| error == Error::CutLost(entry.group));
             // Otherwise only the loss of a majority can take a cut or a queue away.
             if !self.options.recovers && !self.options.shrinks && !is_crowded_out && !is_spoiled {
@@ -132,6 +140,10 @@ impl World {
                 {
                     from.messages += u64::from(from.messages > 0 && ask.node != Some(tool.reader));
                 }
+                let is_full = |group| self.replicas(group).any(|it| it.core().machine().backups().count() == CUTS_MAX);
+                backups
+                    .full_ms
+                    .extend(ask.groups.iter().filter(|group| is_full(**group)).map(|group| (*group, now_ms)));
                 let answers = self.send_step(&ask, random);
                 if ask.step == Step::Open && self.mutation == Some(Mutation::ClosesEarly) {
                     self.send_step(&tool.core.ask_all(Step::Close), random);

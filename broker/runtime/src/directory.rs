@@ -255,13 +255,18 @@ impl Directory {
 
     /// Records the failure detector's latest report on a node, which replaces the earlier ones.
     pub fn peer_is(&self, node: NodeId, state: PeerState) {
-        let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
-        let ended = ended.entry(node).or_default();
-        ended.is_down = !matches!(state, PeerState::Up { .. });
+        let mut nodes = self.ended.write().unwrap_or_else(PoisonError::into_inner);
+        let ended = nodes.entry(node).or_default();
+        ended.is_down = !state.is_up();
         ended.detected = match state {
             PeerState::Dead { incarnation } => incarnation,
             PeerState::Up { incarnation } | PeerState::Unreachable { incarnation } => incarnation.saturating_sub(1),
         };
+        // `leader_is` takes this lock while it holds that of the groups.
+        drop(nodes);
+        if !state.is_up() {
+            self.node_down(node);
+        }
     }
 
     fn is_down(&self, node: NodeId) -> bool {
@@ -540,8 +545,7 @@ impl Directory {
     }
 
     /// Clears the leader of the groups that an unreachable node led. Their sessions wait for the next leader.
-    /// [`Directory::peer_is`] must come first.
-    pub fn node_down(&self, node: NodeId) {
+    fn node_down(&self, node: NodeId) {
         let mut groups = self.groups();
         for (group, entry) in groups.iter_mut() {
             if entry.leader == Some(node) && self.home(*group).is_none() {

@@ -195,9 +195,6 @@ impl Inbox for NodeInbox {
         tracing::info!(node, ?state, "peer");
         let up = matches!(state, PeerState::Up { .. });
         self.directory.peer_is(node, state);
-        if !up {
-            self.directory.node_down(node);
-        }
         for mailbox in self.directory.mailboxes() {
             let event = if up { Event::PeerUp(node) } else { Event::PeerDown(node) };
             // The mailbox bound can be ignored: one message per group each time a peer's state changes.

@@ -107,7 +107,7 @@ const KIND_BROADCAST: u8 = 19;
 const KIND_SESSION_DOWN: u8 = 20;
 const KIND_NODE_DOWN: u8 = 21;
 const KIND_TICK: u8 = 22;
-const KIND_DEAD_LETTERS_DELIVERED: u8 = 23;
+const KIND_REMOVE_DEAD_LETTERS: u8 = 23;
 const KIND_CONFIGURE: u8 = 24;
 const KIND_NODE_UNREACHABLE: u8 = 25;
 const KIND_ENTRIES_LOST: u8 = 26;
@@ -358,6 +358,12 @@ impl<'a> Stored<'a> {
         })
     }
 
+    /// The origin, if the queue that has dead-lettered the message sends it.
+    #[inline]
+    pub fn dead_letter(&self) -> Option<Origin> {
+        self.origin.filter(|origin| origin.is_dead_letter() && !self.is_moved)
+    }
+
     /// Reads only [`Payload::is_repeat`] from a publish payload.
     #[inline]
     pub fn peek_repeat(payload: &[u8]) -> bool {
@@ -448,7 +454,7 @@ pub enum Command<'a> {
     Stat,
     /// Like `Stat`, but the leader answers it, and it never reaches the log.
     Read(queue::Read),
-    /// Deletes the queue if the given conditions hold.
+    /// Deletes the queue if the given conditions hold. As a system command, it has no conditions.
     Delete(queue::Delete),
     /// A consumer's session has written deliveries to the client's socket, so the queue may send more.
     Written(queue::Written),
@@ -481,8 +487,8 @@ pub enum Command<'a> {
     /// Advances the queue's time to the entry's timestamp, so that due timers fire, such as message expiry (system
     /// command).
     Tick,
-    /// These dead letters have reached their target queues, so the queue can remove them (system command).
-    DeadLettersDelivered(Vec<NumberRange>),
+    /// These dead letters leave the queue for this reason (system command).
+    RemoveDeadLetters(Exit, Vec<NumberRange>),
     /// No replica has these log entries, ascending: the queue removes their messages (system command).
     EntriesLost(Vec<NumberRange>),
     /// Tells a stream, which does not track single messages, how many it has lost (system command).
@@ -678,7 +684,10 @@ impl<'a> Commands<'a> {
             KIND_LEASE => Command::Lease(queue::Lease::decode(payload).map_err(invalid("lease"))?),
             KIND_END_HANDOVER => Command::EndHandover,
             KIND_TICK => Command::Tick,
-            KIND_DEAD_LETTERS_DELIVERED => Command::DeadLettersDelivered(take_ranges(payload)?),
+            KIND_REMOVE_DEAD_LETTERS => {
+                let exit = Exit::ALL.get(usize::from(take_u8(&mut payload, "exit")?)).ok_or(Error::Invalid("exit"))?;
+                Command::RemoveDeadLetters(*exit, take_ranges(payload)?)
+            }
             KIND_ENTRIES_LOST => Command::EntriesLost(take_ranges(payload)?),
             KIND_CONFIGURE => Command::Configure(queue::Configure::decode(payload).map_err(invalid("configure"))?),
             KIND_SESSION_DOWN => {
@@ -754,6 +763,7 @@ fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
 
 mod broadcast;
 mod events;
+mod exit;
 mod peek;
 mod speculation;
 #[cfg(test)]
@@ -762,6 +772,7 @@ mod writer;
 
 pub use self::broadcast::{Part, PayloadId, parts};
 pub use self::events::{Delivery, Events};
-pub use self::peek::{only_settles, peek, peek_read, reads_ready_messages};
+pub use self::exit::Exit;
+pub use self::peek::{may_be_throttled, only_settles, peek, peek_read, reads_ready_messages};
 pub use self::speculation::Speculation;
 pub use self::writer::{BatchWriter, system};

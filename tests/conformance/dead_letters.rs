@@ -4,7 +4,10 @@ use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::amqp::{Client, Delivery};
 
-use crate::case::{Case, ack, bind, consume, counts, ctl_refused, differs, drain, fill, prefetch, until_ready, with};
+use crate::case::{
+    Case, ack, bind, consume, counts, ctl, ctl_refused, delete, differs, drain, durable, exclusive, fill, prefetch,
+    until_ready, with,
+};
 
 fn headers(pairs: Vec<(&str, Value)>) -> Table {
     Table(pairs.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
@@ -391,7 +394,7 @@ fn transient_queues_have_dead_letters_too() {
     let channel = client.channel();
     let dead = case.declared(&mut client, channel, "dead");
     let queue = case.queue("exclusive");
-    let declare = QueueDeclare { arguments: dead_letters_to("", Some(&dead)), ..crate::case::exclusive(&queue) };
+    let declare = QueueDeclare { arguments: dead_letters_to("", Some(&dead)), ..exclusive(&queue) };
     client.call(channel, &declare);
     client.publish(channel, "", &queue, &Properties::default(), b"passed on");
     let (taken, _) = client.get(channel, &queue, false).expect("it has just come");
@@ -401,6 +404,77 @@ fn transient_queues_have_dead_letters_too() {
     let delivery = client.delivery(channel);
     assert_eq!(delivery.text(), "passed on");
     client.send(channel, &ack(delivery.tag));
+    client.close();
+}
+
+#[test]
+fn a_burst_overflows_into_the_dead_letter_queue_without_a_loss() {
+    const COUNT: u32 = 70_000;
+    let case = Case::new();
+    let mut client = Client::connect(0);
+    let channel = client.channel();
+    for declare in [durable(&case.queue("durable")), exclusive(&case.queue("transient"))] {
+        let (queue, dead) = (declare.queue.clone(), case.declared(&mut client, channel, "dead"));
+        let mut arguments = dead_letters_to("", Some(&dead));
+        arguments.0.push(("x-max-length".into(), Value::I32(10)));
+        client.call(channel, &QueueDeclare { arguments, ..declare });
+        fill(&mut client, &queue, &vec!["x"; COUNT as usize]);
+        assert_eq!(client.call(channel, &delete(&queue)).messages, 10);
+        until_ready(&mut client, channel, &dead, COUNT - 10);
+        client.call(channel, &delete(&dead));
+    }
+    client.close();
+}
+
+#[test]
+fn dead_letters_outlive_a_queue_that_ends_with_its_worker() {
+    const EACH: u32 = 2_000;
+    let case = Case::new();
+    let mut client = Client::connect(0);
+    let channel = client.channel();
+    let dead = case.declared(&mut client, channel, "dead");
+    let auto_delete = QueueDeclare { auto_delete: true, ..durable(&case.queue("auto-delete")) };
+    for declare in [auto_delete, exclusive(&case.queue("exclusive"))] {
+        let (mut worker, queue) = (Client::connect(1), declare.queue.clone());
+        let own = worker.channel();
+        worker.call(own, &QueueDeclare { arguments: dead_letters_to("", Some(&dead)), ..declare });
+        fill(&mut worker, &queue, &vec!["x"; EACH as usize]);
+        worker.call(own, &consume(&queue, ""));
+        (0..EACH).for_each(|_| drop(worker.delivery(own)));
+        worker.send(own, &BasicNack { delivery_tag: EACH.into(), multiple: true, requeue: false });
+        worker.close();
+    }
+    until_ready(&mut client, channel, &dead, 2 * EACH);
+    client.close();
+}
+
+#[test]
+fn a_corrected_policy_or_binding_frees_dead_letters_that_wait() {
+    if differs("at-least-once-retry") {
+        return;
+    }
+    let case = Case::new();
+    let mut client = Client::connect(0);
+    let channel = client.channel();
+    let (queue, full) = (case.queue("source"), case.queue("full"));
+    let dlx = case.declared_exchange(&mut client, channel, "dlx", "fanout");
+    let limit = vec![("x-max-length", Value::I32(1)), ("x-overflow", "reject-publish".into())];
+    client.call(channel, &with(&full, "classic", headers(limit)));
+    client.call(channel, &bind(&full, &dlx, ""));
+    let set_policy = |exchange: &str| {
+        let rest = r#""message-ttl":0,"overflow":"reject-publish","dead-letter-strategy":"at-least-once""#;
+        ctl(&format!(r#"set_policy {queue} '^{queue}$' '{{"dead-letter-exchange":"{exchange}",{rest}}}'"#));
+    };
+    set_policy("misspelled");
+    client.call(channel, &with(&queue, "quorum", Table::default()));
+    fill(&mut client, &queue, &["1", "2", "3"]);
+    set_policy(&dlx);
+    until_ready(&mut client, channel, &full, 1);
+    client.call(channel, &crate::case::unbind(&full, &dlx, ""));
+    let roomy = case.bound(&mut client, channel, "roomy", &dlx, "");
+    until_ready(&mut client, channel, &roomy, 2);
+    assert_eq!(drain(&mut client, channel, &roomy), ["2", "3"]);
+    ctl(&format!("clear_policy {queue}"));
     client.close();
 }
 

@@ -250,3 +250,21 @@ fn messages_published_in_a_transaction_are_delayed_too() {
     assert_eq!(drain(&mut client, channel, &queue), ["held"]);
     client.close();
 }
+
+#[test]
+fn a_full_queue_holds_up_no_other_queue_of_the_exchange() {
+    let case = Case::new();
+    let Some((mut client, channel, name)) = begin(&case, "direct") else {
+        return;
+    };
+    let (full, healthy) = (case.queue("full"), case.bound(&mut client, channel, "healthy", &name, "healthy"));
+    let limit = Table::from([("x-max-length", Value::I32(1)), ("x-overflow", "reject-publish".into())]);
+    client.call(channel, &with(&full, "classic", limit));
+    client.call(channel, &bind(&full, &name, "full"));
+    for key in std::iter::repeat_n("full", 10_000).chain(["healthy"]) {
+        client.publish(channel, &name, key, &after(Value::I32(1)), b"job");
+    }
+    client.confirmed(channel);
+    until_ready(&mut client, channel, &healthy, 1);
+    client.close();
+}

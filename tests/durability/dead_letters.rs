@@ -1,10 +1,11 @@
-//! At-least-once dead-lettering while the source and target queues' leaders are killed. Every dead letter must arrive,
+//! Dead-lettering while the source and target queues' leaders are killed. Every dead letter must arrive,
 //! and failover must not duplicate any.
 
 use std::time::Instant;
 
 use warren_tests::amqp::fallible::Connection;
-use warren_tests::amqp::shorthand::with;
+use warren_tests::amqp::method::QueueDeclare;
+use warren_tests::amqp::shorthand::{counts, delete, exclusive, fill, quorum, until_ready, with};
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
 use warren_tests::load::{await_confirms, take_each_once};
@@ -75,5 +76,74 @@ fn each_dead_letter_arrives_once_across_leader_changes() {
     }
     println!("{total} dead letters in {:.1} s", began.elapsed().as_secs_f32());
     connection.close(PATIENCE).expect("a whole cluster closes");
+    cluster.finish();
+}
+
+#[test]
+fn dead_letters_outlive_their_policy_their_queue_and_a_restart_while_their_target_is_down() {
+    const COUNT: u32 = 20_000;
+    let mut cluster = Cluster::start();
+    let mut client = cluster.login(2).connect();
+    let channel = client.channel();
+    client.call(channel, &with(TARGET, "quorum", Table::from([("x-quorum-initial-group-size", Value::I32(1))])));
+    client.call(channel, &quorum(SOURCE));
+    fill(&mut client, SOURCE, &vec!["x"; COUNT as usize]);
+    cluster.kill(2);
+
+    let mut client = cluster.login(0).connect();
+    let channel = client.channel();
+    let policy = format!(r#"{{"max-length":0,"dead-letter-exchange":"","dead-letter-routing-key":"{TARGET}"}}"#);
+    cluster.ctl(0, &["set_policy", "move", SOURCE, &policy]).expect("a majority runs");
+    until_ready(&mut client, channel, SOURCE, 0);
+    cluster.ctl(0, &["clear_policy", "move"]).expect("a majority runs");
+    client.call(channel, &delete(SOURCE));
+    client.call(channel, &with(SOURCE, "classic", Table::default()));
+    fill(&mut client, SOURCE, &["of the next queue with that name"]);
+    cluster.kill_all(&[0, 1]);
+    cluster.start_all();
+
+    let mut client = cluster.login(1).connect();
+    let channel = client.channel();
+    until_ready(&mut client, channel, TARGET, COUNT);
+    assert_eq!(counts(&mut client, channel, SOURCE), (1, 0));
+    client.close();
+    cluster.finish();
+}
+
+#[test]
+fn a_node_that_stops_in_order_hands_on_the_dead_letters_of_its_transient_queues() {
+    const COUNT: u32 = 40_000;
+    let mut cluster = Cluster::start();
+    let [mut stays, mut goes] = [0, 1].map(|node| cluster.login(node).connect());
+    let (channel, other) = (stays.channel(), goes.channel());
+    stays.call(channel, &quorum(TARGET));
+    let arguments = Table::from([("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", TARGET)]);
+    goes.call(other, &QueueDeclare { arguments, ..exclusive(SOURCE) });
+    fill(&mut goes, SOURCE, &vec!["x"; COUNT as usize]);
+    cluster.ctl(0, &["set_policy", "move", SOURCE, r#"{"max-length":0}"#]).expect("a majority runs");
+    drop(goes);
+    assert!(cluster.stop(1).success());
+    until_ready(&mut stays, channel, TARGET, COUNT);
+    stays.close();
+    cluster.start_node(1);
+    cluster.finish();
+}
+
+#[test]
+fn a_node_that_is_cut_off_does_not_confirm_that_a_message_has_no_route() {
+    let mut cluster = Cluster::start();
+    let mut client = cluster.login(0).connect();
+    let channel = client.channel();
+    client.confirm(channel);
+    let mut is_nacked = |expected| {
+        client.until("the other answer", |client| {
+            client.publish(channel, "amq.direct", "nobody", &Default::default(), b"");
+            (client.answered(channel).is_empty() != expected).then_some(())
+        });
+    };
+    cluster.kill_all(&[1, 2]);
+    is_nacked(true);
+    (1..=2).for_each(|node| cluster.start_node(node));
+    is_nacked(false);
     cluster.finish();
 }

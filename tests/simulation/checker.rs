@@ -350,10 +350,7 @@ impl Checker {
     /// Checks the machine of a replica or a transient queue after a step.
     pub(crate) fn machine(&mut self, node: u64, group: GroupId, machine: &QueueMachine) {
         let stats = machine.stats();
-        let totals = stats.totals;
-        let settled = totals.acked + totals.discarded + totals.purged;
-        let gone = settled + totals.over_delivery_limit + totals.expired + totals.overflowed;
-        if !stats.ended && totals.published != stats.ready + stats.unacked + gone {
+        if !machine.balance().adds_up() {
             self.fail(format!("node {node}, group {group}: a message is in no place or in two: {stats:?}"));
         }
         if stats.ended {

@@ -380,9 +380,8 @@ impl NodeProcess {
         if queue.is_transient() {
             // The workload is too small for paging, so no file is created.
             let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
-            let events = Arc::new(self.boxes.slot(Target::Queue(group)));
             let (directory, metadata) = (self.directory.clone(), self.client.clone());
-            let mut transient = TransientQueue::new(queue, directory, metadata, pool, events, wall_ms);
+            let mut transient = TransientQueue::new(queue, directory, metadata, pool, wall_ms);
             transient.begin(wall_ms);
             self.transients.insert(group, transient);
             return Ok(());
@@ -390,7 +389,6 @@ impl NodeProcess {
         let environment = Environment {
             directory: self.directory.clone(),
             metadata: self.client.clone(),
-            dead_letter_events: Arc::new(self.boxes.slot(Target::Queue(group))),
             mailbox: Arc::new(self.boxes.slot(Target::Queue(group))),
             io: self.io.clone(),
             options: self.options.clone(),
@@ -530,14 +528,6 @@ impl NodeProcess {
                     self.queues.remove(&group);
                     self.transients.remove(&group);
                     self.boxes.close(target);
-                }
-                return Ok(());
-            }
-            (Target::Queue(group), Letter::Session(event)) => {
-                if let Some(replica) = self.queues.get_mut(&group) {
-                    replica.handle_dead_letter_event(event, wall_ms)?;
-                } else if let Some(queue) = self.transients.get_mut(&group) {
-                    queue.handle_dead_letter_event(event, wall_ms);
                 }
                 return Ok(());
             }

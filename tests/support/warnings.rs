@@ -5,7 +5,6 @@ const LEGITIMATE: &[&str] = &[
     // The machine that runs the test is slow or small, or its clock is set.
     "the disk is slow",
     "nodes are slow",
-    "targets do not answer",
     "has no known outcome",
     "before its queues had applied everything",
     "open files",
@@ -26,7 +25,11 @@ const LEGITIMATE: &[&str] = &[
     "WARN warren_management",
     "WARN warren_runtime::alarms:",
     "dead letters go at most once",
-    "dead letters that would form a cycle",
+    "reason=cycle",
+    "reason=delivery_limit",
+    "reason=no_route",
+    "reason=refused",
+    "and wait for a binding",
 ];
 
 /// Asserts that the logs of nodes that have met no fault hold no other warnings or errors than the legitimate ones.

@@ -147,7 +147,8 @@ fn tool_is_gone() -> Failure {
 fn role(queue: &Queue) -> Role {
     match queue.purpose {
         Purpose::Clients if queue.kind == Kind::Stream => Role::Stream,
-        Purpose::Clients => Role::Queue,
+        // A backup waits until an ended queue is gone, and finds its dead letters in their targets.
+        Purpose::Clients | Purpose::Ended => Role::Queue,
         Purpose::Delays => Role::Delays,
         Purpose::History => Role::History,
         Purpose::Store => Role::Store,

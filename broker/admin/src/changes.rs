@@ -59,7 +59,7 @@ impl Admin {
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
         if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
             // No replica is left to count the messages, so delete the queue from the metadata and report 0.
-            self.submit(Change::DeleteQueue { group: queue.group }).await?;
+            self.submit(Change::DiscardQueue { group: queue.group }).await?;
             return Ok(vec![json!({"messages": 0}).to_string()]);
         }
         if queue.is_hidden() {

@@ -99,7 +99,7 @@ impl Admin {
         })?;
         // An exchange may keep the message in its hidden queue.
         let through = |queue: &Queue| match queue.purpose {
-            Purpose::Clients | Purpose::Store => "",
+            Purpose::Clients | Purpose::Ended | Purpose::Store => "",
             Purpose::Delays => "delayed",
             Purpose::History => "history",
         };

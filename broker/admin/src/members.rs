@@ -264,6 +264,28 @@ impl Admin {
         }
     }
 
+    /// Waits until this node's transient queues have handed their dead letters on, or have made no progress for `patience`.
+    pub async fn await_transient_dead_letters(&self, patience: Duration) {
+        let (catalog, own) = (self.view.catalog(), self.directory.node());
+        let here = catalog
+            .all_queues()
+            .filter(|queue| queue.may_have_dead_letters && queue.home().is_some_and(|home| home.node == own));
+        let groups: Vec<u64> = here.map(|queue| queue.group).collect();
+        let (mut least, mut since) = (if groups.is_empty() { 0 } else { u64::MAX }, Instant::now());
+        while least > 0 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let messages = self.own_replicas(&groups, false).await.iter().map(|queue| queue.gauges.messages_dlx).sum();
+            if messages < least {
+                (least, since) = (messages, Instant::now());
+            } else if since.elapsed() > patience {
+                return tracing::error!(
+                    messages,
+                    "dead letters of transient queues end with this node: their targets do not answer"
+                );
+            }
+        }
+    }
+
     fn may_lead(&self, node: NodeId) -> bool {
         let is_draining = self.view.catalog().node(node).is_some_and(|known| known.draining);
         !is_draining && !self.directory.is_skewed(node)

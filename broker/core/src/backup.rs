@@ -75,8 +75,6 @@ pub struct StepResult {
     /// The index of the last entry that it has applied.
     pub applied: u64,
     pub cut: Option<CutState>,
-    /// At-most-once dead letters that left the queue before the cut was opened have yet to reach their targets' cuts.
-    pub awaits_dead_letters: bool,
     /// Whether the requested part comes with the answer, and where the next one begins, if there is one.
     pub has_part: bool,
     pub next: Option<Position>,
@@ -266,7 +264,7 @@ impl Backup {
     fn answered(&mut self, answer: &StepResult) -> Result<Option<Outcome>, Error> {
         let group = answer.group;
         let queue = self.queues.get_mut(&group).filter(|queue| answer.applied >= queue.applied);
-        let Some(queue) = queue.filter(|_| !answer.awaits_dead_letters) else { return Ok(None) };
+        let Some(queue) = queue else { return Ok(None) };
         let follows = |known| answer.cut.is_some_and(|cut| cut == known || CutState { messages: None, ..cut } == known);
         if !queue.cut.is_none_or(follows) {
             return Err(Error::CutLost(group));

@@ -50,6 +50,14 @@ pub struct Arguments {
     pub duty: Duty,
 }
 
+impl Arguments {
+    /// Whether a dead letter that finds no taker is kept. As in RabbitMQ, that also needs the overflow mode reject-publish.
+    #[inline]
+    pub fn is_at_least_once(&self) -> bool {
+        self.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce && self.overflow == Overflow::RejectPublish
+    }
+}
+
 /// What the machine does with messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Duty {

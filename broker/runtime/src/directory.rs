@@ -22,6 +22,7 @@ use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{NodeIncarnation, View};
 use warren_core::name::{UserName, VhostName};
 use warren_core::queue::client::ChannelId;
+use warren_core::queue::machine::Bounds;
 use warren_proto::node::{
     LeaderAnnouncement, LeaderQuery, NodeMessage, ReplicaCrashed, SessionGone, node_message::Kind,
 };
@@ -145,6 +146,7 @@ pub struct Directory {
     replies: Arc<Registry>,
     statistics: Arc<Statistics>,
     previews: NodeMemory,
+    bounds: Bounds,
 }
 
 /// Watermarks for a node's ended incarnations.
@@ -194,12 +196,22 @@ impl Directory {
             replies: Arc::default(),
             statistics: Arc::default(),
             previews: NodeMemory::new(usize::MAX),
+            bounds: Bounds::DEFAULT,
         }
     }
 
     /// Sets the budget for the previews of all leaders on this node. By default there is no limit.
     pub fn with_previews(self, previews: NodeMemory) -> Self {
         Self { previews, ..self }
+    }
+
+    /// Replaces the bounds of this node's queues. All nodes must have the same.
+    pub fn with_bounds(self, bounds: Bounds) -> Self {
+        Self { bounds, ..self }
+    }
+
+    pub(crate) fn bounds(&self) -> Bounds {
+        self.bounds
     }
 
     pub(crate) fn previews(&self) -> &NodeMemory {
@@ -231,9 +243,14 @@ impl Directory {
 
     /// Registers a connection and assigns its session id.
     pub fn open_session(&self, mailbox: impl Mailbox<SessionEvent> + 'static) -> SessionId {
+        self.open_session_with(|_| Arc::new(mailbox))
+    }
+
+    /// Like [`Directory::open_session`], for a mailbox that depends on the session's number.
+    pub(crate) fn open_session_with(&self, mailbox: impl FnOnce(u64) -> MailboxRef<SessionEvent>) -> SessionId {
         let mut sessions = self.sessions();
         let id = self.next_session.fetch_add(1, Ordering::Relaxed);
-        sessions.insert(id, Arc::new(mailbox));
+        sessions.insert(id, mailbox(id));
         SessionId { node: self.node, incarnation: self.incarnation, id }
     }
 
@@ -568,14 +585,17 @@ impl Directory {
 
     /// The queue was deleted on all nodes. Returns the mailbox of its actor, if this node has one.
     pub fn queue_gone(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
-        let entry = self.groups().remove(&group)?;
+        self.queue_ended(group);
+        self.groups().remove(&group)?.mailbox
+    }
+
+    /// Tells the sessions that watch a queue that it was deleted. The published catalog must say so already.
+    pub fn queue_ended(&self, group: GroupId) {
+        let watchers = self.groups().get_mut(&group).map(|entry| std::mem::take(&mut entry.watchers));
         let sessions = self.sessions();
-        for watcher in &entry.watchers {
-            if let Some(mailbox) = sessions.get(&watcher.id) {
-                mailbox.force_send(SessionEvent::QueueGone { group });
-            }
+        for mailbox in watchers.iter().flatten().filter_map(|watcher| sessions.get(&watcher.id)) {
+            mailbox.force_send(SessionEvent::QueueGone { group });
         }
-        entry.mailbox
     }
 
     /// Unregisters the group's actor because this node's replica is removed, while the queue continues on other nodes.

@@ -12,6 +12,7 @@ mod browse;
 mod credit;
 mod dead_letters;
 mod demand;
+mod ending;
 mod outbox;
 mod pending;
 mod placement;
@@ -32,7 +33,7 @@ pub use schedule::{Deadline, WakeSchedule};
 /// The settings for a new state machine: those from the queue's declaration, since they never change. Policies come
 /// later, through the log.
 pub fn declared(queue: &Queue) -> machine::Config {
-    // These have no arguments and no policy, but fixed settings.
+    // These have no policy, and their settings never change.
     if queue.is_hidden() || queue.is_inbox() {
         return config(queue);
     }
@@ -56,5 +57,5 @@ pub(crate) fn config(queue: &Queue) -> machine::Config {
 }
 
 fn machine_config(queue: &Queue, settings: Arguments) -> machine::Config {
-    machine::Config { kind: queue.kind, auto_delete: queue.auto_delete, settings }
+    machine::Config { kind: queue.kind, auto_delete: queue.auto_delete, settings, bounds: machine::Bounds::DEFAULT }
 }

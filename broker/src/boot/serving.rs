@@ -96,6 +96,7 @@ impl Node {
                 if is_drained {
                     service.connections.close_all(false, SHUTDOWN).await;
                 }
+                admin.await_transient_dead_letters(SHUTDOWN).await;
                 return Ok(next);
             }
         }

@@ -2,8 +2,8 @@
 
 use super::{
     BATCH_HEADER_LEN, Command, KIND_BROADCAST, KIND_CLAIMS, KIND_DELETE, KIND_END_HANDOVER, KIND_GET, KIND_GRANT,
-    KIND_PUBLISH, KIND_PURGE, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SETTLE, KIND_STAT, Result, SessionId, batches,
-    take_long, take_u8, take_u32, take_u64,
+    KIND_MODIFY, KIND_PUBLISH, KIND_PURGE, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SETTLE, KIND_STAT, Result,
+    SessionId, Stored, batches, take_long, take_u8, take_u32, take_u64,
 };
 use crate::queue;
 
@@ -27,6 +27,14 @@ pub fn peek(bytes: &[u8]) -> (SessionId, u32) {
 /// handover takes them.
 pub fn reads_ready_messages(bytes: &[u8]) -> bool {
     kinds(bytes).any(|kind| matches!(kind, KIND_GET | KIND_PURGE | KIND_STAT | KIND_DELETE | KIND_END_HANDOVER))
+}
+
+/// Whether a batch has neither settlements nor dead letters. A session that sends dead letters sends nothing else.
+pub fn may_be_throttled(batch: &[u8]) -> bool {
+    let has_dead_letters = super::publishes(batch).next().is_some_and(|(offset, len)| {
+        Stored::decode(&batch[offset as usize..][..len as usize]).is_ok_and(|first| first.dead_letter().is_some())
+    });
+    !has_dead_letters && !kinds(batch).any(|kind| matches!(kind, KIND_SETTLE | KIND_MODIFY))
 }
 
 /// Whether a batch only settles deliveries and asks for more, outside a transaction.

@@ -5,10 +5,10 @@ use prost::Message as _;
 
 use super::{
     BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CANCEL, KIND_CHANGE_CUT, KIND_CLAIMS,
-    KIND_CONFIGURE, KIND_DEAD_LETTERS_DELIVERED, KIND_DELETE, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED,
-    KIND_GET, KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_MQTT, KIND_NODE_DOWN,
-    KIND_NODE_UNREACHABLE, KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SESSION_DOWN,
-    KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
+    KIND_CONFIGURE, KIND_DELETE, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET, KIND_GRANT, KIND_LEASE,
+    KIND_MESSAGES_LOST, KIND_MODIFY, KIND_MQTT, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE, KIND_PUBLISH, KIND_PURGE,
+    KIND_READ, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SESSION_DOWN, KIND_SETTLE,
+    KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -130,7 +130,7 @@ impl BatchWriter {
             Command::Lease(lease) => self.message(KIND_LEASE, lease),
             Command::EndHandover => self.header(KIND_END_HANDOVER, 0),
             Command::Tick => self.header(KIND_TICK, 0),
-            Command::DeadLettersDelivered(ranges) => self.ranges(KIND_DEAD_LETTERS_DELIVERED, &[], ranges),
+            Command::RemoveDeadLetters(exit, ranges) => self.ranges(KIND_REMOVE_DEAD_LETTERS, &[*exit as u8], ranges),
             Command::EntriesLost(ranges) => self.ranges(KIND_ENTRIES_LOST, &[], ranges),
             Command::Configure(configure) => self.message(KIND_CONFIGURE, configure),
             Command::SessionDown(session) => self.message(

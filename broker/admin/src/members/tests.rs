@@ -18,6 +18,7 @@ fn led(group: u64, leader: NodeId, replicas: &[NodeId], len: u64) -> LeaderAssig
         arguments: (&arguments).into(),
         policies: warren_core::metadata::EffectivePolicies::default(),
         configured: 0,
+        may_have_dead_letters: false,
         purpose: warren_core::metadata::Purpose::Clients,
         skipped_entries: Vec::new(),
         placement: Placement::on(replicas.to_vec(), leader),

@@ -193,7 +193,8 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
                 edit.add_store(vhost, placement);
             }
         }
-        Change::DeleteQueue { group } => edit.remove_queue(group),
+        Change::DeleteQueue { group } => edit.end_queue(group),
+        Change::DiscardQueue { group } => edit.remove_queue(group),
         Change::PlaceQueue { group, replicas, leader } => {
             moves::place_queue(edit, group, replicas, leader)?;
         }

@@ -62,7 +62,11 @@ pub enum Change {
         vhost: VhostName,
         placement: Placement,
     },
-    /// Deletes the queue. Also succeeds if it does not exist.
+    /// Removes a queue with all that it holds, even an [ended](super::Purpose::Ended) one. Also succeeds if it does not exist.
+    DiscardQueue {
+        group: GroupId,
+    },
+    /// Deletes the queue. If it may have dead letters, it stays as an ended queue. Also succeeds if it does not exist.
     DeleteQueue {
         group: GroupId,
     },
@@ -211,6 +215,7 @@ impl Change {
                 | Self::DeclareQueue(_)
                 | Self::DeclareStore { .. }
                 | Self::DeleteQueue { .. }
+                | Self::DiscardQueue { .. }
                 | Self::Bind(_)
                 | Self::Unbind(_)
                 | Self::Claim { .. }
@@ -241,6 +246,7 @@ impl Change {
             | Self::DeclareQueue(_)
             | Self::DeclareStore { .. }
             | Self::DeleteQueue { .. }
+            | Self::DiscardQueue { .. }
             | Self::PlaceQueue { .. }
             | Self::QueueMoved { .. }
             | Self::SkipEntry { .. }

@@ -69,8 +69,8 @@ impl Edit<'_> {
         let Some(space) = self.catalog.vhosts.remove(name) else {
             return;
         };
-        let store = space.store.and_then(|group| self.catalog.groups.get(&group).cloned());
-        for queue in space.queues.values().chain(&store) {
+        let hidden = space.store.iter().chain(&space.ended).filter_map(|group| self.catalog.groups.get(group).cloned());
+        for queue in space.queues.values().chain(&Vec::from_iter(hidden)) {
             self.forget_queue(queue);
         }
         for exchange in space.exchanges.values() {
@@ -121,6 +121,7 @@ impl Edit<'_> {
             let is_other = settings != known.settings;
             let queue = self.replace_queue(Queue {
                 policies,
+                may_have_dead_letters: known.may_have_dead_letters || settings.dead_letter_exchange.is_some(),
                 settings,
                 configured: if is_other { self.id } else { known.configured },
                 ..Queue::clone(&known)
@@ -147,7 +148,7 @@ impl Edit<'_> {
     }
 
     /// Replaces a queue with its updated version.
-    fn replace_queue(&mut self, queue: Queue) -> Arc<Queue> {
+    pub(super) fn replace_queue(&mut self, queue: Queue) -> Arc<Queue> {
         let queue = Arc::new(queue);
         if let Some(space) = self.catalog.vhosts.get_mut(&*queue.vhost).filter(|_| !queue.is_hidden()) {
             space.queues.insert(queue.name.clone(), queue.clone());
@@ -251,6 +252,7 @@ impl Edit<'_> {
             exclusive_owner,
             arguments: PackedTable::from(&arguments),
             policies,
+            may_have_dead_letters: settings.dead_letter_exchange.is_some(),
             settings,
             configured,
             placement,
@@ -291,6 +293,23 @@ impl Edit<'_> {
         self.routes_changed();
     }
 
+    /// Deletes a queue as clients see it. If it may have dead letters, its group stays until its leader asks for its removal.
+    pub(super) fn end_queue(&mut self, group: GroupId) {
+        let known = self.catalog.groups.get(&group).filter(|queue| queue.may_have_dead_letters && !queue.is_lost());
+        let Some(known) = known.cloned() else { return self.remove_queue(group) };
+        let Some(space) = self.catalog.vhosts.get_mut(&*known.vhost).filter(|_| !known.is_hidden()) else { return };
+        space.ended.insert(group);
+        known.exclusive_owner.map(|owner| self.catalog.exclusive.remove(&(owner, group)));
+        let ended = self.replace_queue(Queue {
+            purpose: Purpose::Ended,
+            policies: Default::default(),
+            settings: Arguments::read(known.kind, &known.arguments.unpack()),
+            ..Queue::clone(&known)
+        });
+        self.out.push(Effect::QueueConfigured(ended));
+        self.release_name(&known);
+    }
+
     pub(super) fn remove_queue(&mut self, group: GroupId) {
         let Some(queue) = self.catalog.groups.get(&group).cloned() else {
             return;
@@ -301,13 +320,20 @@ impl Edit<'_> {
         if space.store.take_if(|store| *store == group).is_some() {
             return self.forget_queue(&queue);
         }
-        // Any other hidden queue is only deleted with its exchange.
-        if queue.is_hidden() {
+        // An exchange's hidden queue is only deleted with its exchange.
+        if queue.is_hidden() && space.ended.remove(&group).is_none() {
             return;
         }
-        space.queues.remove(&*queue.name);
         space.memory -= memory::of_queue(&queue);
         self.forget_queue(&queue);
+        if !queue.is_ended() {
+            self.release_name(&queue);
+        }
+    }
+
+    /// Removes a queue's name and its bindings.
+    fn release_name(&mut self, queue: &Queue) {
+        self.catalog.vhosts.get_mut(&*queue.vhost).map(|space| space.queues.remove(&*queue.name));
         self.routes_changed();
         let mut unused = Vec::new();
         self.remove_incoming(&queue.vhost, &Destination::Queue(queue.name.clone()), &mut unused);
@@ -434,7 +460,7 @@ impl Edit<'_> {
     pub(super) fn remove_exclusive(&mut self, session: SessionId) {
         let groups: Vec<_> = self.catalog.exclusive_queues(session).map(|queue| queue.group).collect();
         for group in groups {
-            self.remove_queue(group);
+            self.end_queue(group);
         }
     }
 

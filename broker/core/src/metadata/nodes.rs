@@ -204,6 +204,9 @@ pub(super) fn force_recovery(
 
 /// Marks a queue as lost: no node starts a replica of it, even if a node rejoins under its old name.
 fn lose_queue(edit: &mut Edit<'_>, queue: &Queue) {
+    if queue.is_ended() {
+        return edit.remove_queue(queue.group);
+    }
     let placement = Placement::Replicated {
         replicas: queue.replicas().to_vec(),
         leader: 0,

@@ -86,6 +86,8 @@ pub enum Purpose {
     History,
     /// Holds the MQTT sessions and the retained messages of its vhost.
     Store,
+    /// Was deleted, and holds its dead letters until their targets have them. Another queue may have its name.
+    Ended,
 }
 
 /// A queue as declared. Its messages and consumers are kept by the queue's state machine.
@@ -110,6 +112,8 @@ pub struct Queue {
     pub settings: Arguments,
     /// The id of the command that last changed `settings`; 0: they follow from `arguments` alone.
     pub configured: u64,
+    /// Whether `settings` have ever had a dead-letter exchange.
+    pub may_have_dead_letters: bool,
     pub placement: Placement,
     pub purpose: Purpose,
     /// Entries of the queue's log that its replicas must not apply, because they crash on them. Ascending.
@@ -179,6 +183,7 @@ impl Queue {
             arguments: PackedTable::default(),
             policies: EffectivePolicies::default(),
             configured: 0,
+            may_have_dead_letters: settings.dead_letter_exchange.is_some(),
             settings,
             placement,
             purpose,
@@ -203,7 +208,13 @@ impl Queue {
         self.settings.duty == Duty::Inbox
     }
 
-    /// Whether this is the hidden queue of an exchange, or an MQTT store.
+    /// Whether the queue was deleted, and only hands its dead letters on.
+    #[inline]
+    pub fn is_ended(&self) -> bool {
+        self.purpose == Purpose::Ended
+    }
+
+    /// Whether this is the hidden queue of an exchange, an MQTT store, or an ended queue.
     #[inline]
     pub fn is_hidden(&self) -> bool {
         self.purpose != Purpose::Clients

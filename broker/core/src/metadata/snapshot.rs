@@ -63,6 +63,11 @@ enum Row {
         group: GroupId,
         declared: DeclareQueue,
         configured: u64,
+        #[serde(default)]
+        may_have_dead_letters: bool,
+        /// An ended queue precedes any queue that has its name now.
+        #[serde(default)]
+        is_ended: bool,
         skipped_entries: Vec<u64>,
     },
     Store {
@@ -154,11 +159,13 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     for exchange in catalog.vhosts.values().flat_map(|space| space.exchanges.values()) {
         out.push(Row::Exchange { id: exchange.id, declared: declared_exchange(catalog, exchange) });
     }
-    for queue in catalog.groups.values().filter(|queue| !queue.is_hidden()) {
+    for queue in catalog.groups.values().filter(|queue| !queue.is_hidden() || queue.is_ended()) {
         out.push(Row::Queue {
             group: queue.group,
             declared: declared_queue(queue),
             configured: queue.configured,
+            may_have_dead_letters: queue.may_have_dead_letters,
+            is_ended: queue.is_ended(),
             skipped_entries: queue.skipped_entries.clone(),
         });
     }
@@ -313,11 +320,12 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             edit.id = id;
             edit.add_exchange(kind, declared);
         }
-        Row::Queue { group, declared, configured, skipped_entries } => {
+        Row::Queue { group, declared, configured, may_have_dead_letters, is_ended, skipped_entries } => {
             edit.id = group;
             let queue = edit.add_queue(declared, Some(configured)).ok_or(Error::Order)?;
-            if !skipped_entries.is_empty() {
-                edit.skip_entries(&queue, skipped_entries);
+            edit.replace_queue(Queue { may_have_dead_letters, skipped_entries, ..Queue::clone(&queue) });
+            if is_ended {
+                edit.end_queue(group);
             }
         }
         Row::Store { group, vhost, placement, skipped_entries } => {
@@ -375,7 +383,10 @@ pub(super) fn difference(old: &Catalog, new: &Catalog, out: &mut Vec<Effect>) {
                 if known.placement != queue.placement {
                     out.push(Effect::QueuePlaced(queue.clone()));
                 }
-                if known.configured != queue.configured || known.skipped_entries != queue.skipped_entries {
+                if known.configured != queue.configured
+                    || known.purpose != queue.purpose
+                    || known.skipped_entries != queue.skipped_entries
+                {
                     out.push(Effect::QueueConfigured(queue.clone()));
                 }
             }

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use imbl::{OrdMap, OrdSet};
@@ -59,6 +59,7 @@ struct Lag {
     reached: AtomicU64,
     /// The log index up to which clients no longer wait, because this node is too far behind.
     given_up: AtomicU64,
+    was_cut_off: AtomicBool,
     peers: ArcSwap<Vec<NodeId>>,
 }
 
@@ -96,6 +97,20 @@ impl View {
     #[inline]
     pub fn served(&self) -> u64 {
         self.reached().max(self.lag.given_up.load(Ordering::Acquire))
+    }
+
+    /// Whether the catalog may lack changes that other nodes have answered. Then finding no route proves nothing.
+    pub fn may_be_outdated(&self) -> bool {
+        self.was_cut_off() || self.lag.given_up.load(Ordering::Acquire) > self.reached()
+    }
+
+    /// Whether this node has lost contact with the majority, and has not caught up since.
+    pub fn was_cut_off(&self) -> bool {
+        self.lag.was_cut_off.load(Ordering::Acquire)
+    }
+
+    pub fn set_cut_off(&self, was_cut_off: bool) {
+        self.lag.was_cut_off.store(was_cut_off, Ordering::Release);
     }
 
     /// Lets clients go on without the changes that are required now.
@@ -210,6 +225,8 @@ pub(super) struct VhostContents {
     pub(super) queues: OrdMap<QueueName, Arc<Queue>>,
     /// The group of the vhost's MQTT store, once a client has needed it.
     pub(super) store: Option<GroupId>,
+    /// The groups of the [ended](Queue::is_ended) queues.
+    pub(super) ended: OrdSet<GroupId>,
     pub(super) bindings: OrdMap<BindingKey, Arc<Binding>>,
     /// The vhost's bindings, indexed by destination.
     pub(super) incoming: OrdMap<(Destination, BindingKey), Arc<Binding>>,
@@ -392,6 +409,16 @@ impl Catalog {
         self.groups.get(&group)
     }
 
+    /// Whether a queue has this group, and was not deleted.
+    pub fn has_queue(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|queue| !queue.is_ended())
+    }
+
+    /// The deleted queues of a vhost that may still hold dead letters, oldest first.
+    pub fn ended_queues(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
+        self.vhosts.get(vhost).into_iter().flat_map(|space| &space.ended).filter_map(|group| self.groups.get(group))
+    }
+
     /// The hidden queue with the vhost's MQTT sessions and retained messages, once a client has needed it.
     pub fn store(&self, vhost: &str) -> Option<&Arc<Queue>> {
         self.groups.get(&self.vhosts.get(vhost)?.store?)
@@ -492,7 +519,12 @@ impl Catalog {
         groups.append(&mut histories);
         groups.sort_unstable();
         groups.dedup();
-        Ok(groups.iter().filter_map(|group| self.groups.get(group).cloned()).collect())
+        Ok(groups
+            .iter()
+            .filter_map(|group| self.groups.get(group))
+            .filter(|queue| !queue.is_ended())
+            .cloned()
+            .collect())
     }
 
     /// Keeps one random queue among those that are local to the routing node, if there are any.

@@ -90,7 +90,8 @@ pub enum RequestKind {
 pub enum NackCause {
     /// The queue with this group id has refused it, because of a length limit.
     Full(u64),
-    /// The queue with this group id has crashed, or has not answered in time.
+    /// The queue with this group id has crashed, or has not answered in time. For the metadata's group: no route was
+    /// found, by bindings that may be outdated.
     Unavailable(u64),
     /// All its queues were deleted before they confirmed it.
     Deleted,

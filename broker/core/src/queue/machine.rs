@@ -21,7 +21,8 @@
 //! The next leader finds out who holds them: see `machine/handover.rs`.
 //!
 //! Invariants, after every command:
-//! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter, or removed.
+//! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter, or removed. It is
+//!   removed only with a reason: see `machine/exits.rs`.
 //! - While a consumer has credit, no message is ready. No ready message has expired, and the ready messages do not
 //!   exceed the queue's limits. There are two exceptions, during which no message is delivered: a handover, and very
 //!   many messages that have expired at once, which are removed in steps.
@@ -34,6 +35,7 @@
 mod attribute_index;
 mod backup;
 mod block_map;
+mod bounds;
 mod browse;
 mod commands;
 mod configure;
@@ -44,6 +46,7 @@ mod delayed;
 mod details;
 mod disposal;
 mod events;
+mod exits;
 mod handover;
 mod invariants;
 mod live_entries;
@@ -68,20 +71,23 @@ use warren_proto::machine::{Meta, Stamp};
 use warren_proto::mqtt::{Subscription, request::Kind as Request};
 use warren_proto::queue;
 use warren_proto::queue::reply::Kind as ReplyKind;
-use warren_proto::record::{Batch, Batches, Command, NumberRange, SessionId, Stored, batches};
+use warren_proto::record::{Batch, Batches, Command, Exit, NumberRange, SessionId, Stored, batches};
 use warren_proto::version;
 
 use self::attribute_index::AttributeIndex;
 use self::backup::Cut;
 pub use self::backup::CutReader;
 use self::block_map::BlockMap;
+pub use self::bounds::Bounds;
 pub use self::browse::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
 use self::consumers::{ActiveConsumers, Consumers};
 pub use self::consumers::{UNWRITTEN_BYTES_MAX, UNWRITTEN_MAX};
 use self::dead_letters::DeadLetters;
-pub use self::dead_letters::{DeadLetter, Reason};
+pub use self::dead_letters::{DeadLetter, Reason, Route};
 use self::delayed::DelayedMessages;
 pub use self::details::{Cached, Details};
+use self::exits::Leaving;
+pub use self::exits::{Balance, Gone};
 use self::handover::Handover;
 use self::live_entries::LiveEntries;
 pub use self::loss::Losses;
@@ -101,11 +107,6 @@ const ENDED_SESSIONS_MAX: usize = 64;
 /// The machine forgets that it refused a publish once the session's sequence numbers are this far beyond it. A session
 /// never gets so far ahead of the replies that it has received.
 pub const REFUSED_WINDOW: u64 = 1 << 16;
-/// One log entry removes at most this many expired messages; if more are left, another entry follows at once. In
-/// between, other queues on the same thread can run. A command that depends on the ready messages must remove all
-/// expired ones at once, so the leader holds commands back while many have expired: see
-/// [`QueueMachine::has_expiry_backlog`].
-const EXPIRED_MAX: usize = 10_000;
 
 /// While an unused queue waits for its `x-expires`, its leader writes an entry in each quarter of that time, but not
 /// more often than this. The entries show that the queue could have been used.
@@ -128,6 +129,7 @@ pub struct Config {
     pub auto_delete: bool,
     /// What the queue's arguments and policies set.
     pub settings: Arguments,
+    pub bounds: Bounds,
 }
 
 impl Config {
@@ -255,7 +257,7 @@ pub enum Effect {
         /// The session's number for the consumer.
         consumer: u32,
     },
-    /// The queue was deleted, has expired, or was auto-deleted: remove it from the metadata.
+    /// The queue was deleted, has expired, or was auto-deleted. Only its dead letters are left.
     QueueEnded,
     /// An inbox has got this message for its subscribers.
     FanOut(LogRef),
@@ -439,7 +441,6 @@ impl QueueMachine {
     /// Accepts any bytes. If a batch cannot be decoded, the machine ignores the rest of the entry, so that all replicas
     /// do the same.
     pub fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
-        let balance = self.balance();
         self.open_entry(meta, payload, out);
         self.apply_batches(meta.index, batches(payload), out);
         self.live_entries.close();
@@ -448,11 +449,13 @@ impl QueueMachine {
             let dropped = stream.close(payload, &self.config, self.now_ms);
             self.totals.expired += dropped.expired;
             self.totals.overflowed += dropped.over_limit;
+            self.exits().remove(Leaving::Untracked(dropped.expired), Exit::Expired);
+            self.exits().remove(Leaving::Untracked(dropped.over_limit), Exit::MaxLen);
         }
         if !self.cuts.is_empty() || !self.cut_changes.is_empty() {
             self.change_cuts(meta.index);
         }
-        self.assert_invariants(balance);
+        self.assert_invariants();
     }
 
     /// Does what precedes an entry's commands: notices a new leader, and lets time pass.
@@ -476,7 +479,7 @@ impl QueueMachine {
         if has_new_leader {
             self.begin_handover(out);
         }
-        self.expired_left = if self.may_expire_in_steps(payload) { EXPIRED_MAX } else { usize::MAX };
+        self.expired_left = if self.may_expire_in_steps(payload) { self.config.bounds.expired_max } else { usize::MAX };
         self.advance_time(had_expired_left, out);
         self.advance_store();
         if had_expired_left {
@@ -654,7 +657,7 @@ impl QueueMachine {
             | Command::NodeDown { .. }
             | Command::NodeUnreachable { .. }
             | Command::Tick
-            | Command::DeadLettersDelivered(_)
+            | Command::RemoveDeadLetters(..)
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
             | Command::ChangeCut(_)
@@ -725,7 +728,8 @@ impl QueueMachine {
                 }
                 // `advance_time` has done everything that is due, before the entry's batches are applied.
                 Some(Ok(Command::Tick)) => {}
-                Some(Ok(Command::DeadLettersDelivered(ranges))) => self.remove_dead_letters(&ranges),
+                Some(Ok(Command::RemoveDeadLetters(exit, ranges))) => self.remove_dead_letters(exit, &ranges),
+                Some(Ok(Command::Delete(_))) => self.end(out),
                 Some(Ok(Command::EntriesLost(entries))) => self.remove_lost(&entries, out),
                 Some(Ok(Command::MessagesLost(lost))) => self.count_lost(&lost),
                 Some(Ok(Command::ChangeCut(change))) => self.cut_changes.push(change),

@@ -175,7 +175,7 @@ impl Connection {
         }
         let (Some(attempt), Some(connected)) = (&connecting.attempt, &mut connecting.connected) else { return Ok(()) };
         let catalog = self.session.catalog();
-        for missing in connected.holds.iter_mut().filter(|hold| catalog.queue_by_group(hold.group).is_none()) {
+        for missing in connected.holds.iter_mut().filter(|hold| !catalog.has_queue(hold.group)) {
             if catalog.routing_version() < missing.group {
                 return Err(self.pause(progress));
             }
@@ -187,7 +187,7 @@ impl Connection {
         }
         // A new queue cannot have the name of a doomed one.
         for found in &attempt.found {
-            if !connected.holds.contains(found) && catalog.queue_by_group(found.group).is_some() {
+            if !connected.holds.contains(found) && catalog.has_queue(found.group) {
                 return Err(self.request(Request::DeleteDoomed(found.group), progress));
             }
         }

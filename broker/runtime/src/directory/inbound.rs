@@ -14,7 +14,7 @@ use warren_core::metadata::Queue;
 use warren_core::queue::machine::{BrowseFrom, BrowsedPart};
 use warren_proto::queue;
 
-use super::{Replica, StorePage, StoreQuery};
+use super::{Replica, SessionEvent, StorePage, StoreQuery};
 use crate::mailbox::{Mailbox, Refused};
 
 /// The byte limit for a mailbox. It applies to batches and to Raft messages separately.
@@ -42,6 +42,8 @@ pub enum Inbound {
         /// This message's reservation in the mailbox's byte budget.
         room: MailboxPermit,
     },
+    /// An event for the session with this number, through which the queue sends its dead letters or has sent them.
+    DeadLetterEvent(u64, Box<SessionEvent>),
     /// A session asks the leader to resend its unsettled deliveries.
     Resync(queue::Resync),
     /// A node's incarnation counts as ended. If it returns, its sessions are told to close.

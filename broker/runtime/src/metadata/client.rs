@@ -159,7 +159,7 @@ impl MetadataClient {
         });
     }
 
-    /// Submits the deletion of a queue from the metadata, after its state machine has ended.
+    /// Submits the deletion of a queue.
     pub fn remove_queue(&self, group: GroupId) {
         self.submit_later(Change::DeleteQueue { group });
     }

@@ -11,7 +11,7 @@ use warren_core::metadata::Queue;
 use super::supervisor::{Environment, SupervisedReplica};
 use super::timer::{HasTimer, QueueTimer};
 use crate::clock::now_ms;
-use crate::directory::{Directory, Inbound, SessionEvent};
+use crate::directory::{Directory, Inbound};
 use crate::fairness::{FilterTurn, Turn};
 use crate::fatal;
 use crate::mailbox::start_registered;
@@ -43,14 +43,8 @@ impl QueueActor {
     ) {
         let (capacity, turn) = super::allowance(&queue);
         start_registered(arbiter, capacity, register, move |ctx| {
-            let environment = Environment {
-                directory,
-                metadata,
-                dead_letter_events: Arc::new(ctx.address().recipient()),
-                mailbox: Arc::new(ctx.address().recipient()),
-                io,
-                options,
-            };
+            let environment =
+                Environment { directory, metadata, mailbox: Arc::new(ctx.address().recipient()), io, options };
             Self {
                 replica: SupervisedReplica::new(queue, environment).with_head_timestamp(),
                 ticking: None,
@@ -146,14 +140,5 @@ impl Handler<Inbound> for QueueActor {
             return;
         }
         self.after(result, began_ms, ctx);
-    }
-}
-
-impl Handler<SessionEvent> for QueueActor {
-    type Result = ();
-
-    /// Handles an event for the session through which the queue sends its dead letters.
-    fn handle(&mut self, event: SessionEvent, ctx: &mut Self::Context) {
-        self.run(ctx, |actor, now| actor.replica.handle_dead_letter_event(event, now));
     }
 }

@@ -1,67 +1,61 @@
 //! Sends a queue's dead letters to its dead-letter exchange. Only the leader does this.
 //!
 //! ```text
-//!   state machine: dead letter ──▶ annotations ──▶ routing ──▶ QueueClient of each target ──▶ the target's leader
+//!   state machine: dead letter ──▶ annotations ──▶ routing ──▶ each target's lane ──▶ the target's leader
 //!              ▲                                                        │
-//!              └──────────── DeadLettersDelivered in the log ◀──────────┘  once all targets have answered
+//!              └───────────── RemoveDeadLetters in the log ◀────────────┘  once all targets have answered
 //! ```
 //!
-//! A dead letter that is refused or times out is sent again only with the strategy at-least-once.
+//! No time-out and no bound ends a dead letter. One that is refused or has no route is tried again with the strategy
+//! at-least-once, and otherwise leaves the queue with that reason.
 //!
 //! Messages of a delayed exchange take the same path when their delay has passed: they are dead letters of the hidden
-//! queue that held them, without a death, and always delivered at least once.
+//! queue that held them, without a death, and are tried again if they are refused.
 //!
 //! So do the wills and the publishes with QoS 2 of an MQTT store, through the exchange that they were published to.
-//!
-//! Each target gets a copy of the message. The copies of a large dead letter are sent a few at a time, as the targets
-//! apply earlier ones. The dead letter stays in the state machine at least until its last copy is sent.
 //!
 //! The target queues see an ordinary session. It ends when this replica stops leading. The next leader sends all dead
 //! letters again that are still in the state machine; the targets detect duplicates by their [`Origin`].
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rangemap::RangeSet;
 use warren_cluster::GroupId;
-use warren_core::exchange::{RoutingInput, TURN_STEPS_MAX, Work};
-use warren_core::metadata::arguments::{DeadLetterStrategy, Overflow};
-use warren_core::metadata::{Purpose, Queue, Unroutable, View};
-use warren_core::queue::client::{ChannelId, QueueNotice};
-use warren_core::queue::machine::{DeadLetter, LogRef, QueueMachine};
-use warren_proto::record::{Command, NumberRange, Origin, SessionId, system};
+use warren_core::exchange::TURN_STEPS_MAX;
+use warren_core::metadata::arguments::DeadLetterStrategy;
+use warren_core::metadata::{Catalog, Purpose, Queue, View};
+use warren_core::queue::client::{ChannelId, NackCause, QueueNotice};
+use warren_core::queue::machine::{LogRef, QueueMachine};
+use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Origin, SessionId};
 
-use self::outgoing::OutgoingMessage;
+use self::lanes::{Answer, Lanes};
 pub use self::outgoing::Revived;
-use crate::directory::{Directory, SessionEvent};
-use crate::mailbox::MailboxRef;
-use crate::session::deferred::OwnedPublish;
+use self::routed::{NoTarget, Routed};
+use self::warnings::Warnings;
+use crate::directory::{Directory, Inbound, SessionEvent};
+use crate::mailbox::{Mailbox, MailboxRef, Refused};
 use crate::session::leaders::Leaders;
 use crate::session::{OutputBacklog, Queues};
 
+mod lanes;
 mod outgoing;
+mod routed;
+mod warnings;
 
-/// The limits for unconfirmed dead letters, in number and in bytes. The number also limits how many are processed in
-/// one call of [`DeadLetterPublisher::work`].
-const DEAD_LETTERS_MAX: u64 = 256;
-const BYTES_MAX: usize = 4 << 20;
-/// The limit for unapplied bytes while a dead letter's copies are sent to its targets. A new dead letter is only
-/// started below the lower [`BYTES_MAX`], so a small one goes to all its targets at once.
-const FANOUT_BYTES_MAX: usize = 2 * BYTES_MAX;
+/// One call of [`DeadLetterPublisher::work`] routes this many dead letters, and sends as many that have waited in lanes.
+const TURN_MAX: usize = 512;
 /// The average limit for the cost of a queue's dead letters, in routing steps, which are only an estimate. A limit
 /// for each turn is not enough: other actors of the thread would wait for such a turn before each message.
 const STEPS_PER_MS: u32 = 10_000;
-/// How long to wait before sending a dead letter again that a target has refused, or that had no target.
-const REDELIVERY_MS: u64 = 1_000;
-/// The shortest time between two log lines about dead-letter cycles.
-const CYCLE_LOG_MS: u64 = 60_000;
-/// How often to check for timeouts while targets have not answered.
+/// The shortest time until dead letters that have found no target are routed again.
+const REROUTE_MS: u64 = 1_000;
+/// For every so many of these dead letters, that time is a millisecond longer.
+const REROUTED_PER_MS: u64 = 10;
+/// How often to check for lost batches while targets have not answered.
 const TICK_MS: u64 = 300;
 /// How soon to send a batch again after a mailbox or peer link was full.
 const RESEND_MS: u64 = 10;
-/// How long to wait for a target's confirm before the dead letter counts as refused, and how long targets that do not
-/// answer can delay a dead letter's copies for its other targets.
-const TIMEOUT_MS: u64 = 30_000;
 /// A placeholder: `QueueClient` expects a channel id, but dead letters are not published on a channel.
 const CHANNEL: ChannelId = ChannelId { number: 0, opening: 0 };
 
@@ -90,6 +84,7 @@ pub(super) struct DeadLetterPublisher {
     directory: Arc<Directory>,
     view: View,
     session: Option<Box<PublisherSession>>,
+    warnings: Warnings,
 }
 
 /// The session through which dead letters are sent. It exists from the first dead letter until this replica stops
@@ -98,77 +93,83 @@ struct PublisherSession {
     id: SessionId,
     clients: Queues,
     leaders: Leaders,
-    /// All queues that were targets of this session.
-    targets: BTreeSet<GroupId>,
-    /// The number of the next dead letter to process.
+    lanes: Lanes,
+    /// The dead letters from this number on were never routed.
     next_id: u64,
     /// On a node that lags: dead letters below this number are routed once the view has [reached](View::reached) that
-    /// index, and whether the next one waits for it.
+    /// index.
     required: (u64, u64),
-    awaits_metadata: bool,
-    /// The dead letter that was not yet sent to all its targets. No other one is started meanwhile.
-    fanout: Option<DeadLetterFanout>,
-    /// The size of the dead-letter copies that were published since the last flush. [`Queues::unapplied_bytes`] does
-    /// not include them yet.
-    copied_bytes: usize,
-    /// The targets that have not confirmed yet, by dead letter.
-    undelivered: BTreeMap<u64, BTreeSet<GroupId>>,
-    /// Whether the last call of [`DeadLetterPublisher::work`] stopped before all dead letters were processed.
-    has_more: bool,
+    /// A dead letter whose copies have used up the memory before all its targets had one.
+    current: Option<Routed>,
+    stranded: Option<Stranded>,
+    /// Why the last call of [`DeadLetterPublisher::work`] has left something undone.
+    waits_for: Option<Wait>,
     /// The cost of recent dead letters in routing steps, as a leaky bucket that loses [`STEPS_PER_MS`]. No dead letter
     /// is started while it holds [`TURN_STEPS_MAX`].
     steps: u32,
     /// When `steps` was last reduced.
     steps_ms: u64,
-    /// Whether a dead letter that is refused or times out is sent again.
-    at_least_once: bool,
-    /// Dead letters to send again, from `repeat_ms` on.
-    to_repeat: BTreeSet<u64>,
-    repeat_ms: u64,
-    /// For an MQTT store: the targets that have not taken each of the dead letters that are sent again. The others do not
-    /// get them again, and they hold up no other client's messages.
-    missed: Option<BTreeMap<u64, BTreeSet<GroupId>>>,
-    /// Dead letters whose time to be sent again has come. They go before new ones, as room allows.
-    due: BTreeSet<u64>,
-    /// When a dead-letter cycle was last logged.
-    cycle_logged_ms: u64,
-    /// Dead letters that the state machine can remove.
-    delivered: Vec<u64>,
-    notices: Vec<QueueNotice>,
-    /// Whether this session was ended because this node was marked down. A new session must then replace it.
+    /// Whether a target has ended this session. A new session must then replace it.
     is_lost: bool,
 }
 
-/// A routed dead letter, and the targets that have no copy of it yet.
-struct DeadLetterFanout {
-    origin: Origin,
-    message: OwnedPublish,
-    /// The message's number as a broadcast, if its targets share it.
-    broadcast: Option<u64>,
-    /// Each remaining target, with the message's TTL there.
-    targets: VecDeque<(GroupId, Option<u64>)>,
-    /// Whether the state machine keeps the dead letter until its targets have answered.
-    is_kept: bool,
-    /// Since when the copy for the next target has waited for the unapplied bytes to fall below [`FANOUT_BYTES_MAX`].
-    waiting_since_ms: u64,
+/// The dead letters that are kept although they have found no target.
+struct Stranded {
+    ids: RangeSet<u64>,
+    count: u64,
+    /// The routing version that has failed them. `None`: they may succeed with the same one.
+    version: Option<u64>,
+    since_ms: u64,
 }
 
-/// The copies of dead letters that were on their way at some moment.
-#[derive(Default)]
-pub(super) struct InFlight {
-    session: SessionId,
-    /// Each target, with the sequence number of the last copy for it.
-    targets: Vec<(GroupId, u64)>,
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Wait {
+    /// The disk, a repair of the log, or the metadata.
+    Input,
+    /// The next turn.
+    Turn,
+    /// The memory that unanswered copies take.
+    Memory,
+}
+
+/// What one call of [`DeadLetterPublisher::work`] works with.
+struct Turn<'a> {
+    queue: &'a Queue,
+    source: &'a mut dyn MessageSource,
+    /// [`View::required`], and what the catalog has reached.
+    progress: (u64, u64),
+    may_be_outdated: bool,
+    catalog: Arc<Catalog>,
+    warnings: &'a mut Warnings,
+    now_ms: u64,
+}
+
+/// Passes a session's events to its queue with the session's number. Each session counts its commands from 1, so a late
+/// confirm for an earlier one would otherwise confirm other dead letters.
+#[derive(Debug)]
+struct SessionMailbox {
+    session: u64,
+    queue: MailboxRef<Inbound>,
+}
+
+impl Mailbox<SessionEvent> for SessionMailbox {
+    fn offer(&self, event: SessionEvent) -> Result<(), Refused> {
+        self.queue.offer(Inbound::DeadLetterEvent(self.session, Box::new(event)))
+    }
+
+    fn force_send(&self, event: SessionEvent) {
+        self.queue.force_send(Inbound::DeadLetterEvent(self.session, Box::new(event)));
+    }
 }
 
 impl DeadLetterPublisher {
     pub(super) fn new(queue: Arc<Queue>, directory: Arc<Directory>, view: View) -> Self {
-        let publisher = Self { queue, directory, view, session: None };
+        let publisher = Self { queue, directory, view, session: None, warnings: Warnings::default() };
         publisher.warn_if_at_most_once();
         publisher
     }
 
-    /// Changes the settings for dead letters that were not sent yet.
+    /// Replaces the queue's metadata.
     pub(super) fn apply_settings(&mut self, queue: Arc<Queue>) {
         let has_changed = self.queue.settings != queue.settings;
         self.queue = queue;
@@ -178,8 +179,8 @@ impl DeadLetterPublisher {
     }
 
     fn warn_if_at_most_once(&self) {
-        let strategy = self.queue.settings.dead_letter_strategy;
-        if strategy == DeadLetterStrategy::AtLeastOnce && !self.is_at_least_once() {
+        let settings = &self.queue.settings;
+        if settings.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce && !settings.is_at_least_once() {
             tracing::warn!(
                 queue = %self.queue.name,
                 "at-least-once dead-lettering needs overflow reject-publish: dead letters go at most once"
@@ -187,238 +188,54 @@ impl DeadLetterPublisher {
         }
     }
 
-    /// Whether a dead letter is kept until all targets have confirmed it. This also requires the overflow mode
-    /// reject-publish, as in RabbitMQ: a queue that drops messages cannot guarantee it.
-    fn is_at_least_once(&self) -> bool {
-        let settings = &self.queue.settings;
-        settings.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce && settings.overflow == Overflow::RejectPublish
-    }
-
-    /// Sends dead letters, within the limits. Returns the command that removes the delivered ones from the state
-    /// machine.
-    pub(super) fn work(
-        &mut self,
-        source: &mut impl MessageSource,
-        now_ms: u64,
-        mailbox: &MailboxRef<SessionEvent>,
-    ) -> Option<Bytes> {
-        if self.session.is_none() {
-            if !source.machine().has_dead_letters() {
-                return None;
-            }
-            let id = self.directory.open_session(Arc::clone(mailbox));
+    /// Sends dead letters, within the limits. Returns the commands that remove those that are done from the state machine.
+    pub(super) fn work(&mut self, source: &mut impl MessageSource, now_ms: u64) -> Option<Bytes> {
+        self.warnings.watch_delivery_limit(&self.queue, source.machine(), now_ms);
+        if self.session.is_none() && source.machine().has_dead_letters() {
+            let queue = self.directory.mailbox(self.queue.group)?;
+            let id = self.directory.open_session_with(|session| Arc::new(SessionMailbox { session, queue }));
             self.session = Some(Box::new(PublisherSession {
                 id,
                 clients: Queues::new(id),
                 leaders: Leaders::new(Arc::clone(&self.directory), self.view.clone(), id),
-                targets: BTreeSet::new(),
+                lanes: Lanes::new(self.directory.bounds()),
                 next_id: 0,
                 required: (0, 0),
-                awaits_metadata: false,
-                fanout: None,
-                copied_bytes: 0,
-                undelivered: BTreeMap::new(),
-                has_more: false,
+                current: None,
+                stranded: None,
+                waits_for: None,
                 steps: 0,
                 steps_ms: now_ms,
-                at_least_once: false,
-                to_repeat: BTreeSet::new(),
-                repeat_ms: 0,
-                missed: (self.queue.purpose == Purpose::Store).then(BTreeMap::new),
-                due: BTreeSet::new(),
-                cycle_logged_ms: 0,
-                delivered: Vec::new(),
-                notices: Vec::new(),
                 is_lost: false,
             }));
         }
-        let first = |source: &dyn MessageSource, id| {
-            source.machine().dead_letters(id).next().map(|(id, dead_letter)| (id, dead_letter.clone()))
-        };
-        let floor = first(source, 0).map_or(0, |(id, _)| id);
-        self.session.as_mut()?.leak_steps(now_ms);
-        let mut looked_at = 0;
-        loop {
-            let session = self.session.as_mut()?;
-            session.send_copies(now_ms);
-            if session.next_repeat_ms().is_some_and(|at_ms| now_ms >= at_ms) {
-                session.due = std::mem::take(&mut session.to_repeat);
-            }
-            session.awaits_metadata = false;
-            session.has_more = looked_at == DEAD_LETTERS_MAX || session.steps >= TURN_STEPS_MAX;
-            if session.has_more || !session.has_room() {
-                break;
-            }
-            let due = session.due.first().copied();
-            let next = first(source, due.unwrap_or(session.next_id)).filter(|(id, _)| due.is_none_or(|due| due == *id));
-            match &next {
-                Some((_, dead_letter)) if !source.fetch(dead_letter.log_ref) => break,
-                _ if due.is_some() => _ = session.due.pop_first(),
-                &Some((id, _)) => {
-                    if id >= session.required.0 && self.view.reached() < self.view.required() {
-                        let last = source.machine().dead_letters(id).last().map_or(id, |(last, _)| last);
-                        session.required = (last + 1, self.view.required());
-                    }
-                    session.awaits_metadata = self.view.reached() < session.required.1;
-                    if session.awaits_metadata {
-                        break;
-                    }
-                    session.next_id = id + 1;
-                }
-                None => break,
-            }
-            looked_at += 1;
-            if let Some((id, dead_letter)) = next {
-                let payload = source.read(dead_letter.log_ref);
-                // The replica may have to step down for a repair, and no later dead letter should pass this one.
-                looked_at = if payload.is_some() { looked_at } else { DEAD_LETTERS_MAX };
-                let origin = Origin { group: self.queue.source_number(source.recovery_epoch()), id, floor };
-                self.route(origin, &dead_letter, (payload, source.machine()), now_ms);
-            }
-        }
-        let was_full = !self.session.as_ref()?.has_room();
-        self.flush(now_ms);
         let session = self.session.as_mut()?;
-        // The flush subtracts what the targets have applied, which may have made room for more dead letters. Ask for
-        // another call then, because no further event may come to trigger one.
-        session.has_more |= was_full && session.has_room();
-        if session.delivered.is_empty() {
-            return None;
+        let (progress, may_be_outdated) = ((self.view.required(), self.view.reached()), self.view.may_be_outdated());
+        let (queue, catalog, warnings) = (&*self.queue, self.view.catalog(), &mut self.warnings);
+        session.work(&mut Turn { queue, source, progress, may_be_outdated, catalog, warnings, now_ms });
+        let mut done = Some(std::mem::take(&mut session.lanes.done)).filter(|done| !done.is_empty())?;
+        done.sort_unstable();
+        let mut batch = BatchWriter::new(SessionId::SYSTEM, 0);
+        for same in done.chunk_by(|one, other| one.0 == other.0) {
+            let (exit, mut ranges) = (same[0].0, Vec::new());
+            same.iter().for_each(|(_, id)| NumberRange::push(&mut ranges, *id));
+            batch.push(&Command::RemoveDeadLetters(exit, ranges));
+            self.warnings.gone(&self.queue, exit, now_ms);
         }
-        let mut ranges = Vec::new();
-        session.delivered.sort_unstable();
-        session.delivered.dedup();
-        session.delivered.drain(..).for_each(|id| NumberRange::push(&mut ranges, id));
-        Some(system(&Command::DeadLettersDelivered(ranges)))
+        Some(batch.finish())
     }
 
-    /// Routes a dead letter. If it has targets, stores it in the session's `fanout`, from which its copies are sent.
-    fn route(
-        &mut self,
-        origin @ Origin { id, .. }: Origin,
-        dead_letter: &DeadLetter,
-        (payload, machine): (Option<Bytes>, &QueueMachine),
-        now_ms: u64,
-    ) {
-        let at_least_once = self.is_at_least_once();
-        let queue = Arc::clone(&self.queue);
-        let Some(session) = &mut self.session else { return };
-        // A policy has removed the dead-letter exchange in the meantime, so the dead letter is not sent.
-        if queue.settings.dead_letter_exchange.is_none() && !queue.is_hidden() {
-            return session.delivered.push(id);
-        }
-        let outgoing = payload.as_ref().and_then(|payload| match queue.is_hidden() {
-            true => OutgoingMessage::as_published(payload, queue.is_delay()),
-            false => OutgoingMessage::from_dead_letter(&queue, dead_letter, payload),
-        });
-        let (Some(payload), Some(mut outgoing)) = (&payload, outgoing) else {
-            tracing::error!(queue = %queue.name, id, "a dead letter cannot be read");
-            return session.delivered.push(id);
-        };
-        let published_to = String::from_utf8_lossy(outgoing.message.stored.exchange);
-        let exchange = queue.settings.dead_letter_exchange.as_deref().unwrap_or(&published_to);
-        let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
-        let catalog = self.view.catalog();
-        let mut arrival = RoutingInput {
-            routing_keys: &keys,
-            headers: Some(&outgoing.headers),
-            properties: &outgoing.message.published(payload),
-            draw: pseudo_random(queue.group, id),
-            work: Work::default(),
-            node: self.directory.node(),
-        };
-        let mut found = catalog.route(&queue.vhost, exchange, &arrival);
-        let fallback = outgoing.fallback_keys.take().filter(|_| found.as_ref().is_ok_and(Vec::is_empty));
-        let fallback_keys: Vec<&str> = fallback.iter().flatten().map(String::as_str).collect();
-        if fallback.is_some() {
-            arrival.routing_keys = &fallback_keys;
-            found = catalog.route(&queue.vhost, exchange, &arrival);
-        }
-        let mut targets = match found {
-            Ok(targets) => targets,
-            Err(Unroutable::NoExchange) => Vec::new(),
-            Err(Unroutable::ExchangeFailed) if at_least_once => {
-                session.steps += arrival.work.steps();
-                session.to_repeat.insert(id);
-                session.repeat_ms = now_ms + REDELIVERY_MS;
-                return;
-            }
-            Err(error @ (Unroutable::TooMuchWork | Unroutable::ExchangeFailed)) => {
-                tracing::warn!(queue = %queue.name, id, %error, "a dead letter cannot be routed");
-                Vec::new()
-            }
-        };
-        session.steps += outgoing.steps() + arrival.work.steps();
-        if let Some(missed) = session.missed.as_mut().and_then(|missed| missed.remove(&id)) {
-            targets.retain(|target| missed.contains(&target.group));
-        }
-        let routed = targets.len();
-        let is_cycle = |target: &Queue| !queue.is_hidden() && outgoing.is_cycle(&target.name);
-        targets.retain(|target| !is_cycle(target));
-        if targets.len() < routed {
-            if now_ms >= session.cycle_logged_ms + CYCLE_LOG_MS {
-                session.cycle_logged_ms = now_ms;
-                tracing::warn!(queue = %queue.name, "dead letters that would form a cycle are dropped");
-            }
-        } else if targets.is_empty() && at_least_once && !queue.is_hidden() {
-            session.to_repeat.insert(id);
-            session.repeat_ms = now_ms + REDELIVERY_MS;
-            return;
-        }
-        if targets.is_empty() {
-            return session.delivered.push(id);
-        }
-        session.at_least_once = at_least_once;
-        // A transient queue has no next leader.
-        let is_kept = at_least_once || (!queue.is_transient() && machine.has_room_for_dead_letters());
-        if is_kept {
-            let groups = targets.iter().map(|target| target.group).collect();
-            session.undelivered.insert(id, groups);
-        }
-        let ttl_ms = |target: &Queue| match target.purpose {
-            Purpose::Clients | Purpose::Store => outgoing.ttl_ms,
-            Purpose::Delays => arrival.delay_ms().or(outgoing.ttl_ms),
-            Purpose::History => None,
-        };
-        let targets: VecDeque<_> = targets.iter().map(|target| (target.group, ttl_ms(target))).collect();
-        // A delayed message keeps the exchange that it was published to.
-        let exchange = match queue.is_delay() {
-            true => outgoing.message.stored.exchange,
-            false => exchange.as_bytes(),
-        };
-        outgoing.routing_keys = fallback.unwrap_or(outgoing.routing_keys);
-        let message = outgoing.to_publish(exchange, payload);
-        session.fanout = Some(DeadLetterFanout {
-            origin,
-            broadcast: session.clients.next_broadcast(&message.as_publish(), targets.len()),
-            message,
-            targets,
-            is_kept,
-            waiting_since_ms: now_ms,
-        });
-    }
-
-    fn flush(&mut self, now_ms: u64) {
-        let Some(session) = &mut self.session else { return };
-        session.clients.flush(OutputBacklog::NONE, now_ms, &mut session.leaders);
-        session.copied_bytes = 0;
-        for group in session.leaders.end_turn() {
-            session.target_deleted(group);
-        }
-    }
-
-    /// Handles an event for the session: from a target's leader or from the directory.
-    pub(super) fn on_event(&mut self, event: SessionEvent, now_ms: u64) {
-        let Some(session) = &mut self.session else { return };
+    /// Handles an event for the session with this number: from a target's leader or from the directory.
+    pub(super) fn on_event(&mut self, number: u64, event: SessionEvent, now_ms: u64) {
+        let Some(session) = self.session.as_mut().filter(|session| session.id.id == number) else { return };
+        let mut notices = Vec::new();
         match event {
             SessionEvent::Events(events) => {
-                let mut notices = std::mem::take(&mut session.notices);
                 if let Some(client) = session.clients.known(events.group) {
                     client.apply(&events, now_ms, &mut notices);
                     client.finish(&events, now_ms, &mut notices);
                 }
-                session.handle_notices(&mut notices, Some(events.group), now_ms);
-                session.notices = notices;
+                session.on_notices(events.group, notices, now_ms);
             }
             SessionEvent::Leader { group, leader } => {
                 session.leaders.moved(group, leader);
@@ -426,12 +243,10 @@ impl DeadLetterPublisher {
                     client.rewind(now_ms);
                 }
             }
-            SessionEvent::QueueGone { group } => session.target_deleted(group),
+            SessionEvent::QueueGone { group } => session.target_deleted(group, now_ms),
             SessionEvent::QueueCrashed { group } => {
-                let mut notices = std::mem::take(&mut session.notices);
                 session.is_lost |= session.clients.crashed(group, &mut notices);
-                session.handle_notices(&mut notices, Some(group), now_ms);
-                session.notices = notices;
+                session.on_notices(group, notices, now_ms);
             }
             // The dead-letter session belongs to no user, so it ignores deletions of users and vhosts.
             SessionEvent::Deleted(_) => {}
@@ -440,211 +255,236 @@ impl DeadLetterPublisher {
             // Only sessions with channels get direct replies, or subscribe to an inbox.
             SessionEvent::Reply(_) | SessionEvent::ReplyQueueStatus { .. } | SessionEvent::Round(..) => {}
         }
-        self.replace_lost_session();
-    }
-
-    /// If a target has ended the session, starts a new one, which sends all remaining dead letters again.
-    fn replace_lost_session(&mut self) {
-        if self.session.as_ref().is_some_and(|session| session.is_lost) {
+        if session.is_lost {
             tracing::warn!(queue = %self.queue.name, "a target has crashed, or marked this node down: dead letters are sent again");
             self.stop();
         }
     }
 
-    /// The copies that their targets have not applied yet.
-    pub(super) fn in_flight(&mut self) -> InFlight {
-        let Some(session) = &mut self.session else {
-            return InFlight::default();
-        };
-        let targets = session.targets.iter().filter_map(|group| {
-            let client = session.clients.known(*group)?;
-            Some((*group, client.applied() + client.unapplied_commands()))
-        });
-        InFlight { targets: targets.collect(), session: session.id }
-    }
-
-    /// Whether all these copies were applied, or never will be.
-    pub(super) fn have_arrived(&mut self, copies: &mut InFlight) -> bool {
-        let Some(session) = self.session.as_mut().filter(|session| session.id == copies.session) else {
-            return true;
-        };
-        copies.targets.retain(|(group, last)| {
-            let client = session.clients.known(*group);
-            client.is_some_and(|client| client.applied() < *last && !client.is_all_applied())
-        });
-        copies.targets.is_empty()
-    }
-
-    /// Handles timeouts.
+    /// Does what has waited for time to pass. [`DeadLetterPublisher::work`] must follow.
     pub(super) fn tick(&mut self, now_ms: u64) {
         let Some(session) = &mut self.session else { return };
         session.leaders.on_tick(now_ms);
-        let mut notices = std::mem::take(&mut session.notices);
-        session.clients.tick(now_ms, TIMEOUT_MS, &mut notices);
-        // Targets that have lost their quorum must not block a dead letter's copies for its other targets. So drop the
-        // unapplied copies, which frees the byte budget. At-least-once dead letters are sent again later.
-        if let Some(fanout) = &mut session.fanout
-            && now_ms >= fanout.waiting_since_ms + TIMEOUT_MS
-        {
-            fanout.waiting_since_ms = now_ms;
-            tracing::warn!(queue = %self.queue.name, "targets do not answer: their copies of dead letters are dropped");
-            for group in &session.targets {
-                if let Some(client) = session.clients.known(*group) {
-                    client.discard_publishes(now_ms, &mut notices);
-                }
+        session.clients.tick(now_ms, u64::MAX, &mut Vec::new());
+        if session.waits_for == Some(Wait::Memory) {
+            for group in session.lanes.take_silent(now_ms) {
+                let mut notices = Vec::new();
+                session.clients.client(group).discard_publishes(now_ms, &mut notices);
+                session.on_notices(group, notices, now_ms);
             }
         }
-        session.handle_notices(&mut notices, None, now_ms);
-        session.notices = notices;
-        self.replace_lost_session();
+        session.lanes.resume(|group| session.clients.has_applied_all(group), now_ms);
+        if let Some(stranded) = session.stranded.take_if(|stranded| stranded.due_ms() <= now_ms) {
+            match stranded.version == Some(self.view.routing_version()) {
+                true => session.stranded = Some(Stranded { since_ms: now_ms, count: 0, ..stranded }),
+                false => session.lanes.unrouted.extend(stranded.ids),
+            }
+        }
     }
 
     /// When to call [`DeadLetterPublisher::tick`] next.
     pub(super) fn next_tick_ms(&self, now_ms: u64) -> Option<u64> {
         let session = self.session.as_ref()?;
-        let to_repeat = session.next_repeat_ms();
-        let clients = if session.clients.has_unsent() {
-            Some(now_ms + RESEND_MS)
-        } else {
-            (session.clients.needs_tick() || session.awaits_metadata).then_some(now_ms + TICK_MS)
-        };
-        let behind = session.has_more.then(|| session.resume_ms().max(now_ms));
-        to_repeat.into_iter().chain(clients).chain(behind).min()
+        let times = [
+            session.clients.has_unsent().then_some(now_ms + RESEND_MS),
+            (session.clients.needs_tick() || session.waits_for.is_some()).then_some(now_ms + TICK_MS),
+            (session.waits_for == Some(Wait::Turn)).then(|| session.resume_ms().max(now_ms)),
+            session.lanes.next_resume_ms(),
+            session.stranded.as_ref().map(Stranded::due_ms),
+        ];
+        times.into_iter().flatten().min()
     }
 
     /// Ends the session, because this replica stops leading.
     pub(super) fn stop(&mut self) {
+        self.warnings = Warnings::default();
         let Some(session) = self.session.take() else { return };
         self.directory.close_session(session.id);
-        for group in session.targets {
+        for group in session.lanes.targets() {
             self.directory.end_session_in(group, session.id);
         }
     }
 }
 
-/// A number for exchanges that choose a target at random. It depends only on the dead letter, so that a repeated one
-/// goes to the same target, which then detects the duplicate.
-fn pseudo_random(group: GroupId, id: u64) -> u64 {
-    let mixed = (id ^ group.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    (mixed ^ (mixed >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93) >> 16
+impl Stranded {
+    fn due_ms(&self) -> u64 {
+        self.since_ms + REROUTE_MS + self.count / REROUTED_PER_MS
+    }
 }
 
 impl PublisherSession {
-    fn leak_steps(&mut self, now_ms: u64) {
-        let passed_ms = u32::try_from(now_ms.abs_diff(self.steps_ms)).unwrap_or(u32::MAX);
-        self.steps = self.steps.saturating_sub(passed_ms.saturating_mul(STEPS_PER_MS));
-        self.steps_ms = now_ms;
+    fn work(&mut self, turn: &mut Turn<'_>) {
+        let passed_ms = u32::try_from(turn.now_ms.abs_diff(self.steps_ms)).unwrap_or(u32::MAX);
+        (self.steps, self.steps_ms) = (self.steps.saturating_sub(passed_ms.saturating_mul(STEPS_PER_MS)), turn.now_ms);
+        self.waits_for = self.send_backlogs(turn).err().max(self.route_new(turn).err());
+        if !self.lanes.has_room() && self.lanes.next(0).is_some() {
+            self.waits_for = Some(Wait::Memory);
+        }
+        self.clients.flush(OutputBacklog::NONE, turn.now_ms, &mut self.leaders);
+        for group in self.leaders.end_turn() {
+            self.target_deleted(group, turn.now_ms);
+            self.waits_for = Some(Wait::Turn);
+        }
+    }
+
+    /// Sends the dead letters that have waited in lanes, the oldest first.
+    fn send_backlogs(&mut self, turn: &mut Turn<'_>) -> Result<(), Wait> {
+        for _ in 0..TURN_MAX {
+            let Some(copy @ (id, _)) = self.lanes.next(0) else { return Ok(()) };
+            match self.prepare(id, turn)? {
+                Some(routed) => self.send_copies(routed, turn),
+                None => self.lanes.withdraw(copy),
+            }
+        }
+        Err(Wait::Turn)
+    }
+
+    /// Puts dead letters into their lanes, and sends the copies that need not wait there.
+    fn route_new(&mut self, turn: &mut Turn<'_>) -> Result<(), Wait> {
+        for _ in 0..TURN_MAX {
+            let new = turn.source.machine().dead_letters(self.next_id).next().map(|(id, _)| id);
+            let Some(id) = new.or_else(|| Some(self.lanes.unrouted.first()?.start)) else { return Ok(()) };
+            let (required, reached) = turn.progress;
+            if id >= self.required.0 && reached < required {
+                let last = turn.source.machine().dead_letters(id).next_back().map_or(id, |(last, _)| last);
+                self.required = (last + 1, required);
+            }
+            if reached < self.required.1 {
+                return Err(Wait::Input);
+            }
+            let routed = self.prepare(id, turn)?;
+            match new {
+                Some(_) => self.next_id = id + 1,
+                None => self.lanes.unrouted.remove(id..id + 1),
+            }
+            let Some(routed) = routed else {
+                self.lanes.done.push((Exit::Lost, id));
+                continue;
+            };
+            match &routed.targets {
+                Ok(targets) => {
+                    self.lanes.add(id, targets, routed.is_at_least_once);
+                    self.send_copies(routed, turn);
+                }
+                Err(_) if turn.may_be_outdated => self.strand(id, NoTarget::Unknown, turn),
+                Err(NoTarget::Leaves(exit)) => self.lanes.done.push((*exit, id)),
+                Err(cause) => self.strand(id, *cause, turn),
+            }
+        }
+        Err(Wait::Turn)
+    }
+
+    /// Reads and routes a dead letter. `None` if it is lost.
+    fn prepare(&mut self, id: u64, turn: &mut Turn<'_>) -> Result<Option<Routed>, Wait> {
+        if !self.lanes.has_room() {
+            return Err(Wait::Memory);
+        }
+        if let Some(current) = self
+            .current
+            .take()
+            .filter(|current| current.origin.id == id && self.lanes.next(id).is_some_and(|(next, _)| next == id))
+        {
+            return Ok(Some(current));
+        }
+        if self.steps >= TURN_STEPS_MAX {
+            return Err(Wait::Turn);
+        }
+        let Some(at) = turn.source.machine().dead_letter(id).map(|(letter, _)| letter.log_ref) else { return Ok(None) };
+        // If the log cannot be read, the replica repairs it, or tells the machine that the entry is lost.
+        let payload = turn.source.fetch(at).then(|| turn.source.read(at)).flatten().ok_or(Wait::Input)?;
+        let machine = turn.source.machine();
+        let floor = machine.dead_letters(0).next().map_or(id, |(first, _)| first);
+        let origin = Origin { group: turn.queue.source_number(turn.source.recovery_epoch()), id, floor };
+        let Some(mut routed) = Routed::new((turn.queue, machine), origin, &payload, &turn.catalog, self.id.node) else {
+            return Ok(None);
+        };
+        self.steps = self.steps.saturating_add(routed.steps);
+        routed.broadcast =
+            self.clients.next_broadcast(&routed.message.as_publish(), routed.targets.as_ref().map_or(0, Vec::len));
+        if routed.closes_cycle {
+            turn.warnings.gone(turn.queue, Exit::Cycle, turn.now_ms);
+        }
+        Ok(Some(routed))
+    }
+
+    /// Sends a dead letter through the lanes in which it is next, as far as the memory allows.
+    fn send_copies(&mut self, routed: Routed, turn: &Turn<'_>) {
+        let mut publish = routed.message.as_publish();
+        publish.origin = Some(routed.origin);
+        while let Some(copy @ (id, group)) = self.lanes.next(routed.origin.id).filter(|(id, _)| *id == routed.origin.id)
+        {
+            if !self.lanes.has_room() {
+                self.current = Some(routed);
+                return;
+            }
+            // An operator can lead what waits for a full target elsewhere, by changing the bindings.
+            if routed.is_at_least_once
+                && !routed.targets.as_ref().is_ok_and(|targets| targets.binary_search(&group).is_ok())
+            {
+                self.lanes.withdraw(copy);
+                continue;
+            }
+            publish.ttl_ms = match turn.catalog.queue_by_group(group).map(|target| target.purpose) {
+                Some(Purpose::Delays) => routed.delay_ms.or(routed.ttl_ms),
+                Some(Purpose::History) => None,
+                _ => routed.ttl_ms,
+            };
+            self.clients.client(group).publish_copy(&publish, routed.broadcast, Some((CHANNEL, id)), turn.now_ms);
+            self.lanes.sent(copy, publish.payload_len(), turn.now_ms);
+        }
+    }
+
+    /// Keeps a dead letter that has no target, until it may have one.
+    fn strand(&mut self, id: u64, cause: NoTarget, turn: &mut Turn<'_>) {
+        turn.warnings.stranded(turn.queue, turn.now_ms);
+        let version = Some(turn.catalog.routing_version());
+        let stranded = self.stranded.get_or_insert_with(|| Stranded {
+            ids: RangeSet::new(),
+            count: 0,
+            version,
+            since_ms: turn.now_ms,
+        });
+        stranded.ids.insert(id..id + 1);
+        stranded.count += 1;
+        // The machine's settings follow the metadata's a little later.
+        let is_behind = turn
+            .catalog
+            .queue_by_group(turn.queue.group)
+            .is_some_and(|queue| !queue.is_ended() && queue.configured > turn.source.machine().config_version());
+        stranded.version.take_if(|_| cause == NoTarget::Unknown || is_behind);
     }
 
     /// When the cost of earlier dead letters allows the next one.
     fn resume_ms(&self) -> u64 {
-        let excess = (self.steps + 1).saturating_sub(TURN_STEPS_MAX);
+        let excess = self.steps.saturating_sub(TURN_STEPS_MAX - 1);
         self.steps_ms + u64::from(excess.div_ceil(STEPS_PER_MS))
     }
 
-    /// Whether the byte and count limits allow sending the current dead letter's next copy or, if there is no current
-    /// one, starting the next dead letter.
-    fn has_room(&self) -> bool {
-        let bytes = self.clients.unapplied_bytes() + self.copied_bytes;
-        if self.fanout.is_some() {
-            return bytes < FANOUT_BYTES_MAX;
-        }
-        let refused = if self.missed.is_some() { 0 } else { self.to_repeat.len() };
-        let waiting = (self.undelivered.len() + refused) as u64;
-        // Resending a dead letter does not increase the number of unconfirmed ones, so the count limit does not apply.
-        bytes < BYTES_MAX && (!self.due.is_empty() || waiting.max(self.clients.unapplied_commands()) < DEAD_LETTERS_MAX)
-    }
-
-    /// Publishes the current dead letter to its remaining targets, until [`FANOUT_BYTES_MAX`] is reached.
-    fn send_copies(&mut self, now_ms: u64) {
-        while self.has_room()
-            && let Some(fanout) = &mut self.fanout
-            && let Some((group, ttl_ms)) = fanout.targets.pop_front()
-        {
-            let (id, is_kept) = (fanout.origin.id, fanout.is_kept);
-            fanout.waiting_since_ms = now_ms;
-            let mut publish = fanout.message.as_publish();
-            publish.origin = Some(fanout.origin);
-            publish.ttl_ms = ttl_ms;
-            let confirm = is_kept.then_some((CHANNEL, id));
-            self.targets.insert(group);
-            self.clients.client(group).publish_copy(&publish, fanout.broadcast, confirm, now_ms);
-            self.copied_bytes += publish.payload_len();
-            if fanout.targets.is_empty() {
-                self.fanout = None;
-                if !is_kept {
-                    self.delivered.push(id);
-                } else if self.to_repeat.contains(&id) {
-                    // A target refused this dead letter before its last copy was sent. Start the retry delay only now,
-                    // so that other dead letters are sent in between.
-                    self.repeat_ms = now_ms + REDELIVERY_MS;
-                }
-            }
-        }
-    }
-
-    /// When the dead letters in `to_repeat` become due. `None` while there are none, or earlier ones are being sent.
-    fn next_repeat_ms(&self) -> Option<u64> {
-        (!self.to_repeat.is_empty() && self.due.is_empty() && self.fanout.is_none()).then_some(self.repeat_ms)
-    }
-
-    fn handle_notices(&mut self, notices: &mut Vec<QueueNotice>, group: Option<GroupId>, now_ms: u64) {
-        for notice in notices.drain(..) {
+    fn on_notices(&mut self, group: GroupId, notices: Vec<QueueNotice>, now_ms: u64) {
+        for notice in notices {
             match notice {
-                QueueNotice::Confirmed(_, range) | QueueNotice::Lost(_, range) => {
-                    range.numbers().for_each(|id| self.on_answered(id, group))
+                QueueNotice::Confirmed(_, ids) => self.lanes.answered(group, ids, Answer::Taken, now_ms),
+                QueueNotice::Refused(_, ids, NackCause::Full(_)) => {
+                    self.lanes.answered(group, ids, Answer::Refused, now_ms)
                 }
-                QueueNotice::Refused(_, range, _) if !self.at_least_once => {
-                    range.numbers().for_each(|id| self.on_answered(id, group))
-                }
-                QueueNotice::Refused(_, range, _) => {
-                    for id in range.numbers() {
-                        if let Some(targets) = self.undelivered.remove(&id) {
-                            self.missed.as_mut().map(|missed| missed.insert(id, targets));
-                            self.to_repeat.insert(id);
-                            self.repeat_ms = now_ms + REDELIVERY_MS;
-                        }
-                    }
+                QueueNotice::Refused(_, ids, _) | QueueNotice::Lost(_, ids) => {
+                    self.lanes.answered(group, ids, Answer::Unknown, now_ms)
                 }
                 // The target was told that this node's process had ended, and accepts nothing more from this session.
                 QueueNotice::Forgotten => self.is_lost = true,
-                QueueNotice::Reply(..)
-                | QueueNotice::Ended(..)
-                | QueueNotice::Crashed(..)
-                | QueueNotice::Overdue(..)
-                | QueueNotice::TimedOut(..)
-                | QueueNotice::ConsumerTimedOut(_)
-                | QueueNotice::Granted(..)
-                | QueueNotice::Active(..)
-                | QueueNotice::Ousted
-                | QueueNotice::MoreWaits(_) => {}
+                // The others are about requests and consumers.
+                _ => {}
             }
         }
     }
 
-    /// Stops waiting for a target, or after a timeout, for all of them.
-    fn on_answered(&mut self, id: u64, group: Option<GroupId>) {
-        let Some(targets) = self.undelivered.get_mut(&id) else {
-            return;
-        };
-        match group {
-            Some(group) => _ = targets.remove(&group),
-            None => targets.clear(),
-        }
-        if targets.is_empty() {
-            self.undelivered.remove(&id);
-            self.delivered.push(id);
-        }
-    }
-
-    /// Removes a deleted target. Everything that was sent to it counts as delivered.
-    fn target_deleted(&mut self, group: GroupId) {
+    /// Removes a deleted target. The dead letters that no other target has answered are routed again.
+    fn target_deleted(&mut self, group: GroupId, now_ms: u64) {
         self.leaders.forget(group);
-        self.targets.remove(&group);
-        let mut notices = std::mem::take(&mut self.notices);
+        let mut notices = Vec::new();
         self.clients.remove(group, &mut notices);
-        self.handle_notices(&mut notices, Some(group), 0);
-        self.notices = notices;
+        self.on_notices(group, notices, now_ms);
+        self.lanes.remove(group);
     }
 }
 

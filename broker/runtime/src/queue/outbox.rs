@@ -51,7 +51,7 @@ pub(super) struct Outbox {
     leader_epoch: Option<LeaderEpoch>,
     /// Nodes that were not told that this replica leads, because their peer links were full.
     uninformed: BTreeSet<NodeId>,
-    /// Whether the queue's state machine has ended and [`Outbox::take_queue_ended`] has not reported that yet.
+    /// Whether the queue's state machine has ended.
     has_ended: bool,
     /// The number of deliveries to consumers of a stream since this replica started.
     stream_deliveries: u64,
@@ -381,11 +381,10 @@ impl Outbox {
         true
     }
 
-    /// Returns true once after the queue has ended, as soon as everything was sent. Sessions learn from the metadata
+    /// Whether the queue has ended, and everything was sent. Sessions learn from the metadata
     /// that the queue is gone, and that must not overtake the reply to the session that deleted it.
-    pub(super) fn take_queue_ended(&mut self) -> bool {
-        let is_sent = self.buffers.is_empty() && self.stalled.is_empty() && self.deferred.is_empty();
-        is_sent && std::mem::take(&mut self.has_ended)
+    pub(super) fn has_announced_end(&self) -> bool {
+        self.has_ended && self.buffers.is_empty() && self.stalled.is_empty() && self.deferred.is_empty()
     }
 
     /// The number of deliveries to consumers of a stream since this replica started.

@@ -3,7 +3,8 @@
 //!
 //! The batches of one session stay in order, because their sequence numbers have no gaps. Commands that take, remove or
 //! count ready messages (such as basic.get and purge) must take into account everything that was published before them,
-//! so they wait behind the publishes. These publishes are then no longer throttled.
+//! so they wait behind the publishes. These publishes are then no longer throttled. Nor are incoming dead letters, or the
+//! publishes that precede a settlement of their session.
 
 use std::collections::VecDeque;
 
@@ -12,24 +13,28 @@ use warren_proto::record::{self, Command, SessionId};
 
 use super::credit::{BUDGET_BYTES, BatchId, id_of};
 
-/// How many publishes a throttled queue admits per millisecond. It cannot stop them, because its dead letters may wait
-/// for a queue that is down.
+/// How many publishes a throttled queue admits per millisecond. It cannot stop them: its dead letters may wait for a
+/// queue that is down, and a client's settlements may be behind its publishes on its socket.
 const THROTTLED_PER_MS: u64 = 10;
 
 #[derive(Default)]
 pub(super) struct PendingBatches {
     /// The batches that go first: settlements, starts and ends of consumers, system commands.
     urgent: VecDeque<Bytes>,
-    /// The batches that can be throttled: publishes, and what their sessions have sent after them.
-    bulk: VecDeque<Bytes>,
-    /// How many batches at the front of `bulk` are not throttled, because a command behind them reads ready messages.
-    unthrottled: usize,
-    /// The session and the number of publishes of each batch in `bulk`.
-    bulk_of: VecDeque<(SessionId, u32)>,
+    /// Publishes, and what their sessions have sent after them.
+    bulk: VecDeque<Bulk>,
     bytes: usize,
     discarded: Vec<BatchId>,
     /// How many more publishes were admitted while throttled than [`THROTTLED_PER_MS`] allows, and the time of that count.
     overdrawn: (u64, u64),
+}
+
+struct Bulk {
+    batch: Bytes,
+    session: SessionId,
+    publishes: u32,
+    /// Whether it passes the throttle. Then the earlier batches of its session do too.
+    is_exempt: bool,
 }
 
 impl PendingBatches {
@@ -53,37 +58,41 @@ impl PendingBatches {
         }
         let reads_messages = publishes == 0 && !self.bulk.is_empty() && record::reads_ready_messages(&batch);
         if publishes > 0 || reads_messages || self.has_bulk(session) || self.ends_session_in_bulk(session, &batch) {
-            self.bulk.push_back(batch);
-            self.bulk_of.push_back((session, publishes));
-            if reads_messages {
-                self.unthrottled = self.bulk.len();
+            let is_exempt = reads_messages || !record::may_be_throttled(&batch);
+            if is_exempt {
+                self.bulk
+                    .iter_mut()
+                    .for_each(|earlier| earlier.is_exempt |= reads_messages || earlier.session == session);
             }
+            self.bulk.push_back(Bulk { batch, session, publishes, is_exempt });
         } else {
             self.urgent.push_back(batch);
         }
     }
 
+    /// Adds a system command that all waiting batches must follow.
+    pub(super) fn push_first(&mut self, batch: Bytes) {
+        self.bytes += batch.len();
+        self.urgent.push_front(batch);
+    }
+
     /// Whether the batch ends a session that still has batches in `bulk`. If the end came first, these batches would
     /// create the session again.
     fn ends_session_in_bulk(&self, session: SessionId, batch: &Bytes) -> bool {
-        session == SessionId::SYSTEM && self.bulk_of.iter().any(|(other, _)| ends(batch, *other))
+        session == SessionId::SYSTEM && self.bulk.iter().any(|other| ends(batch, other.session))
     }
 
     /// Removes from `bulk` the batches of the sessions that `end` ends. Nothing of them is confirmed, and no node's
     /// budget counts them any more, so clients that come and go could otherwise fill a leader that cannot keep up.
     fn discard_ended(&mut self, end: &Bytes) {
-        let all = std::mem::take(&mut self.bulk).into_iter().zip(std::mem::take(&mut self.bulk_of));
-        let unthrottled = self.unthrottled;
-        for (at, (batch, of)) in all.enumerate() {
-            if of.0 != SessionId::SYSTEM && ends(end, of.0) {
+        self.bulk.retain(|Bulk { batch, session, .. }| {
+            let has_ended = *session != SessionId::SYSTEM && ends(end, *session);
+            if has_ended {
                 self.bytes -= batch.len();
-                self.unthrottled -= usize::from(at < unthrottled);
-                self.discarded.extend(id_of(&batch));
-            } else {
-                self.bulk.push_back(batch);
-                self.bulk_of.push_back(of);
+                self.discarded.extend(id_of(batch));
             }
-        }
+            !has_ended
+        });
     }
 
     /// The batches that were discarded since the last call, because their sessions have ended.
@@ -93,12 +102,18 @@ impl PendingBatches {
 
     /// Whether a waiting command takes, removes or counts ready messages.
     pub(super) fn reads_ready_messages(&self) -> bool {
-        let mut all = self.urgent.iter().chain(&self.bulk);
+        let mut all = self.urgent.iter().chain(self.bulk.iter().map(|bulk| &bulk.batch));
         all.any(|batch| record::reads_ready_messages(batch))
     }
 
+    /// Whether a session has sent this batch again while it waits.
+    pub(super) fn has_copy_of(&self, batch: &[u8]) -> bool {
+        id_of(batch)
+            .is_some_and(|id| self.bulk.iter().any(|other| other.session == id.0 && id_of(&other.batch) == Some(id)))
+    }
+
     fn has_bulk(&self, session: SessionId) -> bool {
-        self.bulk_of.iter().any(|(other, _)| *other == session)
+        self.bulk.iter().any(|other| other.session == session)
     }
 
     /// Removes and returns the batches of consumers and system commands: at most `bytes_max` bytes, but at least one
@@ -124,19 +139,20 @@ impl PendingBatches {
         let (overdrawn, since_ms) = self.overdrawn;
         let earned = |now_ms: u64| now_ms.abs_diff(since_ms).saturating_mul(THROTTLED_PER_MS);
         let mut overdrawn = throttled_ms.map_or(0, |now_ms| overdrawn.saturating_sub(earned(now_ms)));
-        while let (Some(batch), Some((_, publishes))) = (self.bulk.front(), self.bulk_of.front()) {
-            let is_throttled = throttled_ms.is_some() && self.unthrottled == 0;
-            if (bytes > 0 && bytes + batch.len() > bytes_max) || (is_throttled && overdrawn >= THROTTLED_PER_MS) {
-                break;
+        // How many batches at the front the throttle holds.
+        let mut held = 0;
+        while let Some(next) = self.bulk.get(held)
+            && (bytes == 0 || bytes + next.batch.len() <= bytes_max)
+        {
+            if next.is_exempt || overdrawn < THROTTLED_PER_MS {
+                overdrawn += if throttled_ms.is_some() && !next.is_exempt { next.publishes.into() } else { 0 };
+                bytes += next.batch.len();
+                self.bytes -= next.batch.len();
+                entry.extend(self.bulk.remove(held).map(|taken| taken.batch));
+            } else {
+                held += 1;
             }
-            overdrawn += if is_throttled { u64::from(*publishes) } else { 0 };
-            self.unthrottled = self.unthrottled.saturating_sub(1);
-            bytes += batch.len();
-            self.bytes -= batch.len();
-            entry.extend(self.bulk.pop_front());
-            self.bulk_of.pop_front();
         }
-        assert_eq!(self.bulk.len(), self.bulk_of.len(), "each waiting batch has its session");
         assert!(self.bytes == 0 || !self.is_empty(), "only waiting batches count as bytes");
         self.overdrawn = (overdrawn, throttled_ms.unwrap_or(0));
         entry

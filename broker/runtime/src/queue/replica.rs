@@ -14,7 +14,7 @@ use warren_cluster::group::shell::{GroupShell, Io, Output};
 use warren_cluster::group::{Error, Event, GroupCore, Options, Role};
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{Catalog, Queue};
-use warren_core::queue::machine::{Effect, LogRef, Losses, QueueMachine};
+use warren_core::queue::machine::{Config, Effect, LogRef, Losses, QueueMachine};
 use warren_proto::node::{ReplicaStatus, node_message::Kind};
 use warren_proto::queue;
 use warren_proto::record::{self, Command, batches, system};
@@ -28,6 +28,7 @@ use super::Deadline;
 use super::credit::Credit;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
 use super::demand::DemandWatchers;
+use super::ending::Ending;
 use super::outbox::Outbox;
 use super::pending::PendingBatches;
 use super::placement::{PlacementPlan, TransferReason};
@@ -36,8 +37,7 @@ use super::report::HeadTimestamp;
 use super::tail::Tail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
-use crate::directory::{Directory, Inbound, LeaderEpoch, SessionEvent, leader_is};
-use crate::mailbox::MailboxRef;
+use crate::directory::{Directory, Inbound, LeaderEpoch, leader_is};
 use crate::metadata::client::MetadataClient;
 use crate::metrics::METRICS;
 use crate::statistics::Reporter;
@@ -68,8 +68,6 @@ pub struct QueueReplica {
     outputs: Vec<Output<Effect>>,
     outbox: Outbox,
     dead_letters: DeadLetterPublisher,
-    /// The mailbox for events to the session through which the queue sends its dead letters.
-    dead_letter_events: MailboxRef<SessionEvent>,
     pending: PendingBatches,
     credit: Credit,
     /// The consumers of a stream, with their positions.
@@ -103,6 +101,7 @@ pub struct QueueReplica {
     /// The backups that this leader serves, by their ids.
     backups: BTreeMap<u64, Backup>,
     demand: DemandWatchers,
+    ending: Ending,
     /// The operators' questions that wait for the disk, each with the index of the entry that it needs.
     questions: Vec<(u64, Inbound)>,
     /// When this leader of an MQTT store has last asked for the deletion of queues.
@@ -111,19 +110,17 @@ pub struct QueueReplica {
 }
 
 impl QueueReplica {
-    /// Opens the replica. [`QueueReplica::begin`] must be called next. Events that arrive through `dead_letter_events`
-    /// must be passed to [`QueueReplica::handle_dead_letter_event`].
+    /// Opens the replica. [`QueueReplica::begin`] must be called next.
     pub fn open(
         queue: Arc<Queue>,
         directory: Arc<Directory>,
         metadata: MetadataClient,
-        dead_letter_events: MailboxRef<SessionEvent>,
         io: Io,
         options: Options,
     ) -> Result<Self, Error> {
         let group = queue.group;
         let new = !io.is_stored(group)?;
-        let machine = QueueMachine::new(super::declared(&queue));
+        let machine = QueueMachine::new(Config { bounds: directory.bounds(), ..super::declared(&queue) });
         let catalog = metadata.view().catalog();
         let may_have_lost_log = may_have_lost_log(&catalog, &io, group);
         let reclaim = Reclaim::new(&options);
@@ -162,7 +159,6 @@ impl QueueReplica {
             outputs: Vec::new(),
             outbox,
             dead_letters,
-            dead_letter_events,
             pending: PendingBatches::default(),
             credit: Credit::default(),
             readers: Readers::default(),
@@ -186,6 +182,7 @@ impl QueueReplica {
             tail: Tail::default(),
             backups: BTreeMap::new(),
             demand: DemandWatchers::default(),
+            ending: Ending::default(),
             questions: Vec::new(),
             deleted_ms: 0,
             rewrites: None,
@@ -283,6 +280,7 @@ impl QueueReplica {
             Inbound::Describe { .. } | Inbound::Browse { .. } | Inbound::ListStore { .. } | Inbound::Backup { .. } => {
                 self.ask(message, now_ms)?
             }
+            Inbound::DeadLetterEvent(session, event) => self.dead_letters.on_event(session, *event, now_ms),
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
             Inbound::Tail { from, answer } => {
                 if self.role == Role::Leader {
@@ -355,6 +353,7 @@ impl QueueReplica {
                 }))
                 .chain(self.early.next_check_ms())
                 .chain(self.next_deletion_ms())
+                .chain(self.ending.next_check_ms())
                 .chain(self.placement.next_check_ms())
                 .chain(self.reporter.next_check_ms())
                 .chain(self.reclaim.due_ms())
@@ -393,12 +392,6 @@ impl QueueReplica {
     /// Serves the readers with filter expressions for one turn.
     pub(super) fn filter(&mut self, now_ms: u64) -> Result<(), Error> {
         self.readers.begin_filter_turn();
-        self.drive(now_ms)
-    }
-
-    /// Handles an event for the session through which the queue sends its dead letters.
-    pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) -> Result<(), Error> {
-        self.dead_letters.on_event(event, now_ms);
         self.drive(now_ms)
     }
 
@@ -441,6 +434,17 @@ impl QueueReplica {
             self.pending.push(batch);
             self.propose_and_perform(now_ms)?;
         }
+        while self.role == Role::Leader
+            && let Some(end) = self.ending.advance(
+                (&self.queue, self.shell.core().machine()),
+                self.outbox.has_announced_end(),
+                &self.metadata,
+                now_ms,
+            )
+        {
+            self.pending.push(end);
+            self.propose_and_perform(now_ms)?;
+        }
         self.resume_questions(now_ms)?;
         self.reclaim.schedule(self.shell.core(), now_ms);
         let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
@@ -453,7 +457,7 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Sends dead letters. Returns the command that removes those that were delivered.
+    /// Sends dead letters. Returns the command that removes those that are done.
     fn send_dead_letters(&mut self, now_ms: u64) -> Result<Option<Bytes>, Error> {
         // Dead letters are sent through a session of this node's process. Until the node has caught up with the
         // metadata, the cluster may not know this process, and then nobody would end the session if it failed.
@@ -461,7 +465,7 @@ impl QueueReplica {
             return Ok(None);
         }
         let mut log = Log::of(&mut self.shell);
-        let delivered = self.dead_letters.work(&mut log, now_ms, &self.dead_letter_events);
+        let delivered = self.dead_letters.work(&mut log, now_ms);
         log.end()?;
         Ok(delivered)
     }
@@ -486,9 +490,6 @@ impl QueueReplica {
                 self.demand.tell(|| if self.role == Role::Leader { self.shell.core().machine().demand() } else { 0 });
                 let gone = self.outbox.flush();
                 if gone.is_empty() && !has_request {
-                    if self.outbox.take_queue_ended() {
-                        self.metadata.remove_queue(self.queue.group);
-                    }
                     return Ok(());
                 }
                 for session in gone {
@@ -555,6 +556,7 @@ impl QueueReplica {
             self.early = EarlyDeliveries::default();
             self.answers.clear();
             self.backups.clear();
+            self.ending = Ending::default();
         }
         if role != Role::Leader {
             self.dead_letters.stop();
@@ -612,7 +614,10 @@ impl QueueReplica {
 
     /// Replaces the queue's metadata, unless `queue` has older settings than the current metadata.
     fn update_queue(&mut self, queue: Arc<Queue>) {
-        if queue.configured >= self.queue.configured {
+        if queue.configured >= self.queue.configured && !self.queue.is_ended() {
+            if queue.is_ended() {
+                self.reporter.deleted(&queue);
+            }
             self.queue = queue;
             self.dead_letters.apply_settings(self.queue.clone());
         }
@@ -623,10 +628,10 @@ impl QueueReplica {
     fn propose_settings(&mut self) {
         let version = self.queue.configured;
         let known = self.shell.core().machine().config_version().max(self.proposed_settings);
-        if self.role == Role::Leader && version > known {
+        if self.role == Role::Leader && version > known && !self.queue.is_ended() {
             self.proposed_settings = version;
             let configure = super::config(&self.queue).to_proto(version);
-            self.pending.push(system(&Command::Configure(configure)));
+            self.pending.push_first(system(&Command::Configure(configure)));
         }
     }
 

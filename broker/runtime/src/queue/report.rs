@@ -5,6 +5,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use warren_core::message::timestamp;
 use warren_core::queue::machine::{LogRef, QueueMachine, Stats};
+use warren_proto::record::Exit;
 
 use crate::directory::{Consumer, Replica};
 use crate::statistics::{DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport};
@@ -105,7 +106,7 @@ pub fn report(machine: &QueueMachine, replica: QueueReport) -> QueueReport {
             get_empty: local.got_empty,
             deliver_get: deliver + deliver_no_ack + got,
             redeliver: totals.redelivered - initial.redelivered,
-            ack: totals.acked - initial.acked - local.acked_no_ack,
+            ack: totals.gone[Exit::Acknowledged] - initial.gone[Exit::Acknowledged] - local.acked_no_ack,
             ..Messages::default()
         },
         lengths,
@@ -120,7 +121,7 @@ pub fn report(machine: &QueueMachine, replica: QueueReport) -> QueueReport {
             maxlen: totals.overflowed - initial.overflowed,
             rejected: totals.discarded - initial.discarded,
             delivery_limit: totals.over_delivery_limit - initial.over_delivery_limit,
-            confirmed: totals.dead_letters_removed - initial.dead_letters_removed,
+            confirmed: totals.gone[Exit::DeadLettered] - initial.gone[Exit::DeadLettered],
         },
         disk: Disk { reads: replica.disk.reads, writes: if is_transient { 0 } else { publish } },
         utilisation: if stats.consumers > 0 { replica.utilisation } else { 0.0 },

@@ -25,7 +25,7 @@ use warren_core::metadata::Queue;
 use super::Deadline;
 use super::replica::QueueReplica;
 use crate::contain::{Panic, contain};
-use crate::directory::{Crash, Directory, Inbound, Replica, SessionEvent};
+use crate::directory::{Crash, Directory, Inbound, Replica};
 use crate::mailbox::MailboxRef;
 use crate::metadata::client::MetadataClient;
 use crate::metrics::METRICS;
@@ -42,9 +42,6 @@ pub struct Environment {
     pub directory: Arc<Directory>,
     /// Reads and changes the metadata.
     pub metadata: MetadataClient,
-    /// Gets events for the session through which the queue sends its dead letters. They must be passed to
-    /// [`SupervisedReplica::handle_dead_letter_event`].
-    pub dead_letter_events: MailboxRef<SessionEvent>,
     /// Gets [`Inbound::Restart`], which must be passed to [`SupervisedReplica::handle`].
     pub mailbox: MailboxRef<Inbound>,
     /// The log and the peer links.
@@ -123,9 +120,9 @@ impl SupervisedReplica {
 
     /// Opens the replica and starts it.
     pub fn begin(&mut self, now_ms: u64) -> Result<(), Error> {
-        let Environment { directory, metadata, dead_letter_events, io, options, .. } = self.environment.clone();
+        let Environment { directory, metadata, io, options, .. } = self.environment.clone();
         let queue = self.queue.clone();
-        match contain(|| QueueReplica::open(queue, directory, metadata, dead_letter_events, io, options)) {
+        match contain(|| QueueReplica::open(queue, directory, metadata, io, options)) {
             Ok(replica) => {
                 let mut replica = Box::new(replica?);
                 if self.reports_head_timestamp {
@@ -190,12 +187,6 @@ impl SupervisedReplica {
     /// Gives a stream's filter expressions a turn, if the replica is running.
     pub(super) fn filter(&mut self, now_ms: u64) -> Result<(), Error> {
         self.try_run(now_ms, |replica| replica.filter(now_ms)).unwrap_or(Ok(()))
-    }
-
-    /// Passes an event for the queue's dead-letter session to the replica, if it is running.
-    pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) -> Result<(), Error> {
-        let result = self.try_run(now_ms, |replica| replica.handle_dead_letter_event(event, now_ms));
-        result.unwrap_or(Ok(()))
     }
 
     /// Frees memory that the replica only needs while the queue is active.

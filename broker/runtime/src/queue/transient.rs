@@ -13,8 +13,8 @@ use bytes::Bytes;
 use warren_cluster::machine::Meta;
 use warren_cluster::{GroupId, NodeId};
 use warren_core::message::timestamp;
-use warren_core::metadata::Queue;
-use warren_core::queue::machine::{Effect, LogRef, QueueMachine};
+use warren_core::metadata::{Change, Queue};
+use warren_core::queue::machine::{Config, Effect, LogRef, QueueMachine};
 use warren_proto::node::{SessionCheck, node_message::Kind};
 use warren_proto::record::{self, Command, SessionId, batches, system};
 
@@ -25,16 +25,18 @@ pub use self::pool::Pool;
 use super::browse::browse;
 use super::dead_letters::{DeadLetterPublisher, MessageSource};
 use super::demand::DemandWatchers;
+use super::ending::Ending;
 use super::outbox::Outbox;
+use super::pending::PendingBatches;
 use super::readers::StreamLog;
 use super::report::{HeadTimestamp, describe, report};
 use super::schedule::Deadline;
 use super::tail::Tail;
 use super::utilisation::Utilisation;
 use crate::contain::Panic;
-use crate::directory::{Details, Directory, Inbound, Replica, SessionEvent};
-use crate::mailbox::MailboxRef;
+use crate::directory::{Details, Directory, Inbound, Replica};
 use crate::metadata::client::MetadataClient;
+use crate::metrics::METRICS;
 use crate::statistics::{QueueReport, Reporter};
 
 pub mod actor;
@@ -57,31 +59,31 @@ pub struct TransientQueue {
     time_ms: u64,
     entries: Entries,
     deferred: Deferred,
+    /// The batches that wait because dead letters pile up.
+    throttled: PendingBatches,
     inbox: Option<Box<Inbox>>,
     effects: Vec<Effect>,
     freed: Vec<u64>,
     outbox: Outbox,
     dead_letters: DeadLetterPublisher,
-    /// The mailbox for events to the session through which the queue sends its dead letters.
-    dead_letter_events: MailboxRef<SessionEvent>,
     utilisation: Utilisation,
     reporter: Reporter,
     head_timestamp: HeadTimestamp,
     tail: Tail,
     demand: DemandWatchers,
+    ending: Ending,
 }
 
 impl TransientQueue {
-    /// An empty queue. Events for the session through which it sends its dead letters go to `dead_letter_events`.
+    /// An empty queue.
     pub fn new(
         queue: Arc<Queue>,
         directory: Arc<Directory>,
         metadata: MetadataClient,
         pool: Arc<Pool>,
-        dead_letter_events: MailboxRef<SessionEvent>,
         now_ms: u64,
     ) -> Self {
-        let machine = QueueMachine::new(super::declared(&queue));
+        let machine = QueueMachine::new(Config { bounds: directory.bounds(), ..super::declared(&queue) });
         let outbox = Outbox::new(queue.group, directory.clone());
         let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
         let reporter = Reporter::new(directory.statistics().clone());
@@ -96,16 +98,17 @@ impl TransientQueue {
             time_ms: 0,
             entries: Entries::new(pool),
             deferred: Deferred::default(),
+            throttled: PendingBatches::default(),
             effects: Vec::new(),
             freed: Vec::new(),
             outbox,
             dead_letters,
-            dead_letter_events,
             utilisation: Utilisation::begin(now_ms),
             reporter,
             head_timestamp: HeadTimestamp::default(),
             tail: Tail::default(),
             demand: DemandWatchers::default(),
+            ending: Ending::default(),
         }
     }
 
@@ -125,10 +128,7 @@ impl TransientQueue {
                     tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
                     return;
                 }
-                if self.deferred.defer(&bytes, |bytes| must_wait(&self.entries, &self.inbox, bytes), now_ms) {
-                    return;
-                }
-                self.apply_batch(bytes, now_ms);
+                self.accept(bytes, now_ms);
             }
             Inbound::Resync(request) => {
                 self.outbox.on_resync(&request);
@@ -160,6 +160,7 @@ impl TransientQueue {
                 self.entries.end_turn();
                 return;
             }
+            Inbound::DeadLetterEvent(session, event) => self.dead_letters.on_event(session, *event, now_ms),
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
             Inbound::Tail { from, answer } => drop(answer.send(self.tail.read(from, now_ms))),
             Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail, now_ms))),
@@ -186,12 +187,6 @@ impl TransientQueue {
         self.flush(now_ms);
     }
 
-    /// Handles an event for the session through which the queue sends its dead letters.
-    pub fn handle_dead_letter_event(&mut self, event: SessionEvent, now_ms: u64) {
-        self.dead_letters.on_event(event, now_ms);
-        self.flush(now_ms);
-    }
-
     /// When to call [`Self::wake`]: the state machine's next deadline, and the time of the next check for other work.
     pub fn next_wake(&self, now_ms: u64) -> (Option<Deadline>, Option<u64>) {
         let due = self.machine.next_deadline().map(|deadline_ms| Deadline { deadline_ms, at_ms: deadline_ms });
@@ -200,6 +195,8 @@ impl TransientQueue {
             resumes,
             self.entries.next_poll_ms(now_ms),
             self.deferred.next_retry_ms(),
+            (!self.throttled.is_empty()).then(|| now_ms + self.throttled.throttle_ms()),
+            self.ending.next_check_ms(),
             self.dead_letters.next_tick_ms(now_ms),
             self.reporter.next_check_ms(),
             self.inbox.as_ref().and_then(|inbox| inbox.next_check_ms()),
@@ -222,7 +219,7 @@ impl TransientQueue {
     /// Requests the queue's deletion after a panic, because there is no log to rebuild it from.
     pub fn crashed(&self, panic: &Panic) {
         tracing::error!(queue = %self.queue.resource(), %panic, "a transient queue has crashed and is deleted");
-        self.metadata.remove_queue(self.queue.group);
+        self.metadata.submit_later(Change::DiscardQueue { group: self.queue.group });
     }
 
     /// Read access to the state machine.
@@ -232,6 +229,31 @@ impl TransientQueue {
 
     fn group(&self) -> GroupId {
         self.queue.group
+    }
+
+    /// Applies a batch, unless it has to wait for the throttle or for the disk.
+    fn accept(&mut self, bytes: Bytes, now_ms: u64) {
+        if self.throttled.is_empty() && !self.machine.throttles_publishes() {
+            self.apply_or_defer(bytes, now_ms);
+        } else if !self.throttled.has_copy_of(&bytes) {
+            self.throttled.push(bytes);
+            self.apply_throttled(now_ms);
+        }
+    }
+
+    fn apply_throttled(&mut self, now_ms: u64) {
+        // One batch at a time, because each can make the dead letters too many.
+        while let Some(bytes) = self.throttled.take(0, self.machine.throttles_publishes().then_some(now_ms)).pop() {
+            self.apply_or_defer(bytes, now_ms);
+        }
+        METRICS.throttled_proposals.inc_by((!self.throttled.is_empty()).into());
+        METRICS.discarded_batches.inc_by(self.throttled.take_discarded().count() as u64);
+    }
+
+    fn apply_or_defer(&mut self, bytes: Bytes, now_ms: u64) {
+        if !self.deferred.defer(&bytes, |bytes| must_wait(&self.entries, &self.inbox, bytes), now_ms) {
+            self.apply_batch(bytes, now_ms);
+        }
     }
 
     fn apply_deferred(&mut self, now_ms: u64) {
@@ -281,8 +303,11 @@ impl TransientQueue {
     }
 
     fn flush(&mut self, now_ms: u64) {
+        if !self.throttled.is_empty() {
+            self.apply_throttled(now_ms);
+        }
         let mut source = Memory(&self.machine, &self.entries);
-        let delivered = self.dead_letters.work(&mut source, now_ms, &self.dead_letter_events);
+        let delivered = self.dead_letters.work(&mut source, now_ms);
         delivered.into_iter().for_each(|command| self.apply(command, now_ms));
         if self.outbox.can_send_deferred() {
             let entries = &self.entries;
@@ -301,8 +326,10 @@ impl TransientQueue {
                 self.apply(system(&Command::SessionDown(session)), now_ms);
             }
         }
-        if self.outbox.take_queue_ended() {
-            self.metadata.remove_queue(self.queue.group);
+        let is_announced = self.outbox.has_announced_end();
+        if let Some(end) = self.ending.advance((&self.queue, &self.machine), is_announced, &self.metadata, now_ms) {
+            self.accept(end, now_ms);
+            return self.flush(now_ms);
         }
         self.reporter.note(&self.queue, now_ms, || {
             let head = self.machine.approximate_head();
@@ -325,12 +352,14 @@ impl TransientQueue {
     /// Applies the current settings from the metadata.
     fn apply_settings(&mut self, queue: Arc<Queue>, now_ms: u64) {
         let version = queue.configured;
-        if version < self.queue.configured {
+        if version < self.queue.configured || self.queue.is_ended() {
             return;
         }
         self.queue = queue;
         self.dead_letters.apply_settings(self.queue.clone());
-        if version > self.machine.config_version() {
+        if self.queue.is_ended() {
+            self.reporter.deleted(&self.queue);
+        } else if version > self.machine.config_version() {
             let configure = super::config(&self.queue).to_proto(version);
             self.apply(system(&Command::Configure(configure)), now_ms);
         }

@@ -715,6 +715,7 @@ impl MetadataReplica {
             Inbound::Stop { .. }
             | Inbound::Browse { .. }
             | Inbound::Tail { .. }
+            | Inbound::DeadLetterEvent(..)
             | Inbound::WatchDemand(_)
             | Inbound::ListStore { .. }
             | Inbound::Backup { .. }

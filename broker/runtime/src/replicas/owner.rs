@@ -100,7 +100,12 @@ impl<S: Start> Owner<S> {
                 // A queue that is declared and deleted in the same rollout never starts.
                 Decision::Placed(queue) | Decision::Configured(queue) if deleted.contains(&queue.group) => continue,
                 Decision::Placed(queue) => Event::Placed { stored: self.stored(&queue), queue },
-                Decision::Configured(queue) => Event::Configured(queue),
+                Decision::Configured(queue) => {
+                    if queue.is_ended() {
+                        self.directory.queue_ended(queue.group);
+                    }
+                    Event::Configured(queue)
+                }
                 Decision::Deleted(group) => Event::Deleted(group),
                 Decision::Joined => Event::Joined { stored: self.groups() },
             };

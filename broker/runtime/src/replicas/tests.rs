@@ -22,6 +22,7 @@ fn queue(placement: Placement) -> Arc<Queue> {
         policies: EffectivePolicies::default(),
         settings: Arguments::default(),
         configured: 0,
+        may_have_dead_letters: false,
         placement,
         purpose: Purpose::Clients,
         skipped_entries: Vec::new(),

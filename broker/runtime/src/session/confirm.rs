@@ -74,6 +74,13 @@ impl Confirms {
         tag
     }
 
+    /// Adds a publish that is nacked at once, and returns its sequence number.
+    pub(super) fn publish_refused(&mut self, cause: NackCause) -> u64 {
+        let tag = self.publish(1);
+        self.refused(tag, cause);
+        tag
+    }
+
     /// Number of publishes that the client was not told about.
     pub(super) fn unfinished_len(&self) -> usize {
         self.slots.len()

@@ -196,7 +196,7 @@ impl Session {
 
     fn stop_routing_to(&mut self, group: u64) {
         let catalog = self.catalog();
-        self.ended_queues.retain(|other| *other != group && catalog.queue_by_group(*other).is_some());
+        self.ended_queues.retain(|other| *other != group && catalog.has_queue(*other));
         self.ended_queues.push(group);
         self.routes.trim(0);
     }

@@ -77,7 +77,7 @@ impl Leaders {
         let Self { directory, view, gone, session, .. } = self;
         self.known.entry(group).or_insert_with(|| {
             let leader = directory.watch(group, *session);
-            if view.queue_by_group(group).is_none() {
+            if !view.catalog().has_queue(group) {
                 gone.push(group);
             }
             leader

@@ -153,7 +153,11 @@ impl Session {
     fn on_reply(&mut self, channel: ChannelId, queue: Arc<Queue>, asked: Asked, reply: &Reply) -> Step {
         match (&asked, reply) {
             (Asked::Count(_), Reply::Stats(stats)) => self.queue_found(&queue, stats.ready, stats.consumers),
-            (Asked::Delete, Reply::Deleted(deleted)) => self.remove_queue(channel, &queue, deleted.count),
+            (Asked::Delete, Reply::Deleted(deleted)) => self.change(
+                channel,
+                Change::DeleteQueue { group: queue.group },
+                Operation::Remove { messages: deleted.count },
+            ),
             (Asked::Delete, Reply::DeleteRefused(refused)) => {
                 precondition(format!("{} {}", queue.resource(), if refused.in_use { "in use" } else { "not empty" }))
             }
@@ -185,7 +189,9 @@ impl Session {
             (QueueNotice::Ended(..), Asked::Delete) => Ok(Progress::Done(Answer::Deleted(0))),
             (QueueNotice::Ended(..), _) => Err(self.no_queue(&queue.name)),
             // A crashed queue stays down until an operator resumes it. Deleting it still works.
-            (QueueNotice::Crashed(..), Asked::Delete) => self.remove_queue(channel, queue, 0),
+            (QueueNotice::Crashed(..), Asked::Delete) => {
+                self.change(channel, Change::DiscardQueue { group: queue.group }, Operation::Remove { messages: 0 })
+            }
             (QueueNotice::Crashed(..), _) => Err(Refusal::new(Reason::NotFound, has_crashed(&queue.resource()))),
             // The queue has no leader. It exists in the metadata, so a declaration succeeds. Only its counts are unknown.
             (_, Asked::Count(_)) => self.queue_found(queue, 0, 0),
@@ -194,10 +200,6 @@ impl Session {
             (_, Asked::Delete) => no_leader("delete"),
             (_, Asked::Attach(_)) => no_leader("consume"),
         }
-    }
-
-    fn remove_queue(&mut self, channel: ChannelId, queue: &Queue, messages: u64) -> Step {
-        self.change(channel, Change::DeleteQueue { group: queue.group }, Operation::Remove { messages })
     }
 
     /// Continues an operation with the outcome of a metadata change. `None`: the metadata group did not answer in time.

@@ -9,7 +9,7 @@ use warren_core::auth::{Question, Rights};
 use warren_core::exchange::{RoutingInput, Work};
 use warren_core::message::format::Head;
 use warren_core::metadata::{self, Access, Queue, Resource, Unroutable};
-use warren_core::queue::client::ChannelId;
+use warren_core::queue::client::{ChannelId, NackCause};
 use warren_proto::queue::Annotations;
 use warren_proto::record::Publish;
 
@@ -92,7 +92,7 @@ pub(crate) struct Targets {
     /// Group ids of the queues that the message is routed to.
     pub(crate) groups: Arc<[u64]>,
     /// Whether a queue other than an exchange's history gets the message, at once or after a delay.
-    is_routed: bool,
+    pub(super) is_routed: bool,
     /// The message's TTL in each hidden queue, after the queue's group id. A delayed exchange's queue keeps the message
     /// until it is due; an exchange's history queue keeps it without a time limit.
     hidden_ttls: Vec<(u64, Option<u64>)>,
@@ -217,7 +217,7 @@ impl Session {
     /// there were any.
     pub(crate) fn drop_deleted(&mut self, targets: &mut Targets) -> bool {
         let catalog = self.catalog();
-        let exists = |group: &u64| catalog.queue_by_group(*group).is_some();
+        let exists = |group: &u64| catalog.has_queue(*group);
         let has_deleted = !targets.groups.iter().all(exists);
         if has_deleted {
             targets.groups = targets.groups.iter().copied().filter(exists).collect();
@@ -316,7 +316,10 @@ impl Session {
         };
         let Some(ledger) = self.ledgers.get(channel) else { return false };
         let confirms = ledger.confirms.as_mut().filter(|_| !message.is_settled);
-        let tag = confirms.map(|confirms| confirms.publish(groups.len() as u32));
+        let tag = confirms.map(|confirms| match !is_routed && self.view.may_be_outdated() {
+            true => confirms.publish_refused(NackCause::Unavailable(metadata::GROUP)),
+            false => confirms.publish(groups.len() as u32),
+        });
         ledger.tally.publish(&mut self.tally, &message.exchange, groups, message.body_len(), outcome, tag);
         // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for several multiply them.
         self.send_to_queues(publish, targets, number.or(tag).map(|number| (channel, number)), groups.len() > 1);

@@ -108,6 +108,7 @@ fn queue(group: u64, vhost: &str) -> Arc<Queue> {
         configured: 0,
         placement: Placement::Transient { home: NodeIncarnation { node: 1, incarnation: 1 } },
         purpose: Purpose::default(),
+        may_have_dead_letters: false,
         skipped_entries: Vec::new(),
     })
 }

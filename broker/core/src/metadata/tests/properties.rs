@@ -30,6 +30,7 @@ fn any_arguments() -> impl Strategy<Value = Table> {
         &[],
         &[],
         &["x-message-ttl=5"],
+        &["x-dead-letter-exchange=x1"],
         &["x-queue-type=quorum"],
         &["alternate-exchange=x1"],
         &["alternate-exchange=x2"],
@@ -91,8 +92,11 @@ fn any_bind() -> impl Strategy<Value = Bind> {
 }
 
 fn any_policy() -> impl Strategy<Value = SetPolicy> {
-    let definitions =
-        [r#"{"max-length":3}"#, r#"{"alternate-exchange":"x1"}"#, r#"{"delivery-limit":2,"max-length":9}"#];
+    let definitions = [
+        r#"{"max-length":3,"dead-letter-exchange":"x1"}"#,
+        r#"{"alternate-exchange":"x1"}"#,
+        r#"{"delivery-limit":2,"max-length":9}"#,
+    ];
     let definition = prop::sample::select(definitions.to_vec());
     let apply_to = prop::sample::select(vec![ApplyTo::All, ApplyTo::QuorumQueues, ApplyTo::Exchanges]);
     let fields = (name(VHOSTS), name(&["p1", "p2"]), name(&["", "1", "x", "("]), any::<bool>());
@@ -119,6 +123,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         8 => any_bind().prop_map(Change::Unbind),
         // An index into the existing queues, which `resolve` turns into a group id.
         4 => (0..8u64).prop_map(|group| Change::DeleteQueue { group }),
+        2 => (0..8u64).prop_map(|group| Change::DiscardQueue { group }),
         2 => (0..8u64, 1..4u64, 0..2u64).prop_map(|(group, node, more)| {
             Change::PlaceQueue { group, replicas: (node..=node + more).collect(), leader: node }
         }),
@@ -184,6 +189,7 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
     let pick = |number: u64| groups.get(usize::try_from(number).unwrap_or_default()).copied().unwrap_or(number);
     match change.clone() {
         Change::DeleteQueue { group } => Change::DeleteQueue { group: pick(group) },
+        Change::DiscardQueue { group } => Change::DiscardQueue { group: pick(group) },
         Change::ForceQueueRecovery { group, survivors, .. } => {
             let group = pick(group);
             let known_epoch = catalog.queue_by_group(group).map_or(0, |queue| queue.recovery_epoch());
@@ -205,6 +211,8 @@ fn check_invariants(node: &Node) {
     let mut queues = 0;
     for (vhost, space) in &catalog.vhosts {
         assert_eq!(&space.vhost.name, vhost);
+        assert!(space.ended.iter().all(|group| catalog.groups[group].is_ended()));
+        queues += space.ended.len();
         for (name, queue) in &space.queues {
             queues += 1;
             assert_eq!((&queue.vhost, &queue.name), (vhost, name));
@@ -254,7 +262,7 @@ fn check_invariants(node: &Node) {
     }
     let delayed = catalog.vhosts.values().flat_map(|space| space.exchanges.values());
     let delayed: BTreeSet<_> = delayed.filter_map(|exchange| exchange.delay_group()).collect();
-    let hidden = catalog.all_queues().filter(|queue| queue.is_hidden());
+    let hidden = catalog.all_queues().filter(|queue| queue.is_hidden() && !queue.is_ended());
     assert_eq!(delayed, hidden.map(|queue| queue.group).collect());
     assert_eq!(catalog.groups.len(), queues + delayed.len());
     let mut load = BTreeMap::<u64, view::Load>::new();
@@ -267,7 +275,7 @@ fn check_invariants(node: &Node) {
     assert!(catalog.load.iter().eq(load.iter()));
     let homes = catalog.all_queues().filter(|queue| queue.is_transient()).count();
     assert_eq!(catalog.transient.len(), homes);
-    let owned = catalog.all_queues().filter(|queue| queue.exclusive_owner.is_some()).count();
+    let owned = catalog.all_queues().filter(|queue| queue.exclusive_owner.is_some() && !queue.is_ended()).count();
     assert_eq!(catalog.exclusive.len(), owned);
     let exchanges: Vec<_> = catalog.vhosts.values().flat_map(|space| space.exchanges.values()).collect();
     let transient = exchanges.iter().filter(|exchange| !exchange.durable).count();

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use warren_proto::backup::{Message as Copied, Part};
 use warren_proto::mqtt::SavedSession;
 use warren_proto::queue::{ChangeCut, Restore, change_cut::Change};
-use warren_proto::record::{MessageTimes, Origin, Stored};
+use warren_proto::record::{Exit, MessageTimes, Origin, Stored};
 
 use super::attribute_index::{AttributeIndex, Attributes};
 use super::delayed::{DelayedMessage, DelayedMessages};
 use super::ready::{Message, Ready};
-use super::{DeadLetter, LogRef, Modified, QueueMachine, Reason, Stream};
+use super::{DeadLetter, Leaving, LogRef, Modified, QueueMachine, Reason, Route, Stream};
 use crate::backup::{CUTS_MAX, CutState, Position};
 use crate::message::deduplication_key;
 
@@ -40,7 +40,7 @@ pub(super) struct Cut {
 pub struct CutReader {
     /// Where the unfinished part begins.
     position: Position,
-    dead_letters: VecDeque<DeadLetter>,
+    dead_letters: VecDeque<(DeadLetter, Route)>,
     /// The ready messages, with the unacked and delayed ones at their original positions.
     messages: Ready,
     delayed: DelayedMessages,
@@ -172,11 +172,11 @@ impl QueueMachine {
         }
     }
 
-    /// The same for a message that has become this dead letter on its arrival, unless it was dropped.
+    /// The same for a message that has become this dead letter on its arrival.
     pub(super) fn add_dead_letter_to_cuts(&mut self, number: u64) {
-        let Some((_, letter)) = self.dead_letters.from(number).next() else { return };
+        let Some((letter, route)) = self.dead_letters.get(number) else { return };
         for Cut { queue, .. } in self.cuts.values_mut().filter(|cut| !cut.is_closed) {
-            queue.dead_letters.push(letter.clone());
+            queue.dead_letters.push(letter.clone(), route.clone());
             queue.live_entries.restore(letter.log_ref.index, 1);
         }
     }
@@ -188,9 +188,10 @@ impl QueueMachine {
         for (seq, delayed) in queue.delayed.iter() {
             messages.requeue(seq, delayed.message);
         }
+        let dead_letters = queue.dead_letters(0).filter_map(|(number, _)| queue.dead_letter(number));
         Some(CutReader {
             position: Position::default(),
-            dead_letters: queue.dead_letters.from(0).map(|(_, letter)| letter.clone()).collect(),
+            dead_letters: dead_letters.map(|(letter, route)| (letter.clone(), route.clone())).collect(),
             messages,
             delayed: queue.delayed.clone(),
             attributes: queue.attribute_index.lookup_copy(),
@@ -226,28 +227,17 @@ impl QueueMachine {
         {
             return false;
         }
-        self.received_origins.record(&origin, log_ref.index);
+        self.received_origins.record(Some(origin), log_ref.index);
         if self.stream.is_some() {
             self.totals.published += 1;
             return true;
         }
         if let Some(reason) = u8::try_from(state.reason).ok().and_then(Reason::decode) {
             self.live_entries.add();
-            self.totals.published += 1;
-            self.totals.dead_lettered += 1;
-            *match reason {
-                Reason::Rejected => &mut self.totals.discarded,
-                Reason::Expired => &mut self.totals.expired,
-                Reason::MaxLen => &mut self.totals.overflowed,
-                Reason::DeliveryLimit => &mut self.totals.over_delivery_limit,
-            } += 1;
-            self.dead_letters.push(DeadLetter {
-                log_ref,
-                reason,
-                time_ms: state.time_ms,
-                failed: state.failed,
-                modified: None,
-            });
+            self.totals.diverted += 1;
+            let letter = DeadLetter { log_ref, reason, time_ms: state.time_ms, failed: state.failed, modified: None };
+            self.dead_letters
+                .push(letter, serde_json::from_slice(&state.route).unwrap_or_else(|_| self.config.route()));
             return true;
         }
         if self.store.is_some() {
@@ -259,6 +249,8 @@ impl QueueMachine {
             false => 0,
         };
         if key > 0 && self.attribute_index.has_key(key) {
+            self.totals.diverted += 1;
+            self.exits().remove(Leaving::Untracked(1), Exit::Duplicate);
             return true;
         }
         let attributes = Attributes {
@@ -384,11 +376,12 @@ impl CutReader {
     }
 
     fn pop(&mut self) -> Option<(LogRef, Restore, Option<Modified>)> {
-        if let Some(letter) = self.dead_letters.pop_front() {
+        if let Some((letter, route)) = self.dead_letters.pop_front() {
             let state = Restore {
                 reason: letter.reason as u32,
                 time_ms: letter.time_ms,
                 failed: letter.failed,
+                route: serde_json::to_vec(&route).expect("a route has only names and a flag").into(),
                 ..Restore::default()
             };
             return Some((letter.log_ref, state, letter.modified));

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use warren_proto::queue;
 use warren_proto::queue::reply::Kind as ReplyKind;
 use warren_proto::queue::stream_from::At;
-use warren_proto::record::{Command, Outcome, SessionId, Stored};
+use warren_proto::record::{Command, Exit, Outcome, SessionId, Stored};
 
 use super::attribute_index::AttributeIndex;
 use super::block_map::BlockMap;
-use super::{Effect, QueueMachine, Unacked};
+use super::{Effect, Leaving, QueueMachine, Unacked};
 
 impl QueueMachine {
     /// Removes sessions and their consumers, and requeues their unacked messages. Each of these deliveries counts as
@@ -185,21 +185,20 @@ impl QueueMachine {
     }
 
     pub(super) fn purge(&mut self) -> u64 {
+        self.expire_all();
         let (leased, promised) = self.take_leased_for_purge();
         let count = self.ready_and_delayed();
         // To update the live entries, iterate over either the remaining or the purged messages, whichever are fewer.
         if count > (self.unacked.len() + self.dead_letters.len()) as u64 {
-            let unacked =
-                self.stored_unacked().map(|(_, unacked)| unacked.log_ref.index).collect::<Vec<_>>().into_iter();
+            let unacked = self.stored_unacked().map(|(_, unacked)| unacked.log_ref.index);
             let dead_letters = self.dead_letters.from(0).map(|(_, letter)| letter.log_ref.index);
             let leased = leased.iter().map(|(_, message)| message.log_ref.index);
-            self.live_entries.keep_only(unacked.chain(dead_letters).chain(leased));
+            let kept = &Vec::from_iter(unacked.chain(dead_letters).chain(leased));
+            self.exits().remove(Leaving::AllBut { count, kept }, Exit::Purged);
         } else {
-            for (_, log_ref) in self.ready.messages() {
-                self.live_entries.remove(log_ref.index);
-            }
-            for (_, delayed) in self.delayed.iter() {
-                self.live_entries.remove(delayed.message.log_ref.index);
+            let delayed = self.delayed.iter().map(|(_, delayed)| delayed.message.log_ref);
+            for log_ref in Vec::from_iter(self.ready.messages().map(|(_, log_ref)| *log_ref).chain(delayed)) {
+                self.exits().remove(Leaving::One(log_ref), Exit::Purged);
             }
         }
         self.ready.clear();
@@ -210,7 +209,6 @@ impl QueueMachine {
             self.attribute_index.mark_ready(seq);
         }
         self.delayed.clear();
-        self.totals.purged += count;
         count + promised
     }
 
@@ -220,7 +218,7 @@ impl QueueMachine {
     }
 
     /// The number of messages that are lost when the queue is deleted, excluding those already sent to clients.
-    fn message_count(&self) -> u64 {
+    pub(super) fn message_count(&self) -> u64 {
         self.ready_and_delayed() + self.stream.as_ref().map_or(0, |stream| stream.len())
     }
 
@@ -249,6 +247,7 @@ impl QueueMachine {
     }
 
     pub(super) fn delete(&mut self, slot: u32, seq: u64, delete: &queue::Delete, out: &mut Vec<Effect>) {
+        self.expire_all();
         let in_use = delete.if_unused && self.consumers.len() > 0;
         let not_empty = delete.if_empty && self.message_count() > 0;
         if in_use || not_empty {
@@ -256,9 +255,7 @@ impl QueueMachine {
         }
         let count = self.message_count();
         self.reply(slot, seq, ReplyKind::Deleted(queue::Deleted { count }), out);
-        if !self.ended {
-            self.end(out);
-        }
+        self.end(out);
     }
 
     /// Must be called after consumers have ended. Deletes an auto-delete queue that has lost its last consumer.
@@ -266,20 +263,25 @@ impl QueueMachine {
     pub(super) fn consumers_ended(&mut self, may_end: bool, out: &mut Vec<Effect>) {
         self.record_use();
         // A salvage does not know all consumers, and ends the others against their will.
-        if may_end && !self.ended && self.consumers.len() == 0 && self.salvage_since.is_none() {
+        if may_end && self.consumers.len() == 0 && self.salvage_since.is_none() {
             self.end(out);
         }
     }
 
-    /// Deletes the queue: removes all messages and consumers. The sessions stay with their sequence numbers, so that
-    /// their commands are still answered.
+    /// Deletes the queue: removes its consumers, and all messages but the dead letters. The sessions stay with their
+    /// sequence numbers, so that their commands are still answered.
     pub(super) fn end(&mut self, out: &mut Vec<Effect>) {
-        self.ended = true;
+        if std::mem::replace(&mut self.ended, true) {
+            return;
+        }
+        // Messages whose death was only put off, by a handover or by the limit for one entry, still become dead letters.
         self.handover = None;
-        self.live_entries.keep_only(std::iter::empty());
+        self.expire_all();
+        self.enforce_limits();
+        let count = self.message_count() + self.unacked.len() as u64;
+        let kept = &Vec::from_iter(self.dead_letters.from(0).map(|(_, letter)| letter.log_ref.index));
+        self.exits().remove(Leaving::AllBut { count, kept }, Exit::Deleted);
         self.delayed.clear();
-        self.totals.dead_letters_removed += self.dead_letters.len() as u64;
-        self.dead_letters.clear();
         if let Some(stream) = &mut self.stream {
             stream.clear();
         }
@@ -360,7 +362,7 @@ impl QueueMachine {
             | Command::NodeDown { .. }
             | Command::NodeUnreachable { .. }
             | Command::Tick
-            | Command::DeadLettersDelivered(_)
+            | Command::RemoveDeadLetters(..)
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
             | Command::ChangeCut(_)

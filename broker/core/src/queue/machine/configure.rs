@@ -49,6 +49,8 @@ impl QueueMachine {
             self.totals.malformed += 1;
             return;
         };
+        // What has expired goes where the old settings say.
+        self.expire_all();
         let (old, new) = (self.config.settings.bytes_max.is_some(), config.settings.bytes_max.is_some());
         if old != new {
             self.recount_sizes(new);
@@ -58,9 +60,6 @@ impl QueueMachine {
         }
         self.config = config;
         self.config_version = configure.version;
-        // Messages beyond the new limit become dead letters, without the usual cap on their number: they were accepted
-        // under the old limit.
-        self.drop_over_limits(usize::MAX);
     }
 
     /// Starts or stops counting the size of messages for `x-max-length-bytes`. The machine sees a message's body and

@@ -26,10 +26,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::SessionId;
+use warren_proto::record::{Exit, SessionId};
 
 use super::ready::Message;
-use super::{Effect, LogRef, QueueMachine, Unacked};
+use super::{Effect, Leaving, LogRef, QueueMachine, Unacked};
 
 /// The largest lease, in messages. It bounds the work of a handover, and how many messages one can mark as redelivered
 /// that nobody has got.
@@ -231,8 +231,7 @@ impl QueueMachine {
                 if handover.is_purged {
                     self.attribute_index.mark_not_ready(seq);
                     self.attribute_index.remove(seq);
-                    self.live_entries.remove(message.log_ref.index);
-                    self.totals.purged += 1;
+                    self.exits().remove(Leaving::One(message.log_ref), Exit::Purged);
                     continue;
                 }
                 // A message is also marked if a later one has overtaken it: first deliveries are always in order.
@@ -248,11 +247,8 @@ impl QueueMachine {
             self.disconnect(devices.filter(|slot| self.sessions[*slot].unfenced_term > 0).collect(), out);
         }
         self.expire();
-        if !self.has_expired_left() {
-            self.deliver_ready(out);
-            // These messages were accepted while the limits were not enforced, so none of their dead letters is dropped.
-            self.drop_over_limits(usize::MAX);
-        }
+        self.deliver_ready(out);
+        self.enforce_limits();
     }
 
     /// Takes the unclaimed leased messages from the ready ones: a purge must spare them, as a client may hold them. Also

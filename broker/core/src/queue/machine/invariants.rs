@@ -2,21 +2,12 @@
 //!
 //! A failed check stops the replica before the entry's effects are performed and before any freed entry is deleted.
 
-use super::{QueueMachine, Totals};
+use super::QueueMachine;
 
 impl QueueMachine {
-    /// The messages that were published, less those that are in the queue or have left it for a counted reason.
-    pub(super) fn balance(&self) -> u64 {
-        let stats = self.stats();
-        let Totals { published, acked, discarded, over_delivery_limit, purged, expired, overflowed, .. } = self.totals;
-        [stats.ready, stats.unacked, stats.delayed, acked, discarded, over_delivery_limit, purged, expired, overflowed]
-            .into_iter()
-            .fold(published, u64::wrapping_sub)
-    }
-
-    /// `balance` is [`QueueMachine::balance`] before the entry.
-    pub(super) fn assert_invariants(&self, balance: u64) {
-        assert!(self.ended || self.balance() == balance, "an entry neither loses nor duplicates a message");
+    pub(super) fn assert_invariants(&self) {
+        let balance = self.balance();
+        assert!(balance.adds_up(), "an entry neither loses nor duplicates a message: {balance:?}");
         // Unacked messages may be orphans, which are in no entry.
         let stored = self.ready.len() + self.delayed.len() + self.dead_letters.len();
         assert!(stored == 0 || self.live_entries.len() > 0, "a message keeps its entry in the log");

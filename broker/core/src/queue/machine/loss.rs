@@ -10,9 +10,9 @@
 use std::ops::Range;
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{Command, NumberRange, Outcome, batches, system};
+use warren_proto::record::{Command, Exit, NumberRange, Outcome, batches, system};
 
-use super::{Effect, QueueMachine};
+use super::{Effect, Leaving, QueueMachine};
 
 /// What a queue has lost since it was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -67,10 +67,10 @@ impl QueueMachine {
         }
     }
 
-    /// Counts a stream's lost messages as purged.
+    /// Counts a stream's lost messages.
     pub(super) fn count_lost(&mut self, lost: &queue::MessagesLost) {
         let added = self.stream.as_mut().map_or(0, |stream| stream.set_missing(lost.index, lost.messages));
-        self.totals.purged += added;
+        self.exits().remove(Leaving::Untracked(added), Exit::Lost);
         self.losses.messages += added;
     }
 
@@ -99,7 +99,7 @@ impl QueueMachine {
         self.reply(slot, 0, ReplyKind::DeliveriesLost(lost), out);
     }
 
-    /// Removes the messages of lost log entries, and counts them as purged. Readers of a stream skip them. No
+    /// Removes the messages of lost log entries. Readers of a stream skip them. No
     /// `entries` means that nobody knows which are lost.
     pub(super) fn remove_lost(&mut self, entries: &[NumberRange], out: &mut Vec<Effect>) {
         let is_lost = |index: u64| {
@@ -123,14 +123,14 @@ impl QueueMachine {
             }
         }
         self.settle_matching(0, u64::MAX, |unacked| is_lost(unacked.log_ref.index), Outcome::Release);
-        let ready = self.ready.messages().map(|(seq, log_ref)| (seq, log_ref.index));
-        let delayed = self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref.index));
-        let lost: Vec<(u64, u64)> = ready.chain(delayed).filter(|(_, index)| is_lost(*index)).collect();
+        let ready = self.ready.messages().map(|(seq, log_ref)| (seq, *log_ref));
+        let delayed = self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref));
+        let lost: Vec<_> = ready.chain(delayed).filter(|(_, log_ref)| is_lost(log_ref.index)).collect();
         let letters = self.dead_letters.from(0).filter(|(_, letter)| is_lost(letter.log_ref.index));
         let letters: Vec<_> = letters.map(|(first, _)| NumberRange { first, len: 1 }).collect();
         self.losses.messages += letters.len() as u64;
-        self.remove_dead_letters(&letters);
-        for (seq, index) in lost {
+        self.remove_dead_letters(Exit::Lost, &letters);
+        for (seq, log_ref) in lost {
             if self.ready.remove(seq).is_some() {
                 self.attribute_index.mark_not_ready(seq);
             } else {
@@ -138,8 +138,7 @@ impl QueueMachine {
             }
             self.store.iter_mut().for_each(|store| store.forget(seq));
             self.attribute_index.remove(seq);
-            self.live_entries.remove(index);
-            self.totals.purged += 1;
+            self.exits().remove(Leaving::One(log_ref), Exit::Lost);
             self.losses.messages += 1;
         }
     }

@@ -1,26 +1,18 @@
 //! What happens to a message: publishing, delivery, settlement, requeueing, expiry, length limits, dead-lettering.
 
-use warren_proto::record::{Command, NumberRange, Origin, Outcome, Speculation, Stored, system};
+use warren_proto::record::{Command, Exit, NumberRange, Origin, Outcome, Speculation, Stored, system};
 
-use super::attribute_index::{AttributeIndex, Attributes};
+use super::attribute_index::Attributes;
 use super::commands::more_waits_effect;
-use super::dead_letters::DeadLetters;
 use super::delayed::DelayedMessage;
-use super::live_entries::LiveEntries;
+use super::exits::{Exits, Leaving};
 use super::ready::Message;
-use super::{
-    Arguments, Config, DeadLetter, EXPIRED_MAX, Effect, IDLE_CHECK_MIN_MS, Kind, LogRef, Modified, Overflow,
-    QueueMachine, Reason, Totals, Unacked,
-};
+use super::{Arguments, Effect, IDLE_CHECK_MIN_MS, Kind, LogRef, Overflow, QueueMachine, Reason, Unacked};
 use crate::message::{self, deduplication_key};
 
 /// The messages and bytes by which an MQTT store's dead letters may exceed a length limit. Their publishers cannot be
 /// refused any more. If they waited in the store, later ones would pass them, and its next leader would route them anew.
 const STORE_OVERSHOOT: (u64, u64) = (4_096, 64 << 20);
-
-/// If this many dead letters wait for delivery, messages that exceed a length limit are dropped instead of
-/// dead-lettered. Otherwise dead letters could pile up without bound, and the limit would have no effect.
-const OVERFLOWED_MAX: usize = 16_384;
 
 /// What becomes of unacked messages.
 #[derive(Clone, Copy)]
@@ -34,32 +26,6 @@ impl From<Outcome> for Settlement {
     #[inline]
     fn from(outcome: Outcome) -> Self {
         Self { outcome, until_ms: 0 }
-    }
-}
-
-/// Removes messages from the queue other than by an acknowledgement. Borrows only the parts of the machine that this
-/// needs.
-struct Remover<'a> {
-    config: &'a Config,
-    dead_letters: &'a mut DeadLetters,
-    live_entries: &'a mut LiveEntries,
-    totals: &'a mut Totals,
-    now_ms: u64,
-    overflowed_max: usize,
-}
-
-impl Remover<'_> {
-    /// Turns the message into a dead letter if the queue has a dead-letter exchange, else drops it. The caller has
-    /// removed it from wherever it was.
-    fn dead_letter_or_drop(&mut self, log_ref: LogRef, reason: Reason, failed: u32, modified: Option<Modified>) {
-        let is_full = reason == Reason::MaxLen && self.dead_letters.len() >= self.overflowed_max;
-        if self.config.settings.dead_letter_exchange.is_some() && !is_full {
-            let time_ms = self.now_ms;
-            self.dead_letters.push(DeadLetter { log_ref, reason, time_ms, failed, modified });
-            self.totals.dead_lettered += 1;
-        } else {
-            self.live_entries.remove(log_ref.index);
-        }
     }
 }
 
@@ -79,13 +45,12 @@ impl QueueMachine {
         {
             return true;
         }
+        let may_be_repeat = origin.is_some_and(|origin| self.received_origins.may_have_forgotten(&origin));
         let note = message::bridge_note(message).filter(|_| !message.is_moved);
         let (needs_consumer, is_retry, is_migrated) =
             note.map(|note| (note.needs_consumer, note.is_retry, note.is_migrated)).unwrap_or_default();
         if let Some(stream) = &mut self.stream {
-            if let Some(origin) = &origin {
-                self.received_origins.record(origin, log_ref.index);
-            }
+            self.received_origins.record(origin, log_ref.index);
             stream.append(log_ref);
             self.totals.published += 1;
             self.totals.migrated += u64::from(is_migrated);
@@ -101,12 +66,15 @@ impl QueueMachine {
                 self.totals.refused += 1;
                 return false;
             }
-            if let Some(origin) = &origin {
-                self.received_origins.record(origin, log_ref.index);
-            }
+            self.received_origins.record(origin, log_ref.index);
+            self.totals.diverted += 1;
+            self.exits().remove(Leaving::Untracked(1), Exit::Duplicate);
             return true;
         }
-        if self.consumers.len() == 0 && !is_salvaged && needs_consumer {
+        let is_dead_letter = message.dead_letter().is_some();
+        if !is_salvaged
+            && ((needs_consumer && self.consumers.len() == 0) || (!is_dead_letter && self.is_full_of_dead_letters()))
+        {
             self.totals.refused += 1;
             return false;
         }
@@ -115,23 +83,34 @@ impl QueueMachine {
         let may_refuse =
             self.config.settings.refuses_when_full() || (is_migrated && self.totals.published > self.totals.migrated);
         if !is_salvaged && may_refuse && self.exceeds_limit(size, origin) {
-            self.totals.refused += 1;
-            if self.config.settings.overflow == Overflow::RejectPublishDlx
+            let Arguments { overflow, dead_letter_exchange, .. } = &self.config.settings;
+            if *overflow == Overflow::RejectPublishDlx
+                && dead_letter_exchange.is_some()
                 && !(message.is_moved || is_retry || is_migrated)
             {
                 self.live_entries.add();
+                self.totals.diverted += 1;
                 let number = self.dead_letters.next();
-                self.remover().dead_letter_or_drop(log_ref, Reason::MaxLen, 0, None);
+                self.exits().dead_letter(log_ref, Reason::MaxLen, 0, None);
                 self.add_dead_letter_to_cuts(number);
+                // If its source queue sent it again, each attempt would make another dead letter.
+                if is_dead_letter {
+                    self.received_origins.record(origin, log_ref.index);
+                    return true;
+                }
             }
+            self.totals.refused += 1;
             return false;
         }
-        if let Some(origin) = &origin {
-            self.received_origins.record(origin, log_ref.index);
-        }
+        self.received_origins.record(origin, log_ref.index);
         let priority = self.config.level(message.priority);
         let seq = match speculation {
             Some(Speculation { term, is_resent: true }) => self.push_resent(log_ref, priority, term),
+            _ if may_be_repeat => {
+                let seq = self.ready.skip(log_ref, priority);
+                self.ready.requeue(seq, Message { log_ref, acquired: 1, failed: 0 });
+                seq
+            }
             _ => self.ready.push(log_ref, priority),
         };
         self.live_entries.add();
@@ -175,15 +154,15 @@ impl QueueMachine {
         u32::try_from(message.stored.body.len() + properties).unwrap_or(u32::MAX)
     }
 
-    /// Whether dead letters can wait for their confirms without a length limit refusing or dropping other messages.
-    pub fn has_room_for_dead_letters(&self) -> bool {
-        let Arguments { len_max, bytes_max, overflow, .. } = self.config.settings;
-        (len_max.is_none() && bytes_max.is_none())
-            || (overflow == Overflow::DropHead && self.dead_letters_len() < OVERFLOWED_MAX as u64 / 16)
+    /// Whether the queue has a length limit that further dead letters would make meaningless.
+    #[inline]
+    fn is_full_of_dead_letters(&self) -> bool {
+        self.dead_letters_len() >= self.config.bounds.dead_letters_max.into()
+            && (self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some())
     }
 
-    /// Whether the queue must refuse a message because it would exceed a length limit. Dead letters that wait for
-    /// delivery count as part of the queue, except when the new message is itself a dead letter: it may be one of this
+    /// Whether the queue must refuse a message because it would exceed a length limit. As in RabbitMQ, at-least-once dead
+    /// letters count as part of the queue. They do not if the new message is itself a dead letter: it may be one of this
     /// queue's own that is routed back here, and would then block its own delivery forever.
     pub(super) fn exceeds_limit(&self, size: u32, origin: Option<Origin>) -> bool {
         let Arguments { len_max, bytes_max, .. } = self.config.settings;
@@ -192,7 +171,8 @@ impl QueueMachine {
             return false;
         }
         let dead_letter = origin.filter(Origin::is_dead_letter);
-        let dead_letters = if dead_letter.is_some() { 0 } else { self.dead_letters.len() };
+        let counts_dead_letters = dead_letter.is_none() && self.config.settings.is_at_least_once();
+        let dead_letters = if counts_dead_letters { self.dead_letters.len() } else { 0 };
         let is_from_store = dead_letter.is_some_and(|origin| origin.group & Origin::STORE != 0);
         let (more_len, more_bytes) = if is_from_store { STORE_OVERSHOOT } else { (0, 0) };
         let len = (self.ready.len() + self.delayed.len() + dead_letters) as u64;
@@ -204,19 +184,13 @@ impl QueueMachine {
     /// Removes messages from the head of the queue while it exceeds a length limit.
     #[inline]
     pub(super) fn enforce_limits(&mut self) {
+        let Arguments { len_max, bytes_max, overflow, .. } = self.config.settings;
         // Wait until all expired messages are removed, or they would count towards the limit and displace valid ones.
-        if (self.config.settings.len_max.is_some() || self.config.settings.bytes_max.is_some())
-            && !self.has_expired_left()
+        if (len_max.is_none() && bytes_max.is_none())
+            || overflow != Overflow::DropHead
+            || self.handover.is_some()
+            || self.has_expired_left()
         {
-            self.drop_over_limits(OVERFLOWED_MAX);
-        }
-    }
-
-    /// Removes messages from the head while the queue exceeds a length limit. Once `overflowed_max` dead letters wait
-    /// for delivery, further messages are dropped instead of dead-lettered.
-    pub(super) fn drop_over_limits(&mut self, overflowed_max: usize) {
-        let Arguments { len_max, bytes_max, .. } = self.config.settings;
-        if self.config.settings.overflow != Overflow::DropHead || self.handover.is_some() {
             return;
         }
         while len_max.is_some_and(|max| self.ready.len() as u64 > max)
@@ -225,10 +199,7 @@ impl QueueMachine {
             let Some((seq, message)) = self.ready.pop() else { return };
             self.attribute_index.mark_not_ready(seq);
             let modified = self.attribute_index.remove(seq);
-            self.totals.overflowed += 1;
-            let mut remover = self.remover();
-            remover.overflowed_max = overflowed_max;
-            remover.dead_letter_or_drop(message.log_ref, Reason::MaxLen, message.failed, modified);
+            self.exits().dead_letter(message.log_ref, Reason::MaxLen, message.failed, modified);
         }
     }
 
@@ -245,22 +216,23 @@ impl QueueMachine {
             let modified = self.attribute_index.remove(seq);
             let message = self.ready.remove(seq).expect("expiry times are only kept for ready messages");
             self.store.iter_mut().for_each(|store| store.forget(seq));
-            self.totals.expired += 1;
-            self.remover().dead_letter_or_drop(message.log_ref, Reason::Expired, message.failed, modified);
+            self.exits().dead_letter(message.log_ref, Reason::Expired, message.failed, modified);
         }
     }
 
     /// Whether the entry with this payload may remove only some expired messages, and leave the rest to the next entry.
     pub(super) fn may_expire_in_steps(&self, payload: &[u8]) -> bool {
         !self.config.depends_on_ready()
-            || (self.attribute_index.has_more_due(EXPIRED_MAX, self.now_ms) && system(&Command::Tick) == payload)
+            || (self.attribute_index.has_more_due(self.config.bounds.expired_max, self.now_ms)
+                && system(&Command::Tick) == payload)
     }
 
     /// Whether so many messages have expired by `now_ms` that a single entry should not remove them all. The node's
     /// clock may be behind the group's time, so the later of the two times is used.
     #[inline]
     pub fn has_expiry_backlog(&self, now_ms: u64) -> bool {
-        self.handover.is_none() && self.attribute_index.has_more_due(3 * EXPIRED_MAX, now_ms.max(self.now_ms))
+        self.handover.is_none()
+            && self.attribute_index.has_more_due(3 * self.config.bounds.expired_max, now_ms.max(self.now_ms))
     }
 
     /// Whether every entry other than a [`Command::Tick`] removes all expired messages.
@@ -276,51 +248,10 @@ impl QueueMachine {
 
     /// Removes all expired messages, for a command that cannot wait for the next entry.
     pub(super) fn expire_all(&mut self) {
-        if self.has_expired_left() {
+        if self.attribute_index.has_due(self.now_ms) {
             self.expired_left = usize::MAX;
             self.expire();
         }
-    }
-
-    fn remover(&mut self) -> Remover<'_> {
-        Remover {
-            config: &self.config,
-            dead_letters: &mut self.dead_letters,
-            live_entries: &mut self.live_entries,
-            totals: &mut self.totals,
-            now_ms: self.now_ms,
-            overflowed_max: OVERFLOWED_MAX,
-        }
-    }
-
-    /// Removes dead letters that were delivered to all their target queues.
-    pub(super) fn remove_dead_letters(&mut self, ranges: &[NumberRange]) {
-        for range in ranges {
-            let last = range.first.saturating_add(u64::from(range.len) - 1);
-            let Self { dead_letters, live_entries, totals, .. } = self;
-            dead_letters.remove(range.first, last, |dead_letter| {
-                totals.dead_letters_removed += 1;
-                live_entries.remove(dead_letter.log_ref.index);
-            });
-            self.store.iter_mut().for_each(|store| store.forget_letters(range.first..=last));
-        }
-    }
-
-    /// The dead letters from a number on that were not delivered to all their target queues yet, ascending.
-    pub fn dead_letters(&self, first: u64) -> impl Iterator<Item = (u64, &DeadLetter)> {
-        self.dead_letters.from(first)
-    }
-
-    /// The number of dead letters that were not delivered to all their target queues yet.
-    #[inline]
-    pub fn dead_letters_len(&self) -> u64 {
-        self.dead_letters.len() as u64
-    }
-
-    /// Whether any dead letter was not delivered to all its target queues yet.
-    #[inline]
-    pub fn has_dead_letters(&self) -> bool {
-        self.dead_letters.len() > 0
     }
 
     /// Records that the queue is in use, which postpones its expiry.
@@ -365,7 +296,7 @@ impl QueueMachine {
         if self.last_used_ms == 0 {
             self.record_use();
         }
-        if !self.ended && self.consumers.len() == 0 && self.last_used_ms.saturating_add(expires_ms) <= self.now_ms {
+        if self.consumers.len() == 0 && self.last_used_ms.saturating_add(expires_ms) <= self.now_ms {
             self.end(out);
         }
     }
@@ -438,6 +369,7 @@ impl QueueMachine {
         } = self;
         let now_ms = *now_ms;
         let limit = config.settings.delivery_limit.unwrap_or(u32::MAX);
+        let mut exits = Exits { config, dead_letters, live_entries, totals, now_ms };
         unacked.extract(first, last, wanted, |seq, unacked| {
             *unacked_bytes -= u64::from(unacked.log_ref.len);
             let session = &mut sessions[unacked.session];
@@ -452,41 +384,31 @@ impl QueueMachine {
                 session.consumers.remove(&number);
             }
             if unacked.is_orphan() {
-                totals.acked += 1;
                 attribute_index.remove(seq);
-                return;
+                return exits.remove(Leaving::Untracked(1), Exit::Acknowledged);
             }
             let failed = unacked.failed.saturating_add(u32::from(is_failed));
-            let mut dead_letter_or_drop = |attribute_index: &mut AttributeIndex, totals: &mut Totals, reason| {
-                let modified = attribute_index.remove(seq);
-                let mut remover =
-                    Remover { config, dead_letters, live_entries, totals, now_ms, overflowed_max: OVERFLOWED_MAX };
-                remover.dead_letter_or_drop(unacked.log_ref, reason, failed, modified);
-            };
-            match outcome {
+            let death = match outcome {
                 Outcome::Ack => {
-                    totals.acked += 1;
                     local_totals.acked_no_ack += u64::from(no_ack);
                     attribute_index.remove(seq);
-                    return live_entries.remove(unacked.log_ref.index);
+                    return exits.remove(Leaving::One(unacked.log_ref), Exit::Acknowledged);
                 }
-                Outcome::Discard | Outcome::Decline => {
-                    totals.discarded += 1;
-                    return dead_letter_or_drop(attribute_index, totals, Reason::Rejected);
+                Outcome::Discard | Outcome::Decline => Some(Reason::Rejected),
+                Outcome::Reject | Outcome::Release => {
+                    packet_ids.iter_mut().for_each(|it| _ = it.returned.insert(seq));
+                    // The delivery limit is checked only when a delivery fails. So a lowered limit affects a message at
+                    // its next failure.
+                    match is_failed && failed > limit {
+                        true => Some(Reason::DeliveryLimit),
+                        false => attribute_index.has_expired(seq, now_ms).then_some(Reason::Expired),
+                    }
                 }
-                Outcome::Reject | Outcome::Release => packet_ids.iter_mut().for_each(|it| _ = it.returned.insert(seq)),
+            };
+            if let Some(reason) = death {
+                return exits.dead_letter(unacked.log_ref, reason, failed, attribute_index.remove(seq));
             }
-            // The delivery limit is checked only when a delivery fails. So a lowered limit affects a message at its
-            // next failure.
-            if is_failed && failed > limit {
-                totals.over_delivery_limit += 1;
-                return dead_letter_or_drop(attribute_index, totals, Reason::DeliveryLimit);
-            }
-            if attribute_index.has_expired(seq, now_ms) {
-                totals.expired += 1;
-                return dead_letter_or_drop(attribute_index, totals, Reason::Expired);
-            }
-            totals.requeued += 1;
+            exits.totals.requeued += 1;
             let message = Message { log_ref: unacked.log_ref, acquired: unacked.acquired.saturating_add(1), failed };
             let delay_ms = match config.settings.delayed_retry {
                 _ if until_ms > now_ms => until_ms - now_ms,
@@ -560,8 +482,7 @@ impl QueueMachine {
         self.totals.redelivered += u64::from(unacked.acquired > 0);
         if no_ack {
             self.attribute_index.remove(seq);
-            self.live_entries.remove(unacked.log_ref.index);
-            self.totals.acked += 1;
+            self.exits().remove(Leaving::One(unacked.log_ref), Exit::Acknowledged);
             self.local_totals.got_no_ack += 1;
             self.local_totals.acked_no_ack += 1;
         } else {

@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use warren_proto::mqtt::{Receipts, Status, Unreleased, answer::Kind as Answer, request::Kind as Request};
-use warren_proto::record::{Outcome, Stored};
+use warren_proto::record::{Exit, Outcome, Stored};
 
 use super::store::answer;
-use super::{Duty, Effect, LogRef, QueueMachine};
+use super::{Duty, Effect, Leaving, LogRef, QueueMachine};
 
 /// The numbers of the messages that are not unacked, and whose packet ids a device may hold.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -81,10 +81,10 @@ impl QueueMachine {
             if self.received_origins.contains(&origin) {
                 return true;
             }
-            self.received_origins.record(&origin, log_ref.index);
+            self.received_origins.record(Some(origin), log_ref.index);
         }
         self.totals.published += 1;
-        self.totals.acked += 1;
+        self.exits().remove(Leaving::Untracked(1), Exit::Acknowledged);
         out.push(Effect::FanOut(log_ref));
         true
     }

@@ -31,7 +31,7 @@ use super::live_entries::LiveEntries;
 use super::ready::Level;
 use super::{Config, Cut, Duty, ENDED_SESSIONS_MAX, LogRef, QueueMachine, Session, Unacked};
 
-const FORMAT: u8 = 5;
+const FORMAT: u8 = 6;
 const CHUNK_LEN_MAX: usize = 1 << 20;
 /// The highest number that a snapshot may contain. Real counters never get near it, and numbers that continue from it
 /// cannot overflow.
@@ -125,6 +125,7 @@ impl QueueMachine {
             FORMAT => self.read_state(&mut input)?,
             other => return Err(Error::Format(other)),
         }
+        ensure(self.balance().adds_up(), "balance")?;
         for _ in 0..input.take::<usize>()? {
             let (backup, opened, is_closed) = input.take()?;
             let mut queue = Box::new(Self::new(self.declared.clone()));
@@ -334,7 +335,7 @@ impl QueueMachine {
         } else {
             ensure(with_credit == 0 || self.ready.is_empty() || self.has_expired_left(), "ready messages")?;
         }
-        let messages = self.ready.len() + self.unacked.len() + self.delayed.len() + self.dead_letters.len();
+        let messages = self.ready.len() + self.unacked.len() + self.delayed.len();
         ensure(!self.ended || (messages == 0 && self.consumers.len() == 0), "deleted queue")
     }
 }

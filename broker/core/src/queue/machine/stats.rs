@@ -1,9 +1,9 @@
 //! Read access to the machine's counters and settings.
 
 use warren_proto::queue;
-use warren_proto::record::SessionId;
+use warren_proto::record::{Exit, SessionId};
 
-use super::{Config, QueueMachine};
+use super::{Config, Gone, QueueMachine};
 
 /// Counts of one queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,29 +54,24 @@ pub struct Totals {
     pub got: u64,
     /// Deliveries, to consumers or by basic.get, of messages that had been delivered before.
     pub redelivered: u64,
-    /// Messages that were acknowledged, or returned by basic.get without acknowledgement.
-    pub acked: u64,
     /// Messages that were rejected or nacked without requeue.
     pub discarded: u64,
     /// Messages that were requeued.
     pub requeued: u64,
     /// Messages that exceeded the delivery limit.
     pub over_delivery_limit: u64,
-    /// Messages purged.
-    pub purged: u64,
     /// Batches that were ignored, in part or whole, because they could not be decoded or held commands that their
     /// sender must not send.
     pub malformed: u64,
     /// Messages that expired.
     pub expired: u64,
-    /// Messages that were removed because the queue exceeded a length limit.
+    /// Messages that were dropped or dead-lettered because of a length limit.
     pub overflowed: u64,
     /// Publishes that the queue refused.
     pub refused: u64,
-    /// Messages that became dead letters.
-    pub dead_lettered: u64,
-    /// Dead letters that were removed, because all their target queues have them or because the queue was deleted.
-    pub dead_letters_removed: u64,
+    /// Messages that were taken in, but not as `published`: duplicates, and those that were dead letters on arrival.
+    pub diverted: u64,
+    pub gone: Gone,
 }
 
 /// Counts since this replica started, for operators only. They are not part of snapshots, so they can differ between
@@ -89,7 +84,7 @@ pub struct LocalTotals {
     pub got_no_ack: u64,
     /// basic.get commands that found no ready message.
     pub got_empty: u64,
-    /// Messages counted in [`Totals::acked`] that were delivered in no-ack mode, so no client acknowledged them.
+    /// Messages counted as [`Exit::Acknowledged`] that were delivered in no-ack mode, so no client acknowledged them.
     pub acked_no_ack: u64,
 }
 
@@ -125,7 +120,11 @@ impl QueueMachine {
     /// purged messages were not ready.
     #[inline]
     pub(super) fn taken_total(&self) -> u64 {
-        self.delivered_total() + self.totals.expired + self.totals.overflowed + self.totals.purged
+        self.delivered_total()
+            + self.totals.expired
+            + self.totals.overflowed
+            + self.totals.gone[Exit::Purged]
+            + self.totals.gone[Exit::Lost]
     }
 
     /// The number of ready messages.
@@ -174,9 +173,17 @@ impl QueueMachine {
         (&self.initial_totals, &self.local_totals)
     }
 
-    /// [`Stats::log_bytes`], and about what the sessions of an MQTT store add to a snapshot.
+    /// Whether the queue was deleted. Only its dead letters are left then.
+    #[inline]
+    pub fn has_ended(&self) -> bool {
+        self.ended
+    }
+
+    /// [`Stats::log_bytes`], the dead letters' size, and about what the sessions of an MQTT store add to a snapshot.
     pub fn log_bytes(&self) -> u64 {
-        self.stats().log_bytes() + 128 * self.store().map_or(0, |store| store.sessions_len().0 as u64)
+        self.stats().log_bytes()
+            + self.dead_letters.bytes()
+            + 128 * self.store().map_or(0, |store| store.sessions_len().0 as u64)
     }
 
     /// The current counts.

@@ -21,14 +21,14 @@ use std::ops::{Bound, RangeInclusive};
 use serde::{Deserialize, Serialize};
 use warren_proto::mqtt::{self, Hold, SavedSession, Status, answer::Kind as Answer, request::Kind as Request};
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{SessionId, Stored};
+use warren_proto::record::{Exit, SessionId, Stored};
 
 pub use self::accounts::Accounts;
 use self::orphans::Announced;
 use self::rewrite::Sweep;
 use super::attribute_index::Attributes;
 use super::ready::Message;
-use super::{DeadLetter, EXPIRED_MAX, Effect, LogRef, QueueMachine, Reason};
+use super::{DeadLetter, Effect, Leaving, LogRef, QueueMachine, Reason};
 use crate::mqtt::message::is_retained;
 use crate::mqtt::{RECEIVE_MAX, SMALL_WILL_BYTES, patterns};
 use crate::name::{ClientId, RoutingKey};
@@ -588,7 +588,11 @@ impl QueueMachine {
     /// Sends the wills that are due and ends the sessions that have expired, up to the limit for one log entry.
     pub(super) fn advance_store(&mut self) {
         self.with_store(|machine, store| {
-            let due = store.deadlines.iter().take_while(|(due_ms, _)| *due_ms <= machine.now_ms).take(EXPIRED_MAX);
+            let due = store
+                .deadlines
+                .iter()
+                .take_while(|(due_ms, _)| *due_ms <= machine.now_ms)
+                .take(machine.config.bounds.expired_max);
             for id in due.map(|(_, id)| id.clone()).collect::<Vec<_>>() {
                 machine.act_on_deadline(store, &id);
             }
@@ -668,9 +672,7 @@ impl QueueMachine {
     /// Makes a dead letter of a message that is counted in its entry, and is not ready.
     fn send_on(&mut self, log_ref: LogRef) {
         let (reason, time_ms) = (Reason::Expired, self.now_ms);
-        self.dead_letters.push(DeadLetter { log_ref, reason, time_ms, failed: 0, modified: None });
-        self.totals.expired += 1;
-        self.totals.dead_lettered += 1;
+        self.dead_letters.push(DeadLetter { log_ref, reason, time_ms, failed: 0, modified: None }, self.config.route());
     }
 
     /// Replaces the retained message with this one's routing key. Returns false if a limit refuses it, or if the session
@@ -729,8 +731,7 @@ impl QueueMachine {
         if let Some(message) = self.ready.remove(seq) {
             self.attribute_index.mark_not_ready(seq);
             self.attribute_index.remove(seq);
-            self.live_entries.remove(message.log_ref.index);
-            self.totals.acked += 1;
+            self.exits().remove(Leaving::One(message.log_ref), Exit::Acknowledged);
         }
     }
 

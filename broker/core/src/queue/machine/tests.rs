@@ -17,6 +17,8 @@ use warren_proto::record::{BatchWriter, Outcome, Publish};
 use super::consumers::{Consumer, UNWRITTEN_MAX};
 use super::*;
 
+const EXPIRED_MAX: usize = Bounds::DEFAULT.expired_max;
+
 /// Encoded properties with this deduplication key, if any.
 fn keyed_properties(key: Option<u8>) -> Bytes {
     let headers = key.map(|key| {
@@ -56,13 +58,13 @@ fn the_types_in_snapshots_keep_their_layout() {
         serde_json::to_string(&value).expect("JSON").replace('"', "") + "\n"
     }
     let layouts = [
-        read::<Totals>(&[1; 16]),
+        read::<Totals>(&[1; 26]),
         read::<Losses>(&[1; 3]),
         read::<Session>(&[1; 9]),
         read::<Unacked>(&[1; 9]),
         read::<Handover>(&[1; 12]),
-        read::<ReceivedOrigins>(&[1; 7]),
-        read::<DeadLetters>(&[1; 12]),
+        read::<ReceivedOrigins>(&[1; 8]),
+        read::<DeadLetters>(&[1; 21]),
         read::<Stream>(&[1; 18]),
         read::<delayed::DelayedMessage>(&[1; 6]),
         read::<attribute_index::Attributes>(&[1; 3]),
@@ -127,16 +129,9 @@ fn check(machine: &QueueMachine) {
     check_unacked(machine);
     check_limits(machine, &seqs);
     let totals = machine.totals;
-    let gone = totals.acked
-        + totals.discarded
-        + totals.over_delivery_limit
-        + totals.purged
-        + totals.expired
-        + totals.overflowed;
-    if !machine.ended {
-        assert_eq!(totals.published, seqs.len() as u64 + gone, "a message was lost or duplicated: {totals:?}");
-    }
-    assert_eq!(totals.dead_lettered - totals.dead_letters_removed, machine.dead_letters.len() as u64);
+    let held = (seqs.len() + machine.dead_letters.len()) as u64;
+    let gone: u64 = totals.gone.iter().map(|(_, count)| count).sum();
+    assert_eq!(totals.published + totals.diverted, held + gone, "a message was lost or duplicated: {totals:?}");
     let numbered = |level: &ready::Level| (level.next_seq() & !(0xFF << 56)) - 1;
     let numbers: u64 = machine.ready.levels().map(|(_, level)| numbered(level)).sum();
     // A store passes a publish with QoS 2 on without a number.
@@ -415,6 +410,7 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
     let delay = DelayedRetry { failed: true, returned: true, min_ms: 60_000, max_ms: 60_000 };
     for delayed_retry in [None, Some(delay)] {
         let mut machine = QueueMachine::new(Config {
+            bounds: Default::default(),
             kind: Kind::Quorum,
             settings: Arguments { delayed_retry, ..Arguments::default() },
             auto_delete: true,
@@ -429,7 +425,7 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
         let reply = |seq, kind| Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } };
         let gap = reply(0, ReplyKind::DeliveriesLost(queue::DeliveriesLost { consumer: 1, first: 1, end: 2 }));
         assert!(matches!(&effects[..], [first, Effect::Deliver { seq: 2, delivery_id: 2, .. }] if *first == gap));
-        assert_eq!((machine.live(), machine.totals.purged), (vec![2..3, 4..5], 2));
+        assert_eq!((machine.live(), machine.totals.gone[Exit::Lost]), (vec![2..3, 4..5], 2));
 
         // A session that has missed all that gets the same answers again.
         let consumers = vec![queue::ResyncConsumer { consumer: 1, next: 1, ..Default::default() }];

@@ -10,9 +10,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use warren_core::exchange::delay_of;
 use warren_core::message::{Message, annotations, bridge_note, expiration_ms};
-use warren_core::metadata::Queue;
 use warren_core::model::{ShortStr, Table, Value};
-use warren_core::queue::machine::{DeadLetter, Reason};
+use warren_core::queue::machine::{DeadLetter, Reason, Route};
 use warren_proto::queue::Death;
 use warren_proto::record::{Publish, Stored, put_short_string, short_strings};
 
@@ -43,24 +42,28 @@ pub(super) struct OutgoingMessage<'a> {
 
 impl<'a> OutgoingMessage<'a> {
     /// Builds the message for a dead letter. Returns `None` if the payload is not a valid message.
-    pub(super) fn from_dead_letter(queue: &Queue, dead: &DeadLetter, payload: &'a Bytes) -> Option<Self> {
+    pub(super) fn from_dead_letter(
+        queue: &str,
+        (dead, route): (&DeadLetter, &Route),
+        payload: &'a Bytes,
+    ) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
-        let properties = message.properties()?;
+        let properties = message.properties().unwrap_or_default();
         let mut headers = properties.headers.unwrap_or_default();
         let note = bridge_note(&Stored::decode(payload).ok()?).unwrap_or_default();
         let (mut exchange, mut keys) = (text(message.stored.exchange), Keys::of(&message.stored, &headers));
         let mut fallback_keys = None;
         if !note.routing_keys.is_empty() {
-            fallback_keys = Some(keys.all).filter(|_| queue.settings.dead_letter_routing_key.is_none());
+            fallback_keys = Some(keys.all).filter(|_| route.routing_key.is_none());
             (exchange, keys) = (note.exchange, Keys { all: note.routing_keys.clone(), visible: note.routing_keys });
         }
         let mut deaths =
             if note.keeps_deaths { annotations::deaths_in(&headers) } else { earlier_deaths(&message, &headers) };
-        let is_same = |death: &Death| death.queue == *queue.name && death.reason == dead.reason.name();
+        let is_same = |death: &Death| death.queue == queue && death.reason == dead.reason.name();
         let mut death = match deaths.iter().position(is_same) {
             Some(at) => deaths.remove(at),
             None => Death {
-                queue: queue.name.to_string(),
+                queue: queue.to_owned(),
                 reason: dead.reason.name().to_owned(),
                 time_ms: dead.time_ms,
                 exchange: exchange.clone(),
@@ -84,7 +87,7 @@ impl<'a> OutgoingMessage<'a> {
             message,
             keys_len: keys.all.len(),
             fallback_keys,
-            routing_keys: match &queue.settings.dead_letter_routing_key {
+            routing_keys: match &route.routing_key {
                 Some(key) => vec![key.to_string()],
                 None => keys.all,
             },
@@ -97,7 +100,7 @@ impl<'a> OutgoingMessage<'a> {
     /// so that it is not delayed again. Returns `None` if the payload is not a valid message.
     pub(super) fn as_published(payload: &'a Bytes, was_delayed: bool) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
-        let properties = message.properties()?;
+        let properties = message.properties().unwrap_or_default();
         let mut headers = properties.headers.unwrap_or_default();
         let routing_keys = Keys::of(&message.stored, &headers).all;
         message.annotations.delayed_ms = was_delayed.then(|| delay_of(&headers).unwrap_or_default().max(0));

@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use warren_cluster::NodeId;
@@ -7,14 +8,16 @@ use warren_core::metadata::{
     AddUser, Bootstrap, Change, DeclareQueue, MetadataMachine, NodeIncarnation, Placement, Request,
 };
 use warren_core::model::{Properties, Table, Value};
-use warren_core::queue::machine::Effect;
-use warren_proto::record::{BatchWriter, Events, Publish, put_short_string};
+use warren_core::queue::machine::{Bounds, Effect, Overflow};
+use warren_proto::record::{Events, Publish, put_short_string, system};
 
+use super::lanes::PATIENCE_MS;
 use super::*;
-use crate::mailbox::{Mailbox, Refused};
 use crate::queue::declared;
 
 const TARGETS: usize = 6;
+const WINDOW: usize = Bounds::DEFAULT.window as usize;
+const FANOUT_BYTES_MAX: usize = 2 * Bounds::DEFAULT.window_bytes as usize;
 /// Three copies of this size exceed [`FANOUT_BYTES_MAX`].
 const LARGE: usize = 3 << 20;
 const AT_MOST_ONCE: &[(&str, &str)] = &[];
@@ -41,12 +44,12 @@ impl Transport for PeerLink {
 #[derive(Debug)]
 struct Discard;
 
-impl Mailbox<SessionEvent> for Discard {
-    fn offer(&self, _: SessionEvent) -> Result<(), Refused> {
+impl Mailbox<Inbound> for Discard {
+    fn offer(&self, _: Inbound) -> Result<(), Refused> {
         Ok(())
     }
 
-    fn force_send(&self, _: SessionEvent) {}
+    fn force_send(&self, _: Inbound) {}
 }
 
 /// A queue whose messages are all in one log entry.
@@ -158,6 +161,7 @@ impl World {
         assert_eq!(machine.dead_letters_len(), count as u64);
         let link = Arc::new(PeerLink::default());
         let directory = Arc::new(Directory::new(run_of(2), view.clone(), link.clone()));
+        directory.register(queue.group, Arc::new(Discard));
         Self {
             publisher: DeadLetterPublisher::new(queue, directory, view),
             source: Source { machine, entry },
@@ -180,8 +184,7 @@ impl World {
 
     /// Runs the dead-letter publisher once, and checks that its unapplied bytes stay within the fan-out limit.
     fn work(&mut self) {
-        let mailbox: MailboxRef<SessionEvent> = Arc::new(Discard);
-        if let Some(delivered) = self.publisher.work(&mut self.source, self.now_ms, &mailbox) {
+        if let Some(delivered) = self.publisher.work(&mut self.source, self.now_ms) {
             let meta = self.next_meta();
             self.source.machine.apply(&meta, &delivered, &mut Vec::new());
         }
@@ -204,7 +207,11 @@ impl World {
             for effect in effects.into_iter().filter(|effect| effect.session().is_some()) {
                 effect.add_to(&mut events, Bytes::new());
             }
-            self.publisher.on_event(SessionEvent::Events(events), self.now_ms);
+            self.publisher.on_event(
+                warren_proto::record::peek(&envelope.payload).0.id,
+                SessionEvent::Events(events),
+                self.now_ms,
+            );
             has_delivered = true;
         }
         has_delivered
@@ -221,6 +228,23 @@ impl World {
                 return;
             }
         }
+    }
+
+    fn run_for(&mut self, ms: u64) {
+        (0..ms / 10).for_each(|_| self.run_after(10));
+    }
+
+    /// Makes `t0` refuse messages beyond this length.
+    fn limit_first(&mut self, len_max: Option<u64>) {
+        let (meta, first) = (self.next_meta(), self.targets.values_mut().next().expect("there are targets"));
+        let mut config = first.config().clone();
+        (config.settings.len_max, config.settings.overflow) = (len_max, Overflow::RejectPublish);
+        first.apply(&meta, &system(&Command::Configure(config.to_proto(meta.index))), &mut Vec::new());
+    }
+
+    /// The reasons for which messages have left the source.
+    fn gone(&self) -> Vec<(Exit, u64)> {
+        self.source.machine.gone().iter().filter(|(_, count)| *count > 0).collect()
     }
 
     /// The number of messages in each target.
@@ -269,6 +293,9 @@ fn a_costly_dead_letter_is_followed_by_a_pause_however_often_the_queue_is_woken(
     for sent in 1..=3 {
         (0..10).for_each(|_| world.run_after(0));
         assert_eq!(world.ready(), [sent; TARGETS]);
+        if sent == 3 {
+            break;
+        }
         let pause_ms = world.publisher.next_tick_ms(world.now_ms).expect("it goes on") - world.now_ms;
         assert!((10..50).contains(&pause_ms), "{pause_ms}");
         world.now_ms += pause_ms;
@@ -298,21 +325,70 @@ fn a_new_leader_sends_a_dead_letter_that_was_lost_with_a_leader_of_its_target() 
 }
 
 #[test]
-fn targets_that_do_not_answer_delay_the_other_copies_only_until_the_timeout() {
-    for (strategy, in_the_end) in [(AT_MOST_ONCE, [0, 0, 0, 1, 1, 1]), (AT_LEAST_ONCE, [1; TARGETS])] {
-        let mut world = World::new(strategy, 1, TARGETS, LARGE);
+fn targets_that_do_not_answer_hold_up_no_other_target_and_lose_nothing() {
+    for (count, body_len) in [(3, LARGE), (WINDOW + 100, 0)] {
+        let (mut world, all) = (World::new(AT_MOST_ONCE, count, 4, body_len), count as u64);
         world.down = 3;
-        world.run_after(0);
-        world.run_after(TIMEOUT_MS - 1);
-        assert_eq!(world.ready(), [0; TARGETS]);
-        world.run_after(1);
-        assert_eq!(world.ready(), [0, 0, 0, 1, 1, 1]);
+        world.run_for(2 * PATIENCE_MS);
+        assert_eq!(world.ready(), [0, 0, 0, all, 0, 0]);
+        world.run_after(3_600_000);
         world.down = 0;
-        world.run_after(2 * REDELIVERY_MS);
-        assert_eq!(world.ready(), in_the_end);
-        assert!(!world.source.machine.has_dead_letters());
-        assert_eq!(world.session().clients.unapplied_commands(), 0);
+        world.run_for(4_000);
+        assert_eq!((world.ready(), world.gone()), (vec![all, all, all, all, 0, 0], vec![(Exit::DeadLettered, all)]));
     }
+}
+
+#[test]
+fn a_target_that_takes_longer_than_the_first_patience_gets_everything() {
+    let mut world = World::new(AT_MOST_ONCE, 2, 4, LARGE);
+    for step in 1..=120 {
+        world.now_ms += PATIENCE_MS;
+        world.publisher.tick(world.now_ms);
+        world.work();
+        if step % 5 == 0 {
+            world.deliver();
+        }
+    }
+    assert_eq!((world.ready(), world.gone()), (vec![2, 2, 2, 2, 0, 0], vec![(Exit::DeadLettered, 2)]));
+}
+
+#[test]
+fn a_full_target_holds_up_no_other_and_is_tried_again_with_one_dead_letter_at_a_time() {
+    let (mut world, all) = (World::new(AT_LEAST_ONCE, WINDOW + 100, 2, 0), WINDOW as u64 + 100);
+    world.limit_first(Some(10));
+    world.run_for(3_000);
+    assert_eq!(world.ready(), [10, all, 0, 0, 0, 0]);
+    let refused = |world: &World| world.targets.values().map(|target| target.stats().totals.refused).sum::<u64>();
+    let before = refused(&world);
+    world.run_for(5_000);
+    assert_eq!(refused(&world) - before, 5);
+    world.limit_first(None);
+    world.run_for(2_000);
+    assert_eq!((world.ready(), world.gone()), (vec![all, all, 0, 0, 0, 0], vec![(Exit::DeadLettered, all)]));
+}
+
+#[test]
+fn a_dead_letter_that_no_target_takes_leaves_with_its_reason() {
+    let key = |key| [("x-dead-letter-routing-key", key)];
+    for (key, exit) in [(key("t0"), Exit::Refused), (key("none"), Exit::NoRoute), (key("source"), Exit::Cycle)] {
+        let mut world = World::new(&key, 3, 1, 0);
+        world.limit_first(Some(0));
+        world.run_after(0);
+        assert_eq!(world.gone(), [(exit, 3)]);
+    }
+}
+
+#[test]
+fn a_late_confirm_for_an_earlier_session_confirms_nothing() {
+    let mut world = World::new(AT_MOST_ONCE, 1, 1, 0);
+    world.down = 1;
+    world.run_after(0);
+    let (earlier, group) = (world.session().id.id, *world.targets.keys().next().expect("there are targets"));
+    world.publisher.stop();
+    world.run_after(0);
+    world.publisher.on_event(earlier, SessionEvent::Events(Events { group, applied: 1, ..Events::default() }), 10);
+    world.run_after(0);
+    assert_eq!(world.gone(), []);
 }
 
 #[test]

@@ -238,18 +238,17 @@ fn the_reply_to_a_deletion_is_sent_before_the_queue_disappears() {
     };
     outbox.add(reply(), 1, |_| None);
     outbox.add(Effect::QueueEnded, 1, |_| None);
-    assert!(!outbox.take_queue_ended(), "the reply was not sent yet");
+    assert!(!outbox.has_announced_end(), "the reply was not sent yet");
     assert!(outbox.flush().is_empty());
     assert_eq!(link.sent.lock().expect("one thread").len(), 1);
-    assert!(outbox.take_queue_ended());
-    assert!(!outbox.take_queue_ended(), "reported only once");
+    assert!(outbox.has_announced_end());
 
     link.full.store(true, Ordering::Relaxed);
     outbox.add(reply(), 1, |_| None);
     outbox.add(Effect::QueueEnded, 1, |_| None);
     assert!(outbox.flush().is_empty());
-    assert!(!outbox.take_queue_ended(), "the reply waits for the peer link");
+    assert!(!outbox.has_announced_end(), "the reply waits for the peer link");
     link.full.store(false, Ordering::Relaxed);
     outbox.on_peer_link_writable(2);
-    assert!(outbox.take_queue_ended());
+    assert!(outbox.has_announced_end());
 }

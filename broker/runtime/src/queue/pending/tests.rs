@@ -135,3 +135,16 @@ fn publishes_are_throttled_while_dead_letters_pile_up() {
     assert_eq!(pending.take(ALL, Some(5)).len(), 10, "the clock was set back");
     assert_eq!(pending.take(10 * ALL, None).len(), 70);
 }
+
+#[test]
+fn settlements_and_incoming_dead_letters_pass_the_throttle() {
+    let mut dead_letter = BatchWriter::new(session(3), 1);
+    dead_letter.publish(&Publish { origin: Some(record::Origin::default()), ..Publish::default() });
+    let (mut pending, passing) = (PendingBatches::default(), [publish(2, 1), dead_letter.finish(), settle(2, 2)]);
+    (1..=20)
+        .map(|seq| publish(1, seq))
+        .chain(passing.clone())
+        .chain([publish(2, 3)])
+        .for_each(|batch| pending.push(batch));
+    assert_eq!(pending.take(ALL, Some(1_000))[10..], passing);
+}

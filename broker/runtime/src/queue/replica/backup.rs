@@ -12,7 +12,6 @@ use warren_proto::backup::{Record, record::Kind};
 use warren_proto::queue::{ChangeCut, change_cut::Change};
 use warren_proto::record::{Command, system};
 
-use super::super::dead_letters::InFlight;
 use super::super::readers::StreamLog as _;
 use super::{Log, QueueReplica};
 
@@ -21,8 +20,6 @@ use super::{Log, QueueReplica};
 pub(super) struct Backup {
     /// When the cut is released, unless another step comes.
     pub(super) expires_ms: u64,
-    /// The dead letters that were on their way when this leader first saw the cut.
-    in_flight: InFlight,
     reader: Option<Box<CutReader>>,
     /// The last part, in case its answer is lost: its position, that of the next part, and its record.
     last_part: Option<(Position, Option<Position>, Bytes)>,
@@ -39,7 +36,10 @@ pub(super) enum Served {
 impl QueueReplica {
     /// A deleted queue does not answer: the backup learns of that from the metadata.
     pub(super) fn serves_backups(&self) -> bool {
-        self.role == Role::Leader && self.losses_before.is_none() && !self.shell.core().machine().stats().ended
+        self.role == Role::Leader
+            && self.losses_before.is_none()
+            && !self.shell.core().machine().has_ended()
+            && !self.queue.is_ended()
     }
 
     /// Performs a step of the backup `id`. The answer shows a change only once it is applied, so the tool asks again.
@@ -51,18 +51,16 @@ impl QueueReplica {
             Step::Read { .. } | Step::Renew => {}
         }
         self.watch_cuts(now_ms);
-        let mut answer = StepResult {
+        let answer = StepResult {
             group: self.group(),
             node: self.io.node,
             applied: self.shell.status().applied,
             cut: self.shell.core().machine().cut(id),
-            awaits_dead_letters: false,
             has_part: false,
             next: None,
         };
         let Some(backup) = self.backups.get_mut(&id) else { return Ok(Served::Done(answer, Bytes::new())) };
         backup.expires_ms = now_ms + IDLE_TIMEOUT_MS;
-        answer.awaits_dead_letters = step == Step::Open && !self.dead_letters.have_arrived(&mut backup.in_flight);
         let Step::Read { from, bytes } = step else { return Ok(Served::Done(answer, Bytes::new())) };
         backup.reader = backup.reader.take().or_else(|| self.shell.core().machine().read_cut(id).map(Box::new));
         if let Some(reader) = &mut backup.reader
@@ -103,11 +101,9 @@ impl QueueReplica {
         let machine = self.shell.core().machine();
         self.backups.retain(|id, _| machine.cut(*id).is_some());
         for id in machine.backups() {
-            self.backups.entry(id).or_insert_with(|| Backup {
-                expires_ms: now_ms + IDLE_TIMEOUT_MS,
-                in_flight: self.dead_letters.in_flight(),
-                ..Backup::default()
-            });
+            self.backups
+                .entry(id)
+                .or_insert_with(|| Backup { expires_ms: now_ms + IDLE_TIMEOUT_MS, ..Backup::default() });
         }
     }
 

@@ -25,8 +25,6 @@ const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// The size limit for the log entry of a stream or an MQTT store. It is lower, because reading or keeping a single message
 /// requires the whole entry.
 const STREAM_ENTRY_BYTES_MAX: usize = 128 << 10;
-/// With more undelivered dead letters than this, publishes are throttled: sending those on takes longer than publishing.
-const DEAD_LETTERS_MAX: u64 = 50_000;
 
 /// A leader's next entry, and when to propose it.
 #[derive(Default)]
@@ -141,7 +139,7 @@ impl QueueReplica {
         };
         let all_fit = self.proposals.entry_bytes + self.pending.bytes() <= bytes_max && self.has_room_in_log();
         let batches = if may_propose || all_fit {
-            let is_throttled = machine.dead_letters_len() > DEAD_LETTERS_MAX;
+            let is_throttled = machine.throttles_publishes();
             if is_throttled {
                 METRICS.throttled_proposals.inc();
             }

@@ -69,7 +69,7 @@ impl QueueReplica {
         let catalog = self.metadata.view().catalog();
         let (gone, others): (Vec<u64>, Vec<u64>) = store.doomed().take(2 * DELETIONS_MAX).partition(|group| {
             // This node may not have heard of the queue's declaration yet.
-            catalog.queue_by_group(*group).is_none() && catalog.routing_version() >= *group
+            !catalog.has_queue(*group) && catalog.routing_version() >= *group
         });
         others.into_iter().take(DELETIONS_MAX).for_each(|group| self.metadata.remove_queue(group));
         let deleted = (!gone.is_empty()).then_some(Request::QueuesDeleted(Numbers { numbers: gone }));

@@ -10,7 +10,7 @@ use warren_core::metadata::Queue;
 use super::{Pool, TransientQueue};
 use crate::clock::now_ms;
 use crate::contain::contain;
-use crate::directory::{Directory, Inbound, SessionEvent};
+use crate::directory::{Directory, Inbound};
 use crate::fairness::Turn;
 use crate::mailbox::start_registered;
 use crate::metadata::client::MetadataClient;
@@ -37,14 +37,11 @@ impl TransientActor {
         register: impl FnOnce(Addr<Self>),
     ) {
         let (capacity, turn) = crate::queue::allowance(&queue);
-        start_registered(arbiter, capacity, register, move |ctx| {
-            let dead_letter_events = Arc::new(ctx.address().recipient::<SessionEvent>());
-            Self {
-                core: TransientQueue::new(queue, directory, metadata, pool, dead_letter_events, now_ms()),
-                timer: QueueTimer::default(),
-                turn,
-                panics_on,
-            }
+        start_registered(arbiter, capacity, register, move |_| Self {
+            core: TransientQueue::new(queue, directory, metadata, pool, now_ms()),
+            timer: QueueTimer::default(),
+            turn,
+            panics_on,
         });
     }
 
@@ -105,17 +102,6 @@ impl Handler<Inbound> for TransientActor {
             } else {
                 actor.arm(ctx, now);
             }
-        });
-    }
-}
-
-impl Handler<SessionEvent> for TransientActor {
-    type Result = ();
-
-    fn handle(&mut self, event: SessionEvent, ctx: &mut Self::Context) {
-        self.contained(ctx, |actor, ctx, now| {
-            actor.core.handle_dead_letter_event(event, now);
-            actor.arm(ctx, now);
         });
     }
 }

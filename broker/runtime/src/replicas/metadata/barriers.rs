@@ -10,7 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use tokio::sync::oneshot::{self, error::TryRecvError};
 use warren_cluster::NodeId;
+use warren_core::metadata::{Change, Outcome};
 use warren_proto::node::{Barrier, BarrierPassed, node_message::Kind};
 
 use super::{Answers, MetadataReplica, REPEAT_TICKS, WAIT_TICKS};
@@ -34,6 +36,8 @@ pub(super) struct Barriers {
     unpublished: VecDeque<u64>,
     /// The value of `asked` when this node last lagged. It lags until it has published that entry.
     required: u64,
+    /// After this node was cut off: the answer that shows that it has caught up.
+    caught_up: Option<oneshot::Receiver<Outcome>>,
 }
 
 /// Answers to metadata changes, held back until `nodes` have passed their barrier.
@@ -119,7 +123,25 @@ impl MetadataReplica {
         });
     }
 
+    /// Barriers do not wait for a node that is cut off, so such a node doubts its catalog until it has made a change.
+    fn watch_majority(&mut self) {
+        let (client, members) = (&self.setup.client, self.shell.core().members());
+        let is_up =
+            |node: &&NodeId| **node == self.setup.io.node || self.peers.get(node).is_some_and(|state| state.is_up());
+        if self.joined && 2 * members.iter().filter(is_up).count() <= members.len() {
+            client.view().set_cut_off(true);
+            self.barriers.caught_up = None;
+        } else if client.view().was_cut_off() {
+            match self.barriers.caught_up.as_mut().map(oneshot::Receiver::try_recv) {
+                Some(Ok(_)) => client.view().set_cut_off(false),
+                Some(Err(TryRecvError::Empty)) => {}
+                Some(Err(TryRecvError::Closed)) | None => self.barriers.caught_up = Some(client.ask(Change::NoOp)),
+            }
+        }
+    }
+
     pub(super) fn tick_barriers(&mut self) {
+        self.watch_majority();
         let barriers = &mut self.barriers;
         barriers.own.values_mut().for_each(|waiting| waiting.age += 1);
         for (_, waiting) in barriers.own.extract_if(.., |_, waiting| waiting.age >= BARRIER_TICKS) {

@@ -181,6 +181,7 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
         let (bytes_max, overflow, dead_letters, single_active_consumer, priority_max, delayed_retry, deduplicates) =
             second;
         Config {
+            bounds: Default::default(),
             kind,
             auto_delete,
             settings: Arguments {
@@ -209,6 +210,7 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
 /// Settings of a queue without optional features.
 pub(super) fn plain() -> impl Strategy<Value = Config> {
     (proptest::option::of(0..3u32), proptest::bool::weighted(0.2)).prop_map(|(delivery_limit, auto_delete)| Config {
+        bounds: Default::default(),
         kind: Kind::Quorum,
         auto_delete,
         settings: Arguments { delivery_limit, ..Arguments::default() },

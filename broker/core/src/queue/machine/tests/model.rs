@@ -59,7 +59,7 @@ pub(super) struct Model {
     messages: BTreeMap<u64, Message>,
     version: u64,
     published: BTreeMap<u8, u64>,
-    dead_letters: BTreeMap<u64, DeadLetter>,
+    dead_letters: BTreeMap<u64, (DeadLetter, Route)>,
     dead_letter_count: u64,
     received_origins: BTreeSet<(u64, u64)>,
     floors: BTreeMap<u64, u64>,
@@ -86,7 +86,7 @@ impl Model {
 
     /// The indexes of the log entries that hold a message.
     pub(super) fn live(&self) -> BTreeSet<u64> {
-        let dead_letters = self.dead_letters.values().map(|dead_letters| dead_letters.log_ref.index);
+        let dead_letters = self.dead_letters.values().map(|(letter, _)| letter.log_ref.index);
         let living = self.messages.values().map(|message| message.log_ref.index);
         living.chain(dead_letters).collect()
     }
@@ -120,7 +120,7 @@ impl Model {
         of.map(|consumer| (consumer.attach.consumer, consumer.last_id)).collect()
     }
 
-    pub(super) fn dead_letters(&self) -> Vec<(u64, DeadLetter)> {
+    pub(super) fn dead_letters(&self) -> Vec<(u64, (DeadLetter, Route))> {
         self.dead_letters.clone().into_iter().collect()
     }
 
@@ -238,8 +238,10 @@ impl Model {
         if self.config.settings.dead_letter_exchange.is_some() {
             self.dead_letter_count += 1;
             let time_ms = self.time_ms;
-            self.dead_letters
-                .insert(self.dead_letter_count, DeadLetter { log_ref, reason, time_ms, failed, modified: None });
+            self.dead_letters.insert(
+                self.dead_letter_count,
+                (DeadLetter { log_ref, reason, time_ms, failed, modified: None }, self.config.route()),
+            );
         }
     }
 
@@ -325,21 +327,31 @@ impl Model {
         let body = stored.body.len() + if quorum { stored.properties.len() } else { 0 };
         let size = if self.config.settings.bytes_max.is_some() { body as u64 } else { 0 };
         let credit_available = self.consumers.iter().any(|consumer| self.has_credit(consumer));
-        let dead_letters = if stored.origin.is_some() { 0 } else { self.dead_letters.len() };
+        let dead_letters = if stored.origin.is_some() || !self.config.settings.is_at_least_once() {
+            0
+        } else {
+            self.dead_letters.len()
+        };
         let len = self.ready() + self.delayed() + dead_letters as u64;
         let is_full = self.config.settings.len_max.is_some_and(|max| len + 1 > max)
             || self.config.settings.bytes_max.is_some_and(|max| self.ready_size() + size > max);
-        if is_full && !credit_available && self.config.settings.overflow != Overflow::DropHead {
-            NumberRange::push(self.refused.entry(session).or_default(), number);
-            if self.config.settings.overflow == Overflow::RejectPublishDlx {
-                self.dead_letter(log_ref, Reason::MaxLen, 0);
-            }
-            return;
+        let overflows = is_full && !credit_available && self.config.settings.overflow != Overflow::DropHead;
+        let dies = overflows
+            && self.config.settings.overflow == Overflow::RejectPublishDlx
+            && self.config.settings.dead_letter_exchange.is_some();
+        if dies {
+            self.dead_letter(log_ref, Reason::MaxLen, 0);
+        }
+        if overflows && !(dies && stored.origin.is_some()) {
+            return NumberRange::push(self.refused.entry(session).or_default(), number);
         }
         if let Some(Origin { group, id, floor }) = stored.origin {
             self.received_origins.insert((group, id));
             let known = self.floors.entry(group).or_default();
             *known = floor.max(*known);
+        }
+        if dies {
+            return;
         }
         let absent = if quorum { 4 } else { 0 };
         let max = if quorum { 31 } else { self.config.settings.priority_max.unwrap_or(0) };
@@ -555,7 +567,6 @@ impl Model {
     fn end(&mut self) {
         self.ended = true;
         self.messages.clear();
-        self.dead_letters.clear();
         self.active = None;
         self.consumers.clear();
         self.effects.push(Effect::QueueEnded);

@@ -96,7 +96,7 @@ fn annotations_and_failures_stay_with_a_message_and_its_dead_letter() {
         .dead_letters(0)
         .map(|(_, letter)| format!("{} {}", letter.failed, show(&letter.modified.as_ref().expect("annotations").0)));
     assert_eq!(letters.collect::<Vec<_>>(), ["1 x-a=3 x-b=2", "2 x-b=2"]);
-    queue.machine.remove_dead_letters(&both);
+    queue.machine.remove_dead_letters(Exit::DeadLettered, &both);
     assert_eq!(queue.used(), 0);
 }
 

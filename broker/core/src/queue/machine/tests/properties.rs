@@ -224,12 +224,13 @@ impl World {
                 let ranges = vec![NumberRange { first, len }];
                 self.start_entry();
                 self.model.remove_dead_letters(&ranges);
-                self.entry.extend_from_slice(&system(&Command::DeadLettersDelivered(ranges)));
+                self.entry.extend_from_slice(&system(&Command::RemoveDeadLetters(Exit::DeadLettered, ranges)));
             }
             Step::Configure { later, config } => {
                 self.version += later;
                 // Keep the settings that policies cannot change.
                 let config = Config {
+                    bounds: Default::default(),
                     kind: self.config.kind,
                     auto_delete: self.config.auto_delete,
                     settings: Arguments {
@@ -350,8 +351,11 @@ impl World {
         check(&self.restored);
         let stats = self.machine.stats();
         assert_eq!((stats.ready, stats.unacked, stats.consumers), self.model.counts());
-        let dead_letters: Vec<_> =
-            self.machine.dead_letters(0).map(|(id, dead_letters)| (id, dead_letters.clone())).collect();
+        let dead_letters: Vec<_> = self
+            .machine
+            .dead_letters(0)
+            .map(|(id, letter)| (id, (letter.clone(), self.machine.dead_letter(id).expect("it has a route").1.clone())))
+            .collect();
         assert_eq!(dead_letters, self.model.dead_letters());
         self.check_deadline();
         for session in self.machine.sessions() {

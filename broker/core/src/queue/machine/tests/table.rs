@@ -5,7 +5,7 @@
 //! new [OPTION]...                    creates an empty queue. Options: limit=N (delivery limit), auto-delete, quorum,
 //!                                      ttl=MS, expires=MS, len=N, bytes=N, reject, reject-dlx, dead-letters, single,
 //!                                      max-priority=N, retry=MS [retry-max=MS] [retry-failed] [retry-returned],
-//!                                      deduplicates, store
+//!                                      deduplicates, store, at-least-once, dead-letters-max=N, expired-max=N
 //! A COMMAND[; COMMAND]...            session A sends a batch, which becomes a log entry. Commands:
 //!                                      publish N [ttl=MS] [priority=N] [body=BYTES] [origin=GROUP:ID:FLOOR] [key=N]
 //!                                      get [no-ack] · peek POSITION · purge · stat · delete [if-unused] [if-empty]
@@ -22,6 +22,7 @@
 //! A again FROM [TO]                  session A sends its commands from number FROM on (up to TO) again
 //! tick                               an entry that only lets time pass
 //! delivered RANGE[,RANGE]...         these dead letters were delivered to all their target queues
+//! balance                            shows how many messages were taken in, and why they are gone
 //! configure VERSION [OPTION]...      new settings, with the options of `new`
 //! wait MS                            lets time pass before the next entry; each entry also takes a second
 //! down A                             session A has ended
@@ -43,6 +44,7 @@ use bytes::Bytes;
 use warren_proto::record::{BatchWriter, Origin, Publish};
 
 use super::*;
+use crate::queue_settings::DeadLetterStrategy;
 
 #[test]
 fn the_machine_answers_as_the_scripts_say() {
@@ -147,6 +149,11 @@ fn config(words: &[&str]) -> Config {
     Config {
         kind: if words.contains(&"quorum") { Kind::Quorum } else { Kind::Classic },
         auto_delete: words.contains(&"auto-delete"),
+        bounds: Bounds {
+            dead_letters_max: option(words, "dead-letters-max").unwrap_or(u32::MAX),
+            expired_max: option(words, "expired-max").unwrap_or(Bounds::DEFAULT.expired_max),
+            ..Bounds::DEFAULT
+        },
         settings: Arguments {
             delivery_limit: option(words, "limit"),
             message_ttl_ms: option(words, "ttl"),
@@ -155,6 +162,10 @@ fn config(words: &[&str]) -> Config {
             bytes_max: option(words, "bytes"),
             overflow,
             dead_letter_exchange: words.contains(&"dead-letters").then(|| "dead".into()),
+            dead_letter_strategy: match words.contains(&"at-least-once") {
+                true => DeadLetterStrategy::AtLeastOnce,
+                false => DeadLetterStrategy::AtMostOnce,
+            },
             single_active_consumer: words.contains(&"single"),
             priority_max: option(words, "max-priority"),
             duty: if words.contains(&"store") { Duty::Store } else { Duty::Queue },
@@ -207,7 +218,16 @@ impl World {
             }
             ["end-handover"] => self.apply(&warren_proto::record::system(&Command::EndHandover)),
             ["delivered", ids] => {
-                self.apply(&warren_proto::record::system(&Command::DeadLettersDelivered(ranges(ids))))
+                self.apply(&warren_proto::record::system(&Command::RemoveDeadLetters(Exit::DeadLettered, ranges(ids))))
+            }
+            ["balance"] => {
+                let balance = self.machine.balance();
+                let gone = balance
+                    .gone
+                    .iter()
+                    .filter(|(_, count)| *count > 0)
+                    .map(|(exit, count)| format!(", {} {count}", exit.name()));
+                return format!("taken in {}{}\n", balance.taken_in, String::from_iter(gone));
             }
             ["wait", ms] => {
                 let ms: u64 = number(ms);

@@ -1,4 +1,3 @@
-use warren_core::metadata::{Kind, NodeIncarnation, Placement};
 use warren_core::model::Properties;
 use warren_core::queue::machine::LogRef;
 use warren_proto::record::{BatchWriter, Command, Origin, Publish, SessionId, batches, put_short_string};
@@ -60,29 +59,13 @@ fn payload(headers: Option<Table>, expiration: Option<&'static str>, bcc: &[&str
     }
 }
 
-fn queue(name: &str, key: Option<&str>) -> Queue {
-    let mut arguments = Table::new();
-    arguments.insert("x-dead-letter-exchange", long_str("dlx"));
-    if let Some(key) = key {
-        arguments.insert("x-dead-letter-routing-key", long_str(key));
-    }
-    Queue {
-        group: 1,
-        vhost: "/".into(),
-        name: name.into(),
-        kind: Kind::Classic,
-        durable: false,
-        declared_durable: false,
-        auto_delete: false,
-        exclusive_owner: None,
-        policies: warren_core::metadata::EffectivePolicies::default(),
-        configured: 0,
-        settings: warren_core::metadata::Arguments::read(Kind::Classic, &arguments),
-        arguments: (&arguments).into(),
-        placement: Placement::Transient { home: NodeIncarnation { node: 1, incarnation: 1 } },
-        purpose: warren_core::metadata::Purpose::Clients,
-        skipped_entries: Vec::new(),
-    }
+/// A queue's name, and its route with this key.
+fn queue<'a>(name: &'a str, key: Option<&str>) -> (&'a str, Route) {
+    (name, Route { routing_key: key.map(Into::into), ..Route::default() })
+}
+
+fn outgoing<'a>((name, route): &(&str, Route), dead: &DeadLetter, payload: &'a Bytes) -> Option<OutgoingMessage<'a>> {
+    OutgoingMessage::from_dead_letter(name, (dead, route), payload)
 }
 
 fn dead_letter(reason: Reason, time_ms: u64) -> DeadLetter {
@@ -101,8 +84,7 @@ fn table(fields: Vec<(&'static str, Value)>) -> Table {
 #[test]
 fn the_first_dead_lettering_adds_the_headers() {
     let payload = payload(Some(table(vec![("own", Value::I32(1))])), Some("500"), &[], false);
-    let letter = OutgoingMessage::from_dead_letter(&queue("q", None), &dead_letter(Reason::Expired, 12_345), &payload)
-        .expect("a message");
+    let letter = outgoing(&queue("q", None), &dead_letter(Reason::Expired, 12_345), &payload).expect("a message");
     let death = table(vec![
         ("original-expiration", long_str("500")),
         ("count", Value::I64(1)),
@@ -137,24 +119,20 @@ fn all_keys_are_kept_but_bcc_is_not_visible() {
         deaths[0].as_table().and_then(|death| death.get("routing-keys")).cloned()
     };
     let first = payload(copied(), None, &["bcc"], false);
-    let letter = OutgoingMessage::from_dead_letter(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &first)
-        .expect("a message");
+    let letter = outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &first).expect("a message");
     assert_eq!(letter.routing_keys, ["k", "cc", "bcc"]);
     assert_eq!(shown(&letter), Some(keys(&["k", "cc"])));
     // A dead letter stores all its routing keys.
     let second = payload(copied(), None, &["cc", "bcc"], true);
-    let letter = OutgoingMessage::from_dead_letter(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &second)
-        .expect("a message");
+    let letter = outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &second).expect("a message");
     assert_eq!(letter.routing_keys, ["k", "cc", "bcc"]);
     assert_eq!(shown(&letter), Some(keys(&["k", "cc"])));
     // A configured dead-letter routing key replaces all of the message's keys.
     let third = payload(copied(), None, &[], true);
-    let letter = OutgoingMessage::from_dead_letter(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &third)
-        .expect("a message");
+    let letter = outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &third).expect("a message");
     assert_eq!(letter.routing_keys, ["k"]);
     assert_eq!(shown(&letter), Some(keys(&["k"])));
-    let letter = OutgoingMessage::from_dead_letter(&queue("q", Some("other")), &dead_letter(Reason::MaxLen, 0), &first)
-        .expect("a message");
+    let letter = outgoing(&queue("q", Some("other")), &dead_letter(Reason::MaxLen, 0), &first).expect("a message");
     assert_eq!(letter.routing_keys, ["other"]);
 }
 
@@ -163,8 +141,7 @@ fn the_history_grows_and_reveals_cycles() {
     let die = |headers: Option<Table>, origin, name: &str, reason| {
         let payload = payload(headers, None, &[], origin);
         let queue = queue(name, None);
-        let letter =
-            OutgoingMessage::from_dead_letter(&queue, &dead_letter(reason, 1_000), &payload).expect("a message");
+        let letter = outgoing(&queue, &dead_letter(reason, 1_000), &payload).expect("a message");
         let circles = ["a", "b", "c"].map(|target| letter.is_cycle(target));
         (letter.headers, circles)
     };
@@ -204,7 +181,7 @@ fn the_history_grows_and_reveals_cycles() {
 fn deaths_and_replays_leave_the_published_message_unchanged() {
     let die = |payload: &Bytes, name: &str, time_ms| {
         let dead = dead_letter(Reason::Expired, time_ms);
-        let letter = OutgoingMessage::from_dead_letter(&queue(name, Some("other")), &dead, payload).expect("a message");
+        let letter = outgoing(&queue(name, Some("other")), &dead, payload).expect("a message");
         let cycles = ["a", "b"].map(|target| letter.is_cycle(target));
         let next = sent(&letter, &format!("{name}.dlx"), payload);
         assert_eq!(received(&next).headers, Some(letter.headers), "routing sees what consumers see");
@@ -239,7 +216,7 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
 #[test]
 fn invalid_payloads_are_refused() {
     let bytes = Bytes::from_static(&[0, 0, 200]);
-    assert!(OutgoingMessage::from_dead_letter(&queue("q", None), &dead_letter(Reason::Expired, 0), &bytes).is_none());
+    assert!(outgoing(&queue("q", None), &dead_letter(Reason::Expired, 0), &bytes).is_none());
 }
 
 #[test]
@@ -273,10 +250,9 @@ fn a_delay_applies_only_once() {
 fn the_failed_deliveries_of_all_queues_add_up() {
     let mut payload = payload(None, None, &[], false);
     let dead = DeadLetter { failed: 2, ..dead_letter(Reason::Rejected, 1) };
-    for (kind, failed) in [(Kind::Quorum, 2), (Kind::Classic, 4)] {
-        let queue = Queue { kind, ..queue("q", None) };
-        let next =
-            sent(&OutgoingMessage::from_dead_letter(&queue, &dead, &payload).expect("a message"), "dlx", &payload);
+    for failed in [2, 4] {
+        let queue = queue("q", None);
+        let next = sent(&outgoing(&queue, &dead, &payload).expect("a message"), "dlx", &payload);
         payload = next;
         assert_eq!(Message::read(&payload).expect("a message").annotations.failed, failed);
     }

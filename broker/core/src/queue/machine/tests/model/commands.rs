@@ -161,7 +161,7 @@ impl Model {
             | Command::NodeDown { .. }
             | Command::NodeUnreachable { .. }
             | Command::Tick
-            | Command::DeadLettersDelivered(_)
+            | Command::RemoveDeadLetters(..)
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
             | Command::ChangeCut(_)

@@ -56,7 +56,7 @@ impl Model {
             | Command::NodeDown { .. }
             | Command::NodeUnreachable { .. }
             | Command::Tick
-            | Command::DeadLettersDelivered(_)
+            | Command::RemoveDeadLetters(..)
             | Command::EntriesLost(_)
             | Command::MessagesLost(_)
             | Command::ChangeCut(_)

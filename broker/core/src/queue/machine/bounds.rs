@@ -1,0 +1,35 @@
+//! The bounds that only a large run reaches. The simulation shrinks them.
+
+/// A queue's bounds. All replicas of a queue must have the same, and none may be 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bounds {
+    /// One log entry removes at most this many expired messages; if more are left, another entry follows at once. In
+    /// between, other queues on the same thread can run. A command that depends on the ready messages must remove all
+    /// expired ones at once, so the leader holds commands back while many have expired: see
+    /// [`QueueMachine::has_expiry_backlog`](super::QueueMachine::has_expiry_backlog).
+    pub expired_max: usize,
+    /// With more dead letters than this, clients' publishes are throttled.
+    pub dead_letters_throttled: u32,
+    /// With this many dead letters, a queue that has a length limit refuses clients' publishes.
+    pub dead_letters_max: u32,
+    /// How many dead letters one target may leave unanswered.
+    pub window: u32,
+    /// The same in bytes. All targets together may have twice as much.
+    pub window_bytes: u32,
+}
+
+impl Bounds {
+    pub const DEFAULT: Self = Self {
+        expired_max: 10_000,
+        dead_letters_throttled: 50_000,
+        dead_letters_max: 1_000_000,
+        window: 8_192,
+        window_bytes: 4 << 20,
+    };
+}
+
+impl Default for Bounds {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}

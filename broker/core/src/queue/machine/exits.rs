@@ -1,0 +1,130 @@
+//! The one way out of a queue, and the balance that follows from it.
+//!
+//! A message's log entry is released only together with a reason, and each reason is counted. After every entry the
+//! machine asserts its [`Balance`], so a message that went any other way stops the replica before the entry is deleted.
+
+use serde::{Deserialize, Serialize};
+use warren_proto::record::Exit;
+
+use super::dead_letters::DeadLetters;
+use super::live_entries::LiveEntries;
+use super::{Config, DeadLetter, LogRef, Modified, QueueMachine, Reason, Totals};
+
+/// How many messages have left a queue for each reason. Indexed by [`Exit`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gone([u64; Exit::ALL.len()]);
+
+/// Where all messages are that a queue has ever taken in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Balance {
+    /// The sum of all other fields.
+    pub taken_in: u64,
+    /// Ready, or waiting for a delayed retry.
+    pub waiting: u64,
+    /// Delivered, and not settled.
+    pub unsettled: u64,
+    /// Dead letters that not all of their targets have yet.
+    pub on_its_way: u64,
+    pub gone: Gone,
+}
+
+/// The messages that leave.
+#[derive(Clone, Copy)]
+pub(super) enum Leaving<'a> {
+    /// The message at this place in the log.
+    One(LogRef),
+    /// All messages, of which there are `count`, other than one in each of these log entries.
+    AllBut { count: u64, kept: &'a [u64] },
+    /// This many messages that the live entries do not count: a stream's, and those that were never stored.
+    Untracked(u64),
+}
+
+/// The parts of the machine that a leaving message changes. The caller has taken it from wherever it was.
+pub(super) struct Exits<'a> {
+    pub(super) config: &'a Config,
+    pub(super) dead_letters: &'a mut DeadLetters,
+    pub(super) live_entries: &'a mut LiveEntries,
+    pub(super) totals: &'a mut Totals,
+    pub(super) now_ms: u64,
+}
+
+impl Exits<'_> {
+    /// Lets messages go for good.
+    #[inline]
+    pub(super) fn remove(&mut self, leaving: Leaving<'_>, exit: Exit) {
+        self.totals.gone.0[exit as usize] += match leaving {
+            Leaving::One(log_ref) => {
+                self.live_entries.remove(log_ref.index);
+                1
+            }
+            Leaving::AllBut { count, kept } => {
+                self.live_entries.keep_only(kept.iter().copied());
+                count
+            }
+            Leaving::Untracked(count) => count,
+        };
+    }
+
+    /// Turns the message into a dead letter if the queue has a dead-letter exchange, else removes it.
+    pub(super) fn dead_letter(&mut self, log_ref: LogRef, reason: Reason, failed: u32, modified: Option<Modified>) {
+        let (deaths, exit) = match reason {
+            Reason::Rejected => (&mut self.totals.discarded, Exit::Rejected),
+            Reason::Expired => (&mut self.totals.expired, Exit::Expired),
+            Reason::MaxLen => (&mut self.totals.overflowed, Exit::MaxLen),
+            Reason::DeliveryLimit => (&mut self.totals.over_delivery_limit, Exit::DeliveryLimit),
+        };
+        *deaths += 1;
+        if self.config.settings.dead_letter_exchange.is_none() {
+            return self.remove(Leaving::One(log_ref), exit);
+        }
+        self.dead_letters
+            .push(DeadLetter { log_ref, reason, time_ms: self.now_ms, failed, modified }, self.config.route());
+    }
+}
+
+impl std::ops::Index<Exit> for Gone {
+    type Output = u64;
+
+    #[inline]
+    fn index(&self, exit: Exit) -> &u64 {
+        &self.0[exit as usize]
+    }
+}
+
+impl Gone {
+    /// Each reason with its count.
+    pub fn iter(self) -> impl Iterator<Item = (Exit, u64)> {
+        Exit::ALL.into_iter().zip(self.0)
+    }
+}
+
+impl Balance {
+    /// Whether every message that was taken in is accounted for, once.
+    pub fn adds_up(&self) -> bool {
+        let mut parts = [self.waiting, self.unsettled, self.on_its_way].into_iter().chain(self.gone.0);
+        parts.try_fold(self.taken_in, u64::checked_sub) == Some(0)
+    }
+}
+
+impl QueueMachine {
+    pub fn balance(&self) -> Balance {
+        Balance {
+            taken_in: self.totals.published.saturating_add(self.totals.diverted),
+            waiting: self.message_count(),
+            unsettled: self.unacked.len() as u64,
+            on_its_way: self.dead_letters_len(),
+            gone: self.totals.gone,
+        }
+    }
+
+    #[inline]
+    pub fn gone(&self) -> &Gone {
+        &self.totals.gone
+    }
+
+    #[inline]
+    pub(super) fn exits(&mut self) -> Exits<'_> {
+        let Self { config, dead_letters, live_entries, totals, now_ms, .. } = self;
+        Exits { config, dead_letters, live_entries, totals, now_ms: *now_ms }
+    }
+}

@@ -1,0 +1,71 @@
+//! The closed list of reasons for which a message leaves a queue. `deploy/guide/messages.md` has it for users.
+
+/// Why a message has left its queue. A client or an operator has asked for each reason but the last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Exit {
+    /// A consumer has acknowledged it, or has taken it without acknowledgement.
+    Acknowledged,
+    /// A consumer has rejected it without requeue, and the queue had no dead-letter exchange.
+    Rejected,
+    /// Its time to live has passed, and the queue had no dead-letter exchange. In a stream: retention by age.
+    Expired,
+    /// The queue exceeded a length limit, and had no dead-letter exchange. In a stream: retention by size.
+    MaxLen,
+    /// It exceeded the delivery limit, and the queue had no dead-letter exchange.
+    DeliveryLimit,
+    /// The queue was purged.
+    Purged,
+    /// The queue was deleted.
+    Deleted,
+    /// The queue held another message with the same deduplication header.
+    Duplicate,
+    /// It became a dead letter, and its targets have it.
+    DeadLettered,
+    /// It became a dead letter, and at least one of its targets has refused it.
+    Refused,
+    /// It became a dead letter, and its exchange led to no queue.
+    NoRoute,
+    /// It became a dead letter, and all its targets would have closed a cycle.
+    Cycle,
+    /// No intact copy of it was left.
+    Lost,
+}
+
+impl Exit {
+    /// All reasons, each at the position of its stored number.
+    pub const ALL: [Self; 13] = [
+        Self::Acknowledged,
+        Self::Rejected,
+        Self::Expired,
+        Self::MaxLen,
+        Self::DeliveryLimit,
+        Self::Purged,
+        Self::Deleted,
+        Self::Duplicate,
+        Self::DeadLettered,
+        Self::Refused,
+        Self::NoRoute,
+        Self::Cycle,
+        Self::Lost,
+    ];
+
+    /// The name that operators see.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Acknowledged => "acknowledged",
+            Self::Rejected => "rejected",
+            Self::Expired => "expired",
+            Self::MaxLen => "maxlen",
+            Self::DeliveryLimit => "delivery_limit",
+            Self::Purged => "purged",
+            Self::Deleted => "deleted",
+            Self::Duplicate => "duplicate",
+            Self::DeadLettered => "dead_lettered",
+            Self::Refused => "refused",
+            Self::NoRoute => "no_route",
+            Self::Cycle => "cycle",
+            Self::Lost => "lost",
+        }
+    }
+}

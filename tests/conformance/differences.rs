@@ -12,14 +12,14 @@ pub(crate) fn rows() -> Vec<&'static str> {
     cells.filter_map(|line| Some(line.split_once("` |")?.0)).collect()
 }
 
-/// The row names that this suite's sources refer to.
+/// The row names that the sources of this suite and of the oracle suite refer to.
 fn named() -> BTreeSet<String> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance");
     let mut named = BTreeSet::new();
     let files = |folder| fs::read_dir(directory.join(folder)).expect("the suite's sources are there");
-    for file in files(".").chain(files("amqp10")) {
+    for file in files(".").chain(files("amqp10")).chain(files("../oracle")) {
         let path = file.expect("it is listed").path();
-        if path.extension().is_none_or(|kind| kind != "rs") {
+        if path.extension().is_none_or(|kind| kind != "rs" && kind != "py") {
             continue;
         }
         let text = fs::read_to_string(&path).expect("a source is text");

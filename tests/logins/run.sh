@@ -1,29 +1,11 @@
 #!/usr/bin/env bash
 # Logins against real servers, and the same configuration files on a RabbitMQ: run.sh PROGRAM [PYTEST ARGUMENT...]
-# It runs as root, in a network namespace of its own. What it fetches stays in ~/.cache/warren-logins.
-# RabbitMQ is that of Debian's release forky, in a tree made with debootstrap. FRESH_MIRROR names another archive.
+# It runs as root, in a network namespace of its own. tests/support/servers.sh says where the servers come from.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-# shellcheck source-path=SCRIPTDIR source=../../deploy/prepare.sh
-. "$TOP/deploy/prepare.sh"
-
-HERE=$TOP/tests/logins
-PATH=$PATH:/usr/sbin:/sbin
-export CACHE=$HOME/.cache/warren-logins
-
-# cached NAME: runs make_NAME in the empty directory $CACHE/NAME, unless that same function has made it before.
-cached() {
-  local mark
-  mark=$CACHE/$1.$(declare -f "make_$1" | cksum | cut -d ' ' -f 1)
-  [ ! -e "$mark" ] || return 0
-  rm -rf --one-file-system "${CACHE:?}/$1" "$CACHE/$1".*
-  mkdir -p "$CACHE/$1"
-  (cd "$CACHE/$1" && "make_$1") >"$CACHE/log" 2>&1 </dev/null || die "Could not make $CACHE/$1: $(tail "$CACHE/log")"
-  touch "$mark"
-}
-
-make_python() { python3 -m venv . && bin/pip install pika==1.4.4 pytest==9.2.0 'pyjwt[crypto]==2.10.1'; }
+# shellcheck source-path=SCRIPTDIR source=../support/servers.sh
+. "$TOP/tests/support/servers.sh"
 
 # Unpacked with the libraries that the machine lacks, because an installation would start a server.
 make_slapd() {
@@ -41,21 +23,6 @@ make_keycloak() {
     JAVA_OPTS_APPEND=-XX:TieredStopAtLevel=1 bin/kc.sh build --db=dev-file
 }
 
-make_rabbitmq() {
-  debootstrap --variant=minbase forky . "${FRESH_MIRROR:-http://deb.debian.org/debian}" /usr/share/debootstrap/scripts/sid &&
-    printf '#!/bin/sh\nexit 101\n' >usr/sbin/policy-rc.d && chmod +x usr/sbin/policy-rc.d &&
-    DEBIAN_FRONTEND=noninteractive unshare --mount sh -c \
-    'mount -t proc proc proc && chroot . apt-get install -yq --no-install-recommends rabbitmq-server ca-certificates'
-}
-
-[ $# -gt 0 ] || { usage >&2; exit 64; }
-PROGRAM=$(realpath -e "$1")
-WORK=$(mktemp -d "${TMPDIR:-/tmp}/warren-logins.XXXXXX")
-export PROGRAM WORK
-trap 'rm -rf --one-file-system "$WORK"' EXIT
-for name in $(compgen -A function make_); do cached "${name#make_}"; done
-cd "$HERE"
-# All servers end with the namespace of their process ids.
-# shellcheck disable=SC2016 # the inner shell expands it
-unshare --net --pid --mount-proc --kill-child bash -c 'ip link set lo up && "$@"; exit' - \
-  "$CACHE/python/bin/python" -B -m pytest -v -p no:cacheprovider -p no:logging --tb=short --basetemp "$WORK/cases" "${@:2}" || exit
+prepare_servers "$@"
+cd "$TOP/tests/logins"
+isolated_python -m pytest -v -p no:cacheprovider -p no:logging --tb=short --basetemp "$WORK/cases" "${@:2}" || exit

@@ -37,6 +37,7 @@ pub use self::checks::{
 pub use self::claims::{Checkpoint, Claim, ClaimStep, StreamStart};
 pub use self::codec::table as serde_table;
 pub use self::edit::predeclared;
+pub use self::filters::ChangeFilters;
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::objects::{
@@ -59,6 +60,7 @@ mod checks;
 mod claims;
 mod codec;
 mod edit;
+mod filters;
 mod limits;
 mod memory;
 pub mod migration;

@@ -221,6 +221,7 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
                 edit.remove_binding(&binding);
             }
         }
+        Change::ChangeFilters(change) => edit.change_filters(change),
         Change::NodeUp { process, name, address, data_dir_id, version, sessions_from } => {
             let agreed = edit.catalog.version();
             if version < agreed {

@@ -5,6 +5,7 @@ use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
 use super::claims::{Checkpoint, ClaimStep};
+use super::filters::ChangeFilters;
 use super::limits::Limits;
 use super::migration::Migration;
 use super::objects::{Destination, NodeIncarnation, Placement};
@@ -94,6 +95,8 @@ pub enum Change {
     },
     Bind(Bind),
     Unbind(Bind),
+    /// Also succeeds if the inbox does not exist.
+    ChangeFilters(ChangeFilters),
     NodeUp {
         #[serde(rename = "run")]
         process: NodeIncarnation,
@@ -217,8 +220,7 @@ impl Change {
                 | Self::DeleteQueue { .. }
                 | Self::DiscardQueue { .. }
                 | Self::Bind(_)
-                | Self::Unbind(_)
-                | Self::Claim { .. }
+                | Self::Unbind(_) | Self::ChangeFilters(_) | Self::Claim { .. }
                 | Self::SessionEnded { .. }
         )
     }
@@ -253,6 +255,7 @@ impl Change {
             | Self::DrainNode { .. }
             | Self::Bind(_)
             | Self::Unbind(_)
+            | Self::ChangeFilters(_)
             | Self::NodeUp { .. }
             | Self::RaiseVersion { .. }
             | Self::NodeDown { .. }

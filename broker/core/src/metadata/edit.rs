@@ -7,6 +7,7 @@ use warren_proto::{GroupId, NodeId};
 
 use super::arguments::{Arguments, Kind};
 use super::change::{Bind, DeclareExchange, DeclareQueue, SetTopicPermission};
+use super::filters::ChangeFilters;
 use super::objects::{Binding, Destination, Exchange, NodeIncarnation, Placement, Purpose, Queue, User, Vhost};
 use super::permission::{Permission, TopicPermission};
 use super::policy::Policy;
@@ -343,6 +344,7 @@ impl Edit<'_> {
     /// Removes a queue from every index but its vhost's.
     fn forget_queue(&mut self, queue: &Arc<Queue>) {
         self.catalog.groups.remove(&queue.group);
+        self.catalog.filters.remove(&queue.group);
         self.catalog.remove_load(queue);
         if let Some(owner) = queue.exclusive_owner {
             self.catalog.exclusive.remove(&(owner, queue.group));
@@ -394,6 +396,13 @@ impl Edit<'_> {
         space.insert_binding(binding.clone());
         self.out.push(Effect::Bound { exchange, binding });
         self.routes_changed();
+    }
+
+    pub(super) fn change_filters(&mut self, change: ChangeFilters) {
+        if self.catalog.groups.contains_key(&change.group) {
+            self.catalog.filters.entry(change.group).or_default().apply(change);
+            self.routes_changed();
+        }
     }
 
     pub(super) fn remove_binding(&mut self, binding: &Arc<Binding>) {

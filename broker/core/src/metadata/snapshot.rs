@@ -12,6 +12,7 @@ use warren_proto::{GroupId, NodeId, version};
 use super::change::{Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission};
 use super::claims::Claim;
 use super::edit::Edit;
+use super::filters::ChangeFilters;
 use super::objects::{Exchange, Forgotten, Node, Placement, Queue, RevokedTokens, User, Vhost};
 use super::permission::{Access, Permission};
 use super::policy::{Policy, SetPolicy};
@@ -77,6 +78,7 @@ enum Row {
         skipped_entries: Vec<u64>,
     },
     Binding(Bind),
+    Filters(ChangeFilters),
     /// The last row, with the number of rows before it, so that missing ones are noticed.
     End(u64),
 }
@@ -175,6 +177,9 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
     }
     for binding in catalog.vhosts.values().flat_map(|space| space.bindings.values()) {
         out.push(Row::Binding(binding.to_bind()));
+    }
+    for (group, filters) in &catalog.filters {
+        filters.to_changes(*group).for_each(|change| out.push(Row::Filters(change)));
     }
     out.push(Row::End(out.rows));
     out.chunks.push(out.chunk.into());
@@ -336,6 +341,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             edit.skip_entries(&store, skipped_entries);
         }
         Row::Binding(bind) => edit.add_binding(bind),
+        Row::Filters(change) => edit.change_filters(change),
     }
     Ok(())
 }

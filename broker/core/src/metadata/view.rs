@@ -15,6 +15,7 @@ use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
 use super::arguments::Kind;
+use super::filters::Filters;
 use super::objects::{
     Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, RevokedTokens, User, Vhost,
 };
@@ -197,6 +198,8 @@ pub struct Catalog {
     pub(super) claims: OrdMap<u64, Claim>,
     pub(super) vhosts: OrdMap<VhostName, VhostContents>,
     pub(super) groups: OrdMap<GroupId, Arc<Queue>>,
+    /// The filters of each inbox.
+    pub(super) filters: OrdMap<GroupId, Filters>,
     /// Exclusive queues by owner.
     pub(super) exclusive: OrdSet<(SessionId, GroupId)>,
     /// Transient queues by the node incarnation that hosts them.
@@ -493,6 +496,7 @@ impl Catalog {
                     Some(group) if arrival.delay_ms().is_some() => found.push(Target::Queue(group)),
                     _ => {
                         matcher.matches(arrival, &mut found);
+                        self.narrow_to_filters(arrival, &mut found);
                         if matches!(matcher, Matcher::LocalRandom(_)) {
                             self.choose_local(arrival, &mut found);
                         }
@@ -525,6 +529,21 @@ impl Catalog {
             .filter(|queue| !queue.is_ended())
             .cloned()
             .collect())
+    }
+
+    /// Removes the inboxes in which nobody subscribes to the message.
+    fn narrow_to_filters(&self, arrival: &RoutingInput<'_>, targets: &mut Vec<Target>) {
+        if self.filters.is_empty() {
+            return;
+        }
+        // Many bindings may lead to one inbox, whose filters are searched once.
+        targets.sort_unstable();
+        targets.dedup();
+        let matches = |filters: &Filters| filters.matches(arrival.routing_keys[0], &arrival.work);
+        targets.retain(|target| match target {
+            Target::Queue(group) => self.filters.get(group).is_none_or(matches),
+            Target::Exchange(_) => true,
+        });
     }
 
     /// Keeps one random queue among those that are local to the routing node, if there are any.

@@ -11,7 +11,7 @@ use crate::name::RoutingKey;
 const FEW: usize = 8;
 
 /// The cost of a search among the patterns, in the steps of [`Work`](crate::exchange::Work).
-const SEARCH_STEPS: usize = 4;
+pub(crate) const SEARCH_STEPS: usize = 4;
 /// Comparing so much of a pattern is one step.
 const BYTES_PER_STEP: usize = 16;
 
@@ -32,6 +32,12 @@ pub fn matches(pattern: &str, key: &str) -> bool {
 pub fn literal_prefix(pattern: &str) -> &str {
     let len: usize = pattern.split('.').take_while(|word| !matches!(*word, "*" | "#")).map(|word| word.len() + 1).sum();
     &pattern[..len.saturating_sub(1)]
+}
+
+/// A key's first word, and the others if it has any.
+#[inline]
+pub(crate) fn first_word(key: &str) -> (&str, Option<&str>) {
+    key.split_once('.').map_or((key, None), |(word, rest)| (word, Some(rest)))
 }
 
 /// Calls `visit` once for each of the patterns that the routing key matches. Returns the cost in steps.
@@ -80,7 +86,7 @@ impl<T> Search<'_, '_, T> {
         }
         let len = path.len();
         let (word, rest) =
-            rest.map(|rest| rest.split_once('.').map_or((rest, None), |(word, rest)| (word, Some(rest)))).unzip();
+            rest.map(first_word).unzip();
         let literal = word.filter(|word| !matches!(*word, "*" | "#"));
         for wanted in [Some("#"), word.map(|_| "*"), literal].into_iter().flatten() {
             path.push_str(wanted);

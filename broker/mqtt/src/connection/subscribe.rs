@@ -273,7 +273,9 @@ impl Connection {
                 return Err(Stop::Wait(Awaits::Time(0)));
             }
         }
-        if !std::mem::replace(&mut job.is_recorded, true) {
+        if !job.is_recorded {
+            self.await_inbox(progress)?;
+            job.is_recorded = true;
             let routing_version = self.session.catalog().routing_version();
             self.record_bindings(routing_version);
         }
@@ -306,7 +308,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns the QoS that is granted, once publishes on any node reach the subscription.
+    /// Returns the QoS that is granted, once the subscription's binding is in force on all nodes.
     fn add_subscription(
         &mut self,
         filter: &Filter<'_>,
@@ -407,13 +409,23 @@ impl Connection {
         Ok(())
     }
 
+    /// Waits until all nodes route by what the inbox was told. The filters of a packet share one such wait.
+    fn await_inbox(&mut self, progress: &mut Progress) -> Result<(), Stop> {
+        progress.failure.take().map_or(Ok(()), Err)?;
+        if self.subscriptions.inbox > 0 {
+            let barrier = mqtt::Subscription { is_barrier: true, ..Default::default() };
+            self.ask((self.subscriptions.inbox, Question::Subscription(barrier)), None, progress)?;
+        }
+        Ok(())
+    }
+
     fn tell_inbox(&mut self, key: &str, is_wanted: bool, progress: &mut Progress) -> Result<(), Stop> {
         if self.subscriptions.inbox == 0 {
             let Some(inbox) = self.session.inbox() else { return Err(self.request(Request::DeclareInbox, progress)) };
             self.subscriptions.inbox = inbox.group;
         }
         let subscription =
-            mqtt::Subscription { exchange: self.settings().exchange.clone(), key: key.into(), is_wanted };
+            mqtt::Subscription { exchange: self.settings().exchange.clone(), key: key.into(), is_wanted, is_barrier: false };
         if self.ask((self.subscriptions.inbox, Question::Subscription(subscription)), None, progress)?
             != Status::Done.into()
         {

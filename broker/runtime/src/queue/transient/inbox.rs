@@ -25,12 +25,14 @@ use warren_proto::mqtt::{Status, Subscription};
 use warren_proto::record::{SessionId, Stored};
 
 use self::bindings::Bindings;
+use self::filters::Filters;
 use super::entries::payload_at;
 use crate::directory::{Directory, Inbound, Round, SessionEvent};
 use crate::mailbox::MailboxRef;
 use crate::metadata::client::MetadataClient;
 
 mod bindings;
+mod filters;
 
 /// One round can be filled while the connections take the other.
 const ROUNDS_MAX: usize = 2;
@@ -46,6 +48,7 @@ pub(super) struct Inbox {
     queue: Arc<Queue>,
     directory: Arc<Directory>,
     bindings: Bindings,
+    filters: Filters,
     /// By binding key.
     subscriptions: BTreeMap<RoutingKey, Subscribers>,
     /// By the numbers of their sessions.
@@ -84,7 +87,7 @@ fn branches(key: &str) -> bool {
 
 impl Subscriber {
     /// Returns the key that stands for this one.
-    fn add(&mut self, key: RoutingKey) -> RoutingKey {
+    fn add(&mut self, key: RoutingKey, filters: &mut Filters) -> RoutingKey {
         let at = self.keys.binary_search_by(|(known, _)| known.cmp(&key)).unwrap_or_else(|at| {
             let matched = match patterns::literal_prefix(&key) {
                 _ if !branches(&key) || self.branching < BRANCHING_MAX => key.clone(),
@@ -92,6 +95,7 @@ impl Subscriber {
                 prefix => format!("{prefix}.#").into(),
             };
             self.branching += usize::from(branches(&matched));
+            filters.acquire(&key);
             self.keys.insert(at, (key.clone(), matched));
             at
         });
@@ -99,8 +103,9 @@ impl Subscriber {
     }
 
     /// Returns the key that has stood for this one, unless it stands for another one too.
-    fn remove(&mut self, key: &RoutingKey) -> Option<RoutingKey> {
+    fn remove(&mut self, key: &RoutingKey, filters: &mut Filters) -> Option<RoutingKey> {
         let (_, matched) = self.keys.remove(self.keys.binary_search_by(|(known, _)| known.cmp(key)).ok()?);
+        filters.release(key);
         self.branching -= usize::from(branches(&matched));
         self.keys.iter().all(|(_, other)| *other != matched).then_some(matched)
     }
@@ -109,6 +114,7 @@ impl Subscriber {
 impl Inbox {
     pub(super) fn new(queue: Arc<Queue>, directory: Arc<Directory>, metadata: MetadataClient) -> Self {
         Self {
+            filters: Filters::new(queue.group, metadata.clone()),
             bindings: Bindings::new(Arc::clone(&queue), metadata),
             queue,
             directory,
@@ -208,18 +214,22 @@ impl Inbox {
         }
     }
 
-    /// Starts or ends a subscription. The session is answered at once, or when the binding is in force.
+    /// Starts or ends a subscription. The session is answered at once, or when the binding or the filters are in force.
     fn subscribe(&mut self, session: SessionId, seq: u64, wish: &Subscription, now_ms: u64) -> Option<Effect> {
+        if wish.is_barrier {
+            self.filters.await_all(session, seq);
+            return None;
+        }
         let key = RoutingKey::from(wish.key.as_str());
         if !wish.is_wanted {
-            if let Some(key) = self.sessions.get_mut(&session.id).and_then(|subscriber| subscriber.remove(&key)) {
+            if let Some(key) = self.sessions.get_mut(&session.id).and_then(|subscriber| subscriber.remove(&key, &mut self.filters)) {
                 self.unsubscribe(session.id, &key, now_ms);
             }
             return Some(answer(session, seq, Status::Done.into()));
         }
         let mailbox = self.directory.session_mailbox(session)?;
         let new = || Subscriber { mailbox, keys: Vec::new(), branching: 0, picks: Vec::new() };
-        let key = self.sessions.entry(session.id).or_insert_with(new).add(key);
+        let key = self.sessions.entry(session.id).or_insert_with(new).add(key, &mut self.filters);
         let subscribers = self.subscriptions.entry(key.clone()).or_insert_with(|| Subscribers {
             sessions: BTreeSet::new(),
             binding: self.bindings.acquire(&wish.exchange, &key, now_ms),
@@ -233,7 +243,8 @@ impl Inbox {
         if session.node == self.directory.node()
             && let Some(subscriber) = self.sessions.remove(&session.id)
         {
-            subscriber.keys.iter().for_each(|(_, key)| self.unsubscribe(session.id, key, now_ms));
+            self.filters.session_ended(session);
+for (key, matched) in &subscriber.keys { self.filters.release(key); self.unsubscribe(session.id, matched, now_ms); }
         }
     }
 
@@ -246,15 +257,18 @@ impl Inbox {
         }
     }
 
-    /// Sends the next round, and changes the bindings. Returns the answers to the subscriptions that are in force.
+    /// Sends the next round, and changes filters and bindings. Returns the answers to what is in force.
     pub(super) fn flush(&mut self, now_ms: u64) -> Vec<Effect> {
         self.send_round();
         self.steps = 0;
-        self.bindings.update(now_ms)
+let mut answers = self.filters.update(now_ms);
+answers.extend(self.bindings.update(now_ms));
+answers
     }
 
     /// When [`Inbox::work`] and [`Inbox::flush`] have to be called even if nothing happens.
     pub(super) fn next_check_ms(&self) -> Option<u64> {
-        if self.unmatched.is_empty() || self.awaits_connections() { self.bindings.next_check_ms() } else { Some(0) }
+let work_ms = (!self.unmatched.is_empty() && !self.awaits_connections()).then_some(0);
+[work_ms, self.bindings.next_check_ms(), self.filters.next_check_ms()].into_iter().flatten().min()
     }
 }

@@ -1,8 +1,8 @@
 //! The bindings of an inbox. Each is a change of the metadata on every node, so their number and their rate are bounded.
 //!
-//! A subscription gets a binding with its own key while there are few, so that publishers learn which messages nobody
-//! wants. After that it gets its first word and `#`, and at last `#` alone. These wide bindings outlive their last
-//! subscription, because a crowd that has left comes back.
+//! A subscription gets a binding with its own key while there are few, so that operators and federation links see what
+//! is wanted. After that it gets its first word and `#`, and at last `#` alone, which the inbox's filters narrow. These
+//! wide bindings outlive their last subscription, because a crowd that has left comes back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const BINDINGS_MAX: usize = 320;
 /// How long a wide binding stays without a subscription.
 const WIDE_KEPT_MS: u64 = 60_000;
 /// How often the outcome of a change is polled.
-const POLL_MS: u64 = 2;
+pub(super) const POLL_MS: u64 = 2;
 /// How often the bindings are compared with the metadata, where an exchange may have been deleted and declared again.
 const CHECK_MS: u64 = 5_000;
 

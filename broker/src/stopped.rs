@@ -87,7 +87,7 @@ impl StoppedNode {
             }
             "environment" => row(environment::of(&self.config)),
             "start_app" => self.order("the node is about to start", Stage::Serves, ending),
-            "reset" => self.reset(request.is_set("force"), ending),
+            "reset" => request.check().and_then(|()| self.reset(request.is_set("force"), ending)),
             "join_cluster" => self.join(request.name("address")).await.map(|()| Vec::new()).map_err(failure),
             _ => Err(Failure::not_running()),
         }

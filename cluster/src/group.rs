@@ -154,6 +154,8 @@ pub struct GroupCore<M: Machine> {
     snapshot_bytes: u64,
     /// Peers whose node is not reachable.
     unreachable: Vec<NodeId>,
+    /// Whether the commit index may be ahead of the stored one.
+    has_unstored_commit: bool,
     /// For each peer with an unacknowledged snapshot, the snapshot's index.
     snapshots_in_flight: BTreeMap<NodeId, u64>,
     /// The index after which some member needs the log, as the leader last said. An append carries it in `reject_hint`,
@@ -253,6 +255,11 @@ impl<M: Machine> GroupCore<M> {
     /// The size of the entries proposed by this leader and not yet applied.
     pub fn uncommitted_bytes(&self) -> u64 {
         self.uncommitted_bytes
+    }
+
+    /// Whether most members are not known to be down.
+    pub fn reaches_majority(&self) -> bool {
+        2 * self.members.iter().filter(|member| self.is_down(**member)).count() < self.members.len()
     }
 
     /// Whether [`Event::Tick`] is needed.

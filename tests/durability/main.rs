@@ -13,6 +13,7 @@ mod bounds;
 mod bridges;
 mod broadcasts;
 mod consumers;
+mod counts;
 mod crashes;
 mod damage;
 mod dead_letters;

@@ -208,8 +208,8 @@ fn a_crowd_changes_the_metadata_less_often_than_it_has_devices() {
         let rows = cluster.rows(ALONE, &["metadata_store_status"]).expect("the node runs");
         rows[0]["Commit Index"].as_u64().expect("a number")
     };
-    // A node has at most 256 exact bindings. The second crowd finds a wide one.
-    let crowds = [1..280, 0..5].map(|expected| {
+    // A node has at most 256 exact bindings. The second crowd finds a wide one. Filters change in batches.
+    let crowds = [1..400, 0..125].map(|expected| {
         let (before, uri) = (entries(), format!("mqtt://{}", cluster.mqtt_address(ALONE)));
         let mut crowd =
             Running::start(own(warren()).args(["perf", "--crowd", "500", "--seconds", "600", "--uri", &uri]));

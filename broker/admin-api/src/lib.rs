@@ -9,7 +9,7 @@
 //!
 //! `admin/src/dispatch.rs` lists the verbs. Fields of rows have the names of RabbitMQ's columns. Fields are only ever
 //! added: a reader ignores unknown ones and uses defaults for missing ones, so the tool and the node may have different
-//! versions.
+//! versions. Only a request that destroys something must be understood completely: see [`Request::check`].
 
 use serde::Serialize;
 use serde_json::Value;
@@ -27,6 +27,7 @@ mod migration;
 pub mod naming;
 mod node;
 mod request;
+mod signatures;
 #[cfg(test)]
 mod tests;
 pub mod topology;

@@ -114,6 +114,12 @@ impl Fields {
         Err(Failure::invalid(format!("[{joined}]")))
     }
 
+    /// Fails if there is a field other than these.
+    pub fn only(&self, keys: &[&str]) -> Result<(), Failure> {
+        let Some(other) = self.0.keys().find(|key| !keys.contains(&key.as_str())) else { return Ok(()) };
+        Err(Failure::invalid(format!("unknown field '{other}'; the fields are: {}", keys.join(", "))))
+    }
+
     /// A string field, or empty if it is absent.
     pub fn text(&self, key: &str) -> Result<&str, Failure> {
         match self.get(key) {

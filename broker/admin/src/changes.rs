@@ -58,9 +58,12 @@ impl Admin {
         let is_left = |node: &u64| !catalog.is_gone(*node);
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
         if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
-            // No replica is left to count the messages, so delete the queue from the metadata and report 0.
+            if delete.if_empty || delete.if_unused {
+                let text = format!("no replica of {} can tell whether it is empty or unused", queue.resource());
+                return Err(Failure::refused(text));
+            }
             self.submit(Change::DiscardQueue { group: queue.group }).await?;
-            return Ok(vec![json!({"messages": 0}).to_string()]);
+            return Ok(vec![json!({"messages": "an unknown number of"}).to_string()]);
         }
         if queue.is_hidden() {
             return Err(Failure::refused(format!(

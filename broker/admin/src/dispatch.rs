@@ -190,6 +190,7 @@ impl Admin {
 
     pub(super) fn dispatch<'a>(&'a self, request: &'a Request) -> Handling<'a> {
         Box::pin(async move {
+            request.check()?;
             if let Some(probe) = self.probe(request)? {
                 return probe.await;
             }

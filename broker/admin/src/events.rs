@@ -184,7 +184,7 @@ impl Admin {
         Observation { running: self.running().into_iter().collect(), alarms, declared }
     }
 
-    /// Records events for as long as the node runs.
+    /// Records events, and chooses stand-ins, for as long as the node runs.
     pub async fn watch_events(self) {
         let led = || -> FxHashSet<GroupId> { self.directory.statistics().led().into_iter().collect() };
         let mut catalog = self.view.catalog();
@@ -221,6 +221,7 @@ impl Admin {
             }
             catalogs.push_back(std::mem::replace(&mut catalog, current));
             (seen, leads) = (now, leads_now);
+            self.choose_stand_ins().await;
         }
     }
 

@@ -9,7 +9,7 @@ use warren_runtime::statistics::{QueueFigures, RowKind, Spans};
 
 use super::definitions::arguments::to_json;
 use super::local::Replica;
-use super::members::leader_of;
+use super::members::{counted_by, leader_of};
 use super::votes::QuorumLoss;
 use super::{Admin, Rows, json};
 
@@ -38,6 +38,8 @@ struct QueueDiagnostics {
     quorum_loss: Option<QuorumLoss>,
     /// Why a replica has crashed, if one has.
     crash: Option<String>,
+    /// The node with the best replica, and that replica's number of messages.
+    best_count: Option<(String, u64)>,
     ready: u64,
     ready_bytes: u64,
     unacked: u64,
@@ -99,9 +101,14 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     let mut add = |severity, finding: String, advice: &str| {
         findings.push(FindingRow { severity, finding, advice: advice.to_owned() });
     };
+    let contents = || match &diagnostics.best_count {
+        Some((node, count)) => format!("{} in the replica on {node}, which may lag", messages(*count, "are")),
+        None => "The number of messages is unknown: no replica can tell it".to_owned(),
+    };
     // An idle leader does not notice that it has lost its majority.
     if let Some(QuorumLoss { finding, advice }) = &diagnostics.quorum_loss {
         add(Severity::Problem, format!("The queue has lost its majority: {finding}"), advice);
+        add(Severity::Info, contents(), "");
         return findings;
     }
     if !diagnostics.has_leader {
@@ -116,6 +123,7 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
             ),
         };
         add(Severity::Problem, finding, advice);
+        add(Severity::Info, contents(), "");
         return findings;
     }
     if diagnostics.losses.may_be_truncated {
@@ -373,6 +381,7 @@ impl Admin {
             is_stream: queue.kind == Kind::Stream,
             missing: missing.map(|node| self.name_of(*node)).collect(),
             quorum_loss,
+            best_count: counted_by(replicas).map(|best| (self.name_of(best.node), best.lengths.messages)),
             crash: replicas.iter().find_map(|replica| replica.crash.as_ref().map(ToString::to_string)),
             settings: queue.settings.clone(),
             alarms: alarms.collect(),

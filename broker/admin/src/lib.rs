@@ -86,7 +86,7 @@ pub use members::leader_of;
 use partitions::Partitions;
 pub use rules::Rules;
 pub use settings::policy_row;
-pub use statistics::login_row;
+pub use statistics::{Reported, login_row};
 pub use time::utc;
 use votes::Votes;
 

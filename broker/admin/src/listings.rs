@@ -15,6 +15,7 @@ use warren_runtime::clock;
 use warren_runtime::session::Certificate;
 
 use super::local::{Question, Replica};
+use super::members::counted_by;
 use super::members::leader_of;
 use super::{Admin, Failure, Rows, json};
 
@@ -135,11 +136,10 @@ impl Admin {
         let delayed: Vec<u64> = catalog.exchanges(vhost).filter_map(|exchange| exchange.delay_group()).collect();
         let asks = !delayed.is_empty() && request.names("columns").iter().any(|column| column == "messages_delayed");
         let replicas = if asks { self.replicas_of(delayed).await } else { BTreeMap::new() };
-        let leader = |group| leader_of(replicas.get(&group)?);
-        let held = |group| leader(group).map_or(0, |leader| leader.lengths.messages_ready + leader.gauges.messages_dlx);
+        let held = |group| Some(counted_by(replicas.get(&group)?)?.lengths.messages);
         let all = catalog.exchanges(vhost).cloned();
         let listed =
-            all.map(|exchange| ListedExchange { messages_delayed: exchange.delay_group().map(held), exchange });
+            all.map(|exchange| ListedExchange { messages_delayed: exchange.delay_group().and_then(held), exchange });
         Ok(listed.map(|exchange| json(&request.front.row(EXCHANGES, &exchange))).collect())
     }
 

@@ -398,6 +398,11 @@ pub fn leader_of(replicas: &[Replica]) -> Option<&Replica> {
     leaders.max_by_key(|replica| replica.term)
 }
 
+/// The replica whose counts are shown: the leader, or the one that stands in for it.
+pub(super) fn counted_by(replicas: &[Replica]) -> Option<&Replica> {
+    leader_of(replicas).or_else(|| Replica::stand_in(replicas))
+}
+
 /// A queue and its leader.
 struct LeaderAssignment {
     queue: Arc<Queue>,

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use actix::ArbiterHandle;
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -24,6 +25,7 @@ use warren_bridge::migration::{Probe, Relays};
 use warren_core::metadata::migration::{Account, Migration, Stage, Switch};
 use warren_core::metadata::{Access, Permission, View};
 use warren_core::name::VhostName;
+use warren_proto::record::Command;
 use warren_proto::tls::Settings;
 use warren_runtime::clock;
 use warren_runtime::session::describe::ConnectionInfo;
@@ -31,6 +33,8 @@ use warren_runtime::session::describe::ConnectionInfo;
 use self::source::{Api, items, shown, text};
 use self::survey::{Listing, describe_own, setting};
 use super::local::Question;
+use super::members::leader_of;
+use super::one_shot::ask_queue;
 use super::{Admin, Failure, NodeFacts, Rows, json};
 
 mod findings;
@@ -306,10 +310,13 @@ impl Admin {
         if groups.is_empty() {
             return Ok(());
         }
+        // A leader that has just committed a command has applied every confirmed publish.
+        let stats =
+            join_all(groups.iter().map(|group| ask_queue(self.directory.clone(), *group, &Command::Stat))).await;
         let (catalog, replicas) = (self.view.catalog(), self.replicas_of(groups.clone()).await);
-        for queue in groups.iter().filter_map(|group| catalog.queue_by_group(*group)) {
-            let counts = replicas.get(&queue.group).into_iter().flatten().map(|one| one.lengths.messages);
-            match counts.max() {
+        for (group, stat) in groups.iter().zip(stats) {
+            let Some(queue) = catalog.queue_by_group(*group) else { continue };
+            match stat.and_then(|_| leader_of(replicas.get(group)?)).map(|leader| leader.lengths.messages) {
                 Some(0) => {}
                 Some(count) => {
                     return Err(refused(format!("{} is in use here: it has {count} messages", queue.resource())));

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use warren_cluster::{GroupId, NodeId};
-use warren_core::metadata::Queue;
+use warren_core::metadata::{Kind, Queue};
 use warren_runtime::directory::{Consumer, Details, Replica};
 use warren_runtime::statistics::{QueueFigures, QueueGauges};
 
 use super::definitions::arguments::to_json;
+use super::members::counted_by;
 use super::{Admin, Partitions, Votes, leader_of, utc};
 
 /// The status of each queue's replicas, by the queue's group id.
@@ -72,11 +73,12 @@ impl<'a> QueueRow<'a> {
     /// Combines the live status of the replicas, which takes precedence, with what a leader has `reported` earlier.
     pub fn new(queue: &'a Queue, replicas: &'a Replicas, reported: Option<&'a (NodeId, QueueFigures)>) -> Self {
         let Some(replicas) = replicas.get(&queue.group) else {
-            let (leader, figures) = reported.map(|(node, figures)| (*node, Cow::Borrowed(figures))).unzip();
+            let leader = reported.filter(|(_, figures)| figures.stand_in_at.is_none()).map(|(node, _)| *node);
+            let figures = reported.map(|(_, figures)| Cow::Borrowed(figures));
             return Self { queue, replicas: &[], leader, figures };
         };
         let leader = leader_of(replicas);
-        let figures = leader.or_else(|| Replica::best_informed(replicas)).map(|replica| {
+        let figures = counted_by(replicas).map(|replica| {
             // If no replica is the leader, ignore the statistics of the former leader.
             let mut figures = leader.and(reported).map(|(_, figures)| figures.clone()).unwrap_or_default();
             let QueueGauges { messages_ram, message_bytes_ram, memory, .. } = figures.gauges;
@@ -86,6 +88,15 @@ impl<'a> QueueRow<'a> {
             Cow::Owned(figures)
         });
         Self { queue, replicas, leader: leader.map(|leader| leader.node), figures }
+    }
+
+    /// Where the counts come from: the `leader`, another `replica`, which may lag, or `nowhere`.
+    pub fn counts_from(&self) -> &'static str {
+        match (self.leader, &self.figures) {
+            (Some(_), _) => "leader",
+            (None, Some(_)) => "replica",
+            (None, None) => "nowhere",
+        }
     }
 
     /// The queue's consumers, if its leader was queried.
@@ -123,12 +134,18 @@ impl<'a> QueueRow<'a> {
         row.put_name("policy", queue.policies.user.as_ref().map(|policy| &policy.set.name));
         row.put_name("operator_policy", queue.policies.operator.as_ref().map(|policy| &policy.set.name));
         row.put_with("effective_policy_definition", || queue.policies.definition());
+        match queue.settings.delivery_limit {
+            _ if queue.kind != Kind::Quorum => {}
+            Some(limit) => row.put("delivery_limit", limit),
+            None => row.put("delivery_limit", "unlimited"),
+        }
         let (leader, members) = (self.leader.map(|node| nodes.name(node)), || nodes.sorted_names(queue.nodes()));
         row.put_with("node", || leader.clone().or_else(|| members().into_iter().next()).unwrap_or_default());
         row.put_with("state", || self.state(nodes));
         row.put_with("members", members);
         row.put_with("online", || nodes.sorted_names(queue.nodes().iter().filter(|node| nodes.running.contains(node))));
         row.put_some("leader", leader.as_deref());
+        row.put_some("counts_from", (extent != Extent::Identity).then(|| self.counts_from()));
         let Some(figures) = self.figures.as_ref().filter(|_| extent != Extent::Identity) else { return row.end() };
         figures.lengths.fields().for_each(|(name, field)| row.put(name, field));
         if extent == Extent::Totals {

@@ -8,13 +8,13 @@ use warren_admin_api::{Arguments, Request};
 use warren_cluster::NodeId;
 
 use super::clients::pid;
-use super::local::Replica;
+use super::members::counted_by;
 use super::queue_row::{DETAIL_FIELDS, Extent, Nodes, QueueRow};
-use super::{Admin, NODES_TIMEOUT, Rows, leader_of};
+use super::{Admin, NODES_TIMEOUT, Rows};
 
 /// Columns that come from the metadata. For the others the leaders must be asked.
 const METADATA_COLUMNS: &str = "name durable auto_delete exclusive arguments type policy operator_policy \
-    effective_policy_definition owner_pid members";
+    effective_policy_definition owner_pid members delivery_limit";
 
 fn asks_leaders(columns: &[String]) -> bool {
     !columns.iter().all(|column| METADATA_COLUMNS.split(' ').any(|known| known == column))
@@ -28,6 +28,10 @@ fn asks_in_detail(columns: &[String]) -> bool {
 impl Admin {
     pub(super) async fn list_queues(&self, request: &Request) -> Rows {
         let (catalog, vhost, columns) = (self.view.catalog(), request.name("vhost"), &request.names("columns"));
+        // A node that waits for its cluster may not have applied the declarations that it has stored.
+        if catalog.queue_count(vhost) == 0 && !self.directory.is_up_to_date() {
+            self.check_started()?;
+        }
         let [local, online, offline] = ["local", "online", "offline"].map(|flag| request.is_set(flag));
         let (replicas, partitions) = match local || online != offline || asks_leaders(columns) {
             true => join(self.replicas(Vec::new(), asks_in_detail(columns)), self.partitions()).await,
@@ -48,7 +52,11 @@ impl Admin {
             let shared: Value = warren_admin_api::json::read(&shared).unwrap_or_default();
             // A missing value is an empty string, as in rabbitmqctl. 0 would read as an empty queue.
             let value = |column| self.queue_column(&row, &nodes, &shared, column).unwrap_or_else(|| "".into());
-            columns.iter().map(|column| (column, value(column))).collect::<Value>().to_string()
+            let mut listed: Value = columns.iter().map(|column| (column, value(column))).collect();
+            if row.leader.is_none() && asks_leaders(columns) {
+                listed["counts_from"] = row.counts_from().into();
+            }
+            listed.to_string()
         });
         Ok(rows.collect())
     }
@@ -56,8 +64,7 @@ impl Admin {
     /// A column that only the command line has, or shows in its own way; else the field of the `shared` row.
     fn queue_column(&self, row: &QueueRow<'_>, nodes: &Nodes, shared: &Value, column: &str) -> Option<Value> {
         let queue = row.queue;
-        // The leader, or the replica that stands in for it.
-        let informed = leader_of(row.replicas).or_else(|| Replica::best_informed(row.replicas));
+        let informed = counted_by(row.replicas);
         let exclusive = || informed?.consumers.iter().find(|consumer| consumer.exclusive);
         // Scripts that monitor mirrored queues get the followers as mirrors.
         let mirrors = |members: &[NodeId]| {

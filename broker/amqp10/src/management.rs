@@ -65,6 +65,10 @@ impl Call {
         let segments: Vec<&str> = path.strip_prefix('/').unwrap_or(path).splitn(4, '/').collect();
         let (name, binding, arguments);
         let request = match (method, &segments[..]) {
+            // The query may be meant as a condition.
+            ("DELETE", ["queues" | "exchanges", ..]) if !query.is_empty() => {
+                return Err(bad(format!("DELETE takes no parameters, but has '{query}'")));
+            }
             ("GET", ["queues", encoded]) => {
                 name = decode(encoded)?;
                 self.asked = Asked::Queue(name.clone());

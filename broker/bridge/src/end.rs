@@ -261,7 +261,9 @@ async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr,
             let destination = Destination::Queue(queue.as_str().into());
             Request::Bind { source: exchange, destination, key: routing_key, arguments, is_bound }
         }
-        Method::QueueDelete { queue, .. } => Request::DeleteQueue(queue, Default::default()),
+        &Method::QueueDelete { ref queue, if_unused, if_empty, .. } => {
+            Request::DeleteQueue(queue, warren_proto::queue::Delete { if_unused, if_empty })
+        }
         Method::ExchangeDeclare { exchange, passive: true, .. } => Request::InspectExchange(exchange),
         &Method::ExchangeDeclare { ref exchange, ref kind, durable, auto_delete, internal, ref arguments, .. } => {
             let new = NewExchange { name: exchange, kind, durable, auto_delete, internal, arguments };
@@ -273,7 +275,9 @@ async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr,
                 (Destination::Exchange(destination.as_str().into()), matches!(method, Method::ExchangeBind { .. }));
             Request::Bind { source, destination, key: routing_key, arguments, is_bound }
         }
-        Method::ExchangeDelete { exchange, .. } => Request::DeleteExchange { name: exchange, if_unused: false },
+        &Method::ExchangeDelete { ref exchange, if_unused, .. } => {
+            Request::DeleteExchange { name: exchange, if_unused }
+        }
         Method::ConfirmSelect { .. } => Request::UseConfirms,
         other => unreachable!("no bridge calls {}", other.name()),
     });

@@ -2,7 +2,7 @@
 import { html, useEffect } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Chart, events, gauges, pointed, rates, Spark, toneOf } from "../chart.js";
-import { bytes, count, date, duration, many, rate, short, time } from "../format.js";
+import { bytes, count, date, duration, figure, many, rate, short, time } from "../format.js";
 import { RANGES, range, to } from "../route.js";
 import { isMonitor } from "../sign_in.js";
 import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page, usePainted } from "../ui.js";
@@ -29,6 +29,13 @@ const Tile = ({ label, value, colour, note }) =>
     <dt>${label}</dt>
     <dd>${value}${note && html`<small>${note}</small>`}</dd>
   </div>`;
+
+/** A sum over all queues, with a note if not all of it comes from leaders. */
+function total(totals, name) {
+  const { [name]: sum, queues_not_counted: unknown, queues_counted_by_replica: leaderless } = totals;
+  if (unknown > 0) return { value: sum > 0 ? `≥ ${short(sum)}` : "unknown", note: `${many(unknown, "queue")} not counted` };
+  return leaderless > 0 ? { value: `≈ ${short(sum)}`, note: `${many(leaderless, "queue")} without a leader` } : { value: short(sum) };
+}
 
 const problem = ([tone, text], place) => html`<li key=${place} class=${tone}><i></i>${text}</li>`;
 
@@ -106,12 +113,12 @@ function Longest({ state }) {
     ${state.value.data === undefined
       ? html`<${Awaiting} state=${state} />`
       : rows.length === 0
-        ? html`<${Empty}>No queue holds a message.<//>`
+        ? html`<${Empty}>${state.value.data.attention.unavailable > 0 ? "Unknown: queues without a leader may hold messages." : "No queue holds a message."}<//>`
         : html`<ol class="longest">
             ${rows.map(
               (queue) => html`<li key=${`${queue.vhost} ${queue.name}`}>
                 <${Named} kind="queues" vhost=${queue.vhost} name=${queue.name} />
-                <${Spark} values=${queue.curve} /><b class="number">${short(queue.messages)}</b>
+                <${Spark} values=${queue.curve} /><b class="number">${figure(queue, "messages", short)}</b>
               </li>`,
             )}
           </ol>`}
@@ -151,8 +158,8 @@ export function Overview() {
       <${Tile} label="Published" colour="in" value=${rate(stats.publish_details?.rate)} note=${unroutable > 0 && `${rate(unroutable)} unroutable`} />
       <${Tile} label="Delivered" colour="out" value=${rate(stats.deliver_get_details?.rate)} />
       <${Tile} label="Acknowledged" colour="acked" value=${rate(stats.ack_details?.rate)} />
-      <${Tile} label="Ready" colour="waiting" value=${short(totals.messages_ready)} />
-      <${Tile} label="Unacked" colour="unacked" value=${short(totals.messages_unacknowledged)} />
+      <${Tile} label="Ready" colour="waiting" ...${total(totals, "messages_ready")} />
+      <${Tile} label="Unacked" colour="unacked" ...${total(totals, "messages_unacknowledged")} />
       <${Tile} label="Queues" value=${count(objects.queues)} />
       <${Tile} label="Connections" value=${count(objects.connections)} note=${many(objects.channels, "channel")} />
       <${Tile} label="Consumers" value=${count(objects.consumers)} />

@@ -2,7 +2,7 @@
 import { html } from "../lib.js";
 import { path, usePoll } from "../api.js";
 import { Chart, gauges, rates } from "../chart.js";
-import { bytes, count, duration, rate, short } from "../format.js";
+import { bytes, count, duration, figure, rate, short } from "../format.js";
 import { may } from "../rights.js";
 import { go } from "../route.js";
 import { isAdministrator } from "../sign_in.js";
@@ -201,6 +201,7 @@ export function Queue({ vhost, name }) {
   if (!queue) {
     return html`<${Page} title=${name} above=${above}>
       ${error?.status === 404 ? html`<${Empty}>There is no such queue. It may have been deleted.<//>` : html`<${Awaiting} state=${state} />`}
+      ${error?.status === 503 && html`<${Findings} state=${findings} />`}
     <//>`;
   }
   const purge = () =>
@@ -247,11 +248,11 @@ export function Queue({ vhost, name }) {
       <${Card} title="Details">
         <${Facts}
           of=${[
-            ["Ready", count(queue.messages_ready)],
-            ["Unacknowledged", count(queue.messages_unacknowledged)],
+            ["Ready", figure(queue, "messages_ready")],
+            ["Unacknowledged", figure(queue, "messages_unacknowledged")],
             ["Delayed", queue.messages_delayed > 0 && count(queue.messages_delayed)],
-            ["Size", bytes(queue.message_bytes)],
-            ["Memory", queue.memory && bytes(queue.memory)],
+            ["Size", figure(queue, "message_bytes", bytes)],
+            ["Memory", queue.memory > 0 && bytes(queue.memory)],
             ["Type", queue.type],
             ["Durability", queue.exclusive ? "exclusive" : queue.durable ? "durable" : "transient"],
             ["Leader", queue.leader],

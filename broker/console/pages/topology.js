@@ -120,7 +120,7 @@ function Box({ box, vhost, spot, isLit, isDim }) {
   // The publish rate excludes dead letters, so 0 does not mean that the exchange is idle.
   const published = stats.publish_in_details?.rate ?? 0;
   const note = isQueue
-    ? `${short(box.of?.messages ?? 0)} waiting · ${rate(box.of?.rate_out ?? 0)} out`
+    ? `${short(box.of?.messages)} waiting · ${rate(box.of?.rate_out ?? 0)} out`
     : box.of ? `${box.of.type}${published > 0 ? ` · ${rate(published)} in` : ""}` : "does not exist";
   const tone = !isQueue && (!box.of || lost > 0) ? "bad" : isQueue && box.of?.attention?.length > 0 ? "warn" : "";
   return html`<a href=${to([isQueue ? "queues" : "exchanges", vhost, box.name])} class=${`box ${box.kind} ${tone} ${isLit ? "lit" : ""} ${isDim ? "dim" : ""}`}>

@@ -38,6 +38,16 @@ pub(super) fn rows(shown: &Shown<'_>) -> Printed {
     Ok(shown.style.rows(&shown.plan.columns, shown.rows))
 }
 
+/// Prints queues. With a banner, it also says if some counts do not come from leaders.
+pub(super) fn queues(shown: &Shown<'_>) -> Printed {
+    let notes = [("replica", "whose counts come from a replica and may lag"), ("nowhere", "whose counts are unknown")];
+    let notes = notes.iter().filter_map(|(source, note)| {
+        let count = shown.rows.iter().filter(|row| row["counts_from"] == *source).count();
+        (count > 0 && shown.style.banner).then(|| format!("Queues without a leader, {note}: {count}\n"))
+    });
+    Ok(rows(shown)? + &notes.collect::<String>())
+}
+
 /// Prints the `items` of a page. With a banner, it also says where the next page begins.
 pub(super) fn page(shown: &Shown<'_>) -> Printed {
     let rows: Vec<Value> = items(&shown.first["items"]).cloned().collect();

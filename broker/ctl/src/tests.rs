@@ -268,6 +268,20 @@ fn lines_become_requests() {
 }
 
 #[test]
+fn destructive_commands_send_the_fields_that_a_node_takes() {
+    let lines = "delete_queue q -e -u --force, purge_queue q, force_shrink_member_to_current_member q, \
+        resume_queue q --skip-entry 1, delete_member q n, shrink n --errors-only, forget_cluster_node n, reset, \
+        force_reset, delete_vhost v, delete_user u, clear_password u, clear_permissions u, clear_topic_permissions u x, \
+        clear_user_limits u all, clear_policy p, clear_operator_policy p, clear_parameter c n, clear_global_parameter n, \
+        delete_shovel s --force, delete_mqtt_session 1, delete_retained_message t, close_connection p why, \
+        close_all_connections --global --limit 1 --per-connection-delay 1 why, close_all_user_connections u why, \
+        migrate start http://u:p@h --amqp amqp://h, migrate switch --force, migrate finish --now";
+    for line in lines.split(", ") {
+        parse(&words(line), &[]).expect(line).request().check().expect(line);
+    }
+}
+
+#[test]
 fn passwords_come_from_the_line_or_from_input_and_do_not_show() {
     let mut invocation = parse(&["change_password", "u"], &[]).expect("legal");
     assert!(invocation.wants_password());

@@ -33,7 +33,7 @@ pub(super) struct Caches {
     /// The nodes' status, for the listeners in the overview. Cached, because collecting it reads files in `/proc`.
     pub(super) node_facts: Rc<CachedQuery<Vec<NodeFacts>>>,
     pub(super) replicas: Rc<CachedQuery<Replicas>>,
-    pub(super) leaders: Rc<CachedQuery<figures::Leaders>>,
+    pub(super) leaders: Rc<CachedQuery<figures::Reported>>,
     pub(super) console: Rc<CachedQuery<console::queues::Snapshot>>,
     pub(super) queue_lists: Cache<queues::ListKey>,
     pub(super) scrapes: Cache<metrics::ScrapeKey>,

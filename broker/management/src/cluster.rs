@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use futures_util::future::join;
 use serde_json::{Map, Value, json};
@@ -13,7 +12,6 @@ use warren_config::plugins::BUILT_IN;
 use warren_core::RABBITMQ_VERSION;
 use warren_core::auth::{Algorithm, PasswordHash};
 use warren_core::exchange::Kind;
-use warren_core::metadata::Queue;
 use warren_runtime::contain::contain_future;
 use warren_runtime::statistics::{HTTP, Host, LoginSource, Logins, Reading, RowKind, Spans, Sums};
 
@@ -77,10 +75,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         own.retain(|connection| user.is(connection.realm, &connection.user));
         totals.clients.connections = own.len() as u64;
         totals.clients.channels = own.iter().map(|connection| connection.channel_count).sum();
-        let queues: Vec<&Arc<Queue>> = seen.iter().flat_map(|vhost| catalog.queues(&vhost.name)).collect();
-        let leaders = api.leaders_of(&call, &queues).await?;
-        let counted = queues.iter().filter_map(|queue| leaders.get(&queue.group));
-        totals.clients.consumers = counted.map(|(_, figures)| figures.gauges.consumers).sum();
+        totals.clients.consumers = totals.queues.consumers;
     }
     let tags = catalog.global_parameter("cluster_tags").filter(Value::is_object);
     let mut overview = fields(json!({
@@ -105,7 +100,7 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         "statistics_db_event_queue": 0,
         "message_stats": totals.messages.to_json(),
         "churn_rates": totals.churn.to_json(),
-        "queue_totals": totals.lengths.to_json(),
+        "queue_totals": figures::queue_totals(&api, &totals, queues),
         "object_totals": {
             "channels": totals.clients.channels,
             "connections": totals.clients.connections,

@@ -72,6 +72,7 @@ pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
     let name = call.exchange("exchange");
     let catalog = api.admin.catalog();
     catalog.exchange(call.name("vhost"), name).ok_or_else(Response::not_found)?;
+    call.check_body("delete")?;
     let if_unused = call.is_set("if-unused");
     api.ask(&call, Request::DeleteExchange { name, if_unused }).await?;
     Ok(Response::done())

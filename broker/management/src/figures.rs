@@ -5,12 +5,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustc_hash::FxHashMap;
+use serde_json::{Map, Value};
+pub(super) use warren_admin::Reported;
 use warren_admin::queue_row::Replicas;
-use warren_cluster::{GroupId, NodeId};
+use warren_cluster::GroupId;
 use warren_core::metadata::Queue;
 pub(super) use warren_runtime::statistics::ExchangeFigures as Exchanges;
-use warren_runtime::statistics::{QueueFigures, RowKind, Spans, Sums};
+use warren_runtime::statistics::{RowKind, Spans, Sums};
 
 use super::Api;
 use super::request::Call;
@@ -25,8 +26,17 @@ const STALENESS_MAX: Duration = Duration::from_secs(2);
 /// Longer queue lists omit samples, because each queue may have thousands.
 const QUEUES_WITH_SAMPLES_MAX: usize = 500;
 
-/// The node and the statistics of each queue's leader, by group.
-pub(super) type Leaders = FxHashMap<GroupId, (NodeId, QueueFigures)>;
+/// The lengths of this many `queues`, with the numbers of those that have a stand-in and of those that are left out.
+pub(super) fn queue_totals(api: &Api, sums: &Sums, queues: usize) -> Map<String, Value> {
+    let unknown = (queues as u64).saturating_sub(sums.queues.queues);
+    // A sum of 0 would say that these queues are empty. While all nodes run, they are usually new, and about to report.
+    let is_unknown =
+        unknown > 0 && sums.lengths.now.messages == 0 && api.admin.running().len() < api.admin.nodes().len();
+    let mut totals = if is_unknown { Map::new() } else { sums.lengths.to_json() };
+    totals.insert("queues_counted_by_replica".to_owned(), sums.queues.stand_ins.into());
+    totals.insert("queues_not_counted".to_owned(), unknown.into());
+    totals
+}
 
 /// The sample ranges requested in the query string.
 pub(super) fn spans(call: &Call) -> Result<Spans, Response> {
@@ -57,37 +67,34 @@ impl Api {
         exchanges
     }
 
-    /// The leaders and statistics of these queues. An empty `groups` selects all queues.
-    pub(super) async fn leaders(&self, groups: Vec<GroupId>, spans: Spans) -> Leaders {
-        let rows = self.admin.statistics::<QueueFigures>(RowKind::Queues(groups), spans).await;
-        rows.into_iter().map(|(node, figures)| (figures.group, (node, figures))).collect()
-    }
-
-    /// The leaders and statistics of these queues, with the requested samples or from the cache.
+    /// The statistics of these queues, with the requested samples or from the cache.
     pub(super) async fn leaders_of(
         self: &Rc<Self>,
         call: &Call,
         queues: &[&Arc<Queue>],
-    ) -> Result<Rc<Leaders>, Response> {
+    ) -> Result<Rc<Reported>, Response> {
         let spans = spans(call)?;
         if spans != Spans::default() && (1..=QUEUES_WITH_SAMPLES_MAX).contains(&queues.len()) {
-            return Ok(Rc::new(self.leaders(queues.iter().map(|queue| queue.group).collect(), spans).await));
+            return Ok(Rc::new(
+                self.admin.queue_figures(queues.iter().map(|queue| queue.group).collect(), spans).await,
+            ));
         }
         let api = self.clone();
-        let query = async move { api.leaders(Vec::new(), Spans::default()).await };
+        let query = async move { api.admin.queue_figures(Vec::new(), Spans::default()).await };
         // With many queues a refresh is slow, so serve the previous result and refresh it for the next request.
         Ok(self.caches.leaders.get_or_stale(|_, age| queues.len() > QUERIED_MAX && age < STALENESS_MAX, query).await)
     }
 
-    /// Queries up to [`QUERIED_MAX`] of `queues` for their live status: those without statistics and those that
+    /// Queries up to [`QUERIED_MAX`] of `queues` for their live status: those without a leader and those that
     /// `needs_query` selects.
     pub(super) async fn replicas_of(
         &self,
         queues: &[&Arc<Queue>],
-        leaders: &Leaders,
+        leaders: &Reported,
         needs_query: fn(&Queue) -> bool,
     ) -> Rc<Replicas> {
-        let asked = queues.iter().filter(|queue| !leaders.contains_key(&queue.group) || needs_query(queue));
+        let is_led = |group| leaders.get(group).is_some_and(|(_, figures)| figures.stand_in_at.is_none());
+        let asked = queues.iter().filter(|queue| !is_led(&queue.group) || needs_query(queue));
         self.query_replicas(asked.take(QUERIED_MAX).map(|queue| queue.group).collect()).await
     }
 

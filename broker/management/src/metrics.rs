@@ -7,8 +7,9 @@
 //! | `/metrics/per-object` | a series for each queue, exchange, connection and channel |
 //! | `/metrics/detailed?family=F&vhost=V&queue=REGEX` | per-object series that match the filters, with another prefix |
 //!
-//! A node reports only the queues that it leads and the connections that it serves; cluster totals are the sum over all
-//! nodes. Only `queue_info` also lists followers. A scrape queries no other node, and no queue but MQTT's stores.
+//! A node reports only the queues that it leads or stands in for, and the connections that it serves; cluster totals are
+//! the sum over all nodes. Only `queue_info` also lists followers.
+//! A scrape queries no other node, and no queue but MQTT's stores.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -355,7 +356,10 @@ impl Scrape<'_> {
         let mut reports = if is_asked { self.statistics.queue_reports() } else { Vec::new() };
         reports.retain(|(queue, _)| wanted.has_queue(queue));
         if wanted.per_object && wanted.has(&WITH_INFO) {
-            self.queue_info(reports.iter().map(|(queue, _)| queue.group).collect()).await;
+            self.queue_info(
+                reports.iter().filter(|(_, report)| report.leads()).map(|(queue, _)| queue.group).collect(),
+            )
+            .await;
         }
         let labelled = |(queue, report): (Arc<Queue>, _)| match wanted.per_object {
             true => (labels(&[("vhost", &queue.vhost), ("queue", &queue.name)]), report),

@@ -123,7 +123,7 @@ fn check_counts(call: &Call, row: &QueueRow<'_>) -> Result<(), Response> {
 /// Computes common sort keys directly. Returns `None` for other keys, which require building the row.
 fn key(row: &QueueRow<'_>, path: &[String]) -> Option<Key> {
     let unknown = QueueFigures::default();
-    let figures = row.leader.and(row.figures.as_deref()).unwrap_or(&unknown);
+    let figures = row.figures.as_deref().unwrap_or(&unknown);
     let (first, rest) = path.split_first()?;
     Some(match (first.as_str(), rest) {
         ("name", []) => Key::Text(row.queue.name.to_string()),
@@ -136,7 +136,7 @@ fn key(row: &QueueRow<'_>, path: &[String]) -> Option<Key> {
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
-    let leaders = api.leaders(vec![queue.group], super::figures::spans(&call)?);
+    let leaders = api.admin.queue_figures(vec![queue.group], super::figures::spans(&call)?);
     let (replicas, leaders) = join(api.admin.replicas(vec![queue.group], true), leaders).await;
     // The replicas were just queried: if none has answered, ignore the statistics of the former leader.
     let mut row = QueueRow::new(&queue, &replicas, leaders.get(&queue.group).filter(|_| !replicas.is_empty()));
@@ -199,6 +199,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
+    call.check_body("delete")?;
     let delete = Delete { if_unused: call.is_set("if-unused"), if_empty: call.is_set("if-empty") };
     api.ask(&call, session::Request::DeleteQueue(&queue.name, delete)).await?;
     Ok(Response::done())
@@ -206,6 +207,7 @@ pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn purge(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
+    call.check_body("purge")?;
     api.ask(&call, session::Request::Purge(&queue.name)).await?;
     Ok(Response::done())
 }

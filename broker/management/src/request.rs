@@ -55,7 +55,42 @@ impl Call {
     }
 
     pub(super) fn is_set(&self, key: &str) -> bool {
-        self.query(key) == Some("true")
+        self.query(key).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    }
+
+    /// Fails unless the query has only these flags, each at most once, and true or false.
+    pub(super) fn check_flags(&self, known: &[&str]) -> Result<(), Response> {
+        for (name, value) in &self.query {
+            let text = if !known.contains(&name.as_str()) {
+                let known = if known.is_empty() { "none".to_owned() } else { known.join(" and ") };
+                format!("unknown parameter '{name}'; this request takes {known}")
+            } else if !["true", "false"].iter().any(|flag| value.eq_ignore_ascii_case(flag)) {
+                format!("{name} must be true or false, not '{value}'")
+            } else if self.query(name) != Some(value) {
+                format!("{name} is given twice")
+            } else {
+                continue;
+            };
+            return Err(Response::bad_request(text));
+        }
+        Ok(())
+    }
+
+    /// Fails if the body of a deletion or a purge asks for anything else. Some of RabbitMQ's tools repeat the path there.
+    pub(super) fn check_body(&self, mode: &str) -> Result<(), Response> {
+        let mut fields = self.fields()?;
+        // A condition changes nothing if the query agrees with it.
+        for key in ["if-empty", "if-unused"] {
+            if fields.flag(key)? && !self.is_set(key) {
+                return Err(Response::bad_request(format!("{key} belongs in the query, not in the body")));
+            }
+            fields.0.remove(key);
+        }
+        fields.only(&["vhost", "name", "mode"])?;
+        match fields.text("mode")? {
+            given if given.is_empty() || given == mode => Ok(()),
+            given => Err(Response::bad_request(format!("mode must be {mode} for this path, not '{given}'"))),
+        }
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&str> {
@@ -91,12 +126,12 @@ pub(super) fn segments(path: &str) -> Option<Vec<String>> {
     parts.into_iter().map(percent_decode).collect()
 }
 
-/// The parameters of a query, in order.
+/// The parameters of a query, in order. What cannot be decoded stays as it is, so that no condition vanishes.
 pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
-    let decode = |text: &str| percent_decode(&text.replace('+', " "));
+    let decode = |text: &str| percent_decode(&text.replace('+', " ")).unwrap_or_else(|| text.to_owned());
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.filter_map(|(name, value)| Some((decode(name)?, decode(value)?))).collect()
+    pairs.map(|(name, value)| (decode(name), decode(value))).collect()
 }
 
 #[cfg(test)]
@@ -126,7 +161,7 @@ mod tests {
 
     #[test]
     fn query_strings_are_form_decoded() {
-        let expected = [("name", "a b&"), ("x", ""), ("y", "1=2")];
+        let expected = [("name", "a b&"), ("x", ""), ("y", "1=2"), ("bad", "%4")];
         let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(parameters("name=a+b%26&x&&y=1=2&bad=%4"), expected);
     }

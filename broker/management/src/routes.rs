@@ -45,6 +45,15 @@ impl Route {
         self.access != Access::Monitoring && !others.split(' ').any(|prefix| self.path.starts_with(prefix))
     }
 
+    /// For a route that destroys something: the only parameters that its query may have. Other routes ignore unknown ones.
+    pub(super) fn conditions(&self) -> Option<&'static [&'static str]> {
+        (self.method == Method::DELETE || self.path.ends_with("/replay")).then_some(match self.path {
+            "/queues/{vhost}/{queue}" => &["if-empty", "if-unused"],
+            "/exchanges/{vhost}/{exchange}" => &["if-unused"],
+            _ => &[],
+        })
+    }
+
     pub(super) fn is_disabled_by(&self, rules: &HttpRules) -> bool {
         let is_disabled = (rules.disable_operator_policy_changes && self.path.starts_with("/operator-policies"))
             || (rules.disable_replica_operations && self.path.contains("/replicas/"));

@@ -379,6 +379,7 @@ impl Server {
         // Parse the query only after waiting for the body and the permit: the parsed parameters can take far more
         // memory than the query's text.
         call.query = uri.query().filter(|_| !is_sign_in).map(parameters).unwrap_or_default();
+        route.conditions().map_or(Ok(()), |known| call.check_flags(known))?;
         let run = |call: Call| {
             let outlet = call.outlet.clone();
             let handler = (route.handler)(self.api.clone(), call);

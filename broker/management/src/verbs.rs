@@ -31,11 +31,22 @@ impl Call {
             let mut fields = self.fields()?;
             fields.need(&body.split(' ').filter(|key| !key.starts_with('[')).collect::<Vec<_>>())?;
             for key in body.split(' ').map(|key| key.trim_matches(['[', ']'])) {
+                // Tools send fields that mean nothing here. But a policy without its `apply-to` would apply to everything.
+                if !fields.0.contains_key(key)
+                    && let Some(other) = fields.0.keys().find(|other| letters(other).eq(letters(key)))
+                {
+                    return Err(Response::bad_request(format!("unknown field '{other}'; its name is '{key}'")));
+                }
                 request.set(key, fields.0.remove(key));
             }
         }
         Ok(request)
     }
+}
+
+/// A field's name without case and separators.
+fn letters(key: &str) -> impl Iterator<Item = u8> {
+    key.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase())
 }
 
 impl Api {

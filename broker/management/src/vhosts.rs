@@ -20,7 +20,7 @@ fn known(catalog: &Catalog, call: &Call) -> Result<Arc<Vhost>, Response> {
 fn row(api: &Api, vhost: &Arc<Vhost>, figures: Option<&Sums>) -> Value {
     let mut row = Front::Http.row(VHOSTS, &api.admin.listed_vhost(vhost));
     let figures = figures.cloned().unwrap_or_default();
-    row.extend(figures.lengths.to_json());
+    row.extend(figures::queue_totals(api, &figures, api.admin.catalog().queue_count(&vhost.name)));
     row.extend(figures.traffic.to_json());
     row.insert("message_stats".to_owned(), figures.messages.to_json().into());
     Value::Object(row)
@@ -79,6 +79,7 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
     let vhost = known(&api.admin.catalog(), &call)?;
+    call.check_body("delete")?;
     if vhost.is_protected {
         let name = &vhost.name;
         let text = format!("Refusing to delete virtual host '{name}' because it is protected from deletion");

@@ -11,7 +11,8 @@
 //! all queues only reads a table.
 //!
 //! A node covers the queues that it leads and the connections that it serves. The HTTP API queries all nodes and sums
-//! their rows, see [`RowKind`]; Prometheus does its own aggregation.
+//! their rows, see [`RowKind`]; Prometheus does its own aggregation. A queue without a leader is covered by the node
+//! with its best replica, the *stand-in*.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -116,6 +116,7 @@ impl<M: Machine> GroupCore<M> {
             log_bytes_since_snapshot: 0,
             reclaim: None,
             uncommitted_bytes: 0,
+            has_unstored_commit: false,
             snapshot_bytes,
             unreachable: Vec::new(),
             snapshots_in_flight: BTreeMap::new(),

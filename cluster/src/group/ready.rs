@@ -44,6 +44,7 @@ impl<M: Machine> GroupCore<M> {
         self.poll_log_loss(out);
         self.send_after_write(out)?;
         self.announce_removal(out)?;
+        self.store_commit_without_majority(out);
         self.store_wanted_snapshot(out);
         self.raw.mut_store().release_payloads();
         // The owner reads the entries that the machine's effects refer to, and then polls again.
@@ -52,6 +53,19 @@ impl<M: Machine> GroupCore<M> {
         }
         self.check_passed_over(self.applied)?;
         Ok(self.raw.store().check()?)
+    }
+
+    /// Without a majority, no leader would tell a restarted replica what is committed, and operators would see none of it.
+    fn store_commit_without_majority(&mut self, out: &mut Vec<Effect<M::Effect>>) {
+        if self.has_unstored_commit
+            && !self.unreachable.is_empty()
+            && !self.reaches_majority()
+            && !self.may_have_lost_log()
+        {
+            self.has_unstored_commit = false;
+            let writes = vec![Write::State { group: self.group, state: self.raw.store().state.clone() }];
+            out.push(Effect::Write { writes, sync: true, number: None });
+        }
     }
 
     fn ready(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
@@ -80,6 +94,7 @@ impl<M: Machine> GroupCore<M> {
             let vote_changed = state.term != hard_state.term || state.vote != hard_state.vote;
             state.term = hard_state.term;
             state.vote = hard_state.vote;
+            self.has_unstored_commit |= hard_state.commit > state.commit;
             state.commit = hard_state.commit;
             // The commit index alone is not worth a write: a restarted group learns it from its leader.
             if vote_changed {

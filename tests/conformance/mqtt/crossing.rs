@@ -83,3 +83,35 @@ fn subscribers_get_converted_messages_of_amqp() {
     new.publish(link, &[of!(header: durable = true), list, properties, application(map! { "n" => 7 }), data("body")]);
     check(2, None);
 }
+
+#[test]
+fn a_message_that_matches_none_of_many_filters_is_unroutable() {
+    let stage = Stage::new();
+    let mut hub = stage.connect(2, clean("hub"));
+    let filters = (0..1_200).map(|lamp| (format!("lamp{lamp}/+/set"), at(1))).collect();
+    hub.call(Packet::Subscribe { id: 1, subscription_id: None, filters });
+    hub.call(Packet::Unsubscribe(2, vec!["lamp1000/+/set".to_owned()]));
+    let (mut service, mut device, properties) = (stage.amqp(), stage.publisher(), wire::Properties::default());
+    service.confirm(1);
+    let keys = ["lamp1199.a.set", "lamp1199.a.get", "lamp1000.a.set", "invoices.created"];
+    for key in keys {
+        let (exchange, routing_key) = ("amq.topic".to_owned(), key.to_owned());
+        let publish = amqp::method::BasicPublish { exchange, routing_key, mandatory: true, ..Default::default() };
+        service.publish_with(1, &publish, &properties, key.as_bytes());
+    }
+    for key in &keys[1..] {
+        assert_eq!(service.expect_content::<amqp::method::BasicReturn>(1).1.text(), *key);
+        assert_eq!(device.try_publish(message(&key.replace('.', "/"), 1, "")), Code::NO_SUBSCRIBERS);
+    }
+    expect(&mut hub, &keys[..1]);
+
+    stage.ctl(r#"set_policy -p NAME rest amq.topic {"alternate-exchange":"amq.fanout"}"#);
+    service.call(1, &durable("rest"));
+    service.call(1, &bind("rest", "amq.fanout", ""));
+    hub.subscribe("invoices/#", 1);
+    keys.iter().for_each(|key| service.publish(1, "amq.topic", key, &properties, key.as_bytes()));
+    service.confirmed(1);
+    expect(&mut hub, &[keys[0], keys[3]]);
+    let rest = std::iter::from_fn(|| Some(service.get(1, "rest", true)?.0.text()));
+    assert_eq!(Vec::from_iter(rest), keys[1..3]);
+}

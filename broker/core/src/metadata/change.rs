@@ -220,7 +220,9 @@ impl Change {
                 | Self::DeleteQueue { .. }
                 | Self::DiscardQueue { .. }
                 | Self::Bind(_)
-                | Self::Unbind(_) | Self::ChangeFilters(_) | Self::Claim { .. }
+                | Self::Unbind(_)
+                | Self::ChangeFilters(_)
+                | Self::Claim { .. }
                 | Self::SessionEnded { .. }
         )
     }

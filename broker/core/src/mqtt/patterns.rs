@@ -85,8 +85,7 @@ impl<T> Search<'_, '_, T> {
             return;
         }
         let len = path.len();
-        let (word, rest) =
-            rest.map(first_word).unzip();
+        let (word, rest) = rest.map(first_word).unzip();
         let literal = word.filter(|word| !matches!(*word, "*" | "#"));
         for wanted in [Some("#"), word.map(|_| "*"), literal].into_iter().flatten() {
             path.push_str(wanted);

@@ -76,7 +76,8 @@ pub(super) fn commands() -> Vec<Command> {
             .arg("--offline", "Only queues that have no leader")
             .arg("--local", "Only queues whose leader is on the target node")
             .banner("Timeout: {timeout}.0 seconds ...\nListing queues for vhost {vhost} ...")
-            .columns("name messages", || listed::names(listed::QUEUES)),
+            .columns("name messages", || listed::names(listed::QUEUES))
+            .output(output::queues),
         command("list_exchanges", "Exchanges [default columns: name type]")
             .banner("Listing exchanges for vhost {vhost} ...")
             .columns("name type", || Front::Tool.names(EXCHANGES)),

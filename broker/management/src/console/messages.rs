@@ -146,7 +146,7 @@ pub(crate) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Handled {
             json!({
                 "vhost": vhost,
                 "name": name.as_str(),
-                "messages": messages.copied().unwrap_or_default(),
+                "messages": messages,
                 "sources": sources.names,
                 "source_count": sources.count,
             })

@@ -63,11 +63,11 @@ const COLUMNS: [Column; 13] = [
     ("vhost", |line, _| line.queue.vhost.as_str().into()),
     ("type", |line, _| line.queue.kind.name().into()),
     ("leader", |line, nodes| line.leader.map(|node| nodes.name(node)).unwrap_or_default().into()),
-    ("messages", |line, _| line.lengths.messages.into()),
-    ("messages_ready", |line, _| line.lengths.messages_ready.into()),
-    ("messages_unacknowledged", |line, _| line.lengths.messages_unacknowledged.into()),
-    ("message_bytes", |line, _| line.bytes.into()),
-    ("consumers", |line, _| line.consumers.into()),
+    ("messages", |line, _| line.is_counted.then_some(line.lengths.messages).into()),
+    ("messages_ready", |line, _| line.is_counted.then_some(line.lengths.messages_ready).into()),
+    ("messages_unacknowledged", |line, _| line.is_counted.then_some(line.lengths.messages_unacknowledged).into()),
+    ("message_bytes", |line, _| line.is_counted.then_some(line.bytes).into()),
+    ("consumers", |line, _| line.is_counted.then_some(line.consumers).into()),
     ("rate_in", |line, _| line.rate_in.into()),
     ("rate_out", |line, _| line.rate_out.into()),
     ("growth", |line, _| line.growth.into()),
@@ -79,6 +79,8 @@ const COLUMNS: [Column; 13] = [
 struct Line {
     queue: Arc<Queue>,
     leader: Option<NodeId>,
+    /// Whether the leader or a stand-in has reported. If not, the figures are unknown.
+    is_counted: bool,
     lengths: Lengths,
     bytes: u64,
     consumers: u64,
@@ -91,13 +93,17 @@ struct Line {
 }
 
 impl Line {
-    fn new(queue: &Arc<Queue>, leader: Option<NodeId>, figures: &QueueFigures, nodes: &Nodes) -> Self {
+    fn new(queue: &Arc<Queue>, reported: Option<&(NodeId, QueueFigures)>, nodes: &Nodes) -> Self {
+        let (is_counted, unknown) = (reported.is_some(), QueueFigures::default());
+        let figures = reported.map_or(&unknown, |(_, figures)| figures);
+        let leader = reported.filter(|_| figures.stand_in_at.is_none()).map(|(node, _)| *node);
         let (lengths, gauges, settings) = (figures.lengths.now, figures.gauges, &queue.settings);
         let (ready, consumers, bytes) = (lengths.messages_ready, gauges.consumers, gauges.message_bytes());
         let before = figures.lengths.samples.last().map_or(ready, |sample| sample.values.messages_ready);
         let growth = ready.cast_signed() - before.cast_signed();
         let (rate_in, rate_out) = (figures.messages.rate("publish"), figures.messages.rate("deliver_get"));
-        let is_queue = queue.kind != Kind::Stream;
+        // Without a leader, consumers are not to blame.
+        let is_queue = queue.kind != Kind::Stream && leader.is_some();
         let is_nearly = |now: u64, max: Option<u64>| max.is_some_and(|max| max > 0 && now > max - max.div_ceil(5));
         let attention = [
             leader.is_none(),
@@ -113,7 +119,18 @@ impl Line {
             // Degraded: a replica is on a node that is down.
             queue.replicas().iter().any(|node| nodes.names.contains_key(node) && !nodes.running.contains(node)),
         ];
-        Self { queue: queue.clone(), leader, lengths, bytes, consumers, rate_in, rate_out, growth, attention }
+        Self {
+            queue: queue.clone(),
+            leader,
+            is_counted,
+            lengths,
+            bytes,
+            consumers,
+            rate_in,
+            rate_out,
+            growth,
+            attention,
+        }
     }
 
     fn row(&self, nodes: &Nodes) -> Value {
@@ -159,14 +176,11 @@ impl Snapshot {
     async fn collect(api: Rc<Api>) -> Self {
         let (made, collected_at) = (Instant::now(), clock::wall_ms());
         let spans = Spans { lengths: GROWTH, ..Spans::default() };
-        let (leaders, nodes) = join(api.leaders(Vec::new(), spans), Nodes::query(&api.admin)).await;
+        let (leaders, nodes) = join(api.admin.queue_figures(Vec::new(), spans), Nodes::query(&api.admin)).await;
         let (catalog, mut lines, mut slice) = (api.admin.catalog(), Vec::new(), list::Slice::new());
         for queue in catalog.vhosts().flat_map(|vhost| catalog.queues(&vhost.name)) {
             slice.pause().await;
-            lines.push(match leaders.get(&queue.group) {
-                Some((leader, figures)) => Line::new(queue, Some(*leader), figures, &nodes),
-                None => Line::new(queue, None, &QueueFigures::default(), &nodes),
-            });
+            lines.push(Line::new(queue, leaders.get(&queue.group), &nodes));
         }
         Self { lines, made, collected_at, nodes, curves: Mutex::default(), responses: RefCell::default() }
     }
@@ -250,7 +264,7 @@ async fn add_curves(api: &Api, all: &Snapshot, shown: &[&Line], items: &mut [Val
     let missing: Vec<u64> = groups.filter(|group| !curves.contains_key(group)).collect();
     if !missing.is_empty() {
         let spans = Spans { lengths: CURVE, ..Spans::default() };
-        let rows = api.leaders(missing.clone(), spans).await;
+        let rows = api.admin.queue_figures(missing.clone(), spans).await;
         for group in missing {
             let samples = rows.get(&group).into_iter().flat_map(|(_, row)| row.lengths.samples.iter().rev());
             curves.insert(group, samples.map(|sample| sample.values.messages).collect());
@@ -308,8 +322,8 @@ fn bindings_of(catalog: &Catalog, vhost: &str, shown: &[&Line]) -> Vec<Value> {
     bindings.map(row).collect()
 }
 
-/// The number of messages in each queue, by group.
+/// The number of messages in each queue for which it is known, by group.
 pub(super) async fn lengths(api: &Rc<Api>) -> BTreeMap<u64, u64> {
     let all = Snapshot::get(api).await;
-    all.lines.iter().map(|line| (line.queue.group, line.lengths.messages)).collect()
+    all.lines.iter().filter(|line| line.is_counted).map(|line| (line.queue.group, line.lengths.messages)).collect()
 }

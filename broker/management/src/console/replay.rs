@@ -77,10 +77,13 @@ struct Plan {
 
 impl Plan {
     fn read(fields: &Fields) -> Result<Self, Response> {
+        // Without its filter, a replay would take all messages.
+        fields.only(&["to", "queue", "search", "origin", "digests", "limit", "per_second", "resumes"])?;
         let natural = |key: &str| match fields.integer(key)? {
             Some(number @ ..=0) => Err(Response::bad_request(format!("{key} must be positive, not {number}"))),
             number => Ok(number.map(i64::unsigned_abs)),
         };
+        Fields(fields.object("origin")?).only(&["reason", "queue", "exchange"])?;
         let origin = fields.get("origin").cloned().map(serde_json::from_value).transpose();
         let origin = origin.map_err(|error| Response::bad_request(format!("origin: {error}")))?;
         let scan = Scan { search: check_search(fields.text("search")?)?.to_owned(), origin, ..Scan::default() };

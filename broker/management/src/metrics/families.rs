@@ -50,7 +50,7 @@ pub(super) const NODE: Table<Node> = table!(|of| {
         connections "Clients that have logged in" = of.sums.clients.connections;
         channels "Open channels" = of.sums.clients.channels;
         consumers "Consumers of the node's clients" = of.sums.clients.consumers;
-        queues "Queues that the node leads" = of.queues.gauges.queues;
+        queues "Queues that the node leads or stands in for" = of.queues.gauges.queues;
         unreachable_cluster_peers_count "Nodes of the cluster that this one does not hear"
             = of.admin.nodes().len().saturating_sub(of.admin.running().len()) as u64;
         alarms_memory_used_watermark "Whether the node is short of memory" = u64::from(of.facts.memory_alarm);
@@ -60,6 +60,8 @@ pub(super) const NODE: Table<Node> = table!(|of| {
             = (UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64() - of.facts.uptime_ms as f64 / 1_000.0).round();
         warren_queues_without_majority "Replicated queues of whose nodes this one reaches no majority"
             = of.admin.queues_without_majority() as u64;
+        warren_queues_unreachable "Queues of whose nodes this one reaches none, so that their messages are not counted"
+            = of.admin.unreachable_queues() as u64;
         warren_clock_skewed "Whether this node's clock is 10 s or more off from most others"
             = u64::from(of.admin.is_clock_skewed());
     [connection_churn_metrics]
@@ -90,6 +92,8 @@ pub(super) const QUEUES: Table<QueueReport> = table!(|of| {
         queue_messages_ready "Messages that wait for a consumer" = of.lengths.messages_ready;
         queue_messages_unacked "Messages that consumers have not acknowledged yet" = of.lengths.messages_unacknowledged;
         queue_messages "All messages of the queue" = of.lengths.messages;
+        warren_queue_counted_by_replica "Queues without a leader, whose figures come from this node's replica and may lag"
+            = of.gauges.stand_ins;
     [queue_consumer_count, queue_metrics]
         queue_consumers "Consumers" = of.gauges.consumers;
     [queue_metrics]

@@ -424,8 +424,12 @@ impl Connection {
             let Some(inbox) = self.session.inbox() else { return Err(self.request(Request::DeclareInbox, progress)) };
             self.subscriptions.inbox = inbox.group;
         }
-        let subscription =
-            mqtt::Subscription { exchange: self.settings().exchange.clone(), key: key.into(), is_wanted, is_barrier: false };
+        let subscription = mqtt::Subscription {
+            exchange: self.settings().exchange.clone(),
+            key: key.into(),
+            is_wanted,
+            is_barrier: false,
+        };
         if self.ask((self.subscriptions.inbox, Question::Subscription(subscription)), None, progress)?
             != Status::Done.into()
         {

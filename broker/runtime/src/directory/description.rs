@@ -48,6 +48,8 @@ pub struct Replica {
     /// The whole Raft status, which only the replica's own node has.
     #[serde(skip)]
     pub raft: Option<Status>,
+    /// The index of the last entry that the counts include; `None` if they are no guide to the queue's contents.
+    pub counted_at: Option<u64>,
     pub lengths: Lengths,
     /// The gauges that the state machine knows: all but those of memory.
     pub gauges: QueueGauges,
@@ -91,6 +93,11 @@ impl Replica {
     }
 
     /// The replica whose counts are closest to the truth while a queue has no leader, if any knows the queue's contents.
+    pub fn stand_in(replicas: &[Self]) -> Option<&Self> {
+        replicas.iter().filter(|replica| replica.counted_at.is_some()).max_by_key(|replica| replica.counted_at)
+    }
+
+    /// The running replica that knows most about the group.
     pub fn best_informed(replicas: &[Self]) -> Option<&Self> {
         let informed = replicas.iter().filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
         informed.max_by_key(|replica| replica.applied)

@@ -40,7 +40,7 @@ use super::utilisation::Utilisation;
 use crate::directory::{Directory, Inbound, LeaderEpoch, leader_is};
 use crate::metadata::client::MetadataClient;
 use crate::metrics::METRICS;
-use crate::statistics::Reporter;
+use crate::statistics::{QueueReport, Reporter};
 
 mod backup;
 mod damage;
@@ -95,6 +95,8 @@ pub struct QueueReplica {
     /// The consumer utilisation, measured while this replica leads.
     utilisation: Utilisation,
     reporter: Reporter,
+    /// Since when this replica knows of no leader that serves.
+    leaderless_since_ms: Option<u64>,
     /// The cached timestamp of the head message; `None` if statistics reports leave it out.
     head_timestamp: Option<HeadTimestamp>,
     tail: Tail,
@@ -178,6 +180,7 @@ impl QueueReplica {
             reclaim,
             utilisation: Utilisation::default(),
             reporter,
+            leaderless_since_ms: None,
             head_timestamp: None,
             tail: Tail::default(),
             backups: BTreeMap::new(),
@@ -395,10 +398,12 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Cleans up after a crash: ends the replica's dead-letter session and removes its statistics.
-    pub(super) fn abandon(mut self) {
+    /// Cleans up after a crash: ends the replica's dead-letter session and removes its statistics. Returns the last
+    /// counts, which may include a part of the entry on which it has crashed.
+    pub(super) fn abandon(mut self) -> Option<QueueReport> {
         self.dead_letters.stop();
         self.reporter.step_down(self.queue.group);
+        self.own_counts()
     }
 
     /// Frees memory that is only needed while the queue is active.
@@ -452,6 +457,8 @@ impl QueueReplica {
         if self.role == Role::Leader {
             self.watch_cuts(now_ms);
             self.report(now_ms);
+        } else {
+            self.report_without_leader(now_ms);
         }
         self.shell.start_read();
         Ok(())
@@ -562,6 +569,9 @@ impl QueueReplica {
             self.dead_letters.stop();
             self.readers.clear();
             self.outbox.stop_leading();
+        }
+        if (was == Role::Leader) != (role == Role::Leader) {
+            self.leaderless_since_ms = None;
             self.reporter.step_down(self.queue.group);
         }
         match role {

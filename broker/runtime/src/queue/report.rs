@@ -68,7 +68,7 @@ pub(super) fn describe(machine: &QueueMachine, utilisation: f64) -> Replica {
     }
 }
 
-fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
+pub(super) fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
     let messages = stats.ready + stats.unacked + stats.delayed + stats.dead_letters;
     let gauges = QueueGauges {
         queues: 1,

@@ -29,6 +29,7 @@ use crate::directory::{Crash, Directory, Inbound, Replica};
 use crate::mailbox::MailboxRef;
 use crate::metadata::client::MetadataClient;
 use crate::metrics::METRICS;
+use crate::statistics::{QueueReport, Reporter};
 
 /// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever the reasons are.
 const CRASHES_MAX: usize = 3;
@@ -66,24 +67,31 @@ pub struct SupervisedReplica {
     /// The number of restarts that were requested so far.
     restarts: u64,
     /// `Some` once the other nodes were told that the replica stays down.
-    stays_down: Option<StaysDown>,
+    stays_down: Option<Box<StaysDown>>,
     /// Whether the leader's statistics include the timestamp of the queue's head message.
     reports_head_timestamp: bool,
 }
 
-/// Counts in `warren_crashed_replicas` for as long as it exists.
-struct StaysDown;
+/// Counts in `warren_crashed_replicas`, and reports the replica's last counts, for as long as it exists.
+struct StaysDown {
+    group: GroupId,
+    reporter: Reporter,
+    counts: Option<QueueReport>,
+}
 
 impl StaysDown {
-    fn new() -> Self {
+    fn new(queue: &Arc<Queue>, directory: &Directory, counts: Option<QueueReport>) -> Self {
         METRICS.crashed_replicas.inc();
-        Self
+        let mut reporter = Reporter::new(directory.statistics().clone());
+        counts.into_iter().for_each(|counts| reporter.offer(queue, counts, queue.replicas().len() == 1));
+        Self { group: queue.group, reporter, counts }
     }
 }
 
 impl Drop for StaysDown {
     fn drop(&mut self) {
         METRICS.crashed_replicas.dec();
+        self.reporter.step_down(self.group);
     }
 }
 
@@ -250,8 +258,9 @@ impl SupervisedReplica {
     fn stop(&mut self, restarts: bool) {
         self.restarts += u64::from(restarts);
         let next = State::Stopped(restarts.then_some(self.restarts));
+        let mut counts = None;
         if let State::Running(replica) = std::mem::replace(&mut self.state, next)
-            && let Err(panic) = contain(|| replica.abandon())
+            && let Err(panic) = contain(|| counts = replica.abandon())
         {
             tracing::error!(queue = %self.queue.resource(), %panic, "a crashed replica could not be cleaned up completely");
         }
@@ -259,7 +268,7 @@ impl SupervisedReplica {
         if restarts {
             io.after_writes(self.queue.group, self.restarts, Arc::new(RestartAfterWrites(mailbox.clone())));
         } else {
-            self.stays_down = Some(StaysDown::new());
+            self.stays_down.get_or_insert_with(|| Box::new(StaysDown::new(&self.queue, directory, counts)));
             directory.announce_crash(self.queue.group, false, None);
         }
     }
@@ -295,11 +304,15 @@ impl SupervisedReplica {
             }
             Inbound::Resync(request) if stays_down => directory.announce_crash(group, false, Some(request.node)),
             Inbound::Describe { answer, .. } => {
+                let counts = self.stays_down.as_ref().and_then(|down| down.counts).unwrap_or_default();
                 let description = Replica {
                     group,
                     node: io.node,
                     role: "crashed".to_owned(),
                     crash: self.crashes.last().map(|(_, crash)| crash.clone()),
+                    counted_at: counts.raft.map(|raft| raft.applied),
+                    lengths: counts.lengths,
+                    gauges: counts.gauges,
                     ..Replica::default()
                 };
                 drop(answer.send(description));

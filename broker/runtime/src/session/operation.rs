@@ -47,7 +47,7 @@ pub(super) enum Asked {
     /// Its message and consumer counts. A declaration that has asked is repeated if the queue turns out to be deleted.
     Count(Option<Box<DeclareQueue>>),
     /// To shut down, which it may refuse. [`Operation::Remove`] then removes it from the metadata.
-    Delete,
+    Delete { is_conditional: bool },
     /// To drop its ready messages.
     Purge,
     /// One message. `publish_count` is its [`PublishCounts`](super::catch_up::PublishCounts) value before the get was
@@ -153,12 +153,12 @@ impl Session {
     fn on_reply(&mut self, channel: ChannelId, queue: Arc<Queue>, asked: Asked, reply: &Reply) -> Step {
         match (&asked, reply) {
             (Asked::Count(_), Reply::Stats(stats)) => self.queue_found(&queue, stats.ready, stats.consumers),
-            (Asked::Delete, Reply::Deleted(deleted)) => self.change(
+            (Asked::Delete { .. }, Reply::Deleted(deleted)) => self.change(
                 channel,
                 Change::DeleteQueue { group: queue.group },
                 Operation::Remove { messages: deleted.count },
             ),
-            (Asked::Delete, Reply::DeleteRefused(refused)) => {
+            (Asked::Delete { .. }, Reply::DeleteRefused(refused)) => {
                 precondition(format!("{} {}", queue.resource(), if refused.in_use { "in use" } else { "not empty" }))
             }
             (Asked::Purge, Reply::Purged(purged)) => Ok(Progress::Done(Answer::Purged(purged.count))),
@@ -186,18 +186,23 @@ impl Session {
         match (cause, asked) {
             // The queue was deleted after the declaration had found it, so it has to be created.
             (QueueNotice::Ended(..), Asked::Count(Some(declare))) => self.declare(channel, *declare, true),
-            (QueueNotice::Ended(..), Asked::Delete) => Ok(Progress::Done(Answer::Deleted(0))),
+            (QueueNotice::Ended(..), Asked::Delete { .. }) => Ok(Progress::Done(Answer::Deleted(0))),
             (QueueNotice::Ended(..), _) => Err(self.no_queue(&queue.name)),
-            // A crashed queue stays down until an operator resumes it. Deleting it still works.
-            (QueueNotice::Crashed(..), Asked::Delete) => {
+            // A crashed queue stays down until an operator resumes it. Only its log could decide a condition.
+            (QueueNotice::Crashed(..), Asked::Delete { is_conditional: false }) => {
                 self.change(channel, Change::DiscardQueue { group: queue.group }, Operation::Remove { messages: 0 })
+            }
+            (QueueNotice::Crashed(..), Asked::Delete { is_conditional: true }) => {
+                precondition(format!("{} has crashed, and cannot tell whether it is empty or unused", queue.resource()))
             }
             (QueueNotice::Crashed(..), _) => Err(Refusal::new(Reason::NotFound, has_crashed(&queue.resource()))),
             // The queue has no leader. It exists in the metadata, so a declaration succeeds. Only its counts are unknown.
-            (_, Asked::Count(_)) => self.queue_found(queue, 0, 0),
+            (_, Asked::Count(Some(_))) => self.queue_found(queue, 0, 0),
+            // Whoever only asks for the counts may act on them, as a shovel does that ends with its queue's backlog.
+            (_, Asked::Count(None)) => no_leader("count messages"),
             (_, Asked::Get { .. }) => no_leader("get a message"),
             (_, Asked::Purge) => no_leader("purge"),
-            (_, Asked::Delete) => no_leader("delete"),
+            (_, Asked::Delete { .. }) => no_leader("delete"),
             (_, Asked::Attach(_)) => no_leader("consume"),
         }
     }

@@ -314,7 +314,8 @@ impl Session {
         };
         queue.check_access(self.id)?;
         self.ask(queue.group, channel, RequestKind::Delete, &Command::Delete(delete));
-        Operation::Queue(Arc::clone(queue), Asked::Delete).wait()
+        Operation::Queue(Arc::clone(queue), Asked::Delete { is_conditional: delete.if_empty || delete.if_unused })
+            .wait()
     }
 
     /// Proposes a change to the metadata group. The operation gets its outcome.

@@ -200,6 +200,8 @@ figures! {
         messages_delayed,
         /// Dead letters not yet confirmed by their target queues.
         messages_dlx,
+        /// 1 for a queue whose figures come from a replica that does not lead.
+        stand_ins,
     }
 
     /// The disk IO of a queue's log.

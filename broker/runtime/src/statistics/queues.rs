@@ -1,8 +1,10 @@
 //! Statistics of the queues that this node leads, per queue and in total.
+//!
+//! A replica without a leader reports too. The totals include it once it is chosen as the queue's stand-in.
 
 use std::sync::Arc;
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use warren_cluster::GroupId;
 use warren_cluster::group::Status;
 use warren_core::metadata::{Catalog, Queue};
@@ -13,7 +15,7 @@ use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges
 use super::history::TimeSeries;
 use super::session::Pace;
 
-/// The statistics that a queue's leader reports.
+/// The statistics that a queue's leader reports, or a replica that has no leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct QueueReport {
     /// The queue's message counters since this replica started.
@@ -36,11 +38,20 @@ pub struct QueueReport {
     pub raft: Option<Status>,
 }
 
+impl QueueReport {
+    /// Whether the report comes from the queue's leader.
+    pub fn leads(&self) -> bool {
+        self.gauges.stand_ins == 0
+    }
+}
+
 /// Statistics of the queues that this node leads.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     pub(super) queues: FxHashMap<GroupId, QueueState>,
-    pub(super) vhosts: FxHashMap<VhostName, TimeSeries<Lengths>>,
+    pub(super) vhosts: FxHashMap<VhostName, (TimeSeries<Lengths>, QueueGauges)>,
+    /// Those of `queues` that have no leader.
+    pub(super) leaderless: FxHashSet<GroupId>,
     pub(super) lengths: TimeSeries<Lengths>,
     pub(super) gauges: QueueGauges,
     /// Message totals since the node started, counting each queue only while this node leads it. Never decreases.
@@ -59,6 +70,19 @@ pub(super) struct QueueState {
     pub(super) messages: TimeSeries<Messages>,
     pub(super) lengths: TimeSeries<Lengths>,
     pub(super) last: QueueReport,
+    /// Whether this node reports for the queue, as its leader or its stand-in.
+    pub(super) is_chosen: bool,
+}
+
+impl QueueState {
+    /// What the queue adds to the node's totals.
+    fn share(&self) -> (Lengths, QueueGauges) {
+        if self.is_chosen && !self.queue.is_hidden() {
+            (self.last.lengths, self.last.gauges)
+        } else {
+            Default::default()
+        }
+    }
 }
 
 /// The index of the queue's dead-letter strategy in [`Queues::dead_lettered`].
@@ -82,38 +106,43 @@ impl Queues {
                 since_ms: crate::clock::wall_ms(),
                 messages: TimeSeries::starting_at(before.messages),
                 lengths: TimeSeries::starting_at(before.lengths),
-                last: QueueReport {
-                    messages: before.messages,
-                    dead_lettered: before.dead_lettered,
-                    disk: before.disk,
-                    ..QueueReport::default()
-                },
+                last: before,
+                is_chosen: false,
             }
         });
-        self.lengths.now.replace(&state.last.lengths, &report.lengths);
-        self.gauges.replace(&state.last.gauges, &report.gauges);
-        self.messages.replace(&state.last.messages, &report.messages);
-        self.disk.replace(&state.last.disk, &report.disk);
-        let vhost = self.vhosts.entry(queue.vhost.clone()).or_default();
-        vhost.now.replace(&state.last.lengths, &report.lengths);
-        self.dead_lettered[queue.kind as usize][strategy(queue)]
-            .replace(&state.last.dead_lettered, &report.dead_lettered);
-        state.queue = queue.clone();
-        state.messages.now = report.messages;
-        state.lengths.now = report.lengths;
-        state.last = report;
+        if !report.leads() {
+            self.leaderless.insert(queue.group);
+        } else if !queue.is_hidden() {
+            self.messages.replace(&state.last.messages, &report.messages);
+            self.disk.replace(&state.last.disk, &report.disk);
+            self.dead_lettered[queue.kind as usize][strategy(queue)]
+                .replace(&state.last.dead_lettered, &report.dead_lettered);
+        }
+        self.update(queue.group, |state| {
+            state.queue = queue.clone();
+            state.messages.now = report.messages;
+            state.lengths.now = report.lengths;
+            state.last = report;
+            state.is_chosen |= report.leads();
+        });
     }
 
-    /// Removes a queue that this node no longer leads.
-    pub(super) fn forget(&mut self, group: GroupId) {
-        let Some(state) = self.queues.remove(&group) else {
-            return;
-        };
-        self.lengths.now.replace(&state.last.lengths, &Lengths::default());
-        self.gauges.replace(&state.last.gauges, &QueueGauges::default());
-        if let Some(vhost) = self.vhosts.get_mut(&state.queue.vhost) {
-            vhost.now.replace(&state.last.lengths, &Lengths::default());
+    /// Changes a queue's state, and the totals with it.
+    fn update(&mut self, group: GroupId, change: impl FnOnce(&mut QueueState)) {
+        let Some(state) = self.queues.get_mut(&group) else { return };
+        let old = state.share();
+        change(state);
+        let (new, vhost) = (state.share(), self.vhosts.entry(state.queue.vhost.clone()).or_default());
+        for (lengths, gauges) in [(&mut self.lengths, &mut self.gauges), (&mut vhost.0, &mut vhost.1)] {
+            lengths.now.replace(&old.0, &new.0);
+            gauges.replace(&old.1, &new.1);
         }
+    }
+
+    fn forget(&mut self, group: GroupId) {
+        self.update(group, |state| state.is_chosen = false);
+        self.queues.remove(&group);
+        self.leaderless.remove(&group);
     }
 
     pub(super) fn sample(&mut self, tick: u64, catalog: &Catalog) {
@@ -122,14 +151,26 @@ impl Queues {
             queue.messages.sample(tick);
             queue.lengths.sample(tick);
         }
-        self.vhosts.retain(|name, vhost| {
-            vhost.sample(tick);
+        self.vhosts.retain(|name, (lengths, _)| {
+            lengths.sample(tick);
             catalog.vhost(name).is_some()
         });
     }
 }
 
-/// Reports a queue's statistics while its replica is the leader.
+impl Statistics {
+    /// The queues whose replica on this node has reported that it has no leader.
+    pub fn leaderless(&self) -> Vec<GroupId> {
+        self.queues().leaderless.iter().copied().collect()
+    }
+
+    /// Says whether this node's replica is the stand-in of a queue, unless that has got a leader meanwhile.
+    pub fn choose(&self, group: GroupId, is_chosen: bool) {
+        self.queues().update(group, |state| state.is_chosen = is_chosen || state.last.leads());
+    }
+}
+
+/// Reports a queue's statistics while its replica is the leader, or has none.
 pub(crate) struct Reporter {
     statistics: Arc<Statistics>,
     pace: Pace,
@@ -153,12 +194,22 @@ impl Reporter {
         }
     }
 
+    /// Reports what a replica without a leader knows. If it `is_alone`, no other one can be a better stand-in.
+    pub(crate) fn offer(&mut self, queue: &Arc<Queue>, mut report: QueueReport, is_alone: bool) {
+        report.gauges.stand_ins = 1;
+        if !queue.is_hidden() && self.last.replace(report) != Some(report) {
+            let mut queues = self.statistics.queues();
+            queues.report(queue, report);
+            queues.update(queue.group, |state| state.is_chosen |= is_alone);
+        }
+    }
+
     /// When to call [`Reporter::note`] again if the queue stays idle.
     pub(crate) fn next_check_ms(&self) -> Option<u64> {
         self.pace.next_check_ms()
     }
 
-    /// Removes the queue's statistics when this replica stops being the leader.
+    /// Removes the queue's statistics when this replica's role or leader changes.
     pub(crate) fn step_down(&mut self, group: GroupId) {
         self.pace = Pace::default();
         if self.last.take().is_some() {
@@ -173,7 +224,7 @@ impl Reporter {
 
     /// Counts the deletion of a queue if this replica is its leader, and removes its statistics.
     pub(crate) fn deleted(&mut self, queue: &Queue) {
-        if self.last.is_some() {
+        if self.last.is_some_and(|last| last.leads()) {
             self.statistics.clients().all.churn.now.queue_deleted += 1;
         }
         self.step_down(queue.group);

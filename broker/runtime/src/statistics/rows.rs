@@ -27,7 +27,7 @@ pub enum RowKind {
     Node,
     /// The name and the [`Sums`] of each vhost that has had activity.
     Vhosts,
-    /// The [`QueueFigures`] of each of these queues that the node leads. An empty list selects all queues.
+    /// The [`QueueFigures`] of each of these queues that the node leads, or has no leader for. An empty list selects all queues.
     Queues(Vec<GroupId>),
     /// The entries of [`Statistics::exchanges`].
     Exchanges { vhost: Option<String>, name: Option<String> },
@@ -39,7 +39,7 @@ pub enum RowKind {
     Sizes,
 }
 
-/// The totals of a node, or of a vhost on a node. A vhost has only messages, lengths and traffic.
+/// The totals of a node, or of a vhost on a node. A vhost has only messages, lengths, queues and traffic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sums {
@@ -50,6 +50,7 @@ pub struct Sums {
     pub churn: Reading<Churn>,
     pub host: Reading<Host>,
     pub clients: ClientGauges,
+    pub queues: QueueGauges,
 }
 
 impl Sums {
@@ -61,6 +62,7 @@ impl Sums {
         self.churn.add(&other.churn);
         self.host.add(&other.host);
         self.clients.add(&other.clients);
+        self.queues.add(&other.queues);
     }
 }
 
@@ -88,6 +90,9 @@ pub struct QueueFigures {
     /// The `timestamp` property of the head message, if it has one.
     #[serde(skip_serializing_if = "is_default")]
     pub head_timestamp: Option<u64>,
+    /// `None` from a leader. From another replica: the index of the last entry that it has applied.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stand_in_at: Option<u64>,
 }
 
 impl Statistics {
@@ -115,6 +120,7 @@ impl Statistics {
     pub fn node(&self, spans: Spans) -> Sums {
         let clock = self.clock();
         let lengths = self.queues().lengths.read(clock, spans.lengths);
+        let queues = self.queues().gauges;
         let host = self.host().read(clock, spans.node_stats);
         let all = &self.clients().all;
         Sums {
@@ -124,6 +130,7 @@ impl Statistics {
             churn: all.churn.read(clock, spans.node_stats),
             host,
             clients: all.gauges,
+            queues,
         }
     }
 
@@ -136,27 +143,30 @@ impl Statistics {
             row.messages = vhost.messages.read(clock, spans.msg_rates);
             row.traffic = vhost.traffic.read(clock, spans.data_rates);
         }
-        for (name, lengths) in &self.queues().vhosts {
-            rows.entry(name.clone()).or_default().lengths = lengths.read(clock, spans.lengths);
+        for (name, (lengths, gauges)) in &self.queues().vhosts {
+            let row = rows.entry(name.clone()).or_default();
+            (row.lengths, row.queues) = (lengths.read(clock, spans.lengths), *gauges);
         }
         rows
     }
 
     /// The queues that this node leads.
     pub fn led(&self) -> Vec<GroupId> {
-        self.queues().queues.keys().copied().collect()
+        self.groups(|state| state.last.leads())
     }
 
-    /// The queues that this node leads and that have consumers.
+    fn groups(&self, is_wanted: fn(&QueueState) -> bool) -> Vec<GroupId> {
+        self.queues().queues.iter().filter(|(_, state)| is_wanted(state)).map(|(group, _)| *group).collect()
+    }
+
+    /// The queues whose latest report has consumers.
     pub fn consumed(&self) -> Vec<GroupId> {
-        let queues = self.queues();
-        let consumed = queues.queues.iter().filter(|(_, queue)| queue.last.gauges.consumers > 0);
-        consumed.map(|(group, _)| *group).collect()
+        self.groups(|state| state.last.gauges.consumers > 0)
     }
 
-    /// The statistics of the queues in `groups` that this node leads. An empty `groups` selects all queues.
+    /// The statistics of the queues in `groups` that have reported here. An empty `groups` selects all queues.
     pub fn queue_figures(&self, groups: &[GroupId], spans: Spans) -> Vec<QueueFigures> {
-        let groups = if groups.is_empty() { &self.led() } else { groups };
+        let groups = if groups.is_empty() { &self.groups(|_| true) } else { groups };
         let (clock, spans) = (self.clock(), spans.for_rows(groups.len()));
         self.read_queues(groups, |state| {
             let changed = state.messages.changed().max(state.lengths.changed()) * clock.interval_ms;
@@ -166,6 +176,7 @@ impl Statistics {
                 messages: state.messages.read(clock, spans.msg_rates),
                 lengths: state.lengths.read(clock, spans.lengths),
                 gauges: state.last.gauges,
+                stand_in_at: state.last.raft.filter(|_| !state.last.leads()).map(|raft| raft.applied),
                 utilisation: state.last.utilisation,
                 head_timestamp: state.last.head_timestamp,
                 idle_since_ms: if idle_since_ms < clock.tick * clock.interval_ms { idle_since_ms } else { 0 },
@@ -173,9 +184,9 @@ impl Statistics {
         })
     }
 
-    /// The queues that this node leads, each with its latest report.
+    /// The queues that this node leads or stands in for, each with its latest report.
     pub fn queue_reports(&self) -> Vec<(Arc<Queue>, QueueReport)> {
-        self.read_queues(&self.led(), |state| (state.queue.clone(), state.last))
+        self.read_queues(&self.groups(|state| state.is_chosen), |state| (state.queue.clone(), state.last))
     }
 
     fn read_queues<T>(&self, groups: &[GroupId], read: impl Fn(&QueueState) -> T) -> Vec<T> {

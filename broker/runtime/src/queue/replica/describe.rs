@@ -6,10 +6,13 @@ use warren_core::message::timestamp;
 
 use super::super::dead_letters::MessageSource as _;
 use super::super::readers::StreamLog as _;
-use super::super::report::{HeadTimestamp, describe, report};
+use super::super::report::{HeadTimestamp, contents, describe, report};
 use super::{Log, QueueReplica};
 use crate::directory::{Details, Replica};
 use crate::statistics::QueueReport;
+
+/// A replica that reaches a majority reports only after this long without a leader, so that an election costs no report.
+const ELECTION_MS: u64 = 1_000;
 
 impl QueueReplica {
     pub(super) fn describe(&mut self, in_detail: bool, now_ms: u64) -> Result<Replica, Error> {
@@ -30,6 +33,7 @@ impl QueueReplica {
             losses: machine.losses(),
             reads: self.shell.core().cache().reads,
             details,
+            counted_at: self.knows_counts().then_some(status.applied),
             ..describe(machine, self.utilisation.share(now_ms)).in_group(&self.shell)
         })
     }
@@ -76,6 +80,37 @@ impl QueueReplica {
         if has_read && !self.needs_ticks() {
             self.release_memory();
         }
+    }
+
+    /// Offers this replica's counts to the node while the queue has no leader. Such a replica gets ticks.
+    pub(super) fn report_without_leader(&mut self, now_ms: u64) {
+        let core = self.shell.core();
+        if core.status().leader.is_some_and(|leader| leader != self.io.node) {
+            if self.leaderless_since_ms.take().is_some() {
+                self.reporter.step_down(self.queue.group);
+            }
+        } else if now_ms >= *self.leaderless_since_ms.get_or_insert(now_ms) + ELECTION_MS || !core.reaches_majority() {
+            // A node that has just started has not heard its peers yet.
+            let is_alone = self.directory.is_up_to_date()
+                && core.members().iter().all(|node| *node == self.io.node || core.is_down(*node));
+            match self.own_counts() {
+                Some(report) => self.reporter.offer(&self.queue, report, is_alone),
+                None => self.reporter.step_down(self.queue.group),
+            }
+        }
+    }
+
+    /// What this replica can report without a leader.
+    pub(super) fn own_counts(&self) -> Option<QueueReport> {
+        let replica = QueueReport { raft: Some(self.shell.status()), ..QueueReport::default() };
+        self.knows_counts().then(|| report(self.shell.core().machine(), replica))
+    }
+
+    /// Counts that lag are better than none. But only a replica that has applied its whole log may call the queue empty.
+    fn knows_counts(&self) -> bool {
+        let (core, status) = (self.shell.core(), self.shell.status());
+        let is_complete = status.applied == status.last_index && core.members().contains(&self.io.node);
+        !core.may_have_lost_log() && (is_complete || contents(&core.machine().stats()).0.messages > 0)
     }
 
     fn details(&mut self, now_ms: u64) -> Result<Details, Error> {

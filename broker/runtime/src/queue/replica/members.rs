@@ -96,12 +96,7 @@ impl QueueReplica {
     /// Whether this replica leads a queue with `x-expires` and has lost its quorum. An idle leader would keep its term, and
     /// the outage would count as time in which the queue was unused. So it ticks until Raft's quorum check deposes it.
     pub(super) fn must_step_down(&self) -> bool {
-        if self.role != Role::Leader || self.queue.settings.expires_ms.is_none() {
-            return false;
-        }
-        let core = self.shell.core();
-        let down = core.members().iter().filter(|node| core.is_down(**node)).count();
-        2 * down >= core.members().len()
+        self.role == Role::Leader && self.queue.settings.expires_ms.is_some() && !self.shell.core().reaches_majority()
     }
 
     /// Transfers leadership if another replica should lead.

@@ -222,7 +222,9 @@ impl Inbox {
         }
         let key = RoutingKey::from(wish.key.as_str());
         if !wish.is_wanted {
-            if let Some(key) = self.sessions.get_mut(&session.id).and_then(|subscriber| subscriber.remove(&key, &mut self.filters)) {
+            if let Some(key) =
+                self.sessions.get_mut(&session.id).and_then(|subscriber| subscriber.remove(&key, &mut self.filters))
+            {
                 self.unsubscribe(session.id, &key, now_ms);
             }
             return Some(answer(session, seq, Status::Done.into()));
@@ -244,7 +246,10 @@ impl Inbox {
             && let Some(subscriber) = self.sessions.remove(&session.id)
         {
             self.filters.session_ended(session);
-for (key, matched) in &subscriber.keys { self.filters.release(key); self.unsubscribe(session.id, matched, now_ms); }
+            for (key, matched) in &subscriber.keys {
+                self.filters.release(key);
+                self.unsubscribe(session.id, matched, now_ms);
+            }
         }
     }
 
@@ -261,14 +266,14 @@ for (key, matched) in &subscriber.keys { self.filters.release(key); self.unsubsc
     pub(super) fn flush(&mut self, now_ms: u64) -> Vec<Effect> {
         self.send_round();
         self.steps = 0;
-let mut answers = self.filters.update(now_ms);
-answers.extend(self.bindings.update(now_ms));
-answers
+        let mut answers = self.filters.update(now_ms);
+        answers.extend(self.bindings.update(now_ms));
+        answers
     }
 
     /// When [`Inbox::work`] and [`Inbox::flush`] have to be called even if nothing happens.
     pub(super) fn next_check_ms(&self) -> Option<u64> {
-let work_ms = (!self.unmatched.is_empty() && !self.awaits_connections()).then_some(0);
-[work_ms, self.bindings.next_check_ms(), self.filters.next_check_ms()].into_iter().flatten().min()
+        let work_ms = (!self.unmatched.is_empty() && !self.awaits_connections()).then_some(0);
+        [work_ms, self.bindings.next_check_ms(), self.filters.next_check_ms()].into_iter().flatten().min()
     }
 }

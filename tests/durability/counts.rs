@@ -1,4 +1,4 @@
-//! What operators see of a queue without a leader: the best replica's counts, marked, or that the counts are unknown.
+//! What operators see of a queue's messages: its balance, and without a leader the best replica's counts or none.
 
 use serde_json::{Value, json};
 use warren_tests::amqp::fallible::End;
@@ -128,5 +128,59 @@ fn a_crashed_queue_is_counted_once_and_not_deleted_on_a_condition() {
     }
     ctl(&cluster, 1, &["delete_queue", "jobs"]);
     await_fields(&cluster, 1, "overview", &totals(0, 0, 0));
+    cluster.finish();
+}
+
+#[test]
+fn balances_show_where_messages_went_also_in_hidden_queues() {
+    let cluster = start();
+    let send = |request: &str, body: Value| {
+        let answer = ask(&cluster.tls_address(0), request, GUEST, &body.to_string());
+        assert!(answer.starts_with("HTTP/1.1 20"), "{answer}");
+        answer
+    };
+    let await_metric = |series: &str, expected| {
+        await_some(series, PATIENCE, || {
+            let found = metric(&cluster, &[0, 1, 2], series);
+            (found == expected).then_some(()).ok_or_else(|| found.to_string())
+        });
+    };
+    ctl(&cluster, 0, &["set_policy", "p", "jobs", r#"{"max-length":70,"dead-letter-exchange":"amq.direct"}"#]);
+    let balance = json!({"taken_in": 100, "waiting": 70, "unsettled": 0, "on_its_way": 0, "gone": {"no_route": 30}});
+    await_fields(&cluster, 1, "queues", &json!({"/0/balance": balance}));
+    let sum = "100 taken in = 70 waiting + 0 unsettled + 0 on their way + 30 gone (30 no_route)";
+    assert!(ctl(&cluster, 2, &["explain_queue", "jobs"]).contains(sum));
+    ctl(&cluster, 0, &["delete_queue", "jobs"]);
+    await_metric(r#"warren_queue_messages_gone_total{reason="no_route"}"#, 30);
+    await_metric(r#"warren_queue_messages_gone_total{reason="deleted"}"#, 70);
+    let labels = r#"{queue_type="rabbit_classic_queue",dead_letter_strategy="at_most_once"}"#;
+    await_metric(&format!("rabbitmq_global_messages_dead_lettered_maxlen_total{labels}"), 30);
+
+    send(
+        "PUT /api/exchanges/%2F/later",
+        json!({"type": "x-delayed-message", "arguments": {"x-delayed-type": "direct"}}),
+    );
+    let properties = json!({"headers": {"x-delay": 3_600_000}});
+    let message = json!({"routing_key": "", "properties": properties, "payload": "", "payload_encoding": "string"});
+    send("POST /api/exchanges/%2F/later/publish", message);
+    await_fields(&cluster, 1, "exchanges/%2F/later", &json!({"/messages_delayed": 1, "/balance/waiting": 1}));
+    assert!(ctl(&cluster, 2, &["explain_queue", "later"]).contains("1 taken in = 1 waiting"));
+    await_metric("warren_queue_messages_waiting", 1);
+
+    let arguments = json!({
+        "x-queue-type": "quorum", "x-message-ttl": 0, "x-overflow": "reject-publish",
+        "x-dead-letter-exchange": "missing", "x-dead-letter-strategy": "at-least-once",
+    });
+    send("PUT /api/queues/%2F/stuck", json!({"durable": true, "arguments": arguments}));
+    publish(&mut publisher(&cluster, 0), "stuck", vec![Vec::new(); 5]);
+    await_metric("warren_queue_messages_on_their_way", 5);
+    ctl(&cluster, 0, &["delete_queue", "stuck"]);
+    await_fields(&cluster, 1, "warren/ended-queues", &json!({"/0/name": "stuck", "/0/messages": 5}));
+    await_fields(&cluster, 1, "overview", &totals(0, 0, 0));
+    assert!(ctl(&cluster, 2, &["explain_queue", "stuck"]).contains("still hands on dead letters"));
+    let ended = cluster.rows(2, &["list_ended_queues"]).expect("the node runs");
+    ctl(&cluster, 2, &["discard_ended_queue", ended[0]["id"].as_str().expect("a text")]);
+    await_metric("warren_ended_queues", 0);
+    await_metric(r#"warren_queue_messages_gone_total{reason="deleted"}"#, 75);
     cluster.finish();
 }

@@ -109,6 +109,8 @@ impl Admin {
             "list_bindings" => rows(self.list_bindings(vhost)),
             "purge_queue" => self.purge(vhost, queue).boxed(),
             "delete_queue" => self.delete_queue(request).boxed(),
+            "list_ended_queues" => self.list_ended_queues(request).boxed(),
+            "discard_ended_queue" => self.discard_ended_queue(vhost, request.name("id")).boxed(),
             "peek" => self.peek(vhost, queue, request.parse("position")?).boxed(),
             "explain_queue" => self.explain_queue(vhost, queue).boxed(),
             "list_queue_settings" => rows(self.list_queue_settings(vhost, queue)?),

@@ -4,7 +4,8 @@ use serde_json::Value;
 use warren_admin_api::{Cause, FindingRow, OverruledRow, SettingRow, Severity};
 use warren_core::metadata::arguments::{Arguments, Overflow};
 use warren_core::metadata::{Kind, Queue};
-use warren_core::queue::machine::Losses;
+use warren_core::queue::machine::{Balance, Losses};
+use warren_proto::record::Exit;
 use warren_runtime::statistics::{QueueFigures, RowKind, Spans};
 
 use super::definitions::arguments::to_json;
@@ -57,6 +58,7 @@ struct QueueDiagnostics {
     /// The nodes whose clients the leader cannot serve.
     cut_off: Vec<String>,
     losses: Losses,
+    balance: Option<Balance>,
 }
 
 /// Formats a number with thousands separators: 1,234,567.
@@ -306,6 +308,33 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
     }
 }
 
+/// The balance in a sentence.
+fn sum_up(&Balance { taken_in, waiting, unsettled, on_its_way, gone }: &Balance) -> String {
+    let reasons = gone.iter().filter(|(_, count)| *count > 0);
+    let reasons: Vec<String> = reasons.map(|(exit, count)| format!("{} {}", grouped(count), exit.name())).collect();
+    let reasons = if reasons.is_empty() { String::new() } else { format!(" ({})", reasons.join(", ")) };
+    let [taken_in, waiting, unsettled, on_its_way, gone] =
+        [taken_in, waiting, unsettled, on_its_way, gone.iter().map(|(_, count)| count).sum()].map(grouped);
+    format!(
+        "{taken_in} taken in = {waiting} waiting + {unsettled} unsettled + {on_its_way} on their way + {gone} gone{reasons}"
+    )
+}
+
+/// Warnings about the messages that were dropped for a reason that their users may not expect.
+fn surprises(balance: Balance) -> impl Iterator<Item = FindingRow> {
+    let reasons = [
+        (Exit::DeliveryLimit, "too many deliveries have failed", "Set a dead-letter exchange, or raise delivery-limit"),
+        (Exit::NoRoute, "the exchange led to no queue", "Look whether the exchange exists, and at its bindings"),
+        (Exit::Refused, "a target was full", "Raise its limit, or use the dead-letter strategy at-least-once"),
+        (Exit::Cycle, "dead-lettering went in a cycle", "Look at the bindings of the dead-letter exchange"),
+    ];
+    reasons.into_iter().filter(move |(exit, ..)| balance.gone[*exit] > 0).map(move |(exit, why, advice)| FindingRow {
+        severity: Severity::Warning,
+        finding: format!("{} gone because {why}", messages(balance.gone[exit], "are")),
+        advice: advice.to_owned(),
+    })
+}
+
 fn sorted(mut findings: Vec<FindingRow>) -> Vec<FindingRow> {
     findings.sort_by_key(|finding| finding.severity);
     findings
@@ -340,9 +369,34 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
 }
 
 impl Admin {
+    /// Also explains the delayed exchange and the oldest ended queue that have this name.
     pub(super) async fn explain_queue(&self, vhost: &str, name: &str) -> Rows {
-        let queue = self.queue(vhost, name, Cause::Invalid)?;
-        Ok(findings(&self.diagnostics_of(&queue).await).iter().map(json).collect())
+        let catalog = self.catalog();
+        let delays = catalog.exchange(vhost, name).and_then(|exchange| catalog.queue_by_group(exchange.delay_group()?));
+        let ended = catalog.ended_queues(vhost).find(|queue| *queue.name == *name);
+        let waits =
+            "It goes when its dead letters have a route and room: see list_ended_queues and discard_ended_queue";
+        let mut found = Vec::new();
+        for (queue, severity, subject, advice) in [
+            (catalog.queue(vhost, name), Severity::Info, "Since its declaration", ""),
+            (delays, Severity::Info, "The delayed exchange of this name", ""),
+            (ended, Severity::Warning, "A deleted queue of this name still hands on dead letters", waits),
+        ] {
+            let Some(queue) = queue else { continue };
+            let diagnostics = self.diagnostics_of(queue).await;
+            // The findings about consumers do not apply to a hidden queue.
+            if !queue.is_hidden() || !diagnostics.has_leader || diagnostics.quorum_loss.is_some() {
+                found.extend(findings(&diagnostics));
+            }
+            if let Some(balance) = diagnostics.balance {
+                let finding = format!("{subject}: {}", sum_up(&balance));
+                found.extend(surprises(balance).chain([FindingRow { severity, finding, advice: advice.to_owned() }]));
+            }
+        }
+        if found.is_empty() {
+            self.queue(vhost, name, Cause::Invalid)?;
+        }
+        Ok(sorted(found).iter().map(json).collect())
     }
 
     pub(super) fn list_queue_settings(&self, vhost: &str, name: &str) -> Rows {
@@ -381,6 +435,7 @@ impl Admin {
             is_stream: queue.kind == Kind::Stream,
             missing: missing.map(|node| self.name_of(*node)).collect(),
             quorum_loss,
+            balance: counted_by(replicas).map(|best| best.balance),
             best_count: counted_by(replicas).map(|best| (self.name_of(best.node), best.lengths.messages)),
             crash: replicas.iter().find_map(|replica| replica.crash.as_ref().map(ToString::to_string)),
             settings: queue.settings.clone(),

@@ -51,6 +51,7 @@ mod events;
 mod explain;
 pub mod flags;
 mod forecast;
+mod hidden;
 mod last_seen;
 mod leaving;
 pub mod listeners;

@@ -140,7 +140,10 @@ impl Admin {
     pub(super) async fn move_away(&self, catalog: &Catalog, node: NodeId, name: &str, runs: bool) -> Rows {
         let there: Vec<Arc<Queue>> =
             catalog.all_queues().filter(|queue| queue.replicas().contains(&node)).cloned().collect();
-        let named = |queue: &&Arc<Queue>| format!("'{}' in vhost '{}'", queue.name, queue.vhost);
+        let named = |queue: &&Arc<Queue>| {
+            let ended = if queue.is_ended() { " (deleted, see list_ended_queues)" } else { "" };
+            format!("'{}' in vhost '{}'{ended}", queue.name, queue.vhost)
+        };
         let list = |queues: &[&Arc<Queue>]| {
             let some: Vec<String> = queues.iter().take(20).map(named).collect();
             some.join(", ")

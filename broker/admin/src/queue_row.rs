@@ -4,9 +4,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{Kind, Queue};
+use warren_core::queue::machine::Balance;
 use warren_runtime::directory::{Consumer, Details, Replica};
 use warren_runtime::statistics::{QueueFigures, QueueGauges};
 
@@ -84,6 +85,7 @@ impl<'a> QueueRow<'a> {
             let QueueGauges { messages_ram, message_bytes_ram, memory, .. } = figures.gauges;
             figures.gauges = QueueGauges { messages_ram, message_bytes_ram, memory, ..replica.gauges };
             figures.lengths.now = replica.lengths;
+            figures.balance = replica.balance;
             figures.utilisation = replica.utilisation;
             Cow::Owned(figures)
         });
@@ -130,6 +132,8 @@ impl<'a> QueueRow<'a> {
         row.put("durable", queue.durable);
         row.put("auto_delete", queue.auto_delete);
         row.put("exclusive", queue.exclusive_owner.is_some());
+        row.put("internal", false);
+        row.put("internal_owner", false);
         row.put_with("arguments", || to_json(&queue.arguments.unpack()));
         row.put_name("policy", queue.policies.user.as_ref().map(|policy| &policy.set.name));
         row.put_name("operator_policy", queue.policies.operator.as_ref().map(|policy| &policy.set.name));
@@ -161,6 +165,7 @@ impl<'a> QueueRow<'a> {
         // All messages of a durable queue survive a restart, whatever their delivery mode.
         let if_durable = |value: u64| if queue.is_transient() { 0 } else { value };
         let gauges = &figures.gauges;
+        row.put("balance", ShownBalance(figures.balance));
         row.put("messages_delayed", gauges.messages_delayed);
         row.put("messages_dlx", gauges.messages_dlx);
         row.put("messages_persistent", if_durable(figures.lengths.now.messages));
@@ -170,6 +175,7 @@ impl<'a> QueueRow<'a> {
         row.put("message_bytes_unacknowledged", gauges.message_bytes_unacknowledged);
         row.put("message_bytes_persistent", if_durable(gauges.message_bytes()));
         row.put("message_bytes_ram", gauges.message_bytes_ram);
+        row.put("message_bytes_dlx", gauges.message_bytes_dlx);
         row.put("memory", gauges.memory);
         row.put("consumers", gauges.consumers);
         row.put("consumer_utilisation", figures.utilisation);
@@ -182,6 +188,24 @@ impl<'a> QueueRow<'a> {
         let active = tag(|consumer| !consumer.waits).filter(|_| queue.settings.single_active_consumer);
         row.put_name("single_active_consumer_tag", active);
         row.end()
+    }
+}
+
+/// A balance as operators see it: `gone` has the reasons that have occurred, by their names.
+pub struct ShownBalance(pub Balance);
+
+impl Serialize for ShownBalance {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Balance { taken_in, waiting, unsettled, on_its_way, gone } = self.0;
+        let mut map = serializer.serialize_map(None)?;
+        for (name, count) in
+            [("taken_in", taken_in), ("waiting", waiting), ("unsettled", unsettled), ("on_its_way", on_its_way)]
+        {
+            map.serialize_entry(name, &count)?;
+        }
+        let gone = gone.iter().filter(|(_, count)| *count > 0).map(|(exit, count)| (exit.name(), count));
+        map.serialize_entry("gone", &BTreeMap::from_iter(gone))?;
+        map.end()
     }
 }
 

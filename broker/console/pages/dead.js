@@ -1,10 +1,13 @@
 // Dead letters, grouped by reason and origin.
 import { html, useEffect, useRef, useSignal } from "../lib.js";
-import { usePoll } from "../api.js";
-import { count, date, many } from "../format.js";
+import { path, usePoll } from "../api.js";
+import { count, date, figure, many } from "../format.js";
 import { may } from "../rights.js";
 import { to } from "../route.js";
+import { isAdministrator } from "../sign_in.js";
+import { Table } from "../table.js";
 import { Awaiting, Card, Empty, Failure, Named, Page } from "../ui.js";
+import { ask } from "../actions.js";
 import { endedReplays, mayReplay, replay, Replays, sameOrigin, scanOrigins } from "./replay.js";
 
 const REASONS = {
@@ -111,11 +114,41 @@ function DeadLetters({ queue: { vhost, name, messages, sources, source_count: so
   <//>`;
 }
 
+const discard = ({ id, vhost, name }) =>
+  ask({
+    title: `Discard the dead letters of ${name}?`,
+    text: "They are deleted permanently, and never reach their targets.",
+    button: "Discard the dead letters",
+    isDangerous: true,
+    typed: name,
+    request: ["DELETE", path(["warren", "ended-queues", vhost, id])],
+    ctl: ["-p", vhost, "discard_ended_queue", id],
+    done: "The dead letters were discarded.",
+  });
+
+const ENDED = [
+  { name: "name", title: "Queue", cell: ({ vhost, name }) => html`<span class="name">${name}</span><small class="muted">in ${vhost}</small>` },
+  { name: "messages", title: "On their way", isNumber: true, cell: (queue) => figure(queue, "messages") },
+  {
+    name: "discard",
+    title: html`<span class="hidden">Discard</span>`,
+    cell: (queue) => isAdministrator.value && html`<button type="button" class="quiet" onClick=${() => discard(queue)}>Discard</button>`,
+  },
+];
+
+function Ended() {
+  const rows = usePoll("warren/ended-queues").value.data ?? [];
+  return rows.length > 0 && html`<${Card} title="Deleted queues that still hand on dead letters">
+    <${Table} caption="Ended queues" columns=${ENDED} rows=${rows.slice(0, 500)} keyOf=${({ id }) => id} />
+  <//>`;
+}
+
 export default function Dead() {
   const state = usePoll("warren/dead-letters");
   const queues = (state.value.data ?? []).filter(({ vhost, name }) => may("read", vhost, name)).sort((one, other) => other.messages - one.messages);
   return html`<${Page} title="Dead letters">
     <${Replays} />
+    <${Ended} />
     ${!state.value.data
       ? html`<${Awaiting} state=${state} />`
       : queues.length === 0

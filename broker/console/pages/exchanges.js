@@ -7,6 +7,7 @@ import { adjust, go, route } from "../route.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Named, Page } from "../ui.js";
 import { ask, asUser, bindingCommand } from "../actions.js";
+import { Balance } from "./balance.js";
 import { Form, settingsFrom } from "./forms.js";
 import { Publisher } from "./messages.js";
 import { ExchangeTail } from "./tail.js";
@@ -154,7 +155,7 @@ function Exchange({ vhost, name }) {
   const remove = () =>
     ask({
       title: `Delete ${name}?`,
-      text: "This deletes the exchange and its bindings. Publishing to it will fail.",
+      text: `This deletes the exchange${exchange.counts_from ? ", the messages that it delays," : ""} and its bindings. Publishing to it will fail.`,
       button: "Delete the exchange",
       isDangerous: true,
       typed: name,
@@ -187,6 +188,7 @@ function Exchange({ vhost, name }) {
           : html`<${Awaiting} state=${bound} />`}
       <//>
     </div>
+    <${Balance} of=${exchange} />
     ${name && may("read", vhost, name) && html`<${ExchangeTail} exchange=${exchange} />`}
     ${!exchange.internal && may("write", vhost, name || "amq.default") && html`<${Publisher} vhost=${vhost} exchange=${name} />`}
   <//>`;

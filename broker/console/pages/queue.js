@@ -9,6 +9,7 @@ import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Page, usePainted } from "../ui.js";
 import { ask, bindingCommand } from "../actions.js";
+import { Balance } from "./balance.js";
 import { consumerKey, useConsumerColumns } from "./consumers.js";
 import { spans, useEvents } from "./overview.js";
 import { QueueTail } from "./tail.js";
@@ -261,6 +262,7 @@ export function Queue({ vhost, name }) {
         />
       <//>
     </div>
+    <${Balance} of=${queue} />
     <div class="charts">
       <div class="card">${flow.times.length > 0 ? html`<${Chart} title="Messages per second" ...${flow} format=${rate} />` : html`<${Empty}>No traffic yet.<//>`}</div>
       <div class="card"><${Chart} title="Queued messages" ...${lengths} format=${short} /></div>

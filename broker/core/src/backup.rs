@@ -122,7 +122,7 @@ pub enum Error {
     /// Another attempt can succeed at once.
     #[error("has given up its part of the backup: it has lost messages, or has not heard of the backup for {} s", IDLE_TIMEOUT_MS / 1_000)]
     CutLost(u64),
-    #[error("has had no working leader for {} s, or too many other backups are copying it", PATIENCE_MS / 1_000)]
+    #[error("has had no working leader for {} s, too many other backups are copying it, or it was deleted and cannot hand on its dead letters (see list_ended_queues)", PATIENCE_MS / 1_000)]
     Stalled(u64),
 }
 

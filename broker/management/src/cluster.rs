@@ -40,7 +40,14 @@ fn contexts(listeners: &[Listener]) -> Value {
     let http = listeners.iter().filter(|listener| listener.protocol.starts_with("http"));
     let context = |listener: &Listener| {
         let (node, port) = (&listener.node, listener.port.to_string());
-        json!({"node": node, "description": listener.purpose, "path": "/", "ip": listener.interface, "port": port})
+        json!({
+            "node": node,
+            "description": listener.purpose,
+            "path": "/",
+            "ip": listener.interface,
+            "port": port,
+            "protocol": listener.protocol,
+        })
     };
     http.map(context).collect()
 }

@@ -78,7 +78,7 @@ fn connection_row(connection: &ConnectionInfo) -> Value {
         "protocol": connection.protocol_title,
         "client_properties": client_properties,
     })));
-    row.retain(|_, value| !value.is_null());
+    row.retain(|name, value| !value.is_null() || name.starts_with("ssl_") || name.starts_with("peer_cert_"));
     row.into()
 }
 

@@ -33,6 +33,7 @@ pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let spans = figures::spans(&call)?;
     let figures = api.exchange_figures(Some(vhost), Some(name), spans).await;
     let mut row = fields(row(exchange, &figures));
+    row.extend(api.admin.delayed_counts(exchange).await.map(fields).unwrap_or_default());
     row.insert("incoming".to_owned(), json!([]));
     row.insert("outgoing".to_owned(), json!([]));
     Ok(Response::json(&list::Columns::of(&call).of_row(Value::Object(row))))

@@ -22,9 +22,13 @@ use warren_admin::clients::{channel_pid, pid};
 use warren_bridge::definition::Job;
 use warren_cluster::GroupId;
 use warren_core::RABBITMQ_VERSION;
-use warren_core::metadata::{Catalog, Exchange, Queue};
+use warren_core::metadata::{Catalog, Exchange, Purpose, Queue};
 use warren_core::name::{VhostName, node_id};
-use warren_runtime::statistics::{HTTP, Item, Items, LoginSource, Logins, Messages, SIZES, Spans, Statistics};
+use warren_core::queue::machine::Balance;
+use warren_proto::record::Exit;
+use warren_runtime::statistics::{
+    HTTP, Item, Items, LoginSource, Logins, Messages, QueueReport, SIZES, Spans, Statistics,
+};
 
 use self::families::*;
 use self::text::{Number, Text, labels};
@@ -352,9 +356,11 @@ impl Scrape<'_> {
 
     async fn queues(&mut self) {
         let wanted = self.wanted;
-        let is_asked = wanted.has(&[]) || wanted.has_each(QUEUES) || wanted.has_each(RAFT);
+        let is_asked = wanted.has(&[]) || wanted.has_each(QUEUES) || wanted.has_each(RAFT) || wanted.has_each(BALANCES);
         let mut reports = if is_asked { self.statistics.queue_reports() } else { Vec::new() };
         reports.retain(|(queue, _)| wanted.has_queue(queue));
+        self.balances(&reports).await;
+        reports.retain(|(queue, _)| !queue.is_hidden());
         if wanted.per_object && wanted.has(&WITH_INFO) {
             self.queue_info(
                 reports.iter().filter(|(_, report)| report.leads()).map(|(queue, _)| queue.group).collect(),
@@ -375,6 +381,39 @@ impl Scrape<'_> {
             groups.extend(queues.into_iter().filter_map(|(labels, report)| Some((labels, report.raft?))));
         }
         self.put(RAFT, &groups).await;
+    }
+
+    /// Writes the balances, with those of delayed exchanges and ended queues.
+    async fn balances(&mut self, reports: &[(Arc<Queue>, QueueReport)]) {
+        if !self.wanted.has(&["queue_balance"]) {
+            return;
+        }
+        let per_object = self.wanted.per_object;
+        let labels_of = |queue: &Queue| {
+            let (vhost, name) = (("vhost", queue.vhost.as_str()), queue.name.as_str());
+            match queue.purpose {
+                _ if !per_object => String::new(),
+                Purpose::Delays => labels(&[vhost, ("exchange", name)]),
+                Purpose::Ended => labels(&[vhost, ("queue", name), ("ended", &queue.group.to_string())]),
+                _ => labels(&[vhost, ("queue", name)]),
+            }
+        };
+        let balances: Vec<_> = reports.iter().map(|(queue, report)| (labels_of(queue), report.balance)).collect();
+        let turnover = self.statistics.turnover();
+        self.put_or_combine(BALANCES, &balances, u64::saturating_add).await;
+        self.put_or_sum(TAKEN_IN, &balances, Balance { taken_in: turnover.taken_in, ..Balance::default() }).await;
+        self.text.metric("warren_queue_messages_gone_total", "Messages that have left the queue, by reason");
+        for (exit, sum) in Exit::ALL.into_iter().zip(turnover.gone) {
+            let reason = labels(&[("reason", exit.name())]);
+            if !per_object {
+                self.text.series(&reason, sum);
+            }
+            // Most queues never see most reasons.
+            for (labels, balance) in balances.iter().filter(|(_, balance)| per_object && balance.gone[exit] > 0) {
+                self.text.series(&format!("{labels},{reason}"), balance.gone[exit]);
+                self.text.pass_on().await;
+            }
+        }
     }
 
     /// Writes a series for each queue that is `led` by this node, or has a follower on it.

@@ -236,6 +236,8 @@ pub(super) static ROUTES: &[Route] = routes! {
     heavy GET "/warren/queues/{vhost}/{queue}/dead-letters" Vhost browsing::origins "The dead letters in a queue by reason and origin";
     small POST "/warren/queues/{vhost}/{queue}/replay" Vhost replay::begin "Move messages back to where they died, or elsewhere";
     heavy GET "/warren/dead-letters" Management browsing::dead_letter_queues "The queues that dead letters go to";
+    heavy GET "/warren/ended-queues" Management verbs::list("list_ended_queues", "name") "Deleted queues that still hand on dead letters";
+    small DELETE "/warren/ended-queues/{vhost}/{id}" Administrator verbs::run("discard_ended_queue", "") "Remove one with its dead letters";
     small PUT "/warren/queues/{vhost}/{queue}/leader" Administrator inspect::lead "Have another replica lead a queue";
     small POST "/warren/exchanges/{vhost}/{exchange}/route" Vhost inspect::route "Where a message would go, without publishing it";
     small GET "/warren/nodes/{node}/loss" Monitoring verbs::one("predict_node_loss") "What would become of the queues if a node died";

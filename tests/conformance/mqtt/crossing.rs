@@ -105,7 +105,7 @@ fn a_message_that_matches_none_of_many_filters_is_unroutable() {
     }
     expect(&mut hub, &keys[..1]);
 
-    stage.ctl(r#"set_policy -p NAME rest amq.topic {"alternate-exchange":"amq.fanout"}"#);
+    stage.ctl(r#"set_policy -p NAME rest amq.topic '{"alternate-exchange":"amq.fanout"}'"#);
     service.call(1, &durable("rest"));
     service.call(1, &bind("rest", "amq.fanout", ""));
     hub.subscribe("invoices/#", 1);

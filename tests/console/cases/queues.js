@@ -34,6 +34,51 @@ export default {
     await stage.fits(page, "the list of queues");
   },
 
+  async "the balance says where messages went, and an ended queue can be discarded"(stage) {
+    const vhost = await stage.vhost();
+    const channel = await stage.channel(vhost);
+    const kept = { "x-queue-type": "quorum", "x-overflow": "reject-publish", "x-dead-letter-strategy": "at-least-once" };
+    await channel.assertQueue("short", { maxLength: 4, deadLetterExchange: "missing" });
+    await channel.assertQueue("stuck", { messageTtl: 0, deadLetterExchange: "missing", arguments: kept });
+    for (let sent = 0; sent < 20; sent += 1) channel.sendToQueue(sent % 2 ? "short" : "stuck", Buffer.from("x"));
+    await channel.waitForConfirms();
+    await channel.get("short", { noAck: true });
+    const page = await stage.open({ at: `#/queues/${encodeURIComponent(vhost)}/short` });
+    await page.getByText("Without a route: 6").waitFor();
+    assert.deepEqual(await page.locator(".balance dd").allInnerTexts(), ["10", "3", "0", "0", "7"]);
+    await stage.accessible(page, "the balance");
+    await channel.deleteQueue("stuck");
+    await page.getByRole("link", { name: "Dead letters" }).click();
+    await page.locator("tr", { hasText: "stuck" }).getByRole("button", { name: "Discard" }).click();
+    await page.locator("dialog input").fill("stuck");
+    await stage.accessible(page, "the ended queues");
+    await page.getByRole("button", { name: "Discard the dead letters" }).click();
+    await page.getByText("The dead letters were discarded.").waitFor();
+  },
+
+  async "without a leader, counts are marked or unknown"(stage) {
+    const vhost = await stage.vhost();
+    const channel = await stage.channel(vhost);
+    const node = (await stage.api("GET", "nodes")).find(({ name }) => name.endsWith("2")).name;
+    for (const [name, size] of [["shared", 3], ["single", 1]]) {
+      const queue = { durable: true, node, arguments: { "x-queue-type": "quorum", "x-quorum-initial-group-size": size } };
+      await stage.api("PUT", `queues/${encodeURIComponent(vhost)}/${name}`, queue, { node: 2 });
+      for (let sent = 0; sent < 7; sent += 1) channel.sendToQueue(name, Buffer.from("x"));
+    }
+    await channel.waitForConfirms();
+    const page = await stage.open({ at: `#/queues?vhost=${encodeURIComponent(vhost)}` });
+    await until(async () => (await page.getByRole("cell", { name: "7", exact: true }).count()) === 2, "both counts");
+    for (const number of [3, 2]) {
+      stage.undo(() => stage.nodes("start", number));
+      await stage.nodes("kill", number);
+    }
+    await page.locator("tr", { hasText: "shared" }).getByText("≈ 7", { exact: true }).waitFor();
+    await page.locator("tr", { hasText: "single" }).getByText("unknown").first().waitFor();
+    await page.getByRole("link", { name: "Overview" }).last().click();
+    await page.getByText("1 queue not counted").first().waitFor();
+    await stage.accessible(page, "the overview without a majority");
+  },
+
   async "rows stay under the pointer"(stage) {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);

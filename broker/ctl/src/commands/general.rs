@@ -174,6 +174,14 @@ pub(super) fn commands() -> Vec<Command> {
             .output(output::message),
         command("purge_queue <QUEUE>", "Removes a queue's ready messages")
             .banner("Purging queue '{queue}' in vhost '{vhost}' ..."),
+        command(
+            "list_ended_queues",
+            "Deleted queues that still hand on dead letters, of all virtual hosts unless -p names one",
+        )
+        .global_by_default()
+        .rows("id vhost name messages counts_from leader"),
+        command("discard_ended_queue <ID>", "Removes an ended queue, whose dead letters are then lost")
+            .banner("Discarding ended queue {id} in vhost '{vhost}' ..."),
         command("delete_queue <QUEUE>", "Removes a queue")
             .arg("-e/--if-empty", "Deletes the queue only if it has no ready messages")
             .arg("-u/--if-unused", "Deletes the queue only if it has no consumers")

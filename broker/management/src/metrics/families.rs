@@ -11,6 +11,7 @@ use std::time::UNIX_EPOCH;
 use warren_admin::{Admin, NodeFacts};
 use warren_bridge::State;
 use warren_cluster::group::Status;
+use warren_core::queue::machine::Balance;
 use warren_runtime::statistics::{
     ClientGauges, DeadLettered, ExchangeMessages, Logins, Messages, ProtocolTotals, QueueReport, Sums, Traffic,
 };
@@ -62,6 +63,8 @@ pub(super) const NODE: Table<Node> = table!(|of| {
             = of.admin.queues_without_majority() as u64;
         warren_queues_unreachable "Queues of whose nodes this one reaches none, so that their messages are not counted"
             = of.admin.unreachable_queues() as u64;
+        warren_ended_queues "Deleted queues of the cluster that still hand on dead letters"
+            = of.admin.ended_queues().len() as u64;
         warren_clock_skewed "Whether this node's clock is 10 s or more off from most others"
             = u64::from(of.admin.is_clock_skewed());
     [connection_churn_metrics]
@@ -129,6 +132,20 @@ pub(super) const EACH_QUEUE: Table<QueueReport> = table!(|of| {
         queue_consumer_capacity "Part of the time in which consumers can take messages at once" = of.utilisation;
         queue_consumer_utilisation "The same as queue_consumer_capacity" = of.utilisation;
         queue_head_message_timestamp "Timestamp property of the oldest message" = of.head_timestamp;
+});
+
+/// Where a queue's messages are now.
+pub(super) const BALANCES: Table<Balance> = table!(|of| {
+    [queue_balance]
+        warren_queue_messages_waiting "Messages that are ready, or wait for their delay" = of.waiting;
+        warren_queue_messages_unsettled "Messages that are with consumers" = of.unsettled;
+        warren_queue_messages_on_their_way "Dead letters that not all of their targets have yet" = of.on_its_way;
+});
+
+/// Like [`BALANCES`], but the node's sum outlasts its queues.
+pub(super) const TAKEN_IN: Table<Balance> = table!(|of| {
+    [queue_balance]
+        warren_queue_messages_taken_in_total "Messages that the queue has taken in" = of.taken_in;
 });
 
 /// What replicated queues wait for, labelled `vhost` and `queue`.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use warren_cluster::group::Status;
 use warren_cluster::group::shell::GroupShell;
 use warren_cluster::machine::Machine;
-use warren_core::queue::machine::{Cached, Losses};
+use warren_core::queue::machine::{Balance, Cached, Losses};
 use warren_proto::record::SessionId;
 
 use crate::statistics::{Lengths, QueueGauges};
@@ -53,6 +53,7 @@ pub struct Replica {
     pub lengths: Lengths,
     /// The gauges that the state machine knows: all but those of memory.
     pub gauges: QueueGauges,
+    pub balance: Balance,
     /// For a stream: the offsets of its oldest message and of its next one.
     pub offsets: Option<(u64, u64)>,
     /// Messages enqueued since the queue was created.

@@ -294,6 +294,10 @@ impl QueueReplica {
             Inbound::Stop { delete } => {
                 self.dead_letters.stop();
                 if delete {
+                    if self.role == Role::Leader {
+                        self.reporter.hurry();
+                        self.report(now_ms);
+                    }
                     self.reporter.deleted(&self.queue);
                     self.shell.drop_group();
                 }
@@ -626,7 +630,7 @@ impl QueueReplica {
     fn update_queue(&mut self, queue: Arc<Queue>) {
         if queue.configured >= self.queue.configured && !self.queue.is_ended() {
             if queue.is_ended() {
-                self.reporter.deleted(&queue);
+                self.reporter.hurry();
             }
             self.queue = queue;
             self.dead_letters.apply_settings(self.queue.clone());

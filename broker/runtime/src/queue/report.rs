@@ -59,6 +59,7 @@ pub(super) fn describe(machine: &QueueMachine, utilisation: f64) -> Replica {
     Replica {
         lengths,
         gauges,
+        balance: machine.balance(),
         offsets: stats.offsets,
         published: stats.totals.published,
         migrated: stats.totals.migrated,
@@ -77,6 +78,7 @@ pub(super) fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
         message_bytes_unacknowledged: stats.unacked_bytes,
         messages_delayed: stats.delayed,
         messages_dlx: stats.dead_letters,
+        message_bytes_dlx: stats.dead_letter_bytes,
         ..QueueGauges::default()
     };
     (Lengths { messages, messages_ready: stats.ready, messages_unacknowledged: stats.unacked }, gauges)
@@ -87,7 +89,7 @@ pub(super) fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
 pub fn report(machine: &QueueMachine, replica: QueueReport) -> QueueReport {
     let stats = machine.stats();
     let (initial, local) = machine.local_totals();
-    let totals = &stats.totals;
+    let (totals, settings) = (&stats.totals, &machine.config().settings);
     let deliver_no_ack = local.delivered_no_ack;
     let delivered = totals.delivered - initial.delivered;
     let deliver = delivered - deliver_no_ack + replica.messages.deliver;
@@ -123,6 +125,8 @@ pub fn report(machine: &QueueMachine, replica: QueueReport) -> QueueReport {
             delivery_limit: totals.over_delivery_limit - initial.over_delivery_limit,
             confirmed: totals.gone[Exit::DeadLettered] - initial.gone[Exit::DeadLettered],
         },
+        balance: machine.balance(),
+        strategy: settings.dead_letter_exchange.as_ref().map(|_| settings.dead_letter_strategy),
         disk: Disk { reads: replica.disk.reads, writes: if is_transient { 0 } else { publish } },
         utilisation: if stats.consumers > 0 { replica.utilisation } else { 0.0 },
         ..replica

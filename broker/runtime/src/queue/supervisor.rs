@@ -313,6 +313,7 @@ impl SupervisedReplica {
                     counted_at: counts.raft.map(|raft| raft.applied),
                     lengths: counts.lengths,
                     gauges: counts.gauges,
+                    balance: counts.balance,
                     ..Replica::default()
                 };
                 drop(answer.send(description));

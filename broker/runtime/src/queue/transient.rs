@@ -166,6 +166,8 @@ impl TransientQueue {
             Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail, now_ms))),
             Inbound::Stop { .. } => {
                 self.dead_letters.stop();
+                self.reporter.hurry();
+                self.report(now_ms);
                 self.reporter.deleted(&self.queue);
                 return;
             }
@@ -331,6 +333,15 @@ impl TransientQueue {
             self.accept(end, now_ms);
             return self.flush(now_ms);
         }
+        self.report(now_ms);
+        // A basic.get without acknowledgement removes its message before that is fetched.
+        if !self.outbox.has_unread_get() {
+            self.freed.drain(..).for_each(|index| self.entries.remove(index));
+        }
+        self.entries.end_turn();
+    }
+
+    fn report(&mut self, now_ms: u64) {
         self.reporter.note(&self.queue, now_ms, || {
             let head = self.machine.approximate_head();
             let mut replica = QueueReport {
@@ -342,11 +353,6 @@ impl TransientQueue {
             replica.gauges.memory = size_of::<Self>() as u64 + self.entries.memory() as u64;
             report(&self.machine, replica)
         });
-        // A basic.get without acknowledgement removes its message before that is fetched.
-        if !self.outbox.has_unread_get() {
-            self.freed.drain(..).for_each(|index| self.entries.remove(index));
-        }
-        self.entries.end_turn();
     }
 
     /// Applies the current settings from the metadata.
@@ -358,7 +364,7 @@ impl TransientQueue {
         self.queue = queue;
         self.dead_letters.apply_settings(self.queue.clone());
         if self.queue.is_ended() {
-            self.reporter.deleted(&self.queue);
+            self.reporter.hurry();
         } else if version > self.machine.config_version() {
             let configure = super::config(&self.queue).to_proto(version);
             self.apply(system(&Command::Configure(configure)), now_ms);

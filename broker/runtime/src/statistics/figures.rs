@@ -202,6 +202,8 @@ figures! {
         messages_dlx,
         /// 1 for a queue whose figures come from a replica that does not lead.
         stand_ins,
+        /// Payload bytes of the dead letters.
+        message_bytes_dlx,
     }
 
     /// The disk IO of a queue's log.

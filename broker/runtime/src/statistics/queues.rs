@@ -7,8 +7,11 @@ use std::sync::Arc;
 use rustc_hash::{FxHashMap, FxHashSet};
 use warren_cluster::GroupId;
 use warren_cluster::group::Status;
+use warren_core::metadata::arguments::DeadLetterStrategy;
 use warren_core::metadata::{Catalog, Queue};
 use warren_core::name::VhostName;
+use warren_core::queue::machine::Balance;
+use warren_proto::record::Exit;
 
 use super::Statistics;
 use super::figures::{DeadLettered, Disk, Figures, Lengths, Messages, QueueGauges};
@@ -22,8 +25,11 @@ pub struct QueueReport {
     pub messages: Messages,
     pub lengths: Lengths,
     pub gauges: QueueGauges,
+    pub balance: Balance,
     /// Dead letters by reason, since this replica started.
     pub dead_lettered: DeadLettered,
+    /// `None` without a dead-letter exchange.
+    pub strategy: Option<DeadLetterStrategy>,
     /// Messages read from and written to disk since this replica started.
     pub disk: Disk,
     /// Consumer utilisation, 0 to 1.
@@ -36,6 +42,21 @@ pub struct QueueReport {
     pub replica_lag: u64,
     /// The status of the Raft group; `None` for a transient queue.
     pub raft: Option<Status>,
+}
+
+/// The counters of the queues' balances, each counted while this node leads its queue. They never decrease.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Turnover {
+    pub taken_in: u64,
+    /// In the order of [`Exit::ALL`].
+    pub gone: [u64; Exit::ALL.len()],
+}
+
+impl Turnover {
+    fn advance(&mut self, old: &Balance, new: &Balance) {
+        self.taken_in += new.taken_in.saturating_sub(old.taken_in);
+        new.gone.iter().for_each(|(exit, count)| self.gone[exit as usize] += count.saturating_sub(old.gone[exit]));
+    }
 }
 
 impl QueueReport {
@@ -60,6 +81,7 @@ pub(super) struct Queues {
     pub(super) disk: Disk,
     /// Dead letters since the node started, indexed by queue type and dead-letter strategy.
     pub(super) dead_lettered: [[DeadLettered; 3]; 3],
+    pub(super) turnover: Turnover,
 }
 
 #[derive(Debug)]
@@ -85,13 +107,17 @@ impl QueueState {
     }
 }
 
+/// Of the hidden queues, only those report whose messages are on their way to clients' queues.
+fn reports(queue: &Queue) -> bool {
+    !queue.is_hidden() || queue.is_delay() || queue.is_ended()
+}
+
 /// The index of the queue's dead-letter strategy in [`Queues::dead_lettered`].
-fn strategy(queue: &Queue) -> usize {
-    use warren_core::metadata::arguments::DeadLetterStrategy;
-    match (&queue.settings.dead_letter_exchange, queue.settings.dead_letter_strategy) {
-        (None, _) => 0,
-        (Some(_), DeadLetterStrategy::AtMostOnce) => 1,
-        (Some(_), DeadLetterStrategy::AtLeastOnce) => 2,
+fn strategy(report: &QueueReport) -> usize {
+    match report.strategy {
+        None => 0,
+        Some(DeadLetterStrategy::AtMostOnce) => 1,
+        Some(DeadLetterStrategy::AtLeastOnce) => 2,
     }
 }
 
@@ -110,12 +136,16 @@ impl Queues {
                 is_chosen: false,
             }
         });
-        if !report.leads() {
+        if report.leads() {
+            self.turnover.advance(&state.last.balance, &report.balance);
+        } else {
             self.leaderless.insert(queue.group);
-        } else if !queue.is_hidden() {
+        }
+        // A message that leaves a delayed exchange is no dead letter to its users.
+        if report.leads() && !queue.is_delay() {
             self.messages.replace(&state.last.messages, &report.messages);
             self.disk.replace(&state.last.disk, &report.disk);
-            self.dead_lettered[queue.kind as usize][strategy(queue)]
+            self.dead_lettered[queue.kind as usize][strategy(&report)]
                 .replace(&state.last.dead_lettered, &report.dead_lettered);
         }
         self.update(queue.group, |state| {
@@ -185,9 +215,9 @@ impl Reporter {
     /// Reports the statistics if a report is due and they have changed. The leader calls this after any activity.
     #[inline]
     pub(crate) fn note(&mut self, queue: &Arc<Queue>, now_ms: u64, report: impl FnOnce() -> QueueReport) {
-        if self.pace.is_due(now_ms) && !queue.is_hidden() {
+        if self.pace.is_due(now_ms) && reports(queue) {
             let report = report();
-            if self.last.as_ref() != Some(&report) {
+            if self.last.as_ref() != Some(&report) || queue.is_ended() {
                 self.last = Some(report);
                 self.statistics.queues().report(queue, report);
             }
@@ -197,11 +227,16 @@ impl Reporter {
     /// Reports what a replica without a leader knows. If it `is_alone`, no other one can be a better stand-in.
     pub(crate) fn offer(&mut self, queue: &Arc<Queue>, mut report: QueueReport, is_alone: bool) {
         report.gauges.stand_ins = 1;
-        if !queue.is_hidden() && self.last.replace(report) != Some(report) {
+        if reports(queue) && (self.last.replace(report) != Some(report) || queue.is_ended()) {
             let mut queues = self.statistics.queues();
             queues.report(queue, report);
             queues.update(queue.group, |state| state.is_chosen |= is_alone);
         }
+    }
+
+    /// Makes the next report due at once, because the queue ends.
+    pub(crate) fn hurry(&mut self) {
+        self.pace = Pace::default();
     }
 
     /// When to call [`Reporter::note`] again if the queue stays idle.
@@ -224,8 +259,10 @@ impl Reporter {
 
     /// Counts the deletion of a queue if this replica is its leader, and removes its statistics.
     pub(crate) fn deleted(&mut self, queue: &Queue) {
-        if self.last.is_some_and(|last| last.leads()) {
-            self.statistics.clients().all.churn.now.queue_deleted += 1;
+        if let Some(last) = self.last.filter(QueueReport::leads) {
+            self.statistics.clients().all.churn.now.queue_deleted += u64::from(!queue.is_delay());
+            // The metadata can remove a queue without a word to its machine.
+            self.statistics.queues().turnover.gone[Exit::Deleted as usize] += last.lengths.messages;
         }
         self.step_down(queue.group);
     }

@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 use warren_cluster::GroupId;
 use warren_core::metadata::Queue;
 use warren_core::name::{ExchangeName, VhostName};
+use warren_core::queue::machine::Balance;
 
 use super::figures::*;
 use super::queues::QueueState;
-use super::{Item, Items, LoginSource, QueueReport, Reading, Spans, Statistics};
+use super::{Item, Items, LoginSource, QueueReport, Reading, Spans, Statistics, Turnover};
 
 /// How many queues are read per lock acquisition.
 const QUEUES_PER_LOCK: usize = 256;
@@ -81,6 +82,8 @@ pub struct QueueFigures {
     pub lengths: Reading<Lengths>,
     #[serde(skip_serializing_if = "is_default")]
     pub gauges: QueueGauges,
+    #[serde(skip_serializing_if = "is_default")]
+    pub balance: Balance,
     /// Consumer utilisation, 0 to 1.
     #[serde(skip_serializing_if = "is_default")]
     pub utilisation: f64,
@@ -152,7 +155,7 @@ impl Statistics {
 
     /// The queues that this node leads.
     pub fn led(&self) -> Vec<GroupId> {
-        self.groups(|state| state.last.leads())
+        self.groups(|state| state.last.leads() && !state.queue.is_hidden())
     }
 
     fn groups(&self, is_wanted: fn(&QueueState) -> bool) -> Vec<GroupId> {
@@ -176,6 +179,7 @@ impl Statistics {
                 messages: state.messages.read(clock, spans.msg_rates),
                 lengths: state.lengths.read(clock, spans.lengths),
                 gauges: state.last.gauges,
+                balance: state.last.balance,
                 stand_in_at: state.last.raft.filter(|_| !state.last.leads()).map(|raft| raft.applied),
                 utilisation: state.last.utilisation,
                 head_timestamp: state.last.head_timestamp,
@@ -203,6 +207,10 @@ impl Statistics {
     pub fn queue_sum(&self) -> QueueReport {
         let super::Queues { messages, ref lengths, gauges, disk, .. } = *self.queues();
         QueueReport { messages, lengths: lengths.now, gauges, disk, ..QueueReport::default() }
+    }
+
+    pub fn turnover(&self) -> Turnover {
+        self.queues().turnover
     }
 
     /// Dead-letter counts, indexed by queue type and dead-letter strategy: none, at most once, at least once.

@@ -20,6 +20,8 @@ pub struct Stats {
     pub ready_bytes: u64,
     /// Total size of the unacked messages' publish payloads, in bytes.
     pub unacked_bytes: u64,
+    /// Total size of the dead letters' publish payloads, in bytes.
+    pub dead_letter_bytes: u64,
     /// For a stream: the offsets of its oldest message and of its next one.
     pub offsets: Option<(u64, u64)>,
     /// Consumers that are not cancelled.
@@ -198,6 +200,7 @@ impl QueueMachine {
                 Some(stream) => stream.bytes(),
             },
             unacked_bytes: self.unacked_bytes,
+            dead_letter_bytes: self.dead_letters.bytes(),
             offsets: self.stream.as_ref().map(|stream| (stream.first(), stream.next())),
             consumers: self.consumers.len() as u64,
             sessions: self.session_slots.len() as u64,

@@ -198,6 +198,8 @@ impl Origin {
     pub const FORWARDED: u64 = 1 << 63;
     /// This bit of `group` marks an MQTT store, whose dead letters are wills and publishes that are confirmed already.
     pub const STORE: u64 = 1 << 62;
+    /// This bit of `group` marks a dead letter that is sent again if it is refused.
+    pub const RETRIED: u64 = 1 << 61;
 
     /// The origin of the message with the number `seq` in the queue that `group` identifies.
     pub fn forwarded(group: u64, seq: u64) -> Self {

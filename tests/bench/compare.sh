@@ -15,6 +15,7 @@
 #            p  a publisher of 1 KiB beside the workers of n         u  100 queues, each with a publisher and a consumer
 #            v, w, x  as a, b and l, over AMQP 1.0                 y  calls of 256 B through a request and a reply queue
 #            z  200 kB to 500 queues: the rate, and what a node writes to its disk
+#            D  as b, but every message passes through another queue as a dead letter
 # Default: 3 rounds of 10 s each after 3 s of warmup, all workloads, 3 nodes, 200,000 waiting messages; all connections
 # go to the first node, or are spread over the nodes with --spread. Messages are persistent and the queues durable where
 # nothing else is said; RabbitMQ is measured with quorum queues, and with classic queues, which only one node has.
@@ -29,7 +30,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source-path=SCRIPTDIR source=workloads.sh
 . "$TOP/tests/bench/workloads.sh"
 
-out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwxyz spread=0 nodes=3 waiting=200000
+out='' rounds=3 seconds=10 warmup=3 only='' workloads=abcdefghijklmnopqrstuvwxyzD spread=0 nodes=3 waiting=200000
 sync_ms=0 read_ms=0
 while [ $# -gt 0 ]; do
   case $1 in
@@ -50,7 +51,7 @@ while [ $# -gt 0 ]; do
   shift 2
 done
 # shellcheck disable=SC2015 # each of them must hold
-[ -n "$out" ] && [[ $rounds$waiting =~ ^[1-9][0-9]*$ ]] && [[ $workloads =~ ^[a-z]+$ ]] && [[ $nodes =~ ^[1-9]$ ]] &&
+[ -n "$out" ] && [[ $rounds$waiting =~ ^[1-9][0-9]*$ ]] && [[ $workloads =~ ^[a-zD]+$ ]] && [[ $nodes =~ ^[1-9]$ ]] &&
   [[ $sync_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] && [[ $read_ms =~ ^[0-9]+(\.[0-9]+)?$ ]] &&
   [[ $only =~ ^(warren|rabbitmq|)$ ]] || { usage >&2; exit 64; }
 

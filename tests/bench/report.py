@@ -81,6 +81,7 @@ WORKLOADS = [
     ("p", "p", "a publisher of 1 KiB beside 4 workers with prefetch 10", [PUBLISHED, CONSUMED]),
     ("q", "q", "16 publishers, 4 KiB, 4,000 unconfirmed each", [PUBLISHED, latency("confirm", "p99")]),
     ("r", "r", "the same with 1 publisher", [PUBLISHED]),
+    ("D", "dead", "1 KiB, each message a dead letter", [CONSUMED]),
     ("s", "s", "256 KiB, 100 unconfirmed", [CONSUMED]),
     ("t", "t", "200 publishers that wait for each confirm", [PUBLISHED]),
     ("u", "u", "100 queues, each with a publisher and a consumer", [CONSUMED]),

@@ -111,6 +111,7 @@ measure() {
   ! wants z || documents "${durable[@]}"
   ! wants a || timed a --size 16 --confirm 1000 "${durable[@]}"
   ! wants b || timed b --size 1024 --confirm 1000 "${durable[@]}"
+  ! wants D || timed dead --size 1024 --confirm 1000 --dead-letters "${durable[@]}"
   ! wants c || timed c --size 1024 --confirm 1 "${durable[@]}"
   ! wants d || timed d --size 1024 --confirm 1000 --queues 4 --publishers 4 --consumers 4 "${durable[@]}"
   ! wants e || timed e --size 1024 --confirm 1000 --publish-only "${durable[@]}"

@@ -346,8 +346,10 @@ fn at_least_once_dead_lettering_waits_for_a_target_queue() {
         arguments.0.extend(Table::from([("x-max-length", 1)]).0);
         client.call(channel, &with(&full, "classic", arguments));
         fill(&mut client, &full, &["in the way"]);
-        client.call(channel, &bind(&full, &dlx, ""));
-        let roomy = case.bound(&mut client, channel, "roomy", &dlx, "");
+        let both = case.declared_exchange(&mut client, channel, "both", "fanout");
+        client.call(channel, &bind(&full, &both, ""));
+        let roomy = case.bound(&mut client, channel, "roomy", &both, "");
+        client.call(channel, &ExchangeBind { destination: both, source: dlx, ..Default::default() });
         until_ready(&mut client, channel, &roomy, 1);
         assert_eq!(drain(&mut client, channel, &full), ["in the way"]);
         until_ready(&mut client, channel, &full, 1);

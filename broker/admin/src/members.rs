@@ -270,19 +270,23 @@ impl Admin {
         let here = catalog
             .all_queues()
             .filter(|queue| queue.may_have_dead_letters && queue.home().is_some_and(|home| home.node == own));
-        let groups: Vec<u64> = here.map(|queue| queue.group).collect();
-        let (mut least, mut since) = (if groups.is_empty() { 0 } else { u64::MAX }, Instant::now());
-        while least > 0 {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let messages = self.own_replicas(&groups, false).await.iter().map(|queue| queue.gauges.messages_dlx).sum();
-            if messages < least {
-                (least, since) = (messages, Instant::now());
-            } else if since.elapsed() > patience {
+        // A queue that has not answered yet counts as having many.
+        let mut left: BTreeMap<u64, u64> = here.map(|queue| (queue.group, u64::MAX)).collect();
+        let mut since = Instant::now();
+        while !left.is_empty() {
+            if since.elapsed() > patience {
                 return tracing::error!(
-                    messages,
+                    queues = left.len(),
                     "dead letters of transient queues end with this node: their targets do not answer"
                 );
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            for queue in self.own_replicas(&Vec::from_iter(left.keys().copied()), false).await {
+                if let Some(least) = left.get_mut(&queue.group).filter(|least| queue.gauges.messages_dlx < **least) {
+                    (*least, since) = (queue.gauges.messages_dlx, Instant::now());
+                }
+            }
+            left.retain(|group, least| *least > 0 && self.directory.mailbox(*group).is_some());
         }
     }
 

@@ -52,6 +52,9 @@ pub struct Options {
     /// Publish to a topic exchange with N bindings, one of which takes each message
     #[arg(long, value_name = "N", conflicts_with = "fanout")]
     pub topic_bindings: Option<u32>,
+    /// Publish to queues with a length limit of 0, so that consumers get every message as a dead letter
+    #[arg(long, conflicts_with_all = ["fanout", "topic_bindings", "calls", "drain", "check"])]
+    pub dead_letters: bool,
     /// One client calls a service through a request queue and a reply queue, one call at a time and without confirms.
     /// Replies count as consumed, and their delivery latency is the round trip
     #[arg(long, requires = "delete", conflicts_with_all = [
@@ -307,6 +310,11 @@ impl Options {
 
     pub fn queue_name(&self, index: u32) -> ShortStr {
         ShortStr::cut(&format!("{}-{}", self.queue_prefix, index + 1))
+    }
+
+    /// The queue that publishers use for the queue with this index.
+    pub fn source_name(&self, index: u32) -> ShortStr {
+        ShortStr::cut(&format!("{}{}", self.queue_name(index), if self.dead_letters { "-source" } else { "" }))
     }
 
     /// The type of the exchange that publishers use; `None` for the default exchange.

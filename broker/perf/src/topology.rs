@@ -20,6 +20,19 @@ pub(super) async fn declare(control: &mut Connection, options: &Options) -> Resu
         control.call(&methods::exchange_declaration(&exchange, Some(declared))).await?;
     }
     let waiting = declare_queues(control, options, options.drain).await?;
+    for queue in (0..options.queues).filter(|_| options.dead_letters) {
+        let mut arguments = arguments(options);
+        arguments.insert("x-max-length", 0_i64);
+        arguments.insert("x-dead-letter-exchange", "");
+        arguments.insert("x-dead-letter-routing-key", options.queue_name(queue).to_string());
+        control
+            .call(&methods::flagged_declaration(
+                &options.source_name(queue),
+                Some(&arguments),
+                (!options.transient, false),
+            ))
+            .await?;
+    }
     let binding = |index: u32| {
         // The last word of a topic's binding key alternates between a literal, `*` and `#`.
         let key = options.topic_bindings.map(|_| format!("perf.{index}.{}", ["event", "*", "#"][index as usize % 3]));
@@ -47,10 +60,13 @@ pub(super) async fn declare_queues(control: &mut Connection, options: &Options, 
     Ok(waiting)
 }
 
+fn arguments(options: &Options) -> Table {
+    Table::from_iter(options.queue_type.map(|kind| ("x-queue-type".into(), kind.as_str().into())))
+}
+
 pub(super) fn declaration(options: &Options, queue: u32, passive: bool) -> Method {
-    let arguments = Table::from_iter(options.queue_type.map(|kind| ("x-queue-type".into(), kind.as_str().into())));
     let flags = (!options.transient, false);
-    methods::flagged_declaration(&options.queue_name(queue), (!passive).then_some(&arguments), flags)
+    methods::flagged_declaration(&options.queue_name(queue), (!passive).then_some(&arguments(options)), flags)
 }
 
 pub(super) fn consume(options: &Options, queue: u32) -> Method {
@@ -61,7 +77,7 @@ pub(super) fn consume(options: &Options, queue: u32) -> Method {
 pub(super) fn routing_keys(options: &Options, index: u32) -> Vec<ShortStr> {
     let Some(bindings) = options.topic_bindings.map(u64::from) else {
         let queues = options.queues_of(index, options.publishers);
-        return queues.into_iter().map(|queue| options.queue_name(queue)).collect();
+        return queues.into_iter().map(|queue| options.source_name(queue)).collect();
     };
     // Spread the keys evenly over all bindings, so that the broker's order of bindings does not matter.
     let keys = bindings.min(TOPIC_KEYS_MAX.into());
@@ -70,6 +86,9 @@ pub(super) fn routing_keys(options: &Options, index: u32) -> Vec<ShortStr> {
 
 pub(super) async fn delete(control: &mut Connection, options: &Options) -> Result<()> {
     for queue in 0..options.queues {
+        if options.dead_letters {
+            control.call(&methods::queue_deletion(options.source_name(queue))).await?;
+        }
         control.call(&methods::queue_deletion(options.queue_name(queue))).await?;
     }
     if options.exchange_type().is_some() {

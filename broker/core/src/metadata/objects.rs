@@ -281,7 +281,8 @@ impl Queue {
     /// The number under which other queues deduplicate what comes from this one. It changes with a forced recovery,
     /// because the queue may have lost part of its log and then reuses the numbers of messages and dead letters.
     pub fn source_number(&self, recovery_epoch: u64) -> u64 {
-        let number = (self.group ^ recovery_epoch.rotate_left(32)) & !(Origin::FORWARDED | Origin::STORE);
+        let number =
+            (self.group ^ recovery_epoch.rotate_left(32)) & !(Origin::FORWARDED | Origin::STORE | Origin::RETRIED);
         if self.purpose == Purpose::Store { number | Origin::STORE } else { number }
     }
 

@@ -283,9 +283,12 @@ impl DeadLetterPublisher {
     }
 
     /// When to call [`DeadLetterPublisher::tick`] next.
-    pub(super) fn next_tick_ms(&self, now_ms: u64) -> Option<u64> {
-        let session = self.session.as_ref()?;
+    pub(super) fn next_tick_ms(&self, machine: &QueueMachine, now_ms: u64) -> Option<u64> {
+        // Messages may have died since the last call of `work`, or the queue may have had to put that call off.
+        let unseen = |first| machine.dead_letters(first).next().map(|_| now_ms + TICK_MS);
+        let Some(session) = &self.session else { return unseen(0) };
         let times = [
+            unseen(session.next_id),
             session.clients.has_unsent().then_some(now_ms + RESEND_MS),
             (session.clients.needs_tick() || session.waits_for.is_some()).then_some(now_ms + TICK_MS),
             (session.waits_for == Some(Wait::Turn)).then(|| session.resume_ms().max(now_ms)),
@@ -425,7 +428,7 @@ impl PublisherSession {
                 continue;
             }
             publish.ttl_ms = match turn.catalog.queue_by_group(group).map(|target| target.purpose) {
-                Some(Purpose::Delays) => routed.delay_ms.or(routed.ttl_ms),
+                Some(Purpose::Delays) => routed.delay_ms.or(Some(0)),
                 Some(Purpose::History) => None,
                 _ => routed.ttl_ms,
             };

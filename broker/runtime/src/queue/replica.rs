@@ -345,7 +345,7 @@ impl QueueReplica {
             return self.reclaim.due_ms().map(|due_ms| (None, Some(due_ms)));
         }
         let publishes = self.proposals.next_ms.map(|at_ms| at_ms.max(now_ms));
-        let dead_letters = self.dead_letters.next_tick_ms(now_ms);
+        let dead_letters = self.dead_letters.next_tick_ms(self.shell.core().machine(), now_ms);
         let has_reads = self.readers.continues() || self.outbox.is_pausing();
         let reads = has_reads.then_some(now_ms);
         let session_checks_ms = self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms));

@@ -199,7 +199,7 @@ impl TransientQueue {
             self.deferred.next_retry_ms(),
             (!self.throttled.is_empty()).then(|| now_ms + self.throttled.throttle_ms()),
             self.ending.next_check_ms(),
-            self.dead_letters.next_tick_ms(now_ms),
+            self.dead_letters.next_tick_ms(&self.machine, now_ms),
             self.reporter.next_check_ms(),
             self.inbox.as_ref().and_then(|inbox| inbox.next_check_ms()),
         ];

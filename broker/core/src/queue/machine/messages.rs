@@ -176,7 +176,9 @@ impl QueueMachine {
         let is_from_store = dead_letter.is_some_and(|origin| origin.group & Origin::STORE != 0);
         let (more_len, more_bytes) = if is_from_store { STORE_OVERSHOOT } else { (0, 0) };
         let len = (self.ready.len() + self.delayed.len() + dead_letters) as u64;
-        let bytes = self.attribute_index.ready_size() + u64::from(size);
+        // An empty queue takes such a dead letter however large it is, or it would hold up those behind it for ever.
+        let is_retried = dead_letter.is_some_and(|origin| origin.group & Origin::RETRIED != 0);
+        let bytes = if is_retried && len == 0 { 0 } else { self.attribute_index.ready_size() + u64::from(size) };
         len_max.is_some_and(|max| len >= max.saturating_add(more_len))
             || bytes_max.is_some_and(|max| bytes > max.saturating_add(more_bytes))
     }

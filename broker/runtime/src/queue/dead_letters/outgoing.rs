@@ -34,8 +34,8 @@ pub(super) struct OutgoingMessage<'a> {
     pub(super) fallback_keys: Option<Vec<String>>,
     /// The number of the message's own routing keys, even if `x-dead-letter-routing-key` replaces them.
     keys_len: usize,
-    /// The headers to route by, which include the new annotations.
-    pub(super) headers: Table,
+    /// The headers that the message had in the queue.
+    headers: Table,
     /// The message's TTL in the target queue.
     pub(super) ttl_ms: Option<u64>,
 }
@@ -49,7 +49,7 @@ impl<'a> OutgoingMessage<'a> {
     ) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties().unwrap_or_default();
-        let mut headers = properties.headers.unwrap_or_default();
+        let headers = properties.headers.unwrap_or_default();
         let note = bridge_note(&Stored::decode(payload).ok()?).unwrap_or_default();
         let (mut exchange, mut keys) = (text(message.stored.exchange), Keys::of(&message.stored, &headers));
         let mut fallback_keys = None;
@@ -82,7 +82,6 @@ impl<'a> OutgoingMessage<'a> {
         if let Some(modified) = &dead.modified {
             modified.add_to(&mut message.annotations);
         }
-        annotations::write_headers(&message.annotations, &mut headers);
         Some(Self {
             message,
             keys_len: keys.all.len(),
@@ -101,10 +100,9 @@ impl<'a> OutgoingMessage<'a> {
     pub(super) fn as_published(payload: &'a Bytes, was_delayed: bool) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties().unwrap_or_default();
-        let mut headers = properties.headers.unwrap_or_default();
+        let headers = properties.headers.unwrap_or_default();
         let routing_keys = Keys::of(&message.stored, &headers).all;
         message.annotations.delayed_ms = was_delayed.then(|| delay_of(&headers).unwrap_or_default().max(0));
-        annotations::write_headers(&message.annotations, &mut headers);
         Some(Self {
             message,
             keys_len: routing_keys.len(),
@@ -113,6 +111,13 @@ impl<'a> OutgoingMessage<'a> {
             headers,
             ttl_ms: properties.expiration.and_then(|text| expiration_ms(&text).ok()),
         })
+    }
+
+    /// The headers to route by, which include the new annotations.
+    pub(super) fn headers(&self) -> Table {
+        let mut headers = self.headers.clone();
+        annotations::write_headers(&self.message.annotations, &mut headers);
+        headers
     }
 
     /// The message as its targets store it. `payload` is the one that it was built from.

@@ -48,6 +48,7 @@ impl Routed {
         node: NodeId,
     ) -> Option<Self> {
         let (letter, own) = machine.dead_letter(origin.id)?;
+        let origin = Origin { group: origin.group | if own.is_at_least_once { Origin::RETRIED } else { 0 }, ..origin };
         let has_died = matches!(queue.purpose, Purpose::Clients | Purpose::Ended);
         let by = |route: &Route| {
             let mut outgoing = match has_died {
@@ -57,9 +58,10 @@ impl Routed {
             let published_to = outgoing.message.stored.exchange;
             let exchange = route.exchange.as_deref().map_or_else(|| String::from_utf8_lossy(published_to), Into::into);
             let keys: Vec<&str> = outgoing.routing_keys.iter().map(String::as_str).collect();
+            let headers = may_read_headers(catalog, &queue.vhost, &exchange).then(|| outgoing.headers());
             let mut arrival = RoutingInput {
                 routing_keys: &keys,
-                headers: Some(&outgoing.headers),
+                headers: headers.as_ref(),
                 properties: &outgoing.message.published(payload),
                 draw: pseudo_random(queue.group, origin.id),
                 work: Work::default(),
@@ -107,6 +109,16 @@ impl Routed {
         }
         Some(routed)
     }
+}
+
+/// Whether routing through this exchange may need the headers, which cost more to build than all the rest.
+fn may_read_headers(catalog: &Catalog, vhost: &str, name: &str) -> bool {
+    !name.is_empty()
+        && catalog.exchange(vhost, name).is_none_or(|exchange| {
+            exchange.uses_more_than_the_key()
+                || exchange.alternate.is_some()
+                || catalog.exchange_bindings_from(vhost, name).next().is_some()
+        })
 }
 
 /// A number for exchanges that choose a target at random. It depends only on the dead letter, so that a repeated one

@@ -223,7 +223,7 @@ impl World {
         self.publisher.tick(self.now_ms);
         loop {
             self.work();
-            let next_ms = self.publisher.next_tick_ms(self.now_ms);
+            let next_ms = self.publisher.next_tick_ms(&self.source.machine, self.now_ms);
             if !self.deliver() && next_ms.is_none_or(|at_ms| at_ms > self.now_ms) {
                 return;
             }
@@ -283,7 +283,7 @@ fn on_a_lagging_node_dead_letters_wait_for_earlier_changes_only() {
         world.publisher.view.give_up();
         world.run_after(0);
         assert_eq!(world.ready()[0], ready);
-        assert!(ready > 0 || world.publisher.next_tick_ms(world.now_ms).is_some());
+        assert!(ready > 0 || world.publisher.next_tick_ms(&world.source.machine, world.now_ms).is_some());
     }
 }
 
@@ -296,7 +296,8 @@ fn a_costly_dead_letter_is_followed_by_a_pause_however_often_the_queue_is_woken(
         if sent == 3 {
             break;
         }
-        let pause_ms = world.publisher.next_tick_ms(world.now_ms).expect("it goes on") - world.now_ms;
+        let pause_ms =
+            world.publisher.next_tick_ms(&world.source.machine, world.now_ms).expect("it goes on") - world.now_ms;
         assert!((10..50).contains(&pause_ms), "{pause_ms}");
         world.now_ms += pause_ms;
     }

@@ -115,7 +115,7 @@ fn the_first_dead_lettering_adds_the_headers() {
 fn all_keys_are_kept_but_bcc_is_not_visible() {
     let copied = || Some(table(vec![("CC", keys(&["cc"]))]));
     let shown = |letter: &OutgoingMessage<'_>| {
-        let Some(Value::Array(deaths)) = letter.headers.get(DEATHS) else { panic!("no history") };
+        let Some(Value::Array(deaths)) = letter.headers().get(DEATHS).cloned() else { panic!("no history") };
         deaths[0].as_table().and_then(|death| death.get("routing-keys")).cloned()
     };
     let first = payload(copied(), None, &["bcc"], false);
@@ -143,7 +143,7 @@ fn the_history_grows_and_reveals_cycles() {
         let queue = queue(name, None);
         let letter = outgoing(&queue, &dead_letter(reason, 1_000), &payload).expect("a message");
         let circles = ["a", "b", "c"].map(|target| letter.is_cycle(target));
-        (letter.headers, circles)
+        (letter.headers(), circles)
     };
     let summary = |headers: &Table| -> Vec<String> {
         let deaths = headers.get(DEATHS).and_then(Value::as_array).unwrap_or_default();
@@ -184,7 +184,7 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
         let letter = outgoing(&queue(name, Some("other")), &dead, payload).expect("a message");
         let cycles = ["a", "b"].map(|target| letter.is_cycle(target));
         let next = sent(&letter, &format!("{name}.dlx"), payload);
-        assert_eq!(received(&next).headers, Some(letter.headers), "routing sees what consumers see");
+        assert_eq!(received(&next).headers, Some(letter.headers()), "routing sees what consumers see");
         (next, cycles)
     };
     let forged = table(vec![("x-death", keys(&["?"])), ("x-first-death-queue", long_str("?"))]);
@@ -226,11 +226,11 @@ fn a_delayed_message_is_sent_as_published() {
     let letter = OutgoingMessage::as_published(&payload, true).expect("a message");
     assert_eq!(letter.routing_keys, ["k", "c", "b"]);
     assert_eq!(letter.ttl_ms, Some(500), "its own time begins where it arrives");
-    assert_eq!(letter.headers.get("x-delay"), Some(&Value::I64(-5_000)));
-    assert_eq!(letter.headers.get("own"), Some(&Value::I32(1)));
-    assert!(letter.headers.get("x-death").is_none());
+    assert_eq!(letter.headers().get("x-delay"), Some(&Value::I64(-5_000)));
+    assert_eq!(letter.headers().get("own"), Some(&Value::I32(1)));
+    assert!(letter.headers().get("x-death").is_none());
     let properties = received(&sent(&letter, "x", &payload));
-    assert_eq!(properties.headers.as_ref(), Some(&letter.headers));
+    assert_eq!(properties.headers.as_ref(), Some(&letter.headers()));
     assert_eq!(properties.expiration.as_deref(), Some("500"));
     assert_eq!(properties.message_id.as_deref(), Some("id"));
 }
@@ -240,7 +240,7 @@ fn a_delay_applies_only_once() {
     for delay in [Value::I64(i64::MIN), Value::I64(-1), Value::LongStr("x".into())] {
         let payload = payload(Some(table(vec![("x-delay", delay)])), None, &[], false);
         let letter = OutgoingMessage::as_published(&payload, true).expect("a message");
-        let delay = letter.headers.get("x-delay").and_then(Value::as_i64);
+        let delay = letter.headers().get("x-delay").and_then(Value::as_i64);
         assert!(delay.is_some_and(|delay| delay <= 0), "{delay:?}");
     }
     assert!(OutgoingMessage::as_published(&Bytes::from_static(b"no message"), true).is_none());

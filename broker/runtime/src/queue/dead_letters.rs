@@ -102,6 +102,8 @@ struct PublisherSession {
     /// A dead letter whose copies have used up the memory before all its targets had one.
     current: Option<Routed>,
     stranded: Option<Stranded>,
+    /// Backlogs and new dead letters take turns to go first, or slow targets would take all the memory that comes free.
+    are_backlogs_first: bool,
     /// Why the last call of [`DeadLetterPublisher::work`] has left something undone.
     waits_for: Option<Wait>,
     /// The cost of recent dead letters in routing steps, as a leaky bucket that loses [`STEPS_PER_MS`]. No dead letter
@@ -203,6 +205,7 @@ impl DeadLetterPublisher {
                 required: (0, 0),
                 current: None,
                 stranded: None,
+                are_backlogs_first: false,
                 waits_for: None,
                 steps: 0,
                 steps_ms: now_ms,
@@ -319,7 +322,11 @@ impl PublisherSession {
     fn work(&mut self, turn: &mut Turn<'_>) {
         let passed_ms = u32::try_from(turn.now_ms.abs_diff(self.steps_ms)).unwrap_or(u32::MAX);
         (self.steps, self.steps_ms) = (self.steps.saturating_sub(passed_ms.saturating_mul(STEPS_PER_MS)), turn.now_ms);
-        self.waits_for = self.send_backlogs(turn).err().max(self.route_new(turn).err());
+        self.are_backlogs_first = !self.are_backlogs_first || self.current.is_some();
+        self.waits_for = match self.are_backlogs_first {
+            true => self.send_backlogs(turn).err().max(self.route_new(turn).err()),
+            false => self.route_new(turn).err().max(self.send_backlogs(turn).err()),
+        };
         if !self.lanes.has_room() && self.lanes.next(0).is_some() {
             self.waits_for = Some(Wait::Memory);
         }

@@ -59,7 +59,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("fatal", "contain files reset stage"),
     ("joining", "cluster_port metadata name reset"),
     ("message", "amqp10 model mqtt queue_settings"),
-    ("metadata", "auth exchange mailbox model name pattern queue_settings"),
+    ("metadata", "auth exchange mailbox model mqtt name pattern queue_settings"),
     ("metrics", ""),
     ("model", ""),
     ("node", "alarms clock directory fatal mailbox replicas"),
@@ -69,7 +69,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("recovery", "cluster_port metadata name replicas"),
     ("replicas", "clock contain directory exchange fatal mailbox metadata queue"),
     ("reset", "stage"),
-    ("statistics", "alarms clock metadata name queue/client"),
+    ("statistics", "alarms clock metadata name queue/client queue/machine"),
     ("stopped", "joining metadata process recovery reset stage"),
 ];
 

@@ -184,3 +184,16 @@ fn balances_show_where_messages_went_also_in_hidden_queues() {
     await_metric(r#"warren_queue_messages_gone_total{reason="deleted"}"#, 75);
     cluster.finish();
 }
+
+#[test]
+fn a_deposed_leader_knows_that_its_queue_is_empty() {
+    let mut cluster = start();
+    ctl(&cluster, 0, &["purge_queue", "jobs"]);
+    let mut connection = publisher(&cluster, 0);
+    cluster.kill_all(&[1, 2]);
+    connection.publish("jobs", b"never confirmed").expect("it is written");
+    await_fields(&cluster, 0, "queues/%2F/jobs", &json!({"/messages": 0, "/counts_from": "replica"}));
+    [1, 2].into_iter().for_each(|node| cluster.spawn(node));
+    cluster.await_healthy();
+    cluster.finish();
+}

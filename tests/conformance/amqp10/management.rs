@@ -205,6 +205,7 @@ fn a_refusal_has_a_status_and_a_text() {
     }
     node.ask("GET /unknown", Null, 404);
     node.ask("POST /queues/missing", Null, 405);
+    node.ask("DELETE /queues/missing?if-empty=true", Null, 400);
     node.ask("PUT /queues/missing", 1.into(), 400);
 }
 

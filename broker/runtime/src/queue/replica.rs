@@ -97,6 +97,8 @@ pub struct QueueReplica {
     reporter: Reporter,
     /// Since when this replica knows of no leader that serves.
     leaderless_since_ms: Option<u64>,
+    /// Whether this replica has applied all entries that it has from other leaders. They may have confirmed any of those.
+    is_level: bool,
     /// The cached timestamp of the head message; `None` if statistics reports leave it out.
     head_timestamp: Option<HeadTimestamp>,
     tail: Tail,
@@ -181,6 +183,7 @@ impl QueueReplica {
             utilisation: Utilisation::default(),
             reporter,
             leaderless_since_ms: None,
+            is_level: false,
             head_timestamp: None,
             tail: Tail::default(),
             backups: BTreeMap::new(),
@@ -459,6 +462,7 @@ impl QueueReplica {
         let has_waiting_messages = self.shell.core().machine().has_waiting_messages();
         self.utilisation.note(has_waiting_messages, now_ms);
         if self.role == Role::Leader {
+            self.is_level = true;
             self.watch_cuts(now_ms);
             self.report(now_ms);
         } else {

@@ -85,7 +85,10 @@ impl QueueReplica {
     /// Offers this replica's counts to the node while the queue has no leader. Such a replica gets ticks.
     pub(super) fn report_without_leader(&mut self, now_ms: u64) {
         let core = self.shell.core();
-        if core.status().leader.is_some_and(|leader| leader != self.io.node) {
+        let status = core.status();
+        let follows = status.leader.is_some_and(|leader| leader != self.io.node);
+        self.is_level = status.applied == status.last_index || (self.is_level && !follows);
+        if follows {
             if self.leaderless_since_ms.take().is_some() {
                 self.reporter.step_down(self.queue.group);
             }
@@ -106,10 +109,10 @@ impl QueueReplica {
         self.knows_counts().then(|| report(self.shell.core().machine(), replica))
     }
 
-    /// Counts that lag are better than none. But only a replica that has applied its whole log may call the queue empty.
+    /// Counts that lag are better than none. But only a replica that is level may call the queue empty.
     fn knows_counts(&self) -> bool {
-        let (core, status) = (self.shell.core(), self.shell.status());
-        let is_complete = status.applied == status.last_index && core.members().contains(&self.io.node);
+        let core = self.shell.core();
+        let is_complete = self.is_level && core.members().contains(&self.io.node);
         !core.may_have_lost_log() && (is_complete || contents(&core.machine().stats()).0.messages > 0)
     }
 

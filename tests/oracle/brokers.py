@@ -1,6 +1,7 @@
 """The two brokers. Each has `ports` for a publisher, workers and an observer, `call` for its HTTP API, and `pids`."""
 
 import os
+import shutil
 import subprocess
 
 import harness
@@ -35,7 +36,7 @@ class Warren(Managed):
 
     def __enter__(self):
         self.dir = harness.directory()
-        (self.dir / "warren").symlink_to(PROGRAM)
+        shutil.copy(PROGRAM, self.dir / "warren")
         env = os.environ | {"WARREN_BIN": str(self.dir), "WARREN_CLUSTER_DIR": str(self.dir / "cluster")}
         started = subprocess.run([TOP / "deploy/cluster.sh", "up"], env=env, text=True, capture_output=True)
         assert started.returncode == 0, started.stderr

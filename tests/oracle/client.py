@@ -334,9 +334,12 @@ class Client:
             self.seen["deleted"].append(deleted.method.message_count)
 
     def policy(self, queue, definition):
-        changes_overflow = (definition | self.queues[queue]).get("overflow") != self.settings(queue).get("overflow")
-        if not (changes_overflow and self.ready(queue) and differs("overflow-policy")):
-            self.set_policy(queue, definition)
+        changed = {key for key, _ in definition.items() ^ self.policies[queue].items()}
+        if "overflow" in changed and self.ready(queue) and differs("overflow-policy"):
+            return
+        if "delivery-limit" in changed and self.orders[queue].positions and differs("delivery-limit-lowered"):
+            return
+        self.set_policy(queue, definition)
 
     def move(self, queue, exchange, ending):
         """Moves the backlog with a length limit of 0. Once the queue looks empty, the `queue` or the `policy` is deleted."""

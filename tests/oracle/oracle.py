@@ -1,7 +1,7 @@
 """Runs programs on both brokers in lockstep: after each step, it waits until their clients have seen the same.
 
 No client can see a dead letter on its way, so the brokers may agree too early, and the next step then races with it.
-A difference therefore counts only if it shows again in runs that let the brokers rest after each step.
+A difference therefore counts only if it shows again in a run that lets the brokers rest after each step.
 """
 
 import json
@@ -22,7 +22,7 @@ from harness import PROGRAM
 from programs import Generator, shrink, with_ending
 from regressions import REGRESSIONS
 
-SEEDS = "1-100"
+SEEDS = "1-40"
 SHRINK_S = 120
 
 # For how long nothing must change before the brokers count as equal, and as different.

@@ -23,6 +23,8 @@ class Generator(random.Random):
         self.may_refuse, self.priority_chance = self.random() < 0.6, self.choice([0, 0, 0.7])
         self.lengths = [1, 2, 5, 10] + [100 if self.may_refuse and differs("overflow-with-consumer") else 0]
         self.names = "abcd"[: self.randint(2, 4)]
+        # The queues whose messages expire at once, with their targets.
+        self.delays = {name: self.choice(self.names) for name in self.names if self.random() < 0.2}
         self.declarations = {name: self.declaration(name) for name in self.names}
 
     def some(self, chance, **choices):
@@ -32,10 +34,13 @@ class Generator(random.Random):
     def next_exchange(self, name):
         return "to-" + self.choice([other for other in self.names if other > name] or [name, "nowhere"])
 
-    def limits(self, kind):
+    def limits(self, name, kind):
         limits = self.some(0.45, max_length=self.lengths)
         if self.body:
             limits |= self.some(0.3, max_length_bytes=[SIZE * (length + 1) - 1 for length in self.lengths])
+        # In a loop, a message that comes back would race for room with the next delivery.
+        if any(target <= name < delay for delay, target in self.delays.items()):
+            limits = {}
         if kind == "quorum":
             limits |= self.some(0.6, delivery_limit=[-1, 0, 1, 2])
         if self.may_refuse and not (kind == "quorum" and differs("quorum-overshoot")):
@@ -44,12 +49,11 @@ class Generator(random.Random):
 
     def declaration(self, name):
         kind = self.choice(["classic", "classic", "quorum", "quorum", "transient"])
-        if self.random() < 0.2:
-            exchange = "to-" + self.choice(self.names)
-            return kind, {"message-ttl": self.choice([0, SHORT_MS]), "dead-letter-exchange": exchange}
+        if name in self.delays:
+            return kind, {"message-ttl": self.choice([0, SHORT_MS]), "dead-letter-exchange": "to-" + self.delays[name]}
         if kind == "quorum" and self.random() < 0.2:
             return kind, {"dead-letter-exchange": "to-tap", "dead-letter-strategy": "at-least-once", "overflow": "reject-publish"}
-        settings = self.limits(kind) | self.some(0.15, message_ttl=[LONG_MS], expires=[LONG_MS], single_active_consumer=[True])
+        settings = self.limits(name, kind) | self.some(0.15, message_ttl=[LONG_MS], expires=[LONG_MS], single_active_consumer=[True])
         if self.random() < 0.8:
             settings |= {"dead-letter-exchange": self.next_exchange(name)} | self.some(0.3, dead_letter_routing_key=["dead"])
         if kind != "quorum":
@@ -70,8 +74,8 @@ class Generator(random.Random):
             (2, [("delete", self.choice(["", "if_empty", "if_unused"]))]),
             (0.2, [("delay", few, self.body, 0)]),
         ]
-        if settings.get("message-ttl", LONG_MS) == LONG_MS:
-            policy = self.limits(kind) | self.some(0.5, dead_letter_exchange=[self.next_exchange(name)])
+        if name not in self.delays:
+            policy = self.limits(name, kind) | self.some(0.5, dead_letter_exchange=[self.next_exchange(name)])
             if "dead-letter-strategy" in settings and differs("quorum-overshoot"):
                 policy = self.some(0.8, delivery_limit=[0, 1])
             weighted += [

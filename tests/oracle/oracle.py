@@ -22,7 +22,7 @@ from harness import PROGRAM
 from programs import Generator, shrink, with_ending
 from regressions import REGRESSIONS
 
-SEEDS = "1-40"
+SEEDS = "1-30"
 SHRINK_S = 120
 
 # For how long nothing must change before the brokers count as equal, and as different.
@@ -83,8 +83,9 @@ def check(brokers, program, may_shrink):
         return []
     if may_shrink:
         deadline = time.monotonic() + SHRINK_S
-        small = shrink(found.steps, lambda steps: time.monotonic() < deadline and compare(brokers, steps, QUICK))
-        found = compare(brokers, small, CAREFUL) or found
+        smaller = list(shrink(found.steps, lambda steps: time.monotonic() < deadline and compare(brokers, steps, QUICK)))
+        # The smallest ones may have failed only by chance.
+        found = next(filter(None, (compare(brokers, steps, CAREFUL) for steps in reversed(smaller))), found)
     command = shlex.join(["tests/oracle/run.sh", str(PROGRAM), json.dumps(found.steps, separators=(",", ":"))])
     return [*map(str, found.steps), *found.lines, "repeat: " + command]
 

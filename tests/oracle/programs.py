@@ -121,16 +121,15 @@ def simpler(step):
 
 
 def shrink(program, fails):
-    """Delta debugging. A run takes seconds, which is too long for the hundreds of attempts of a library like Hypothesis."""
+    """Yields ever smaller programs that fail. A run takes seconds: too long for the hundreds that Hypothesis would make."""
     for queue in sorted({step[1] for step in program}, reverse=True):
         if fails(shorter := [step for step in program if step[1] != queue]):
-            program = shorter
+            yield (program := shorter)
     length = len(program)
     while length := length // 2:
         for at in reversed(range(0, len(program), length)):
             if fails(shorter := program[:at] + program[at + length :]):
-                program = shorter
+                yield (program := shorter)
     for at in range(len(program)):
         while found := next(filter(fails, ([*program[:at], step, *program[at + 1 :]] for step in simpler(program[at]))), None):
-            program = found
-    return program
+            yield (program := found)

@@ -99,6 +99,9 @@ fn dead_letters_outlive_their_policy_their_queue_and_a_restart_while_their_targe
     client.call(channel, &delete(SOURCE));
     client.call(channel, &with(SOURCE, "classic", Table::default()));
     fill(&mut client, SOURCE, &["of the next queue with that name"]);
+    let ended = cluster.rows(0, &["list_ended_queues"]).expect("a majority runs");
+    let id = ended[0]["id"].as_str().expect("it has an id");
+    cluster.ctl(0, &["quorum_status", &format!("amq.ended.{id}")]).expect("it is known by that name");
     cluster.kill_all(&[0, 1]);
     cluster.start_all();
 

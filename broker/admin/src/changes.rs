@@ -53,7 +53,7 @@ impl Admin {
         let (vhost, name) = (request.name("vhost"), request.name("queue"));
         let delete = queue::Delete { if_unused: request.is_set("if_unused"), if_empty: request.is_set("if_empty") };
         // Scripts expect a usage error for an unknown queue.
-        let queue = self.store_named(vhost, name).map_or_else(|| self.queue(vhost, name, Cause::Usage), Ok)?;
+        let queue = self.hidden_named(vhost, name).map_or_else(|| self.queue(vhost, name, Cause::Usage), Ok)?;
         let catalog = self.view.catalog();
         let is_left = |node: &u64| !catalog.is_gone(*node);
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
@@ -66,9 +66,7 @@ impl Admin {
             return Ok(vec![json!({"messages": "an unknown number of"}).to_string()]);
         }
         if queue.is_hidden() {
-            return Err(Failure::refused(format!(
-                "the MQTT store of vhost '{vhost}' can only be deleted once it is lost"
-            )));
+            return Err(Failure::refused(format!("'{name}' in vhost '{vhost}' can only be deleted once it is lost")));
         }
         match ask_queue(self.directory.clone(), queue.group, &Command::Delete(delete)).await {
             Some(Reply::Deleted(deleted)) => {

@@ -50,7 +50,7 @@ impl Admin {
 
     pub(super) fn queue_for_status(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
         let missing = || format!("queue '{name}' was not found in virtual host '{vhost}'");
-        self.store_named(vhost, name)
+        self.hidden_named(vhost, name)
             .or_else(|| self.view.queue(vhost, name))
             .ok_or_else(|| Failure::invalid(missing()))
     }

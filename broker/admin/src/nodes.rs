@@ -199,7 +199,7 @@ impl Admin {
 
     /// Forces the recovery of a queue from the local replica alone, after a permanent quorum loss.
     pub(super) async fn force_shrink(&self, vhost: &str, name: &str) -> Rows {
-        let queue = self.store_named(vhost, name).map_or_else(|| self.queue(vhost, name, Cause::Invalid), Ok)?;
+        let queue = self.hidden_named(vhost, name).map_or_else(|| self.queue(vhost, name, Cause::Invalid), Ok)?;
         let own = self.directory.node();
         let text = |why: &str| format!("queue '{name}' in vhost '{vhost}': {why}");
         let running = self.running_ids();

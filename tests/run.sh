@@ -12,7 +12,8 @@
 #   console      the web console in Chromium
 #   interop      old and current clients in several languages, and other projects' own tests
 #   single       the conformance cases against a single node
-#   seeds        the simulation with new seeds for SIMULATION_S (240) seconds; SIMULATION_FIRST repeats a run
+#   seeds        the simulation with new seeds: SIMULATION_SEEDS of them, or for SIMULATION_S (240) seconds;
+#                SIMULATION_FIRST repeats a run
 #   fuzz         the codecs against random bytes, for FUZZ_S (20) seconds; and FUZZ_CASES (2,000) times, clients that
 #                send random methods to a broker's cores
 # These only run when they are named:
@@ -171,8 +172,8 @@ durability() { test_binary durability; }
 single() { WARREN_NODES=1 conformance; }
 
 seeds() {
-  SIMULATION_FIRST=${SIMULATION_FIRST:-$SRANDOM} SIMULATION_S=${SIMULATION_S:-240} test_binary simulation -- \
-    random_seeds_ --nocapture
+  [ -n "${SIMULATION_SEEDS:-}" ] || local -x SIMULATION_S=${SIMULATION_S:-240}
+  SIMULATION_FIRST=${SIMULATION_FIRST:-$SRANDOM} test_binary simulation -- random_seeds_ --nocapture
 }
 
 fuzz() {

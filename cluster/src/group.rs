@@ -487,6 +487,7 @@ impl<M: Machine> GroupCore<M> {
         if message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last_index {
             if message.commit <= self.raw.store().state.promised_index {
                 // The heartbeat is for an earlier replica on this node, whose removal the leader may not know of.
+                tracing::debug!(group = self.group, "a heartbeat is for an earlier replica");
                 self.report_log_to(message.from);
                 return;
             }

@@ -11,6 +11,8 @@ use warren_core::queue::machine::QueueMachine;
 use warren_proto::record::{Events, SessionId};
 use warren_runtime::queue::replica::QueueReplica;
 
+use super::client::{STREAM, letters_name, queue_name};
+use super::ledger::Ledger;
 use super::node::NodeProcess;
 use super::options::Options;
 use super::routing::RoutingChecker;
@@ -28,10 +30,7 @@ pub(crate) struct MessageId {
 #[derive(Clone, Debug, Default)]
 struct Message {
     confirmed: bool,
-    /// Counts of deliveries without the redelivered flag: from the original queue, and as a dead letter.
-    fresh: [u32; 2],
-    /// Whether it was delivered: from the original queue, and as a dead letter.
-    was_delivered: [bool; 2],
+
     /// Whether it goes to a classic queue, which may deliver it before its publish is committed.
     is_classic: bool,
     /// Whether a client has acknowledged or discarded the message.
@@ -41,6 +40,9 @@ struct Message {
     connection: u64,
     /// Whether the message was published before a forced recovery, and so may be lost or delivered again.
     pardoned: bool,
+    /// Whether the operator has deleted its queue or its dead-letter queue since, or the stream.
+    is_queue_deleted: bool,
+    is_stream_deleted: bool,
 }
 
 /// An entry of which every copy was damaged.
@@ -71,12 +73,19 @@ pub(crate) struct Checker {
     leaders: BTreeMap<(GroupId, u64, u64), u64>,
     /// Digests of machine states by (group, recovery epoch, applied index).
     states: BTreeMap<(GroupId, u64, u64), (u64, u64)>,
-    /// The client that holds each unsettled message.
+    /// The index at which each replica, by node and group, was compared and has stayed since.
+    compared: BTreeMap<(u64, GroupId), u64>,
+    /// For each delivered message, and whether it came as a dead letter: whether it came without the redelivered flag.
+    deliveries: BTreeMap<(MessageId, bool), bool>,
+    /// The client that holds each message, or has settled it on its present connection. Nobody may get it meanwhile.
     holders: BTreeMap<MessageId, u64>,
+    /// The active client of each queue with a single active consumer.
+    active: BTreeMap<usize, u64>,
     /// For each read that has left its node, by group, session and number: the latest leader at that time.
     reads: BTreeMap<(GroupId, SessionId, u64), (u64, u64)>,
     pub(crate) answered_reads: u64,
-    is_deleting: bool,
+    /// The names of the lost queues that the operator is deleting.
+    deleting: BTreeSet<String>,
     /// The clients whose node was unreachable for a leader during their present connection.
     doubted: BTreeSet<u64>,
     /// The (publisher, queue) pairs that have had no confirm since the faults ended.
@@ -94,6 +103,7 @@ pub(crate) struct Checker {
     pub(crate) transfers: u64,
     pub(crate) drains: u64,
     pub(crate) routing: RoutingChecker,
+    pub(crate) ledger: Ledger,
     pub(crate) violation: Option<Violation>,
     /// Whether to print what clients receive.
     verbose: bool,
@@ -152,11 +162,13 @@ impl Checker {
         self.session_queues.clear();
     }
 
-    /// Records whether the operator is deleting lost queues while each message goes to a queue and to the stream. A
-    /// publish is then confirmed once the other of the two has it.
-    pub(crate) fn set_deleting(&mut self, is_deleting: bool) {
-        if std::mem::replace(&mut self.is_deleting, is_deleting) || is_deleting {
-            self.messages.values_mut().for_each(|message| message.pardoned = true);
+    /// Records which lost queues the operator is deleting. The messages so far may be missing there, and nowhere else.
+    pub(crate) fn set_deleting(&mut self, names: BTreeSet<String>) {
+        let names = &std::mem::replace(&mut self.deleting, names) | &self.deleting;
+        for (id, message) in self.messages.iter_mut().filter(|_| !names.is_empty()) {
+            message.is_queue_deleted |=
+                names.contains(&queue_name(id.queue)) || names.contains(&letters_name(id.queue));
+            message.is_stream_deleted |= names.contains(STREAM);
         }
     }
 
@@ -188,11 +200,17 @@ impl Checker {
         self.destroyed.as_ref().is_some_and(|entry| entry.is_stream == in_stream && entry.messages.contains(id))
     }
 
+    /// Whether the stream, or else the message's queue, may lack it because of damage or an operator's deletion.
+    pub(crate) fn may_lack(&self, id: &MessageId, in_stream: bool) -> bool {
+        let message = &self.messages[id];
+        self.is_destroyed(id, in_stream) || if in_stream { message.is_stream_deleted } else { message.is_queue_deleted }
+    }
+
     /// The number of destroyed messages that were confirmed and that no client has received.
     pub(crate) fn missing(&self) -> u64 {
-        let is_missing = |(id, message): &(&MessageId, &Message)| {
+        let is_missing = |(id, _): &(&MessageId, &Message)| {
             self.is_destroyed(id, true) && !self.offsets.contains_key(id)
-                || self.is_destroyed(id, false) && !message.was_delivered[0]
+                || self.is_destroyed(id, false) && !self.deliveries.contains_key(&(**id, false))
         };
         self.messages.iter().filter(|(_, message)| message.confirmed).filter(is_missing).count() as u64
     }
@@ -207,9 +225,13 @@ impl Checker {
         self.say(|| format!("confirmed {id:?}"));
         if let Some(message) = self.messages.get_mut(&id) {
             message.confirmed = true;
-            self.owed.remove(&(id.publisher, id.queue));
-            self.confirmed += 1;
+        } else if let Some(message) = self.ledger.messages.get_mut(&id) {
+            message.is_confirmed = true;
+        } else {
+            return;
         }
+        self.owed.remove(&(id.publisher, id.queue));
+        self.confirmed += 1;
     }
 
     /// Checks a delivery. Returns the message's id and its publisher's connection, or `None` if it was never published.
@@ -221,40 +243,75 @@ impl Checker {
         letter: bool,
     ) -> Option<(MessageId, u64)> {
         self.say(|| format!("client {client} gets {:?}, redelivered: {redelivered}, letter: {letter}", name(bytes)));
-        let found = name(bytes).and_then(|id| Some((id, self.messages.get_mut(&id)?)));
+        let found = name(bytes).and_then(|id| Some((id, self.messages.get(&id)?)));
         let Some((id, message)) = found else {
             self.fail(format!("a message was delivered that nobody published ({} bytes)", bytes.len()));
             return None;
         };
-        self.delivered += 1;
-        self.letters += u64::from(letter);
-        let was_delivered = std::mem::replace(&mut message.was_delivered[usize::from(letter)], true);
-        let fresh = &mut message.fresh[usize::from(letter)];
-        *fresh += u32::from(!redelivered);
-        let connection = message.connection;
-        // The publish may be lost and sent again, while this client holds the message.
-        let may_be_orphan = message.is_classic && !redelivered && !message.confirmed;
-        let is_pardoned = message.pardoned || self.pardoned.contains(&id.queue);
-        if *fresh > 1 && !is_pardoned {
-            let text =
-                format!("{id:?} was delivered {fresh} times without the redelivered flag (as a letter: {letter})");
-            self.fail(text);
-        } else if bytes != body(id, message.len) {
+        let (connection, may_be_early) = (message.connection, message.is_classic && !message.confirmed);
+        if bytes != body(id, message.len) {
             self.fail(format!("the body of {id:?} is not what was published"));
         }
-        // What reaches a doubted client may have been on its way for long, while the queue has gone on without it.
-        if !is_pardoned && !self.doubted.contains(&client) {
-            if was_delivered && !redelivered {
-                self.fail(format!("the second delivery of {id:?} lacks the redelivered flag"));
-            }
-            if !letter && let Some(holder) = self.holders.insert(id, client) {
-                self.fail(format!("client {client} gets {id:?}, which client {holder} holds"));
-            }
-            if may_be_orphan {
-                self.holders.remove(&id);
-            }
-        }
+        self.check_delivery(client, id, redelivered, letter, may_be_early);
         Some((id, connection))
+    }
+
+    /// Checks a delivery's redelivered flag, and that no client holds the message or has settled it. `may_be_early` says
+    /// that its publish may not be committed yet.
+    pub(crate) fn check_delivery(
+        &mut self,
+        client: u64,
+        id: MessageId,
+        redelivered: bool,
+        letter: bool,
+        may_be_early: bool,
+    ) {
+        self.delivered += 1;
+        self.letters += u64::from(letter);
+        let was_unflagged = self.deliveries.get(&(id, letter)).copied();
+        *self.deliveries.entry((id, letter)).or_default() |= !redelivered;
+        if self.is_pardoned(id) {
+            return;
+        }
+        // What reaches a doubted client may have been on its way for long, while the queue has gone on without it.
+        let is_doubted = self.is_doubted(client);
+        if !redelivered && was_unflagged.is_some_and(|was_unflagged| was_unflagged || !is_doubted) {
+            self.fail(format!("the second delivery of {id:?} lacks the redelivered flag (as a letter: {letter})"));
+        }
+        if is_doubted || letter {
+            return;
+        }
+        if let Some(holder) = self.holders.insert(id, client) {
+            self.fail(format!("client {client} gets {id:?}, which client {holder} holds or has settled"));
+        }
+        if may_be_early && !redelivered {
+            // The publish may be lost and sent again, while this client holds the message.
+            self.holders.remove(&id);
+        }
+    }
+
+    /// Lets the next delivery of a message count as its first.
+    pub(crate) fn forget_deliveries(&mut self, id: MessageId, letter: bool) {
+        self.deliveries.remove(&(id, letter));
+        self.holders.remove(&id);
+    }
+
+    /// Checks a delivery from a queue with a single active consumer.
+    pub(crate) fn check_single_consumer(&mut self, client: u64, queue: usize) {
+        if !self.is_doubted(client)
+            && let Some(other) = self.active.insert(queue, client).filter(|other| *other != client)
+        {
+            self.fail(format!("clients {client} and {other} are both active on queue {queue}"));
+        }
+    }
+
+    /// Records that a client's consumer ends.
+    pub(crate) fn cancelled(&mut self, client: u64) {
+        self.active.retain(|_, active| *active != client);
+    }
+
+    pub(crate) fn is_doubted(&self, client: u64) -> bool {
+        self.doubted.contains(&client)
     }
 
     /// Records a read that a session sends.
@@ -283,8 +340,7 @@ impl Checker {
         }
     }
 
-    /// Records that a client has settled or requeued a message.
-    pub(crate) fn gave_up(&mut self, client: u64, id: MessageId) {
+    pub(crate) fn requeued(&mut self, client: u64, id: MessageId) {
         if self.holders.get(&id) == Some(&client) {
             self.holders.remove(&id);
         }
@@ -294,13 +350,21 @@ impl Checker {
     pub(crate) fn doubt(&mut self, client: u64) {
         if self.doubted.insert(client) {
             self.say(|| format!("client {client} may lose what it holds"));
+            self.cancelled(client);
             self.holders.retain(|_, holder| *holder != client);
         }
+    }
+
+    /// Records the end of a node's incarnation.
+    pub(crate) fn crashed(&mut self, node: u64, incarnation: u64) {
+        self.compared.retain(|(other, _), _| *other != node);
+        self.ledger.note_lost(node, incarnation);
     }
 
     /// Records the end of a client's connection.
     pub(crate) fn disconnected(&mut self, client: u64) {
         self.doubted.remove(&client);
+        self.cancelled(client);
         self.holders.retain(|_, holder| *holder != client);
     }
 
@@ -343,13 +407,25 @@ impl Checker {
             // The log is applied again without the lost entry, which gives other states than before.
             self.states.retain(|(of, ..), _| *of != group);
         }
-        self.machine(node, group, core.machine());
+        let (status, epoch) = (core.status(), core.recovery_epoch());
+        if let Some(leader) = status.leader
+            && self.leaders.get(&(group, 0, status.term)) == Some(&leader)
+            && self.leaders.get(&(group, epoch, status.term)) != Some(&leader)
+            && self.leaders.range((group, epoch, 0)..(group, epoch, status.term)).any(|(_, led)| *led == node)
+            && leader != node
+        {
+            self.fail(format!(
+                "node {node}, group {group}: follows node {leader}, which a forced recovery has abandoned"
+            ));
+        }
+        self.machine(node, group, status.applied, core.machine());
         self.group(node, group, core);
     }
 
     /// Checks the machine of a replica or a transient queue after a step.
-    pub(crate) fn machine(&mut self, node: u64, group: GroupId, machine: &QueueMachine) {
+    pub(crate) fn machine(&mut self, node: u64, group: GroupId, applied: u64, machine: &QueueMachine) {
         let stats = machine.stats();
+        self.ledger.note_queue(group, applied, stats);
         if !machine.balance().adds_up() {
             self.fail(format!("node {node}, group {group}: a message is in no place or in two: {stats:?}"));
         }
@@ -387,6 +463,10 @@ impl Checker {
     fn state<M: Machine>(&mut self, node: u64, group: GroupId, recovery_epoch: u64, applied: u64, machine: &M) {
         // Comparing is expensive, so sample the indexes, the same ones on every replica.
         if (applied.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) > 2 {
+            self.compared.remove(&(node, group));
+            return;
+        }
+        if self.compared.insert((node, group), applied) == Some(applied) {
             return;
         }
         let digest = digest(machine);
@@ -424,7 +504,7 @@ impl Checker {
     /// Checks for lost messages once all queues have been drained.
     pub(crate) fn end(&mut self, options: &Options) {
         if options.stream {
-            let messages = self.messages.iter().filter(|(id, _)| !self.is_destroyed(id, true));
+            let messages = self.messages.iter().filter(|(id, _)| !self.may_lack(id, true));
             let mut lost = messages
                 .filter(|(id, message)| message.confirmed && !message.pardoned && !self.offsets.contains_key(id));
             if let Some(id) = lost.next().map(|(id, _)| *id) {
@@ -434,16 +514,14 @@ impl Checker {
         let mut lost: BTreeMap<usize, Vec<MessageId>> = BTreeMap::new();
         for (id, message) in &self.messages {
             let queue = &options.queues[id.queue];
-            // Expired messages may be lost unless dead-lettering is at-least-once.
-            let may_vanish = queue.letters.is_some_and(|letters| letters.ttl_ms > 0 && !letters.at_least_once);
-            let is_missed = !message.pardoned && !self.pardoned.contains(&id.queue) && !self.is_destroyed(id, false);
-            if is_missed && message.confirmed && !message.settled && !queue.deleted && !may_vanish {
+
+            let is_missed = !message.pardoned && !self.pardoned.contains(&id.queue) && !self.may_lack(id, false);
+            if is_missed && message.confirmed && !message.settled && !queue.deleted {
                 lost.entry(id.queue).or_default().push(*id);
             }
         }
         for (queue, lost) in lost {
-            let goes_on = options.queues[queue].letters.is_some_and(|letters| letters.at_least_once);
-            let dropped = self.dropped.get(&queue).copied().filter(|_| !goes_on).unwrap_or(0);
+            let dropped = self.dropped.get(&queue).copied().unwrap_or(0);
             if lost.len() as u64 > dropped {
                 self.fail(format!("{} confirmed messages are lost, such as {:?}", lost.len(), lost[0]));
             }

@@ -1,6 +1,7 @@
 //! Clients: they speak AMQP, publish, consume, lose their connections and come back.
 
 mod amqp10;
+mod features;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +12,15 @@ use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
 use warren_core::metadata::Catalog;
 
+pub(crate) use self::features::Role;
 use super::checker::{Checker, MessageId, body};
+use super::mutation::Mutation;
 use super::options::Options;
 use super::random::Random;
 use super::routing::{self, Route};
+
+/// For this long after the last fault, nodes may still be starting, and requests may time out.
+const RECOVERY_MS: u64 = 30_000;
 
 /// A client's role in the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +41,8 @@ pub(crate) enum Purpose {
     Route,
     /// Consumes from the queue of one subscriber of the routing workload, and changes its bindings.
     Subscribe(usize),
+    /// Takes part in the feature workload.
+    Feature(Role),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +51,7 @@ enum Phase {
     Opening,
     /// The client is declaring queues; the value is the number of declarations answered so far.
     Declaring(usize),
-    /// The client is setting up the routing workload; the value is the number of unanswered declarations and bindings.
+    /// The client waits for the answers to this many requests.
     Preparing(usize),
     Running,
     /// A subscriber waits for the answer to a change of its bindings.
@@ -57,7 +65,9 @@ pub(crate) struct Client {
     pub(crate) purpose: Purpose,
     /// Whether the client speaks AMQP 1.0, and not 0-9-1.
     pub(crate) is_amqp10: bool,
+    mutation: Option<Mutation>,
     links: amqp10::Links,
+    features: features::State,
     phase: Phase,
     /// When the current phase began.
     since_ms: u64,
@@ -92,18 +102,18 @@ pub(crate) fn short(text: &str) -> ShortStr {
     ShortStr::new(text).expect("a short text")
 }
 
-fn queue_name(queue: usize) -> String {
+pub(crate) fn queue_name(queue: usize) -> String {
     format!("queue-{queue}")
 }
 
 pub(crate) const STREAM: &str = "stream";
 
 /// The name of a queue's dead-letter queue.
-fn letters_name(queue: usize) -> String {
+pub(crate) fn letters_name(queue: usize) -> String {
     format!("letters-{queue}")
 }
 
-fn text(text: &str) -> Value {
+pub(crate) fn text(text: &str) -> Value {
     Value::LongStr(Bytes::copy_from_slice(text.as_bytes()))
 }
 
@@ -114,12 +124,14 @@ fn offset(header: &Header) -> Option<u64> {
 }
 
 impl Client {
-    pub(crate) fn new(id: u64, purpose: Purpose, is_amqp10: bool) -> Self {
+    pub(crate) fn new(id: u64, purpose: Purpose, is_amqp10: bool, mutation: Option<Mutation>) -> Self {
         Self {
+            mutation,
             id,
             purpose,
             is_amqp10,
             links: amqp10::Links::default(),
+            features: features::State::default(),
             phase: Phase::Offline,
             since_ms: 0,
             read: BytesMut::new(),
@@ -153,7 +165,9 @@ impl Client {
     /// Whether the client has no outstanding confirms, unsettled deliveries, or unanswered drain or echo.
     pub(crate) fn is_at_rest(&self) -> bool {
         match self.purpose {
-            Purpose::Publish | Purpose::Route => self.phase == Phase::Offline || self.unconfirmed.is_empty(),
+            Purpose::Publish | Purpose::Route | Purpose::Feature(_) => {
+                self.phase == Phase::Offline || self.unconfirmed.is_empty()
+            }
             Purpose::Consume(_) | Purpose::Letters(_) | Purpose::Get(_) | Purpose::Read | Purpose::Subscribe(_) => {
                 self.held.is_empty() && self.links.asked.is_none()
             }
@@ -192,6 +206,7 @@ impl Client {
         self.assembling = None;
         self.next_tag = 1;
         self.links = amqp10::Links::default();
+        self.features = features::State::default();
         self.unconfirmed.clear();
         self.held.clear();
         self.last.clear();
@@ -222,7 +237,8 @@ impl Client {
         if self.is_amqp10 {
             return frame10::put(&mut self.out, 0, &amqp10::disposition(method));
         }
-        put_method(&mut self.out, channel, method);
+        let spoiled = self.mutation.and_then(|mutation| mutation.spoil_method(method));
+        put_method(&mut self.out, channel, spoiled.as_ref().unwrap_or(method));
     }
 
     /// Handles bytes from the server.
@@ -256,21 +272,25 @@ impl Client {
                 Err(error) => checker.fail(format!("the broker's methods are malformed: {error}")),
             },
             (Kind::Header, Some((method, None, body))) => match Header::decode(&frame.payload) {
-                Ok(header) => self.assemble(method, header, body, checker),
+                Ok(header) => self.assemble(method, header, body, options, checker),
                 Err(error) => checker.fail(format!("the broker's headers are malformed: {error}")),
             },
             (Kind::Body, Some((method, Some(header), mut body))) => {
                 body.extend_from_slice(&frame.payload);
-                self.assemble(method, header, body, checker);
+                self.assemble(method, header, body, options, checker);
             }
             (kind, assembling) => checker.fail(format!("a {kind:?} frame after {assembling:?}")),
         }
     }
 
-    fn assemble(&mut self, method: Method, header: Header, body: BytesMut, checker: &mut Checker) {
+    fn assemble(&mut self, method: Method, header: Header, body: BytesMut, options: &Options, checker: &mut Checker) {
         if (body.len() as u64) < header.body_size {
             self.assembling = Some((method, Some(header), body));
             return;
+        }
+        if let Purpose::Feature(role) = self.purpose {
+            let result = self.feature_message(role, (&method, &header, &body), options, checker);
+            return result.unwrap_or_else(|text| checker.fail(text));
         }
         match method {
             Method::BasicDeliver { delivery_tag, redelivered, .. } => {
@@ -350,6 +370,11 @@ impl Client {
     }
 
     fn method(&mut self, method: &Method, now_ms: u64, options: &Options, random: &mut Random, checker: &mut Checker) {
+        if let Purpose::Feature(role) = self.purpose
+            && self.feature_method(role, method, options, random, checker)
+        {
+            return;
+        }
         match method {
             Method::ConnectionStart { .. } => {
                 // Ask for basic.cancel when the queue is deleted.
@@ -430,18 +455,47 @@ impl Client {
             | Method::BasicConsumeOk { .. }
             | Method::QueueDeleteOk { .. } => {}
             // The queue was deleted or the node was partitioned: the client reconnects.
-            Method::ChannelClose { .. } => {
+            Method::ChannelClose { reply_code, reply_text, .. } => {
+                self.check_close(*reply_code, reply_text, options, checker);
                 self.put(1, &Method::ChannelCloseOk {});
                 checker.doubt(self.id);
                 self.enter(Phase::Closed, now_ms);
             }
             Method::BasicCancel { .. } => self.enter(Phase::Closed, now_ms),
-            Method::ConnectionClose { .. } => {
+            Method::ConnectionClose { reply_code, reply_text, .. } => {
+                self.check_close(*reply_code, reply_text, options, checker);
                 self.put(0, &Method::ConnectionCloseOk {});
                 checker.doubt(self.id);
                 self.enter(Phase::Closed, now_ms);
             }
             other => checker.fail(format!("the broker sent {} unasked", other.name())),
+        }
+    }
+
+    /// Checks that something in the run explains why the broker closes the channel or the connection.
+    fn check_close(&self, code: u16, text: &str, options: &Options, checker: &mut Checker) {
+        checker.say(|| format!("client {} is closed: {code} {text}", self.id));
+        crate::marks::hit(text.to_owned());
+        let is_forced = options.recovers || options.shrinks;
+        // The transient queues of a node that never returns are unavailable until it is marked down.
+        let down_ms = u64::from(options.loses_node) * u64::from(options.down_after_ticks) * 100;
+        let is_faulty = !options.is_ordinary && checker.ledger.now_ms < options.faulty_ms + down_ms + RECOVERY_MS;
+        let is_expected = match (self.purpose, code) {
+            // The node was cut off, or a forced recovery has lost the session.
+            (_, 320) => is_faulty || is_forced || options.logins,
+            // A request has found no leader in time.
+            (_, 541) if text.contains("available") && (is_faulty || is_forced) => true,
+            // A node does not know the user right after the cluster's start.
+            (_, 403) if self.phase == Phase::Opening => true,
+            (_, 403 | 530 | 541) => options.logins,
+            (Purpose::Feature(role), _) => self.expects_close(role, code, options),
+            // A transient queue ends with its node.
+            (Purpose::Subscribe(_), 404) => is_faulty || is_forced,
+            (_, 404) => is_forced || options.queues.iter().any(|queue| queue.deleted),
+            _ => false,
+        };
+        if !is_expected {
+            checker.fail(format!("nothing explains {code} {text} for {}", self.describe()));
         }
     }
 
@@ -541,7 +595,7 @@ impl Client {
                     },
                 );
             }
-            Purpose::Get(_) | Purpose::Delete(_) => {}
+            Purpose::Get(_) | Purpose::Delete(_) | Purpose::Feature(_) => {}
         }
     }
 
@@ -557,6 +611,7 @@ impl Client {
             Purpose::Publish => self.publish(options, random, checker),
             Purpose::Consume(_) | Purpose::Letters(_) => self.settle(options, random, checker),
             Purpose::Read => self.read_on(random),
+            Purpose::Feature(role) => self.play(role, options, random, checker),
             Purpose::Route => self.route(options, random, checker),
             Purpose::Subscribe(at) => {
                 self.read_on(random);
@@ -683,7 +738,6 @@ impl Client {
             let upto = if self.draining { tags[tags.len() - 1] } else { *random.pick(&tags) };
             let rest = self.held.split_off(&(upto + 1));
             for id in std::mem::replace(&mut self.held, rest).into_values() {
-                checker.gave_up(self.id, id);
                 checker.settled(id);
             }
             self.put(1, &Method::BasicAck { delivery_tag: upto, multiple: true });
@@ -698,16 +752,17 @@ impl Client {
             let Some(id) = self.held.remove(&delivery_tag) else {
                 return;
             };
-            checker.gave_up(self.id, id);
+
             let (mix, drawn) = (options.mix, random.below(100));
+            if drawn < mix.requeue + mix.reject && !matches!(self.purpose, Purpose::Letters(_)) {
+                checker.requeued(self.id, id);
+            }
             if drawn < mix.requeue {
                 self.put(1, &Method::BasicNack { delivery_tag, multiple: false, requeue: true });
             } else if drawn < mix.requeue + mix.reject {
                 self.put(1, &Method::BasicReject { delivery_tag, requeue: true });
             } else if drawn < mix.requeue + mix.reject + mix.discard {
-                let letters = options.queues[id.queue].letters;
-                let goes_on = letters.is_some_and(|letters| letters.at_least_once);
-                if !goes_on || matches!(self.purpose, Purpose::Letters(_)) {
+                if options.queues[id.queue].letters.is_none() || matches!(self.purpose, Purpose::Letters(_)) {
                     checker.settled(id);
                 }
                 self.put(1, &Method::BasicReject { delivery_tag, requeue: false });

@@ -336,6 +336,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(process) = node.process.take() else { return };
         process.disk.abandon(written);
+        self.checker.crashed(id, process.incarnation);
         let unsynced = node.store.memory().unsynced() as u64;
         let kept = if killed { unsynced } else { self.faults.from(0, unsynced) };
         let Some(node) = self.nodes.get_mut(&id) else { return };

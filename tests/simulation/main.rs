@@ -7,6 +7,8 @@
 //! SIMULATION_SCENARIOS=1 SIMULATION_SEEDS=500 ...     # every seed runs a scenario
 //! SIMULATION_BACKUPS=1 SIMULATION_SEEDS=500 ...       # all seeds with random faults make backups
 //! SIMULATION_BRIDGES=1 SIMULATION_SEEDS=500 ...       # every seed runs a bridge
+//! SIMULATION_FEATURES=1 SIMULATION_SEEDS=500 ...      # every seed runs the feature workload
+//! SIMULATION_MARKS=1 SIMULATION_SEEDS=500 ...         # prints the marks that each seed reaches
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEEDS=9000 cargo test ... -- every_injected_bug --nocapture   # one bug
@@ -22,7 +24,10 @@ mod devices;
 mod disk;
 mod early;
 mod faults;
+mod features;
+mod ledger;
 mod logins;
+mod marks;
 mod migration;
 mod mutation;
 mod node;
@@ -32,6 +37,7 @@ mod peer_links;
 mod random;
 mod rest;
 mod routing;
+mod summary;
 mod wire;
 mod world;
 
@@ -42,36 +48,10 @@ use std::time::{Duration, Instant};
 
 use checker::Violation;
 use mutation::Mutation;
-use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
-use world::{Scenario, Summary, World};
 
-/// Regression seeds: each once found a bug.
-const KEPT: &[u64] = &[
-    963, 4908, 32654, 18, 42, 374, 1053, 2848, 396, 482, 2401, 38, 93, 127, 178, 239, 251, 303, 477, 490, 573, 650,
-    1184, 1246, 1361, 1374, 1422, 1874, 1941, 101, 361, 372, 469, 801, 1029, 4957, 925, 1098, 1272, 3321, 3865, 4500,
-    5977, 5917, 6000, 6666, 2542, 2036, 15, 138, 738, 1301, 1408, 1483, 5895, 7036, 7713, 12043, 18317, 15365, 3737,
-    4307, 5311, 6912, 14658, 29789, 8042, 26597, 569, 896, 1881, 1962, 4622, 34874, 2618, 9682,
-];
-/// Regression seeds that run with their own choice of `Options::overtakes`. For those in [`KEPT`] it is off.
-const KEPT_AS_DRAWN: &[u64] = &[8850, 10898, 14802];
-/// Regression seeds that run as they do among all others, but never with AMQP 1.0 clients.
-const KEPT_UNCHANGED: &[u64] = &[658, 1248];
-/// Regression seeds with AMQP 1.0 clients.
-const KEPT_AMQP10: &[u64] = &[4894];
-/// Regression seeds that run exactly as they are drawn.
-const KEPT_PLAIN: &[u64] = &[
-    7_700_018,
-    7_700_340,
-    7_700_660,
-    7_701_203,
-    1_163_324_665,
-    1_454_720_002,
-    1_454_721_048,
-    2_358_240_811,
-    2_358_242_323,
-    devices::FIRST_SEED + 26,
-    devices::FIRST_SEED + 233,
-];
+use summary::Summary;
+use world::{Scenario, World};
+
 /// Enough seeds for every kind of fault to occur, and few enough for a run that somebody waits for.
 const SEEDS_BY_DEFAULT: u64 = 200;
 /// Number of seeds within which an injected bug must be caught.
@@ -83,6 +63,7 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 fn simulate(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
+    marks::begin();
     let run = || match Scenario::draw(seed, mutation) {
         Some(scenario) => scenario.run(seed, mutation, verbose),
         None => World::new(seed, mutation, verbose).run(),
@@ -114,43 +95,12 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                     }
                     let result = simulate(seed, None, false);
                     done.fetch_add(1, Ordering::Relaxed);
+                    if number("SIMULATION_MARKS").is_some() {
+                        marks::take().iter().for_each(|mark| println!("{seed} reaches: {mark}"));
+                    }
                     let mut found = found.lock().expect("no panic is let out");
                     match result {
-                        Ok(summary) => {
-                            found.1.events += summary.events;
-                            found.1.simulated_ms += summary.simulated_ms;
-                            found.1.confirmed += summary.confirmed;
-                            found.1.delivered += summary.delivered;
-                            found.1.letters += summary.letters;
-                            found.1.transfers += summary.transfers;
-                            found.1.drains += summary.drains;
-                            found.1.early += summary.early;
-                            found.1.handovers += summary.handovers;
-                            found.1.reads += summary.reads;
-                            found.1.crashes += summary.crashes;
-                            found.1.panics += summary.panics;
-                            found.1.lost_disks += summary.lost_disks;
-                            found.1.disk_reads += summary.disk_reads;
-                            found.1.backups += summary.backups;
-                            found.1.resumed_reads += summary.resumed_reads;
-                            found.1.rots += summary.rots;
-                            found.1.old_copies += summary.old_copies;
-                            found.1.holes += summary.holes;
-                            found.1.found_forgotten += summary.found_forgotten;
-                            found.1.repairs += summary.repairs;
-                            found.1.lost_entries += summary.lost_entries;
-                            found.1.catch_ups += summary.catch_ups;
-                            found.1.resumes += summary.resumes;
-                            found.1.snapshots += summary.snapshots;
-                            found.1.forgotten += summary.forgotten;
-                            found.1.recoveries += summary.recoveries;
-                            found.1.foreign_stores += summary.foreign_stores;
-                            found.1.bridge_starts += summary.bridge_starts;
-                            found.1.shrunk += summary.shrunk;
-                            found.1.expelled += summary.expelled;
-                            found.1.routing.include(&summary.routing);
-                            found.1.devices.include(summary.devices);
-                        }
+                        Ok(summary) => found.1.include(&summary),
                         Err(violation) => {
                             println!("seed {seed}: {}\n  {}", violation.0, replay(seed));
                             found.0.push((seed, violation));
@@ -217,7 +167,11 @@ fn random_seeds_violate_no_invariant() {
         sum.bridge_starts,
         sum.foreign_stores,
     ];
-    let is_partial = done < 100 || number("SIMULATION_SCENARIOS").is_some() || number("SIMULATION_BRIDGES").is_some();
+    let is_partial = done < 100
+        || ["SIMULATION_SCENARIOS", "SIMULATION_BRIDGES", "SIMULATION_FEATURES"]
+            .into_iter()
+            .any(|name| number(name).is_some());
+    assert!(is_partial || !sum.features.contains(&0), "some exits were never taken: {sum:?}");
     assert!(is_partial || !each.contains(&0), "half of it did not happen: {sum:?}");
     assert!(is_partial || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");
     let least = number("SIMULATION_MIN").unwrap_or(1);
@@ -244,15 +198,6 @@ fn random_seeds_with_devices_violate_no_invariant() {
     assert!(done < 60 || sum.devices.is_complete(), "some promises to devices were never checked: {:?}", sum.devices);
 }
 
-/// Stamps the nodes' log lines with simulated time.
-struct SimulatedTime;
-
-impl FormatTime for SimulatedTime {
-    fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
-        write!(writer, "{:>9} us ", world::NOW_US.load(Ordering::Relaxed))
-    }
-}
-
 /// Runs `SIMULATION_SEED` verbosely, or the first seed quietly if it is unset.
 #[test]
 fn one_seed() {
@@ -261,20 +206,21 @@ fn one_seed() {
     if wanted.is_some() && Scenario::draw(seed, mistake()).is_none() {
         println!("{:#?}", options::Options::draw(seed, mistake()));
     }
-    if std::env::var_os("SIMULATION_TRACE").is_some() {
-        let filter = tracing_subscriber::EnvFilter::from_env("SIMULATION_TRACE");
-        let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_timer(SimulatedTime);
-        subscriber.with_writer(std::io::stdout).init();
-    }
+
     let result = simulate(seed, mistake(), wanted.is_some());
     assert!(result.is_ok(), "{result:?}");
 }
 
+/// A seed's run changes with the broker. If it no longer takes its branch, the next seed that does so stands in.
 #[test]
-fn regression_seeds_violate_no_invariant() {
-    for seed in KEPT.iter().chain(KEPT_AS_DRAWN).chain(KEPT_UNCHANGED).chain(KEPT_AMQP10).chain(KEPT_PLAIN) {
-        let result = simulate(*seed, None, false);
-        assert!(result.is_ok(), "seed {seed}: {result:?}\n{}", replay(*seed));
+fn regression_seeds_reach_their_branches() {
+    for &(mark, first) in marks::REGRESSIONS {
+        let found = (first..first + CAUGHT_WITHIN).find(|seed| {
+            let result = simulate(*seed, None, false);
+            assert!(result.is_ok(), "seed {seed}: {result:?}\n{}", replay(*seed));
+            marks::take().iter().any(|reached| reached.starts_with(mark))
+        });
+        println!("{mark}: reached by seed {}", found.unwrap_or_else(|| panic!("no seed reaches: {mark}")));
     }
 }
 

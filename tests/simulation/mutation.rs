@@ -6,11 +6,12 @@ use warren_cluster::NodeId;
 use warren_cluster::log::Write;
 use warren_cluster::log::bodies::Change;
 use warren_cluster::machine::Meta;
+use warren_codec::amqp091::Method;
 use warren_codec::mqtt::{Code, Packet, Qos};
 use warren_core::metadata::GROUP;
 use warren_core::queue::machine::{Config, QueueMachine};
 use warren_proto::record::{
-    BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, NumberRange, Outcome, SessionId, batches, system,
+    BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, Exit, NumberRange, Outcome, SessionId, batches, system,
 };
 use warren_proto::transport::{RepairMessage, repair_message};
 use warren_runtime::directory::Inbound;
@@ -146,9 +147,21 @@ pub(crate) enum Mutation {
     RetainsNothing,
     /// A message keeps its retain flag on its way to the subscribers that were there before it.
     KeepsRetainFlag,
+    /// Some acknowledgements requeue their messages.
+    RequeuesAcked,
+    /// Some rejected messages are dropped as if they were acknowledged.
+    AcksRejected,
+    /// A rollback commits its transaction.
+    CommitsRollback,
+    /// A queue is deleted although it is not empty, or not unused.
+    IgnoresConditions,
+    /// A queue removes its dead letters before their targets have them.
+    DropsDeadLetters,
+    /// A queue that has ended does not wait for its dead letters.
+    EndsWithDeadLetters,
 }
 
-pub(crate) const ALL: [Mutation; 63] = [
+pub(crate) const ALL: [Mutation; 69] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -212,6 +225,12 @@ pub(crate) const ALL: [Mutation; 63] = [
     Mutation::HurriesWills,
     Mutation::RetainsNothing,
     Mutation::KeepsRetainFlag,
+    Mutation::RequeuesAcked,
+    Mutation::AcksRejected,
+    Mutation::CommitsRollback,
+    Mutation::IgnoresConditions,
+    Mutation::DropsDeadLetters,
+    Mutation::EndsWithDeadLetters,
 ];
 
 impl Mutation {
@@ -222,19 +241,27 @@ impl Mutation {
             Self::ForgetsVote => 36,
             Self::DropsLiveEntry => 199,
             Self::LosesEvents => 273,
-            Self::HidesLoss => 317,
-            Self::DoesNotFence => 923,
-            Self::FoundsAnew => 292,
-            Self::SkipsCorrupt => 231,
-            Self::KeepsOldCopy => 27,
-            Self::IgnoresFence => 313,
-            Self::ClosesEarly => 40,
+            Self::HidesLoss => 324,
+            Self::FoundsAnew => 293,
+            Self::ForgetsCluster => 10,
+            Self::HidesLongerLog => 132,
+            Self::KeepsOldOwner => 17,
+            Self::SkipsHandover => 6,
+            Self::ForgetsCheckpoint => 8,
+            Self::RetriesAllQueues => 18,
+            Self::OverstatesDemand => 12,
+            Self::FillsHoles => 9,
             Self::NeverRenews => 58,
             Self::HidesResend => 57,
-            Self::HidesLongerLog => 132,
-            Self::ConfirmsItself => 2_122,
-            Self::KeepsOldOwner => 17,
-            Self::RetriesAllQueues => 18,
+            Self::IgnoresConditions => 5,
+            Self::SkipsCorrupt => 241,
+            Self::DeniesCopies => 14,
+            Self::KeepsDeadSessions => 6,
+            Self::KeepsOldCopy => 27,
+            Self::TrustsDamagedBody => 8,
+            Self::IgnoresFence => 326,
+            Self::NeverClaims => 19,
+            Self::ClosesEarly => 5,
             Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers => {
                 crate::logins::FIRST_SEED
             }
@@ -251,6 +278,43 @@ impl Mutation {
     /// Whether this mutation only affects the routing workload. Other mutations run without that workload.
     pub(crate) fn needs_routing(self) -> bool {
         matches!(self, Self::IgnoresBind | Self::IgnoresUnbind | Self::PurgesTransient | Self::KeepsDeadSessions)
+    }
+
+    /// Whether only the feature workload shows this mutation.
+    pub(crate) fn needs_features(self) -> bool {
+        matches!(
+            self,
+            Self::AcksRejected
+                | Self::CommitsRollback
+                | Self::IgnoresConditions
+                | Self::DropsDeadLetters
+                | Self::EndsWithDeadLetters
+        )
+    }
+
+    /// What a node makes of a client's method, if this mutation changes it.
+    pub(crate) fn spoil_method(self, method: &Method) -> Option<Method> {
+        Some(match (self, method) {
+            (Self::RequeuesAcked, &Method::BasicAck { delivery_tag: delivery_tag @ 7, multiple }) => {
+                Method::BasicNack { delivery_tag, multiple, requeue: true }
+            }
+            (Self::AcksRejected, &Method::BasicReject { delivery_tag: delivery_tag @ 7, requeue: false }) => {
+                Method::BasicAck { delivery_tag, multiple: false }
+            }
+            (Self::CommitsRollback, Method::TxRollback {}) => Method::TxCommit {},
+            (Self::IgnoresConditions, Method::QueueDelete { queue, .. }) => {
+                Method::QueueDelete { queue: queue.clone(), if_unused: false, if_empty: false, no_wait: false }
+            }
+            _ => return None,
+        })
+    }
+
+    /// The command with which this mutation removes a queue's dead letters.
+    pub(crate) fn spoil_dead_letters(self, machine: &QueueMachine) -> Option<Bytes> {
+        let drops = self == Self::DropsDeadLetters || (self == Self::EndsWithDeadLetters && machine.stats().ended);
+        let all =
+            || system(&Command::RemoveDeadLetters(Exit::DeadLettered, vec![NumberRange { first: 1, len: u32::MAX }]));
+        (drops && machine.has_dead_letters()).then(all)
     }
 
     /// Whether this mutation only affects bridges.

@@ -232,7 +232,7 @@ impl NodeProcess {
         let first: Vec<Peer> = peers.iter().filter(|peer| is_left(&peer.node)).cloned().collect();
         let net = Net::new(options.link, id, node.data_dir_id, &first);
         let transport: Arc<dyn Transport> = net.clone();
-        let directory = Arc::new(Directory::new(own, view.clone(), transport.clone()));
+        let directory = Arc::new(Directory::new(own, view.clone(), transport.clone()).with_bounds(options.bounds));
         let io = Io {
             node: id,
             incarnation,
@@ -516,7 +516,13 @@ impl NodeProcess {
             (Target::Queue(group), Letter::Inbound(message)) => {
                 let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
                 if let Some(replica) = self.queues.get_mut(&group) {
+                    let mutation = self.mutation.filter(|_| matches!(message, Inbound::DeadLetterEvent(..)));
                     replica.handle(message, wall_ms)?;
+                    if let Some(command) =
+                        mutation.and_then(|bug| bug.spoil_dead_letters(replica.replica()?.core().machine()))
+                    {
+                        replica.handle(Inbound::batch(self.io.node, command), wall_ms)?;
+                    }
                 } else if let Some(queue) = self.transients.get_mut(&group) {
                     let own = (self.io.node, self.incarnation);
                     match self.mutation {
@@ -531,6 +537,7 @@ impl NodeProcess {
                 }
                 return Ok(());
             }
+
             _ => return Ok(()),
         }
         self.drive(wall_ms)

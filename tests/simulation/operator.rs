@@ -55,7 +55,7 @@ impl World {
     /// Performs the operator's next step.
     pub(crate) fn operate(&mut self) {
         if self.task == Task::Idle && self.healed {
-            return;
+            return self.redirect_moves();
         }
         self.after(LOOK_US, Event::Operate);
         self.looks += 1;
@@ -67,6 +67,20 @@ impl World {
             Task::Forget(node) => self.forget(node),
             Task::Mend => self.mend(),
             Task::Shrink(group, node) => self.shrink(group, node),
+        }
+    }
+
+    /// A move waits for its nodes. So the operator takes the node that is gone for good out of unfinished moves, like
+    /// `warrenctl shrink`.
+    fn redirect_moves(&mut self) {
+        let Some(gone) = self.gone else { return };
+        self.after(10 * LOOK_US, Event::Operate);
+        let Some(asked) = self.some_ready_node() else { return };
+        for queue in self.catalog_of(asked).all_queues() {
+            if queue.moves().is_some() && queue.wanted().contains(&gone) {
+                let replicas = Vec::from_iter(queue.wanted().iter().copied().filter(|node| *node != gone));
+                self.ask(asked, Change::PlaceQueue { group: queue.group, leader: replicas[0], replicas });
+            }
         }
     }
 
@@ -97,7 +111,7 @@ impl World {
         self.members.iter().copied().filter(is_ready).collect()
     }
 
-    fn ask(&mut self, id: NodeId, change: Change) {
+    pub(crate) fn ask(&mut self, id: NodeId, change: Change) {
         if let Some(process) = self.nodes[&id].process.as_ref() {
             process.ask(change);
         }
@@ -258,7 +272,8 @@ impl World {
             .filter(|queue| queue.is_lost() || self.has_no_usable_replica(queue))
             .map(|queue| queue.group)
             .collect();
-        self.checker.set_deleting(self.options.stream && !lost.is_empty());
+        let names = lost.iter().filter_map(|group| Some(catalog.queue_by_group(*group)?.name.to_string()));
+        self.checker.set_deleting(names.collect());
         for group in &lost {
             self.say(|| format!("group {group} is deleted: nothing is left of it"));
             self.ask(asked, Change::DeleteQueue { group: *group });

@@ -1,12 +1,11 @@
 //! The parameters of a run, drawn from its seed.
 
+use warren_core::queue::machine::Bounds;
+
+use super::features::QueuePlan;
 use super::mutation::Mutation;
 use super::random::Random;
 use super::routing::Subscriber;
-
-/// The salt of the routing workload's random stream. It is chosen so that no regression seed from before that workload
-/// enables it, and these seeds still reproduce their original runs.
-const ROUTING_SALT: u64 = 50_974;
 
 /// One queue of the workload.
 #[derive(Clone, Debug)]
@@ -91,6 +90,8 @@ pub(crate) struct Options {
     pub(crate) stream: bool,
     /// The subscribers of the routing workload; empty in runs without it.
     pub(crate) subscribers: Vec<Subscriber>,
+    /// The queues of the feature workload, which runs alone.
+    pub(crate) features: Vec<QueuePlan>,
     pub(crate) publishers: u64,
     pub(crate) consumers: u64,
     pub(crate) getters: u64,
@@ -112,6 +113,9 @@ pub(crate) struct Options {
     /// Simulated time with faults, in milliseconds.
     pub(crate) faulty_ms: u64,
     pub(crate) faults: Faults,
+    /// Nothing fails: only leaders and replicas move, and nodes restart in order.
+    pub(crate) is_ordinary: bool,
+    pub(crate) bounds: Bounds,
     /// Mailbox capacity.
     pub(crate) mailbox: usize,
     /// Peer link capacity, in envelopes.
@@ -228,9 +232,7 @@ impl Options {
             panics_on: None,
             reclaim_after_ms: *Random::new(seed, 19).pick(&[300, 2_000, 5_000]),
             latency_us: *random.pick(&[(50, 200), (50, 2_000), (500, 20_000)]),
-            // Disable overtaking for regression seeds and mutations, so that they keep the event order that exposed
-            // their bugs.
-            overtakes: mutation.is_none() && !crate::KEPT.contains(&seed) && Random::new(seed, 41).below(2) == 0,
+            overtakes: mutation.is_none() && Random::new(seed, 41).below(2) == 0,
             disk_us: *random.pick(&[(50, 300), (50, 300), (100, 10_000)]),
             skew_ms: *random.pick(&[0, 5, 500, 60_000]),
             down_after_ticks: *random.pick(&[600, 600, 15]),
@@ -253,6 +255,9 @@ impl Options {
             foreign_seed: None,
             panics: 0,
             subscribers: Vec::new(),
+            features: Vec::new(),
+            bounds: Bounds::DEFAULT,
+            is_ordinary: false,
         };
         // A separate random stream, so that older seeds still give the same runs.
         options.faults.moves = some(&mut Random::new(seed, 8), 50, 40);
@@ -263,7 +268,7 @@ impl Options {
         options.forgets = Random::new(seed, 11).below(5) == 0;
         options.recovers = Random::new(seed, 12).below(6) == 0;
         options.shrinks = Random::new(seed, 13).below(6) == 0;
-        let routing = &mut Random::new(seed, ROUTING_SALT);
+        let routing = &mut Random::new(seed, 50_974);
         let is_drawn = routing.below(6) == 0;
         if mutation.map_or(is_drawn, Mutation::needs_routing) {
             options.subscribers = Subscriber::draw_all(routing);
@@ -271,29 +276,26 @@ impl Options {
         // An old copy is only safe to start among members that have not changed since.
         let is_changing = options.joins || options.founds_alone || options.forgets || options.recovers;
         let is_static = !is_changing && !options.shrinks && !options.loses_node && options.faults.moves == 0;
-        if is_static && mutation.is_none() && !crate::KEPT.contains(&seed) && !crate::KEPT_AS_DRAWN.contains(&seed) {
+        if is_static && mutation.is_none() {
             let random = &mut Random::new(seed, 20);
             (options.faults.old_copies, options.faults.holes) = (some(random, 60, 60), some(random, 40, 20));
         }
-        let is_kept = crate::KEPT.contains(&seed) || crate::KEPT_AS_DRAWN.contains(&seed);
-        let is_drawn = |stream| Random::new(seed, stream).below(4) == 0 && !is_kept;
+
+        let is_drawn = |stream| Random::new(seed, stream).below(4) == 0;
         let is_foreign = mutation.map_or_else(|| is_drawn(48), |mutation| mutation == Mutation::ForgetsCluster);
         options.foreign_seed = (is_static && is_foreign).then_some(seed);
-        options.amqp10 = mutation.is_none() && is_drawn(36) && !crate::KEPT_UNCHANGED.contains(&seed);
+        options.amqp10 = mutation.is_none() && is_drawn(36);
         options.rejects = mutation.map_or_else(|| is_drawn(48), |mutation| mutation == Mutation::StaysDead);
-        let is_unchanged = crate::KEPT_UNCHANGED.contains(&seed) || crate::KEPT_AMQP10.contains(&seed);
-        let delays_reads = (is_drawn(80) || is_drawn(81)) && !is_unchanged;
+
+        let delays_reads = is_drawn(80) || is_drawn(81);
         options.delays_reads = mutation.map_or(delays_reads, |mutation| mutation == Mutation::LosesReads);
-        let broadcasts = is_drawn(90) && (is_drawn(91) || !options.subscribers.is_empty()) && !is_unchanged;
+        let broadcasts = is_drawn(90) && (is_drawn(91) || !options.subscribers.is_empty());
         if mutation.map_or(broadcasts, Mutation::needs_broadcasts) {
             options.broadcasts = true;
             options.subscribers.extend([Subscriber::to_everything(), Subscriber::to_everything()]);
             options.faults.rots += 20;
-            // All groups tick at the same instant, so a peer link needs room for a heartbeat of each.
-            options.link = options.link.max(16);
         }
-        options.mutes =
-            mutation.map_or_else(|| is_drawn(82) && !is_unchanged, |mutation| mutation == Mutation::ConfirmsItself);
+        options.mutes = mutation.is_none() && is_drawn(82);
         if options.rejects {
             options.faults.partitions += 10;
         }
@@ -322,17 +324,23 @@ impl Options {
             Some(Mutation::KeepsOldCopy) if is_static => options.faults.old_copies = 60,
             Some(Mutation::FillsHoles) if is_static => options.faults.holes = 60,
             // These mutations have no effect without the matching fault.
-            Some(Mutation::HidesLoss) => options.faults.lost_disks = 12,
+            Some(Mutation::HidesLoss) => {
+                (options.nodes, options.recovers, options.shrinks, options.faults.lost_disks) = (3, false, false, 200);
+            }
+            Some(Mutation::FoundsAnew) => (options.founds_alone, options.faults.lost_disks) = (true, 100),
+
+            Some(Mutation::DropsLiveEntry) => {
+                (options.consumers, options.snapshot_log_bytes, options.faults.moves) = (0, 400, 60);
+            }
             Some(Mutation::ForgetsLeased) => options.mix.requeue = 0,
-            Some(Mutation::ConfirmsItself) => {
-                (options.nodes, options.getters, options.messages, options.faults.one_way) = (3, 4, 10, 100);
-            }
+
             Some(Mutation::ClosesEarly) => {
-                let letters = Some(Letters { ttl_ms: 300, at_least_once: true, length_max: 0 });
+                let letters = Some(Letters { ttl_ms: 200, at_least_once: true, length_max: 0 });
                 options.queues.fill(QueueOptions { quorum: true, deleted: false, letters });
-                (options.consumers, options.messages, options.prefetch) = (1, 500, vec![1]);
+                (options.consumers, options.messages, options.prefetch) = (0, 500, vec![1]);
+                (options.publishers, options.window, options.burst, options.stream) = (1, 10, 2, false);
             }
-            Some(Mutation::SkipsCorrupt) => options.faults.rots = 20,
+            Some(Mutation::SkipsCorrupt) => options.faults.rots = 200,
             _ => {}
         }
         if options.devices {

@@ -80,7 +80,8 @@ impl World {
             return;
         }
         // Simulate drops at a full mailbox and duplicates after a reconnect. Only a mutation drops session events.
-        if self.mutation == Some(Mutation::LosesEvents) && envelope.port == Port::SESSION && self.network.chance(100) {
+        if self.mutation == Some(Mutation::LosesEvents) && envelope.port == Port::SESSION && self.network.chance(1_000)
+        {
             return;
         }
         let loose = envelope.port != Port::SESSION;

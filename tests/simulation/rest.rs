@@ -3,6 +3,7 @@
 use warren_cluster::NodeId;
 use warren_cluster::log::LogStore as _;
 use warren_core::metadata::GROUP;
+use warren_core::queue::machine::Stats;
 use warren_proto::record::SessionId;
 use warren_runtime::queue::replica::IDLE_LOG_BYTES_MAX;
 use warren_runtime::session::Drive as _;
@@ -11,6 +12,11 @@ use super::client::Purpose;
 use super::node::NodeProcess;
 use super::operator::Task;
 use super::world::World;
+
+/// Whether a queue holds nothing, and does not wait for its removal.
+fn is_drained(stats: &Stats) -> bool {
+    stats.ready + stats.unacked + stats.delayed + stats.dead_letters == 0 && !stats.ended
+}
 
 impl World {
     /// Whether a node is running and has all its assigned replicas, with any log loss repaired.
@@ -111,7 +117,7 @@ impl World {
             for group in process.left_over() {
                 unrest += &format!("node {id} keeps group {group}, whose queue is no more; ");
             }
-            for (group, replica) in process.replicas().filter(|(group, _)| !self.is_stranded(*id, *group)) {
+            for (group, replica) in process.replicas() {
                 let machine = replica.core().machine();
                 for session in machine.sessions().filter(|session| !self.has_session(*session)) {
                     unrest += &format!("group {group} knows {session:?}, which is no more; ");
@@ -135,7 +141,7 @@ impl World {
                         replica.queue().placement
                     );
                 }
-                if stats.ready + stats.unacked + stats.dead_letters > 0 || leads != 1 || status.applied != top {
+                if !is_drained(&stats) || leads != 1 || status.applied != top {
                     unrest += &format!("node {id} group {group} ({leads} leaders): {status:?} {stats:?}");
                     for row in machine.consumers() {
                         unrest += &format!(" consumer of {:?}: {} unsettled", row.session, row.unsettled);
@@ -152,10 +158,9 @@ impl World {
                     );
                 }
                 if status.role == warren_cluster::group::Role::Leader
-                    && self.nodes.iter().any(|(other, node)| {
+                    && self.nodes.values().any(|node| {
                         let replica = node.process.as_ref().and_then(|process| process.replica(group));
                         replica.is_some_and(|replica| replica.core().status().applied != top)
-                            && !self.is_stranded(*other, group)
                     })
                 {
                     let peers: Vec<_> = core
@@ -165,7 +170,8 @@ impl World {
                         .collect();
                     unrest += &format!("node {id} leads group {group}: {status:?}, peers {peers:?}; ");
                 }
-                if leads == 1 && self.gone.is_none() && status.role == warren_cluster::group::Role::Leader {
+                let is_placeable = self.gone.is_none() || replica.queue().moves().is_some();
+                if leads == 1 && is_placeable && status.role == warren_cluster::group::Role::Leader {
                     let mut wanted = replica.queue().wanted().to_vec();
                     wanted.sort_unstable();
                     let mut members = core.members().to_vec();
@@ -182,16 +188,6 @@ impl World {
             }
         }
         if unrest.is_empty() { self.kept_logs() } else { unrest }
-    }
-
-    /// Whether a node's replica is no member, and only waits for the end of a move to the node that is gone for good.
-    fn is_stranded(&self, id: NodeId, group: u64) -> bool {
-        self.replicas(group).any(|replica| {
-            let (core, wanted) = (replica.core(), replica.queue().wanted());
-            core.role() == warren_cluster::group::Role::Leader
-                && self.gone.is_some_and(|gone| wanted.contains(&gone))
-                && ![wanted, core.members(), core.learners()].concat().contains(&id)
-        })
     }
 
     /// Whether a queue has a consumer of the session with this node, process and key.
@@ -244,7 +240,7 @@ impl World {
                 unrest += &format!("transient queue {group} knows {session:?}, which has ended; ");
             }
             let stats = machine.stats();
-            if stats.ready + stats.unacked > 0 {
+            if !is_drained(&stats) {
                 unrest += &format!("node {id} transient queue {group}: {stats:?}; ");
             }
         }
@@ -280,7 +276,7 @@ impl World {
                 self.checker.round_trip(group, core.machine());
                 let dropped = core.machine().stats().totals.over_delivery_limit;
                 let queue = replica.queue().name.as_str().strip_prefix("queue-").and_then(|at| at.parse().ok());
-                if let Some(queue) = queue {
+                if let Some(queue) = queue.filter(|at: &usize| self.options.queues[*at].letters.is_none()) {
                     self.checker.dropped.insert(queue, dropped);
                 }
             }

@@ -24,11 +24,12 @@ use super::node::{Node, NodeProcess, Turn};
 use super::operator::Task;
 use super::options::Options;
 use super::random::Random;
-use super::routing::Coverage;
+use super::summary::Summary;
 use super::wire::PeerLink;
 
 mod backup;
 mod bridges;
+mod features;
 mod foreign;
 mod poison;
 mod reads;
@@ -38,7 +39,7 @@ mod seats;
 /// The current simulated time, for the timestamps of log lines in a verbose run.
 pub(crate) static NOW_US: AtomicU64 = AtomicU64::new(0);
 /// The tick interval of Raft and of the metadata replica.
-const TICK_US: u64 = 100_000;
+pub(crate) const TICK_US: u64 = 100_000;
 /// How often a node checks its peer links.
 pub(crate) const BEAT_US: u64 = 50_000;
 /// Time limit for consuming all messages after the faults end.
@@ -111,69 +112,6 @@ pub(crate) struct Ended {
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) stream: u64,
-}
-
-/// Statistics of a run without violations.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Summary {
-    pub(crate) events: u64,
-    pub(crate) simulated_ms: u64,
-    pub(crate) confirmed: u64,
-    pub(crate) delivered: u64,
-    /// Number of deliveries that were dead letters.
-    pub(crate) letters: u64,
-    /// Early deliveries to sessions on other nodes, and how often such a session was told of a handover.
-    pub(crate) early: u64,
-    pub(crate) handovers: u64,
-    pub(crate) reads: u64,
-    /// Deliveries to AMQP 1.0 clients, and their drains that were answered.
-    pub(crate) transfers: u64,
-    pub(crate) drains: u64,
-    /// The number of process crashes.
-    pub(crate) crashes: u64,
-    /// Replicas that panicked and restarted.
-    pub(crate) panics: u64,
-    /// Disks that were lost.
-    pub(crate) lost_disks: u64,
-    /// The number of stored records that were corrupted.
-    pub(crate) rots: u64,
-    /// Nodes that returned with an old copy of their disk.
-    pub(crate) old_copies: u64,
-    /// Entries that were removed from the middle of a log.
-    pub(crate) holes: u64,
-    /// Nodes that found out that their store was an old copy.
-    pub(crate) found_forgotten: u64,
-    /// Reads that were performed in place of the reader threads.
-    pub(crate) disk_reads: u64,
-    /// Steps that replicas took during repairs.
-    pub(crate) repairs: u64,
-    /// Entries that were given up because every copy was damaged.
-    pub(crate) lost_entries: u64,
-    /// Nodes that returned under load and caught up from the log.
-    pub(crate) catch_ups: u64,
-    /// Times that all nodes started without their votes.
-    pub(crate) resumes: u64,
-    /// The number of snapshot installs.
-    pub(crate) snapshots: u64,
-    /// Nodes that were forgotten.
-    pub(crate) forgotten: u64,
-    /// Forced recoveries of the cluster.
-    pub(crate) recoveries: u64,
-    /// The number of queues that were forcibly shrunk to one replica.
-    pub(crate) shrunk: u64,
-    /// Nodes that were expelled and rejoined.
-    pub(crate) expelled: u64,
-    /// Nodes that were started with a store of another cluster.
-    pub(crate) foreign_stores: u64,
-    /// Whole backups, and how often one went on reading a queue from another leader.
-    pub(crate) backups: u64,
-    pub(crate) resumed_reads: u64,
-    /// The pumps that were started.
-    pub(crate) bridge_starts: u64,
-    pub(crate) routing: Coverage,
-    pub(crate) devices: devices::Coverage,
-    /// A digest of the order of events.
-    pub(crate) trace: u64,
 }
 
 /// The state of a simulation run: nodes, peer links, clients and scheduled events.
@@ -349,7 +287,9 @@ impl World {
     pub(crate) fn run(&mut self) -> Result<Summary, Violation> {
         loop {
             self.advance().inspect_err(|_| self.say(|| format!("not at rest: {}", self.unrest())))?;
-            if self.healed && self.summary.events.is_multiple_of(64) && self.is_at_rest() {
+            // The check is expensive, so a run that is slow to drain gets it less often.
+            let interval = if self.now_ms() < self.options.faulty_ms + 5_000 { 64 } else { 512 };
+            if self.healed && self.summary.events.is_multiple_of(interval) && self.is_at_rest() {
                 break;
             }
             if self.now_ms() > self.options.faulty_ms + DRAIN_MS {
@@ -373,6 +313,7 @@ impl World {
     fn advance(&mut self) -> Result<(), Violation> {
         let ((at_us, _), event) = self.agenda.pop_first().expect("clients always have a next action");
         self.now_us = at_us;
+        self.checker.ledger.now_ms = at_us / 1_000;
         if self.verbose {
             NOW_US.store(at_us, Ordering::Relaxed);
         }
@@ -671,13 +612,14 @@ impl World {
             Target::Metadata => {
                 role = process.metadata.core().role();
                 self.checker.group(id, GROUP, process.metadata.core());
+                self.checker.ledger.note_catalog(&process.catalog());
                 if self.devices.is_some() {
                     self.checker.note_deletions(process);
                 }
             }
             Target::Queue(group) => {
                 if let Some(queue) = process.transients.get(&group) {
-                    self.checker.machine(id, group, queue.machine());
+                    self.checker.machine(id, group, 0, queue.machine());
                 }
                 let Some(supervised) = process.queues.get(&group) else {
                     return;
@@ -807,7 +749,9 @@ impl World {
         for group in needs {
             let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
             if process.is_some_and(|process| process.ticking.insert(group)) {
-                self.after(TICK_US, Event::Tick(id, number, Target::Queue(group)));
+                // Real timers are not exact. Otherwise the same groups would always find a small peer link full.
+                let delay = self.pace.from(TICK_US - 2_000, TICK_US + 2_000);
+                self.after(delay, Event::Tick(id, number, Target::Queue(group)));
             }
         }
         self.schedule_reads(id);
@@ -887,6 +831,7 @@ impl World {
             return;
         }
         self.gone = Some(id);
+        self.after(0, Event::Operate);
         self.say(|| format!("node {id} will not come back"));
         for node in members {
             if node == id || self.faults.below(2) == 0 {

@@ -508,6 +508,7 @@ impl Directory {
         entry.leader_epoch = leader_epoch;
         if leader.is_some_and(|node| self.is_down(node)) && self.home(group).is_none() {
             // No further report would come if that node stayed away, so the sessions must go on asking who leads.
+            tracing::debug!(group, "a leader is reported whose node is down");
             if entry.leader.take().is_some() {
                 self.notify(group, entry);
             }

@@ -245,6 +245,7 @@ impl<M: Machine> GroupCore<M> {
         // Trust the peer's report that it and this replica are the only voters: this replica only knows the initial
         // members, or those of a snapshot, and the group may have shrunk since.
         if lags_behind && report.is_pair && self.members != pair && report.from != self.node {
+            tracing::debug!(group = self.group, "a replica without its log learns that its group is a pair");
             self.set_members(&ConfState { voters: pair.to_vec(), ..ConfState::default() });
             self.members = pair.to_vec();
             self.learners.clear();

@@ -68,9 +68,8 @@ struct File {
 impl World {
     /// Adds backups to one seed in three.
     pub(super) fn with_backups(mut self, seed: u64) -> Self {
-        let kept = [crate::KEPT, crate::KEPT_AS_DRAWN, crate::KEPT_UNCHANGED, crate::KEPT_AMQP10].concat();
         let mut random = Random::new(seed, 510);
-        let is_drawn = random.below(3) == 0 && !kept.contains(&seed) || crate::number("SIMULATION_BACKUPS").is_some();
+        let is_drawn = random.below(3) == 0 || crate::number("SIMULATION_BACKUPS").is_some();
         let is_needed = |bug| matches!(bug, Mutation::ClosesEarly | Mutation::ResumesTooFar | Mutation::NeverRenews);
         if self.mutation.map_or(is_drawn, is_needed) {
             self.backups = Some(Box::new(Backups {
@@ -227,10 +226,12 @@ impl World {
 
     fn send_step(&mut self, ask: &Ask, random: &mut Random) -> Vec<Receiver<(StepResult, Bytes)>> {
         let mut answers = Vec::new();
+        // This bug shows only if the cuts open at different times.
+        let lost = if ask.step == Step::Open && self.mutation == Some(Mutation::ClosesEarly) { 6_000 } else { 1_000 };
         for id in ask.node.map_or_else(|| self.members.clone(), |id| vec![id]) {
             let Some(process) = self.nodes[&id].process.as_ref().filter(|_| self.serves_tool(id)) else { continue };
             // A cut that is not released takes the room of later ones, so the faults alone lose those steps.
-            let groups = ask.groups.iter().filter(|_| ask.step == Step::Release || !random.chance(1_000));
+            let groups = ask.groups.iter().filter(|_| ask.step == Step::Release || !random.chance(lost));
             for mailbox in groups.filter_map(|group| process.inbox.directory.mailbox(*group)) {
                 let (answer, answered) = oneshot::channel();
                 mailbox.force_send(Inbound::Backup { id: ask.backup, step: ask.step, answer });
@@ -294,15 +295,11 @@ impl World {
         }
         let mut dropped = self.checker.dropped.clone();
         for id in file.confirmed.keys().filter(|id| !self.checker.is_pardoned(**id)) {
-            if self.options.stream && !streamed.contains(id) && !self.checker.is_destroyed(id, true) {
+            if self.options.stream && !streamed.contains(id) && !self.checker.may_lack(id, true) {
                 return Err(format!("lacks {id:?} of the stream"));
             }
             let queue = &self.options.queues[id.queue];
-            let may_vanish = queue.deleted || queue.letters.is_some_and(|it| it.ttl_ms > 0 && !it.at_least_once);
-            if !may_vanish
-                && !queued.contains(id)
-                && !file.settled.contains(id)
-                && !self.checker.is_destroyed(id, false)
+            if !queue.deleted && !queued.contains(id) && !file.settled.contains(id) && !self.checker.may_lack(id, false)
             {
                 let allowed = dropped.entry(id.queue).or_default();
                 *allowed = allowed.checked_sub(1).ok_or_else(|| format!("lacks {id:?}"))?;

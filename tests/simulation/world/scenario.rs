@@ -30,28 +30,40 @@ pub(crate) enum Scenario {
     Loss,
     /// A node's writes take seconds. Declarations on other nodes must not wait for it, and its clients must see them.
     SickDisk,
+    /// A leader does not learn that it is deposed, and a client still reaches it. It must answer no read.
+    DeposedLeader,
+    /// The replicas that a forced recovery has abandoned return with a higher term. The survivor must ignore them.
+    AbandonedMajority,
     /// A shovel or a federation link moves a backlog, while its owner changes.
     Bridge,
+    /// Clients use all features of queues, and each message must be accounted for.
+    Features,
 }
 
 impl Scenario {
     /// The scenario that a seed runs instead of random faults, if any.
     pub(crate) fn draw(seed: u64, mutation: Option<Mutation>) -> Option<Self> {
-        let kept = [crate::KEPT, crate::KEPT_AS_DRAWN, crate::KEPT_UNCHANGED, crate::KEPT_AMQP10].concat();
         let odds = if crate::number("SIMULATION_SCENARIOS").is_some() { 5 } else { 40 };
         match (mutation, Random::new(seed, 70).below(odds)) {
             _ if seed >= crate::logins::FIRST_SEED => None,
-            (None, _) if kept.contains(&seed) => None,
+            (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
             (Some(mutation), _) if mutation.needs_bridge() => Some(Self::Bridge),
             (None, drawn) if drawn >= 36 || crate::number("SIMULATION_BRIDGES").is_some() => Some(Self::Bridge),
             (Some(Mutation::ForgetsRetained), _) | (None, 0) => Some(Self::Absence),
             (Some(Mutation::NeverGivesUp), _) | (None, 1..4) => Some(Self::Loss),
             (Some(Mutation::NeverDefers | Mutation::ServesOutdated), _) | (None, 4) => Some(Self::SickDisk),
+            (Some(mutation), _) if mutation.needs_features() => Some(Self::Features),
+            (Some(Mutation::ConfirmsItself), _) | (None, 17) => Some(Self::DeposedLeader),
+            (Some(Mutation::DoesNotFence), _) | (None, 18) => Some(Self::AbandonedMajority),
+            (None, 5..17) => Some(Self::Features),
             _ => None,
         }
     }
 
     pub(crate) fn run(self, seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
+        if matches!(self, Self::Features) {
+            return super::features::run(seed, mutation, verbose);
+        }
         let drawn = Options::draw(seed, None);
         let mut options = drawn.clone();
         // Three nodes without faults, and one publisher that builds a backlog until the scenario ends.
@@ -65,11 +77,18 @@ impl Scenario {
         // An AMQP 1.0 consumer needs a limit other than 0.
         options.prefetch.push(10);
         if matches!(self, Self::Bridge) {
-            // Once a mailbox has overflowed, a session gets one mailbox of batches through each second, and the phases
-            // have time limits.
-            options.mailbox = options.mailbox.max(16);
             let mut world = World::with_options(Options { publishers: 0, ..options }, seed, mutation, verbose);
             return world.run_bridge().map(|()| world.summary);
+        }
+        if matches!(self, Self::DeposedLeader | Self::AbandonedMajority) {
+            let mut world =
+                World::with_options(Options { nodes: 5, publishers: 0, ..options }, seed, mutation, verbose);
+            let group = world.poll_from_outside()?;
+            match self {
+                Self::DeposedLeader => world.depose_unnoticed(),
+                _ => world.abandon_majority(group),
+            }?;
+            return world.drain(&drawn).map(|()| world.summary);
         }
         let mut world = World::with_options(options, seed, mutation, verbose);
         world.options.stream = drawn.stream;
@@ -82,9 +101,10 @@ impl Scenario {
         let (group, id) = (*world.faults.pick(&groups), world.faults.from(1, 3));
         match self {
             Self::Absence => world.return_under_load(group, id, &drawn),
-            Self::Bridge => unreachable!("it has no clients"),
+
             Self::Loss => world.lose_entry(group, id, &drawn),
             Self::SickDisk => world.declare_beside_sick_disk(id, &drawn),
+            _ => unreachable!("it has a run of its own"),
         }?;
         Ok(world.summary)
     }
@@ -227,6 +247,38 @@ impl World {
         self.nodes.get_mut(&sick).expect("a node").sick_us = 0;
         self.options.prefetch = vec![50];
         self.drain(drawn)
+    }
+
+    /// Lets a client on node 5 poll an empty queue, which node 1 leads with replicas on nodes 2 and 3.
+    fn poll_from_outside(&mut self) -> Result<GroupId, Violation> {
+        self.wait_until("the nodes are ready", |world| world.ready_nodes().len() == 5)?;
+        self.seat(Purpose::Get(0), false);
+        self.seats[0].only_node = Some(5);
+        self.wait_until("the queue exists", |world| world.catalog_of(5).all_queues().next().is_some())?;
+        let group = self.catalog_of(5).all_queues().next().expect("it was declared").group;
+        self.change(5, Change::PlaceQueue { group, replicas: vec![1, 2, 3], leader: 1 })?;
+        self.wait_until("the queue has moved", |world| world.replicas(group).count() == 3 && world.is_spread(3))?;
+        self.pass(1_000).map(|()| group)
+    }
+
+    fn depose_unnoticed(&mut self) -> Result<(), Violation> {
+        // Node 1 still hears node 3, and so a majority. If node 2 is elected, neither it nor node 5 is told.
+        self.block_for(vec![(1, 2), (1, 3), (2, 1), (2, 5), (3, 5)], 4_000_000);
+        self.pass(4_000)
+    }
+
+    fn abandon_majority(&mut self, group: GroupId) -> Result<(), Violation> {
+        self.options.shrinks = true;
+        // Nodes 2 and 3 reach the survivor first. Unless that leads the metadata, they do not know of the recovery then.
+        for (other, for_us) in [(1, 10_000_000), (4, 13_000_000), (5, 13_000_000)] {
+            self.block_for(vec![(2, other), (3, other), (other, 2), (other, 3)], for_us);
+        }
+        self.ask(1, Change::ForceQueueRecovery { group, survivors: vec![1], known_epoch: 0 });
+        for _ in 0..2 {
+            self.pass(3_000)?;
+            [2, 3].into_iter().for_each(|id| self.crash(id, true));
+        }
+        self.pass(7_000)
     }
 
     /// Makes a change through a node, and waits for the answer.

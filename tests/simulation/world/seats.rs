@@ -47,7 +47,7 @@ impl World {
     /// Adds a publisher on each node, and demands that every publisher gets one more confirm from every queue.
     pub(super) fn demand_progress(&mut self) {
         for node in self.members.clone() {
-            if self.gone != Some(node) {
+            if self.gone != Some(node) && !self.options.queues.is_empty() {
                 self.seat(Purpose::Publish, false);
                 self.seats.last_mut().expect("it was just added").only_node = Some(node);
             }
@@ -60,7 +60,7 @@ impl World {
     pub(super) fn seat(&mut self, purpose: Purpose, is_amqp10: bool) {
         let at = self.seats.len();
         self.seats.push(Seat {
-            client: Client::new(at as u64, purpose, is_amqp10),
+            client: Client::new(at as u64, purpose, is_amqp10, self.mutation),
             connection: 0,
             server: None,
             only_node: None,

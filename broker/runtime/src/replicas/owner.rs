@@ -88,6 +88,9 @@ impl<S: Start> Owner<S> {
         if let Some(postponed) = &mut self.postponed {
             postponed.append(&mut decisions);
             let is_known = self.view.catalog().node(self.io.node).is_some();
+            if !is_known && !postponed.is_empty() {
+                tracing::debug!("replicas wait until the metadata know this node");
+            }
             decisions = self.postponed.take_if(|_| is_known).unwrap_or_default();
         }
         let deleted = decisions.iter().filter_map(|decision| match decision {

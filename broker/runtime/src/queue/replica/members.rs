@@ -47,6 +47,7 @@ impl QueueReplica {
         // A new leader can see a forced recovery in the metadata before it gets `Inbound::Placed`. A membership change
         // proposed now would survive the recovery, and bring back the voters that it abandoned.
         if core.recovery_epoch() < self.queue.recovery_epoch() && self.queue.founders().contains(&self.io.node) {
+            tracing::debug!(queue = %self.queue.name, "a membership change waits for a forced recovery");
             return;
         }
         let is_known = |node| core.members().contains(&node) || core.learners().contains(&node) || core.is_down(node);

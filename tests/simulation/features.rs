@@ -1,0 +1,238 @@
+//! The queues of the feature workload: each seed combines their features anew.
+//!
+//! ```text
+//!   publishers ──▶ queue ── dead letters ──▶ amq.topic ──▶ the next queue, which may be an earlier one
+//!        │           ▲                           │
+//!        └──▶ delayed exchange ──────────────────┴───────▶ the audit queue
+//! ```
+//!
+//! The audit queue has no limits and gets a copy of all that the broker forwards. So clients see the whole path of each
+//! message. `client/features.rs` has the clients, `world/features.rs` the operator, and `ledger.rs` the rules.
+
+use serde_json::{Value as Json, json};
+use warren_codec::amqp091::{Method, Table, Value};
+
+use super::client::{short, text};
+use super::random::Random;
+
+pub(crate) const AUDIT: &str = "audit";
+pub(crate) const DELAYED: &str = "delayed";
+const DEAD_LETTERS: &str = "amq.topic";
+
+/// A queue, and how clients use it.
+#[derive(Clone, Debug)]
+pub(crate) struct QueuePlan {
+    pub(crate) kind: Kind,
+    pub(crate) auto_delete: bool,
+    pub(crate) has_priorities: bool,
+    pub(crate) has_single_consumer: bool,
+    pub(crate) deduplicates: bool,
+    /// A single element is declared as arguments. Several are policies, between which the operator switches.
+    pub(crate) settings: Vec<Settings>,
+    /// Its consumers before the drain phase.
+    pub(crate) consumers: u64,
+    pub(crate) is_purged: bool,
+    pub(crate) deletion: Option<Deletion>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Classic,
+    Quorum,
+    Transient,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Deletion {
+    Always,
+    IfEmpty,
+    IfUnused,
+}
+
+/// What arguments or a policy set. The default is a cleared policy.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Settings {
+    /// The key and the value of a length limit.
+    limit: Option<(&'static str, u64)>,
+    overflow: Option<&'static str>,
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) expires_ms: Option<u64>,
+    pub(crate) delivery_limit: Option<u64>,
+    retry: Option<&'static str>,
+    pub(crate) dead_letters: DeadLetters,
+    pub(crate) at_least_once: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum DeadLetters {
+    #[default]
+    Dropped,
+    /// The dead-letter exchange does not exist.
+    Unroutable,
+    /// They go to the audit queue, and to the queue with this index if there is one.
+    To(usize),
+}
+
+/// One of the choices in one of `odds` cases.
+pub(crate) fn sometimes<T: Copy>(random: &mut Random, odds: u64, choices: &[T]) -> Option<T> {
+    (random.below(odds) == 0).then(|| *random.pick(choices))
+}
+
+pub(crate) fn queue_name(queue: usize) -> String {
+    format!("feature-{queue}")
+}
+
+pub(crate) fn queue_index(name: &str) -> Option<usize> {
+    name.strip_prefix("feature-")?.parse().ok()
+}
+
+impl QueuePlan {
+    pub(crate) fn draw_all(random: &mut Random) -> Vec<Self> {
+        let queues = random.from(1, 4);
+        (0..queues).map(|_| Self::draw(random, queues)).collect()
+    }
+
+    fn draw(random: &mut Random, queues: u64) -> Self {
+        let kind = *random.pick(&[Kind::Classic, Kind::Classic, Kind::Quorum, Kind::Quorum, Kind::Transient]);
+        let mut settings =
+            Vec::from_iter((0..*random.pick(&[1, 1, 1, 2, 3])).map(|_| Settings::draw(random, kind, queues)));
+        if random.below(5) == 0 {
+            settings.push(Settings::default());
+        }
+        Self {
+            kind,
+            auto_delete: kind != Kind::Quorum && random.below(4) == 0,
+            has_priorities: kind == Kind::Quorum || random.below(3) == 0,
+            has_single_consumer: random.below(4) == 0,
+            deduplicates: random.below(6) == 0,
+            settings,
+            consumers: random.below(3),
+            is_purged: random.below(5) == 0,
+            deletion: sometimes(random, 3, &[Deletion::Always, Deletion::IfEmpty, Deletion::IfUnused]),
+        }
+    }
+
+    /// Whether the queue ever has such settings.
+    pub(crate) fn ever(&self, is_wanted: impl Fn(&Settings) -> bool) -> bool {
+        self.settings.iter().any(is_wanted)
+    }
+
+    pub(crate) fn ends_by_itself(&self) -> bool {
+        self.auto_delete || self.ever(|settings| settings.expires_ms.is_some())
+    }
+
+    pub(crate) fn may_end(&self) -> bool {
+        self.ends_by_itself() || self.deletion.is_some() || self.kind == Kind::Transient
+    }
+
+    /// The methods that declare and bind this queue, whose index is `at`.
+    pub(crate) fn declare(&self, at: usize) -> Vec<Method> {
+        let mut arguments = Table::new();
+        if self.kind == Kind::Quorum {
+            arguments.insert("x-queue-type", text("quorum"));
+        } else if self.has_priorities {
+            arguments.insert("x-max-priority", Value::I64(9));
+        }
+        if self.has_single_consumer {
+            arguments.insert("x-single-active-consumer", Value::Bool(true));
+        }
+        if self.deduplicates {
+            arguments.insert("x-message-deduplication", Value::Bool(true));
+        }
+        if let [settings] = &self.settings[..] {
+            for (key, value) in settings.definition() {
+                let value = value.as_i64().map(Value::I64).or_else(|| value.as_str().map(text));
+                arguments.insert(short(&format!("x-{key}")), value.expect("a number or a string"));
+            }
+        }
+        let name = queue_name(at);
+        declare_bound(&name, &name, self.kind != Kind::Transient, self.auto_delete, arguments)
+    }
+}
+
+impl Settings {
+    fn draw(random: &mut Random, kind: Kind, queues: u64) -> Self {
+        let is_quorum = kind == Kind::Quorum;
+        let dead_letters = match random.below(12) {
+            0 | 1 => DeadLetters::Dropped,
+            2 => DeadLetters::Unroutable,
+            _ => DeadLetters::To(random.from(0, queues) as usize),
+        };
+        let at_least_once = is_quorum && matches!(dead_letters, DeadLetters::To(_)) && random.below(2) == 0;
+        let overflows = ["drop-head", "drop-head", "reject-publish", "reject-publish-dlx"];
+        let overflow = *random.pick(&overflows[..overflows.len() - usize::from(is_quorum)]);
+        let limits = [("max-length", 0), ("max-length", 3), ("max-length", 20), ("max-length-bytes", 2_000)];
+        Self {
+            limit: sometimes(random, 2, &limits),
+            overflow: Some(if at_least_once { "reject-publish" } else { overflow }),
+            ttl_ms: sometimes(random, 2, &[0, 30, 300, 2_000]),
+            expires_ms: sometimes(random, 6, &[400, 2_100]),
+            delivery_limit: sometimes(random, 2, &[0, 1, 3]).filter(|_| is_quorum),
+            retry: sometimes(random, 2, &["all", "failed", "returned"]).filter(|_| is_quorum),
+            dead_letters,
+            at_least_once,
+        }
+    }
+
+    /// Whether there is a length limit with this overflow mode.
+    pub(crate) fn overflows_by(&self, mode: &str) -> bool {
+        self.limit.is_some() && self.overflow == Some(mode)
+    }
+
+    pub(crate) fn refuses(&self) -> bool {
+        self.limit.is_some() && !self.overflows_by("drop-head")
+    }
+
+    /// The keys and values of a policy.
+    pub(crate) fn definition(&self) -> Vec<(&'static str, Json)> {
+        let (exchange, key) = match self.dead_letters {
+            DeadLetters::Dropped => (None, None),
+            DeadLetters::Unroutable => (Some("missing"), None),
+            DeadLetters::To(queue) => (Some(DEAD_LETTERS), Some(queue_name(queue))),
+        };
+        let mut definition = vec![
+            ("overflow", json!(self.overflow)),
+            ("message-ttl", json!(self.ttl_ms)),
+            ("expires", json!(self.expires_ms)),
+            ("delivery-limit", json!(self.delivery_limit)),
+            ("delayed-retry-type", json!(self.retry)),
+            ("delayed-retry-min", json!(self.retry.map(|_| 100))),
+            ("delayed-retry-max", json!(self.retry.map(|_| 500))),
+            ("dead-letter-exchange", json!(exchange)),
+            ("dead-letter-routing-key", json!(key)),
+            ("dead-letter-strategy", json!(self.at_least_once.then_some("at-least-once"))),
+        ];
+        definition.extend(self.limit.map(|(key, limit)| (key, json!(limit))));
+        definition.retain(|(_, value)| !value.is_null());
+        definition
+    }
+}
+
+/// The methods that declare the delayed exchange and the audit queue.
+pub(crate) fn declare_audit() -> Vec<Method> {
+    let exchange = Method::ExchangeDeclare {
+        exchange: short(DELAYED),
+        kind: short("x-delayed-message"),
+        passive: false,
+        durable: true,
+        auto_delete: false,
+        internal: false,
+        no_wait: false,
+        arguments: [(short("x-delayed-type"), text("topic"))].into_iter().collect(),
+    };
+    [vec![exchange], declare_bound(AUDIT, "#", true, false, Table::new())].concat()
+}
+
+fn declare_bound(name: &str, key: &str, durable: bool, auto_delete: bool, arguments: Table) -> Vec<Method> {
+    let (queue, no_wait) = (short(name), false);
+    let bind = |exchange| Method::QueueBind {
+        queue: short(name),
+        exchange: short(exchange),
+        routing_key: short(key),
+        no_wait,
+        arguments: Table::new(),
+    };
+    let declare =
+        Method::QueueDeclare { queue, passive: false, durable, exclusive: false, auto_delete, no_wait, arguments };
+    vec![declare, bind(DEAD_LETTERS), bind(DELAYED)]
+}

@@ -1,0 +1,70 @@
+//! Coverage marks: the branches that a run has taken, known by what the nodes log there or tell their clients.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Once;
+use std::sync::atomic::Ordering;
+
+use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+use tracing_subscriber::util::SubscriberInitExt as _;
+
+/// Branches that have had bugs, or that few seeds take: the beginning of each one's mark, and a seed that has reached it.
+pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
+    ("a leader is reported whose node is down", 3),
+    ("a peer is in a different forced recovery epoch", 3),
+    ("CONNECTION_FORCED - the node was cut off from a queue's leader", 10),
+    ("the cluster marked this node down", 10),
+    ("the group already exists: the replica is empty", 19),
+    ("a target has crashed, or marked this node down", 101),
+    ("a replica started empty", 174),
+];
+
+thread_local! {
+    static MARKS: RefCell<BTreeSet<String>> = RefCell::default();
+}
+
+struct Recorder;
+
+impl<S: tracing::Subscriber> Layer<S> for Recorder {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        event.record(&mut |field: &tracing::field::Field, value: &dyn fmt::Debug| {
+            if field.name() == "message" {
+                hit(format!("{value:?}"));
+            }
+        });
+    }
+}
+
+/// Stamps the nodes' log lines with simulated time.
+struct SimulatedTime;
+
+impl FormatTime for SimulatedTime {
+    fn format_time(&self, writer: &mut Writer<'_>) -> fmt::Result {
+        write!(writer, "{:>9} us ", crate::world::NOW_US.load(Ordering::Relaxed))
+    }
+}
+
+/// Begins a run on this thread. The nodes' logs are also printed if `SIMULATION_TRACE` is set.
+pub(crate) fn begin() {
+    static SUBSCRIBER: Once = Once::new();
+    SUBSCRIBER.call_once(|| {
+        let printer = std::env::var("SIMULATION_TRACE").ok().map(|filter| {
+            let printer = tracing_subscriber::fmt::layer().with_ansi(false).with_timer(SimulatedTime);
+            printer.with_filter(tracing_subscriber::EnvFilter::new(filter))
+        });
+        let own = tracing_subscriber::filter::Targets::new().with_target("warren", tracing::Level::DEBUG);
+        tracing_subscriber::registry().with(Recorder.with_filter(own)).with(printer).init();
+    });
+    MARKS.take();
+}
+
+pub(crate) fn hit(mark: String) {
+    MARKS.with_borrow_mut(|marks| marks.insert(mark));
+}
+
+/// The marks of this thread's last run.
+pub(crate) fn take() -> BTreeSet<String> {
+    MARKS.take()
+}

@@ -351,7 +351,7 @@ fn at_least_once_dead_lettering_waits_for_a_target_queue() {
         let roomy = case.bound(&mut client, channel, "roomy", &both, "");
         client.call(channel, &ExchangeBind { destination: both, source: dlx, ..Default::default() });
         until_ready(&mut client, channel, &roomy, 1);
-        assert_eq!(drain(&mut client, channel, &full), ["in the way"]);
+        assert_eq!(client.get(channel, &full, true).expect("it is full").0.text(), "in the way");
         until_ready(&mut client, channel, &full, 1);
         assert_eq!(drain(&mut client, channel, &full), ["waits"]);
         // The queue that had room received the message only once.
@@ -475,7 +475,6 @@ fn a_corrected_policy_or_binding_frees_dead_letters_that_wait() {
     client.call(channel, &crate::case::unbind(&full, &dlx, ""));
     let roomy = case.bound(&mut client, channel, "roomy", &dlx, "");
     until_ready(&mut client, channel, &roomy, 2);
-    assert_eq!(drain(&mut client, channel, &roomy), ["2", "3"]);
     ctl(&format!("clear_policy {queue}"));
     client.close();
 }

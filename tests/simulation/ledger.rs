@@ -72,6 +72,8 @@ pub(crate) struct Stay {
     death: Option<(usize, &'static str)>,
     /// When a client first saw the message, here or in the audit queue.
     seen_ms: u64,
+    /// When a client last saw it.
+    last_seen_ms: u64,
     is_audited: bool,
     is_delivered: bool,
     pub(crate) is_acknowledged: bool,
@@ -165,6 +167,7 @@ impl Ledger {
         } else if stay.is_committed && !is_audit && !may_be_copy {
             return Err(format!("{id:?} is delivered again after a transaction has settled it"));
         }
+        stay.last_seen_ms = seen_ms;
         stay.is_audited |= is_audit;
         stay.is_delivered |= !is_audit;
         Ok(may_be_copy)
@@ -290,7 +293,7 @@ impl Ledger {
                         && self.may_die(message, before, settings, reason, stay.seen_ms)
                 };
                 let is_justified = before.queue == from && self.plans[from].ever(allows);
-                if !is_justified && !self.may_have_copies(*id, deaths, stay.seen_ms) {
+                if !is_justified && !self.may_have_copies(*id, deaths, stay.seen_ms.max(before.last_seen_ms)) {
                     return Err(format!("nothing justifies death {deaths} of {id:?}: {message:?}"));
                 }
                 coverage[EXITS + REASONS.iter().take_while(|known| **known != reason).count()] += 1;

@@ -118,7 +118,8 @@ def the_consumers_of_many_queues_are_all_listed(cluster):
             channel.basic_consume(str(number), print)
         until("every consumer is listed", lambda: len(cluster.api("GET", "/consumers/consumed")) == MANY)
         [row] = cluster.api("GET", "/vhosts/consumed/connections")
-        equal([key for key, value in row.items() if value is None], [], "the connection's fields that are null")
+        null = [key for key, value in row.items() if value is None and not key.startswith(("ssl_", "peer_cert_"))]
+        equal(null, [], "the connection's fields that are null, other than those of TLS")
     cluster.api("DELETE", "/vhosts/consumed")
 
 

@@ -13,10 +13,13 @@ use crate::metadata::client::MetadataClient;
 /// A step is repeated after this time, and then after twice as long up to the second value. The metadata give a change
 /// up if they have no majority for long.
 const REPEAT_MS: (u64, u64) = (10_000, 160_000);
+/// How long the last replies may hold up the deletion. Those for a node that is down may never be sent.
+const REPLIES_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     EndMachine,
+    SendReplies,
     ReleaseName,
     Remove,
 }
@@ -37,8 +40,11 @@ impl Ending {
         now_ms: u64,
     ) -> Option<Bytes> {
         let last = self.0.take();
+        let awaits_replies = !is_announced
+            && last.is_none_or(|(step, at_ms, _)| step == Step::SendReplies && now_ms.abs_diff(at_ms) < REPLIES_MS);
         let step = match (queue.is_ended(), machine.has_dead_letters()) {
-            (false, _) if !(is_announced && machine.has_ended()) => return None,
+            (false, _) if !machine.has_ended() => return None,
+            (false, _) if awaits_replies => Step::SendReplies,
             (true, _) if !machine.has_ended() => Step::EndMachine,
             (_, false) => Step::Remove,
             (false, true) => Step::ReleaseName,
@@ -48,11 +54,13 @@ impl Ending {
         let wait_ms = match self.0 {
             Some((_, at_ms, wait_ms)) if now_ms.abs_diff(at_ms) < wait_ms => return None,
             Some((.., wait_ms)) => REPEAT_MS.1.min(2 * wait_ms),
+            None if step == Step::SendReplies => REPLIES_MS,
             None => REPEAT_MS.0,
         };
         self.0 = Some((step, now_ms, wait_ms));
         match step {
             Step::EndMachine => return Some(system(&Command::Delete(Default::default()))),
+            Step::SendReplies => tracing::debug!(queue = %queue.name, "a deletion waits for the last replies"),
             Step::ReleaseName => metadata.remove_queue(queue.group),
             Step::Remove => metadata.submit_later(Change::DiscardQueue { group: queue.group }),
         }

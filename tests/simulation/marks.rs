@@ -20,6 +20,7 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("the group already exists: the replica is empty", 19),
     ("a target has crashed, or marked this node down", 101),
     ("a replica started empty", 174),
+    ("a deletion waits for the last replies", 7_000_979),
 ];
 
 thread_local! {

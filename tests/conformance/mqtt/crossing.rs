@@ -88,8 +88,11 @@ fn subscribers_get_converted_messages_of_amqp() {
 fn a_message_that_matches_none_of_many_filters_is_unroutable() {
     let stage = Stage::new();
     let mut hub = stage.connect(2, clean("hub"));
-    let filters = (0..1_200).map(|lamp| (format!("lamp{lamp}/+/set"), at(1))).collect();
-    hub.call(Packet::Subscribe { id: 1, subscription_id: None, filters });
+    // The filters of a packet wait one after another, many for a binding of their own. So the packets are small.
+    for first in (0..1_200).step_by(20) {
+        let filters = (first..first + 20).map(|lamp| (format!("lamp{lamp}/+/set"), at(1))).collect();
+        hub.call(Packet::Subscribe { id: 1, subscription_id: None, filters });
+    }
     hub.call(Packet::Unsubscribe(2, vec!["lamp1000/+/set".to_owned()]));
     let (mut service, mut device, properties) = (stage.amqp(), stage.publisher(), wire::Properties::default());
     service.confirm(1);

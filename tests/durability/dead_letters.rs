@@ -131,22 +131,3 @@ fn a_node_that_stops_in_order_hands_on_the_dead_letters_of_its_transient_queues(
     cluster.start_node(1);
     cluster.finish();
 }
-
-#[test]
-fn a_node_that_is_cut_off_does_not_confirm_that_a_message_has_no_route() {
-    let mut cluster = Cluster::start();
-    let mut client = cluster.login(0).connect();
-    let channel = client.channel();
-    client.confirm(channel);
-    let mut is_nacked = |expected| {
-        client.until("the other answer", |client| {
-            client.publish(channel, "amq.direct", "nobody", &Default::default(), b"");
-            (client.answered(channel).is_empty() != expected).then_some(())
-        });
-    };
-    cluster.kill_all(&[1, 2]);
-    is_nacked(true);
-    (1..=2).for_each(|node| cluster.start_node(node));
-    is_nacked(false);
-    cluster.finish();
-}

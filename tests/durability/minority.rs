@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use warren_perf::check::history::{History, Sending};
+use warren_tests::amqp::Client;
 use warren_tests::amqp::fallible::{Connection, End, Event, Tags};
+use warren_tests::amqp::shorthand::{bind, counts, exclusive};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{assert_kept, body, publisher, take_until_empty};
 
@@ -178,5 +180,45 @@ fn a_queue_does_not_expire_while_the_whole_cluster_is_frozen() {
     let declared = connection.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
     assert_eq!(declared.messages, 1);
     connection.close(PATIENCE).expect("it serves");
+    cluster.finish();
+}
+
+#[test]
+fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
+    let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
+    let mut client = cluster.login(0).connect();
+    let (channel, unconfirmed) = (client.channel(), client.channel());
+    client.call(channel, &exclusive("local"));
+    client.call(channel, &bind("local", "amq.direct", "local"));
+    client.confirm(channel);
+    let is_acked = |client: &mut Client, exchange, key| {
+        client.publish(channel, exchange, key, &Default::default(), b"");
+        client.answered(channel).is_empty()
+    };
+    cluster.kill_all(&[1, 2]);
+    client.until("a nack", |client| (!is_acked(client, "amq.direct", "nobody")).then_some(()));
+    assert!(!is_acked(&mut client, "amq.direct", "local"));
+    assert!(!is_acked(&mut client, "", "nobody"));
+    client.publish(unconfirmed, "amq.direct", "local", &Default::default(), b"");
+    assert!(is_acked(&mut client, "", "local"));
+    assert_eq!(counts(&mut client, channel, "local").0, 2);
+    (1..=2).for_each(|node| cluster.start_node(node));
+    client.until("an ack", |client| is_acked(client, "amq.direct", "nobody").then_some(()));
+    cluster.finish();
+}
+
+#[test]
+fn a_node_that_was_frozen_routes_by_the_bindings_that_it_has_missed() {
+    let mut cluster = Cluster::start();
+    let (mut publisher, mut subscriber) = (cluster.login(2).connect(), cluster.login(0).connect());
+    let (out, channel) = (publisher.channel(), subscriber.channel());
+    publisher.confirm(out);
+    cluster.freeze(2);
+    subscriber.call(channel, &exclusive("late"));
+    subscriber.call(channel, &bind("late", "amq.fanout", ""));
+    publisher.publish(out, "amq.fanout", "", &Default::default(), b"");
+    cluster.thaw(2);
+    assert!(publisher.answered(out).is_empty(), "it is acked");
+    assert_eq!(counts(&mut subscriber, channel, "late").0, 1);
     cluster.finish();
 }

@@ -615,7 +615,7 @@ impl Client {
             Purpose::Route => self.route(options, random, checker),
             Purpose::Subscribe(at) => {
                 self.read_on(random);
-                if !self.draining && random.chance(200) {
+                if !self.draining && options.rebinds && random.chance(200) {
                     self.put(1, &routing::rebind(at, random));
                     self.enter(Phase::Rebinding, now_ms);
                 }

@@ -17,7 +17,7 @@ use crate::random::Random;
 pub(crate) const FIRST_SEED: u64 = 1_000_000_000_000;
 
 thread_local! {
-    /// The wall clock of the session that has its turn.
+    /// The clock of sessions and of leases, which has no skew.
     pub(crate) static WALL_MS: Cell<u64> = const { Cell::new(0) };
 }
 

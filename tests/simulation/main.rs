@@ -52,6 +52,10 @@ use mutation::Mutation;
 use summary::Summary;
 use world::{Scenario, World};
 
+/// The broker's allocator. With glibc's, a run spends an eighth of its time there.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Enough seeds for every kind of fault to occur, and few enough for a run that somebody waits for.
 const SEEDS_BY_DEFAULT: u64 = 200;
 /// Number of seeds within which an injected bug must be caught.

@@ -127,6 +127,10 @@ pub(crate) enum Mutation {
     NeverDefers,
     /// A node that has deferred a barrier does not make its clients wait.
     ServesOutdated,
+    /// A node that was frozen or cut off confirms what it routes by its old bindings.
+    KeepsLease,
+    /// A node passes a barrier without relaying it.
+    NeverRelays,
     /// The failure of a login backend counts as a grant.
     FailsOpen,
     /// A backend's refusal leaves an earlier grant in force.
@@ -161,7 +165,7 @@ pub(crate) enum Mutation {
     EndsWithDeadLetters,
 }
 
-pub(crate) const ALL: [Mutation; 69] = [
+pub(crate) const ALL: [Mutation; 71] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -215,6 +219,8 @@ pub(crate) const ALL: [Mutation; 69] = [
     Mutation::ConfirmsItself,
     Mutation::NeverDefers,
     Mutation::ServesOutdated,
+    Mutation::KeepsLease,
+    Mutation::NeverRelays,
     Mutation::FailsOpen,
     Mutation::NeverRevokes,
     Mutation::ExtendsTokens,

@@ -37,7 +37,7 @@ use warren_runtime::queue::replica::QueueReplica;
 use warren_runtime::queue::supervisor::{Environment, SupervisedReplica};
 use warren_runtime::queue::transient::{Pool, TransientQueue};
 use warren_runtime::replicas::exchange::ExchangeRoutes;
-use warren_runtime::replicas::metadata::{ExchangeStep, MetadataReplica, Recovery, Rollout, Setup, Updates};
+use warren_runtime::replicas::metadata::{ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, Updates};
 use warren_runtime::replicas::owner::{Owner, Start};
 use warren_runtime::session::counts::LimitUsage;
 use warren_runtime::session::leaders::Leaders;
@@ -218,7 +218,7 @@ impl NodeProcess {
     ) -> Result<Self, Error> {
         let id = node.id;
         let incarnation = node.incarnation;
-        let view = View::new();
+        let view = View::with_clock(|| WALL_MS.get());
         let own = NodeIncarnation { node: id, incarnation };
         let boxes = Boxes::new(options.mailbox);
         node.store.delays_reads.store(options.delays_reads, std::sync::atomic::Ordering::Relaxed);
@@ -276,6 +276,7 @@ impl NodeProcess {
             bootstrap: bootstrap(number),
             announce: (own, format!("node-{id}"), format!("node-{id}:1")),
             down_after_ticks: options.down_after_ticks,
+            silence_ms: 1_000,
             options: GroupOptions { skipped_entries: node.skipped_entries.clone(), ..group.clone() },
         };
         let metadata = MetadataReplica::open(setup)?;
@@ -510,7 +511,12 @@ impl NodeProcess {
                 message.is_topology &= self.mutation != Some(Mutation::NeverDefers);
                 self.metadata.submit(message);
             }
-            (Target::Metadata, Letter::PeerEvent(event)) => self.metadata.on_peer_event(event),
+            (Target::Metadata, Letter::PeerEvent(mut event)) => {
+                if let PeerEvent::BarrierAsked(_, barrier) = &mut event {
+                    barrier.is_relayed &= self.mutation != Some(Mutation::NeverRelays);
+                }
+                self.metadata.on_peer_event(event);
+            }
             (Target::Metadata, Letter::OwnerEvent(notice)) => self.owner.notice(notice),
             (Target::Queue(_), Letter::Begin(queue)) => return self.begin(queue, wall_ms),
             (Target::Queue(group), Letter::Inbound(message)) => {
@@ -656,15 +662,16 @@ impl NodeProcess {
 
     /// Stands in for the connection's socket and mailbox: passes on `input`, and ends the turn.
     pub(crate) fn turn(&mut self, key: u64, input: Turn, now_us: u64) -> Turned {
-        if self.mutation == Some(Mutation::ServesOutdated) {
-            self.view.set_progress(0, 0);
+        match self.mutation {
+            Some(Mutation::ServesOutdated) => self.view.set_progress(0, 0),
+            Some(Mutation::KeepsLease) => self.view.lease().hold_until(u64::MAX),
+            _ => {}
         }
         let Self { sessions, directory, boxes, .. } = self;
         let Some(session) = sessions.get_mut(&key) else {
             return Turned::default();
         };
         let now_ms = (now_us - session.begun_us) / 1_000 + 1;
-        WALL_MS.set(now_us / 1_000);
         session.core.begin(now_ms);
         match input {
             Turn::Bytes(bytes) => {

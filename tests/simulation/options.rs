@@ -90,6 +90,8 @@ pub(crate) struct Options {
     pub(crate) stream: bool,
     /// The subscribers of the routing workload; empty in runs without it.
     pub(crate) subscribers: Vec<Subscriber>,
+    /// Whether the subscribers change their bindings.
+    pub(crate) rebinds: bool,
     /// The queues of the feature workload, which runs alone.
     pub(crate) features: Vec<QueuePlan>,
     pub(crate) publishers: u64,
@@ -255,6 +257,7 @@ impl Options {
             foreign_seed: None,
             panics: 0,
             subscribers: Vec::new(),
+            rebinds: true,
             features: Vec::new(),
             bounds: Bounds::DEFAULT,
             is_ordinary: false,

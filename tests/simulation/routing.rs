@@ -1,7 +1,7 @@
 //! The routing workload and its checker: publishers use a direct, a fanout and a topic exchange, while subscribers bind
 //! and unbind their durable or transient queues.
 //!
-//! A partitioned node routes with the bindings that it knows, so the rules refer to the catalog of the publisher's node.
+//! The rules refer to the catalog of the publisher's node, or to the [answered](RoutingChecker::answered) bindings.
 //! - A confirmed message reaches every queue that had a matching binding from the publish to the confirm, unless that
 //!   queue is deleted, as a transient one is with its node.
 //! - It reaches no other queue if the catalog did not change in that time.
@@ -161,6 +161,8 @@ struct Message {
 #[derive(Default)]
 pub(crate) struct RoutingChecker {
     messages: BTreeMap<MessageId, Message>,
+    /// A catalog whose bindings were all answered, and stay as they are. Later messages must follow it on every node.
+    pub(crate) answered: Option<Arc<Catalog>>,
     /// For the ordering check: the number of the latest message that arrived without the redelivered flag, by
     /// (subscriber, its connection, publisher, its connection).
     last: BTreeMap<(usize, u64, u64, u64), u64>,
@@ -172,7 +174,7 @@ impl RoutingChecker {
         let message = Message {
             route,
             connection,
-            catalog,
+            catalog: self.answered.clone().or(catalog),
             required: BTreeMap::new(),
             is_exact: false,
             reached: BTreeSet::new(),
@@ -188,6 +190,7 @@ impl RoutingChecker {
             return;
         };
         let Some(before) = message.catalog.take() else { return };
+        let now = self.answered.as_ref().filter(|answered| Arc::ptr_eq(answered, &before)).unwrap_or(now);
         message.is_exact = Arc::ptr_eq(&before, now);
         for binding in before.bindings("/") {
             // Compare bindings by pointer, because a binding may have been removed and added again since the publish.

@@ -119,7 +119,7 @@ pub(crate) struct World {
     pub(crate) options: Options,
     pub(crate) mutation: Option<Mutation>,
     pub(crate) now_us: u64,
-    agenda: BTreeMap<(u64, u64), Event>,
+    agenda: BTreeMap<(u64, u64), Box<Event>>,
     next: u64,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     /// The nodes that bootstrap the cluster.
@@ -280,7 +280,7 @@ impl World {
 
     pub(crate) fn at(&mut self, at_us: u64, event: Event) {
         self.next += 1;
-        self.agenda.insert((at_us.max(self.now_us), self.next), event);
+        self.agenda.insert((at_us.max(self.now_us), self.next), Box::new(event));
     }
 
     /// Runs the whole simulation, and returns its statistics or the violation found.
@@ -309,13 +309,20 @@ impl World {
         Ok(self.summary)
     }
 
-    /// Handles the next event.
-    fn advance(&mut self) -> Result<(), Violation> {
-        let ((at_us, _), event) = self.agenda.pop_first().expect("clients always have a next action");
+    /// Takes the next event, and moves the clocks to its time.
+    fn next_event(&mut self) -> Event {
+        let ((at_us, _), event) = self.agenda.pop_first().expect("nodes tick, and clients always have a next action");
         self.now_us = at_us;
         self.checker.ledger.now_ms = at_us / 1_000;
+        super::logins::WALL_MS.set(at_us / 1_000);
+        *event
+    }
+
+    /// Handles the next event.
+    fn advance(&mut self) -> Result<(), Violation> {
+        let event = self.next_event();
         if self.verbose {
-            NOW_US.store(at_us, Ordering::Relaxed);
+            NOW_US.store(self.now_us, Ordering::Relaxed);
         }
         self.summary.events += 1;
         if self.summary.events > EVENTS_MAX {
@@ -716,6 +723,7 @@ impl World {
         let needs: Vec<_> = process
             .queues
             .iter_mut()
+            .filter(|(group, _)| !process.ticking.contains(group))
             .filter_map(|(group, replica)| {
                 let look = replica.next_wake(wall_ms).and_then(|(_, look)| look);
                 (replica.needs_ticks() || look.is_some()).then_some(*group)

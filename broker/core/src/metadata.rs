@@ -38,6 +38,7 @@ pub use self::claims::{Checkpoint, Claim, ClaimStep, StreamStart};
 pub use self::codec::table as serde_table;
 pub use self::edit::predeclared;
 pub use self::filters::ChangeFilters;
+pub use self::lease::Lease;
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::objects::{
@@ -61,6 +62,7 @@ mod claims;
 mod codec;
 mod edit;
 mod filters;
+mod lease;
 mod limits;
 mod memory;
 pub mod migration;

@@ -156,7 +156,7 @@ impl Node {
         let peer_links = GrpcTransport::bind(identity, config.cluster.listen.resolve()?, first_peers, options)?;
         let transport = peer_links.transport();
 
-        let view = View::new();
+        let view = View::with_clock(warren_runtime::clock::own_ms);
         let directory =
             Arc::new(Directory::new(node_incarnation, view.clone(), transport.clone()).with_previews(previews(config)));
         let writer = Arc::new(Writer::start(data.store.clone(), |error| fatal::stop(&error))?);
@@ -191,6 +191,7 @@ impl Node {
             placement_epoch: others.placement_epoch,
             recovery_epoch: others.recovery_epoch,
             founds_alone_after,
+            silence_ms: config.cluster.silence_ms,
             was_member: data.was_member,
             membership,
             recovery: data.recovery,

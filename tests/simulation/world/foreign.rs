@@ -57,8 +57,7 @@ impl World {
         other.runs = self.runs;
         let until_us = self.faults.from(0, 2 * self.now_us);
         while other.now_us < until_us || !knows_cluster(&other.nodes[&id]) {
-            let ((at_us, _), event) = other.agenda.pop_first().expect("nodes tick");
-            other.now_us = at_us;
+            let event = other.next_event();
             if !matches!(event, Event::Fault | Event::Strike(_)) {
                 other.step(event);
             }

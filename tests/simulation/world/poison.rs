@@ -49,10 +49,8 @@ impl World {
                 self.after_step(id, Ok(()));
             }
             let until_us = self.now_us + 1_000_000;
-            while self.now_us < until_us
-                && let Some(((at_us, _), event)) = self.agenda.pop_first()
-            {
-                self.now_us = at_us;
+            while self.now_us < until_us && !self.agenda.is_empty() {
+                let event = self.next_event();
                 if !matches!(event, Event::Act(_)) {
                     self.step(event);
                 }
@@ -74,10 +72,8 @@ impl World {
     /// that has happened.
     fn run_until_broken(&mut self) -> BTreeSet<u64> {
         let (mut entries, until_us) = (BTreeSet::new(), self.now_us + SECONDS * 1_000_000);
-        while self.now_us < until_us
-            && let Some(((at_us, _), event)) = self.agenda.pop_first()
-        {
-            self.now_us = at_us;
+        while self.now_us < until_us && !self.agenda.is_empty() {
+            let event = self.next_event();
             let node = match event {
                 Event::Act(_) => continue,
                 Event::Wake(node, ..) | Event::Tick(node, ..) | Event::Start(node) => Some(node),

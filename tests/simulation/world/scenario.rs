@@ -14,6 +14,7 @@ use crate::client::Purpose;
 use crate::mutation::Mutation;
 use crate::options::{Faults, Options, QueueOptions};
 use crate::random::Random;
+use crate::routing::Subscriber;
 
 /// The time limit for each step of a scenario.
 const STEP_US: u64 = 20_000_000;
@@ -34,6 +35,8 @@ pub(crate) enum Scenario {
     DeposedLeader,
     /// The replicas that a forced recovery has abandoned return with a higher term. The survivor must ignore them.
     AbandonedMajority,
+    /// A queue is bound while a publisher's node is frozen or partitioned. What is confirmed afterwards must reach it.
+    MissedBinding,
     /// A shovel or a federation link moves a backlog, while its owner changes.
     Bridge,
     /// Clients use all features of queues, and each message must be accounted for.
@@ -55,6 +58,7 @@ impl Scenario {
             (Some(mutation), _) if mutation.needs_features() => Some(Self::Features),
             (Some(Mutation::ConfirmsItself), _) | (None, 17) => Some(Self::DeposedLeader),
             (Some(Mutation::DoesNotFence), _) | (None, 18) => Some(Self::AbandonedMajority),
+            (Some(Mutation::KeepsLease | Mutation::NeverRelays), _) | (None, 19) => Some(Self::MissedBinding),
             (None, 5..17) => Some(Self::Features),
             _ => None,
         }
@@ -79,6 +83,11 @@ impl Scenario {
         if matches!(self, Self::Bridge) {
             let mut world = World::with_options(Options { publishers: 0, ..options }, seed, mutation, verbose);
             return world.run_bridge().map(|()| world.summary);
+        }
+        if matches!(self, Self::MissedBinding) {
+            let options = Options { nodes: drawn.nodes, publishers: 0, rebinds: false, ..options };
+            let mut world = World::with_options(options, seed, mutation, verbose);
+            return world.bind_in_absence();
         }
         if matches!(self, Self::DeposedLeader | Self::AbandonedMajority) {
             let mut world =
@@ -247,6 +256,40 @@ impl World {
         self.nodes.get_mut(&sick).expect("a node").sick_us = 0;
         self.options.prefetch = vec![50];
         self.drain(drawn)
+    }
+
+    fn bind_in_absence(&mut self) -> Result<Summary, Violation> {
+        let nodes = self.options.nodes;
+        self.wait_until("the nodes are ready", |world| world.ready_nodes().len() as u64 == nodes)?;
+        let absent = self.faults.from(1, nodes);
+        let other = absent % nodes + 1;
+        self.options.subscribers = vec![Subscriber::to_everything(); 2];
+        let join = |world: &mut Self, purpose, id| {
+            let at = world.seats.len();
+            world.seat(purpose, false);
+            world.seats[at].only_node = Some(id);
+            world.wait_until("a client has declared everything", |world| world.seats[at].client.is_served())
+        };
+        join(self, Purpose::Route, absent)?;
+        if self.faults.below(2) == 0 {
+            join(self, Purpose::Subscribe(0), other)?;
+        }
+        // The publisher pauses, or its window would be full before the binding exists.
+        self.seats[0].client.draining = true;
+        let for_us = self.faults.from(500_000, 14_000_000);
+        let links = |id| [(absent, id), (id, absent)];
+        match self.faults.below(3) {
+            0 => self.nodes.get_mut(&absent).expect("a node").frozen_until_us = self.now_us + for_us,
+            1 => self.block_for((1..=nodes).filter(|id| *id != absent).flat_map(links).collect(), for_us),
+            _ => self.block_for(links(other).into(), for_us),
+        }
+        let end_us = self.now_us + for_us;
+        join(self, Purpose::Subscribe(1), other)?;
+        self.checker.routing.answered = Some(self.catalog_of(other));
+        self.seats[0].client.draining = false;
+        (self.options.messages, self.options.faulty_ms) = (10, end_us.max(self.now_us) / 1_000 + 1_000);
+        self.at(1_000 * self.options.faulty_ms, Event::Heal);
+        self.run()
     }
 
     /// Lets a client on node 5 poll an empty queue, which node 1 leads with replicas on nodes 2 and 3.

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use imbl::{OrdMap, OrdSet};
@@ -16,6 +16,7 @@ use warren_proto::{GroupId, NodeId, version};
 
 use super::arguments::Kind;
 use super::filters::Filters;
+use super::lease::Lease;
 use super::objects::{
     Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, RevokedTokens, User, Vhost,
 };
@@ -51,6 +52,7 @@ const FEW_EXCHANGES: usize = 16;
 pub struct View {
     catalog: Arc<ArcSwap<Catalog>>,
     lag: Arc<Lag>,
+    lease: Arc<Lease>,
 }
 
 /// What this node knows about nodes that are slow to apply changes, itself included. It is not replicated.
@@ -60,7 +62,6 @@ struct Lag {
     reached: AtomicU64,
     /// The log index up to which clients no longer wait, because this node is too far behind.
     given_up: AtomicU64,
-    was_cut_off: AtomicBool,
     peers: ArcSwap<Vec<NodeId>>,
 }
 
@@ -68,6 +69,11 @@ impl View {
     /// A view of empty metadata.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Like [`View::new`], for a node of a cluster. `now_ms` is a monotonic clock that goes on while the process is frozen.
+    pub fn with_clock(now_ms: fn() -> u64) -> Self {
+        Self { lease: Arc::new(Lease::new(now_ms)), ..Self::default() }
     }
 
     /// The current catalog, for several reads that must be consistent.
@@ -100,18 +106,15 @@ impl View {
         self.reached().max(self.lag.given_up.load(Ordering::Acquire))
     }
 
-    /// Whether the catalog may lack changes that other nodes have answered. Then finding no route proves nothing.
-    pub fn may_be_outdated(&self) -> bool {
-        self.was_cut_off() || self.lag.given_up.load(Ordering::Acquire) > self.reached()
+    /// Whether clients are served without changes that other nodes have answered. Must be read before the catalog.
+    #[inline]
+    pub fn has_given_up(&self) -> bool {
+        self.lag.given_up.load(Ordering::Acquire) > self.reached()
     }
 
-    /// Whether this node has lost contact with the majority, and has not caught up since.
-    pub fn was_cut_off(&self) -> bool {
-        self.lag.was_cut_off.load(Ordering::Acquire)
-    }
-
-    pub fn set_cut_off(&self, was_cut_off: bool) {
-        self.lag.was_cut_off.store(was_cut_off, Ordering::Release);
+    #[inline]
+    pub fn lease(&self) -> &Lease {
+        &self.lease
     }
 
     /// Lets clients go on without the changes that are required now.

@@ -256,7 +256,7 @@ impl State {
         self.unflushed_bytes += head.properties.len() + body.len();
         let (exchange, routing_key, body) = (address.0.into(), address.1.into(), std::slice::from_ref(&body).into());
         let mut message = Message { exchange, routing_key, head, body, is_mandatory: true, is_settled: false };
-        let Some(mut targets) = decided(self.session.route(&message))? else {
+        let Some(mut targets) = decided(self.session.route_on(self.channel()?, &message))? else {
             self.unsent = Some(Unsent::Publish(Box::new(outgoing.clone())));
             return Ok(());
         };
@@ -271,7 +271,7 @@ impl State {
                     targets.groups = others.into();
                 }
                 Queues::Only(group) => {
-                    (targets.groups, targets.requesters) = ([*group].into(), Vec::new());
+                    (targets.groups, targets.requesters, targets.is_unknown) = ([*group].into(), Vec::new(), false);
                     self.session.drop_deleted(&mut targets);
                 }
             }

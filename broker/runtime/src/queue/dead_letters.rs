@@ -140,7 +140,7 @@ struct Turn<'a> {
     source: &'a mut dyn MessageSource,
     /// [`View::required`], and what the catalog has reached.
     progress: (u64, u64),
-    may_be_outdated: bool,
+    has_lease: bool,
     catalog: Arc<Catalog>,
     warnings: &'a mut Warnings,
     now_ms: u64,
@@ -213,9 +213,9 @@ impl DeadLetterPublisher {
             }));
         }
         let session = self.session.as_mut()?;
-        let (progress, may_be_outdated) = ((self.view.required(), self.view.reached()), self.view.may_be_outdated());
+        let (has_lease, progress) = (self.view.lease().is_held(), (self.view.required(), self.view.reached()));
         let (queue, catalog, warnings) = (&*self.queue, self.view.catalog(), &mut self.warnings);
-        session.work(&mut Turn { queue, source, progress, may_be_outdated, catalog, warnings, now_ms });
+        session.work(&mut Turn { queue, source, progress, has_lease, catalog, warnings, now_ms });
         let mut done = Some(std::mem::take(&mut session.lanes.done)).filter(|done| !done.is_empty())?;
         done.sort_unstable();
         let mut batch = BatchWriter::new(SessionId::SYSTEM, 0);
@@ -359,7 +359,7 @@ impl PublisherSession {
                 let last = turn.source.machine().dead_letters(id).next_back().map_or(id, |(last, _)| last);
                 self.required = (last + 1, required);
             }
-            if reached < self.required.1 {
+            if reached < self.required.1 || !turn.has_lease {
                 return Err(Wait::Input);
             }
             let routed = self.prepare(id, turn)?;
@@ -376,7 +376,6 @@ impl PublisherSession {
                     self.lanes.add(id, targets, routed.is_at_least_once);
                     self.send_copies(routed, turn);
                 }
-                Err(_) if turn.may_be_outdated => self.strand(id, NoTarget::Unknown, turn),
                 Err(NoTarget::Leaves(exit)) => self.lanes.done.push((*exit, id)),
                 Err(cause) => self.strand(id, *cause, turn),
             }

@@ -29,7 +29,7 @@ use crate::queue::transient::Pool;
 use crate::queue::transient::actor::TransientActor;
 
 const MAILBOX: usize = 4_096;
-const TICK: Duration = Duration::from_millis(100);
+const TICK: Duration = Duration::from_millis(super::metadata::TICK_MS);
 /// An unreachable node counts as down after one minute: see [`Setup::down_after_ticks`].
 const SILENT_TICKS: u32 = 600;
 /// The interval between sweeps for exclusive queues that outlived their connections.
@@ -55,6 +55,8 @@ pub struct Environment {
     pub recovery_epoch: u64,
     /// How long a node without data waits for an existing cluster to find it before it bootstraps one alone.
     pub founds_alone_after: Duration,
+    /// See [`Setup::silence_ms`].
+    pub silence_ms: u64,
     /// Whether the node knows that its cluster exists, even if it has no data.
     pub was_member: bool,
     /// The cluster membership that this node announces to its peers when a peer link connects.
@@ -156,6 +158,7 @@ impl ReplicasActor {
                 bootstrap: env.bootstrap,
                 announce: env.announce.clone(),
                 down_after_ticks: SILENT_TICKS,
+                silence_ms: env.silence_ms,
                 options: Options {
                     skipped_entries: env.skipped_entries,
                     panics_on: env.queue_options.panics_on.clone(),

@@ -32,12 +32,15 @@ use crate::directory::{Deleted, Directory, Inbound, SessionEvent};
 use crate::metadata::client::{MetadataClient, Shared, Submit};
 
 mod barriers;
+mod lease;
 mod membership;
 mod nodes;
 mod suspects;
 
 pub use membership::Conflict;
 
+/// The interval of [`MetadataReplica::tick`].
+pub(super) const TICK_MS: u64 = 100;
 /// Ticks after which an unanswered request is sent again.
 const REPEAT_TICKS: u32 = 5;
 /// A request fails if neither it nor any other request of this node was answered for this many ticks.
@@ -89,6 +92,8 @@ pub struct Setup {
     pub announce: (NodeIncarnation, String, String),
     /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
     pub down_after_ticks: u32,
+    /// The silence after which the peer links report a node as unreachable, and the length of this node's lease.
+    pub silence_ms: u64,
     /// Options of the metadata's Raft group, such as its limits.
     pub options: Options,
 }
@@ -214,6 +219,7 @@ pub struct MetadataReplica {
     unanswered_ticks: u32,
     barriers: barriers::Barriers,
     next_barrier: u64,
+    renewal: lease::Renewal,
     /// The log index of the published catalog.
     published: u64,
     /// The applied entries' decisions about queues. [`MetadataReplica::publish`] returns them after it has published
@@ -286,6 +292,7 @@ impl MetadataReplica {
             unanswered_ticks: 0,
             barriers: barriers::Barriers::default(),
             next_barrier: 1,
+            renewal: lease::Renewal::default(),
             published: 0,
             decisions: Vec::new(),
             recovered_queues: Vec::new(),
@@ -412,6 +419,9 @@ impl MetadataReplica {
         self.setup.client.view().publish(catalog);
         self.publish_membership();
         self.published = index;
+        if self.decisions.iter().any(|decision| matches!(decision, Decision::Joined)) {
+            self.renew_lease();
+        }
         self.answer_barriers();
         if std::mem::take(&mut self.nodes_changed) {
             self.update_peers();
@@ -680,6 +690,7 @@ impl MetadataReplica {
         for command in again {
             self.forward(command);
         }
+        self.renew_lease();
         self.tick_barriers();
         self.watch_nodes();
         self.detect_removal();
@@ -762,17 +773,19 @@ impl MetadataReplica {
             PeerEvent::BarrierAsked(node, barrier) => self.barrier_asked(node, barrier),
             PeerEvent::BarrierPassed(node, passed) => {
                 self.setup.client.view().set_lagging(node, passed.lags);
-                self.barriers.passed(node, passed.request);
+                self.barrier_passed(node, passed.request);
                 self.add_witness(node, passed.request);
             }
         }
     }
 
+    fn hears(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|state| state.is_up())
+    }
+
     fn peer_changed(&mut self, node: NodeId, state: PeerState) {
         self.peers.insert(node, state);
-        if !matches!(state, PeerState::Up { .. }) {
-            self.barriers.peer_left(node);
-        }
+        self.check_barriers();
         self.answer_barriers();
         self.update_suspect(node, state);
     }

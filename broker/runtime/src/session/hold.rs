@@ -11,7 +11,7 @@ pub enum Hold {
     Alarm,
     /// Its queues have yet to store what it has sent.
     Commit,
-    /// Its node has yet to apply changes of the metadata that other nodes have answered.
+    /// Its node has yet to apply changes of the metadata that other nodes have answered, or may have answered.
     Metadata,
     /// Its user's backend has yet to check a permission or a new token.
     AuthBackend,

@@ -43,6 +43,11 @@ pub(super) struct Io {
     /// turn's start.
     pub(super) required: u64,
     pub(super) reached: u64,
+    /// Whether the node had its lease at the turn's start, and [`View::has_given_up`](super::View::has_given_up) then.
+    pub(super) has_lease: bool,
+    pub(super) has_given_up: bool,
+    /// A publish is undecided until the node has its lease again.
+    pub(super) awaits_lease: bool,
     /// The next frame has had to wait for the metadata.
     needs_metadata: bool,
     /// Whether the shell has stopped reading the socket, and when that last changed.
@@ -92,11 +97,11 @@ impl Session {
         self.io.is_input_paused = is_paused;
     }
 
-    /// Whether a large message was not sent to all its queues, or the user's backend has to answer. No frame may overtake
+    /// Whether a large message was not sent to all its queues, or a step is undecided. No frame may overtake
     /// either, least of all a close.
     #[inline]
     pub(super) fn is_amid_step(&self) -> bool {
-        self.has_deferred_publishes() || self.awaits_backend()
+        self.has_deferred_publishes() || self.is_undecided()
     }
 
     #[inline]
@@ -117,7 +122,7 @@ impl Session {
     /// A handshake does not wait: it would time out.
     #[inline]
     pub(super) fn awaits_metadata(&self) -> bool {
-        self.io.needs_metadata && self.is_catalog_outdated() && self.phase == Phase::Running
+        self.io.awaits_lease || (self.io.needs_metadata && self.is_catalog_outdated() && self.phase == Phase::Running)
     }
 
     /// Whether the protocol may handle a frame that it has held back: it has had all events, no earlier frame is
@@ -128,7 +133,7 @@ impl Session {
     }
 
     pub(crate) fn has_input_left(&self) -> bool {
-        self.io.has_input_left || self.awaits_backend()
+        self.io.has_input_left || self.is_undecided()
     }
 
     pub(super) fn can_continue_input(&self) -> bool {

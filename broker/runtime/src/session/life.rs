@@ -182,6 +182,7 @@ impl Session {
             }
             self.operations.clear();
             (self.counted, self.login.expires_ms, self.renewal, self.permissions.grants) = Default::default();
+            self.io.awaits_lease = false;
             self.events.push_front(Event::Ended);
         }
     }
@@ -246,6 +247,10 @@ impl Session {
             session.time_out_history_reads(out);
         });
         self.time_out_requesters();
+        if self.io.awaits_lease && !self.must_await_lease() {
+            self.io.awaits_lease = false;
+            self.repeat_undecided();
+        }
         if now_ms >= self.last_alive_ms().max(self.io.written_ms) + TICK_MS {
             self.shrink();
         }

@@ -98,6 +98,8 @@ pub(crate) struct Targets {
     hidden_ttls: Vec<(u64, Option<u64>)>,
     /// The clients that get the message, if it is a direct reply.
     pub(crate) requesters: Vec<Token>,
+    /// The node's bindings may be outdated. The message goes nowhere, and is nacked.
+    pub(crate) is_unknown: bool,
 }
 
 impl Targets {
@@ -108,6 +110,7 @@ impl Targets {
             is_routed: queues.iter().any(|queue| !queue.is_history()),
             hidden_ttls: hidden.map(|queue| (queue.group, arrival.delay_ms().filter(|_| queue.is_delay()))).collect(),
             requesters: Vec::new(),
+            is_unknown: false,
         }
     }
 
@@ -118,8 +121,8 @@ impl Targets {
 }
 
 impl Session {
-    /// Checks, routes and sends a message, or adds it to the open transaction. Returns false if no queue or requester gets
-    /// it. A publisher with credit passes its `outflow`. After [`Reason::Undecided`], the protocol keeps the message, and
+    /// Checks, routes and sends a message, or adds it to the open transaction. Returns false if it has no route.
+    /// A publisher with credit passes its `outflow`. After [`Reason::Undecided`], the protocol keeps the message, and
     /// publishes it again at [`Event::Decided`](super::Event::Decided).
     pub fn publish(
         &mut self,
@@ -127,7 +130,7 @@ impl Session {
         message: &Message<'_>,
         outflow: Option<&mut Outflow>,
     ) -> Result<bool, Refusal> {
-        let targets = self.route(message)?;
+        let targets = self.route_on(channel, message)?;
         if self.ledgers.get(channel).is_some_and(|ledger| ledger.transaction.is_some()) {
             return self.hold_back(channel, message, targets).map(|()| true);
         }
@@ -180,8 +183,41 @@ impl Session {
         Ok(())
     }
 
+    /// Like [`Session::route`], but a message that is to be confirmed or committed is only routed by current bindings.
+    pub(crate) fn route_on(&mut self, channel: ChannelId, message: &Message<'_>) -> Result<Targets, Refusal> {
+        let routed = self.route(message);
+        if self.io.has_lease && !self.io.has_given_up {
+            return routed;
+        }
+        let is_certain = match &routed {
+            // A queue that is addressed by its name answers for itself.
+            Ok(to) => {
+                let has_one_name = message.exchange.is_empty() && message.head.attributes.copies.is_none();
+                has_one_name && (to.is_routed || !to.requesters.is_empty())
+            }
+            Err(refusal) => refusal.reason != Reason::NotFound,
+        };
+        let is_answered = self
+            .ledgers
+            .get(channel)
+            .is_some_and(|ledger| ledger.transaction.is_some() || (ledger.confirms.is_some() && !message.is_settled));
+        if is_certain || !is_answered {
+            return routed;
+        }
+        self.io.awaits_lease = self.must_await_lease();
+        match self.io.awaits_lease {
+            true => Err(Refusal::new(Reason::Undecided, "the node's bindings may be outdated")),
+            false => Ok(Targets {
+                groups: [].into(),
+                requesters: Vec::new(),
+                is_unknown: true,
+                ..routed.unwrap_or_default()
+            }),
+        }
+    }
+
     /// Checks the user's permissions and finds the message's queues.
-    pub(crate) fn route(&mut self, message: &Message<'_>) -> Result<Targets, Refusal> {
+    pub(super) fn route(&mut self, message: &Message<'_>) -> Result<Targets, Refusal> {
         let exchange = &*message.exchange;
         self.allow(Question::Exchange(Access::Write, exchange))?;
         if let Some(user_id) = &message.head.user_id {
@@ -293,8 +329,8 @@ impl Session {
         annotations
     }
 
-    /// Sends a message to its queues and requesters, and returns whether any gets it. A commit passes the `number` under
-    /// which the queues confirm it. In confirm mode, that is the channel's next sequence number.
+    /// Sends a message to its queues and requesters, and returns false if it has no route. A commit passes the `number`
+    /// under which the queues confirm it. In confirm mode, that is the channel's next sequence number.
     pub(crate) fn send(
         &mut self,
         channel: ChannelId,
@@ -308,7 +344,7 @@ impl Session {
         }
         let annotations = self.annotations(message);
         let publish = message.to_publish(&annotations);
-        let is_routed = self.send_replies(&publish, &targets.requesters) || targets.is_routed;
+        let is_routed = self.send_replies(&publish, &targets.requesters) || targets.is_routed || targets.is_unknown;
         let outcome = match is_routed {
             true => RoutingOutcome::Routed(groups.len()),
             false if message.is_mandatory => RoutingOutcome::Returned,
@@ -316,7 +352,7 @@ impl Session {
         };
         let Some(ledger) = self.ledgers.get(channel) else { return false };
         let confirms = ledger.confirms.as_mut().filter(|_| !message.is_settled);
-        let tag = confirms.map(|confirms| match !is_routed && self.view.may_be_outdated() {
+        let tag = confirms.map(|confirms| match targets.is_unknown {
             true => confirms.publish_refused(NackCause::Unavailable(metadata::GROUP)),
             false => confirms.publish(groups.len() as u32),
         });

@@ -126,7 +126,7 @@ impl Session {
                 message.is_mandatory = false;
                 commit.is_refused |= targets.groups.is_empty();
             }
-            commit.is_refused |= !targets.is_routed && targets.requesters.is_empty() && self.view.may_be_outdated();
+            commit.is_refused |= targets.is_unknown;
             commit.holders.push(targets.groups.len());
             commit.missing += targets.groups.len();
             if !self.send(channel, &message, &targets, Some(number)) && message.is_mandatory {

@@ -1,4 +1,4 @@
-//! Waiting for the user's backend.
+//! Waiting for the user's backend, or for the node's lease on the metadata.
 //!
 //! ```text
 //!  a check ── Reason::Undecided ──▶ all input waits ── the answers ──▶ the step is repeated ──▶ input goes on
@@ -79,6 +79,16 @@ impl Session {
     #[inline]
     pub(super) fn awaits_backend(&self) -> bool {
         self.permissions.grants.is_awaiting() || self.renewal.is_some()
+    }
+
+    #[inline]
+    pub(super) fn is_undecided(&self) -> bool {
+        self.awaits_backend() || self.io.awaits_lease
+    }
+
+    /// Whether a publish has to wait for the node's lease. After the publish timeout, it is refused instead.
+    pub(super) fn must_await_lease(&self) -> bool {
+        !self.io.has_lease && self.view.lease().lost_for_ms() < self.limits.publish_timeout_ms
     }
 
     pub(super) fn on_asked(&mut self, asking: Asking, answer: Result<(), Denial>, ttl_ms: u64) {

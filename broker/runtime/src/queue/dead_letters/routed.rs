@@ -34,7 +34,7 @@ pub(super) enum NoTarget {
     Leaves(Exit),
     /// It waits for other bindings.
     Waits,
-    /// It waits until this node has rebuilt an exchange, or has caught up with the metadata.
+    /// It waits until this node has rebuilt an exchange.
     Unknown,
 }
 

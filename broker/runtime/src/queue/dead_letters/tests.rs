@@ -288,6 +288,18 @@ fn on_a_lagging_node_dead_letters_wait_for_earlier_changes_only() {
 }
 
 #[test]
+fn dead_letters_wait_while_their_node_has_no_lease() {
+    let mut world = World::new(AT_MOST_ONCE, 2, 1, 0);
+    world.publisher.view.lease().lose();
+    world.run_after(0);
+    assert_eq!(world.ready()[0], 0);
+    assert!(world.publisher.next_tick_ms(&world.source.machine, world.now_ms).is_some());
+    world.publisher.view.lease().hold_until(u64::MAX);
+    world.run_after(0);
+    assert_eq!(world.ready()[0], 2);
+}
+
+#[test]
 fn a_costly_dead_letter_is_followed_by_a_pause_however_often_the_queue_is_woken() {
     let mut world = World::new(AT_MOST_ONCE, 3, 16_000, 0);
     for sent in 1..=3 {

@@ -7,12 +7,14 @@
 //!
 //! Only changes of the topology are deferred. The others, such as a revoked permission, also concern what no request
 //! starts: logins, running consumers, bridges and replicas.
+//!
+//! An unreachable node is awaited until its lease has ended: see `lease.rs`. But it keeps the lease if it still hears a
+//! majority. So a barrier that leaves a live node out has a second round, in which the other nodes *relay* it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use tokio::sync::oneshot::{self, error::TryRecvError};
 use warren_cluster::NodeId;
-use warren_core::metadata::{Change, Outcome};
+use warren_cluster::transport::PeerState;
 use warren_proto::node::{Barrier, BarrierPassed, node_message::Kind};
 
 use super::{Answers, MetadataReplica, REPEAT_TICKS, WAIT_TICKS};
@@ -21,7 +23,7 @@ use super::{Answers, MetadataReplica, REPEAT_TICKS, WAIT_TICKS};
 const BARRIER_TICKS: u32 = 50;
 /// A node has missed a barrier after as long as it takes a request to count as lost.
 const MISSED_TICKS: usize = REPEAT_TICKS as usize;
-/// A node that is as far behind as it takes a request to fail serves with what it knows, like one that is cut off.
+/// A node that is as far behind as it takes a request to fail serves with what it knows, and confirms no route.
 const GIVE_UP_TICKS: usize = WAIT_TICKS as usize;
 
 #[derive(Default)]
@@ -36,65 +38,102 @@ pub(super) struct Barriers {
     unpublished: VecDeque<u64>,
     /// The value of `asked` when this node last lagged. It lags until it has published that entry.
     required: u64,
-    /// After this node was cut off: the answer that shows that it has caught up.
-    caught_up: Option<oneshot::Receiver<Outcome>>,
 }
 
-/// Answers to metadata changes, held back until `nodes` have passed their barrier.
+/// A barrier of this node.
 struct Waiting {
-    nodes: BTreeSet<NodeId>,
-    answers: Answers,
+    barrier: Barrier,
+    /// The nodes that have not passed it.
+    missing: BTreeSet<NodeId>,
+    then: Then,
     age: u32,
 }
 
-impl Barriers {
-    pub(super) fn passed(&mut self, node: NodeId, request: u64) {
-        let Some(waiting) = self.own.get_mut(&request) else { return };
-        waiting.nodes.remove(&node);
-        if waiting.nodes.is_empty()
-            && let Some(waiting) = self.own.remove(&request)
-        {
-            respond(waiting.answers);
-        }
-    }
-
-    /// Stops waiting for a node that is no longer reachable.
-    pub(super) fn peer_left(&mut self, node: NodeId) {
-        for request in Vec::from_iter(self.own.keys().copied()) {
-            self.passed(node, request);
-        }
-    }
+/// What waits for a barrier.
+enum Then {
+    Respond(Answers),
+    /// Another node's barrier that this one relays.
+    Pass(NodeId, Barrier),
 }
 
 impl MetadataReplica {
-    /// Replies to the requesters of metadata changes once every reachable peer has passed a barrier at `index`.
+    /// Replies to the requesters of metadata changes once every peer with a lease has passed a barrier at `index`.
     pub(super) fn wait_for_peers(&mut self, index: u64, answers: Answers, may_defer: bool) {
-        if answers.is_empty() {
-            return;
+        if !answers.is_empty() {
+            self.begin_barrier(Barrier { index, may_defer, ..Barrier::default() }, Then::Respond(answers));
         }
-        let core = self.shell.core();
-        let catalog = core.machine().catalog();
-        // A node that is still joining serves no clients yet.
-        let serves = |node: NodeId| core.members().contains(&node) || catalog.node(node).is_some_and(|node| node.live);
-        let nodes: BTreeSet<NodeId> =
-            self.peers.iter().filter(|(node, state)| state.is_up() && serves(**node)).map(|(node, _)| *node).collect();
-        if nodes.is_empty() {
-            return respond(answers);
-        }
-        let request = self.next_barrier;
-        self.next_barrier += 1;
-        for node in &nodes {
-            self.setup.directory.tell(*node, Kind::Barrier(Barrier { index, request, suspect: 0, may_defer }));
-        }
-        self.barriers.own.insert(request, Waiting { nodes, answers, age: 0 });
     }
 
-    pub(super) fn barrier_asked(&mut self, node: NodeId, barrier: Barrier) {
+    fn begin_barrier(&mut self, barrier: Barrier, then: Then) {
+        let (core, request) = (self.shell.core(), self.next_barrier);
+        self.next_barrier += 1;
+        // A node that is still joining serves no clients yet.
+        let live = core.machine().catalog().nodes().filter(|(_, node)| node.live).map(|(id, _)| id);
+        let nodes = live.chain(core.members().iter().copied().filter(|node| self.hears(*node)));
+        let missing = nodes.filter(|node| *node != self.setup.io.node).collect();
+        let waiting = Waiting { barrier: Barrier { request, ..barrier }, missing, then, age: 0 };
+        self.send_barrier(&waiting);
+        self.barriers.own.insert(request, waiting);
+        self.check_barrier(request);
+    }
+
+    fn send_barrier(&self, waiting: &Waiting) {
+        for node in waiting.missing.iter().filter(|node| self.hears(**node)) {
+            self.setup.directory.tell(*node, Kind::Barrier(waiting.barrier));
+        }
+    }
+
+    pub(super) fn barrier_passed(&mut self, node: NodeId, request: u64) {
+        if let Some(waiting) = self.barriers.own.get_mut(&request) {
+            waiting.missing.remove(&node);
+            self.check_barrier(request);
+        }
+    }
+
+    pub(super) fn check_barriers(&mut self) {
+        for request in Vec::from_iter(self.barriers.own.keys().copied()) {
+            self.check_barrier(request);
+        }
+    }
+
+    /// Ends a barrier unless it has to wait for a node.
+    fn check_barrier(&mut self, request: u64) {
+        let Waiting { barrier, ref missing, age, .. } = self.barriers.own[&request];
+        let is_live = |node: &NodeId| self.shell.core().machine().catalog().node(*node).is_some_and(|node| node.live);
+        let is_awaited = |node: &NodeId| match self.peers.get(node) {
+            Some(PeerState::Up { .. }) => true,
+            Some(PeerState::Dead { .. }) => false,
+            Some(PeerState::Unreachable { .. }) | None => {
+                is_live(node) && self.unreachable_ticks.get(node).is_none_or(|ticks| *ticks < self.lease_ticks())
+            }
+        };
+        if missing.iter().any(is_awaited) {
+            if age < BARRIER_TICKS.max(2 * self.lease_ticks()) {
+                return;
+            }
+            tracing::warn!(nodes = ?missing, "nodes are slow to apply a metadata change");
+        }
+        let needs_relay = !barrier.is_relayed && missing.iter().any(|node| is_live(node) && !self.hears(*node));
+        match self.barriers.own.remove(&request).expect("it was just read").then {
+            then @ Then::Respond(_) if needs_relay => self.begin_barrier(Barrier { is_relayed: true, ..barrier }, then),
+            // A failed send can be ignored: the requester has stopped waiting.
+            Then::Respond(answers) => answers.into_iter().for_each(|(answer, outcome, _)| drop(answer.send(outcome))),
+            Then::Pass(node, barrier) => self.barrier_asked(node, barrier),
+        }
+    }
+
+    pub(super) fn barrier_asked(&mut self, node: NodeId, mut barrier: Barrier) {
+        if std::mem::take(&mut barrier.is_relayed) {
+            let relays = |own: &Waiting| matches!(own.then, Then::Pass(from, held) if (from, held) == (node, barrier));
+            if !self.barriers.own.values().any(relays) {
+                self.begin_barrier(barrier, Then::Pass(node, barrier));
+            }
+            return;
+        }
         let barriers = &mut self.barriers;
         // Only a node's latest question about a suspect needs an answer.
-        if barrier.suspect != 0 {
-            barriers.foreign.retain(|(from, held)| (*from, held.suspect) != (node, barrier.suspect));
-        }
+        let is_replaced = |held: &Barrier| *held == barrier || (held.suspect != 0 && held.suspect == barrier.suspect);
+        barriers.foreign.retain(|(from, held)| *from != node || !is_replaced(held));
         barriers.asked = barriers.asked.max(barrier.index);
         barriers.foreign.push((node, barrier));
         self.answer_barriers();
@@ -123,31 +162,14 @@ impl MetadataReplica {
         });
     }
 
-    /// Barriers do not wait for a node that is cut off, so such a node doubts its catalog until it has made a change.
-    fn watch_majority(&mut self) {
-        let (client, members) = (&self.setup.client, self.shell.core().members());
-        let is_up =
-            |node: &&NodeId| **node == self.setup.io.node || self.peers.get(node).is_some_and(|state| state.is_up());
-        if self.joined && 2 * members.iter().filter(is_up).count() <= members.len() {
-            client.view().set_cut_off(true);
-            self.barriers.caught_up = None;
-        } else if client.view().was_cut_off() {
-            match self.barriers.caught_up.as_mut().map(oneshot::Receiver::try_recv) {
-                Some(Ok(_)) => client.view().set_cut_off(false),
-                Some(Err(TryRecvError::Empty)) => {}
-                Some(Err(TryRecvError::Closed)) | None => self.barriers.caught_up = Some(client.ask(Change::NoOp)),
-            }
-        }
-    }
-
     pub(super) fn tick_barriers(&mut self) {
-        self.watch_majority();
-        let barriers = &mut self.barriers;
-        barriers.own.values_mut().for_each(|waiting| waiting.age += 1);
-        for (_, waiting) in barriers.own.extract_if(.., |_, waiting| waiting.age >= BARRIER_TICKS) {
-            tracing::warn!(nodes = ?waiting.nodes, "nodes are slow to apply a metadata change");
-            respond(waiting.answers);
+        self.barriers.own.values_mut().for_each(|waiting| waiting.age += 1);
+        self.check_barriers();
+        // A peer link may have lost the barrier or its answer.
+        for waiting in self.barriers.own.values().filter(|waiting| waiting.age > 0 && waiting.age % REPEAT_TICKS == 0) {
+            self.send_barrier(waiting);
         }
+        let barriers = &mut self.barriers;
         if barriers.asked > self.published && barriers.unpublished.len() < GIVE_UP_TICKS {
             barriers.unpublished.push_back(barriers.asked);
             match barriers.unpublished.len() {
@@ -161,12 +183,5 @@ impl MetadataReplica {
             }
             self.answer_barriers();
         }
-    }
-}
-
-fn respond(answers: Answers) {
-    for (answer, outcome, _) in answers {
-        // A failed send can be ignored: the requester has stopped waiting.
-        let _ = answer.send(outcome);
     }
 }

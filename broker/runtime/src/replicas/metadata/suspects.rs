@@ -96,7 +96,7 @@ impl MetadataReplica {
         for voter in self.shell.core().members().to_vec() {
             if voter == self.setup.directory.node() {
                 self.add_witness(voter, request);
-            } else if self.peers.get(&voter).is_some_and(|state| state.is_up()) {
+            } else if self.hears(voter) {
                 let question = Barrier { request, suspect: process.node, ..Barrier::default() };
                 self.setup.directory.tell(voter, Kind::Barrier(question));
             }

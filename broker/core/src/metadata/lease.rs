@@ -1,0 +1,52 @@
+//! A node's read lease on the metadata. While a node holds it, no other node answers a change without telling this one.
+//!
+//! A node without the lease may lack a binding that a client was told of, so it must not confirm what it routes.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Only the node's metadata replica changes it. The default is held for ever.
+pub struct Lease {
+    now_ms: fn() -> u64,
+    until_ms: AtomicU64,
+    /// When the replica noticed that the lease had ended; `u64::MAX` before that.
+    lost_ms: AtomicU64,
+}
+
+impl Default for Lease {
+    fn default() -> Self {
+        Self { until_ms: u64::MAX.into(), ..Self::new(|| 0) }
+    }
+}
+
+impl Lease {
+    /// A lease that is not held yet.
+    pub(super) fn new(now_ms: fn() -> u64) -> Self {
+        Self { now_ms, until_ms: 0.into(), lost_ms: u64::MAX.into() }
+    }
+
+    /// Must be read before the catalog.
+    #[inline]
+    pub fn is_held(&self) -> bool {
+        self.now_ms() < self.until_ms.load(Ordering::Acquire)
+    }
+
+    /// For how long the node has tried to get the lease back. The time in which it was frozen before does not count.
+    pub fn lost_for_ms(&self) -> u64 {
+        self.now_ms().saturating_sub(self.lost_ms.load(Ordering::Acquire))
+    }
+
+    /// The clock of [`Lease::hold_until`].
+    pub fn now_ms(&self) -> u64 {
+        (self.now_ms)()
+    }
+
+    pub fn hold_until(&self, until_ms: u64) {
+        self.lost_ms.store(u64::MAX, Ordering::Release);
+        self.until_ms.store(until_ms, Ordering::Release);
+    }
+
+    pub fn lose(&self) {
+        self.until_ms.store(0, Ordering::Release);
+        self.lost_ms.fetch_min(self.now_ms(), Ordering::AcqRel);
+    }
+}

@@ -46,7 +46,7 @@ const BATCH_COMMANDS_MAX: u32 = 256;
 /// If nothing arrives from the queue for this long, all unapplied batches are sent again.
 const SILENCE_MS: u64 = 1_000;
 /// While deliveries keep arriving, the queue's confirms and replies may be delayed behind them. The session then waits
-/// up to this much longer before it resends its batches.
+/// up to this much longer before it asks for deliveries again.
 const ARRIVING_MS: u64 = 5_000;
 /// The minimum interval between two retransmissions of unapplied batches, and between two resync requests.
 const REPEAT_MS: u64 = 250;
@@ -492,10 +492,12 @@ impl QueueClient {
     /// everything unapplied again, and requests missed deliveries.
     pub fn rewind(&mut self, now_ms: u64) {
         self.give_up_reads(true, now_ms);
-        self.sent = 0;
-        self.sent_bytes = 0;
-        self.rewound_ms = now_ms;
+        self.send_again(now_ms);
         self.needs_resync = self.has_use_for_resync();
+    }
+
+    fn send_again(&mut self, now_ms: u64) {
+        (self.sent, self.sent_bytes, self.rewound_ms) = (0, 0, now_ms);
     }
 
     /// Whether [`QueueClient::tick`] must be called regularly.
@@ -505,7 +507,7 @@ impl QueueClient {
     }
 
     /// Reports publishes and requests that were not answered within `timeout_ms`. If the queue has made no progress
-    /// on the unapplied batches for too long, calls [`QueueClient::rewind`] so that they are sent again.
+    /// on the unapplied batches for too long, they are sent again.
     ///
     /// The queue can still apply a publish that was reported as refused here. Its confirm number is not reported again.
     pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
@@ -531,10 +533,13 @@ impl QueueClient {
         });
         self.time_out_allowances(now_ms, timeout_ms, out);
         self.drop_applied();
-        let silent = self.is_silent(self.progress_ms.max(self.rewound_ms), now_ms);
-        let oldest_is_old = self.unapplied.front().is_some_and(|batch| now_ms >= batch.sealed_ms + SILENCE_MS);
-        if silent && oldest_is_old {
-            self.rewind(now_ms);
+        let since_ms = self.progress_ms.max(self.rewound_ms);
+        if self.unapplied.front().is_some_and(|batch| now_ms >= since_ms.max(batch.sealed_ms) + SILENCE_MS) {
+            // While deliveries arrive, the missed ones need not be requested. But a batch may be lost all the same.
+            match self.is_silent(since_ms, now_ms) {
+                true => self.rewind(now_ms),
+                false => self.send_again(now_ms),
+            }
         }
     }
 

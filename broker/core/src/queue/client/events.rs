@@ -197,9 +197,7 @@ impl QueueClient {
                 out.push(QueueNotice::Forgotten);
             }
         } else if now_ms >= self.progress_ms + STUCK_MS && now_ms >= self.rewound_ms + REPEAT_MS {
-            self.sent = 0;
-            self.sent_bytes = 0;
-            self.rewound_ms = now_ms;
+            self.send_again(now_ms);
         }
     }
 

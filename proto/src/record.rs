@@ -534,6 +534,15 @@ pub fn batches(payload: &[u8]) -> Batches<'_> {
     Batches { whole: payload.len(), rest: payload, failed: false }
 }
 
+/// Splits concatenated batches. Ends at the first malformed one.
+pub fn split_batches(mut payload: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let mut all = batches(&payload);
+        all.next()?.ok()?;
+        Some(payload.split_to(all.whole - all.rest.len()))
+    })
+}
+
 /// Finds all publish payloads in a log entry's payload. Returns the offset and length of each, in bytes, in order.
 /// Ignores what cannot be decoded.
 pub fn publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32)> {

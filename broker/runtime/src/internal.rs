@@ -147,7 +147,7 @@ impl Client {
         self.sent().await
     }
 
-    /// Waits while the last message waits for the user's backend.
+    /// Waits while the last message waits for the user's backend or the node's lease.
     async fn sent(&self) -> Result<(), Refusal> {
         self.wait(State::take_sent).await?
     }

@@ -463,9 +463,26 @@ impl QueueClient {
     }
 
     /// Returns the next batch to send to the leader, if the limits for unanswered batches allow it. The batch then
-    /// counts as sent.
+    /// counts as sent. Small batches that are sent again are concatenated: one by one, they could overflow the same
+    /// mailbox each time.
     #[inline]
     pub fn next_send(&mut self) -> Option<Bytes> {
+        let (first, mut joined) = (self.next_batch()?, Vec::new());
+        let mut len = first.len();
+        while self
+            .unapplied
+            .get(self.sent)
+            .is_some_and(|next| next.sends > 0 && len + next.bytes.len() <= BATCH_BYTES_MAX)
+            && let Some(next) = self.next_batch()
+        {
+            len += next.len();
+            joined.extend_from_slice(&next);
+        }
+        Some(if joined.is_empty() { first } else { [&first[..], &joined].concat().into() })
+    }
+
+    #[inline]
+    fn next_batch(&mut self) -> Option<Bytes> {
         let batch = self.unapplied.get_mut(self.sent)?;
         let full = self.sent >= SENT_BATCHES_MAX || self.sent_bytes + batch.bytes.len() > self.credit_bytes;
         if full && self.sent > 0 {
@@ -480,12 +497,14 @@ impl QueueClient {
         Some(batch.bytes.clone())
     }
 
-    /// Must be called if the batch that [`QueueClient::next_send`] returned last could not be sent.
-    pub fn not_sent(&mut self) {
-        let Some(last) = self.sent.checked_sub(1) else { return };
-        self.sent = last;
-        self.unapplied[last].sends -= 1;
-        self.sent_bytes -= self.unapplied[last].bytes.len();
+    /// Must be called if the `len` bytes that [`QueueClient::next_send`] returned last could not be sent.
+    pub fn not_sent(&mut self, mut len: usize) {
+        self.sent_bytes -= len;
+        while len > 0 {
+            self.sent -= 1;
+            self.unapplied[self.sent].sends -= 1;
+            len -= self.unapplied[self.sent].bytes.len();
+        }
     }
 
     /// Must be called when the queue has a new leader, or messages between the two nodes may have been lost. Sends

@@ -26,7 +26,7 @@ pub(super) const WAITING_BYTES_MAX: usize = 32 << 20;
 pub enum Inbound {
     /// An event for the actor's Raft group.
     Group(Event),
-    /// Commands for the actor's state machine.
+    /// Commands for the actor's state machine. A queue can get several batches, concatenated.
     Batch {
         /// The sender's node, which is redirected if this replica is not the leader.
         from: NodeId,

@@ -215,12 +215,17 @@ impl State {
         true
     }
 
-    /// Whether flow control and the memory limits allow publishing the message given to [`State::announce`].
-    pub(super) fn has_room(&self) -> bool {
-        self.session.wants_input() && self.unsent.is_none() && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
+    /// Whether the last message still waits, so that no other may be published.
+    pub fn has_undecided(&self) -> bool {
+        self.unsent.is_some()
     }
 
-    /// Publishes the message whose size was given to [`State::announce`]. If it has to wait for the user's backend,
+    /// Whether flow control and the memory limits allow publishing the message given to [`State::announce`].
+    pub(super) fn has_room(&self) -> bool {
+        self.session.wants_input() && !self.has_undecided() && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
+    }
+
+    /// Publishes the message whose size was given to [`State::announce`]. If it is undecided,
     /// there is no room meanwhile, and [`State::check_failure`] reports a refusal.
     pub fn publish(&mut self, outgoing: &Outgoing) -> Result<(), Refusal> {
         assert!(self.unsent.is_none(), "the owner has waited for room");
@@ -289,7 +294,7 @@ impl State {
         self.unrouted.checked_sub(1).map(|rest| self.unrouted = rest).is_some()
     }
 
-    /// What has become of the last message; `None` while it waits for the user's backend.
+    /// What has become of the last message; `None` while it is undecided.
     pub(super) fn take_sent(&mut self) -> Option<Result<(), Refusal>> {
         match self.unsent.take_if(|unsent| matches!(unsent, Unsent::Refused(_))) {
             Some(Unsent::Refused(refusal)) => Some(Err(refusal)),

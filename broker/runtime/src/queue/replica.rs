@@ -255,7 +255,7 @@ impl QueueReplica {
                 return Ok(());
             }
             Inbound::Raft { bytes, .. } => self.shell.handle(Event::Message(bytes)),
-            Inbound::Batch { from, bytes, .. } => self.batch(from, bytes, now_ms),
+            Inbound::Batch { from, bytes, .. } => self.on_batches(from, bytes, now_ms),
             Inbound::Resync(request) => self.resync(request)?,
             Inbound::IncarnationEnded { node, incarnation } => {
                 // Only the leader ends sessions. A replica that leads later finds the ended ones in `check_sessions`.
@@ -653,7 +653,7 @@ impl QueueReplica {
         }
     }
 
-    fn batch(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {
+    fn on_batches(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {
         // An elected replica collects batches although it cannot propose yet, because sessions already send to it.
         if self.role == Role::Follower {
             self.tell_leader(from);
@@ -664,6 +664,10 @@ impl QueueReplica {
             tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
             return;
         }
+        record::split_batches(bytes).for_each(|batch| self.accept(batch, now_ms));
+    }
+
+    fn accept(&mut self, bytes: Bytes, now_ms: u64) {
         // Drop a late batch from an ended process: it would create a session that nobody ends.
         if self.directory.has_ended(record::peek(&bytes).0) {
             return;

@@ -16,7 +16,7 @@ use warren_core::message::timestamp;
 use warren_core::metadata::{Change, Queue};
 use warren_core::queue::machine::{Config, Effect, LogRef, QueueMachine};
 use warren_proto::node::{SessionCheck, node_message::Kind};
-use warren_proto::record::{self, Command, SessionId, batches, system};
+use warren_proto::record::{self, Command, SessionId, batches, split_batches, system};
 
 use self::deferred::Deferred;
 use self::entries::{Entries, payload_at};
@@ -128,7 +128,7 @@ impl TransientQueue {
                     tracing::warn!(queue = %self.queue.name, from, "a node sent a malformed batch");
                     return;
                 }
-                self.accept(bytes, now_ms);
+                split_batches(bytes).for_each(|batch| self.accept(batch, now_ms));
             }
             Inbound::Resync(request) => {
                 self.outbox.on_resync(&request);

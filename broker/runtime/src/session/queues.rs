@@ -317,9 +317,9 @@ impl Queues {
             let client = &mut entry.client;
             client.seal(now_ms);
             while let Some(batch) = client.next_send() {
-                let (_, publishes) = record::peek(&batch);
+                let (len, (_, publishes)) = (batch.len(), record::peek(&batch));
                 if let Err(error) = sender.send(group, batch) {
-                    client.not_sent();
+                    client.not_sent(len);
                     self.has_unsent |= error == NotSent::Full;
                     break;
                 }

@@ -105,6 +105,7 @@ impl End {
         self.is_open = self.is_open || state.take_reply().is_some();
         self.is_closed = self.is_closing && state.session().is_drained();
         while self.is_open
+            && !state.has_undecided()
             && let Some((_, sent)) = self.sent.pop_front_if(|(at_ms, _)| *at_ms <= self.now_ms)
         {
             match sent {

@@ -42,7 +42,7 @@ fn receive(client: &mut QueueClient, events: &Events, now_ms: u64) -> Vec<QueueN
 }
 
 fn sent(client: &mut QueueClient) -> Vec<Bytes> {
-    std::iter::from_fn(|| client.next_send()).collect()
+    std::iter::from_fn(|| client.next_send()).flat_map(warren_proto::record::split_batches).collect()
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn a_batch_that_was_not_sent_is_returned_again() {
     publish(&mut client, 1, b"", 1);
     client.seal(1);
     let first = client.next_send().expect("a batch");
-    client.not_sent();
+    client.not_sent(first.len());
     assert_eq!(client.next_send(), Some(first));
     assert_eq!(client.next_send(), None);
 }
@@ -244,6 +244,26 @@ fn deliveries_are_accepted_once_and_in_order() {
     assert_eq!(client.take_resync(Share::of(1), 1_000).expect("due").consumers[0].next, 2);
     assert_eq!(client.accept(&events, &delivery(9, 2), 3), Accepted::Deliver);
     assert_eq!(client.accept(&events, &delivery(9, 3), 3), Accepted::Deliver);
+}
+
+#[test]
+fn lost_batches_are_sent_again_as_one_while_deliveries_arrive() {
+    let mut client = client();
+    attach(&mut client, 9, 1);
+    client.seal(1);
+    let events = Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
+    receive(&mut client, &events, 1);
+    for tag in 1..=30 {
+        publish(&mut client, tag, b"a", 1);
+        client.seal(1);
+    }
+    let lost = sent(&mut client).concat();
+    assert_eq!(client.accept(&events, &delivery(9, 1), SILENCE_MS), Accepted::Deliver);
+    client.tick(1 + SILENCE_MS, u64::MAX, &mut Vec::new());
+    assert_eq!(client.next_send().as_deref(), Some(&*lost));
+    client.not_sent(lost.len());
+    assert_eq!(client.next_send().as_deref(), Some(&*lost));
+    assert_eq!(client.take_resync(Share::of(1), 1 + SILENCE_MS), None);
 }
 
 #[test]

@@ -144,6 +144,8 @@ pub(crate) struct Session {
 /// The output of one turn of a session.
 #[derive(Default)]
 pub(crate) struct Turned {
+    /// When the session's timer fires, if the turn has set it.
+    pub(crate) timer_us: Option<u64>,
     pub(crate) output: BytesMut,
     pub(crate) hung_up: bool,
     pub(crate) over: bool,
@@ -683,6 +685,7 @@ impl NodeProcess {
                 session.core.act(session::Session::on_lost);
             }
             Turn::Tick => {
+                session.timer_us = None;
                 session.leaders.on_tick(now_ms);
                 session.core.act(session::Session::on_tick);
             }
@@ -728,9 +731,12 @@ impl NodeProcess {
         turned.over = session.core.session().is_over();
         session.core.session_mut().decide_reading();
         let due = session.core.next_tick_ms();
-        session.timer_us = due.map(|due| (session.begun_us + due * 1_000).max(now_us + 1_000));
+        let due_us = due.map(|due| (session.begun_us + due * 1_000).max(now_us + 1_000));
         let answer_us = session.backends.as_mut().and_then(|backends| Some(backends.check(&*session.core)? * 1_000));
-        session.timer_us = session.timer_us.into_iter().chain(answer_us).min();
+        // Like the real shells, it keeps a timer that fires earlier. Otherwise a busy session would never tick.
+        let wanted_us = due_us.into_iter().chain(answer_us).min();
+        turned.timer_us = wanted_us.filter(|wanted_us| session.timer_us.is_none_or(|armed_us| *wanted_us < armed_us));
+        session.timer_us = turned.timer_us.or(session.timer_us);
         if turned.over {
             directory.close_session(session.core.session().id());
             boxes.close(Target::Session(key));

@@ -656,7 +656,7 @@ impl World {
         let number = process.number;
         let client = process.sessions.get(&key).and_then(|session| session.client);
         let turned = process.turn(key, turn, now_us);
-        if let Some(due_us) = process.sessions.get(&key).and_then(|session| session.timer_us) {
+        if let Some(due_us) = turned.timer_us {
             self.at(due_us, Event::Timer(id, number, key));
         }
         if let Some((at, connection)) = client {

@@ -209,8 +209,8 @@ impl Refusal {
             | Self::ExchangeLimit { .. }
             | Self::VhostLimit { .. } => Reason::LimitReached,
             Self::NoVhost(_) => Reason::NoVhost,
-            Self::NodeDown
-            | Self::Malformed(_)
+            Self::NodeDown => Reason::Forced,
+            Self::Malformed(_)
             | Self::NodeExists(_)
             | Self::AddressInUse(..)
             | Self::NodeForgotten(_)

@@ -644,6 +644,11 @@ impl MetadataReplica {
 
     /// Sends the requests whose turn has come.
     fn send_requests(&mut self) {
+        let (own, catalog) = (self.setup.announce.0, self.shell.core().machine().catalog());
+        if !self.requests.is_empty() && catalog.node(own.node).is_some_and(|node| node.process == own && !node.live) {
+            // A new client's transient queue would be refused if it overtook the announcement.
+            return tracing::debug!("requests wait until this node is marked alive again");
+        }
         let first = self.requests.values_mut().take(SENT_MAX);
         let due = first.filter(|waiter| waiter.sent_at.is_none()).map(Waiter::send);
         for command in due.collect::<Vec<_>>() {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use warren_perf::check::history::{History, Sending};
 use warren_tests::amqp::Client;
 use warren_tests::amqp::fallible::{Connection, End, Event, Tags};
+use warren_tests::amqp::method::{QueueBind, QueueDeclare, QueueUnbind};
 use warren_tests::amqp::shorthand::{bind, counts, exclusive};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{assert_kept, body, publisher, take_until_empty};
@@ -214,11 +215,21 @@ fn a_node_that_was_frozen_routes_by_the_bindings_that_it_has_missed() {
     let (out, channel) = (publisher.channel(), subscriber.channel());
     publisher.confirm(out);
     cluster.freeze(2);
-    subscriber.call(channel, &exclusive("late"));
+    subscriber.call(channel, &QueueDeclare { queue: "late".into(), ..Default::default() });
     subscriber.call(channel, &bind("late", "amq.fanout", ""));
     publisher.publish(out, "amq.fanout", "", &Default::default(), b"");
     cluster.thaw(2);
     assert!(publisher.answered(out).is_empty(), "it is acked");
     assert_eq!(counts(&mut subscriber, channel, "late").0, 1);
+
+    // It does not take a binding that was removed meanwhile for one that exists.
+    cluster.freeze(2);
+    subscriber
+        .call(channel, &QueueUnbind { queue: "late".into(), exchange: "amq.fanout".into(), ..Default::default() });
+    publisher.send(out, &QueueBind { no_wait: true, ..bind("late", "amq.fanout", "") });
+    publisher.publish(out, "amq.fanout", "", &Default::default(), b"");
+    cluster.thaw(2);
+    assert!(publisher.answered(out).is_empty(), "it is acked");
+    assert_eq!(counts(&mut subscriber, channel, "late").0, 2);
     cluster.finish();
 }

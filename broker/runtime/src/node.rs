@@ -99,6 +99,8 @@ impl NodeInbox {
             Kind::DirectReplyStatus(answer) => self.directory.on_direct_reply_status(answer),
             Kind::Barrier(barrier) => self.send_peer_event(PeerEvent::BarrierAsked(from, barrier)),
             Kind::BarrierPassed(passed) => self.send_peer_event(PeerEvent::BarrierPassed(from, passed)),
+            Kind::LeaseRequest(request) => self.send_peer_event(PeerEvent::LeaseAsked(from, request)),
+            Kind::LeaseGrant(grant) => self.send_peer_event(PeerEvent::LeaseGranted(from, grant)),
             Kind::Alarms(alarms) => {
                 self.alarms.report(from, alarms);
             }

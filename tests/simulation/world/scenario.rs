@@ -278,10 +278,15 @@ impl World {
         self.seats[0].client.draining = true;
         let for_us = self.faults.from(500_000, 14_000_000);
         let links = |id| [(absent, id), (id, absent)];
-        match self.faults.below(3) {
+        match self.faults.below(4) {
             0 => self.nodes.get_mut(&absent).expect("a node").frozen_until_us = self.now_us + for_us,
             1 => self.block_for((1..=nodes).filter(|id| *id != absent).flat_map(links).collect(), for_us),
-            _ => self.block_for(links(other).into(), for_us),
+            2 => self.block_for(links(other).into(), for_us),
+            _ => {
+                let mut pairs = Vec::from_iter(self.links.keys().copied());
+                pairs.retain(|(from, to)| from != to && self.faults.below(5) < 2);
+                self.block_for(pairs, for_us);
+            }
         }
         let end_us = self.now_us + for_us;
         join(self, Purpose::Subscribe(1), other)?;

@@ -40,13 +40,11 @@ impl Lease {
         (self.now_ms)()
     }
 
+    /// A time in the past ends the lease.
     pub fn hold_until(&self, until_ms: u64) {
-        self.lost_ms.store(u64::MAX, Ordering::Release);
+        let now_ms = self.now_ms();
+        let lost_ms = if now_ms < until_ms { u64::MAX } else { self.lost_ms.load(Ordering::Acquire).min(now_ms) };
+        self.lost_ms.store(lost_ms, Ordering::Release);
         self.until_ms.store(until_ms, Ordering::Release);
-    }
-
-    pub fn lose(&self) {
-        self.until_ms.store(0, Ordering::Release);
-        self.lost_ms.fetch_min(self.now_ms(), Ordering::AcqRel);
     }
 }

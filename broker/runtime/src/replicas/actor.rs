@@ -29,7 +29,7 @@ use crate::queue::transient::Pool;
 use crate::queue::transient::actor::TransientActor;
 
 const MAILBOX: usize = 4_096;
-const TICK: Duration = Duration::from_millis(super::metadata::TICK_MS);
+const TICK: Duration = Duration::from_millis(100);
 /// An unreachable node counts as down after one minute: see [`Setup::down_after_ticks`].
 const SILENT_TICKS: u32 = 600;
 /// The interval between sweeps for exclusive queues that outlived their connections.

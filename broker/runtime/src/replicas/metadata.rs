@@ -25,7 +25,7 @@ use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{
     Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, NodeIncarnation, Outcome, Queue, Request,
 };
-use warren_proto::node::{Barrier, BarrierPassed};
+use warren_proto::node::{Barrier, BarrierPassed, LeaseGrant, LeaseRequest};
 
 use super::exchange::Update;
 use crate::directory::{Deleted, Directory, Inbound, SessionEvent};
@@ -39,8 +39,6 @@ mod suspects;
 
 pub use membership::Conflict;
 
-/// The interval of [`MetadataReplica::tick`].
-pub(super) const TICK_MS: u64 = 100;
 /// Ticks after which an unanswered request is sent again.
 const REPEAT_TICKS: u32 = 5;
 /// A request fails if neither it nor any other request of this node was answered for this many ticks.
@@ -92,7 +90,7 @@ pub struct Setup {
     pub announce: (NodeIncarnation, String, String),
     /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
     pub down_after_ticks: u32,
-    /// The silence after which the peer links report a node as unreachable, and the length of this node's lease.
+    /// The silence after which the peer links report a node as unreachable.
     pub silence_ms: u64,
     /// Options of the metadata's Raft group, such as its limits.
     pub options: Options,
@@ -139,6 +137,10 @@ pub enum PeerEvent {
     BarrierAsked(NodeId, Barrier),
     /// The reply to this node's [`Barrier`] request: the other node has applied the requested log entry.
     BarrierPassed(NodeId, BarrierPassed),
+    /// Another node renews its read lease.
+    LeaseAsked(NodeId, LeaseRequest),
+    /// The reply to this node's [`LeaseRequest`].
+    LeaseGranted(NodeId, LeaseGrant),
 }
 
 /// What to do with an exchange's actor.
@@ -219,7 +221,7 @@ pub struct MetadataReplica {
     unanswered_ticks: u32,
     barriers: barriers::Barriers,
     next_barrier: u64,
-    renewal: lease::Renewal,
+    leases: lease::Leases,
     /// The log index of the published catalog.
     published: u64,
     /// The applied entries' decisions about queues. [`MetadataReplica::publish`] returns them after it has published
@@ -292,7 +294,7 @@ impl MetadataReplica {
             unanswered_ticks: 0,
             barriers: barriers::Barriers::default(),
             next_barrier: 1,
-            renewal: lease::Renewal::default(),
+            leases: lease::Leases::default(),
             published: 0,
             decisions: Vec::new(),
             recovered_queues: Vec::new(),
@@ -420,7 +422,7 @@ impl MetadataReplica {
         self.publish_membership();
         self.published = index;
         if self.decisions.iter().any(|decision| matches!(decision, Decision::Joined)) {
-            self.renew_lease();
+            self.begin_leases();
         }
         self.answer_barriers();
         if std::mem::take(&mut self.nodes_changed) {
@@ -644,8 +646,7 @@ impl MetadataReplica {
 
     /// Sends the requests whose turn has come.
     fn send_requests(&mut self) {
-        let (own, catalog) = (self.setup.announce.0, self.shell.core().machine().catalog());
-        if !self.requests.is_empty() && catalog.node(own.node).is_some_and(|node| node.process == own && !node.live) {
+        if !self.requests.is_empty() && self.joined && !self.is_live(self.setup.io.node) {
             // A new client's transient queue would be refused if it overtook the announcement.
             return tracing::debug!("requests wait until this node is marked alive again");
         }
@@ -776,12 +777,18 @@ impl MetadataReplica {
             PeerEvent::Peer { node, state } => self.peer_changed(node, state),
             PeerEvent::Introduced(other) => self.introduced(other),
             PeerEvent::BarrierAsked(node, barrier) => self.barrier_asked(node, barrier),
+            PeerEvent::LeaseAsked(node, request) => self.lease_asked(node, request),
+            PeerEvent::LeaseGranted(node, grant) => self.lease_granted(node, grant),
             PeerEvent::BarrierPassed(node, passed) => {
                 self.setup.client.view().set_lagging(node, passed.lags);
                 self.barrier_passed(node, passed.request);
                 self.add_witness(node, passed.request);
             }
         }
+    }
+
+    fn is_live(&self, node: NodeId) -> bool {
+        self.shell.core().machine().catalog().node(node).is_some_and(|node| node.live)
     }
 
     fn hears(&self, node: NodeId) -> bool {

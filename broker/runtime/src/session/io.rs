@@ -46,7 +46,7 @@ pub(super) struct Io {
     /// Whether the node had its lease at the turn's start, and [`View::has_given_up`](super::View::has_given_up) then.
     pub(super) has_lease: bool,
     pub(super) has_given_up: bool,
-    /// A publish is undecided until the node has its lease again.
+    /// A step is undecided until the node has its lease again.
     pub(super) awaits_lease: bool,
     /// The next frame has had to wait for the metadata.
     needs_metadata: bool,

@@ -186,7 +186,7 @@ impl Session {
     /// Like [`Session::route`], but a message that is to be confirmed or committed is only routed by current bindings.
     pub(crate) fn route_on(&mut self, channel: ChannelId, message: &Message<'_>) -> Result<Targets, Refusal> {
         let routed = self.route(message);
-        if self.io.has_lease && !self.io.has_given_up {
+        if self.is_catalog_current() {
             return routed;
         }
         let is_certain = match &routed {
@@ -204,10 +204,9 @@ impl Session {
         if is_certain || !is_answered {
             return routed;
         }
-        self.io.awaits_lease = self.must_await_lease();
-        match self.io.awaits_lease {
-            true => Err(Refusal::new(Reason::Undecided, "the node's bindings may be outdated")),
-            false => Ok(Targets {
+        match self.check_current() {
+            Err(refusal) if refusal.reason == Reason::Undecided => Err(refusal),
+            _ => Ok(Targets {
                 groups: [].into(),
                 requesters: Vec::new(),
                 is_unknown: true,

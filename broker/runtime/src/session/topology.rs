@@ -142,7 +142,9 @@ impl Session {
     ) -> Step {
         check_arguments(arguments)?;
         let source = without_line_breaks(source);
-        if decided(self.allow_binding(&source, &destination, routing_key))?.is_none() {
+        if decided(self.allow_binding(&source, &destination, routing_key).and_then(|()| self.check_current()))?
+            .is_none()
+        {
             let (source, key, arguments) = (source.into(), routing_key.into(), arguments.detach());
             return Retry::Bind { source, destination, key, arguments, is_bound }.wait();
         }
@@ -236,6 +238,11 @@ impl Session {
         let rules = &self.limits.queue_rules;
         let relaxed = catalog.queue(&declare.vhost, &declare.name).and_then(|existing| rules.relax(existing, &declare));
         if let Some(existing) = catalog.check_queue_declare(relaxed.as_ref().unwrap_or(&declare))? {
+            // Another node may have deleted it. Publishes would then be confirmed as unroutable.
+            if existing.home().is_none_or(|home| home.node != self.id.node) && decided(self.check_current())?.is_none()
+            {
+                return Retry::DeclareQueue { declare, is_counted }.wait();
+            }
             return self.count_queue(channel, &existing, Some(Box::new(declare)), is_counted);
         }
         rules.check_new(&declare).map_err(|text| Refusal::new(Reason::PreconditionFailed, text))?;

@@ -86,9 +86,24 @@ impl Session {
         self.awaits_backend() || self.io.awaits_lease
     }
 
-    /// Whether a publish has to wait for the node's lease. After the publish timeout, it is refused instead.
+    /// Whether a step has to wait for the node's lease. After the publish timeout, it is refused instead.
     pub(super) fn must_await_lease(&self) -> bool {
         !self.io.has_lease && self.view.lease().lost_for_ms() < self.limits.publish_timeout_ms
+    }
+
+    /// Refuses unless the catalog has every change that was answered on any node. Undecided while that may still come.
+    pub(super) fn check_current(&mut self) -> Result<(), Refusal> {
+        self.io.awaits_lease |= self.must_await_lease();
+        let reason = if self.io.awaits_lease { Reason::Undecided } else { Reason::InternalError };
+        match self.is_catalog_current() {
+            true => Ok(()),
+            false => Err(Refusal::new(reason, "the cluster's metadata are not available at present")),
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_catalog_current(&self) -> bool {
+        self.io.has_lease && !self.io.has_given_up
     }
 
     pub(super) fn on_asked(&mut self, asking: Asking, answer: Result<(), Denial>, ttl_ms: u64) {

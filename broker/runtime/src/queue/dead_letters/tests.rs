@@ -290,7 +290,7 @@ fn on_a_lagging_node_dead_letters_wait_for_earlier_changes_only() {
 #[test]
 fn dead_letters_wait_while_their_node_has_no_lease() {
     let mut world = World::new(AT_MOST_ONCE, 2, 1, 0);
-    world.publisher.view.lease().lose();
+    world.publisher.view.lease().hold_until(0);
     world.run_after(0);
     assert_eq!(world.ready()[0], 0);
     assert!(world.publisher.next_tick_ms(&world.source.machine, world.now_ms).is_some());

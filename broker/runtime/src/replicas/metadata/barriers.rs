@@ -8,8 +8,8 @@
 //! Only changes of the topology are deferred. The others, such as a revoked permission, also concern what no request
 //! starts: logins, running consumers, bridges and replicas.
 //!
-//! An unreachable node is awaited until its lease has ended: see `lease.rs`. But it keeps the lease if it still hears a
-//! majority. So a barrier that leaves a live node out has a second round, in which the other nodes *relay* it.
+//! An unreachable node is awaited until its lease has ended: see `lease.rs`. Other nodes may still renew that lease. So a
+//! barrier that leaves a live node out has a second round, in which a majority *relays* it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -33,7 +33,7 @@ pub(super) struct Barriers {
     /// Other nodes' barriers that this one has not passed.
     foreign: Vec<(NodeId, Barrier)>,
     /// The highest log index of any foreign barrier.
-    asked: u64,
+    pub(super) asked: u64,
     /// The value of `asked` at each tick, until that entry is published. So the length is this node's lag in ticks.
     unpublished: VecDeque<u64>,
     /// The value of `asked` when this node last lagged. It lags until it has published that entry.
@@ -45,6 +45,8 @@ struct Waiting {
     barrier: Barrier,
     /// The nodes that have not passed it.
     missing: BTreeSet<NodeId>,
+    /// The number of voters that have.
+    passed: usize,
     then: Then,
     age: u32,
 }
@@ -60,18 +62,22 @@ impl MetadataReplica {
     /// Replies to the requesters of metadata changes once every peer with a lease has passed a barrier at `index`.
     pub(super) fn wait_for_peers(&mut self, index: u64, answers: Answers, may_defer: bool) {
         if !answers.is_empty() {
-            self.begin_barrier(Barrier { index, may_defer, ..Barrier::default() }, Then::Respond(answers));
+            self.begin_barrier(
+                Barrier { index, may_defer, ..Barrier::default() },
+                &BTreeSet::new(),
+                Then::Respond(answers),
+            );
         }
     }
 
-    fn begin_barrier(&mut self, barrier: Barrier, then: Then) {
+    fn begin_barrier(&mut self, barrier: Barrier, except: &BTreeSet<NodeId>, then: Then) {
         let (core, request) = (self.shell.core(), self.next_barrier);
         self.next_barrier += 1;
         // A node that is still joining serves no clients yet.
         let live = core.machine().catalog().nodes().filter(|(_, node)| node.live).map(|(id, _)| id);
         let nodes = live.chain(core.members().iter().copied().filter(|node| self.hears(*node)));
-        let missing = nodes.filter(|node| *node != self.setup.io.node).collect();
-        let waiting = Waiting { barrier: Barrier { request, ..barrier }, missing, then, age: 0 };
+        let missing = nodes.filter(|node| *node != self.setup.io.node && !except.contains(node)).collect();
+        let waiting = Waiting { barrier: Barrier { request, ..barrier }, missing, passed: 0, then, age: 0 };
         self.send_barrier(&waiting);
         self.barriers.own.insert(request, waiting);
         self.check_barrier(request);
@@ -85,7 +91,7 @@ impl MetadataReplica {
 
     pub(super) fn barrier_passed(&mut self, node: NodeId, request: u64) {
         if let Some(waiting) = self.barriers.own.get_mut(&request) {
-            waiting.missing.remove(&node);
+            waiting.passed += usize::from(waiting.missing.remove(&node) && self.shell.core().members().contains(&node));
             self.check_barrier(request);
         }
     }
@@ -98,24 +104,32 @@ impl MetadataReplica {
 
     /// Ends a barrier unless it has to wait for a node.
     fn check_barrier(&mut self, request: u64) {
-        let Waiting { barrier, ref missing, age, .. } = self.barriers.own[&request];
-        let is_live = |node: &NodeId| self.shell.core().machine().catalog().node(*node).is_some_and(|node| node.live);
+        let Waiting { barrier, ref missing, passed, ref then, age } = self.barriers.own[&request];
+        let is_late = age >= BARRIER_TICKS;
         let is_awaited = |node: &NodeId| match self.peers.get(node) {
-            Some(PeerState::Up { .. }) => true,
+            Some(PeerState::Up { .. }) => !is_late && (matches!(then, Then::Respond(_)) || self.has_granted(*node)),
             Some(PeerState::Dead { .. }) => false,
-            Some(PeerState::Unreachable { .. }) | None => {
-                is_live(node) && self.unreachable_ticks.get(node).is_none_or(|ticks| *ticks < self.lease_ticks())
-            }
+            Some(PeerState::Unreachable { .. }) | None => self.has_granted(*node),
         };
-        if missing.iter().any(is_awaited) {
-            if age < BARRIER_TICKS.max(2 * self.lease_ticks()) {
-                return;
-            }
+        let voters = self.shell.core().members();
+        let relays = passed + usize::from(voters.contains(&self.setup.io.node));
+        let lacks_relays = barrier.is_relayed && barrier.may_defer && 2 * relays <= voters.len();
+        if missing.iter().any(is_awaited) || (lacks_relays && !is_late) {
+            return;
+        }
+        let Waiting { missing, then, .. } = self.barriers.own.remove(&request).expect("it was just read");
+        if is_late {
             tracing::warn!(nodes = ?missing, "nodes are slow to apply a metadata change");
         }
-        let needs_relay = !barrier.is_relayed && missing.iter().any(|node| is_live(node) && !self.hears(*node));
-        match self.barriers.own.remove(&request).expect("it was just read").then {
-            then @ Then::Respond(_) if needs_relay => self.begin_barrier(Barrier { is_relayed: true, ..barrier }, then),
+        missing.iter().for_each(|node| self.leases.skip(*node, barrier.index));
+        let needs_relay = !barrier.is_relayed
+            && missing.iter().any(|node| self.is_live(*node) && (barrier.may_defer || !self.hears(*node)));
+        match then {
+            // Dropping the answers tells the requesters that the outcome is unknown.
+            _ if lacks_relays => {}
+            then @ Then::Respond(_) if needs_relay => {
+                self.begin_barrier(Barrier { is_relayed: true, ..barrier }, &missing, then)
+            }
             // A failed send can be ignored: the requester has stopped waiting.
             Then::Respond(answers) => answers.into_iter().for_each(|(answer, outcome, _)| drop(answer.send(outcome))),
             Then::Pass(node, barrier) => self.barrier_asked(node, barrier),
@@ -126,7 +140,7 @@ impl MetadataReplica {
         if std::mem::take(&mut barrier.is_relayed) {
             let relays = |own: &Waiting| matches!(own.then, Then::Pass(from, held) if (from, held) == (node, barrier));
             if !self.barriers.own.values().any(relays) {
-                self.begin_barrier(barrier, Then::Pass(node, barrier));
+                self.begin_barrier(barrier, &[node].into(), Then::Pass(node, barrier));
             }
             return;
         }

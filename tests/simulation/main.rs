@@ -8,6 +8,7 @@
 //! SIMULATION_BACKUPS=1 SIMULATION_SEEDS=500 ...       # all seeds with random faults make backups
 //! SIMULATION_BRIDGES=1 SIMULATION_SEEDS=500 ...       # every seed runs a bridge
 //! SIMULATION_FEATURES=1 SIMULATION_SEEDS=500 ...      # every seed runs the feature workload
+//! SIMULATION_LEASES=1 SIMULATION_SEEDS=500 ...        # every seed binds a queue while a node is away
 //! SIMULATION_MARKS=1 SIMULATION_SEEDS=500 ...         # prints the marks that each seed reaches
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
@@ -172,7 +173,7 @@ fn random_seeds_violate_no_invariant() {
         sum.foreign_stores,
     ];
     let is_partial = done < 100
-        || ["SIMULATION_SCENARIOS", "SIMULATION_BRIDGES", "SIMULATION_FEATURES"]
+        || ["SIMULATION_SCENARIOS", "SIMULATION_BRIDGES", "SIMULATION_FEATURES", "SIMULATION_LEASES"]
             .into_iter()
             .any(|name| number(name).is_some());
     assert!(is_partial || !sum.features.contains(&0), "some exits were never taken: {sum:?}");

@@ -50,6 +50,7 @@ impl Scenario {
         match (mutation, Random::new(seed, 70).below(odds)) {
             _ if seed >= crate::logins::FIRST_SEED => None,
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
+            (None, _) if crate::number("SIMULATION_LEASES").is_some() => Some(Self::MissedBinding),
             (Some(mutation), _) if mutation.needs_bridge() => Some(Self::Bridge),
             (None, drawn) if drawn >= 36 || crate::number("SIMULATION_BRIDGES").is_some() => Some(Self::Bridge),
             (Some(Mutation::ForgetsRetained), _) | (None, 0) => Some(Self::Absence),

@@ -110,6 +110,8 @@ pub struct QueueReplica {
     questions: Vec<(u64, Inbound)>,
     /// When this leader of an MQTT store has last asked for the deletion of queues.
     deleted_ms: u64,
+    /// When this replica last became the leader.
+    elected_ms: u64,
     rewrites: Option<Box<store::Rewrites>>,
 }
 
@@ -191,6 +193,7 @@ impl QueueReplica {
             ending: Ending::default(),
             questions: Vec::new(),
             deleted_ms: 0,
+            elected_ms: 0,
             rewrites: None,
         })
     }
@@ -586,6 +589,7 @@ impl QueueReplica {
             Role::Leader => {
                 if was != Role::Leader {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
+                    self.elected_ms = now_ms;
                     self.propose_losses()?;
                     // Applying the log again repeats the deliveries of messages that are long gone.
                     self.outbox.drop_unread(|_, _, at| !self.shell.core().machine().holds(at.index));

@@ -58,20 +58,23 @@ impl QueueMachine {
         }
         // During a salvage, settled messages are still here. They must not keep out one that was confirmed.
         let is_salvaged = self.salvage_since.is_some();
-        let key = if self.config.settings.deduplicates && !is_salvaged { deduplication_key(payload) } else { 0 };
+        let is_dead_letter = message.dead_letter().is_some();
+        let mut key = if self.config.settings.deduplicates && !is_salvaged { deduplication_key(payload) } else { 0 };
         if key > 0 && self.attribute_index.has_key(key) {
             // During a handover the key may belong to a message that is expired or purged, and only waits for the end.
             let has_due = self.attribute_index.has_due(self.now_ms);
-            if self.handover.as_ref().is_some_and(|handover| handover.is_purged || has_due) {
+            if !self.handover.as_ref().is_some_and(|handover| handover.is_purged || has_due) {
+                self.received_origins.record(origin, log_ref.index);
+                self.totals.diverted += 1;
+                self.exits().remove(Leaving::Untracked(1), Exit::Duplicate);
+                return true;
+            } else if !is_dead_letter {
                 self.totals.refused += 1;
                 return false;
             }
-            self.received_origins.record(origin, log_ref.index);
-            self.totals.diverted += 1;
-            self.exits().remove(Leaving::Untracked(1), Exit::Duplicate);
-            return true;
+            // A refusal could end a dead letter.
+            key = 0;
         }
-        let is_dead_letter = message.dead_letter().is_some();
         if !is_salvaged
             && ((needs_consumer && self.consumers.len() == 0) || (!is_dead_letter && self.is_full_of_dead_letters()))
         {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use warren_cluster::group::Role;
 use warren_core::metadata::Destination;
+use warren_core::queue::machine::store::Store;
 use warren_proto::mqtt::{Checked, Numbers, Rewrite, request::Kind as Request};
 use warren_proto::record::{BatchWriter, Command, SessionId, system};
 
@@ -57,8 +58,13 @@ impl QueueReplica {
     /// When [`QueueReplica::delete_doomed`] has to be called.
     pub(super) fn next_deletion_ms(&self) -> Option<u64> {
         let store = self.shell.core().machine().store()?;
-        let due_ms = if store.doomed().next().is_some() { 0 } else { store.announced().next()?.1 };
+        let due_ms = if store.doomed().next().is_some() { 0 } else { self.check_ms(store.announced().next()?.1) };
         Some(due_ms.max(self.deleted_ms + INTERVAL_MS))
+    }
+
+    /// When to check an announcement. A new leader waits anew, because its clock may be ahead.
+    fn check_ms(&self, due_ms: u64) -> u64 {
+        if due_ms == 0 { 0 } else { due_ms.max(self.elected_ms + Store::GRACE_MS) }
     }
 
     /// A group id is never used again, so a late or repeated deletion does no harm.
@@ -66,7 +72,7 @@ impl QueueReplica {
         let is_due = self.role == Role::Leader && now_ms.abs_diff(self.deleted_ms) >= INTERVAL_MS;
         let Some(store) = self.shell.core().machine().store().filter(|_| is_due) else { return };
         self.deleted_ms = now_ms;
-        let catalog = self.metadata.view().catalog();
+        let (has_lease, catalog) = (self.metadata.view().lease().is_held(), self.metadata.view().catalog());
         let (gone, others): (Vec<u64>, Vec<u64>) = store.doomed().take(2 * DELETIONS_MAX).partition(|group| {
             // This node may not have heard of the queue's declaration yet.
             !catalog.has_queue(*group) && catalog.routing_version() >= *group
@@ -75,7 +81,7 @@ impl QueueReplica {
         let deleted = (!gone.is_empty()).then_some(Request::QueuesDeleted(Numbers { numbers: gone }));
 
         let (mut checked, vhost) = (Checked::default(), &self.queue.vhost);
-        let is_due = |due_ms| due_ms <= now_ms && self.directory.is_up_to_date();
+        let is_due = |due_ms| self.check_ms(due_ms) <= now_ms && has_lease;
         for (number, _, name) in store.announced().take(CHECKS_MAX).take_while(|(_, due_ms, _)| is_due(*due_ms)) {
             let is_unbound = catalog.bindings_to(vhost, &Destination::Queue(name.into())).next().is_none();
             checked.unbound.extend(catalog.queue(vhost, name).filter(|_| is_unbound).map(|queue| queue.group));

@@ -11,9 +11,6 @@ use warren_proto::mqtt::Checked;
 
 use super::Store;
 
-/// How long the leader waits for an announced queue: the default time after which a connection gives up on a request.
-const GRACE_MS: u64 = 30_000;
-
 /// Further announcements wait. From half as many on, the leader makes room by checking the oldest ones early.
 const ANNOUNCED_MAX: usize = 16_384;
 
@@ -25,6 +22,9 @@ pub(super) struct Announced {
 }
 
 impl Store {
+    /// How long the leader waits for an announced queue: the default time after which a connection gives up on a request.
+    pub const GRACE_MS: u64 = 30_000;
+
     /// The announcements that the leader has yet to check, the oldest first: the number, when it is due, and the name.
     pub fn announced(&self) -> impl DoubleEndedIterator<Item = (u64, u64, &str)> {
         let early = self.announced.last.saturating_sub(ANNOUNCED_MAX as u64 / 2);
@@ -38,7 +38,7 @@ impl Store {
         let has_room = queues.len() < ANNOUNCED_MAX;
         if has_room {
             *last += 1;
-            queues.insert(*last, (now_ms.saturating_add(GRACE_MS), name.into()));
+            queues.insert(*last, (now_ms.saturating_add(Self::GRACE_MS), name.into()));
         }
         has_room
     }

@@ -226,7 +226,7 @@ fn a_node_that_was_frozen_routes_by_the_bindings_that_it_has_missed() {
     cluster.freeze(2);
     subscriber
         .call(channel, &QueueUnbind { queue: "late".into(), exchange: "amq.fanout".into(), ..Default::default() });
-    publisher.send(out, &QueueBind { no_wait: true, ..bind("late", "amq.fanout", "") });
+    publisher.send(out, &QueueBind { nowait: true, ..bind("late", "amq.fanout", "") });
     publisher.publish(out, "amq.fanout", "", &Default::default(), b"");
     cluster.thaw(2);
     assert!(publisher.answered(out).is_empty(), "it is acked");

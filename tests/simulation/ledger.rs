@@ -164,8 +164,6 @@ impl Ledger {
             return Ok(true);
         } else if forks {
             return Err(format!("{id:?} has taken two paths: to queue {queue} after {death:?}, and {stay:?}"));
-        } else if stay.is_committed && !is_audit && !may_be_copy {
-            return Err(format!("{id:?} is delivered again after a transaction has settled it"));
         }
         stay.last_seen_ms = seen_ms;
         stay.is_audited |= is_audit;

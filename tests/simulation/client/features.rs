@@ -169,6 +169,9 @@ impl Client {
         let queue = queue.ok_or_else(|| format!("{role:?} gets {id:?} with the key {routing_key}"))?;
         if checker.ledger.seen(id, path, queue, role == Role::Audit)? {
             checker.forget_deliveries(stay_id(id, deaths), role == Role::Audit);
+        } else if role != Role::Audit && checker.ledger.stay(id, deaths).is_committed && !checker.is_doubted(self.id) {
+            // A delivery can still reach a consumer that its queue has given up.
+            return Err(format!("{id:?} is delivered again after a transaction has settled it"));
         }
         self.features.held.insert(delivery_tag, (id, deaths));
         if role == Role::Audit {

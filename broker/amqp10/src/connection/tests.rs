@@ -39,7 +39,7 @@ impl Peer {
         let target = Some(AnyTarget::Target(Target { address, ..Target::default() }));
         frame::put(&mut input, 0, &Attach { name: "link", target, ..Attach::default() });
         let mut peer = Self { core: Connection::new(session), input };
-        peer.core.begin(1);
+        Protocol::begin(&mut peer.core, 1);
         assert_eq!(peer.run(), ["attach"]);
         peer
     }

@@ -9,7 +9,7 @@ use warren_core::amqp10::sections::{PROPERTIES, VALUE};
 use warren_core::auth::{Denial, Principal, Remote, Rights};
 use warren_core::metadata::{AddUser, Bootstrap, Change, MetadataMachine, Request, View};
 use warren_proto::machine::{Machine as _, Meta};
-use warren_runtime::session::{Completion, Drive as _, Effect, Endpoints, Neighbours};
+use warren_runtime::session::{Completion, Drive, Effect, Endpoints, Neighbours};
 
 use super::*;
 
@@ -39,7 +39,7 @@ impl Peer {
         let target = Some(AnyTarget::Target(Target { address, ..Target::default() }));
         frame::put(&mut input, 0, &Attach { name: "link", target, ..Attach::default() });
         let mut peer = Self { core: Connection::new(session), input };
-        Protocol::begin(&mut peer.core, 1);
+        Drive::begin(&mut peer.core, 1);
         assert_eq!(peer.run(), ["attach"]);
         peer
     }

@@ -469,10 +469,10 @@ mod tests {
         let (limits, rng) = (Arc::new(limits.clone()), StdRng::seed_from_u64(0));
         let mut state =
             State::new(Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1), principal);
-        state.begin(1);
         state.act(|session| session.open("v"));
         answer(&mut state, &Ok(()));
         assert!(matches!(state.take_reply(), Some(Ok(_))));
+        state.begin(1);
         state
     }
 

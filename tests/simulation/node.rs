@@ -764,9 +764,10 @@ pub(crate) enum Turn {
 
 impl Session {
     /// Whether the outcome of one of this session's metadata changes has arrived.
-    pub(crate) fn has_answer(&self) -> bool {
+    pub(crate) fn has_answer(&mut self) -> bool {
         // Only peeks: an outcome that is taken off its channel has to be passed to the core at once.
-        self.outcomes.iter().any(|(_, outcome)| !outcome.is_empty() || outcome.is_terminated())
+        let is_closed = |error| error == oneshot::error::TryRecvError::Closed;
+        self.outcomes.iter_mut().any(|(_, outcome)| !outcome.is_empty() || outcome.try_recv().is_err_and(is_closed))
     }
 
     fn outcomes_to_core(&mut self) {

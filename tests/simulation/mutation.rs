@@ -244,7 +244,7 @@ impl Mutation {
     /// has done so before, which saves time.
     pub(crate) fn first_seed(self) -> u64 {
         match self {
-            Self::ForgetsVote => 36,
+            Self::ForgetsVote => 41,
             Self::DropsLiveEntry => 199,
             Self::LosesEvents => 273,
             Self::HidesLoss => 324,
@@ -257,15 +257,16 @@ impl Mutation {
             Self::RetriesAllQueues => 18,
             Self::OverstatesDemand => 12,
             Self::FillsHoles => 9,
-            Self::NeverRenews => 58,
-            Self::HidesResend => 57,
+            Self::NeverRenews => 119,
+            Self::HidesResend => 62,
+            Self::NeverRelays => 17,
             Self::IgnoresConditions => 5,
-            Self::SkipsCorrupt => 241,
+            Self::SkipsCorrupt => 524,
             Self::DeniesCopies => 14,
             Self::KeepsDeadSessions => 6,
             Self::KeepsOldCopy => 27,
-            Self::TrustsDamagedBody => 8,
-            Self::IgnoresFence => 326,
+            Self::TrustsDamagedBody => 33,
+            Self::IgnoresFence => 483,
             Self::NeverClaims => 19,
             Self::ClosesEarly => 5,
             Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers => {

@@ -56,6 +56,11 @@ pub mod mqtt {
 pub mod node {
     #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
     include!(concat!(env!("OUT_DIR"), "/warren.node.rs"));
+
+    impl OpenGrant {
+        /// No node has this id.
+        pub const ANY_NODE: u64 = 0;
+    }
 }
 
 /// Generated from `schema/backup.proto`: the records of a backup.

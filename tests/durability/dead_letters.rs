@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use warren_tests::amqp::fallible::Connection;
-use warren_tests::amqp::method::QueueDeclare;
+use warren_tests::amqp::method::{BasicReject, QueueDeclare};
 use warren_tests::amqp::shorthand::{counts, delete, exclusive, fill, quorum, until_ready, with};
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
@@ -129,5 +129,31 @@ fn a_node_that_stops_in_order_hands_on_the_dead_letters_of_its_transient_queues(
     until_ready(&mut stays, channel, TARGET, COUNT);
     stays.close();
     cluster.start_node(1);
+    cluster.finish();
+}
+
+#[test]
+fn a_node_that_stops_without_a_majority_hands_them_on_to_its_own_queues() {
+    let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
+    let mut client = cluster.login(1).connect();
+    let (channel, probe) = (client.channel(), client.channel());
+    client.call(channel, &with(TARGET, "quorum", Table::from([("x-quorum-initial-group-size", Value::I32(1))])));
+    let arguments = Table::from([("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", TARGET)]);
+    client.call(channel, &QueueDeclare { queue: SOURCE.into(), arguments, ..Default::default() });
+    fill(&mut client, SOURCE, &["x"]);
+    let (delivery, _) = client.get(channel, SOURCE, false).expect("it was confirmed");
+    cluster.kill_all(&[0, 2]);
+    client.confirm(probe);
+    client.until("the node has lost its lease", |client| {
+        client.publish(probe, "amq.direct", "", &Default::default(), b"");
+        (!client.answered(probe).is_empty()).then_some(())
+    });
+    client.send(channel, &BasicReject { delivery_tag: delivery.tag, requeue: false });
+    client.close();
+    assert!(cluster.stop(1).success());
+    cluster.start_all();
+    let mut client = cluster.login(1).connect();
+    let channel = client.channel();
+    assert_eq!(counts(&mut client, channel, TARGET).0, 1);
     cluster.finish();
 }

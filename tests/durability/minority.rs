@@ -233,3 +233,27 @@ fn a_node_that_was_frozen_routes_by_the_bindings_that_it_has_missed() {
     assert_eq!(counts(&mut subscriber, channel, "late").0, 2);
     cluster.finish();
 }
+
+#[test]
+fn a_binding_that_exists_is_answered_no_earlier_than_the_request_that_has_made_it() {
+    let mut cluster = Cluster::start();
+    let [mut publisher, mut first, mut second] = [2, 0, 0].map(|node| cluster.login(node).connect());
+    let (out, channel, other) = (publisher.channel(), first.channel(), second.channel());
+    publisher.confirm(out);
+    first.call(channel, &QueueDeclare { queue: "shared".into(), ..Default::default() });
+    cluster.freeze(2);
+    first.send(channel, &bind("shared", "amq.fanout", ""));
+    let probe = second.channel();
+    second.confirm(probe);
+    second.until("the node has the binding", |client| {
+        client.publish(probe, "amq.fanout", "", &Default::default(), b"");
+        client.confirmed(probe);
+        (counts(client, other, "shared").0 > 0).then_some(())
+    });
+    second.call(other, &bind("shared", "amq.fanout", ""));
+    publisher.publish(out, "amq.fanout", "", &Default::default(), b"");
+    cluster.thaw(2);
+    publisher.confirmed(out);
+    assert_eq!(counts(&mut second, other, "shared").0, 2);
+    cluster.finish();
+}

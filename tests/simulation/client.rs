@@ -54,8 +54,8 @@ enum Phase {
     /// The client waits for the answers to this many requests.
     Preparing(usize),
     Running,
-    /// A subscriber waits for the answer to a change of its bindings.
-    Rebinding,
+    /// A subscriber waits for the answer to a change of this binding.
+    Rebinding(usize),
     Closed,
 }
 
@@ -213,7 +213,7 @@ impl Client {
         self.getting = false;
     }
 
-    fn is_routing(&self) -> bool {
+    pub(crate) fn is_routing(&self) -> bool {
         matches!(self.purpose, Purpose::Route | Purpose::Subscribe(_))
     }
 
@@ -225,7 +225,7 @@ impl Client {
     /// Whether the client timed out waiting for a reply, or its connection was closed.
     pub(crate) fn gives_up(&self, now_ms: u64) -> bool {
         match self.phase {
-            Phase::Opening | Phase::Declaring(_) | Phase::Preparing(_) | Phase::Rebinding => {
+            Phase::Opening | Phase::Declaring(_) | Phase::Preparing(_) | Phase::Rebinding(_) => {
                 now_ms >= self.since_ms + 12_000
             }
             Phase::Closed => now_ms >= self.since_ms + 20,
@@ -411,10 +411,11 @@ impl Client {
             | Method::QueueUnbindOk {}
                 if self.is_routing() =>
             {
+                self.note_bindings(method, options, checker);
                 match self.phase {
                     Phase::Preparing(1) => self.begin(now_ms, options, random),
                     Phase::Preparing(left) => self.enter(Phase::Preparing(left - 1), now_ms),
-                    Phase::Rebinding => self.enter(Phase::Running, now_ms),
+                    Phase::Rebinding(_) => self.enter(Phase::Running, now_ms),
                     _ => {}
                 }
             }
@@ -469,6 +470,20 @@ impl Client {
                 self.enter(Phase::Closed, now_ms);
             }
             other => checker.fail(format!("the broker sent {} unasked", other.name())),
+        }
+    }
+
+    /// Tells the checker which of a subscriber's bindings this answer is for.
+    fn note_bindings(&self, answer: &Method, options: &Options, checker: &mut Checker) {
+        let (Purpose::Subscribe(at), Some(catalog)) = (self.purpose, &self.catalog) else { return };
+        let first = &options.subscribers[at].bindings;
+        match (answer, self.phase) {
+            (Method::QueueBindOk {}, Phase::Preparing(left)) => {
+                checker.routing.bound(at, first[first.len() - left], catalog)
+            }
+            (Method::QueueBindOk {}, Phase::Rebinding(binding)) => checker.routing.bound(at, binding, catalog),
+            (Method::QueueUnbindOk {}, Phase::Rebinding(binding)) => checker.routing.unbound(at, binding),
+            _ => {}
         }
     }
 
@@ -616,8 +631,14 @@ impl Client {
             Purpose::Subscribe(at) => {
                 self.read_on(random);
                 if !self.draining && options.rebinds && random.chance(200) {
-                    self.put(1, &routing::rebind(at, random));
-                    self.enter(Phase::Rebinding, now_ms);
+                    let binding = routing::draw_binding(random);
+                    if random.below(2) == 0 {
+                        self.put(1, &routing::bind(at, binding));
+                    } else {
+                        checker.routing.unbinding(at, binding);
+                        self.put(1, &routing::unbind(at, binding));
+                    }
+                    self.enter(Phase::Rebinding(binding), now_ms);
                 }
             }
             Purpose::Get(queue) => {

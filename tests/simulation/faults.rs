@@ -300,7 +300,7 @@ impl World {
     }
 
     /// A firewall refuses connections between nodes that keep running. It resets their streams, or lets them time out.
-    fn reject_for(&mut self, mut pairs: Vec<(NodeId, NodeId)>, for_us: u64) {
+    pub(crate) fn reject_for(&mut self, mut pairs: Vec<(NodeId, NodeId)>, for_us: u64) {
         if let [(from, to)] = pairs[..]
             && self.faults.below(2) == 0
         {
@@ -422,11 +422,11 @@ impl World {
         self.say_out(at);
     }
 
-    /// Gives a publisher of the routing workload the current catalog of its node.
+    /// Gives a client of the routing workload the current catalog of its node.
     fn refresh_catalog(&mut self, at: usize) {
         let Self { seats, nodes, .. } = self;
         let seat = &mut seats[at];
-        if seat.client.purpose == Purpose::Route
+        if seat.client.is_routing()
             && let Some((id, number, _)) = seat.server
         {
             let process = nodes[&id].process.as_ref().filter(|process| process.number == number);

@@ -129,8 +129,10 @@ pub(crate) enum Mutation {
     ServesOutdated,
     /// A node that was frozen or cut off confirms what it routes by its old bindings.
     KeepsLease,
-    /// A node passes a barrier without relaying it.
-    NeverRelays,
+    /// A node that passes a barrier does not say which leases it has granted.
+    HidesGrants,
+    /// A node answers at once for a binding that it has, while other nodes may lack it.
+    AnswersExisting,
     /// The failure of a login backend counts as a grant.
     FailsOpen,
     /// A backend's refusal leaves an earlier grant in force.
@@ -165,7 +167,7 @@ pub(crate) enum Mutation {
     EndsWithDeadLetters,
 }
 
-pub(crate) const ALL: [Mutation; 71] = [
+pub(crate) const ALL: [Mutation; 72] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -220,7 +222,8 @@ pub(crate) const ALL: [Mutation; 71] = [
     Mutation::NeverDefers,
     Mutation::ServesOutdated,
     Mutation::KeepsLease,
-    Mutation::NeverRelays,
+    Mutation::HidesGrants,
+    Mutation::AnswersExisting,
     Mutation::FailsOpen,
     Mutation::NeverRevokes,
     Mutation::ExtendsTokens,
@@ -259,7 +262,6 @@ impl Mutation {
             Self::FillsHoles => 9,
             Self::NeverRenews => 119,
             Self::HidesResend => 62,
-            Self::NeverRelays => 17,
             Self::IgnoresConditions => 5,
             Self::SkipsCorrupt => 524,
             Self::DeniesCopies => 14,

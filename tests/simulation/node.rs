@@ -278,7 +278,6 @@ impl NodeProcess {
             bootstrap: bootstrap(number),
             announce: (own, format!("node-{id}"), format!("node-{id}:1")),
             down_after_ticks: options.down_after_ticks,
-            silence_ms: 1_000,
             options: GroupOptions { skipped_entries: node.skipped_entries.clone(), ..group.clone() },
         };
         let metadata = MetadataReplica::open(setup)?;
@@ -514,8 +513,9 @@ impl NodeProcess {
                 self.metadata.submit(message);
             }
             (Target::Metadata, Letter::PeerEvent(mut event)) => {
-                if let PeerEvent::BarrierAsked(_, barrier) = &mut event {
-                    barrier.is_relayed &= self.mutation != Some(Mutation::NeverRelays);
+                if let (Some(Mutation::HidesGrants), PeerEvent::BarrierPassed(_, passed)) = (self.mutation, &mut event)
+                {
+                    passed.grants.clear();
                 }
                 self.metadata.on_peer_event(event);
             }
@@ -666,6 +666,7 @@ impl NodeProcess {
     pub(crate) fn turn(&mut self, key: u64, input: Turn, now_us: u64) -> Turned {
         match self.mutation {
             Some(Mutation::ServesOutdated) => self.view.set_progress(0, 0),
+            Some(Mutation::AnswersExisting) => self.view.lease().put_in_force(u64::MAX),
             Some(Mutation::KeepsLease) => self.view.lease().hold_until(u64::MAX),
             _ => {}
         }
@@ -812,6 +813,7 @@ impl Session {
         for effect in effects {
             match effect {
                 Effect::Submit(channel, change) => self.outcomes.push((Some(channel), client.ask(*change))),
+                Effect::PutInForce(channel) => self.outcomes.push((Some(channel), client.put_in_force())),
                 // The simulation sets no connection limits, so report zero usage on other nodes.
                 Effect::CountConnections(channel) => {
                     self.complete(Completion::CountConnections(channel, LimitUsage::default()))

@@ -1,10 +1,10 @@
 //! The routing workload and its checker: publishers use a direct, a fanout and a topic exchange, while subscribers bind
 //! and unbind their durable or transient queues.
 //!
-//! The rules refer to the catalog of the publisher's node, or to the [answered](RoutingChecker::answered) bindings.
 //! - A confirmed message reaches every queue that had a matching binding from the publish to the confirm, unless that
-//!   queue is deleted, as a transient one is with its node.
-//! - It reaches no other queue if the catalog did not change in that time.
+//!   queue is deleted, as a transient one is with its node. A binding counts if the catalog of the publisher's node has
+//!   it, or if any node has answered a client's request for it.
+//! - It reaches no other queue if that catalog did not change in that time.
 //! - A subscriber gets each message at most once without the redelivered flag, and in the order of publishing.
 //!
 //! Which keys a binding matches is written down in [`BINDINGS`], so the checker shares no code with the exchanges.
@@ -12,10 +12,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use warren_cluster::GroupId;
 use warren_cluster::log::bodies::BODY_LEN_MIN;
+use warren_cluster::{GroupId, NodeId};
 use warren_codec::amqp091::{Method, Table};
-use warren_core::metadata::{Binding, Catalog, Destination};
+use warren_core::metadata::{Bind, Binding, Catalog, Change, DeclareQueue, Destination, Placement, Queue};
+use warren_proto::record::SessionId;
 
 use super::checker::{MessageId, body, name};
 use super::client::short;
@@ -43,7 +44,7 @@ pub(crate) const FILLER_LENS: [usize; 2] = [40, BODY_LEN_MIN];
 pub(crate) struct Subscriber {
     durable: bool,
     /// The bindings that the subscriber creates whenever it connects, as indexes into [`BINDINGS`].
-    bindings: Vec<usize>,
+    pub(crate) bindings: Vec<usize>,
 }
 
 impl Subscriber {
@@ -77,6 +78,28 @@ impl Subscriber {
         methods.extend(self.bindings.iter().map(|binding| bind(at, *binding)));
         methods
     }
+
+    /// The same for a durable queue with one replica on `node`, as changes of the metadata.
+    pub(crate) fn changes(&self, at: usize, node: NodeId) -> impl Iterator<Item = Change> + use<> {
+        let queue = DeclareQueue {
+            vhost: "/".into(),
+            name: queue_name(at).into(),
+            durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments: Table::new(),
+            placement: Placement::on(vec![node], node),
+        };
+        let bind = move |binding: usize| Bind {
+            vhost: "/".into(),
+            source: BINDINGS[binding].0.into(),
+            destination: Destination::Queue(queue_name(at).into()),
+            routing_key: BINDINGS[binding].1.into(),
+            arguments: Table::new(),
+            session: SessionId::SYSTEM,
+        };
+        [Change::DeclareQueue(queue)].into_iter().chain(self.bindings.clone().into_iter().map(bind).map(Change::Bind))
+    }
 }
 
 /// Where a message is published to.
@@ -94,11 +117,8 @@ impl Route {
         }
     }
 
-    fn matches(self, binding: &Binding) -> bool {
-        let bound = (binding.source.as_str(), binding.routing_key.as_str());
-        let mut known = BINDINGS.iter();
-        bound.0 == self.exchange
-            && known.any(|(exchange, key, keys)| (*exchange, *key) == bound && keys.contains(&self.key))
+    fn matches(self, (exchange, _, keys): (&str, &str, &[&str])) -> bool {
+        exchange == self.exchange && keys.contains(&self.key)
     }
 }
 
@@ -144,6 +164,8 @@ struct Message {
     connection: u64,
     /// The catalog of the publisher's node at the time of the publish; `None` once the message is confirmed.
     catalog: Option<Arc<Catalog>>,
+    /// The number of messages before this one.
+    position: usize,
     /// The queues that the message must reach, by name: each queue's group, and whether it is transient.
     required: BTreeMap<String, (GroupId, bool)>,
     /// Whether the message must reach only the queues in `required`.
@@ -161,8 +183,10 @@ struct Message {
 #[derive(Default)]
 pub(crate) struct RoutingChecker {
     messages: BTreeMap<MessageId, Message>,
-    /// A catalog whose bindings were all answered, and stay as they are. Later messages must follow it on every node.
-    pub(crate) answered: Option<Arc<Catalog>>,
+    /// The bindings that were answered, by subscriber and index: the queue, and the number of messages at that time.
+    answered: BTreeMap<(usize, usize), (Arc<Queue>, usize)>,
+    /// How many requests to remove each binding have had no answer. They can take effect at any time.
+    open_unbinds: BTreeMap<(usize, usize), u64>,
     /// For the ordering check: the number of the latest message that arrived without the redelivered flag, by
     /// (subscriber, its connection, publisher, its connection).
     last: BTreeMap<(usize, u64, u64, u64), u64>,
@@ -174,7 +198,8 @@ impl RoutingChecker {
         let message = Message {
             route,
             connection,
-            catalog: self.answered.clone().or(catalog),
+            catalog,
+            position: self.messages.len(),
             required: BTreeMap::new(),
             is_exact: false,
             reached: BTreeSet::new(),
@@ -190,11 +215,10 @@ impl RoutingChecker {
             return;
         };
         let Some(before) = message.catalog.take() else { return };
-        let now = self.answered.as_ref().filter(|answered| Arc::ptr_eq(answered, &before)).unwrap_or(now);
         message.is_exact = Arc::ptr_eq(&before, now);
         for binding in before.bindings("/") {
             // Compare bindings by pointer, because a binding may have been removed and added again since the publish.
-            if message.route.matches(binding)
+            if BINDINGS.into_iter().any(|known| is_binding(known, binding) && message.route.matches(known))
                 && now.bindings("/").any(|other| Arc::ptr_eq(other, binding))
                 && let Destination::Queue(name) = &binding.destination
                 && let Some(queue) = before.queue("/", name.as_str())
@@ -202,6 +226,35 @@ impl RoutingChecker {
                 message.required.insert(name.as_str().to_owned(), (queue.group, queue.is_transient()));
             }
         }
+        for (&(subscriber, binding), (queue, position)) in &self.answered {
+            if *position <= message.position && message.route.matches(BINDINGS[binding]) {
+                // Of two queues with this name, the earlier one was deleted.
+                let required = message.required.entry(queue_name(subscriber)).or_default();
+                *required = (queue.group, queue.is_transient()).max(*required);
+            }
+        }
+    }
+
+    /// Records that a subscriber's request for a binding was answered. `catalog` is that of its node.
+    pub(crate) fn bound(&mut self, subscriber: usize, binding: usize, catalog: &Catalog) {
+        let name = queue_name(subscriber);
+        let destination = Destination::Queue(name.as_str().into());
+        if self.open_unbinds.get(&(subscriber, binding)).is_none_or(|count| *count == 0)
+            && catalog.bindings_to("/", &destination).any(|found| is_binding(BINDINGS[binding], found))
+            && let Some(queue) = catalog.queue("/", &name)
+        {
+            self.answered.insert((subscriber, binding), (queue.clone(), self.messages.len()));
+        }
+    }
+
+    /// Records that a subscriber asks to remove a binding. [`RoutingChecker::unbound`] follows if that is answered.
+    pub(crate) fn unbinding(&mut self, subscriber: usize, binding: usize) {
+        self.answered.remove(&(subscriber, binding));
+        *self.open_unbinds.entry((subscriber, binding)).or_default() += 1;
+    }
+
+    pub(crate) fn unbound(&mut self, subscriber: usize, binding: usize) {
+        *self.open_unbinds.entry((subscriber, binding)).or_default() -= 1;
     }
 
     /// Checks a delivery to a subscriber on its connection with that number.
@@ -231,6 +284,7 @@ impl RoutingChecker {
 
     /// Records a forced recovery of the cluster: earlier messages may be lost or delivered again.
     pub(crate) fn pardon_all(&mut self) {
+        self.answered.clear();
         for message in self.messages.values_mut() {
             message.pardoned = true;
         }
@@ -288,12 +342,15 @@ pub(crate) fn declare_exchanges() -> Vec<Method> {
     EXCHANGES.into_iter().map(declare).collect()
 }
 
-/// The method that adds or removes a random binding of a subscriber's queue.
-pub(crate) fn rebind(subscriber: usize, random: &mut Random) -> Method {
-    let binding = random.below(BINDINGS.len() as u64) as usize;
-    if random.below(2) == 0 {
-        return bind(subscriber, binding);
-    }
+fn is_binding((exchange, key, _): (&str, &str, &[&str]), binding: &Binding) -> bool {
+    (exchange, key) == (binding.source.as_str(), binding.routing_key.as_str())
+}
+
+pub(crate) fn draw_binding(random: &mut Random) -> usize {
+    random.below(BINDINGS.len() as u64) as usize
+}
+
+pub(crate) fn unbind(subscriber: usize, binding: usize) -> Method {
     let (exchange, key, _) = BINDINGS[binding];
     Method::QueueUnbind {
         queue: short(&queue_name(subscriber)),
@@ -303,7 +360,7 @@ pub(crate) fn rebind(subscriber: usize, random: &mut Random) -> Method {
     }
 }
 
-fn bind(subscriber: usize, binding: usize) -> Method {
+pub(crate) fn bind(subscriber: usize, binding: usize) -> Method {
     let (exchange, key, _) = BINDINGS[binding];
     Method::QueueBind {
         queue: short(&queue_name(subscriber)),

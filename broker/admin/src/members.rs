@@ -271,6 +271,7 @@ impl Admin {
 
     /// Waits until this node's transient queues have handed their dead letters on, or have made no progress for `patience`.
     pub async fn await_transient_dead_letters(&self, patience: Duration) {
+        self.directory.set_stopping();
         let (catalog, own) = (self.view.catalog(), self.directory.node());
         let here = catalog
             .all_queues()

@@ -136,6 +136,7 @@ pub struct Directory {
     groups: Mutex<FxHashMap<GroupId, Group>>,
     /// Whether this node's view of the metadata has everything that was committed before this incarnation started.
     up_to_date: AtomicBool,
+    stopping: AtomicBool,
     sessions: Mutex<FxHashMap<u64, MailboxRef<SessionEvent>>>,
     /// The "session ended" notices for this node's sessions that queues have not acknowledged yet.
     pending_ends: PendingEnds,
@@ -189,6 +190,7 @@ impl Directory {
             next_session: AtomicU64::new(1),
             groups: Mutex::default(),
             up_to_date: AtomicBool::new(false),
+            stopping: AtomicBool::new(false),
             sessions: Mutex::default(),
             pending_ends: PendingEnds::default(),
             ended: RwLock::default(),
@@ -641,6 +643,15 @@ impl Directory {
     /// Whether this node's view of the metadata is recent enough to act on its queue placements.
     pub fn is_up_to_date(&self) -> bool {
         self.up_to_date.load(Ordering::Acquire)
+    }
+
+    /// Records that this incarnation ends as soon as its transient queues have handed their dead letters on.
+    pub fn set_stopping(&self) {
+        self.stopping.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
     }
 
     /// Tells the watching sessions who leads the group. The mailbox bound can be ignored: one message per change of a

@@ -145,6 +145,8 @@ pub struct Neighbours {
 pub enum Effect {
     /// Propose a change to the metadata group, for this channel.
     Submit(ChannelId, Box<Change>),
+    /// Wait until all nodes route by what this node's catalog has. It is completed as a `Submit` is.
+    PutInForce(ChannelId),
     /// Tell these queues (by group id) that the session has ended. Nothing may be sent to them after that.
     EndSession(Vec<u64>),
     /// Delete the session's exclusive queues.

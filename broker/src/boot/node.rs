@@ -191,7 +191,6 @@ impl Node {
             placement_epoch: others.placement_epoch,
             recovery_epoch: others.recovery_epoch,
             founds_alone_after,
-            silence_ms: config.cluster.silence_ms,
             was_member: data.was_member,
             membership,
             recovery: data.recovery,

@@ -35,7 +35,7 @@ pub(crate) enum Scenario {
     DeposedLeader,
     /// The replicas that a forced recovery has abandoned return with a higher term. The survivor must ignore them.
     AbandonedMajority,
-    /// A queue is bound while a publisher's node is frozen or partitioned. What is confirmed afterwards must reach it.
+    /// A queue is bound while a publisher's node is frozen, partitioned or taken for dead. What is confirmed afterwards must reach it.
     MissedBinding,
     /// A shovel or a federation link moves a backlog, while its owner changes.
     Bridge,
@@ -59,7 +59,9 @@ impl Scenario {
             (Some(mutation), _) if mutation.needs_features() => Some(Self::Features),
             (Some(Mutation::ConfirmsItself), _) | (None, 17) => Some(Self::DeposedLeader),
             (Some(Mutation::DoesNotFence), _) | (None, 18) => Some(Self::AbandonedMajority),
-            (Some(Mutation::KeepsLease | Mutation::NeverRelays), _) | (None, 19) => Some(Self::MissedBinding),
+            (Some(Mutation::KeepsLease | Mutation::HidesGrants | Mutation::AnswersExisting), _) | (None, 19) => {
+                Some(Self::MissedBinding)
+            }
             (None, 5..17) => Some(Self::Features),
             _ => None,
         }
@@ -279,10 +281,13 @@ impl World {
         self.seats[0].client.draining = true;
         let for_us = self.faults.from(500_000, 14_000_000);
         let links = |id| [(absent, id), (id, absent)];
-        match self.faults.below(4) {
+        let all = (1..=nodes).filter(|id| *id != absent).flat_map(links).collect();
+        match self.faults.below(6) {
             0 => self.nodes.get_mut(&absent).expect("a node").frozen_until_us = self.now_us + for_us,
-            1 => self.block_for((1..=nodes).filter(|id| *id != absent).flat_map(links).collect(), for_us),
+            1 => self.block_for(all, for_us),
             2 => self.block_for(links(other).into(), for_us),
+            3 => self.reject_for(all, for_us),
+            4 => self.reject_for(links(other).into(), for_us),
             _ => {
                 let mut pairs = Vec::from_iter(self.links.keys().copied());
                 pairs.retain(|(from, to)| from != to && self.faults.below(5) < 2);
@@ -290,8 +295,12 @@ impl World {
             }
         }
         let end_us = self.now_us + for_us;
+        if self.faults.below(2) == 0 {
+            // Others have asked for the same before, and nobody has answered them.
+            self.options.subscribers[1].changes(1, other).for_each(|change| self.ask(other, change));
+            self.pass(100)?;
+        }
         join(self, Purpose::Subscribe(1), other)?;
-        self.checker.routing.answered = Some(self.catalog_of(other));
         self.seats[0].client.draining = false;
         (self.options.messages, self.options.faulty_ms) = (10, end_us.max(self.now_us) / 1_000 + 1_000);
         self.at(1_000 * self.options.faulty_ms, Event::Heal);

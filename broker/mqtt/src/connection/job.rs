@@ -46,6 +46,8 @@ pub(super) struct Progress {
     pub(super) checked: u64,
     /// Whether the store has heard of the filter.
     pub(super) has_told_store: bool,
+    /// Whether this connection has asked for the filter's binding.
+    pub(super) has_bound: bool,
     /// The last question to a queue, and its answer until that is taken.
     asked: Option<(Question, Option<Answer>)>,
     /// Why the last request has failed.

@@ -496,10 +496,12 @@ impl Connection {
             arguments,
             session: SessionId::SYSTEM,
         };
-        match self.session.catalog().check_bind(&bind).map_err(Refusal::from)? {
-            Some(_) => Ok(()),
-            None => Err(self.change_binding(bind, true, progress)),
+        // A binding that exists is asked for too: the connection that has made it may still wait for the other nodes.
+        if self.session.catalog().check_bind(&bind).map_err(Refusal::from)?.is_some() && progress.has_bound {
+            return Ok(());
         }
+        progress.has_bound = true;
+        Err(self.change_binding(bind, true, progress))
     }
 
     /// Removes the bindings with this key from the session's queues, except the current one for this queue and subscription.

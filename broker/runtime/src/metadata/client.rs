@@ -29,8 +29,8 @@ pub struct Unavailable;
 pub struct Submit {
     /// Identifies the request.
     pub request: Request,
-    /// The command as it goes into the log.
-    pub command: Bytes,
+    /// The command as it goes into the log. `None`: see [`MetadataClient::put_in_force`].
+    pub command: Option<Bytes>,
     /// Gets the outcome once the change holds here and on every reachable node. Dropped on timeout.
     pub answer: Option<oneshot::Sender<Outcome>>,
     /// See [`Change::is_topology`].
@@ -126,7 +126,7 @@ impl MetadataClient {
             return outcome;
         }
         let request = self.request();
-        let command = change.encode(request);
+        let command = Some(change.encode(request));
         let shared = match &change {
             Change::DeclareStore { vhost, .. } => Some(Shared::Store(vhost.clone())),
             Change::DeclareQueue(queue) if queue.exclusive_owner == Some(self.node_incarnation.inbox_owner()) => {
@@ -145,10 +145,20 @@ impl MetadataClient {
         outcome
     }
 
+    /// Like [`MetadataClient::ask`] for what this node's view has already, without a log entry. A request that finds its
+    /// queue or binding there must not be answered before the request that has made it.
+    pub fn put_in_force(&self) -> oneshot::Receiver<Outcome> {
+        let (answer, outcome) = oneshot::channel();
+        let (request, answer) = (self.request(), Some(answer));
+        // The mailbox bound can be ignored: each channel waits for its answer.
+        self.actor.force_send(Submit { request, command: None, answer, is_topology: true, shared: None });
+        outcome
+    }
+
     /// Submits a change without waiting for its outcome. For changes that are submitted again if they get lost.
     pub fn submit_later(&self, change: Change) {
         let request = self.request();
-        let command = change.encode(request);
+        let command = Some(change.encode(request));
         // The mailbox bound can be ignored: these changes follow from node and queue events, not from client traffic.
         self.actor.force_send(Submit {
             request,

@@ -24,7 +24,7 @@ use rangemap::RangeSet;
 use warren_cluster::GroupId;
 use warren_core::exchange::TURN_STEPS_MAX;
 use warren_core::metadata::arguments::DeadLetterStrategy;
-use warren_core::metadata::{Catalog, Purpose, Queue, View};
+use warren_core::metadata::{Catalog, Lease, Purpose, Queue, View};
 use warren_core::queue::client::{ChannelId, NackCause, QueueNotice};
 use warren_core::queue::machine::{LogRef, QueueMachine};
 use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Origin, SessionId};
@@ -141,6 +141,7 @@ struct Turn<'a> {
     /// [`View::required`], and what the catalog has reached.
     progress: (u64, u64),
     has_lease: bool,
+    is_last_chance: bool,
     catalog: Arc<Catalog>,
     warnings: &'a mut Warnings,
     now_ms: u64,
@@ -214,8 +215,12 @@ impl DeadLetterPublisher {
         }
         let session = self.session.as_mut()?;
         let (has_lease, progress) = (self.view.lease().is_held(), (self.view.required(), self.view.reached()));
+        // Outdated bindings are better than none for dead letters that would end with their node.
+        let is_last_chance = self.queue.is_transient()
+            && self.directory.is_stopping()
+            && self.view.lease().lost_for_ms() >= Lease::LENGTH_MS_MAX;
         let (queue, catalog, warnings) = (&*self.queue, self.view.catalog(), &mut self.warnings);
-        session.work(&mut Turn { queue, source, progress, has_lease, catalog, warnings, now_ms });
+        session.work(&mut Turn { queue, source, progress, has_lease, is_last_chance, catalog, warnings, now_ms });
         let mut done = Some(std::mem::take(&mut session.lanes.done)).filter(|done| !done.is_empty())?;
         done.sort_unstable();
         let mut batch = BatchWriter::new(SessionId::SYSTEM, 0);
@@ -359,7 +364,7 @@ impl PublisherSession {
                 let last = turn.source.machine().dead_letters(id).next_back().map_or(id, |(last, _)| last);
                 self.required = (last + 1, required);
             }
-            if reached < self.required.1 || !turn.has_lease {
+            if (reached < self.required.1 || !turn.has_lease) && !turn.is_last_chance {
                 return Err(Wait::Input);
             }
             let routed = self.prepare(id, turn)?;

@@ -55,8 +55,6 @@ pub struct Environment {
     pub recovery_epoch: u64,
     /// How long a node without data waits for an existing cluster to find it before it bootstraps one alone.
     pub founds_alone_after: Duration,
-    /// See [`Setup::silence_ms`].
-    pub silence_ms: u64,
     /// Whether the node knows that its cluster exists, even if it has no data.
     pub was_member: bool,
     /// The cluster membership that this node announces to its peers when a peer link connects.
@@ -158,7 +156,6 @@ impl ReplicasActor {
                 bootstrap: env.bootstrap,
                 announce: env.announce.clone(),
                 down_after_ticks: SILENT_TICKS,
-                silence_ms: env.silence_ms,
                 options: Options {
                     skipped_entries: env.skipped_entries,
                     panics_on: env.queue_options.panics_on.clone(),

@@ -90,8 +90,6 @@ pub struct Setup {
     pub announce: (NodeIncarnation, String, String),
     /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
     pub down_after_ticks: u32,
-    /// The silence after which the peer links report a node as unreachable.
-    pub silence_ms: u64,
     /// Options of the metadata's Raft group, such as its limits.
     pub options: Options,
 }
@@ -229,8 +227,8 @@ pub struct MetadataReplica {
     decisions: Vec<Decision>,
     /// Queues that have had a forced recovery according to the applied entries.
     recovered_queues: Vec<GroupId>,
-    /// Replies to requesters, and the log index that every reachable node must apply before they are sent.
-    answers: Option<(u64, Answers)>,
+    /// Replies to requesters, which wait until every reachable node has applied what this one has published.
+    answers: Answers,
     /// Nodes that have begun or stopped to drain according to the applied entries.
     drains: Vec<NodeId>,
     /// The list of nodes has changed, and the peer links were not told yet.
@@ -284,6 +282,7 @@ impl MetadataReplica {
         }
         check_agreed(&setup, shell.core())?;
         let mut replica = Self {
+            leases: lease::Leases::new(setup.client.view().lease().now_ms()),
             setup,
             shell,
             outputs: Vec::new(),
@@ -294,11 +293,10 @@ impl MetadataReplica {
             unanswered_ticks: 0,
             barriers: barriers::Barriers::default(),
             next_barrier: 1,
-            leases: lease::Leases::default(),
             published: 0,
             decisions: Vec::new(),
             recovered_queues: Vec::new(),
-            answers: None,
+            answers: Vec::new(),
             drains: Vec::new(),
             nodes_changed: true,
             peers: BTreeMap::new(),
@@ -408,9 +406,15 @@ impl MetadataReplica {
             return Some(self.finish(rollout));
         }
         // Entries without effects also advance the applied index, which other nodes' `Barrier` requests wait for.
-        self.published = self.published.max(self.shell.core().status().applied);
-        self.answer_barriers();
+        self.reach(self.published.max(self.shell.core().status().applied));
         None
+    }
+
+    /// Records that readers see all entries up to this index.
+    fn reach(&mut self, index: u64) {
+        self.published = index;
+        self.answer_barriers();
+        self.update_lease();
     }
 
     /// Publishes the catalog of a rollout. Returns the decisions about queues, which the owner of this node's replicas
@@ -420,11 +424,10 @@ impl MetadataReplica {
         self.use_version(catalog.version());
         self.setup.client.view().publish(catalog);
         self.publish_membership();
-        self.published = index;
+        self.reach(index);
         if self.decisions.iter().any(|decision| matches!(decision, Decision::Joined)) {
-            self.begin_leases();
+            self.renew_lease();
         }
-        self.answer_barriers();
         if std::mem::take(&mut self.nodes_changed) {
             self.update_peers();
         }
@@ -434,7 +437,7 @@ impl MetadataReplica {
             let reason = "a queue went through a forced recovery";
             self.setup.directory.close_sessions_of_queue(group, reason);
         }
-        self.answers = Some((index, answers));
+        self.answers = answers;
         std::mem::take(&mut self.decisions)
     }
 
@@ -450,11 +453,10 @@ impl MetadataReplica {
                 mailbox.force_send(Inbound::DrainChanged(drained));
             }
         }
-        if let Some((index, answers)) = self.answers.take() {
-            let (topology, others) = answers.into_iter().partition(|(.., is_topology)| *is_topology);
-            self.wait_for_peers(index, topology, true);
-            self.wait_for_peers(index, others, false);
-        }
+        let (topology, others) =
+            std::mem::take(&mut self.answers).into_iter().partition(|(.., is_topology)| *is_topology);
+        self.wait_for_peers(topology, true);
+        self.wait_for_peers(others, false);
     }
 
     /// Stops retrying a request and returns its waiter, if this incarnation made the request.
@@ -755,6 +757,7 @@ impl MetadataReplica {
     /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
     pub fn submit(&mut self, message: Submit) {
         let Submit { request: Request { id, .. }, command, answer, is_topology, shared } = message;
+        let Some(command) = command else { return answer.into_iter().for_each(|answer| self.put_in_force(answer)) };
         if let Some(first) = shared.as_ref().and_then(|key| self.requests.get_mut(self.shared.get(key)?)) {
             return first.answers.extend(answer);
         }
@@ -781,7 +784,7 @@ impl MetadataReplica {
             PeerEvent::LeaseGranted(node, grant) => self.lease_granted(node, grant),
             PeerEvent::BarrierPassed(node, passed) => {
                 self.setup.client.view().set_lagging(node, passed.lags);
-                self.barrier_passed(node, passed.request);
+                self.barrier_passed(node, passed.request, &passed.grants);
                 self.add_witness(node, passed.request);
             }
         }

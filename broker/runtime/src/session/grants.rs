@@ -149,6 +149,12 @@ impl Grants {
             self.answers.insert(self.key[..].into(), Some(answer));
             self.awaited.in_flight -= 1;
         } else {
+            // A step that still waits for other answers must not go on with a grant that is revoked.
+            if let (Err(Denial::Refused(_) | Denial::Disclosed(_)), Some(Some(kept))) =
+                (&answer, self.answers.get_mut(&self.key[..]))
+            {
+                *kept = answer;
+            }
             self.refreshes.in_flight -= 1;
         }
         self.ask(out);
@@ -198,5 +204,32 @@ fn encode(question: Question<&str>, key: &mut Vec<u8>) {
     // UTF-8 never has the byte 0xff.
     for part in [&[kind, access as u8], name.as_bytes(), &[0xff], routing_key.as_bytes()] {
         key.extend_from_slice(part);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_that_waits_loses_a_grant_that_a_refresh_revokes() {
+        const TTL_MS: u64 = 10;
+        let (question, other) = (Question::Exchange(Access::Write, "a"), Question::Exchange(Access::Write, "b"));
+        let (mut grants, mut asked) = (Grants::default(), Vec::new());
+        let answer = |grants: &mut Grants, effect, answer, now_ms| {
+            let Effect::Ask(asking) = effect else { panic!("grants only ask") };
+            grants.on_answer(*asking, (answer, TTL_MS), now_ms, &mut Vec::new());
+            grants.end_step();
+        };
+        assert_eq!(grants.decide(question, 0, &mut asked), None);
+        answer(&mut grants, asked.remove(0), Ok(()), 0);
+
+        // The grant is so old that it is both refreshed and awaited.
+        let now_ms = 3 * TTL_MS;
+        assert_eq!([question, other].map(|question| grants.decide(question, now_ms, &mut asked)), [None, None]);
+        let refusal = Err(Denial::Refused("no".into()));
+        answer(&mut grants, asked.remove(1), Ok(()), now_ms);
+        answer(&mut grants, asked.remove(0), refusal.clone(), now_ms);
+        assert_eq!(grants.decide(question, now_ms, &mut asked), Some(refusal));
     }
 }

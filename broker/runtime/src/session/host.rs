@@ -96,6 +96,9 @@ impl Host {
             Effect::Submit(channel, change) => {
                 Box::pin(submit(*change).map(move |outcome| Completion::Submit(channel, outcome)))
             }
+            Effect::PutInForce(channel) => {
+                Box::pin(shared.metadata.put_in_force().map(move |outcome| Completion::Submit(channel, outcome.ok())))
+            }
             // If this fails, the periodic search for orphans deletes the exclusive queues later.
             Effect::EndExclusive => {
                 Box::pin(submit(Change::SessionEnded { session: self.id }).map(|_| Completion::EndExclusive))

@@ -71,6 +71,8 @@ impl Session {
         self.io.received_ms = self.now_ms;
         self.io.traffic.recv_oct += read as u64;
         if read > 0 {
+            // The process may have been frozen since the turn began, and this input be newer than the lease or the routes.
+            self.begin_turn(self.now_ms);
             self.io.required = self.view.required();
         }
     }

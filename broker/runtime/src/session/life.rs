@@ -5,7 +5,6 @@
 
 use super::events::Event;
 use super::{Effect, Refusal, Session};
-use crate::metadata::client::LAG_POLL_MS;
 
 /// What a client is told when its node stops or drains.
 pub const SHUTDOWN: &str = "broker forced connection closure with reason 'shutdown'";
@@ -304,7 +303,7 @@ impl Session {
             heartbeat(self.io.heartbeat_ms).map(|_| self.last_alive_ms() + 2 * self.io.heartbeat_ms),
             self.expiry_check_ms(),
             after(self.watches_for_hang_up(), HANG_UP_POLL_MS),
-            after(self.awaits_metadata() || self.phase == Phase::Switching, LAG_POLL_MS),
+            (self.awaits_metadata() || self.phase == Phase::Switching).then(|| self.now_ms + self.metadata_poll_ms()),
             // Other connections change the node's use of memory without telling this one.
             after(self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(), TICK_MS),
             self.tally.pace.next_check_ms(),

@@ -17,6 +17,8 @@ use super::{Answer, Effect, Event, Reason, Refusal, Session, precondition};
 pub(super) enum Operation {
     /// Waits for the user's backend.
     Permission(Box<Retry>),
+    /// Waits until all nodes know of the queue that the request has found, and then repeats the request.
+    InForce(Box<Retry>),
     /// Waits for this queue's reply.
     Queue(Arc<Queue>, Asked),
     /// Waits until a queue has ended the consumer with this id.
@@ -217,6 +219,7 @@ impl Session {
             (Operation::Declare, Some(Outcome::Queue(queue))) => self.queue_found(&queue, 0, 0),
             (Operation::Remove { messages }, _) => Ok(Progress::Done(Answer::Deleted(messages))),
             (Operation::Change, _) => DONE,
+            (Operation::InForce(retry), _) => self.repeat(channel, *retry),
             (Operation::Bind(history), _) => self.continue_history(channel, history),
             (other, _) => other.wait(),
         }

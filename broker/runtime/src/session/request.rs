@@ -83,7 +83,7 @@ impl Session {
             return;
         }
         let progress = match request {
-            Request::InspectExchange(name) => self.inspect_exchange(name),
+            Request::InspectExchange(name) => self.inspect_exchange(channel, name),
             Request::DeclareExchange(new) => self.declare_exchange(channel, &new),
             Request::DeleteExchange { name, if_unused } => self.delete_exchange(channel, name, if_unused),
             Request::Bind { source, destination, key, arguments, is_bound } => {

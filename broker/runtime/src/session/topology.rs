@@ -1,7 +1,7 @@
 //! Declares, inspects, binds, purges and deletes exchanges and queues.
 //!
 //! Permissions are checked first, then this node's copy of the metadata. A request that would change nothing is
-//! answered from that copy; only real changes are proposed to the metadata group.
+//! answered from that copy, once the other nodes have it too; only real changes are proposed to the metadata group.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -65,14 +65,14 @@ pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
 }
 
 impl Session {
-    pub(super) fn inspect_exchange(&mut self, name: &str) -> Step {
+    pub(super) fn inspect_exchange(&mut self, channel: ChannelId, name: &str) -> Step {
         let name = without_line_breaks(name);
         check_exchange_name(&name)?;
         if decided(self.allow_any(|access| Question::Exchange(access, &name)))?.is_none() {
             return Retry::InspectExchange(name.into()).wait();
         }
-        self.catalog().expect_exchange(&self.vhost, &name)?;
-        DONE
+        let id = self.catalog().expect_exchange(&self.vhost, &name)?.id;
+        self.found(channel, id)
     }
 
     pub(super) fn declare_exchange(&mut self, channel: ChannelId, new: &NewExchange<'_>) -> Step {
@@ -96,8 +96,8 @@ impl Session {
             return Retry::DeclareExchange(declare).wait();
         }
         let catalog = self.catalog();
-        if catalog.check_exchange_declare(&declare)?.is_some() {
-            return DONE;
+        if let Some(existing) = catalog.check_exchange_declare(&declare)? {
+            return self.found(channel, existing.id);
         }
         if let Some(Value::LongStr(alternate)) = declare.arguments.get("alternate-exchange")
             && !self.allow_forwarding(
@@ -159,7 +159,7 @@ impl Session {
         let catalog = self.catalog();
         let existing = if is_bound { catalog.check_bind(&bind)? } else { catalog.check_unbind(&bind)? };
         if existing.is_some() == is_bound {
-            return DONE;
+            return self.found(channel, catalog.routing_version());
         }
         if !is_bound {
             return self.change(channel, Change::Unbind(bind), Operation::Change);
@@ -181,6 +181,10 @@ impl Session {
         let queue = catalog.expect_queue(&self.vhost, name)?;
         if is_to_use {
             queue.check_access(self.id)?;
+        }
+        if self.io.has_lease && !self.is_in_force(queue.group) {
+            let retry = Retry::InspectQueue { name: name.into(), is_counted, is_to_use };
+            return self.put_in_force(channel, Operation::InForce(Box::new(retry)));
         }
         self.count_queue(channel, queue, None, is_counted)
     }
@@ -238,10 +242,14 @@ impl Session {
         let rules = &self.limits.queue_rules;
         let relaxed = catalog.queue(&declare.vhost, &declare.name).and_then(|existing| rules.relax(existing, &declare));
         if let Some(existing) = catalog.check_queue_declare(relaxed.as_ref().unwrap_or(&declare))? {
+            let is_own = existing.home().is_some_and(|home| home.node == self.id.node);
             // Another node may have deleted it. Publishes would then be confirmed as unroutable.
-            if existing.home().is_none_or(|home| home.node != self.id.node) && decided(self.check_current())?.is_none()
-            {
+            if !is_own && decided(self.check_current())?.is_none() {
                 return Retry::DeclareQueue { declare, is_counted }.wait();
+            }
+            if !self.is_in_force(existing.group) {
+                let retry = Retry::DeclareQueue { declare, is_counted };
+                return self.put_in_force(channel, Operation::InForce(Box::new(retry)));
             }
             return self.count_queue(channel, &existing, Some(Box::new(declare)), is_counted);
         }
@@ -323,6 +331,25 @@ impl Session {
         self.ask(queue.group, channel, RequestKind::Delete, &Command::Delete(delete));
         Operation::Queue(Arc::clone(queue), Asked::Delete { is_conditional: delete.if_empty || delete.if_unused })
             .wait()
+    }
+
+    /// Whether all nodes route by the catalog's changes up to the one with this id.
+    fn is_in_force(&mut self, id: u64) -> bool {
+        // The predeclared exchanges have higher ids than the change that has made them.
+        let routing_version = id.min(self.catalog().routing_version());
+        self.view.lease().is_in_force(routing_version)
+    }
+
+    /// Answers a request that has found its exchange or binding as the change with this id has left it. A node without a
+    /// lease says at once that an exchange exists: a node that lacks the exchange refuses publishes, so none is lost.
+    fn found(&mut self, channel: ChannelId, id: u64) -> Step {
+        if !self.io.has_lease || self.is_in_force(id) { DONE } else { self.put_in_force(channel, Operation::Change) }
+    }
+
+    fn put_in_force(&mut self, channel: ChannelId, operation: Operation) -> Step {
+        self.submitted += 1;
+        self.effects.push(Effect::PutInForce(channel));
+        operation.wait()
     }
 
     /// Proposes a change to the metadata group. The operation gets its outcome.

@@ -17,8 +17,9 @@ use warren_proto::queue::Delete;
 use super::consume::Consume;
 use super::life::Ending;
 use super::{Asking, Event, Operation, Phase, Reason, Refusal, Session, Step};
+use crate::metadata::client::LAG_POLL_MS;
 
-/// A request that waits for a permission, with the arguments of the method that repeats it.
+/// A request that waits for a permission or for other nodes, with the arguments of the method that repeats it.
 #[derive(Debug)]
 pub(super) enum Retry {
     InspectExchange(String),
@@ -91,6 +92,11 @@ impl Session {
         !self.io.has_lease && self.view.lease().lost_for_ms() < self.limits.publish_timeout_ms
     }
 
+    /// How soon to look at the metadata again. A crowd that waits for the lease backs off.
+    pub(super) fn metadata_poll_ms(&self) -> u64 {
+        (self.view.lease().lost_for_ms() / 8).clamp(LAG_POLL_MS, 10 * LAG_POLL_MS)
+    }
+
     /// Refuses unless the catalog has every change that was answered on any node. Undecided while that may still come.
     pub(super) fn check_current(&mut self) -> Result<(), Refusal> {
         self.io.awaits_lease |= self.must_await_lease();
@@ -133,9 +139,9 @@ impl Session {
         self.events.push_back(Event::Decided);
     }
 
-    fn repeat(&mut self, channel: ChannelId, retry: Retry) -> Step {
+    pub(super) fn repeat(&mut self, channel: ChannelId, retry: Retry) -> Step {
         match retry {
-            Retry::InspectExchange(name) => self.inspect_exchange(&name),
+            Retry::InspectExchange(name) => self.inspect_exchange(channel, &name),
             Retry::DeclareExchange(declare) => self.declare_named_exchange(channel, declare),
             Retry::DeleteExchange { name, if_unused } => self.delete_exchange(channel, &name, if_unused),
             Retry::Bind { source, destination, key, arguments, is_bound } => {

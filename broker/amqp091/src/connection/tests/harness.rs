@@ -473,6 +473,7 @@ impl Broker {
         match effect {
             Effect::Submit(channel, change) if self.holds_changes => self.held.push((at, channel, *change)),
             Effect::Submit(channel, change) => self.submit(at, channel, *change),
+            Effect::PutInForce(_) => unreachable!("all routes of a default view are in force"),
             Effect::EndSession(groups) => {
                 let session = self.clients[at].core.session().id();
                 for group in groups {

@@ -8,18 +8,19 @@
 //! Only changes of the topology are deferred. The others, such as a revoked permission, also concern what no request
 //! starts: logins, running consumers, bridges and replicas.
 //!
-//! An unreachable node is awaited until its lease has ended: see `lease.rs`. Other nodes may still renew that lease. So a
-//! barrier that leaves a live node out has a second round, in which a majority *relays* it.
+//! A barrier also needs a majority of the voters, and waits until the leases that they have granted to the nodes which
+//! have not passed it have ended: see `lease.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use tokio::sync::oneshot;
 use warren_cluster::NodeId;
-use warren_cluster::transport::PeerState;
-use warren_proto::node::{Barrier, BarrierPassed, node_message::Kind};
+use warren_core::metadata::{Lease, Outcome};
+use warren_proto::node::{Barrier, BarrierPassed, OpenGrant, node_message::Kind};
 
 use super::{Answers, MetadataReplica, REPEAT_TICKS, WAIT_TICKS};
 
-/// Ticks after which an answer no longer waits for reachable nodes that have not passed its barrier.
+/// Ticks after which a barrier no longer waits for reachable nodes, and fails unless a majority has passed it.
 const BARRIER_TICKS: u32 = 50;
 /// A node has missed a barrier after as long as it takes a request to count as lost.
 const MISSED_TICKS: usize = REPEAT_TICKS as usize;
@@ -43,55 +44,64 @@ pub(super) struct Barriers {
 /// A barrier of this node.
 struct Waiting {
     barrier: Barrier,
-    /// The nodes that have not passed it.
-    missing: BTreeSet<NodeId>,
-    /// The number of voters that have.
-    passed: usize,
-    then: Then,
+    /// The routing version that is [in force](Lease::is_in_force) once it has ended.
+    routing_version: u64,
+    /// The nodes that have passed it, this one included.
+    passed: BTreeSet<NodeId>,
+    /// Until when those nodes have granted each lease, on the lease's clock.
+    grants: BTreeMap<NodeId, u64>,
+    answers: Answers,
     age: u32,
 }
 
-/// What waits for a barrier.
-enum Then {
-    Respond(Answers),
-    /// Another node's barrier that this one relays.
-    Pass(NodeId, Barrier),
-}
-
 impl MetadataReplica {
-    /// Replies to the requesters of metadata changes once every peer with a lease has passed a barrier at `index`.
-    pub(super) fn wait_for_peers(&mut self, index: u64, answers: Answers, may_defer: bool) {
-        if !answers.is_empty() {
-            self.begin_barrier(
-                Barrier { index, may_defer, ..Barrier::default() },
-                &BTreeSet::new(),
-                Then::Respond(answers),
-            );
+    /// Replies to the requesters of metadata changes once every peer with a lease has passed a barrier at the published
+    /// index.
+    pub(super) fn wait_for_peers(&mut self, answers: Answers, may_defer: bool) {
+        if answers.is_empty() {
+            return;
+        }
+        let request = self.next_barrier;
+        self.next_barrier += 1;
+        let barrier = Barrier { index: self.published, request, may_defer, suspect: 0 };
+        let (routing_version, (passed, grants)) = (self.setup.client.view().routing_version(), Default::default());
+        self.barriers.own.insert(request, Waiting { barrier, routing_version, passed, grants, answers, age: 0 });
+        self.send_barrier(&self.barriers.own[&request]);
+        self.barrier_passed(self.setup.io.node, request, &self.leases.open_grants(self.lease_clock_ms()));
+    }
+
+    /// Answers once the published routes are in force on all nodes. All who ask for the same routes share one barrier.
+    pub(super) fn put_in_force(&mut self, answer: oneshot::Sender<Outcome>) {
+        let (answer, routing_version) = ((answer, Outcome::Done, true), self.setup.client.view().routing_version());
+        match self.barriers.own.values_mut().next_back() {
+            Some(last) if last.routing_version == routing_version && last.barrier.may_defer => {
+                last.answers.push(answer)
+            }
+            _ => self.wait_for_peers(vec![answer], true),
         }
     }
 
-    fn begin_barrier(&mut self, barrier: Barrier, except: &BTreeSet<NodeId>, then: Then) {
-        let (core, request) = (self.shell.core(), self.next_barrier);
-        self.next_barrier += 1;
-        // A node that is still joining serves no clients yet.
-        let live = core.machine().catalog().nodes().filter(|(_, node)| node.live).map(|(id, _)| id);
-        let nodes = live.chain(core.members().iter().copied().filter(|node| self.hears(*node)));
-        let missing = nodes.filter(|node| *node != self.setup.io.node && !except.contains(node)).collect();
-        let waiting = Waiting { barrier: Barrier { request, ..barrier }, missing, passed: 0, then, age: 0 };
-        self.send_barrier(&waiting);
-        self.barriers.own.insert(request, waiting);
-        self.check_barrier(request);
+    /// The reachable nodes that have yet to pass a barrier. A node that is still joining serves no clients yet.
+    fn awaited(&self, waiting: &Waiting) -> impl Iterator<Item = NodeId> {
+        let takes_part = |node: &NodeId| self.is_live(*node) || self.shell.core().members().contains(node);
+        self.peers.keys().copied().filter(|node| self.hears(*node) && !waiting.passed.contains(node)).filter(takes_part)
     }
 
     fn send_barrier(&self, waiting: &Waiting) {
-        for node in waiting.missing.iter().filter(|node| self.hears(**node)) {
-            self.setup.directory.tell(*node, Kind::Barrier(waiting.barrier));
+        for node in self.awaited(waiting) {
+            self.setup.directory.tell(node, Kind::Barrier(waiting.barrier));
         }
     }
 
-    pub(super) fn barrier_passed(&mut self, node: NodeId, request: u64) {
-        if let Some(waiting) = self.barriers.own.get_mut(&request) {
-            waiting.passed += usize::from(waiting.missing.remove(&node) && self.shell.core().members().contains(&node));
+    pub(super) fn barrier_passed(&mut self, node: NodeId, request: u64, grants: &[OpenGrant]) {
+        let now_ms = self.lease_clock_ms();
+        if let Some(waiting) = self.barriers.own.get_mut(&request)
+            && waiting.passed.insert(node)
+        {
+            for grant in grants {
+                let until_ms = waiting.grants.entry(grant.node).or_default();
+                *until_ms = (now_ms + grant.left_ms.min(Lease::LENGTH_MS_MAX)).max(*until_ms);
+            }
             self.check_barrier(request);
         }
     }
@@ -102,48 +112,36 @@ impl MetadataReplica {
         }
     }
 
-    /// Ends a barrier unless it has to wait for a node.
+    /// Ends a barrier unless it has to wait for a node or a lease.
     fn check_barrier(&mut self, request: u64) {
-        let Waiting { barrier, ref missing, passed, ref then, age } = self.barriers.own[&request];
-        let is_late = age >= BARRIER_TICKS;
-        let is_awaited = |node: &NodeId| match self.peers.get(node) {
-            Some(PeerState::Up { .. }) => !is_late && (matches!(then, Then::Respond(_)) || self.has_granted(*node)),
-            Some(PeerState::Dead { .. }) => false,
-            Some(PeerState::Unreachable { .. }) | None => self.has_granted(*node),
+        let (waiting, core, now_ms) = (&self.barriers.own[&request], self.shell.core(), self.lease_clock_ms());
+        let (catalog, is_left_out) = (core.machine().catalog(), |node: &NodeId| !waiting.passed.contains(node));
+        let may_be_in_use = |(node, until_ms): (&NodeId, &u64)| match *node {
+            _ if *until_ms < now_ms => false,
+            OpenGrant::ANY_NODE => catalog.nodes().any(|(id, known)| known.process.incarnation > 0 && is_left_out(&id)),
+            _ => is_left_out(node),
         };
-        let voters = self.shell.core().members();
-        let relays = passed + usize::from(voters.contains(&self.setup.io.node));
-        let lacks_relays = barrier.is_relayed && barrier.may_defer && 2 * relays <= voters.len();
-        if missing.iter().any(is_awaited) || (lacks_relays && !is_late) {
+        // The others have closed their peer links to a node that has had itself forgotten.
+        let has_majority = self.is_forgotten()
+            || 2 * core.members().iter().filter(|voter| is_left_out(voter)).count() < core.members().len();
+        let is_complete = has_majority && self.awaited(waiting).next().is_none();
+        if !(is_complete || waiting.age >= BARRIER_TICKS) || waiting.grants.iter().any(may_be_in_use) {
             return;
         }
-        let Waiting { missing, then, .. } = self.barriers.own.remove(&request).expect("it was just read");
-        if is_late {
-            tracing::warn!(nodes = ?missing, "nodes are slow to apply a metadata change");
+        if !is_complete {
+            let nodes = Vec::from_iter(self.awaited(waiting));
+            tracing::warn!(?nodes, has_majority, "nodes are slow to apply a metadata change");
         }
-        missing.iter().for_each(|node| self.leases.skip(*node, barrier.index));
-        let needs_relay = !barrier.is_relayed
-            && missing.iter().any(|node| self.is_live(*node) && (barrier.may_defer || !self.hears(*node)));
-        match then {
-            // Dropping the answers tells the requesters that the outcome is unknown.
-            _ if lacks_relays => {}
-            then @ Then::Respond(_) if needs_relay => {
-                self.begin_barrier(Barrier { is_relayed: true, ..barrier }, &missing, then)
-            }
+        let Waiting { routing_version, answers, .. } = self.barriers.own.remove(&request).expect("it was just read");
+        // Dropping the answers instead tells the requesters that the outcome is unknown.
+        if has_majority {
+            self.setup.client.view().lease().put_in_force(routing_version);
             // A failed send can be ignored: the requester has stopped waiting.
-            Then::Respond(answers) => answers.into_iter().for_each(|(answer, outcome, _)| drop(answer.send(outcome))),
-            Then::Pass(node, barrier) => self.barrier_asked(node, barrier),
+            answers.into_iter().for_each(|(answer, outcome, _)| drop(answer.send(outcome)));
         }
     }
 
-    pub(super) fn barrier_asked(&mut self, node: NodeId, mut barrier: Barrier) {
-        if std::mem::take(&mut barrier.is_relayed) {
-            let relays = |own: &Waiting| matches!(own.then, Then::Pass(from, held) if (from, held) == (node, barrier));
-            if !self.barriers.own.values().any(relays) {
-                self.begin_barrier(barrier, &[node].into(), Then::Pass(node, barrier));
-            }
-            return;
-        }
+    pub(super) fn barrier_asked(&mut self, node: NodeId, barrier: Barrier) {
         let barriers = &mut self.barriers;
         // Only a node's latest question about a suspect needs an answer.
         let is_replaced = |held: &Barrier| *held == barrier || (held.suspect != 0 && held.suspect == barrier.suspect);
@@ -170,7 +168,10 @@ impl MetadataReplica {
             let hears_suspect = self.peers.get(&barrier.suspect).is_some_and(|state| state.is_up());
             let passes = (barrier.index <= published || (lags && barrier.may_defer)) && !hears_suspect;
             if passes {
-                self.setup.directory.tell(*node, Kind::BarrierPassed(BarrierPassed { request: barrier.request, lags }));
+                let grants = self.leases.open_grants(view.lease().now_ms());
+                self.setup
+                    .directory
+                    .tell(*node, Kind::BarrierPassed(BarrierPassed { request: barrier.request, lags, grants }));
             }
             !passes
         });

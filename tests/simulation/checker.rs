@@ -86,6 +86,8 @@ pub(crate) struct Checker {
     pub(crate) answered_reads: u64,
     /// The names of the lost queues that the operator is deleting.
     deleting: BTreeSet<String>,
+    /// The names of all queues that the operator has deleted. Until a client declares one again, nothing is routed to it.
+    pub(crate) deleted: BTreeSet<String>,
     /// The clients whose node was unreachable for a leader during their present connection.
     doubted: BTreeSet<u64>,
     /// The (publisher, queue) pairs that have had no confirm since the faults ended.
@@ -93,7 +95,7 @@ pub(crate) struct Checker {
     /// The only entry that may be lost.
     pub(crate) destroyed: Option<Destroyed>,
     has_salvaged: bool,
-    /// Messages dropped at a delivery limit, by queue index.
+    /// Messages dropped at a delivery limit, or because their dead-letter queue was deleted, by queue index.
     pub(crate) dropped: BTreeMap<usize, u64>,
     pub(crate) confirmed: u64,
     pub(crate) delivered: u64,
@@ -164,6 +166,7 @@ impl Checker {
 
     /// Records which lost queues the operator is deleting. The messages so far may be missing there, and nowhere else.
     pub(crate) fn set_deleting(&mut self, names: BTreeSet<String>) {
+        self.deleted.extend(names.iter().cloned());
         let names = &std::mem::replace(&mut self.deleting, names) | &self.deleting;
         for (id, message) in self.messages.iter_mut().filter(|_| !names.is_empty()) {
             message.is_queue_deleted |=

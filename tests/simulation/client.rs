@@ -500,6 +500,8 @@ impl Client {
             (_, 320) => is_faulty || is_forced || options.logins,
             // A request has found no leader in time.
             (_, 541) if text.contains("available") && (is_faulty || is_forced) => true,
+            // A commit of settlements has found no leader in time.
+            (Purpose::Feature(Role::Work(_)), 406) => text.contains("partial tx") && is_faulty,
             // A node does not know the user right after the cluster's start.
             (_, 403) if self.phase == Phase::Opening => true,
             (_, 403 | 530 | 541) => options.logins,

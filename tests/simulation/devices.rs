@@ -143,15 +143,9 @@ impl Shared {
         self.connection(key).doubt(now_us);
     }
 
-    fn index_at(&self, node: NodeId) -> u64 {
-        self.indexes.get(&node).or_else(|| self.indexes.values().max()).copied().unwrap_or(0)
-    }
-
-    /// The lowest index of a node that has missed changes of the metadata, since they wait only for reachable nodes.
-    fn stale_index(&self) -> Option<u64> {
-        let is_stale =
-            |(node, index): &(&NodeId, &u64)| self.missed.get(node).is_some_and(|(missed, _)| missed > index);
-        self.indexes.iter().filter(is_stale).map(|(_, index)| *index).min()
+    /// Whether a node has yet to apply the changes of the metadata that it has missed while it was unreachable.
+    fn has_stale_node(&self) -> bool {
+        self.indexes.iter().any(|(node, index)| self.missed.get(node).is_some_and(|(missed, _)| missed > index))
     }
 
     /// Whether a leader could not reach the node within that time.

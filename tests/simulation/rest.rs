@@ -4,11 +4,11 @@ use warren_cluster::NodeId;
 use warren_cluster::log::LogStore as _;
 use warren_core::metadata::GROUP;
 use warren_core::queue::machine::Stats;
-use warren_proto::record::SessionId;
+use warren_proto::record::{Exit, SessionId};
 use warren_runtime::queue::replica::IDLE_LOG_BYTES_MAX;
 use warren_runtime::session::Drive as _;
 
-use super::client::Purpose;
+use super::client::{Purpose, letters_name};
 use super::node::NodeProcess;
 use super::operator::Task;
 use super::world::World;
@@ -274,10 +274,14 @@ impl World {
                 let core = replica.core();
                 self.checker.compare(group, *id, core);
                 self.checker.round_trip(group, core.machine());
-                let dropped = core.machine().stats().totals.over_delivery_limit;
-                let queue = replica.queue().name.as_str().strip_prefix("queue-").and_then(|at| at.parse().ok());
-                if let Some(queue) = queue.filter(|at: &usize| self.options.queues[*at].letters.is_none()) {
-                    self.checker.dropped.insert(queue, dropped);
+                let totals = core.machine().stats().totals;
+                let queue =
+                    replica.queue().name.as_str().strip_prefix("queue-").and_then(|at| at.parse::<usize>().ok());
+                let Some(queue) = queue else { continue };
+                if self.options.queues[queue].letters.is_none() {
+                    self.checker.dropped.insert(queue, totals.over_delivery_limit);
+                } else if self.checker.deleted.contains(&letters_name(queue)) {
+                    self.checker.dropped.insert(queue, totals.gone[Exit::NoRoute]);
                 }
             }
         }

@@ -211,8 +211,7 @@ impl Device {
                     shared.promises.acknowledged(number);
                     let message = &mut shared.promises.messages[number];
                     let was_cut_off = shared.missed.values().any(|(_, at_us)| *at_us >= message.sent_us);
-                    message.undisturbed_until_us =
-                        (!was_cut_off && message.stale_index.is_none()).then_some(shared.now_us);
+                    message.undisturbed_until_us = (!was_cut_off && !message.has_stale_node).then_some(shared.now_us);
                     shared.progress(key, number);
                     shared.coverage.acknowledged += 1;
                 }
@@ -233,8 +232,7 @@ impl Device {
                 shared.connection(key).is_subscribed = true;
                 // A shared subscription only has to last while it has a persistent member.
                 if let Some(at) = self.subscription.filter(|_| self.role != Role::Member || self.is_lasting) {
-                    let index = shared.index_at(shared.connections[&key].node);
-                    shared.promises.subscriptions[at].granted.get_or_insert((shared.now_us, index));
+                    shared.promises.subscriptions[at].granted_us.get_or_insert(shared.now_us);
                 }
             }
             _ => return Err(format!("the broker sends {packet:?}")),
@@ -277,7 +275,7 @@ impl Device {
             });
         }
         let subscription = self.subscription.map(|at| &shared.promises.subscriptions[at]);
-        let is_granted = subscription.is_some_and(|it| it.granted.is_some() && !it.is_shared);
+        let is_granted = subscription.is_some_and(|it| it.granted_us.is_some() && !it.is_shared);
         if self.role == Role::Publisher || is_granted && shared.random.below(3) > 0 {
             shared.connection(key).is_subscribed = true;
         } else {
@@ -316,7 +314,7 @@ impl Device {
         let at = self.subscription.ok_or_else(|| format!("{publish:?} arrives without a subscription"))?;
         let (message, subscription) = (&shared.promises.messages[number], &mut shared.promises.subscriptions[at]);
         subscription.retained.extend(message.retain.then(|| (publish.topic.clone(), number)));
-        let is_later = subscription.granted.is_some_and(|(granted_us, _)| granted_us < message.sent_us);
+        let is_later = subscription.granted_us.is_some_and(|granted_us| granted_us < message.sent_us);
         if publish.retain && is_later && self.subscribes == 1 && self.role == Role::Subscriber {
             return Err(format!("message {number} was published after the SUBACK, and arrives as a retained one"));
         }
@@ -481,7 +479,7 @@ impl Shared {
             qos,
             retain,
             sent_us: self.now_us,
-            stale_index: self.stale_index(),
+            has_stale_node: self.has_stale_node(),
             copies: 1,
             will_of,
             ..Message::default()

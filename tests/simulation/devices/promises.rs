@@ -14,9 +14,8 @@ pub(super) struct Message {
     pub(super) qos: Qos,
     pub(super) retain: bool,
     pub(super) sent_us: u64,
-    /// The metadata's index on a node that had been cut off and had not caught up when the message was sent. Such a node
-    /// routes without the later bindings.
-    pub(super) stale_index: Option<u64>,
+    /// Whether a node had been cut off and had not caught up when the message was sent.
+    pub(super) has_stale_node: bool,
     /// How often the broker may take it for a new message.
     pub(super) copies: usize,
     pub(super) is_acknowledged: bool,
@@ -36,8 +35,8 @@ pub(super) struct Subscription {
     pub(super) prefix: String,
     pub(super) qos: Qos,
     pub(super) is_shared: bool,
-    /// The time of its first SUBACK, and the metadata's index on that node.
-    pub(super) granted: Option<(u64, u64)>,
+    /// The time of its first SUBACK.
+    pub(super) granted_us: Option<u64>,
     /// Its session has ended, so it need not get the rest.
     pub(super) has_ended: bool,
     /// It was a clean session's, and the cluster may have gone on without its node's inbox before it ended.
@@ -88,7 +87,7 @@ impl Promises {
     pub(super) fn arrived(&mut self, at: usize, number: usize, publish: &Publish, key: u64) -> Result<(), String> {
         let (subscription, message) = (&mut self.subscriptions[at], &self.messages[number]);
         // Before its SUBACK, the connection may not know a subscription's QoS.
-        let is_granted = subscription.granted.is_some_and(|(granted_us, _)| granted_us < message.sent_us);
+        let is_granted = subscription.granted_us.is_some_and(|granted_us| granted_us < message.sent_us);
         let has_other_qos = is_granted && publish.qos != message.qos.min(subscription.qos);
         if !message.topic.starts_with(&subscription.prefix) || has_other_qos {
             return Err(format!("it has not subscribed to {publish:?}"));
@@ -116,10 +115,7 @@ impl Promises {
         connections: &'a Connections,
     ) -> impl Iterator<Item = (usize, &'a Message)> {
         self.messages.iter().enumerate().filter(move |(_, message)| {
-            let is_in_force = |(granted_us, index)| {
-                granted_us < message.sent_us && message.stale_index.is_none_or(|stale| stale >= index)
-            };
-            to.granted.is_some_and(is_in_force)
+            to.granted_us.is_some_and(|granted_us| granted_us < message.sent_us)
                 && message.qos.min(to.qos) > Qos::AtMostOnce
                 && message.topic.starts_with(&to.prefix)
                 && message
@@ -132,7 +128,7 @@ impl Promises {
     fn raced<'a>(&'a self, to: &'a Subscription) -> impl Iterator<Item = (usize, &'a Message)> {
         self.messages.iter().enumerate().filter(move |(number, message)| {
             let span_us = message.sent_us..message.undisturbed_until_us.unwrap_or(0);
-            to.granted.is_some_and(|(granted_us, _)| span_us.contains(&granted_us))
+            to.granted_us.is_some_and(|granted_us| span_us.contains(&granted_us))
                 && message.retain
                 && to.qos > Qos::AtMostOnce
                 && !to.is_shared

@@ -295,6 +295,9 @@ impl World {
             }
         }
         let end_us = self.now_us + for_us;
+        // The nodes may have noticed the fault before the first declaration.
+        let pause_ms = *self.faults.pick(&[0, 1_500]);
+        self.pass(pause_ms)?;
         if self.faults.below(2) == 0 {
             // Others have asked for the same before, and nobody has answered them.
             self.options.subscribers[1].changes(1, other).for_each(|change| self.ask(other, change));

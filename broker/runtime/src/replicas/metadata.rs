@@ -360,7 +360,7 @@ impl MetadataReplica {
             }
         }
         self.shell.poll(&mut self.outputs)?;
-        if self.outputs.is_empty() {
+        if self.outputs.is_empty() && self.shell.core().status().applied <= self.published {
             return Ok(None);
         }
         let outputs = std::mem::take(&mut self.outputs);
@@ -405,7 +405,7 @@ impl MetadataReplica {
         if applied {
             return Some(self.finish(rollout));
         }
-        // Entries without effects also advance the applied index, which other nodes' `Barrier` requests wait for.
+        // Entries without effects also advance the applied index, which barriers and grants of the lease wait for.
         self.reach(self.published.max(self.shell.core().status().applied));
         None
     }

@@ -7,7 +7,8 @@ use warren_perf::check::history::{History, Sending};
 use warren_tests::amqp::Client;
 use warren_tests::amqp::fallible::{Connection, End, Event, Tags};
 use warren_tests::amqp::method::{QueueBind, QueueDeclare, QueueUnbind};
-use warren_tests::amqp::shorthand::{bind, counts, exclusive};
+use warren_tests::amqp::shorthand::{bind, counts, exclusive, with};
+use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{assert_kept, body, publisher, take_until_empty};
 
@@ -190,6 +191,7 @@ fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
     let mut client = cluster.login(0).connect();
     let (channel, unconfirmed) = (client.channel(), client.channel());
     client.call(channel, &exclusive("local"));
+    client.call(channel, &with("single", "quorum", Table::from([("x-quorum-initial-group-size", Value::I32(1))])));
     client.call(channel, &bind("local", "amq.direct", "local"));
     client.confirm(channel);
     let is_acked = |client: &mut Client, exchange, key| {
@@ -201,8 +203,9 @@ fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
     assert!(!is_acked(&mut client, "amq.direct", "local"));
     assert!(!is_acked(&mut client, "", "nobody"));
     client.publish(unconfirmed, "amq.direct", "local", &Default::default(), b"");
-    assert!(is_acked(&mut client, "", "local"));
-    assert_eq!(counts(&mut client, channel, "local").0, 2);
+    assert!(!is_acked(&mut client, "", "local"));
+    assert!(is_acked(&mut client, "", "single"));
+    assert_eq!(counts(&mut client, channel, "local").0, 1);
     (1..=2).for_each(|node| cluster.start_node(node));
     client.until("an ack", |client| is_acked(client, "amq.direct", "nobody").then_some(()));
     cluster.finish();

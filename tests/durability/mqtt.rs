@@ -129,6 +129,24 @@ fn publishers_pass_a_frozen_node_whose_clean_subscribers_learn_of_the_gap() {
     cluster.finish();
 }
 
+/// A refusal could wait behind an earlier acknowledgement, while later messages pass the one that the device repeats.
+#[test]
+fn a_node_without_its_lease_disconnects_a_publisher() {
+    let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
+    let mut device = connect(&cluster, 0, &clean("device"));
+    cluster.kill_all(&[1, 2]);
+    let code = await_some("the lease has ended", PATIENCE, || {
+        device.post(message("nobody", 1, ""));
+        match device.answer() {
+            Packet::Disconnect(code, _) => Ok(code),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    assert_eq!(code, Code::IMPLEMENTATION_ERROR);
+    (1..=2).for_each(|node| cluster.start_node(node));
+    cluster.finish();
+}
+
 /// Leaves messages for the absent session `keeper`, and a will of the client `round` that waits for an hour.
 fn leave_state(cluster: &Cluster, node: usize, round: &str) {
     let mut client = connect(cluster, node, &with_will(persistent(round), 3_600));

@@ -324,7 +324,11 @@ impl Ledger {
                     || (stay.death.is_none() && message.ttl_ms.is_some_and(has_passed))
             }
             "maxlen" => {
-                let is_accepted = stay.is_delivered || (message.is_confirmed && !is_forwarded(message, stay));
+                // A classic queue may deliver a publish that is then lost with its leader, and refused by the next one.
+                let is_accepted = match is_forwarded(message, stay) {
+                    true => stay.is_delivered,
+                    false => message.is_confirmed || (stay.is_delivered && plan.kind != Kind::Classic),
+                };
                 settings.overflows_by("drop-head") || (settings.overflows_by("reject-publish-dlx") && !is_accepted)
             }
             _ => plan.kind == Kind::Quorum && failures_max > settings.delivery_limit.unwrap_or(DELIVERY_LIMIT),

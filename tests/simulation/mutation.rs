@@ -133,6 +133,8 @@ pub(crate) enum Mutation {
     HidesGrants,
     /// A node answers at once for a binding that it has, while other nodes may lack it.
     AnswersExisting,
+    /// A node does not forward a barrier between two nodes that do not reach each other.
+    NeverForwards,
     /// The failure of a login backend counts as a grant.
     FailsOpen,
     /// A backend's refusal leaves an earlier grant in force.
@@ -167,7 +169,7 @@ pub(crate) enum Mutation {
     EndsWithDeadLetters,
 }
 
-pub(crate) const ALL: [Mutation; 72] = [
+pub(crate) const ALL: [Mutation; 73] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -224,6 +226,7 @@ pub(crate) const ALL: [Mutation; 72] = [
     Mutation::KeepsLease,
     Mutation::HidesGrants,
     Mutation::AnswersExisting,
+    Mutation::NeverForwards,
     Mutation::FailsOpen,
     Mutation::NeverRevokes,
     Mutation::ExtendsTokens,

@@ -513,9 +513,10 @@ impl NodeProcess {
                 self.metadata.submit(message);
             }
             (Target::Metadata, Letter::PeerEvent(mut event)) => {
-                if let (Some(Mutation::HidesGrants), PeerEvent::BarrierPassed(_, passed)) = (self.mutation, &mut event)
-                {
-                    passed.grants.clear();
+                match (self.mutation, &mut event) {
+                    (Some(Mutation::HidesGrants), PeerEvent::BarrierPassed(_, passed)) => passed.grants.clear(),
+                    (Some(Mutation::NeverForwards), PeerEvent::BarrierAsked(_, barrier)) => barrier.detour = None,
+                    _ => {}
                 }
                 self.metadata.on_peer_event(event);
             }

@@ -121,6 +121,8 @@ impl Admin {
         for changes in plan.phases.values() {
             self.make(changes).await?;
         }
+        // What existed already may have been made by a request that still waits for the other nodes.
+        self.metadata.put_in_force().await.map_err(|_| Failure::unavailable())?;
         Ok(ImportedRow { changed: plan.phases.values().flatten().count() as u64, notes: plan.notes })
     }
 

@@ -59,9 +59,13 @@ impl Scenario {
             (Some(mutation), _) if mutation.needs_features() => Some(Self::Features),
             (Some(Mutation::ConfirmsItself), _) | (None, 17) => Some(Self::DeposedLeader),
             (Some(Mutation::DoesNotFence), _) | (None, 18) => Some(Self::AbandonedMajority),
-            (Some(Mutation::KeepsLease | Mutation::HidesGrants | Mutation::AnswersExisting), _) | (None, 19) => {
-                Some(Self::MissedBinding)
-            }
+            (
+                Some(
+                    Mutation::KeepsLease | Mutation::HidesGrants | Mutation::AnswersExisting | Mutation::NeverForwards,
+                ),
+                _,
+            )
+            | (None, 19) => Some(Self::MissedBinding),
             (None, 5..17) => Some(Self::Features),
             _ => None,
         }
@@ -282,7 +286,8 @@ impl World {
         let for_us = self.faults.from(500_000, 14_000_000);
         let links = |id| [(absent, id), (id, absent)];
         let all = (1..=nodes).filter(|id| *id != absent).flat_map(links).collect();
-        match self.faults.below(6) {
+        let fault = self.faults.below(6);
+        match fault {
             0 => self.nodes.get_mut(&absent).expect("a node").frozen_until_us = self.now_us + for_us,
             1 => self.block_for(all, for_us),
             2 => self.block_for(links(other).into(), for_us),
@@ -298,6 +303,9 @@ impl World {
         // The nodes may have noticed the fault before the first declaration.
         let pause_ms = *self.faults.pick(&[0, 1_500]);
         self.pass(pause_ms)?;
+        if matches!(fault, 2 | 4) && pause_ms > 0 && for_us > 10_000_000 {
+            self.check_detour(other)?;
+        }
         if self.faults.below(2) == 0 {
             // Others have asked for the same before, and nobody has answered them.
             self.options.subscribers[1].changes(1, other).for_each(|change| self.ask(other, change));
@@ -308,6 +316,20 @@ impl World {
         (self.options.messages, self.options.faulty_ms) = (10, end_us.max(self.now_us) / 1_000 + 1_000);
         self.at(1_000 * self.options.faulty_ms, Event::Heal);
         self.run()
+    }
+
+    /// Checks that a node which has lost one peer link need not wait for that peer's lease at every barrier.
+    fn check_detour(&mut self, id: NodeId) -> Result<(), Violation> {
+        // A full mailbox or peer link can lose one attempt.
+        for _ in 0..5 {
+            let answer = self.nodes[&id].process.as_ref().expect("no node has failed").client.put_in_force();
+            self.after_step(id, Ok(()));
+            self.pass(200)?;
+            if !answer.is_empty() {
+                return Ok(());
+            }
+        }
+        Err(Violation(format!("the barriers of node {id} wait for a peer that other nodes reach")))
     }
 
     /// Lets a client on node 5 poll an empty queue, which node 1 leads with replicas on nodes 2 and 3.

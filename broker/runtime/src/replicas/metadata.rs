@@ -782,11 +782,7 @@ impl MetadataReplica {
             PeerEvent::BarrierAsked(node, barrier) => self.barrier_asked(node, barrier),
             PeerEvent::LeaseAsked(node, request) => self.lease_asked(node, request),
             PeerEvent::LeaseGranted(node, grant) => self.lease_granted(node, grant),
-            PeerEvent::BarrierPassed(node, passed) => {
-                self.setup.client.view().set_lagging(node, passed.lags);
-                self.barrier_passed(node, passed.request, &passed.grants);
-                self.add_witness(node, passed.request);
-            }
+            PeerEvent::BarrierPassed(node, passed) => self.barrier_answered(node, passed),
         }
     }
 

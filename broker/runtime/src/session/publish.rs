@@ -190,10 +190,13 @@ impl Session {
             return routed;
         }
         let is_certain = match &routed {
-            // A queue that is addressed by its name answers for itself.
+            // A replicated queue that is addressed by its name answers for itself. A transient one does not learn that
+            // it was deleted while its node is cut off.
             Ok(to) => {
+                let catalog = self.catalog();
+                let is_replicated = |group: &u64| catalog.queue_by_group(*group).is_some_and(|it| !it.is_transient());
                 let has_one_name = message.exchange.is_empty() && message.head.attributes.copies.is_none();
-                has_one_name && (to.is_routed || !to.requesters.is_empty())
+                has_one_name && (to.groups.iter().any(is_replicated) || !to.requesters.is_empty())
             }
             Err(refusal) => refusal.reason != Reason::NotFound,
         };
@@ -205,7 +208,8 @@ impl Session {
             return routed;
         }
         match self.check_current() {
-            Err(refusal) if refusal.reason == Reason::Undecided => Err(refusal),
+            // An MQTT client repeats what has had no answer when its connection ends. No later message may pass that.
+            Err(refusal) if refusal.reason == Reason::Undecided || self.permissions.client_id.is_some() => Err(refusal),
             _ => Ok(Targets {
                 groups: [].into(),
                 requesters: Vec::new(),

@@ -182,7 +182,7 @@ impl Session {
         if is_to_use {
             queue.check_access(self.id)?;
         }
-        if self.io.has_lease && !self.is_in_force(queue.group) {
+        if is_to_use && !self.is_in_force(queue.group) {
             let retry = Retry::InspectQueue { name: name.into(), is_counted, is_to_use };
             return self.put_in_force(channel, Operation::InForce(Box::new(retry)));
         }

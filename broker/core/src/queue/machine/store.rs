@@ -546,7 +546,8 @@ impl QueueMachine {
             will: will.map(|(log_ref, will)| self.keep_will(log_ref, &will, connect.will_delay_s)),
             epoch: store.epoch,
             user: connect.user,
-            was_present: was_present || !client.holds.is_empty(),
+            // An imported queue is a session. One that a connection has only declared before it ended is none.
+            was_present: was_present || client.holds.iter().any(|hold| !store.is_announced(&hold.queue)),
             is_refused: false,
             ..client
         };

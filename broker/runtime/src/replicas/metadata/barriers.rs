@@ -9,14 +9,15 @@
 //! starts: logins, running consumers, bridges and replicas.
 //!
 //! A barrier also needs a majority of the voters, and waits until the leases that they have granted to the nodes which
-//! have not passed it have ended: see `lease.rs`.
+//! have not passed it have ended: see `lease.rs`. A node that only some others reach goes on renewing its lease. So that
+//! not every change waits for that, those others forward the barrier and its answer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tokio::sync::oneshot;
 use warren_cluster::NodeId;
 use warren_core::metadata::{Lease, Outcome};
-use warren_proto::node::{Barrier, BarrierPassed, OpenGrant, node_message::Kind};
+use warren_proto::node::{Barrier, BarrierPassed, Detour, OpenGrant, node_message::Kind};
 
 use super::{Answers, MetadataReplica, REPEAT_TICKS, WAIT_TICKS};
 
@@ -63,7 +64,7 @@ impl MetadataReplica {
         }
         let request = self.next_barrier;
         self.next_barrier += 1;
-        let barrier = Barrier { index: self.published, request, may_defer, suspect: 0 };
+        let barrier = Barrier { index: self.published, request, may_defer, ..Barrier::default() };
         let (routing_version, (passed, grants)) = (self.setup.client.view().routing_version(), Default::default());
         self.barriers.own.insert(request, Waiting { barrier, routing_version, passed, grants, answers, age: 0 });
         self.send_barrier(&self.barriers.own[&request]);
@@ -88,12 +89,44 @@ impl MetadataReplica {
     }
 
     fn send_barrier(&self, waiting: &Waiting) {
+        let (directory, origin) = (&self.setup.directory, self.setup.io.node);
         for node in self.awaited(waiting) {
-            self.setup.directory.tell(node, Kind::Barrier(waiting.barrier));
+            directory.tell(node, Kind::Barrier(waiting.barrier));
+        }
+        let live = self.shell.core().machine().catalog().nodes().filter(|(_, node)| node.live).map(|(id, _)| id);
+        for target in live.filter(|node| !self.hears(*node) && !waiting.passed.contains(node)) {
+            let barrier = Barrier { detour: Some(Detour { origin, target }), ..waiting.barrier };
+            for node in self.peers.keys().filter(|node| self.hears(**node)) {
+                directory.tell(*node, Kind::Barrier(barrier));
+            }
         }
     }
 
-    pub(super) fn barrier_passed(&mut self, node: NodeId, request: u64, grants: &[OpenGrant]) {
+    fn forward_to(&self, node: NodeId, message: Kind) {
+        if self.hears(node) {
+            self.setup.directory.tell(node, message);
+        }
+    }
+
+    pub(super) fn barrier_answered(&mut self, from: NodeId, passed: BarrierPassed) {
+        let node = match passed.detour {
+            Some(detour) if detour.origin != self.setup.io.node => {
+                return self.forward_to(detour.origin, Kind::BarrierPassed(passed));
+            }
+            Some(detour) => detour.target,
+            None => {
+                self.add_witness(from, passed.request);
+                from
+            }
+        };
+        self.setup.client.view().set_lagging(node, passed.lags);
+        // A forwarded answer may be for an earlier incarnation's request with this number.
+        if self.barriers.own.get(&passed.request).is_some_and(|waiting| waiting.barrier.index == passed.index) {
+            self.barrier_passed(node, passed.request, &passed.grants);
+        }
+    }
+
+    fn barrier_passed(&mut self, node: NodeId, request: u64, grants: &[OpenGrant]) {
         let now_ms = self.lease_clock_ms();
         if let Some(waiting) = self.barriers.own.get_mut(&request)
             && waiting.passed.insert(node)
@@ -142,6 +175,9 @@ impl MetadataReplica {
     }
 
     pub(super) fn barrier_asked(&mut self, node: NodeId, barrier: Barrier) {
+        if let Some(detour) = barrier.detour.filter(|detour| detour.target != self.setup.io.node) {
+            return self.forward_to(detour.target, Kind::Barrier(barrier));
+        }
         let barriers = &mut self.barriers;
         // Only a node's latest question about a suspect needs an answer.
         let is_replaced = |held: &Barrier| *held == barrier || (held.suspect != 0 && held.suspect == barrier.suspect);
@@ -168,10 +204,10 @@ impl MetadataReplica {
             let hears_suspect = self.peers.get(&barrier.suspect).is_some_and(|state| state.is_up());
             let passes = (barrier.index <= published || (lags && barrier.may_defer)) && !hears_suspect;
             if passes {
+                let Barrier { request, index, detour, .. } = *barrier;
                 let grants = self.leases.open_grants(view.lease().now_ms());
-                self.setup
-                    .directory
-                    .tell(*node, Kind::BarrierPassed(BarrierPassed { request: barrier.request, lags, grants }));
+                let passed = BarrierPassed { request, lags, grants, index, detour };
+                self.setup.directory.tell(*node, Kind::BarrierPassed(passed));
             }
             !passes
         });

@@ -324,8 +324,9 @@ impl World {
         for _ in 0..5 {
             let answer = self.nodes[&id].process.as_ref().expect("no node has failed").client.put_in_force();
             self.after_step(id, Ok(()));
-            self.pass(200)?;
-            if !answer.is_empty() {
+            let began_ms = self.now_ms();
+            self.wait_until("a barrier has ended", |_| !answer.is_empty())?;
+            if self.now_ms() < began_ms + 250 {
                 return Ok(());
             }
         }

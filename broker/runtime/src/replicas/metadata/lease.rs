@@ -87,6 +87,10 @@ impl MetadataReplica {
 
     /// Sets the lease to the time until which a majority has granted it, and returns that time.
     pub(super) fn update_lease(&mut self) -> u64 {
+        // The time until a node has joined does not count as time for which its clients have waited.
+        if !self.joined {
+            return 0;
+        }
         let (own, now_ms) = (self.setup.io.node, self.lease_clock_ms());
         let Leases { held, pending, .. } = &mut self.leases;
         pending.retain(|(voter, grant)| {
@@ -99,7 +103,7 @@ impl MetadataReplica {
         let end = |voter| if voter == own { u64::MAX } else { held.get(&voter).copied().unwrap_or(0) };
         let mut ends = Vec::from_iter(self.shell.core().members().iter().copied().map(end));
         ends.sort_unstable_by(|one, other| other.cmp(one));
-        let until_ms = ends.get(ends.len() / 2).copied().filter(|_| self.joined && self.is_live(own)).unwrap_or(0);
+        let until_ms = ends.get(ends.len() / 2).copied().filter(|_| self.is_live(own)).unwrap_or(0);
         self.setup.client.view().lease().hold_until(until_ms);
         until_ms
     }

@@ -154,7 +154,6 @@ fn random_seeds_violate_no_invariant() {
         sum.early,
         sum.handovers,
         sum.reads,
-        sum.panics,
         sum.lost_disks,
         sum.disk_reads,
         sum.repairs,
@@ -178,6 +177,8 @@ fn random_seeds_violate_no_invariant() {
             .any(|name| number(name).is_some());
     assert!(is_partial || !sum.features.contains(&0), "some exits were never taken: {sum:?}");
     assert!(is_partial || !each.contains(&0), "half of it did not happen: {sum:?}");
+    // Few seeds have them. For short runs, one of those is a regression seed.
+    assert!(is_partial || done < 2_000 || sum.panics > 0, "no replica has panicked: {sum:?}");
     assert!(is_partial || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");
     let least = number("SIMULATION_MIN").unwrap_or(1);
     assert!(done >= least, "only {done} seeds in time, not {least}");

@@ -250,7 +250,7 @@ impl Mutation {
     /// has done so before, which saves time.
     pub(crate) fn first_seed(self) -> u64 {
         match self {
-            Self::ForgetsVote => 41,
+            Self::ForgetsVote => 46,
             Self::DropsLiveEntry => 199,
             Self::LosesEvents => 273,
             Self::HidesLoss => 324,
@@ -262,18 +262,20 @@ impl Mutation {
             Self::ForgetsCheckpoint => 8,
             Self::RetriesAllQueues => 18,
             Self::OverstatesDemand => 12,
-            Self::FillsHoles => 9,
-            Self::NeverRenews => 119,
-            Self::HidesResend => 62,
+            Self::FillsHoles => 10,
+            Self::NeverRenews => 173,
+            Self::HidesResend => 118,
+            Self::NeverForwards => 24,
             Self::IgnoresConditions => 5,
-            Self::SkipsCorrupt => 524,
+            Self::EndsWithDeadLetters => 32,
+            Self::SkipsCorrupt => 1088,
             Self::DeniesCopies => 14,
-            Self::KeepsDeadSessions => 6,
+            Self::KeepsDeadSessions => 11,
             Self::KeepsOldCopy => 27,
             Self::TrustsDamagedBody => 33,
-            Self::IgnoresFence => 483,
+            Self::IgnoresFence => 759,
             Self::NeverClaims => 19,
-            Self::ClosesEarly => 5,
+            Self::ClosesEarly => 26,
             Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers => {
                 crate::logins::FIRST_SEED
             }

@@ -206,6 +206,11 @@ impl Devices {
     pub(crate) fn doubt(&mut self, node: NodeId, index: u64, now_us: u64) {
         let missed = self.shared.missed.entry(node).or_default();
         *missed = (index.max(missed.0), now_us);
+        self.doubt_connections(node, now_us);
+    }
+
+    /// Records that the cluster may end a node's connections.
+    pub(crate) fn doubt_connections(&mut self, node: NodeId, now_us: u64) {
         for key in self.open_keys() {
             Some(self.shared.connection(key)).filter(|it| it.node == node).into_iter().for_each(|it| it.doubt(now_us));
         }

@@ -2,6 +2,7 @@
 
 use bytes::Buf as _;
 use warren_cluster::NodeId;
+use warren_cluster::group::Role;
 use warren_cluster::transport::{Envelope, Port, Transport as _};
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{Events, SessionId, peek_read};
@@ -76,6 +77,12 @@ impl World {
             let is_up = |node: NodeId| node == id || peers.iter().any(|(peer, state)| *peer == node && state.is_up());
             for node in self.nodes.keys().filter(|node| !is_up(**node)) {
                 devices.doubt(*node, process.applied().0, self.now_us);
+            }
+            // A node can be marked down just after it is heard again. That also ends the connections since then.
+            if process.metadata.core().role() == Role::Leader {
+                for (node, _) in process.applied().1.nodes().filter(|(_, known)| !known.live) {
+                    devices.doubt_connections(node, self.now_us);
+                }
             }
         }
         for seat in &self.seats {

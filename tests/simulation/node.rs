@@ -429,8 +429,8 @@ impl NodeProcess {
         let own = self.io.node;
         groups.retain(|group| match catalog.queue_by_group(*group) {
             Some(queue) if !queue.replicas().contains(&own) => {
-                let state = self.io.store.state(*group).expect("a healthy store");
-                !state.is_some_and(|state| state.removed)
+                // The node may not have found a damaged record yet.
+                !matches!(self.io.store.state(*group), Ok(Some(state)) if state.removed)
             }
             Some(_) => false,
             None => *group != GROUP,

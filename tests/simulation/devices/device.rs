@@ -313,7 +313,10 @@ impl Device {
         let number = shared.promises.identify(publish, shared.now_us)?;
         let at = self.subscription.ok_or_else(|| format!("{publish:?} arrives without a subscription"))?;
         let (message, subscription) = (&shared.promises.messages[number], &mut shared.promises.subscriptions[at]);
-        subscription.retained.extend(message.retain.then(|| (publish.topic.clone(), number)));
+        if message.retain {
+            let newest = subscription.retained.entry(publish.topic.clone()).or_default();
+            *newest = number.max(*newest);
+        }
         let is_later = subscription.granted_us.is_some_and(|granted_us| granted_us < message.sent_us);
         if publish.retain && is_later && self.subscribes == 1 && self.role == Role::Subscriber {
             return Err(format!("message {number} was published after the SUBACK, and arrives as a retained one"));

@@ -42,7 +42,7 @@ pub(super) struct Subscription {
     /// It was a clean session's, and the cluster may have gone on without its node's inbox before it ended.
     pub(super) may_have_gaps: bool,
     pub(super) arrivals: BTreeMap<usize, Arrival>,
-    /// For each topic, the last message that it has got and that was published with retain.
+    /// For each topic, the newest message that it has got and that was published with retain.
     pub(super) retained: BTreeMap<String, usize>,
 }
 

@@ -72,8 +72,8 @@ struct Reader {
     delivery_max: u64,
     /// For a consumer with link credit: its latest grant, with `echo` 0 once it is answered.
     grant: Option<queue::Grant>,
-    /// The number of the request that has brought `grant`.
-    grant_request: u64,
+    /// The number of the session's latest request for this reader.
+    request: u64,
     /// The total size of all deliveries so far, in bytes. Delivery stops at `bytes_max`; the last delivery may exceed
     /// it.
     bytes: u64,
@@ -210,13 +210,14 @@ impl Readers {
             };
             let key = (session, asked.consumer);
             match self.readers.get_mut(&key) {
-                Some(reader) if asked.credit_only => {
+                // The session does not repeat credit that was confirmed, so a late copy of a request must not undo that.
+                Some(reader) if asked.credit_only || request.number < reader.request => {
                     if asked.grant.is_none() {
                         reader.delivery_max = reader.delivery_max.max(asked.delivery_max);
-                    } else if request.number > reader.grant_request {
-                        reader.delivery_max = asked.delivery_max;
-                        (reader.grant, reader.grant_request) = (asked.grant, request.number);
+                    } else if request.number > reader.request {
+                        (reader.delivery_max, reader.grant) = (asked.delivery_max, asked.grant);
                     }
+                    reader.request = reader.request.max(request.number);
                     reader.bytes_max = reader.bytes_max.max(asked.bytes_max);
                 }
                 _ => {
@@ -224,7 +225,7 @@ impl Readers {
                         next: asked.next,
                         delivery_max: asked.delivery_max,
                         grant: asked.grant,
-                        grant_request: request.number,
+                        request: request.number,
                         bytes: asked.bytes,
                         bytes_max: asked.bytes_max,
                         from: offset,

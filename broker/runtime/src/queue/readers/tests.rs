@@ -724,6 +724,23 @@ fn first_turn(log: &mut Log, sql: &str, filter: &[&str]) -> Vec<u64> {
 }
 
 #[test]
+fn a_late_copy_of_a_request_does_not_undo_later_credit() {
+    let mut world = World::new(Config::default(), At::Offset(0), &[], 50, 50);
+    world.flush(false);
+    let first = world.requests[0].clone();
+    for _ in 0..2 {
+        world.work(false);
+        world.arrive();
+        world.settle(50);
+        world.flush(false);
+    }
+    assert_eq!((world.got.len(), world.requests.len()), (50, 0));
+    world.requests.push_back(first);
+    world.log.publish(10, 5);
+    world.finish(0);
+}
+
+#[test]
 fn expressions_run_only_in_their_turns_and_end_with_their_session() {
     let (log, readers) = (&mut Log::new(Config::default()), &mut Readers::default());
     log.publish(500, 5);

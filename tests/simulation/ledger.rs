@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster::GroupId;
-use warren_core::metadata::{Catalog, Destination, Queue};
+use warren_core::metadata::{Catalog, Destination, Lease, Queue};
 use warren_core::queue::machine::Stats;
 use warren_proto::record::Exit as Counter;
 
@@ -172,11 +172,11 @@ impl Ledger {
     }
 
     /// Whether one of a message's first `stays` may have begun twice by `at_ms`. A redeclared queue is a new target, so
-    /// it can get a dead letter that its predecessor has had.
+    /// it can get a dead letter that its predecessor has had. A node routes to the predecessor until its lease has ended.
     fn may_have_copies(&self, id: MessageId, stays: usize, at_ms: u64) -> bool {
         let message = &self.messages[&id];
-        let is_new =
-            |history: &History| history.declared_ms.iter().any(|ms| (message.published_ms..=at_ms).contains(ms));
+        let since_ms = message.published_ms.saturating_sub(Lease::LENGTH_MS_MAX);
+        let is_new = |history: &History| history.declared_ms.iter().any(|ms| (since_ms..=at_ms).contains(ms));
         (usize::from(message.delay_ms.is_none())..stays).any(|deaths| match message.stays.get(&deaths) {
             Some(stay) => self.histories.get(stay.queue).is_some_and(is_new),
             None => self.histories.iter().any(is_new),

@@ -257,7 +257,9 @@ impl World {
         self.seat(Purpose::Publish, drawn.amqp10);
         self.seats[at].only_node = Some(sick);
         self.wait_until("a client of the sick node is served", |world| world.seats[at].client.is_served())?;
-        if applied(self, sick) < answered {
+        // A node that is too far behind serves with what it has, and confirms no route.
+        let has_given_up = self.nodes[&sick].process.as_ref().is_some_and(|it| it.client.view().has_given_up());
+        if applied(self, sick) < answered && !has_given_up {
             return Err(Violation(format!("node {sick} serves a client without the changes that were answered")));
         }
         self.nodes.get_mut(&sick).expect("a node").sick_us = 0;

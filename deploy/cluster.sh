@@ -3,17 +3,21 @@
 #   cluster.sh up          build, start, and wait until it serves clients
 #   cluster.sh down        stop all nodes in order; their data stays
 #   cluster.sh status      which nodes run, and what they say of the cluster
-#   cluster.sh kill N      SIGKILL node N
+#   cluster.sh kill N      SIGKILL node N; here and for freeze and start, zoneN means all nodes of that zone
 #   cluster.sh freeze N    SIGSTOP node N: it keeps its connections, and answers nobody
 #   cluster.sh start N     start node N again, or let it go on if it is frozen
 #   cluster.sh drill [S]   for S (30) seconds, kill and freeze nodes while clients work; then account for every message
 #   cluster.sh drill S mqtt   the same with persistent MQTT sessions and QoS 2
+#   cluster.sh drill growth   the same while a lone node grows to six, a zone is killed and a node is replaced;
+#                          begin with WARREN_NODES=1 WARREN_ZONES=3 cluster.sh up
 #   cluster.sh join        start one more node, which joins the cluster
+#   cluster.sh replace N   kill and forget node N, delete its data, and let a new node of that name join
 #   cluster.sh logs N [-f] the end of node N's log (-f: and what follows)
 #   cluster.sh ctl ARGS... warrenctl, on a node that runs
 # WARREN_CLUSTER_DIR (.cluster): data, logs, the cluster's secret. Delete it to begin anew.
 # WARREN_BIN: a directory with the program `warren` to run, instead of building it.
 # WARREN_NODES (3): how many nodes a new cluster has, 1 to 9.
+# WARREN_ZONES: the number of zones, 1 to 9, in which nodes take turns: node 1 is in zone1, node 2 in zone2. Unset: none.
 # WARREN_AMQP_BASE (5672), WARREN_CLUSTER_BASE (7101): the first of consecutive ports, one per node, on 127.0.0.1.
 # WARREN_HTTP_BASE (15672, or WARREN_AMQP_BASE + 70 if that is set): the same for the HTTP API.
 # WARREN_METRICS_BASE (15692, or WARREN_HTTP_BASE + 20): the same for metrics.
@@ -24,7 +28,7 @@
 # WARREN_HTTPS_BASE (WARREN_METRICS_BASE + 10): the same for the HTTP API with TLS, which is there if WARREN_TLS_BASE is set.
 # WARREN_MQTTS_BASE (8883, or WARREN_MQTT_BASE + 10), WARREN_WSS_BASE (WARREN_HTTPS_BASE + 10): likewise for MQTT.
 # WARREN_DRILL_RATE (3000; with MQTT 450): a drill's messages per second.
-# A cluster remembers the ports that it was given.
+# A cluster remembers the ports and zones that it was given.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -41,6 +45,9 @@ for name in WARREN_{AMQP,CLUSTER,HTTP,METRICS,TLS,HTTPS,MQTT,MQTTS,WS,WSS}_BASE;
   if ! [[ ${!name} =~ ^[1-9][0-9]{0,4}$ ]] || [ "${!name}" -gt 65400 ]; then die "$name is ${!name}: a port up to 65400"; fi
   PORTS+=("$name=${!name}")
 done
+ZONES=${WARREN_ZONES:-}
+[[ $ZONES =~ ^[1-9]?$ ]] || die "WARREN_ZONES is $ZONES: 1 to 9 zones"
+[ -z "$ZONES" ] || PORTS+=("WARREN_ZONES=$ZONES")
 AMQP_BASE=${WARREN_AMQP_BASE:-5672}
 CLUSTER_BASE=${WARREN_CLUSTER_BASE:-7101}
 HTTP_BASE=${WARREN_HTTP_BASE:-$([ -z "${WARREN_AMQP_BASE:-}" ] && echo 15672 || echo $((AMQP_BASE + 70)))}
@@ -70,7 +77,7 @@ DRILL_RATE=${WARREN_DRILL_RATE:-3000}
 DRILL_MQTT_RATE=${WARREN_DRILL_RATE:-450}
 
 # These variables would override the nodes' configuration files.
-unset WARREN_NODE WARREN_NODE_NAME WARREN_NODE_DATA_DIR WARREN_AMQP_LISTEN WARREN_MANAGEMENT_LISTEN WARREN_PROMETHEUS_LISTEN \
+unset WARREN_NODE WARREN_NODE_NAME WARREN_NODE_DATA_DIR WARREN_NODE_ZONE WARREN_AMQP_LISTEN WARREN_MANAGEMENT_LISTEN WARREN_PROMETHEUS_LISTEN \
   WARREN_CLUSTER_NAME WARREN_CLUSTER_LISTEN WARREN_CLUSTER_SEEDS WARREN_CLUSTER_SECRET WARREN_CLUSTER_SECRET_FILE \
   WARREN_MQTT_LISTEN WARREN_MQTT_WEBSOCKET_LISTEN RABBITMQ_NODENAME
 
@@ -84,6 +91,7 @@ mqtts_port() { echo $((MQTTS_BASE + $1 - 1)); }
 ws_port() { echo $((WS_BASE + $1 - 1)); }
 wss_port() { echo $((WSS_BASE + $1 - 1)); }
 cluster_port() { echo $((CLUSTER_BASE + $1 - 1)); }
+zone_of() { [ -z "$ZONES" ] || echo "zone$((($1 - 1) % ZONES + 1))"; }
 file_of() { echo "$DIR/node$1/warren.toml"; }
 
 # Prints the pid from node N's pid file, but only if that process is a warren with this node's configuration file.
@@ -150,6 +158,7 @@ write_files() {
 [node]
 name = "warren$n"
 data_dir = "$DIR/node$n/data"
+zone = "$(zone_of "$n")"
 [cluster]
 listen = "127.0.0.1:$(cluster_port "$n")"
 seeds = [$seeds]
@@ -254,6 +263,47 @@ number() {
   echo "$1"
 }
 
+# Prints the number of a node, or those of a zone's nodes.
+numbers() {
+  local n found=
+  [[ ${1:-} == zone* ]] || { number "${1:-}"; return; }
+  for n in "${NODES[@]}"; do [ "$(zone_of "$n")" != "$1" ] || found+=" $n"; done
+  [ -n "$found" ] || die "No node is in $1. The cluster has ${ZONES:-no} zones: see WARREN_ZONES"
+  echo "$found"
+}
+
+# Sends a signal to the nodes that follow it, to all at once. After KILL, waits for their end.
+signal() {
+  local name=$1 n pid pids=()
+  shift
+  for n; do
+    pid=$(pid_of "$n") || die "Node $n does not run"
+    pids+=("$pid")
+  done
+  kill -"$name" "${pids[@]}"
+  [ "$name" = KILL ] || return 0
+  for pid in "${pids[@]}"; do ends "$pid" 10 || die "Process $pid is still there"; done
+  for n; do rm -f "$DIR/node$n/pid"; done
+}
+
+start() {
+  local n pid running=0
+  for n; do
+    [ -e "$(file_of "$n")" ] || die "There is no cluster in $DIR: $0 up"
+    pid_of "$n" >/dev/null || check_ports "$n"
+    launch "$n"
+  done
+  for n in "${NODES[@]}"; do
+    if pid=$(pid_of "$n") && ! is_frozen "$pid"; then running=$((running + 1)); fi
+  done
+  if [ "$running" -gt $((SIZE / 2)) ]; then
+    for n; do await "$n"; done
+  else
+    say "Node $* runs, and will serve clients once more than half of the cluster's $SIZE nodes do: $running now." \
+      "Start the others as well: $0 up"
+  fi
+}
+
 up() {
   if [ -z "${WARREN_BIN:-}" ]; then
     build_program
@@ -282,16 +332,29 @@ Stop it:            deploy/cluster.sh down        Logs: deploy/cluster.sh logs 1
 TEXT
 }
 
+# Starts node N without data, and waits until it has joined.
 join() {
-  local n=$((SIZE + 1))
-  [ "$n" -le 9 ] || die "The cluster in $DIR has $SIZE nodes, and no more fit"
+  local n=$1
   any_node >/dev/null
   check_ports "$n"
-  NODES+=("$n")
   JOINING=$n write_files
   launch "$n"
   await "$n"
   say "Node $n has joined the cluster: AMQP on 127.0.0.1:$(amqp_port "$n"), MQTT on $(mqtt_port "$n"), HTTP on $(http_port "$n")"
+}
+
+replace() {
+  local n=$1 other why until=$((SECONDS + 10))
+  [ "$SIZE" -ge 3 ] || die "A cluster of $SIZE has no majority without node $n: $0 join"
+  ! pid_of "$n" >/dev/null || signal KILL "$n"
+  other=$(any_node) || exit
+  # The cluster refuses until it has noticed the node's end.
+  until why=$(ctl_of "$other" -q forget_cluster_node "warren$n" 2>&1); do
+    [ $SECONDS -lt $until ] || die "Node $n keeps its data, and can be started again. $why"
+    sleep 0.2
+  done
+  rm -rf "$DIR/node$n/data"
+  join "$n"
 }
 
 down() {
@@ -331,70 +394,79 @@ status() {
   ctl_of "$n" cluster_status || exit
 }
 
-# Each node is killed and frozen in turn, one at a time. `warren perf` runs the clients and the faults, and cleans up.
+# `warren perf` runs the clients and the faults, and cleans up. The faults call this script.
+# shellcheck disable=SC2016 # the faults' shell expands it
+SELF='"$CLUSTER_SH"'
+check() {
+  unset WARREN_NODES
+  CLUSTER_SH=$TOP/deploy/cluster.sh exec "$BIN/warren" perf --check \
+    --publishers 9 --consumers 9 --size 256 --queue-prefix "drill-$$" --delete "$@"
+}
+
+# Each node is killed and frozen in turn, one at a time.
 drill() {
-  local seconds=$1 scheme=$2 n pid turn self arguments=(--queues 3 --rate "$DRILL_RATE") what='3 durable queues'
+  local seconds=$1 scheme=$2 n pid turn arguments=(--queues 3 --rate "$DRILL_RATE") what='3 durable queues'
   case $scheme in
     amqp) ;;
     mqtt) arguments=(--queues 9 --qos 2 --rate "$DRILL_MQTT_RATE") what='9 topics with QoS 2' ;;
     *) die "A drill with $scheme? amqp or mqtt" ;;
   esac
-  if ! [[ $seconds =~ ^[1-9][0-9]{0,5}$ ]] || [ "$seconds" -gt $DRILL_S_MAX ]; then
-    die "A drill of $seconds seconds? 1 to $DRILL_S_MAX"
-  fi
   any_node >/dev/null
   for n in "${NODES[@]}"; do
     if ! pid=$(pid_of "$n") || is_frozen "$pid"; then die "A drill begins with all nodes at work: $0 start $n"; fi
-    arguments+=(--uri "$scheme://guest:guest@127.0.0.1:$("${scheme}_port" "$n")")
   done
-  # shellcheck disable=SC2016 # the faults' shell expands it
-  self='"$CLUSTER_SH"'
+  if [ "$seconds" = growth ]; then
+    if [ "$SIZE" -ne 1 ] || [ "$ZONES" != 3 ]; then
+      die "This drill begins with a new cluster: WARREN_NODES=1 WARREN_ZONES=3 $0 up"
+    fi
+    for n in {1..6}; do arguments+=(--uri "$scheme://guest:guest@127.0.0.1:$("${scheme}_port" "$n")"); done
+    local join="$SELF join" settle="$SELF ctl -t $READY_S await_redundancy"
+    say "9 publishers and 9 consumers work on $what while the cluster grows and nodes fail. Ctrl-C ends it early."
+    check --once "${arguments[@]}" \
+      --fault "grown to 3 nodes" "$join && $join" "$settle" \
+      --fault "grown to 6 nodes" "$join && $join && $join" "$settle" \
+      --fault "zone1 killed" "$SELF kill zone1" "$SELF start zone1 && $settle" \
+      --fault "node 2 replaced" "$SELF kill 2" "$SELF replace 2 && $settle" \
+      --fault "zone3 killed" "$SELF kill zone3" "$SELF start zone3 && $settle"
+  fi
+  if ! [[ $seconds =~ ^[1-9][0-9]{0,5}$ ]] || [ "$seconds" -gt $DRILL_S_MAX ]; then
+    die "A drill of $seconds seconds? 1 to $DRILL_S_MAX, or growth"
+  fi
+  for n in "${NODES[@]}"; do arguments+=(--uri "$scheme://guest:guest@127.0.0.1:$("${scheme}_port" "$n")"); done
   for turn in 0 1; do
     for n in "${NODES[@]}"; do
       if [ $(((n + turn) % 2)) -eq 1 ]; then
-        arguments+=(--fault "node $n killed" "$self kill $n" "$self start $n")
+        arguments+=(--fault "node $n killed" "$SELF kill $n" "$SELF start $n")
       else
-        arguments+=(--fault "node $n frozen" "$self freeze $n" "$self start $n")
+        arguments+=(--fault "node $n frozen" "$SELF freeze $n" "$SELF start $n")
       fi
     done
   done
   say "For $seconds s, 9 publishers and 9 consumers work on $what while nodes fail. Ctrl-C ends it early."
   [ "$SIZE" -ge 3 ] || say "With fewer than 3 nodes, no majority is left when one fails: clients wait until it is back."
-  CLUSTER_SH=$TOP/deploy/cluster.sh exec "$BIN/warren" perf --check --seconds "$seconds" \
-    --publishers 9 --consumers 9 --size 256 --queue-prefix "drill-$$" --delete "${arguments[@]}"
+  check --seconds "$seconds" "${arguments[@]}"
 }
 
 case ${1:-} in
   up) up ;;
-  join) join ;;
+  join)
+    [ "$SIZE" -lt 9 ] || die "The cluster in $DIR has $SIZE nodes, and no more fit"
+    NODES+=($((SIZE + 1)))
+    join $((SIZE + 1)) ;;
+  replace)
+    n=$(number "${2:-}") || exit
+    replace "$n" ;;
   down) down ;;
   status) status ;;
   drill) drill "${2:-30}" "${3:-amqp}" ;;
-  kill)
-    n=$(number "${2:-}") || exit
-    pid=$(pid_of "$n") || die "Node $n does not run"
-    kill -KILL "$pid"
-    ends "$pid" 10 || die "Process $pid is still there"
-    rm -f "$DIR/node$n/pid" ;;
-  freeze)
-    n=$(number "${2:-}") || exit
-    pid=$(pid_of "$n") || die "Node $n does not run"
-    kill -STOP "$pid" ;;
-  start)
-    n=$(number "${2:-}") || exit
-    [ -e "$(file_of "$n")" ] || die "There is no cluster in $DIR: $0 up"
-    pid_of "$n" >/dev/null || check_ports "$n"
-    launch "$n"
-    running=0
-    for other in "${NODES[@]}"; do
-      if pid=$(pid_of "$other") && ! is_frozen "$pid"; then running=$((running + 1)); fi
-    done
-    if [ "$running" -gt $((SIZE / 2)) ]; then
-      await "$n"
-    else
-      say "Node $n runs, and will serve clients once more than half of the cluster's $SIZE nodes do: $running now." \
-        "Start the others as well: $0 up"
-    fi ;;
+  kill | freeze | start)
+    n=$(numbers "${2:-}") || exit
+    read -ra chosen <<<"$n"
+    case $1 in
+      kill) signal KILL "${chosen[@]}" ;;
+      freeze) signal STOP "${chosen[@]}" ;;
+      start) start "${chosen[@]}" ;;
+    esac ;;
   logs)
     n=$(number "${2:-}") || exit
     exec tail -n 100 ${3:+-F} "$DIR/node$n/log" ;;

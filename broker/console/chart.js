@@ -11,7 +11,7 @@ export const events = signal([]);
 const MARKED = new Set(["node_down", "node_up", "alarm", "alarm_end", "leader", "drain", "revive", "policy", "consumers_lost"]);
 /** Which kinds of events are bad news. */
 export const toneOf = (kind) =>
-  ({ node_down: "bad", alarm: "bad", node_up: "good", alarm_end: "good", revive: "good", drain: "warn", consumers_lost: "warn" })[kind] ?? "";
+  ({ node_down: "bad", alarm: "bad", node_up: "good", alarm_end: "good", revive: "good", drain: "warn", redundancy: "warn", redundancy_end: "good", consumers_lost: "warn" })[kind] ?? "";
 
 const dark = matchMedia("(prefers-color-scheme: dark)");
 export const theme = signal(localStorage.getItem("warren.theme") ?? "");

@@ -67,7 +67,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("queue/machine", "amqp10 amqp10/message backup message mqtt mqtt/message name queue_settings"),
     ("queue_settings", "name"),
     ("recovery", "cluster_port metadata name replicas"),
-    ("replicas", "clock contain directory exchange fatal mailbox metadata queue"),
+    ("replicas", "alarms clock contain directory exchange fatal mailbox metadata queue"),
     ("reset", "stage"),
     ("statistics", "alarms clock metadata name queue/client queue/machine"),
     ("stopped", "joining metadata process recovery reset stage"),

@@ -14,6 +14,30 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} reaches no majority of {{ $value }} queues"
+      - alert: WarrenNodeWithoutMajority
+        expr: warren_no_majority > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} hears no majority of its cluster, and serves no clients"
+      - alert: WarrenTooFewReplicas
+        expr: warren_queues_under_replicated > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} queues have too few replicas, as {{ $labels.instance }} sees it"
+      - alert: WarrenZoneHasMajority
+        expr: warren_groups_with_zone_majority > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} queues, or the whole cluster of {{ $labels.instance }}, would stop without one zone"
+      - alert: WarrenReplicasDoNotSettle
+        expr: warren_moves + warren_reconciliation_paused > 0
+        for: 6h
+        labels: { severity: warning }
+        annotations:
+          summary: "In the cluster of {{ $labels.instance }}, replicas have been moving or reconciliation has been paused for hours"
       - alert: WarrenQueueCrashed
         expr: warren_crashed_replicas > 0
         labels: { severity: critical }

@@ -429,7 +429,7 @@ impl World {
             return;
         }
         let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
-        let Some(process) = process.filter(|process| process.is_ready()) else { return };
+        let Some(process) = process.filter(|process| process.accepts_clients()) else { return };
         self.next_session = key;
         process.open_session(key, Some((SEAT, key)), warren_mqtt::OFFER.start, now_us);
         device.connect(key, id, process.number, shared);

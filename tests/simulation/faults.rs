@@ -484,7 +484,7 @@ impl World {
             return;
         }
         let Some(process) = node.process.as_mut() else { return };
-        if !process.is_ready() {
+        if !process.accepts_clients() {
             return;
         }
         self.next_session = key;

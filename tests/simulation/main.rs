@@ -9,6 +9,7 @@
 //! SIMULATION_BRIDGES=1 SIMULATION_SEEDS=500 ...       # every seed runs a bridge
 //! SIMULATION_FEATURES=1 SIMULATION_SEEDS=500 ...      # every seed runs the feature workload
 //! SIMULATION_LEASES=1 SIMULATION_SEEDS=500 ...        # every seed binds a queue while a node is away
+//! SIMULATION_REDUNDANCY=1 SIMULATION_SEEDS=500 ...    # every seed grows a cluster, or cuts a node off
 //! SIMULATION_MARKS=1 SIMULATION_SEEDS=500 ...         # prints the marks that each seed reaches
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
@@ -172,9 +173,15 @@ fn random_seeds_violate_no_invariant() {
         sum.foreign_stores,
     ];
     let is_partial = done < 100
-        || ["SIMULATION_SCENARIOS", "SIMULATION_BRIDGES", "SIMULATION_FEATURES", "SIMULATION_LEASES"]
-            .into_iter()
-            .any(|name| number(name).is_some());
+        || [
+            "SIMULATION_SCENARIOS",
+            "SIMULATION_BRIDGES",
+            "SIMULATION_FEATURES",
+            "SIMULATION_LEASES",
+            "SIMULATION_REDUNDANCY",
+        ]
+        .into_iter()
+        .any(|name| number(name).is_some());
     assert!(is_partial || !sum.features.contains(&0), "some exits were never taken: {sum:?}");
     assert!(is_partial || !each.contains(&0), "half of it did not happen: {sum:?}");
     // Few seeds have them. For short runs, one of those is a regression seed.

@@ -8,7 +8,7 @@ use warren_cluster::log::bodies::Change;
 use warren_cluster::machine::Meta;
 use warren_codec::amqp091::Method;
 use warren_codec::mqtt::{Code, Packet, Qos};
-use warren_core::metadata::GROUP;
+use warren_core::metadata::{self, GROUP};
 use warren_core::queue::machine::{Config, QueueMachine};
 use warren_proto::record::{
     BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, Exit, NumberRange, Outcome, SessionId, batches, system,
@@ -167,9 +167,19 @@ pub(crate) enum Mutation {
     DropsDeadLetters,
     /// A queue that has ended does not wait for its dead letters.
     EndsWithDeadLetters,
+    /// A queue ends the sessions of a node that only its own node takes for dead.
+    TrustsOwnVerdict,
+    /// A node without a majority keeps its clients.
+    KeepsClients,
+    /// The nodes do not tell the metadata their zones.
+    HidesZones,
+    /// The reconciler's moves are lost.
+    NeverReconciles,
+    /// The reconciler forgets what an operator has wished for a queue.
+    ForgetsWish,
 }
 
-pub(crate) const ALL: [Mutation; 73] = [
+pub(crate) const ALL: [Mutation; 78] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -243,6 +253,11 @@ pub(crate) const ALL: [Mutation; 73] = [
     Mutation::IgnoresConditions,
     Mutation::DropsDeadLetters,
     Mutation::EndsWithDeadLetters,
+    Mutation::TrustsOwnVerdict,
+    Mutation::KeepsClients,
+    Mutation::HidesZones,
+    Mutation::NeverReconciles,
+    Mutation::ForgetsWish,
 ];
 
 impl Mutation {
@@ -321,6 +336,22 @@ impl Mutation {
             }
             _ => return None,
         })
+    }
+
+    /// Applies this mutation to a change of the metadata that a node submits.
+    pub(crate) fn spoil_change(self, command: &mut Option<Bytes>, request: metadata::Request) {
+        let json = command.as_ref().and_then(|command| command.splitn(2, |byte| *byte == b' ').nth(1));
+        let mut change = json.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or(metadata::Change::NoOp);
+        match (self, &mut change) {
+            (Self::NeverReconciles, metadata::Change::PlaceQueue { expected: Some(_), .. }) => {
+                change = metadata::Change::NoOp
+            }
+            (Self::ForgetsWish, metadata::Change::PlaceQueue { expected: Some(_), wish, .. }) => {
+                *wish = Default::default()
+            }
+            _ => return,
+        }
+        *command = Some(change.encode(request));
     }
 
     /// The command with which this mutation removes a queue's dead letters.

@@ -12,7 +12,7 @@ use warren_cluster::group::shell::Io;
 use warren_cluster::group::staging::SnapshotStager;
 use warren_cluster::group::{Error, Options as GroupOptions};
 use warren_cluster::liveness::{self, Liveness};
-use warren_cluster::transport::{Peer, Transport};
+use warren_cluster::transport::{Peer, PeerState, Transport};
 use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
 use warren_core::auth::{Algorithm, BackendKind, PasswordHash};
@@ -28,7 +28,7 @@ use warren_runtime::budget::NodeMemory;
 use warren_runtime::directory::{Directory, Inbound, SessionEvent};
 use warren_runtime::internal::State;
 use warren_runtime::logins::Logins;
-use warren_runtime::mailbox::MailboxRef;
+use warren_runtime::mailbox::{Mailbox as _, MailboxRef};
 use warren_runtime::metadata::client::MetadataClient;
 use warren_runtime::node::Forwarded;
 use warren_runtime::node::{NodeInbox, Reports};
@@ -37,7 +37,9 @@ use warren_runtime::queue::replica::QueueReplica;
 use warren_runtime::queue::supervisor::{Environment, SupervisedReplica};
 use warren_runtime::queue::transient::{Pool, TransientQueue};
 use warren_runtime::replicas::exchange::ExchangeRoutes;
-use warren_runtime::replicas::metadata::{ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, Updates};
+use warren_runtime::replicas::metadata::{
+    Announcement, ExchangeStep, MetadataReplica, NO_MAJORITY, PeerEvent, Recovery, Rollout, Setup, Updates,
+};
 use warren_runtime::replicas::owner::{Owner, Start};
 use warren_runtime::session::counts::LimitUsage;
 use warren_runtime::session::leaders::Leaders;
@@ -259,6 +261,9 @@ impl NodeProcess {
             panics_on: options.panics_on.clone(),
             ..GroupOptions::default()
         };
+        // Resource shortages are not simulated.
+        let bounds = Bounds { memory: Watermark::Part(1_000), disk_free: 0, data_dir: std::path::PathBuf::new() };
+        let alarms = Arc::new(Alarms::new(id, bounds));
         let setup = Setup {
             client: client.clone(),
             directory: directory.clone(),
@@ -276,19 +281,24 @@ impl NodeProcess {
             membership: net.membership.clone(),
             recovery: node.recovery.clone().map(|recovery| Recovery { until: incarnation, ..recovery }),
             bootstrap: bootstrap(number),
-            announce: (own, format!("node-{id}"), format!("node-{id}:1")),
+            announce: Announcement {
+                process: own,
+                name: format!("node-{id}"),
+                address: format!("node-{id}:1"),
+                zone: options.zone_of(id).filter(|_| mutation != Some(Mutation::HidesZones)).unwrap_or_default(),
+            },
+            reconciler: options.reconciler,
+            alarms: alarms.clone(),
             down_after_ticks: options.down_after_ticks,
             options: GroupOptions { skipped_entries: node.skipped_entries.clone(), ..group.clone() },
         };
         let metadata = MetadataReplica::open(setup)?;
         assert_eq!(net.membership.view().cluster_id, metadata.core().cluster_id(), "peer links may open from here on");
-        // Resource shortages are not simulated.
-        let bounds = Bounds { memory: Watermark::Part(1_000), disk_free: 0, data_dir: std::path::PathBuf::new() };
         let inbox = Arc::new(NodeInbox {
             directory: directory.clone(),
             metadata: Arc::new(slot.clone()),
             admin: Arc::new(NoOperators),
-            alarms: Arc::new(Alarms::new(id, bounds)),
+            alarms,
             stager: SnapshotStager::new(node.store.clone(), disk.clone(), incarnation),
         });
         directory.register(GROUP, Arc::new(slot.clone()));
@@ -328,7 +338,11 @@ impl NodeProcess {
         Ok(process)
     }
 
-    /// Whether the node accepts client connections.
+    pub(crate) fn accepts_clients(&self) -> bool {
+        self.is_ready() && !self.metadata.is_cut_off()
+    }
+
+    /// Whether the node has joined its cluster.
     pub(crate) fn is_ready(&self) -> bool {
         self.metadata.has_joined()
     }
@@ -500,7 +514,7 @@ impl NodeProcess {
         let groups: Vec<GroupId> =
             catalog.all_queues().filter(|queue| !queue.is_transient()).map(|queue| queue.group).collect();
         let group = *groups.get(drawn as usize % groups.len().max(1))?;
-        self.client.submit_later(Change::PlaceQueue { group, replicas, leader });
+        self.client.submit_later(Change::pin_queue(group, replicas, leader));
         Some(group)
     }
 
@@ -510,12 +524,23 @@ impl NodeProcess {
             (Target::Metadata, Letter::Inbound(message)) => self.metadata.handle(message),
             (Target::Metadata, Letter::Submit(mut message)) => {
                 message.is_topology &= self.mutation != Some(Mutation::NeverDefers);
+                if let Some(mutation) = self.mutation {
+                    mutation.spoil_change(&mut message.command, message.request);
+                }
                 self.metadata.submit(message);
             }
             (Target::Metadata, Letter::PeerEvent(mut event)) => {
                 match (self.mutation, &mut event) {
                     (Some(Mutation::HidesGrants), PeerEvent::BarrierPassed(_, passed)) => passed.grants.clear(),
                     (Some(Mutation::NeverForwards), PeerEvent::BarrierAsked(_, barrier)) => barrier.detour = None,
+                    (
+                        Some(Mutation::TrustsOwnVerdict),
+                        &mut PeerEvent::Peer { node, state: PeerState::Dead { incarnation } },
+                    ) => {
+                        let mailboxes = self.directory.mailboxes().into_iter();
+                        mailboxes
+                            .for_each(|mailbox| mailbox.force_send(Inbound::IncarnationEnded { node, incarnation }));
+                    }
                     _ => {}
                 }
                 self.metadata.on_peer_event(event);
@@ -599,7 +624,13 @@ impl NodeProcess {
 
     /// Ticks the metadata replica; called every 100 ms.
     pub(crate) fn tick_metadata(&mut self, wall_ms: u64) -> Result<(), Error> {
+        let was_cut_off = self.metadata.is_cut_off();
         self.metadata.tick();
+        if !was_cut_off && self.metadata.is_cut_off() && self.mutation != Some(Mutation::KeepsClients) {
+            for (key, _) in self.sessions.iter().filter(|(_, session)| session.client.is_some()) {
+                self.boxes.slot(Target::Session(*key)).force_send(SessionEvent::Close { reason: NO_MAJORITY.into() });
+            }
+        }
         self.drive(wall_ms)
     }
 

@@ -79,7 +79,7 @@ impl World {
         for queue in self.catalog_of(asked).all_queues() {
             if queue.moves().is_some() && queue.wanted().contains(&gone) {
                 let replicas = Vec::from_iter(queue.wanted().iter().copied().filter(|node| *node != gone));
-                self.ask(asked, Change::PlaceQueue { group: queue.group, leader: replicas[0], replicas });
+                self.ask(asked, Change::pin_queue(queue.group, replicas.clone(), replicas[0]));
             }
         }
     }
@@ -180,7 +180,7 @@ impl World {
             let leader = wanted[0];
             let group = queue.group;
             let replicas = wanted;
-            self.ask(asked, Change::PlaceQueue { group, replicas, leader });
+            self.ask(asked, Change::pin_queue(group, replicas, leader));
         }
         if stays {
             self.nodes.get_mut(&id).expect("a known node").may_be_expelled = true;
@@ -286,11 +286,14 @@ impl World {
             .filter(|queue| !queue.is_transient() && !queue.is_lost() && queue.wanted().len() < 3)
             .map(|queue| queue.group)
             .collect();
-        for group in &few {
+        let is_chosen =
+            |group: &&GroupId| catalog.queue_by_group(**group).is_some_and(|queue| queue.wish().size.is_some());
+        let reconciles = self.options.reconciler.is_enabled;
+        for group in few.iter().filter(|group| !reconciles || is_chosen(group)) {
             let replicas: Vec<NodeId> = self.members.iter().copied().take(3).collect();
             let leader = replicas[0];
             let group = *group;
-            self.ask(asked, Change::PlaceQueue { group, replicas, leader });
+            self.ask(asked, Change::pin_queue(group, replicas, leader));
         }
         if lost.is_empty() && few.is_empty() {
             self.task = Task::Idle;

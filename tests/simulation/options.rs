@@ -1,5 +1,7 @@
 //! The parameters of a run, drawn from its seed.
 
+use warren_cluster::NodeId;
+use warren_core::metadata::reconciler::Rules;
 use warren_core::queue::machine::Bounds;
 
 use super::features::QueuePlan;
@@ -141,6 +143,9 @@ pub(crate) struct Options {
     pub(crate) skew_ms: u64,
     /// Ticks after which an unreachable node is considered down.
     pub(crate) down_after_ticks: u32,
+    pub(crate) reconciler: Rules,
+    /// The nodes take turns in so many zones; 0: they name none.
+    pub(crate) zones: u64,
     /// Most partitions are made by a firewall that resets and refuses connections.
     pub(crate) rejects: bool,
     /// An additional node joins during the fault phase.
@@ -211,7 +216,17 @@ impl Options {
                 queue.letters = Some(Letters::draw(apart, queue.quorum));
             }
         }
+        let keeping = &mut Random::new(seed, 36_000);
         let mut options = Self {
+            reconciler: Rules {
+                is_enabled: mutation.is_none() && keeping.below(4) > 0,
+                group_size: 3,
+                group_size_min: 1,
+                moves_max: *keeping.pick(&[1, 2, 8]),
+                delay_ms: *keeping.pick(&[0, 500, 5_000]),
+                replace_after_ms: *keeping.pick(&[0, 1_000, 1_800_000]),
+            },
+            zones: *keeping.pick(&[0, 0, 2, 3]),
             nodes: if random.below(4) == 0 { 5 } else { 3 },
             queues,
             // Use a separate generator, so that older seeds without a stream queue still give the same runs.
@@ -358,6 +373,10 @@ impl Options {
             options.faulty_ms = options.faulty_ms.max(15_000);
         }
         options
+    }
+
+    pub(crate) fn zone_of(&self, node: NodeId) -> Option<String> {
+        Some(format!("zone-{}", node.checked_rem(self.zones)?))
     }
 
     /// Leaves most of the run's work to the devices.

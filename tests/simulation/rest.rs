@@ -187,11 +187,11 @@ impl World {
                 }
             }
         }
-        if unrest.is_empty() { self.kept_logs() } else { unrest }
+        if unrest.is_empty() { self.kept_logs() + &self.missing_redundancy() } else { unrest }
     }
 
     /// Whether a queue has a consumer of the session with this node, process and key.
-    fn is_attached(&self, server: Option<(NodeId, u64, u64)>) -> bool {
+    pub(crate) fn is_attached(&self, server: Option<(NodeId, u64, u64)>) -> bool {
         let session = server.and_then(|(id, _, key)| self.nodes[&id].process.as_ref()?.sessions.get(&key));
         let id = session.map(|session| session.core.session().id());
         let mut replicas = self.nodes.values().flat_map(|node| &node.process).flat_map(NodeProcess::replicas);

@@ -33,6 +33,7 @@ mod features;
 mod foreign;
 mod poison;
 mod reads;
+mod redundancy;
 mod scenario;
 mod seats;
 

@@ -9,7 +9,7 @@ use crate::cluster::free_ports;
 use crate::program::{TOP, own, warren};
 
 /// The most nodes for which a cluster has ports.
-const NODES_MAX: u16 = 5;
+const NODES_MAX: u16 = 6;
 /// What each node has a port for, as the variables `WARREN_*_BASE` call it.
 const SERVICES: [&str; 6] = ["AMQP", "CLUSTER", "HTTP", "METRICS", "MQTT", "WS"];
 
@@ -27,7 +27,7 @@ pub struct Scripted {
     /// The cluster's directory.
     pub directory: PathBuf,
     nodes: u16,
-    /// The first port of each range. A range has room for four services.
+    /// The first port of each range. A range has room for three services.
     ports: [u16; 2],
     janitor: Option<Child>,
 }
@@ -91,7 +91,7 @@ impl Scripted {
     fn port(&self, service: &str) -> u16 {
         let found = (0..).zip(SERVICES).find(|(_, known)| *known == service);
         let position: u16 = found.expect("a known service").0;
-        self.ports[usize::from(position / 4)] + NODES_MAX * (position % 4)
+        self.ports[usize::from(position / 3)] + NODES_MAX * (position % 3)
     }
 
     /// Keeps the directory, with the nodes' logs, after the cluster has been stopped.

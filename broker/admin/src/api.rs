@@ -8,12 +8,13 @@ use serde::{Deserialize, Serialize};
 use warren_admin_api::{Listener, MemoryPart};
 use warren_cluster::NodeId;
 use warren_cluster::metrics::METRICS;
-use warren_core::metadata::{Catalog, GROUP, Queue, View};
+use warren_core::metadata::{Catalog, GROUP, View};
 use warren_host::resources;
 use warren_runtime::budget::Budget;
 use warren_runtime::statistics::Statistics;
 
 use super::clients::map_in_turns;
+use super::listeners::Suspension;
 use super::local::{Question, Replica};
 use super::{Admin, shrink};
 
@@ -110,9 +111,9 @@ impl Admin {
         })
     }
 
-    /// Whether the metadata have stopped advancing on this node.
+    /// Whether the metadata have stopped advancing on this node, or it has let its clients go.
     pub fn is_metadata_stalled(&self) -> bool {
-        self.metadata.is_stalled(warren_runtime::clock::now_ms())
+        self.metadata.is_stalled(warren_runtime::clock::now_ms()) || self.listeners.is_suspended(Suspension::CutOff)
     }
 
     /// Waits until this node shows the changes that other nodes have answered so far.
@@ -133,26 +134,17 @@ impl Admin {
         &self.info.name
     }
 
-    /// How many nodes the cluster has, or is meant to have if that is more.
-    pub fn target_size(&self) -> usize {
-        self.nodes().len().max(self.info.target_size)
+    /// How many nodes have joined the cluster and started at least once, and how many it is meant to have. Nodes that are
+    /// down count, or none could pass its startup probe while another is down.
+    pub fn size_and_target(&self) -> (usize, usize) {
+        let started = self.catalog().nodes().filter(|(_, known)| known.process.incarnation > 0).count();
+        (started, self.info.target_size.max(1))
     }
 
     /// The names of the reachable nodes, including this one.
     pub fn running(&self) -> Vec<String> {
         let running = self.running_ids();
         running.into_iter().map(|node| self.name_of(node)).collect()
-    }
-
-    /// How many replicated queues have no majority among the nodes that this one reaches.
-    pub fn queues_without_majority(&self) -> usize {
-        let running = self.running_ids();
-        if running.len() == self.nodes().len() {
-            return 0;
-        }
-        let lacks_majority =
-            |queue: &&Arc<Queue>| !queue.is_transient() && !shrink::reaches_majority(queue.replicas(), &running);
-        self.catalog().all_queues().filter(lacks_majority).count()
     }
 
     /// Whether this node's clock is far from those of most others.

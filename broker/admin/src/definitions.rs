@@ -139,7 +139,7 @@ impl Admin {
         let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
         let home = NodeIncarnation { node: self.directory.node(), incarnation: self.directory.incarnation() };
         let members: Vec<_> = self.nodes().into_keys().collect();
-        let (group_size, default_queue_type) = (self.info.group_size, self.info.default_queue_type);
+        let (group_size, default_queue_type) = (self.info.reconciler.group_size, self.info.default_queue_type);
         let password_hashing = self.info.password_hashing;
         // A backup is restored as it was: a default length limit, for example, would drop its messages.
         let rules = if purpose == Purpose::Restore { Rules::default() } else { self.info.rules.clone() };

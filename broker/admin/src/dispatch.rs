@@ -13,7 +13,7 @@ use warren_runtime::contain::contain_future;
 
 use super::browse::Projection;
 use super::local::Question;
-use super::{Admin, Failure, Rows, checks, diagnostics, json, log_line, node};
+use super::{Admin, Failure, Rows, checks, diagnostics, json, log_line, node, redundancy};
 
 /// A handler at work. It is boxed, because every caller of an `async fn` compiles that function again.
 type Handling<'a> = BoxFuture<'a, Rows>;
@@ -36,6 +36,8 @@ impl Admin {
             "find_node" => row(&self.find_node(request.name("name"))?),
             "await_startup" => rows(self.check_started()?),
             "check_leaders" => self.check_leaders(request).boxed(),
+            "redundancy_status" => row(&self.redundancy_status()),
+            "check_redundancy" => rows(self.check_redundancy()?),
             "check_synced" => self.check_synced().boxed(),
             "metadata_store_status" => self.replica_rows(GROUP, self.nodes().into_keys().collect(), request).boxed(),
             "stream_status" => self.stream_status(request.name("vhost"), request.name("queue")).boxed(),
@@ -162,6 +164,8 @@ impl Admin {
             "admit_node" => self.admit_node(request).boxed(),
             "forget_cluster_node" => self.forget(node, request.is_set("leaves")).boxed(),
             "predict_node_loss" => self.node_loss(node).boxed(),
+            "pause_reconciliation" => self.submit(redundancy::pause(true)),
+            "resume_reconciliation" => self.submit(redundancy::pause(false)),
             "list_events" => self.list_events().boxed(),
             "list_feature_flags" => rows(self.feature_flags().iter().map(json).collect()),
             "enable_feature_flag" => rows(self.enable_feature_flag(request.name("flag"))?),

@@ -1,4 +1,4 @@
-//! Recent cluster events: nodes going down and up, alarms, leader changes, policy changes.
+//! Recent cluster events: nodes going down and up, alarms, redundancy, leader changes, policy changes.
 //!
 //! Once a second, each node compares its view of the cluster with the previous one and records the differences. So no
 //! other component has to report events, and each node has the full history except for its own downtime. A query merges
@@ -16,6 +16,7 @@ use warren_runtime::clock;
 use warren_runtime::statistics::Spans;
 
 use super::local::Question;
+use super::redundancy::Warnings;
 use super::{Admin, Rows, json};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -190,7 +191,7 @@ impl Admin {
         let mut catalog = self.view.catalog();
         let mut seen = self.observe(Arc::new(declared(&catalog)));
         let mut leads = led();
-        let mut consumed = FxHashSet::default();
+        let (mut consumed, mut warnings) = (FxHashSet::default(), Warnings::default());
         // The metadata at the latest polls, oldest first.
         let mut catalogs: VecDeque<Arc<Catalog>> = VecDeque::new();
         loop {
@@ -202,6 +203,10 @@ impl Admin {
             };
             let now = self.observe(declared);
             for (kind, text) in differences(&seen, &now) {
+                self.events.note(kind, text);
+            }
+            for (kind, text) in warnings.poll(&self.redundancy(), &self.names_of(self.running_ids())) {
+                tracing::warn!("{text}");
                 self.events.note(kind, text);
             }
             let leads_now = led();

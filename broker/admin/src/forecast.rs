@@ -1,11 +1,12 @@
-//! Dry runs: predicts the effect of losing a node or of publishing a message. Nothing is changed.
+//! Dry runs: predicts the effect of losing a node or a zone, or of publishing a message. Nothing is changed.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use warren_admin_api::Request;
+use warren_admin_api::{Cause, Request};
+use warren_cluster::NodeId;
 use warren_core::exchange::{RoutingInput, Work};
-use warren_core::metadata::{Purpose, Queue, Unroutable};
+use warren_core::metadata::{GROUP, Purpose, Queue, Unroutable};
 use warren_core::model::Properties;
 
 use super::definitions::arguments::from_json;
@@ -18,6 +19,10 @@ const NAMED_MAX: usize = 100;
 /// How losing a node would affect the queues. Each list names at most a hundred queues.
 #[derive(Default, serde::Serialize)]
 struct NodeLossRow {
+    /// The names of the nodes that would be lost.
+    nodes: Vec<String>,
+    /// What would become of the metadata: `unaffected`, `moving` or `stopping`. Without them, all nodes let their clients go.
+    metadata: &'static str,
     /// Queues that would not notice, because their leaders are elsewhere.
     unaffected: u64,
     /// Queues that would elect another leader at once.
@@ -41,40 +46,56 @@ fn name(queue: &Queue, names: &mut Vec<Value>) {
 }
 
 impl Admin {
-    pub(super) async fn node_loss(&self, node: &str) -> Rows {
-        let node = self.node_named(node)?;
-        let (replicas, connections) =
-            futures_util::future::join(self.replicas_of(Vec::new()), self.reachable_connections(false)).await;
+    /// The node of this name, or else the nodes of the zone.
+    fn nodes_named(&self, name: &str) -> Result<Vec<NodeId>, Failure> {
         let catalog = self.view.catalog();
-        let mut row = NodeLossRow::default();
-        let mut successors: BTreeMap<u64, u64> = BTreeMap::new();
-        for queue in catalog.all_queues().filter(|queue| !queue.is_hidden()) {
-            if queue.home().is_some_and(|process| process.node == node) {
-                row.lost += 1;
-                name(queue, &mut row.lost_queues);
-                continue;
-            }
-            let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
-            match leader_of(found) {
-                _ if !queue.replicas().contains(&node) => row.unaffected += 1,
-                Some(leader) if !has_quorum_without(leader, node) => {
+        let zone =
+            Vec::from_iter(catalog.nodes().map(|(node, _)| node).filter(|node| catalog.zone(*node) == Some(name)));
+        let unknown = || Failure::new(Cause::Usage, format!("{name} is neither a node nor a zone of the cluster"));
+        self.node_named(name).map(|node| vec![node]).or_else(|_| (!zone.is_empty()).then_some(zone).ok_or_else(unknown))
+    }
+
+    pub(super) async fn node_loss(&self, node_or_zone: &str) -> Rows {
+        let lost = self.nodes_named(node_or_zone)?;
+        let (mut replicas, metadata, connections) = futures_util::future::join3(
+            self.replicas_of(Vec::new()),
+            self.replicas_of(vec![GROUP]),
+            self.reachable_connections(false),
+        )
+        .await;
+        replicas.extend(metadata);
+        let leader = |group| leader_of(replicas.get(&group)?);
+        let metadata = match leader(GROUP).filter(|leader| has_quorum_without(leader, &lost)) {
+            None => "stopping",
+            Some(leader) if lost.contains(&leader.node) => "moving",
+            Some(_) => "unaffected",
+        };
+        let mut nodes = Vec::from_iter(lost.iter().map(|node| self.name_of(*node)));
+        nodes.sort();
+        let connections = connections.iter().filter(|row| nodes.contains(&row.node)).count() as u64;
+        let mut row = NodeLossRow { nodes, metadata, connections, ..NodeLossRow::default() };
+        for queue in self.view.catalog().all_queues() {
+            match leader(queue.group) {
+                // A hidden queue is only of interest if it stops, because clients depend on it.
+                Some(leader) if !queue.is_transient() && !has_quorum_without(leader, &lost) => {
                     row.stopping += 1;
                     name(queue, &mut row.stopping_queues);
                 }
-                Some(leader) if leader.node == node => {
+                _ if queue.is_hidden() => {}
+                _ if queue.home().is_some_and(|process| lost.contains(&process.node)) => {
+                    row.lost += 1;
+                    name(queue, &mut row.lost_queues);
+                }
+                Some(leader) if lost.contains(&leader.node) => {
                     row.moving += 1;
-                    for other in leader.caught_up_voters.iter().filter(|other| **other != node) {
-                        *successors.entry(*other).or_default() += 1;
+                    for other in leader.caught_up_voters.iter().filter(|other| !lost.contains(other)) {
+                        *row.successors.entry(self.name_of(*other)).or_default() += 1;
                     }
                 }
                 // A queue without a leader counts as unaffected too, because it is already unavailable.
                 Some(_) | None => row.unaffected += 1,
             }
         }
-        let named = successors.into_iter().map(|(node, count)| (self.name_of(node), count));
-        row.successors = named.collect();
-        let name = self.name_of(node);
-        row.connections = connections.iter().filter(|row| row.node == name).count() as u64;
         Ok(vec![json(&row)])
     }
 

@@ -70,6 +70,7 @@ mod partitions;
 mod peek;
 pub mod queue_row;
 mod queues;
+pub mod redundancy;
 mod replays;
 mod report;
 mod rules;
@@ -132,8 +133,7 @@ struct NodeInfo {
     data_dir: String,
     /// All configured nodes by id, this one included.
     names: BTreeMap<NodeId, String>,
-    /// The default number of replicas of a queue.
-    group_size: usize,
+    reconciler: warren_core::metadata::reconciler::Rules,
     /// The type of queues that are declared without one.
     default_queue_type: warren_core::metadata::Kind,
     /// Maximum number of virtual hosts; 0: no limit.
@@ -230,7 +230,7 @@ impl Admin {
             target_size: config.cluster.target_size,
             data_dir: config.node.data_dir.display().to_string(),
             names,
-            group_size: config.cluster.group_size,
+            reconciler: config.cluster.reconciler(),
             default_queue_type: config.amqp.default_queue_type,
             vhosts_max: config.cluster.vhosts_max,
             topology_bytes_max: config.limits.client_bytes_max(),

@@ -197,11 +197,9 @@ impl Admin {
         let catalog = self.view.catalog();
         let (usage, disk_free_limit) = self.alarms.usage();
         let memory_used = usage.memory.or_else(resident_bytes).unwrap_or(0);
-        let running = self.running_ids();
-        let away = self.nodes().into_iter().filter(|(node, _)| !running.contains(node));
         let own = catalog.node(self.directory.node());
         let load = resources::load();
-        let is_running = self.started.load(Ordering::Acquire);
+        let (is_running, (size, target)) = (self.started.load(Ordering::Acquire), self.size_and_target());
         json!({
             "node": self.info.name,
             "product_name": PRODUCT,
@@ -216,7 +214,8 @@ impl Admin {
             "erlang_version": "none",
             "net_ticktime": self.info.silence_s,
             "tags": [],
-            "away": away.map(|(_, name)| name).collect::<Value>(),
+            "zone": own.map(|node| &node.zone),
+            "missing_nodes": target.saturating_sub(size),
             // In RabbitMQ these are Erlang processes.
             "processes": {"used": load.threads, "limit": load.threads_max},
             "run_queue": load.run_queue,

@@ -1,5 +1,5 @@
-//! Calls that set the placement and the preferred leader of queues. They only change the metadata; each queue's leader
-//! then performs the membership change or leader transfer.
+//! Calls that set the placement and the preferred leader of queues. Each states a [`Wish`], to which the reconciler keeps
+//! from then on, and makes the first move at once. Each queue's leader performs the membership change or leader transfer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use serde_json::json;
 use tokio::time::Instant;
 use warren_admin_api::{Cause, Request};
 use warren_cluster::NodeId;
-use warren_core::metadata::{Change, Kind, Queue};
+use warren_core::metadata::reconciler::Rules;
+use warren_core::metadata::{Catalog, Change, Kind, Queue, Wish};
 use warren_core::pattern::Pattern;
 
 use super::local::Replica;
@@ -80,6 +81,55 @@ pub(super) struct Move {
     pub(super) queue: Arc<Queue>,
     pub(super) wanted: Vec<NodeId>,
     pub(super) leader: NodeId,
+    pub(super) wish: Wish,
+}
+
+impl Move {
+    /// A move to `wanted` that keeps the wish, and the leader if it can.
+    pub(super) fn to(catalog: &Catalog, queue: &Arc<Queue>, wanted: Vec<NodeId>) -> Self {
+        Self { queue: queue.clone(), leader: catalog.leader_among(queue, &wanted), wanted, wish: queue.wish().clone() }
+    }
+
+    /// Adds replicas, which the queue is to keep from now on.
+    fn grow(catalog: &Catalog, queue: &Arc<Queue>, wanted: Vec<NodeId>, rules: &Rules) -> Self {
+        let mut change = Self::to(catalog, queue, wanted);
+        change.wish.excluded.retain(|node| !change.wanted.contains(node));
+        if change.wanted.len() > change.wish.size.map_or_else(|| rules.declared_size_of(queue), |size| size as usize) {
+            change.wish.size = Some(change.wanted.len() as u32);
+        }
+        change
+    }
+
+    /// Takes the queue off `node`, and keeps it off. `None` if no replica would be left.
+    fn shrink(catalog: &Catalog, queue: &Arc<Queue>, node: NodeId) -> Option<Self> {
+        let mut change =
+            Self::to(catalog, queue, queue.wanted().iter().copied().filter(|other| *other != node).collect());
+        change.wish.excluded.push(node);
+        (!change.wanted.is_empty()).then_some(change)
+    }
+
+    fn pinned(self) -> Self {
+        Self { wish: Wish { is_pinned: true, ..self.wish }, ..self }
+    }
+
+    fn change(&self) -> Change {
+        let Self { queue, wanted, leader, wish } = self;
+        Change::PlaceQueue {
+            group: queue.group,
+            replicas: wanted.clone(),
+            leader: *leader,
+            wish: wish.clone(),
+            expected: None,
+        }
+    }
+
+    /// Counts the move in `catalog`, so that the next one is planned with the load that it adds.
+    pub(super) fn count_in(self, catalog: &mut Catalog) -> Self {
+        if let Ok(after) = catalog.dry_run([&self.change()].into_iter()) {
+            *catalog = after;
+        }
+        self
+    }
 }
 
 impl Admin {
@@ -121,10 +171,8 @@ impl Admin {
     pub(super) async fn add_member(&self, vhost: &str, name: &str, node: &str) -> Rows {
         let queue = self.replicated(vhost, name)?;
         let node = self.running_node(node)?;
-        match grown(&queue, node) {
-            Some(change) => self.place(&change, false).await,
-            None => Ok(Vec::new()),
-        }
+        let wanted = with(&queue, node).unwrap_or_else(|| queue.wanted().to_vec());
+        self.place(&Move::grow(&self.view.catalog(), &queue, wanted, &self.info.reconciler).pinned(), false).await
     }
 
     pub(super) async fn delete_member(&self, vhost: &str, name: &str, node: &str) -> Rows {
@@ -134,10 +182,9 @@ impl Admin {
         let Some(node) = node else {
             return Ok(Vec::new());
         };
-        match shrunk(&queue, node) {
-            Some(change) => self.place(&change, true).await,
-            None => Err(Failure::refused(LAST_NODE)),
-        }
+        let mut change = Move::shrink(&self.view.catalog(), &queue, node).ok_or_else(|| Failure::refused(LAST_NODE))?;
+        change.wish.size = Some(change.wanted.len() as u32);
+        self.place(&change.pinned(), true).await
     }
 
     pub(super) async fn transfer_leadership(&self, vhost: &str, name: &str, node: &str) -> Rows {
@@ -151,9 +198,8 @@ impl Admin {
             let text = "the node's clock is far from those of the other nodes: set it, and restart the node";
             return Err(Failure::refused(text));
         }
-        let wanted = queue.wanted().to_vec();
-        let group = queue.group;
-        self.place(&Move { queue, wanted, leader: node }, false).await?;
+        let (group, stay) = (queue.group, Move::to(&self.view.catalog(), &queue, queue.wanted().to_vec()));
+        self.place(&Move { leader: node, ..stay }.pinned(), false).await?;
         let polling = Polling::within(MOVE_TIMEOUT);
         loop {
             let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
@@ -174,12 +220,17 @@ impl Admin {
         let node = request.optional("node").map(|node| self.running_node(node)).transpose()?;
         let count = request.parse::<Option<usize>>("count")?.unwrap_or(0);
         let (selection, catalog) = (Selection::of(request)?, self.view.catalog());
-        let mut load = self.replica_counts(&catalog);
+        let (usable, mut planned) = (self.usable_nodes(&catalog), Catalog::clone(&catalog));
         let fits = |queue: &Queue| !only_even || queue.wanted().len().is_multiple_of(2);
         let chosen = catalog.all_queues().filter(|queue| selection.holds(queue) && fits(queue));
-        let moves = chosen.filter_map(|queue| match node {
-            Some(node) => grown(queue, node),
-            None => grown_to(queue, count, &mut load),
+        let moves = chosen.filter_map(|queue| {
+            let wanted = match node {
+                Some(node) => with(queue, node)?,
+                // The operator asks for a number now, whichever nodes were excluded before.
+                None => planned.filled(&[], queue.wanted().to_vec(), count, &usable),
+            };
+            let grows = wanted.len() > queue.wanted().len();
+            grows.then(|| Move::grow(&planned, queue, wanted, &self.info.reconciler).count_in(&mut planned))
         });
         Ok(move_rows(&self.place_all(moves.collect(), false).await, request.is_set("errors_only")))
     }
@@ -190,10 +241,15 @@ impl Admin {
         let catalog = self.view.catalog();
         let there = |queue: &&Arc<Queue>| queue.wanted().contains(&node);
         let mut rows = Vec::new();
-        let mut moves = Vec::new();
+        let (mut moves, mut planned) = (Vec::new(), Catalog::clone(&catalog));
         for queue in catalog.all_queues().filter(there) {
-            match shrunk(queue, node) {
-                Some(change) => moves.push(change),
+            match Move::shrink(&planned, queue, node) {
+                Some(mut change) => {
+                    // That undoes a `grow`. Below its declared size, the queue is to get a replica elsewhere.
+                    let size = change.wanted.len().max(self.info.reconciler.declared_size_of(queue));
+                    change.wish.size = change.wish.size.map(|chosen| chosen.min(size as u32));
+                    moves.push(change.count_in(&mut planned));
+                }
                 None => rows.push(move_row(queue, 1, Some(LAST_NODE))),
             }
         }
@@ -227,11 +283,8 @@ impl Admin {
         }
         balance(&mut led, &nodes);
         let other = |led: &&LeaderAssignment| led.queue.preferred_leader() != led.leader;
-        let moves = led.iter().filter(other).map(|led| Move {
-            queue: led.queue.clone(),
-            wanted: led.queue.wanted().to_vec(),
-            leader: led.leader,
-        });
+        let stay = |queue: &Arc<Queue>| Move::to(&catalog, queue, queue.wanted().to_vec());
+        let moves = led.iter().filter(other).map(|led| Move { leader: led.leader, ..stay(&led.queue) });
         self.place_all(moves.collect(), false).await;
         let count = |node: NodeId, kind: Kind| {
             let of = |led: &&LeaderAssignment| led.leader == node && led.queue.kind == kind;
@@ -318,7 +371,7 @@ impl Admin {
         let mut critical = Vec::new();
         for queue in catalog.all_queues().filter(|queue| queue.replicas().contains(&own)) {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
-            let goes_on = leader_of(found).is_some_and(|leader| has_quorum_without(leader, own));
+            let goes_on = leader_of(found).is_some_and(|leader| has_quorum_without(leader, &[own]));
             // A queue with a single replica is unreplicated on purpose, so it is not reported.
             if !goes_on && queue.wanted().len() > 1 {
                 critical.push(queue.clone());
@@ -329,9 +382,10 @@ impl Admin {
 
     async fn place(&self, change: &Move, waits: bool) -> Rows {
         let group = change.queue.group;
-        self.submit(Change::PlaceQueue { group, replicas: change.wanted.clone(), leader: change.leader }).await?;
+        self.submit(change.change()).await?;
         let polling = Polling::within(MOVE_TIMEOUT);
-        while waits && self.view.queue_by_group(group).is_some_and(|queue| queue.moves().is_some()) {
+        let is_leaving = |node: &NodeId| change.queue.replicas().contains(node) && !change.wanted.contains(node);
+        while waits && self.view.queue_by_group(group).is_some_and(|queue| queue.replicas().iter().any(is_leaving)) {
             polling.pause("the queue has not moved yet; it will once its replicas can be reached").await?;
         }
         Ok(Vec::new())
@@ -359,48 +413,15 @@ fn move_row(queue: &Queue, size: usize, error: Option<&str>) -> String {
     json(&json!({"vhost": queue.vhost.as_str(), "name": queue.name.as_str(), "size": size, "result": result}))
 }
 
-fn grown(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
-    let mut wanted = queue.wanted().to_vec();
-    if wanted.contains(&node) {
-        return None;
-    }
-    wanted.push(node);
-    Some(Move { wanted, leader: queue.preferred_leader(), queue: queue.clone() })
+/// The queue's replicas with one on `node`; `None` if it has one there.
+fn with(queue: &Queue, node: NodeId) -> Option<Vec<NodeId>> {
+    (!queue.wanted().contains(&node)).then(|| [queue.wanted(), &[node]].concat())
 }
 
-/// The queue's placement with up to `count` replicas, the new ones on the least loaded nodes; `None` if it gains none.
-fn grown_to(queue: &Arc<Queue>, count: usize, load: &mut BTreeMap<NodeId, usize>) -> Option<Move> {
-    let mut wanted = queue.wanted().to_vec();
-    while wanted.len() < count {
-        let free = load.iter_mut().filter(|(node, _)| !wanted.contains(node));
-        let Some((node, replicas)) = free.min_by_key(|(_, replicas)| **replicas) else {
-            break;
-        };
-        *replicas += 1;
-        wanted.push(*node);
-    }
-    (wanted.len() > queue.wanted().len()).then(|| Move {
-        wanted,
-        leader: queue.preferred_leader(),
-        queue: queue.clone(),
-    })
-}
-
-/// The queue's placement without `node`; `None` if no replica would be left.
-fn shrunk(queue: &Arc<Queue>, node: NodeId) -> Option<Move> {
-    let wanted: Vec<NodeId> = queue.wanted().iter().copied().filter(|other| *other != node).collect();
-    let first = *wanted.first()?;
-    let leader = match queue.preferred_leader() {
-        leader if leader == node => first,
-        leader => leader,
-    };
-    Some(Move { wanted, leader, queue: queue.clone() })
-}
-
-/// Whether the queue that `leader` leads would still have a quorum without `node`.
-pub(super) fn has_quorum_without(leader: &Replica, node: NodeId) -> bool {
-    let others = leader.caught_up_voters.iter().filter(|other| **other != node).count();
-    !leader.voters.contains(&node) || 2 * others > leader.voters.len()
+/// Whether the group that `leader` leads would still have a quorum without `nodes`.
+pub(super) fn has_quorum_without(leader: &Replica, nodes: &[NodeId]) -> bool {
+    let others = leader.caught_up_voters.iter().filter(|other| !nodes.contains(other)).count();
+    !leader.voters.iter().any(|voter| nodes.contains(voter)) || 2 * others > leader.voters.len()
 }
 
 pub fn leader_of(replicas: &[Replica]) -> Option<&Replica> {

@@ -331,7 +331,7 @@ impl Admin {
     async fn check_disks(&self, bytes: u64) -> Result<(), Failure> {
         let nodes = self.nodes().len();
         // A message is in the write-ahead log and in a table for a while.
-        let needed = 2 * bytes * self.info.group_size.min(nodes) as u64 / nodes as u64;
+        let needed = 2 * bytes * self.info.reconciler.group_size.min(nodes) as u64 / nodes as u64;
         for NodeFacts { name, disk_free, disk_free_min, disk_alarm, memory_alarm, .. } in
             self.read_all(Question::Node).await
         {

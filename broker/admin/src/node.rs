@@ -10,6 +10,7 @@ use warren_host::resources::memory_bytes;
 use warren_runtime::stage::Stage;
 
 use super::{Admin, Failure, Order, Rows, json};
+use crate::listeners::Suspension;
 use crate::log_level;
 
 impl Admin {
@@ -97,9 +98,7 @@ impl Admin {
 
     pub(super) async fn suspend_listeners(&self, suspends: bool) -> Rows {
         tracing::warn!(suspends, "an operator suspends or resumes this node's listeners for clients");
-        for listener in self.listeners.for_clients() {
-            listener.suspend(suspends).await;
-        }
+        self.listeners.suspend(Suspension::Ordered, suspends).await;
         Ok(Vec::new())
     }
 

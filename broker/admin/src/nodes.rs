@@ -1,6 +1,5 @@
 //! Calls that add nodes to the cluster and remove them from it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
@@ -173,8 +172,10 @@ impl Admin {
             );
             return Err(Failure::new(Cause::Failed, text));
         }
-        let mut load = self.replica_counts(catalog);
-        let moves: Vec<Move> = there.iter().map(|queue| replace_replica(queue, node, &mut load)).collect();
+        let (usable, mut planned) = (self.usable_nodes(catalog), catalog.clone());
+        let moves = Vec::from_iter(
+            there.iter().map(|queue| replace_replica(&planned, queue, node, &usable).count_in(&mut planned)),
+        );
         let placed = self.place_all(moves, true).await;
         if let Some((Move { queue, .. }, Some(failure))) = placed.iter().rfind(|(_, failure)| failure.is_some()) {
             let text = format!("the node is not forgotten yet; call again. Queue {}: {}", named(&queue), failure.text);
@@ -183,13 +184,10 @@ impl Admin {
         Ok(move_rows(&placed, false))
     }
 
-    /// The number of replicas on each node that is eligible for new ones: running and not draining.
-    pub(super) fn replica_counts(&self, catalog: &Catalog) -> BTreeMap<NodeId, usize> {
-        self.running_ids()
-            .into_iter()
-            .filter(|other| catalog.node(*other).is_some_and(|known| known.live && !known.draining))
-            .map(|other| (other, catalog.load(other).replicas))
-            .collect()
+    /// The nodes that may get new replicas: they run, and do not drain.
+    pub(super) fn usable_nodes(&self, catalog: &Catalog) -> Vec<NodeId> {
+        let is_usable = |node: &NodeId| catalog.node(*node).is_some_and(|known| known.live && !known.draining);
+        self.running_ids().into_iter().filter(is_usable).collect()
     }
 
     /// Whether this node can reach a majority of the queue's replicas.
@@ -225,20 +223,10 @@ impl Admin {
     }
 }
 
-/// The queue's placement without `node`. The eligible node with the fewest replicas, if any, replaces it.
-fn replace_replica(queue: &Arc<Queue>, node: NodeId, load: &mut BTreeMap<NodeId, usize>) -> Move {
-    let mut wanted: Vec<NodeId> = queue.wanted().iter().copied().filter(|other| *other != node).collect();
-    if queue.wanted().contains(&node) {
-        let others = load.iter().filter(|(other, _)| !wanted.contains(other));
-        let next = others.min_by_key(|(other, replicas)| (**replicas, **other)).map(|(other, _)| *other);
-        if let Some(next) = next {
-            *load.entry(next).or_default() += 1;
-            wanted.push(next);
-        }
-    }
-    let leader = match queue.preferred_leader() {
-        leader if wanted.contains(&leader) => leader,
-        _ => wanted.first().copied().unwrap_or(0),
-    };
-    Move { queue: queue.clone(), wanted, leader }
+/// The queue's placement without `node`. One of the `usable` nodes replaces it, if the queue's zones and its wish allow that.
+fn replace_replica(catalog: &Catalog, queue: &Arc<Queue>, node: NodeId, usable: &[NodeId]) -> Move {
+    let others = Vec::from_iter(queue.wanted().iter().copied().filter(|other| *other != node));
+    // The only replica has to go somewhere.
+    let excluded = if others.is_empty() { vec![node] } else { [&queue.wish().excluded[..], &[node]].concat() };
+    Move::to(catalog, queue, catalog.filled(&excluded, others, queue.wanted().len(), usable))
 }

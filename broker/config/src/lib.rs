@@ -15,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use warren_core::auth::Credentials;
+use warren_core::metadata::reconciler;
 use warren_host::resources::{Watermark, memory_bytes};
 
 pub mod auth;
@@ -76,6 +77,18 @@ impl Users {
 }
 
 impl Cluster {
+    /// The options for the reconciler.
+    pub fn reconciler(&self) -> reconciler::Rules {
+        reconciler::Rules {
+            is_enabled: self.reconcile,
+            group_size: self.group_size,
+            group_size_min: self.group_size_min,
+            moves_max: self.reconcile_moves_max,
+            delay_ms: self.reconcile_delay_ms,
+            replace_after_ms: self.replace_after_ms,
+        }
+    }
+
     /// The configured name that clients and operators see.
     pub fn shown_name(&self) -> String {
         let is_set = !self.display_name.is_empty();

@@ -74,6 +74,8 @@ sections! {
         name: String = "warren".into() => name(),
         /// The directory for all persistent data
         data_dir: PathBuf = "/var/lib/warren".into() => non_empty("DIR"),
+        /// The zone or rack whose nodes may fail together with this one; empty: it fails alone
+        zone: String => text("NAME"),
     }
 
     pub struct Cluster {
@@ -100,9 +102,21 @@ sections! {
         secret_file: Option<PathBuf> => optional("FILE"),
         /// A node not heard from for this long is down
         silence_ms: u64 = 1_000 => number("MS", 200..=60_000),
-        /// Replicas of a new durable queue
+        /// Replicas of a durable queue for which nobody has chosen a number
         /// There are never more replicas than nodes.
         group_size: usize = 3 => number("N", 1..=7).rabbitmq("quorum_queue.initial_cluster_size", Limit),
+        /// Every durable queue is grown to so many replicas, whatever was chosen for it
+        group_size_min: usize = 1 => number("N", 1..=32)
+            .rabbitmq("quorum_queue.continuous_membership_reconciliation.target_group_size", Same),
+        /// Whether the cluster adds and moves replicas by itself
+        reconcile: bool = true => switch().rabbitmq("quorum_queue.continuous_membership_reconciliation.enabled", Switch),
+        /// How long a node must have been up before it gets replicas of existing queues
+        reconcile_delay_ms: u64 = 5_000 => number("MS", 0..=86_400_000)
+            .rabbitmq("quorum_queue.continuous_membership_reconciliation.trigger_interval", Same),
+        /// How many queues the cluster moves at a time
+        reconcile_moves_max: usize = 8 => number("N", 1..=256),
+        /// The replicas of a node that is down for this long are replaced, if there is a spare node; 0: never
+        replace_after_ms: u64 = 1_800_000 => number("MS", 0..=315_360_000_000),
         /// Which node leads a new durable queue: client-local or balanced
         /// The queue's arguments or a policy may override it.
         queue_leader_locator: LeaderLocator = LeaderLocator::ClientLocal => one_of(LOCATORS)

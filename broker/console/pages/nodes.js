@@ -8,7 +8,7 @@ import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
 import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Meter, Named, Page, usePainted } from "../ui.js";
 import { ask } from "../actions.js";
-import { spans, useEvents } from "./overview.js";
+import { findings, Problems, spans, useEvents } from "./overview.js";
 import { Restart } from "./restart.js";
 
 const Names = ({ queues, all }) =>
@@ -24,6 +24,7 @@ const Names = ({ queues, all }) =>
 export function Loss({ loss }) {
   const successors = Object.entries(loss.successors).map(([node]) => node);
   const lines = [
+    [Number(loss.metadata === "stopping"), "bad", "The other nodes would have no majority, and serve no clients."],
     [loss.stopping, "bad", html`${many(loss.stopping, "queue")} would be unavailable until a majority of the replicas is back. <${Names} queues=${loss.stopping_queues} all=${loss.stopping} />`],
     [loss.lost, "bad", html`${many(loss.lost, "queue")} would be lost (transient, only on this node). <${Names} queues=${loss.lost_queues} all=${loss.lost} />`],
     [loss.moving, "", `${many(loss.moving, "queue")} would elect a new leader on ${successors.join(" or ")}.`],
@@ -34,7 +35,7 @@ export function Loss({ loss }) {
   return html`<ul class="loss">${lines.filter(([number]) => number > 0).map(([, tone, text], at) => html`<li key=${at} class=${tone}>${text}</li>`)}</ul>`;
 }
 
-function WhatIf({ name }) {
+function WhatIf({ name, what }) {
   const state = useSignal({ loss: undefined, error: null });
   const look = async (event) => {
     if (!event.target.open) return;
@@ -46,7 +47,7 @@ function WhatIf({ name }) {
   };
   const { loss, error } = state.value;
   return html`<details class="what-if" onToggle=${look}>
-    <summary>If this node dies …</summary>
+    <summary>If ${what} dies …</summary>
     ${loss ? html`<${Loss} loss=${loss} />` : html`<${Failure} error=${error} />`}
   </details>`;
 }
@@ -83,7 +84,7 @@ function Replicas({ name }) {
   const shrink = () =>
     ask({
       title: `Remove all replicas from ${name}?`,
-      text: "Their queues go on with the replicas on other nodes, and survive the loss of fewer nodes.",
+      text: "Their queues get replicas on other nodes instead. If there are no other nodes, they survive the loss of fewer.",
       button: "Remove the replicas",
       isDangerous: true,
       typed: name,
@@ -96,7 +97,7 @@ function Replicas({ name }) {
   </div>`;
 }
 
-function Node({ node, placed }) {
+function Node({ node, placed, zone }) {
   const title = html`${node.name} ${
     !node.running ? html`<${Badge} tone="bad">down<//>`
     : node.being_drained ? html`<${Badge} tone="warn">drained<//>`
@@ -120,6 +121,7 @@ function Node({ node, placed }) {
     </div>
     <${Facts}
       of=${[
+        ...(zone ? [["Zone", zone]] : []),
         ["Leaders", count(placed?.leaders)],
         ["Replicas", count(placed?.replicas)],
         ["Up for", duration(node.uptime)],
@@ -130,7 +132,8 @@ function Node({ node, placed }) {
         ["Process", node.os_pid],
       ]}
     />
-    <${WhatIf} name=${node.name} />
+    <${WhatIf} name=${node.name} what="this node" />
+    ${zone && html`<${WhatIf} name=${zone} what=${`zone ${zone}`} />`}
     ${isAdministrator.value && html`<${Replicas} name=${node.name} />`}
     <${Chart} title="Memory" ...${memory} format=${bytes} height=${130} isPart />
     <${Chart} title="Connections" ...${clients} format=${count} height=${110} isPart />
@@ -179,6 +182,8 @@ export default function Nodes({ names }) {
   const queues = usePoll(path(["warren", "queues"], { search: search.value, count: 20, sort: "rate_in", reverse: true, replicas: true }));
   // The per-node counts cover only queues that match the search, so the totals need a second, unfiltered request.
   const unfiltered = usePoll(search.value ? path(["warren", "queues"], { count: 0, replicas: true }) : null);
+  const redundancy = usePoll("warren/redundancy").value.data;
+  const zoneOf = (node) => redundancy?.nodes.find(({ name }) => name === node.name)?.zone;
   const totals = useRef();
   const source = search.value ? unfiltered.value : queues.value;
   if (source.data && !source.where.includes("search=")) totals.current = source.data.nodes;
@@ -190,7 +195,7 @@ export default function Nodes({ names }) {
     html`<a class="button" href=${to(["nodes", "restart"])}>Rolling restart</a><button type="button" onClick=${rebalance}>Rebalance leaders …</button>`;
   return html`<${Page} title="Nodes" aside=${aside}>
     ${nodes
-      ? html`<${Failure} error=${state.value.error} /><div class="columns">${nodes.map((node) => html`<${Node} key=${node.name} node=${node} placed=${totals.current?.[node.name]} />`)}</div>
+      ? html`<${Failure} error=${state.value.error} /><${Problems} of=${findings(redundancy)} /><div class="columns">${nodes.map((node) => html`<${Node} key=${node.name} node=${node} placed=${totals.current?.[node.name]} zone=${zoneOf(node)} />`)}</div>
           <${Placement} nodes=${nodes} search=${search} state=${queues} />`
       : html`<${Awaiting} state=${state} />`}
   <//>`;

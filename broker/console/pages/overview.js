@@ -52,6 +52,14 @@ function alarms(nodes) {
   return found;
 }
 
+const URGENT = ["no_majority", "queues_without_majority"];
+
+/** What the cluster's redundancy lacks, as problems. */
+export const findings = (redundancy) =>
+  (redundancy?.findings ?? []).map(({ kind, text }) => [URGENT.includes(kind) ? "bad" : "warn", html`<a href=${to(["nodes"])}>${text}</a>`]);
+
+export const Problems = ({ of }) => of.length > 0 && html`<ul class="health">${of.map(problem)}</ul>`;
+
 /**
  * The alarm banner. It is hidden on the overview, which lists alarms itself, but keeps polling there so that the next
  * page can show it at once.
@@ -63,7 +71,7 @@ export function Alarms({ isShown }) {
 
 /** Current problems, each linked to its details. */
 function Health({ nodes, attention }) {
-  const problems = alarms(nodes);
+  const problems = [...alarms(nodes), ...findings(usePoll(isMonitor.value ? "warren/redundancy" : null).value.data)];
   for (const node of nodes ?? []) {
     const link = (text) => html`<a href=${to(["nodes"])}>${text}</a>`;
     if (node.being_drained) problems.push(["warn", link(`Node ${node.name} is drained for maintenance`)]);
@@ -74,7 +82,7 @@ function Health({ nodes, attention }) {
   }
   if (!attention) return null;
   if (problems.length === 0) return html`<p class="health good"><i></i>${nodes ? "All nodes are running, and no" : "No"} queue needs attention.</p>`;
-  return html`<ul class="health">${problems.map(problem)}</ul>`;
+  return html`<${Problems} of=${problems} />`;
 }
 
 function EventLine({ state }) {

@@ -38,19 +38,20 @@ pub use self::claims::{Checkpoint, Claim, ClaimStep, StreamStart};
 pub use self::codec::table as serde_table;
 pub use self::edit::predeclared;
 pub use self::filters::ChangeFilters;
+pub use self::layouts::Load;
 pub use self::lease::Lease;
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::objects::{
     Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue, Resource,
-    RevokedTokens, User, Vhost,
+    RevokedTokens, User, Vhost, Wish,
 };
 pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
 pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};
 pub use self::policy::{ApplyTo, Definition, EffectivePolicies, Policy, SetPolicy};
 pub use self::queue_rules::QueueRules;
 pub use self::refusal::{Reason, Refusal};
-pub use self::view::{Catalog, Load, Unroutable, View};
+pub use self::view::{Catalog, Unroutable, View};
 use crate::name::{UserName, VhostName};
 
 mod apply;
@@ -62,6 +63,7 @@ mod claims;
 mod codec;
 mod edit;
 mod filters;
+mod layouts;
 mod lease;
 mod limits;
 mod memory;
@@ -74,6 +76,7 @@ mod placement;
 pub mod policy;
 mod principals;
 mod queue_rules;
+pub mod reconciler;
 mod refusal;
 mod requests;
 mod snapshot;

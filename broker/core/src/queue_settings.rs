@@ -30,8 +30,10 @@ pub struct Arguments {
     pub single_active_consumer: bool,
     /// Failed deliveries after which a message is dropped or dead-lettered; `None`: never.
     pub delivery_limit: Option<u32>,
-    /// The initial number of replicas.
+    /// The number of replicas that the declaration asks for.
     pub group_size: Option<u32>,
+    /// The least number of replicas that the queue is grown to.
+    pub target_group_size: Option<u32>,
     /// How a new queue's leader is chosen; `None`: the node's configuration decides.
     pub leader_locator: Option<LeaderLocator>,
     pub consumer_timeout_ms: Option<u64>,

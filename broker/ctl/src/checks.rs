@@ -67,10 +67,10 @@ pub(super) fn metadata(status: &Value, _: &Plan) -> CheckResult {
 }
 
 pub(super) fn cluster_size(status: &Value, _: &Plan) -> CheckResult {
-    if texts(&status["away"]).is_empty() {
+    if status["missing_nodes"] == 0 {
         return ok("Target cluster size has been reached on node {node}", status);
     }
-    bad(line("These nodes of the cluster of {node} do not run: {away}", status))
+    bad(line("The cluster of {node} waits for {missing_nodes} more node(s) to join", status))
 }
 
 pub(super) fn no_alarms(status: &Value, _: &Plan) -> CheckResult {

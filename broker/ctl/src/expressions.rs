@@ -91,7 +91,7 @@ fn of_node(code: &str, row: &Value) -> Option<String> {
         "rabbit:is_running()" | "rabbit:is_running(node())" | "rabbit_nodes:is_running(node(),rabbit)" => {
             (row["is_running"] == true).to_string()
         }
-        "rabbit_nodes:reached_target_cluster_size()" => (count(row, "away") == 0).to_string(),
+        "rabbit_nodes:reached_target_cluster_size()" => (row["missing_nodes"] == 0).to_string(),
         "rabbit_alarm:get_alarms()" => list(items(&row["alarms"]).map(term)),
         "rabbit_disk_monitor:get_disk_free()" => number("/disk_free"),
         "rabbit_disk_monitor:get_disk_free_limit()" => number("/disk_free_limit"),
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn scripts_get_the_values_that_they_know_from_rabbitmq() {
-        let status = json!({"node": "rabbit@mq-1", "is_running": true, "away": ["mq2"], "alarms": [], "disk_free": 7,
+        let status = json!({"node": "rabbit@mq-1", "is_running": true, "missing_nodes": 2, "alarms": [], "disk_free": 7,
             "pid": 12, "data_directory": "/data", "totals": {"queue_count": 3}});
         let cluster = json!({"cluster_name": "shop", "disk_nodes": ["mq1", "mq2"], "running_nodes": ["mq1"]});
         let environment = json!({"rabbit": {"heartbeat": 60, "default_vhost": "/", "channel_max_per_node": "infinity",

@@ -56,6 +56,16 @@ pub(super) fn page(shown: &Shown<'_>) -> Printed {
     Ok(shown.style.rows(&shown.plan.columns, &rows) + &hint)
 }
 
+/// Prints a table of the nodes, and a line for each finding.
+pub(super) fn redundancy(shown: &Shown<'_>) -> Printed {
+    Ok(shown.style.report(shown.first, |row, _| {
+        let nodes = Vec::from_iter(items(&row["nodes"]).cloned());
+        let findings = items(&row["findings"]).map(|finding| line("{text}\n", finding));
+        shown.style.rows(&Columns::of("name zone running replicas leaders", false), &nodes)
+            + &findings.collect::<String>()
+    }))
+}
+
 pub(super) fn check(shown: &Shown<'_>) -> Printed {
     checked(shown.style, &shown.plan.check.expect("the command is a check")(shown.first, shown.plan))
 }

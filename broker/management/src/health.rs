@@ -102,11 +102,14 @@ pub(super) async fn has_room(api: Rc<Api>, _: Call) -> Handled {
 }
 
 pub(super) async fn is_complete(api: Rc<Api>, _: Call) -> Handled {
-    let (online, target) = (api.admin.running().len(), api.admin.target_size());
-    if online >= target {
+    let (size, target) = api.admin.size_and_target();
+    if size >= target {
         return ok();
     }
-    failed("Not all nodes of the cluster run", json!({"online": online, "target": target}))
+    failed(
+        "Not all nodes have joined the cluster",
+        json!({"online": api.admin.running().len(), "size": size, "target": target}),
+    )
 }
 
 pub(super) async fn port(api: Rc<Api>, call: Call) -> Handled {

@@ -183,7 +183,7 @@ async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Handl
     let (admin, catalog, statistics) = (&api.admin, api.admin.catalog(), api.admin.own_statistics());
     wanted.find_queues(&catalog).await?;
     let (sums, queues) = (statistics.node(Spans::default()), statistics.queue_sum());
-    let node = Node { admin: admin.clone(), facts: admin.own_facts(), sums, queues };
+    let node = Node { admin: admin.clone(), facts: admin.own_facts(), redundancy: admin.redundancy(), sums, queues };
     let is_detailed = wanted.endpoint == "detailed";
     let text = Text::new(if is_detailed { "rabbitmq_detailed_" } else { "rabbitmq_" }, outlet);
     let mut scrape = Scrape { node: &node, catalog: &catalog, statistics, wanted: &wanted, text };

@@ -240,7 +240,8 @@ pub(super) static ROUTES: &[Route] = routes! {
     small DELETE "/warren/ended-queues/{vhost}/{id}" Administrator verbs::run("discard_ended_queue", "") "Remove one with its dead letters";
     small PUT "/warren/queues/{vhost}/{queue}/leader" Administrator inspect::lead "Have another replica lead a queue";
     small POST "/warren/exchanges/{vhost}/{exchange}/route" Vhost inspect::route "Where a message would go, without publishing it";
-    small GET "/warren/nodes/{node}/loss" Monitoring verbs::one("predict_node_loss") "What would become of the queues if a node died";
+    small GET "/warren/nodes/{node}/loss" Monitoring verbs::one("predict_node_loss") "What would become of the cluster if a node or a zone died";
+    small GET "/warren/redundancy" Monitoring verbs::one("redundancy_status") "Each node's zone and share, and what the cluster's redundancy lacks";
     small PUT "/warren/nodes/{node}/drain" Administrator inspect::drain(true) "Drain a node for maintenance";
     small DELETE "/warren/nodes/{node}/drain" Administrator inspect::drain(false) "Let it take part again";
     heavy GET "/warren/migrations" Administrator verbs::all("migrate") "The progress of virtual hosts that move in from RabbitMQ";

@@ -142,10 +142,14 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
     worked.and(accounted).and(deleted)
 }
 
-/// Declares each queue through another node, because brokers place a queue's leader where it is declared.
+/// Declares each queue through another node, because brokers place a queue's leader where it is declared. A node may
+/// have yet to join.
 async fn declare(options: &Options) -> Result<(), Error> {
     for (queue, uri) in (0..options.queues).zip(options.uri.iter().cycle()) {
-        let mut control = open(uri, options.stall(), 0).await?;
+        let mut control = match open(uri, options.stall(), 0).await {
+            Ok(control) => control,
+            Err(_) => connect(options).await?,
+        };
         control.send(&topology::declaration(options, queue, false));
         if control.queue_counts().await? != (0, 0) {
             return Err(Error::QueueInUse(options.queue_name(queue).into()));
@@ -161,7 +165,7 @@ async fn work(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     let (began, length) = (Instant::now(), Duration::from_secs_f64(options.seconds));
     let (faults, _) = options.fault.as_chunks::<3>();
     let width = faults.iter().map(|[name, ..]| name.chars().count()).max().unwrap_or(0);
-    for [name, cause, mend] in faults.iter().cycle() {
+    for (count, [name, cause, mend]) in (1..).zip(faults.iter().cycle()) {
         shared.clients_go_on(options.stall()).await?;
         if shared.state().is_ending {
             break;
@@ -177,7 +181,7 @@ async fn work(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
         let went_on = shared.clients_go_on(options.stall()).await;
         writeln!(out, "{at_s:>4} s  {name:<width$}  {}", pauses(&shared.state().watches))?;
         went_on?;
-        if began.elapsed() >= length {
+        if (options.once && count == faults.len()) || (!options.once && began.elapsed() >= length) {
             return Ok(());
         }
         shared.state().mended += 1;

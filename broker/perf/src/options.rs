@@ -138,6 +138,9 @@ pub struct Options {
     /// With --check: a fault, with the shell commands that cause and mend it. Given several times, faults take turns
     #[arg(long, num_args = 3, value_names = ["NAME", "CAUSE", "MEND"], requires = "check")]
     pub fault: Vec<String>,
+    /// With --fault: cause each fault once, however long that takes
+    #[arg(long, requires = "fault", conflicts_with = "seconds")]
+    pub once: bool,
 
     /// Threads that publish and consume
     #[arg(long, value_name = "N", default_value_t = 1)]

@@ -153,9 +153,9 @@ pub struct Directory {
 /// Watermarks for a node's ended incarnations.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ended {
-    /// Incarnations up to this one are dead or replaced, according to the failure detector's latest report.
-    detected: u64,
-    /// According to the same report, the node cannot be reached.
+    /// Incarnations up to this one have a successor. That is the only proof of their end that needs no majority.
+    replaced: u64,
+    /// According to the failure detector's latest report, the node cannot be reached.
     is_down: bool,
     /// Incarnations up to this one are marked down in the metadata. One that was only partitioned may return.
     concluded: u64,
@@ -272,20 +272,19 @@ impl Directory {
         self.sessions().get(&session.id).filter(|_| is_local).cloned()
     }
 
-    /// Records the failure detector's latest report on a node, which replaces the earlier ones.
-    pub fn peer_is(&self, node: NodeId, state: PeerState) {
+    /// Records the failure detector's latest report on a node. If it has restarted since the report before, returns the
+    /// incarnation up to which all have ended.
+    pub fn peer_is(&self, node: NodeId, state: PeerState) -> Option<u64> {
         let mut nodes = self.ended.write().unwrap_or_else(PoisonError::into_inner);
-        let ended = nodes.entry(node).or_default();
+        let (ended, replaced) = (nodes.entry(node).or_default(), state.incarnation().saturating_sub(1));
         ended.is_down = !state.is_up();
-        ended.detected = match state {
-            PeerState::Dead { incarnation } => incarnation,
-            PeerState::Up { incarnation } | PeerState::Unreachable { incarnation } => incarnation.saturating_sub(1),
-        };
+        let before = std::mem::replace(&mut ended.replaced, replaced);
         // `leader_is` takes this lock while it holds that of the groups.
         drop(nodes);
         if !state.is_up() {
             self.node_down(node);
         }
+        (1..replaced).contains(&before).then_some(replaced)
     }
 
     fn is_down(&self, node: NodeId) -> bool {
@@ -310,7 +309,7 @@ impl Directory {
     /// Each node's latest incarnation that counts as ended.
     pub fn ended_incarnations(&self) -> Vec<(NodeId, u64)> {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
-        let latest = |(node, ended): (&NodeId, &Ended)| (*node, ended.detected.max(ended.concluded));
+        let latest = |(node, ended): (&NodeId, &Ended)| (*node, ended.replaced.max(ended.concluded));
         ended.iter().map(latest).collect()
     }
 
@@ -320,7 +319,7 @@ impl Directory {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         ended.get(&session.node).is_some_and(|ended| {
             let (returned, from) = ended.returned;
-            session.incarnation <= ended.detected.max(ended.concluded)
+            session.incarnation <= ended.replaced.max(ended.concluded)
                 || session.incarnation == returned && session.id < from
         })
     }

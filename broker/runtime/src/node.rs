@@ -194,14 +194,13 @@ impl Inbox for NodeInbox {
     }
 
     fn peer_changed(&self, node: NodeId, state: PeerState) {
-        tracing::info!(node, ?state, "peer");
         let up = matches!(state, PeerState::Up { .. });
-        self.directory.peer_is(node, state);
+        let replaced = self.directory.peer_is(node, state);
         for mailbox in self.directory.mailboxes() {
             let event = if up { Event::PeerUp(node) } else { Event::PeerDown(node) };
             // The mailbox bound can be ignored: one message per group each time a peer's state changes.
             mailbox.force_send(Inbound::Group(event));
-            if let PeerState::Dead { incarnation } = state {
+            if let Some(incarnation) = replaced {
                 mailbox.force_send(Inbound::IncarnationEnded { node, incarnation });
             }
         }

@@ -29,7 +29,7 @@ use warren_runtime::metadata::client::MetadataClient;
 use warren_runtime::node::{NodeInbox, Reports, broadcasts};
 use warren_runtime::queue::transient::Pool;
 use warren_runtime::replicas::actor::{Environment, ReplicasActor};
-use warren_runtime::replicas::metadata::PeerEvent;
+use warren_runtime::replicas::metadata::{Announcement, PeerEvent};
 use warren_runtime::session::counts::ConnectionCounts;
 use warren_runtime::stage::Stage;
 use warren_runtime::statistics;
@@ -70,6 +70,8 @@ pub(super) struct Node {
     pub(super) founders: Vec<NodeId>,
     /// Whether an operator has drained the node, so that it must not serve clients.
     pub(super) drains: watch::Receiver<bool>,
+    /// Whether the node must let its clients go, because it has no majority.
+    pub(super) is_cut_off: watch::Receiver<bool>,
 }
 
 /// The peers that this node knows of before it has received the metadata.
@@ -169,6 +171,13 @@ impl Node {
         let reader = Arc::new(Reader::start(data.store.clone(), 2 * workers, events.clone())?);
         let threads: Vec<Arbiter> = (0..workers).map(|_| Arbiter::new()).collect();
         let handles: Vec<ArbiterHandle> = threads.iter().map(Arbiter::handle).collect();
+        let bounds = Bounds {
+            memory: config.limits.memory_high_watermark,
+            disk_free: config.limits.disk_free_limit,
+            data_dir: config.node.data_dir.clone(),
+        };
+        let alarms = Arc::new(Alarms::new(node, bounds));
+        let (cut_off_tx, is_cut_off) = watch::channel(false);
         let (ready_tx, ready) = watch::channel(false);
         let (drains_tx, drains) = watch::channel(false);
         let (replicas, metadata) = ReplicasActor::start_here(Environment {
@@ -196,20 +205,22 @@ impl Node {
             recovery: data.recovery,
             arbiters: handles.clone(),
             bootstrap: bootstrap(config),
-            announce: (node_incarnation, name.clone(), own.to_string()),
+            announce: Announcement {
+                process: node_incarnation,
+                name: name.clone(),
+                address: own.to_string(),
+                zone: config.node.zone.clone(),
+            },
+            reconciler: config.cluster.reconciler(),
+            alarms: alarms.clone(),
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
             queue_options: queue_options(config),
             transient_pool: transient_pool(config),
             ready: ready_tx,
             drains: drains_tx,
+            is_cut_off: cut_off_tx,
         });
 
-        let bounds = Bounds {
-            memory: config.limits.memory_high_watermark,
-            disk_free: config.limits.disk_free_limit,
-            data_dir: config.node.data_dir.clone(),
-        };
-        let alarms = Arc::new(Alarms::new(node, bounds));
         statistics::start_sampling(directory.statistics().clone(), alarms.clone(), view.clone(), SAMPLE_INTERVAL);
         actix::spawn(query_clocks(directory.clone(), transport.clone()));
         let counts = Arc::new(ConnectionCounts::default());
@@ -256,6 +267,7 @@ impl Node {
             admin,
             founders: others.founders,
             drains,
+            is_cut_off,
         })
     }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use actix::Arbiter;
 use anyhow::Context as _;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
+use warren_admin::listeners::Suspension;
 use warren_admin::{Admin, actions};
 use warren_cluster::admission::Admission;
 use warren_config::Config;
@@ -21,6 +22,7 @@ use warren_runtime::connection::{Port, Service, tls, websocket};
 use warren_runtime::directory::Directory;
 use warren_runtime::files::Sockets;
 use warren_runtime::listener::{InternalSessions, Listener};
+use warren_runtime::replicas::metadata::NO_MAJORITY;
 use warren_runtime::reset;
 use warren_runtime::session::limits::{BUFFER_BYTES_MAX, unauthenticated_max};
 use warren_runtime::session::{Limits, Neighbours, Offer, host};
@@ -72,6 +74,7 @@ impl Node {
                 startup::complete(config);
             }
             let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), service.connections.clone()));
+            let isolation = actix::spawn(follow_isolation(self.is_cut_off.clone(), admin.clone()));
             stage::settle();
             reset::mark_joined(&config.node.data_dir);
             tracing::info!(node = config.node.name, "ready");
@@ -81,6 +84,7 @@ impl Node {
             };
             let is_drained = order.is_none();
             tracing::info!(drains = is_drained, "no longer serving clients");
+            isolation.abort();
             admin.listeners().stop_for_clients().await;
             service.connections.close_all(is_drained, SHUTDOWN).await;
             let order = match order {
@@ -250,6 +254,18 @@ fn listen_for_clients(
         }
     }
     Ok(())
+}
+
+/// Closes the ports for clients and their connections whenever the node is cut off, and opens the ports again afterwards.
+async fn follow_isolation(mut is_cut_off: watch::Receiver<bool>, admin: Admin) {
+    is_cut_off.mark_changed();
+    while is_cut_off.changed().await.is_ok() {
+        let is_cut_off = *is_cut_off.borrow_and_update();
+        admin.listeners().suspend(Suspension::CutOff, is_cut_off).await;
+        if is_cut_off {
+            admin.registry().close_each(NO_MAJORITY);
+        }
+    }
 }
 
 /// Sends this node's alarms to the other nodes, and the cluster's alarms to this node's connections.

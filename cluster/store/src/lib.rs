@@ -46,9 +46,9 @@ mod upkeep;
 mod view;
 
 /// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
-pub const FORMAT_VERSION: u32 = 15;
+pub const FORMAT_VERSION: u32 = 16;
 /// The oldest format that this build reads. Unreleased builds wrote the earlier ones, which have other encodings.
-const FORMAT_VERSION_MIN: u32 = 15;
+const FORMAT_VERSION_MIN: u32 = 16;
 
 const MIB: usize = 1 << 20;
 /// The size of a memtable for entries.

@@ -229,7 +229,7 @@ impl Bridging<'_> {
                     let catalog = self.world.ready_nodes().first().map(|node| self.world.catalog_of(*node));
                     for queue in catalog.unwrap_or_default().all_queues() {
                         let leader = self.world.faults.from(1, 3);
-                        self.ask(Change::PlaceQueue { group: queue.group, replicas: vec![1, 2, 3], leader });
+                        self.ask(Change::pin_queue(queue.group, vec![1, 2, 3], leader));
                     }
                 }
             }

@@ -41,6 +41,10 @@ pub(crate) enum Scenario {
     Bridge,
     /// Clients use all features of queues, and each message must be accounted for.
     Features,
+    /// One node grows to six in three zones, a zone fails, and a node is replaced. Nobody moves a replica by hand.
+    Growth,
+    /// A node is cut off. Only its own clients may be interrupted, and it must close them before the others give them up.
+    Isolation,
 }
 
 impl Scenario {
@@ -51,6 +55,13 @@ impl Scenario {
             _ if seed >= crate::logins::FIRST_SEED => None,
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
             (None, _) if crate::number("SIMULATION_LEASES").is_some() => Some(Self::MissedBinding),
+            (None, drawn) if crate::number("SIMULATION_REDUNDANCY").is_some() => {
+                Some(if drawn % 2 == 0 { Self::Growth } else { Self::Isolation })
+            }
+            (Some(Mutation::HidesZones | Mutation::NeverReconciles | Mutation::ForgetsWish), _) | (None, 20) => {
+                Some(Self::Growth)
+            }
+            (Some(Mutation::TrustsOwnVerdict | Mutation::KeepsClients), _) | (None, 21) => Some(Self::Isolation),
             (Some(mutation), _) if mutation.needs_bridge() => Some(Self::Bridge),
             (None, drawn) if drawn >= 36 || crate::number("SIMULATION_BRIDGES").is_some() => Some(Self::Bridge),
             (Some(Mutation::ForgetsRetained), _) | (None, 0) => Some(Self::Absence),
@@ -87,6 +98,12 @@ impl Scenario {
         (options.body_max, options.snapshot_log_bytes) = (2_000, drawn.snapshot_log_bytes.min(10_000));
         // An AMQP 1.0 consumer needs a limit other than 0.
         options.prefetch.push(10);
+        options.reconciler.is_enabled = false;
+        match self {
+            Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
+            Self::Isolation => return super::redundancy::isolate(options, &drawn, seed, mutation, verbose),
+            _ => {}
+        }
         if matches!(self, Self::Bridge) {
             let mut world = World::with_options(Options { publishers: 0, ..options }, seed, mutation, verbose);
             return world.run_bridge().map(|()| world.summary);
@@ -163,7 +180,7 @@ impl World {
         if self.faults.below(2) == 0 {
             holders = vec![id];
             let process = self.nodes[&id].process.as_ref().expect("no node has failed");
-            process.ask(Change::PlaceQueue { group, replicas: vec![id], leader: id });
+            process.ask(Change::pin_queue(group, vec![id], id));
             self.after_step(id, Ok(()));
             self.wait_until("the queue has one replica", |world| {
                 world.members.iter().all(|other| *other == id || world.stored(*other, group).removed)
@@ -342,7 +359,7 @@ impl World {
         self.seats[0].only_node = Some(5);
         self.wait_until("the queue exists", |world| world.catalog_of(5).all_queues().next().is_some())?;
         let group = self.catalog_of(5).all_queues().next().expect("it was declared").group;
-        self.change(5, Change::PlaceQueue { group, replicas: vec![1, 2, 3], leader: 1 })?;
+        self.change(5, Change::pin_queue(group, vec![1, 2, 3], 1))?;
         self.wait_until("the queue has moved", |world| world.replicas(group).count() == 3 && world.is_spread(3))?;
         self.pass(1_000).map(|()| group)
     }
@@ -375,7 +392,7 @@ impl World {
     }
 
     /// Adds the seed's consumers, lets them meet the fault, and ends like any other run.
-    fn drain(&mut self, drawn: &Options) -> Result<(), Violation> {
+    pub(super) fn drain(&mut self, drawn: &Options) -> Result<(), Violation> {
         let options = &mut self.options;
         (options.consumers, options.getters, options.amqp10) = (drawn.consumers, drawn.getters, drawn.amqp10);
         (options.publishers, options.messages, options.faulty_ms) = (0, 100, self.now_us / 1_000 + 2_000);

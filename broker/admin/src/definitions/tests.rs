@@ -37,6 +37,7 @@ impl World {
             process: HOME,
             name: "a".into(),
             address: String::new(),
+            zone: String::new(),
             data_dir_id: 0,
             version: warren_cluster::version::LATEST,
             sessions_from: 0,

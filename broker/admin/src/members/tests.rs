@@ -63,11 +63,3 @@ fn balanced_leaders_do_not_move() {
     balance(&mut queues, &[1, 2, 3]);
     assert_eq!(leaders(&queues), [(1, 1), (2, 2), (3, 3)]);
 }
-
-#[test]
-fn growing_to_a_count_prefers_the_least_loaded_nodes() {
-    let queue = led(1, 1, &[1], 0).queue;
-    let mut load = BTreeMap::from([(1, 0), (2, 1), (3, 0)]);
-    let grown = [1, 2, 2, 5].map(|count| grown_to(&queue, count, &mut load).map(|change| change.wanted));
-    assert_eq!(grown, [None, Some(vec![1, 3]), Some(vec![1, 2]), Some(vec![1, 3, 2])]);
-}

@@ -240,6 +240,9 @@ fn pair(term: &Term) -> Option<(&str, &Term)> {
 
 /// The key in `rabbitmq.conf` for a setting of an Erlang application.
 fn conf_key(application: &str, key: &str) -> String {
+    if let Some(name) = key.strip_prefix("quorum_membership_reconciliation_") {
+        return format!("quorum_queue.continuous_membership_reconciliation.{name}");
+    }
     let key = match key {
         "tcp_listeners" => "listeners.tcp",
         "ssl_listeners" => "listeners.ssl",
@@ -248,6 +251,7 @@ fn conf_key(application: &str, key: &str) -> String {
         "cors_allow_origins" => "cors.allow_origins",
         "cluster_nodes" => NODES,
         "quorum_cluster_size" => "quorum_queue.initial_cluster_size",
+        "quorum_queue_member_placement_tag" => "quorum_queue.member_placement_tag",
         "permit_deprecated_features" => "deprecated_features.permit",
         "local_random_exchange_enabled" => "exchange_types.local_random.enabled",
         "management_db_cache_multiplier" => "db_cache_multiplier",

@@ -47,6 +47,7 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
     super::ldap::translate(entries, out);
     amqp_listeners(entries, out)?;
     super::http::translate(entries, out);
+    zone(entries, out);
     logins(entries, out)?;
     resources(entries, out)
 }
@@ -175,6 +176,16 @@ pub(super) fn address(host: &str, port: &str) -> String {
     match host.contains(':') && !host.starts_with('[') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
+    }
+}
+
+/// The node's zone is the value of the tag by which RabbitMQ places replicas.
+fn zone(entries: &mut Vec<Entry>, out: &mut Translation) {
+    let Some(tag) = take(entries, "quorum_queue.member_placement_tag") else { return };
+    let key = format!("node_tags.{}", tag.value);
+    match take(entries, &key) {
+        Some(zone) => out.set_text("node.zone", &zone.value, &zone.place),
+        None => out.warn(format!("{}: this node has no {key}, so it is in no zone", tag.place)),
     }
 }
 

@@ -195,8 +195,18 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
         }
         Change::DeleteQueue { group } => edit.end_queue(group),
         Change::DiscardQueue { group } => edit.remove_queue(group),
-        Change::PlaceQueue { group, replicas, leader } => {
-            moves::place_queue(edit, group, replicas, leader)?;
+        Change::PlaceQueue { group, replicas, leader, wish, expected } => {
+            let catalog = &*edit.catalog;
+            let is_current = |expected: Box<Placement>| {
+                catalog.queue_by_group(group).is_some_and(|queue| queue.placement == *expected)
+                    && !replicas.iter().any(|node| catalog.is_gone(*node))
+            };
+            if expected.is_none_or(is_current) {
+                moves::place_queue(edit, group, replicas, leader, wish)?;
+            }
+        }
+        Change::ShareAssigned { node } => {
+            edit.catalog.nodes.get_mut(&node).into_iter().for_each(|known| Arc::make_mut(known).awaits_share = false);
         }
         Change::QueueMoved { group, placement_epoch } => moves::queue_moved(edit, group, placement_epoch),
         Change::NoOp => {}
@@ -222,12 +232,12 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
             }
         }
         Change::ChangeFilters(change) => edit.change_filters(change),
-        Change::NodeUp { process, name, address, data_dir_id, version, sessions_from } => {
+        Change::NodeUp { process, name, address, zone, data_dir_id, version, sessions_from } => {
             let agreed = edit.catalog.version();
             if version < agreed {
                 return Err(Refusal::TooOld { node: name, supported: version, agreed });
             }
-            node_up(edit, Announcement { process, name, address, data_dir_id, version, sessions_from });
+            node_up(edit, Announcement { process, name, address, zone, data_dir_id, version, sessions_from });
         }
         Change::RaiseVersion { version, nodes } => {
             // A node that has restarted since the proposal may run an older build now.
@@ -390,6 +400,7 @@ struct Announcement {
     process: NodeIncarnation,
     name: String,
     address: String,
+    zone: String,
     data_dir_id: u64,
     version: u16,
     sessions_from: u64,
@@ -404,7 +415,7 @@ struct Announcement {
 /// the first node to return after a full stop. An exchange is deleted when no live incarnation proves that the cluster
 /// has been up ever since the declaration.
 fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
-    let Announcement { process, name, address, data_dir_id, version, sessions_from } = announcement;
+    let Announcement { process, name, address, zone, data_dir_id, version, sessions_from } = announcement;
     // A forgotten node has to join again. Until then its announcements are ignored.
     if edit.catalog.is_forgotten(process.node, data_dir_id) || edit.catalog.is_gone(process.node) {
         return;
@@ -432,7 +443,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
         // A founder starts no replica before the metadata know it.
         None => 0,
     };
-    let joined = known.as_ref().map_or(0, |known| known.joined);
+    let (joined, awaits_share) = known.as_ref().map_or((0, false), |known| (known.joined, known.awaits_share));
     // An earlier `NodeUp` of this incarnation may arrive again. It must not decrease `sessions_from`.
     let earlier = known.as_ref().filter(|known| known.process == process);
     let sessions_from = earlier.map_or(0, |known| known.sessions_from).max(sessions_from);
@@ -451,6 +462,8 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
             since,
             name,
             address,
+            zone,
+            awaits_share,
             draining,
             data_dir_id,
             first_group,

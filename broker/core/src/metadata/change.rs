@@ -8,7 +8,7 @@ use super::claims::{Checkpoint, ClaimStep};
 use super::filters::ChangeFilters;
 use super::limits::Limits;
 use super::migration::Migration;
-use super::objects::{Destination, NodeIncarnation, Placement};
+use super::objects::{Destination, NodeIncarnation, Placement, Wish};
 use super::policy::SetPolicy;
 use crate::auth::{PasswordHash, Setter};
 use crate::model::Table;
@@ -77,6 +77,15 @@ pub enum Change {
         group: GroupId,
         replicas: Vec<NodeId>,
         leader: NodeId,
+        #[serde(default)]
+        wish: Wish,
+        /// The placement for which the change was planned. If it is given, the change does nothing to any other.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected: Option<Box<Placement>>,
+    },
+    /// The new node has got its share of the replicas and leaders.
+    ShareAssigned {
+        node: NodeId,
     },
     /// Reports that the queue's group now consists of exactly the target replicas of this placement epoch.
     QueueMoved {
@@ -102,6 +111,8 @@ pub enum Change {
         process: NodeIncarnation,
         name: String,
         address: String,
+        #[serde(default)]
+        zone: String,
         /// The id of the data directory, which is the first incarnation that used it; 0: unknown.
         #[serde(rename = "directory")]
         data_dir_id: u64,
@@ -209,6 +220,12 @@ pub enum Change {
 }
 
 impl Change {
+    /// Puts a queue on exactly these nodes, where it is to stay.
+    pub fn pin_queue(group: GroupId, replicas: Vec<NodeId>, leader: NodeId) -> Self {
+        let wish = Wish { size: u32::try_from(replicas.len()).ok(), excluded: Vec::new(), is_pinned: true };
+        Self::PlaceQueue { group, replicas, leader, wish, expected: None }
+    }
+
     /// Whether this adds or removes queues, exchanges or bindings, as clients do in their daily work, or is a bridge's.
     pub fn is_topology(&self) -> bool {
         matches!(
@@ -252,6 +269,7 @@ impl Change {
             | Self::DeleteQueue { .. }
             | Self::DiscardQueue { .. }
             | Self::PlaceQueue { .. }
+            | Self::ShareAssigned { .. }
             | Self::QueueMoved { .. }
             | Self::SkipEntry { .. }
             | Self::DrainNode { .. }

@@ -11,7 +11,7 @@ use super::filters::ChangeFilters;
 use super::objects::{Binding, Destination, Exchange, NodeIncarnation, Placement, Purpose, Queue, User, Vhost};
 use super::permission::{Permission, TopicPermission};
 use super::policy::Policy;
-use super::view::{BindingKey, Catalog, Load, VhostContents};
+use super::view::{BindingKey, Catalog, VhostContents};
 use super::{Effect, memory};
 use crate::exchange::{self, Target};
 use crate::model::table::PackedTable;
@@ -154,7 +154,7 @@ impl Edit<'_> {
         if let Some(space) = self.catalog.vhosts.get_mut(&*queue.vhost).filter(|_| !queue.is_hidden()) {
             space.queues.insert(queue.name.clone(), queue.clone());
         }
-        self.catalog.groups.insert(queue.group, queue.clone());
+        self.catalog.put_group(queue.clone());
         queue
     }
 
@@ -224,8 +224,7 @@ impl Edit<'_> {
 
     fn add_hidden_queue(&mut self, queue: Queue) {
         let queue = Arc::new(queue);
-        self.catalog.groups.insert(queue.group, queue.clone());
-        self.catalog.add_load(&queue.placement);
+        self.catalog.put_group(queue.clone());
         self.out.push(Effect::QueueDeclared(queue));
     }
 
@@ -263,8 +262,7 @@ impl Edit<'_> {
         let space = self.catalog.vhosts.get_mut(&*queue.vhost)?;
         space.memory += memory::of_queue(&queue);
         space.queues.insert(queue.name.clone(), queue.clone());
-        self.catalog.groups.insert(queue.group, queue.clone());
-        self.catalog.add_load(&queue.placement);
+        self.catalog.put_group(queue.clone());
         if let Some(owner) = queue.exclusive_owner {
             self.catalog.exclusive.insert((owner, queue.group));
         }
@@ -287,8 +285,6 @@ impl Edit<'_> {
             return;
         };
         let queue = self.replace_queue(Queue { placement, ..Queue::clone(&known) });
-        self.catalog.remove_load(&known);
-        self.catalog.add_load(&queue.placement);
         self.out.push(Effect::QueuePlaced(queue));
         // Invalidate cached routes, which hold the old placement.
         self.routes_changed();
@@ -343,9 +339,8 @@ impl Edit<'_> {
 
     /// Removes a queue from every index but its vhost's.
     fn forget_queue(&mut self, queue: &Arc<Queue>) {
-        self.catalog.groups.remove(&queue.group);
+        self.catalog.remove_group(queue.group);
         self.catalog.filters.remove(&queue.group);
-        self.catalog.remove_load(queue);
         if let Some(owner) = queue.exclusive_owner {
             self.catalog.exclusive.remove(&(owner, queue.group));
         }
@@ -501,31 +496,6 @@ fn remove_where<K: Clone + Ord, V: Clone>(map: &mut imbl::OrdMap<K, V>, is_gone:
     let gone: Vec<K> = map.keys().filter(|key| is_gone(key)).cloned().collect();
     for key in gone {
         map.remove(&key);
-    }
-}
-
-impl Catalog {
-    pub(super) fn add_load(&mut self, placement: &Placement) {
-        if let Placement::Replicated { replicas, leader, .. } = placement {
-            for node in replicas {
-                self.load.entry(*node).or_default().replicas += 1;
-            }
-            self.load.entry(*leader).or_default().leaders += 1;
-        }
-    }
-
-    fn remove_load(&mut self, queue: &Queue) {
-        if let Placement::Replicated { replicas, leader, .. } = &queue.placement {
-            for node in replicas {
-                self.load.entry(*node).or_default().replicas -= 1;
-            }
-            self.load.entry(*leader).or_default().leaders -= 1;
-            for node in replicas.iter().chain([leader]) {
-                if self.load(*node) == Load::default() {
-                    self.load.remove(node);
-                }
-            }
-        }
     }
 }
 

@@ -15,18 +15,19 @@ use warren_proto::{GroupId, NodeId};
 
 use super::Effect;
 use super::edit::Edit;
-use super::objects::{Node, Placement};
+use super::objects::{Node, Placement, Wish};
 use super::refusal::Refusal;
 
 /// The hard limit for a group's size. It is more than any queue needs.
-const REPLICAS_MAX: usize = 32;
+pub(super) const REPLICAS_MAX: usize = 32;
 
 /// Sets a queue's target replicas and preferred leader. Does nothing if the queue does not exist or is transient.
 pub(super) fn place_queue(
     mut edit: Edit<'_>,
     group: GroupId,
-    mut wanted: Vec<NodeId>,
+    wanted: Vec<NodeId>,
     leader: NodeId,
+    wish: Wish,
 ) -> Result<(), Refusal> {
     let distinct: std::collections::BTreeSet<NodeId> = wanted.iter().copied().collect();
     if wanted.is_empty() || wanted.len() > REPLICAS_MAX || distinct.len() < wanted.len() || distinct.contains(&0) {
@@ -44,19 +45,8 @@ pub(super) fn place_queue(
     all.extend(wanted.iter().filter(|node| !replicas.contains(node)));
     let placement_epoch = if is_new { edit.id } else { *placement_epoch };
     let founders = if placement_epoch == 0 { Vec::new() } else { known.founders().to_vec() };
-    let placement = if all.len() == wanted.len() {
-        // No replica has to be removed, so the target replicas become the placement at once.
-        Placement::Replicated {
-            replicas: std::mem::take(&mut wanted),
-            leader,
-            wanted,
-            placement_epoch,
-            founders,
-            recovery_epoch,
-        }
-    } else {
-        Placement::Replicated { replicas: all, leader, wanted, placement_epoch, founders, recovery_epoch }
-    };
+    let (replicas, wanted) = if is_new || known.moves().is_some() { (all, wanted) } else { (wanted, Vec::new()) };
+    let placement = Placement::Replicated { replicas, leader, wanted, placement_epoch, founders, recovery_epoch, wish };
     if placement != known.placement {
         edit.place_queue(group, placement);
     }
@@ -68,18 +58,11 @@ pub(super) fn queue_moved(mut edit: Edit<'_>, group: GroupId, of_epoch: u64) {
     let Some(known) = edit.catalog.queue_by_group(group).cloned() else {
         return;
     };
-    if let Placement::Replicated { leader, wanted, placement_epoch, founders, recovery_epoch, .. } = &known.placement
-        && *placement_epoch == of_epoch
-        && !wanted.is_empty()
+    let mut placement = known.placement.clone();
+    if let Placement::Replicated { replicas, wanted, .. } = &mut placement
+        && known.moves() == Some(of_epoch)
     {
-        let placement = Placement::Replicated {
-            replicas: wanted.clone(),
-            leader: *leader,
-            wanted: Vec::new(),
-            placement_epoch: *placement_epoch,
-            founders: founders.clone(),
-            recovery_epoch: *recovery_epoch,
-        };
+        *replicas = std::mem::take(wanted);
         edit.place_queue(group, placement);
     }
 }

@@ -94,6 +94,8 @@ pub(super) fn join(
         since: edit.id,
         name,
         address,
+        zone: String::new(),
+        awaits_share: true,
         draining: false,
         data_dir_id,
         first_group: edit.id,
@@ -118,7 +120,7 @@ pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
             ..
         })
         | Change::DeclareStore { placement: Placement::Replicated { replicas, leader, .. }, .. }
-        | Change::PlaceQueue { replicas, leader, .. } => (replicas, leader),
+        | Change::PlaceQueue { replicas, leader, expected: None, .. } => (replicas, leader),
         _ => return,
     };
     replicas.retain(|node| !catalog.is_gone(*node));
@@ -151,6 +153,15 @@ pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     node_down(Edit { catalog: edit.catalog, out: edit.out, id: edit.id }, all);
     edit.catalog.nodes.remove(&node);
     edit.catalog.requests.forget(node);
+    // A node that joins under this name is another one, which nobody has excluded.
+    let excluding = edit.catalog.all_queues().filter(|queue| queue.wish().excluded.contains(&node));
+    for queue in excluding.cloned().collect::<Vec<_>>() {
+        let mut placement = queue.placement.clone();
+        if let Placement::Replicated { wish, .. } = &mut placement {
+            wish.excluded.retain(|other| *other != node);
+        }
+        edit.place_queue(queue.group, placement);
+    }
     let earlier = edit.catalog.forgotten.get(&node).map_or(0, |earlier| earlier.until);
     let forgotten = Forgotten {
         name: known.name.clone(),
@@ -191,9 +202,9 @@ pub(super) fn force_recovery(
             continue;
         }
         if queue.is_sure_quorum(there.len()) {
-            let leader = leader_among(queue.preferred_leader(), &there);
+            let leader = edit.catalog.leader_among(&queue, &there);
             let edit = Edit { catalog: edit.catalog, out: edit.out, id: edit.id };
-            moves::place_queue(edit, queue.group, there, leader)?;
+            moves::place_queue(edit, queue.group, there, leader, queue.wish().clone())?;
         } else {
             force_queue_recovery(&mut edit, queue.group, &there, queue.recovery_epoch())?;
         }
@@ -214,6 +225,7 @@ fn lose_queue(edit: &mut Edit<'_>, queue: &Queue) {
         placement_epoch: edit.id,
         founders: Vec::new(),
         recovery_epoch: edit.id,
+        wish: queue.wish().clone(),
     };
     edit.place_queue(queue.group, placement);
 }
@@ -238,16 +250,13 @@ pub(super) fn force_queue_recovery(
     }
     let placement = Placement::Replicated {
         replicas: survivors.to_vec(),
-        leader: leader_among(queue.preferred_leader(), survivors),
+        leader: edit.catalog.leader_among(&queue, survivors),
         wanted: Vec::new(),
         placement_epoch: edit.id,
         founders: survivors.to_vec(),
         recovery_epoch: edit.id,
+        wish: queue.wish().clone(),
     };
     edit.place_queue(group, placement);
     Ok(())
-}
-
-fn leader_among(preferred: NodeId, nodes: &[NodeId]) -> NodeId {
-    if nodes.contains(&preferred) { preferred } else { nodes.first().copied().unwrap_or(0) }
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use warren_proto::record::{Origin, SessionId};
 use warren_proto::{GroupId, NodeId};
 
-use super::arguments::{Arguments, DeadLetterStrategy, Kind, Overflow};
+use super::arguments::{Arguments, DeadLetterStrategy, Kind, LeaderLocator, Overflow};
 use super::change::{Bind, DeclareExchange};
 use super::limits::Limits;
 use super::migration::Migration;
@@ -56,6 +56,8 @@ pub enum Placement {
         founders: Vec<NodeId>,
         /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there was none.
         recovery_epoch: u64,
+        #[serde(default)]
+        wish: Wish,
     },
     /// The queue lives in the memory of one node, and ends with that node's incarnation.
     Transient { home: NodeIncarnation },
@@ -71,8 +73,20 @@ impl Placement {
             placement_epoch: 0,
             founders: Vec::new(),
             recovery_epoch: 0,
+            wish: Wish::default(),
         }
     }
+}
+
+/// What operators have asked for one queue's placement. The [reconciler](super::reconciler) keeps to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Wish {
+    /// The number of replicas; `None`: that of the queue's declaration, or of the configuration.
+    pub size: Option<u32>,
+    /// The nodes that are to have no replica.
+    pub excluded: Vec<NodeId>,
+    /// Whether the replicas and the leader stay where they are when a new node gets its share.
+    pub is_pinned: bool,
 }
 
 /// What a queue is used for. All but the first are hidden queues, which cannot be looked up by name or used by clients.
@@ -237,6 +251,19 @@ impl Queue {
             Placement::Replicated { replicas, .. } => replicas,
             Placement::Transient { .. } => &[],
         }
+    }
+
+    pub fn wish(&self) -> &Wish {
+        static NONE: Wish = Wish { size: None, excluded: Vec::new(), is_pinned: false };
+        match &self.placement {
+            Placement::Replicated { wish, .. } => wish,
+            Placement::Transient { .. } => &NONE,
+        }
+    }
+
+    /// Whether an operator has chosen the queue's nodes, or the queue asks for a leader on its client's node.
+    pub fn is_pinned(&self) -> bool {
+        self.wish().is_pinned || self.settings.leader_locator == Some(LeaderLocator::ClientLocal)
     }
 
     /// The id of the command that last changed the target replicas; 0: unchanged since the declaration.
@@ -562,6 +589,12 @@ pub struct Node {
     pub since: u64,
     pub name: String,
     pub address: String,
+    /// The nodes of one zone may fail together. Empty: the node has named none, and is taken to fail alone.
+    #[serde(default)]
+    pub zone: String,
+    /// Whether the node has joined an existing cluster, and has yet to get its share of the replicas and leaders.
+    #[serde(default)]
+    pub awaits_share: bool,
     /// Whether leaders and clients should move to other nodes.
     pub draining: bool,
     /// The id of the node's data directory, which is the first incarnation that used it; 0: unknown.

@@ -19,6 +19,7 @@ mod kinds;
 mod nodes;
 mod placements;
 mod properties;
+mod reconciler;
 mod retries;
 mod versions;
 
@@ -39,6 +40,7 @@ impl Node {
             process: process(1, 1),
             name: "one".into(),
             address: String::new(),
+            zone: String::new(),
             data_dir_id: 0,
             version: version::LATEST,
             sessions_from: 0,
@@ -519,6 +521,7 @@ fn a_restored_replica_gets_the_effects_that_it_missed() {
         process: process(1, 2),
         name: String::new(),
         address: String::new(),
+        zone: String::new(),
         data_dir_id: 0,
         version: version::LATEST,
         sessions_from: 0,
@@ -548,6 +551,7 @@ fn the_first_live_session_of_a_returning_incarnation_is_remembered_until_the_nex
             process: process(1, incarnation),
             name: String::new(),
             address: String::new(),
+            zone: String::new(),
             data_dir_id: 0,
             version: version::LATEST,
             sessions_from,

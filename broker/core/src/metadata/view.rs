@@ -16,6 +16,7 @@ use warren_proto::{GroupId, NodeId, version};
 
 use super::arguments::Kind;
 use super::filters::Filters;
+use super::layouts::{Layout, Load};
 use super::lease::Lease;
 use super::objects::{
     Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, RevokedTokens, User, Vhost,
@@ -209,16 +210,10 @@ pub struct Catalog {
     pub(super) transient: OrdSet<(NodeIncarnation, GroupId)>,
     /// The number of replicas and preferred leaders on each node. Nodes with none have no entry.
     pub(super) load: OrdMap<NodeId, Load>,
+    /// The replicated queues by their layout. No set is empty.
+    pub(super) layouts: OrdMap<Layout, OrdSet<GroupId>>,
     /// The non-durable exchanges, by vhost and name.
     pub(super) transient_exchanges: OrdSet<(VhostName, ExchangeName)>,
-}
-
-/// A node's share of the replicated queues.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Load {
-    pub replicas: usize,
-    /// The number of queues that prefer this node as their leader.
-    pub leaders: usize,
 }
 
 /// What one vhost holds.
@@ -657,11 +652,6 @@ impl Catalog {
 
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &Arc<Node>)> {
         self.nodes.iter().map(|(id, node)| (*id, node))
-    }
-
-    /// The number of queue replicas and preferred leaders that are placed on a node.
-    pub fn load(&self, node: NodeId) -> Load {
-        self.load.get(&node).copied().unwrap_or_default()
     }
 
     /// All exchanges of a vhost, sorted by name, including the default exchange. Empty if the vhost does not exist.

@@ -86,9 +86,12 @@ pub(super) fn checks() -> Vec<Command> {
         .aliases("check_if_metadata_store_is_initialized_with_data")
         .banner("Checking if metadata store on node {called} has finished initializing ...")
         .check_even_if_stopped(checks::metadata),
-        command("has_reached_target_cluster_size", "Health check: exits with 69 unless all nodes of the cluster run")
-            .banner("Checking if target cluster size has been reached on node {called} ...")
-            .check(checks::cluster_size),
+        command(
+            "has_reached_target_cluster_size",
+            "Health check: exits with 69 until cluster.target_size nodes have joined",
+        )
+        .banner("Checking if target cluster size has been reached on node {called} ...")
+        .check(checks::cluster_size),
         // Scripts for RabbitMQ before 3.8 look for this text.
         command("node_health_check", "For scripts: deprecated in RabbitMQ, use check_running")
             .hidden()

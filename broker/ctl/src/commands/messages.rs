@@ -26,8 +26,11 @@ pub(super) fn commands() -> Vec<Command> {
         ),
         command("list_links", "AMQP 1.0 links of all nodes [default columns: all]")
             .columns("", || listed::names(listed::LINKS)),
-        command("predict_node_loss <NODE>", "Predicts how the loss of a node would affect the queues")
-            .rows("unaffected moving stopping lost connections"),
+        command(
+            "predict_node_loss NODE:<NODE_OR_ZONE>",
+            "Predicts how the loss of a node or a zone would affect the cluster",
+        )
+        .rows("unaffected moving stopping lost connections metadata"),
         command(
             "route_message <EXCHANGE> <ROUTING_KEY>",
             "The queues that a message would go to, without publishing it",

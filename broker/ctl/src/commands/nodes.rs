@@ -7,7 +7,9 @@ use warren_config::rabbitmq_size;
 use crate::command::{Command, LONG_TIMEOUT_S, TIMEOUT_S, arg, command};
 use crate::format::line;
 use crate::plan::Plan;
-use crate::{Exit, report, terms};
+use crate::{Exit, output, report, terms};
+
+const REDUNDANT: &str = "Every queue has its replicas, and none is moving";
 
 pub(super) fn membership() -> Vec<Command> {
     vec![
@@ -81,6 +83,22 @@ pub(super) fn membership() -> Vec<Command> {
                 value_parser!(u64),
             )
             .banner("Resuming queue {queue} in vhost {vhost}..."),
+        command("redundancy_status", "Shows each node's zone and share, and what the cluster's redundancy lacks")
+            .banner("Redundancy as node {called} sees it ...")
+            .output(output::redundancy),
+        command(
+            "check_redundancy",
+            "Health check: exits with 69 while replicas are missing, crowded in a zone, or moving",
+        )
+        .result(REDUNDANT),
+        command("await_redundancy", "Waits until check_redundancy passes")
+            .verb("check_redundancy")
+            .waits()
+            .result(REDUNDANT),
+        command("pause_reconciliation", "Keeps the cluster from adding and moving replicas by itself")
+            .banner("Pausing the reconciliation of replicas. Moves that have begun go on ..."),
+        command("resume_reconciliation", "Lets the cluster add and move replicas by itself again")
+            .banner("Resuming the reconciliation of replicas ..."),
         command("check_if_node_is_quorum_critical", "Whether a queue would lose its quorum without this node")
             .verb("check_quorum")
             .banner("Checking if node {called} is critical for quorum of any queues/streams ...")

@@ -32,13 +32,13 @@ fn listener(protocol: &str, port: u16) -> Value {
 
 #[test]
 fn health_checks() {
-    let well = json!({"node": "a", "is_running": true, "rabbitmq_version": "4.3.6", "memory_used": 2_000_000_000_u64,
+    let well = json!({"missing_nodes": 0, "node": "a", "is_running": true, "rabbitmq_version": "4.3.6", "memory_used": 2_000_000_000_u64,
                       "memory_parts": [{"name": "connection_readers", "bytes": 5_000_000, "budget": 128_000_000},
                                        {"name": "other_system", "bytes": 1_995_000_000}],
                       "listeners": [listener("clustering", 7_101), listener("amqp", 5_672)]});
     let stopped = json!({"node": "a"});
     let booting = json!({"node": "a", "is_booting": true});
-    let ill = json!({"node": "a", "is_running": true, "away": ["b"],
+    let ill = json!({"node": "a", "is_running": true, "missing_nodes": 1,
                      "alarms": ["Memory alarm on node b", "Free disk space alarm on node a"]});
     let full = json!({"node": "a", "is_running": true, "alarms": ["Memory alarm on node b"]});
     let runs = "RabbitMQ on node a is fully booted and running";
@@ -105,7 +105,7 @@ fn health_checks() {
         (&well, "node_health_check", 0, "Health check passed"),
         (&well, "check_if_node_is_mirror_sync_critical", 0, "ok"),
         (&well, "has_reached_target_cluster_size", 0, "Target cluster size has been reached on node a"),
-        (&ill, "has_reached_target_cluster_size", 69, "These nodes of the cluster of a do not run: b"),
+        (&ill, "has_reached_target_cluster_size", 69, "The cluster of a waits for 1 more node(s) to join"),
         (
             &well,
             "check_running --formatter json",

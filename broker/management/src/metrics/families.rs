@@ -8,6 +8,7 @@
 
 use std::time::UNIX_EPOCH;
 
+use warren_admin::redundancy::{Findings, Kind};
 use warren_admin::{Admin, NodeFacts};
 use warren_bridge::State;
 use warren_cluster::group::Status;
@@ -40,6 +41,7 @@ macro_rules! table {
 pub(super) struct Node {
     pub(super) admin: Admin,
     pub(super) facts: NodeFacts,
+    pub(super) redundancy: Findings,
     pub(super) sums: Sums,
     /// The sum over the queues that this node leads.
     pub(super) queues: QueueReport,
@@ -60,7 +62,15 @@ pub(super) const NODE: Table<Node> = table!(|of| {
         process_start_time_seconds "When the node started, since 1970"
             = (UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64() - of.facts.uptime_ms as f64 / 1_000.0).round();
         warren_queues_without_majority "Replicated queues of whose nodes this one reaches no majority"
-            = of.admin.queues_without_majority() as u64;
+            = of.redundancy.count(Kind::QueuesWithoutMajority);
+        warren_no_majority "Whether this node hears no majority of its cluster" = of.redundancy.count(Kind::NoMajority);
+        warren_queues_under_replicated "Queues of the cluster with too few replicas on the nodes that this one hears"
+            = of.redundancy.count(Kind::UnderReplicated);
+        warren_groups_with_zone_majority "Queues that would stop without one zone, plus one if the metadata would"
+            = of.redundancy.count(Kind::ZoneMajority);
+        warren_moves "Queues whose replicas are being added or moved, plus one while new nodes await their share"
+            = of.redundancy.count(Kind::Moving);
+        warren_reconciliation_paused "Whether an operator has paused the reconciler" = of.redundancy.count(Kind::Paused);
         warren_queues_unreachable "Queues of whose nodes this one reaches none, so that their messages are not counted"
             = of.admin.unreachable_queues() as u64;
         warren_ended_queues "Deleted queues of the cluster that still hand on dead letters"

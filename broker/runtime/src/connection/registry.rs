@@ -106,6 +106,14 @@ impl Registry {
         true
     }
 
+    /// Closes all connections, without waiting for their end.
+    pub fn close_each(&self, reason: &str) {
+        let sessions = Vec::from_iter(self.connections().keys().copied());
+        for session in sessions {
+            self.close(session, reason);
+        }
+    }
+
     /// Tells all connections that the cluster's alarms have changed.
     pub fn set_alarms(&self, active: ActiveAlarms) {
         let connections: Vec<_> = self.connections().values().cloned().collect();

@@ -80,11 +80,10 @@ fn an_incarnation_counts_as_ended_until_it_is_back() {
     assert!(!directory.has_ended(session(2, 6)) && !directory.has_ended(session(3, 5)));
     directory.marked_alive(2, 5, 0);
     assert!(!directory.has_ended(session(2, 5)) && directory.has_ended(session(2, 4)));
-    directory.peer_is(2, PeerState::Dead { incarnation: 5 });
-    directory.marked_alive(2, 5, 0);
-    assert!(directory.has_ended(session(2, 5)), "the word of its return was late");
-    directory.peer_is(2, PeerState::Up { incarnation: 5 });
-    assert!(!directory.has_ended(session(2, 5)) && directory.has_ended(session(2, 4)));
+    assert_eq!(directory.peer_is(2, PeerState::Dead { incarnation: 5 }), None);
+    assert!(!directory.has_ended(session(2, 5)), "this node may be the one that is cut off");
+    assert_eq!(directory.peer_is(2, PeerState::Up { incarnation: 6 }), Some(5));
+    assert!(directory.has_ended(session(2, 5)) && !directory.has_ended(session(2, 6)));
 }
 
 #[test]

@@ -22,6 +22,7 @@ impl Node {
             process: process(1, 1),
             name: "one".into(),
             address: String::new(),
+            zone: String::new(),
             data_dir_id: 0,
             version: version::LATEST,
             sessions_from: 0,

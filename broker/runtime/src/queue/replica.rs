@@ -220,6 +220,9 @@ impl QueueReplica {
                     Event::PeerDown(node) => (None, Some(node)),
                     _ => (None, None),
                 };
+                if up.is_some() && !self.shell.core().reaches_majority() {
+                    self.unreachable_nodes.restart(now_ms);
+                }
                 self.shell.handle(event);
                 if let Some(node) = up {
                     self.unreachable_nodes.remove(node);

@@ -33,6 +33,11 @@ impl UnreachableNodes {
         self.nodes.remove(&node);
     }
 
+    /// Starts all timeouts again. The time in which this replica had no majority says nothing about the other nodes.
+    pub(super) fn restart(&mut self, now_ms: u64) {
+        self.nodes.values_mut().for_each(|unreachable| unreachable.since_ms = now_ms);
+    }
+
     /// Must be called when this replica becomes the leader: the commands of the previous leader may not have been
     /// committed, so they are repeated.
     pub(super) fn became_leader(&mut self) {

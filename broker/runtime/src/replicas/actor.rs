@@ -12,11 +12,15 @@ use warren_cluster::NodeId;
 use warren_cluster::group::Options;
 use warren_cluster::group::shell::Io;
 use warren_cluster::transport::{Membership, Peer};
-use warren_core::metadata::{Bootstrap, Catalog, Change, Exchange, GROUP, NodeIncarnation, Queue, View};
+use warren_core::metadata::reconciler::Rules;
+use warren_core::metadata::{Bootstrap, Catalog, Change, Exchange, GROUP, Queue, View};
 
 use super::exchange::ExchangeActor;
-use super::metadata::{ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, Updates};
+use super::metadata::{
+    Announcement, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, TICK_MS, Updates,
+};
 use super::owner::{Owner, OwnerEvent, Start};
+use crate::alarms::Alarms;
 use crate::clock::now_ms;
 use crate::contain::contain;
 use crate::directory::{Directory, Inbound};
@@ -29,7 +33,7 @@ use crate::queue::transient::Pool;
 use crate::queue::transient::actor::TransientActor;
 
 const MAILBOX: usize = 4_096;
-const TICK: Duration = Duration::from_millis(100);
+const TICK: Duration = Duration::from_millis(TICK_MS);
 /// An unreachable node counts as down after one minute: see [`Setup::down_after_ticks`].
 const SILENT_TICKS: u32 = 600;
 /// The interval between sweeps for exclusive queues that outlived their connections.
@@ -65,8 +69,10 @@ pub struct Environment {
     pub arbiters: Vec<ArbiterHandle>,
     /// The initial metadata of a new cluster.
     pub bootstrap: Bootstrap,
-    /// This incarnation, and the node's name and address.
-    pub announce: (NodeIncarnation, String, String),
+    pub announce: Announcement,
+    pub reconciler: Rules,
+    /// The resource alarms of all nodes.
+    pub alarms: Arc<Alarms>,
     /// The entries of the metadata's log that an operator has ordered to skip.
     pub skipped_entries: Vec<u64>,
     /// Options of the queues' groups.
@@ -77,6 +83,8 @@ pub struct Environment {
     pub ready: watch::Sender<bool>,
     /// Whether this node is draining.
     pub drains: watch::Sender<bool>,
+    /// See [`MetadataReplica::is_cut_off`].
+    pub is_cut_off: watch::Sender<bool>,
 }
 
 /// Assigns actors to this node's threads, round-robin.
@@ -129,6 +137,7 @@ pub struct ReplicasActor {
     directory: Arc<Directory>,
     ready: watch::Sender<bool>,
     drains: watch::Sender<bool>,
+    is_cut_off: watch::Sender<bool>,
 }
 
 impl ReplicasActor {
@@ -138,7 +147,7 @@ impl ReplicasActor {
         let mut client = None;
         let address = Self::create(|ctx| {
             ctx.set_mailbox_capacity(MAILBOX);
-            let handle = MetadataClient::new(env.view.clone(), env.announce.0, ctx.address().recipient());
+            let handle = MetadataClient::new(env.view.clone(), env.announce.process, ctx.address().recipient());
             client = Some(handle.clone());
             let setup = Setup {
                 client: handle.clone(),
@@ -155,6 +164,8 @@ impl ReplicasActor {
                 recovery: env.recovery,
                 bootstrap: env.bootstrap,
                 announce: env.announce.clone(),
+                reconciler: env.reconciler,
+                alarms: env.alarms,
                 down_after_ticks: SILENT_TICKS,
                 options: Options {
                     skipped_entries: env.skipped_entries,
@@ -166,7 +177,7 @@ impl ReplicasActor {
                 Ok(replica) => replica,
                 Err(error) => fatal::stop_group(&error),
             };
-            let node_incarnation = env.announce.0;
+            let node_incarnation = env.announce.process;
             let threads = Threads { arbiters: env.arbiters, next: 0 };
             let starter = Starter {
                 threads: threads.clone(),
@@ -187,6 +198,7 @@ impl ReplicasActor {
                 directory: env.directory,
                 ready: env.ready,
                 drains: env.drains,
+                is_cut_off: env.is_cut_off,
             }
         });
         let client = client.expect("the actor's constructor has run");
@@ -264,6 +276,8 @@ impl Actor for ReplicasActor {
         self.directory.register(GROUP, Arc::new(ctx.address().recipient()));
         ctx.run_interval(TICK, |actor, ctx| {
             actor.metadata.tick();
+            let is_cut_off = actor.metadata.is_cut_off();
+            actor.is_cut_off.send_if_modified(|known| std::mem::replace(known, is_cut_off) != is_cut_off);
             actor.client.set_leads(actor.metadata.core().leader() == Some(actor.directory.node()));
             if actor.metadata.advances() {
                 actor.client.note_advance(now_ms());

@@ -22,33 +22,39 @@ use warren_cluster::group::shell::{GroupShell, Io, Output};
 use warren_cluster::group::{self, Error, Event, GroupCore, Options, Role};
 use warren_cluster::transport::{Introduction, Membership, Peer, PeerState, Port};
 use warren_cluster::{GroupId, NodeId};
+use warren_core::metadata::reconciler::{Reconciler, Rules};
 use warren_core::metadata::{
     Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, NodeIncarnation, Outcome, Queue, Request,
 };
 use warren_proto::node::{Barrier, BarrierPassed, LeaseGrant, LeaseRequest};
 
 use super::exchange::Update;
+use crate::alarms::Alarms;
 use crate::directory::{Deleted, Directory, Inbound, SessionEvent};
 use crate::metadata::client::{MetadataClient, Shared, Submit};
 
 mod barriers;
+mod isolation;
 mod lease;
 mod membership;
 mod nodes;
 mod suspects;
 
+pub use isolation::NO_MAJORITY;
 pub use membership::Conflict;
 
+/// The interval at which the shell calls [`MetadataReplica::tick`].
+pub const TICK_MS: u64 = 100;
 /// Ticks after which an unanswered request is sent again.
 const REPEAT_TICKS: u32 = 5;
 /// A request fails if neither it nor any other request of this node was answered for this many ticks.
 const WAIT_TICKS: u32 = 100;
 /// The interval in ticks at which the node resends "session ended" notices that queues have not acknowledged.
-const ENDS_TICKS: u32 = 10;
+const ENDS_TICKS: u64 = 10;
 /// Ticks after which [`Inbound::NodeLeaving`] expires.
 const LEAVING_TICKS: u32 = 50;
-/// The leader checks whether the entry version can be raised once in this many periods of [`ENDS_TICKS`].
-const RAISE_PERIODS: u32 = 3;
+/// The interval in ticks at which the leader checks whether the entry version can be raised.
+const RAISE_TICKS: u64 = 30;
 /// Ticks that a node without data waits before it bootstraps a cluster with others that have no data either.
 const FOUNDS_AFTER_TICKS: u64 = 10;
 /// The limit for this node's unanswered requests.
@@ -86,12 +92,24 @@ pub struct Setup {
     pub recovery: Option<Recovery>,
     /// What the first leader puts into the metadata of a new cluster.
     pub bootstrap: Bootstrap,
-    /// This incarnation, and the node's name and address.
-    pub announce: (NodeIncarnation, String, String),
+    pub announce: Announcement,
+    pub reconciler: Rules,
+    /// The resource alarms of all nodes.
+    pub alarms: Arc<Alarms>,
     /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
     pub down_after_ticks: u32,
     /// Options of the metadata's Raft group, such as its limits.
     pub options: Options,
+}
+
+/// What a node says about itself when it starts.
+#[derive(Clone, Debug)]
+pub struct Announcement {
+    pub process: NodeIncarnation,
+    pub name: String,
+    pub address: String,
+    /// Empty if the node names none.
+    pub zone: String,
 }
 
 /// A forced recovery: the cluster continues with the surviving nodes and their data, and removes all other nodes.
@@ -234,9 +252,11 @@ pub struct MetadataReplica {
     /// The list of nodes has changed, and the peer links were not told yet.
     nodes_changed: bool,
     peers: BTreeMap<NodeId, PeerState>,
-    /// Unreachable nodes that are alive according to the metadata, and for how many ticks they have been unreachable.
+    /// For how many ticks this leader has not heard the nodes that are alive according to the metadata.
     unreachable_ticks: BTreeMap<NodeId, u32>,
     suspects: BTreeMap<NodeId, suspects::Suspect>,
+    isolation: isolation::Isolation,
+    reconciler: Reconciler,
     /// Whether this incarnation is recorded as alive in the metadata.
     joined: bool,
     /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
@@ -251,9 +271,7 @@ pub struct MetadataReplica {
     conflict: Option<Conflict>,
     /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::NodeLeaving`].
     leaving: BTreeMap<NodeId, u32>,
-    ticks: u32,
-    /// The number of periods of [`ENDS_TICKS`] that have passed.
-    periods: u32,
+    ticks: u64,
 }
 
 impl MetadataReplica {
@@ -283,6 +301,7 @@ impl MetadataReplica {
         check_agreed(&setup, shell.core())?;
         let mut replica = Self {
             leases: lease::Leases::new(setup.client.view().lease().now_ms()),
+            reconciler: Reconciler::new(setup.reconciler),
             setup,
             shell,
             outputs: Vec::new(),
@@ -302,6 +321,7 @@ impl MetadataReplica {
             peers: BTreeMap::new(),
             unreachable_ticks: BTreeMap::new(),
             suspects: BTreeMap::new(),
+            isolation: isolation::Isolation::default(),
             joined: false,
             sessions_from: 0,
             introductions: BTreeMap::new(),
@@ -310,7 +330,6 @@ impl MetadataReplica {
             conflict: None,
             leaving: BTreeMap::new(),
             ticks: 0,
-            periods: 0,
         };
         replica.awaits_first_peer = !replica.has_no_data() && !replica.core().first_peers().is_empty();
         replica.publish_membership();
@@ -340,9 +359,10 @@ impl MetadataReplica {
         self.joined
     }
 
-    /// Whether the replica has a leader, and has not had to repeat requests without getting any answer.
+    /// Whether the replica has a leader and its lease, and has not had to repeat requests without getting any answer.
     pub fn advances(&self) -> bool {
-        self.shell.core().leader().is_some() && self.unanswered_ticks < REPEAT_TICKS
+        let has_lease = self.setup.client.view().lease().is_held();
+        self.shell.core().leader().is_some() && has_lease && self.unanswered_ticks < REPEAT_TICKS
     }
 
     /// Proposes pending changes and applies committed entries. The caller must carry out the returned rollout before it
@@ -502,7 +522,7 @@ impl MetadataReplica {
             Effect::NodeDrains(node) => self.drains.push(node),
             Effect::NodesChanged => self.nodes_changed = true,
             Effect::NodeUp(node_incarnation) => {
-                if node_incarnation == self.setup.announce.0 {
+                if node_incarnation == self.setup.announce.process {
                     self.mark_joined();
                 }
                 let known = self.shell.core().machine().catalog();
@@ -518,8 +538,8 @@ impl MetadataReplica {
             }
             Effect::NodeDown(node_incarnation) => {
                 self.incarnation_ended(node_incarnation);
-                if node_incarnation.node == self.setup.announce.0.node
-                    && node_incarnation.incarnation >= self.setup.announce.0.incarnation
+                if node_incarnation.node == self.setup.announce.process.node
+                    && node_incarnation.incarnation >= self.setup.announce.process.incarnation
                 {
                     self.rejoin();
                 }
@@ -555,11 +575,12 @@ impl MetadataReplica {
     }
 
     fn announce(&self) {
-        let (node_incarnation, name, address) = self.setup.announce.clone();
+        let Announcement { process, name, address, zone } = self.setup.announce.clone();
         self.setup.client.submit_later(Change::NodeUp {
-            process: node_incarnation,
+            process,
             name,
             address,
+            zone,
             data_dir_id: self.setup.io.data_dir_id,
             version: self.setup.io.versions.supported(),
             sessions_from: self.sessions_from,
@@ -580,7 +601,7 @@ impl MetadataReplica {
     /// Looks up this incarnation's status after a snapshot install, which skips the entries that would have reported
     /// it.
     fn find_own_incarnation(&mut self) {
-        let own = self.setup.announce.0;
+        let own = self.setup.announce.process;
         let catalog = self.shell.core().machine().catalog();
         let known = catalog.nodes().find(|(id, _)| *id == own.node);
         let known = known.map(|(_, node)| (node.process.incarnation, node.live));
@@ -641,9 +662,9 @@ impl MetadataReplica {
             tracing::warn!(?survivors, "forced recovery: removing the lost nodes");
             self.setup.client.submit_later(Change::ForceRecovery { survivors, until, cluster_id });
         }
-        // Resets the counts of unreachable ticks, so that later ticks detect the node failures that happened before
-        // this replica became the leader.
+        // The previous leader's clients hold their messages until this one has marked its node down.
         self.unreachable_ticks.clear();
+        self.watch_nodes();
     }
 
     /// Sends the requests whose turn has come.
@@ -673,14 +694,12 @@ impl MetadataReplica {
     /// Advances the timeouts by 100 ms and retries unanswered requests. [`MetadataReplica::drive`] must follow.
     pub fn tick(&mut self) {
         self.ticks += 1;
-        if self.ticks >= ENDS_TICKS {
-            self.ticks = 0;
+        if self.ticks.is_multiple_of(ENDS_TICKS) {
             self.setup.directory.retry_session_ends();
             self.transfer_leadership();
-            self.periods += 1;
-            if self.periods.is_multiple_of(RAISE_PERIODS) {
-                self.raise_version();
-            }
+        }
+        if self.ticks.is_multiple_of(RAISE_TICKS) {
+            self.raise_version();
         }
         let mut again = Vec::new();
         self.unanswered_ticks = match self.requests.is_empty() {
@@ -701,6 +720,8 @@ impl MetadataReplica {
         self.renew_lease();
         self.tick_barriers();
         self.watch_nodes();
+        self.watch_isolation();
+        self.reconcile();
         self.detect_removal();
         self.shell.handle(Event::Tick);
         self.leaving.retain(|_, ticks| {
@@ -795,6 +816,7 @@ impl MetadataReplica {
     }
 
     fn peer_changed(&mut self, node: NodeId, state: PeerState) {
+        tracing::info!(node = self.name_of(node), ?state, "peer");
         self.peers.insert(node, state);
         self.check_barriers();
         self.answer_barriers();

@@ -32,6 +32,7 @@ fn queue(placement: Placement) -> Arc<Queue> {
 /// A queue with replicas on these nodes in this placement epoch.
 fn on(replicas: &[NodeId], placement_epoch: u64) -> Arc<Queue> {
     queue(Placement::Replicated {
+        wish: Default::default(),
         replicas: replicas.to_vec(),
         leader: 0,
         founders: vec![1, 2, 3],
@@ -44,6 +45,7 @@ fn on(replicas: &[NodeId], placement_epoch: u64) -> Arc<Queue> {
 /// A queue that was force-recovered from `survivor` and now has its replicas on `replicas`.
 fn recovered(survivor: NodeId, replicas: &[NodeId], recovery_epoch: u64) -> Arc<Queue> {
     queue(Placement::Replicated {
+        wish: Default::default(),
         replicas: replicas.to_vec(),
         leader: 0,
         founders: vec![survivor],
@@ -186,6 +188,7 @@ fn a_replica_that_a_forced_recovery_gave_up_does_not_come_back() {
     check(&[(stored(recovered(2, &[1, 2], 5), 5, 5), "start", "running")]);
     // No replica of the queue survived the recovery, so none starts.
     let lost = Placement::Replicated {
+        wish: Default::default(),
         replicas: vec![1],
         leader: 0,
         founders: Vec::new(),

@@ -189,6 +189,7 @@ fn with_other_node(broker: &mut Broker) -> String {
         process: NodeIncarnation { node: 2, incarnation: 7 },
         name: "two".to_owned(),
         address: "127.0.0.1:2".to_owned(),
+        zone: String::new(),
         data_dir_id: 0,
         version: warren_cluster::version::LATEST,
         sessions_from: 0,

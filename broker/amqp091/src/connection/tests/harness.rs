@@ -256,6 +256,7 @@ impl Broker {
             process: PROCESS,
             name: "one".to_owned(),
             address: "127.0.0.1:1".to_owned(),
+            zone: String::new(),
             data_dir_id: 0,
             version: warren_cluster::version::LATEST,
             sessions_from: 0,

@@ -159,7 +159,13 @@ pub(super) static KEYS: &[Key] = &[
     key("ha-sync-mode").policy(C, checks::text, "ha-sync-mode").operator(operator_wins),
     key("routing-key").policy(ALL, checks::text, "routing key"),
     key("shards-per-node").policy(ALL, checks::positive, "number of shards"),
-    key("target-group-size").policy(Q, checks::positive, "qq target count value").operator(i64::max),
+    key("target-group-size")
+        .policy(Q, checks::positive, "qq target count value")
+        .operator(i64::max)
+        .read(Q, |to, given| {
+            to.target_group_size = given.policy().max(Given { name: "x-quorum-target-group-size", ..given }.argument());
+        })
+        .show(23, |from, _| from.target_group_size.map(Json::from)),
 ];
 
 /// The default delivery limit of quorum queues.

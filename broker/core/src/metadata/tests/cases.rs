@@ -34,6 +34,7 @@ fn run_command(node: &mut Node, command: &str) -> String {
             process: parse_process(word),
             name: String::new(),
             address: String::new(),
+            zone: String::new(),
             data_dir_id: 0,
             version: warren_proto::version::LATEST,
             sessions_from: 0,

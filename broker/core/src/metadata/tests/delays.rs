@@ -74,7 +74,7 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
     // The hidden queue cannot be deleted on its own, but moves like any queue.
     node.apply(&Change::DeleteQueue { group });
     check_delays(&node, &["later"]);
-    node.apply(&Change::PlaceQueue { group, replicas: vec![2, 3], leader: 3 });
+    node.apply(&Change::pin_queue(group, vec![2, 3], 3));
     check_delays(&node, &["later"]);
     let restored = node.restored();
     check_delays(&restored, &["later"]);

@@ -12,6 +12,7 @@ fn up(node: u64, incarnation: u64, name: &str, address: &str, data_dir_id: u64) 
         process: process(node, incarnation),
         name: name.into(),
         address: address.into(),
+        zone: String::new(),
         data_dir_id,
         version: version::LATEST,
         sessions_from: 0,
@@ -100,7 +101,7 @@ fn nothing_is_put_on_a_node_that_was_forgotten_since_it_was_proposed() {
     node.apply(&Change::DeclareQueue(on(&[3, 1, 2])));
     let queue = node.catalog().queue("/", "312").expect("it was declared").clone();
     assert_eq!((queue.replicas(), queue.preferred_leader()), (&[1, 2][..], 1));
-    let place = |replicas: &[u64]| Change::PlaceQueue { group: queue.group, replicas: replicas.to_vec(), leader: 3 };
+    let place = |replicas: &[u64]| Change::pin_queue(queue.group, replicas.to_vec(), 3);
     node.apply(&place(&[2, 3]));
     let placed = node.catalog().queue("/", "312").expect("it is there").clone();
     assert_eq!((placed.wanted(), placed.preferred_leader()), (&[2][..], 2));
@@ -199,7 +200,7 @@ fn forced_recovery_keeps_the_queues_that_have_a_surviving_replica() {
     assert_eq!(node.catalog().cluster_id(), "second");
     // A later move does not undo the recovery.
     let group = left.group;
-    node.apply(&Change::PlaceQueue { group, replicas: vec![4, 5], leader: 4 });
+    node.apply(&Change::pin_queue(group, vec![4, 5], 4));
     let grown = node.catalog().queue("/", "234").expect("it is there").clone();
     assert_eq!((grown.founders(), grown.recovery_epoch()), (&[4][..], left.recovery_epoch()));
     let alone = |survivors: &[u64], known_epoch| Change::ForceQueueRecovery {
@@ -222,7 +223,7 @@ fn a_grown_queue_is_recovered_though_most_of_its_replicas_survive() {
     node.apply(&Change::DeclareQueue(on(&[1, 2])));
     let group = node.catalog().queue("/", "12").expect("it is declared").group;
     // Node 3 may still be a learner, and then there is no quorum without node 1.
-    node.apply(&Change::PlaceQueue { group, replicas: vec![1, 2, 3], leader: 2 });
+    node.apply(&Change::pin_queue(group, vec![1, 2, 3], 2));
     node.apply(&Change::ForceRecovery { survivors: vec![2, 3], until: 99, cluster_id: "second".into() });
     let queue = node.catalog().queue("/", "12").expect("it is there").clone();
     assert_eq!((queue.replicas(), queue.founders()), (&[2, 3][..], &[2, 3][..]));

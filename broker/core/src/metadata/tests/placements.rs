@@ -17,6 +17,7 @@ fn new_queues_are_placed_on_live_nodes_with_the_declaring_node_first() {
             process: process(id, 1),
             name: String::new(),
             address: String::new(),
+            zone: String::new(),
             data_dir_id: 0,
             version: version::LATEST,
             sessions_from: 0,
@@ -41,7 +42,7 @@ fn a_moved_queue_keeps_its_identity() {
     let group = queue.group;
     let before = node.catalog().routing_version();
     assert_eq!(queue.founders(), [1, 2, 3]);
-    let place = |replicas: &[u64], leader| Change::PlaceQueue { group, replicas: replicas.to_vec(), leader };
+    let place = |replicas: &[u64], leader| Change::pin_queue(group, replicas.to_vec(), leader);
     let check = |node: &Node, replicas: &[u64], wanted: &[u64]| {
         let by_name = node.catalog().queue("/", "q").expect("it is there").clone();
         assert_eq!((by_name.replicas(), by_name.wanted()), (replicas, wanted));
@@ -67,10 +68,10 @@ fn a_moved_queue_keeps_its_identity() {
     check(&node, &[1, 2, 3, 4, 5], &[1, 4]);
     node.apply(&Change::QueueMoved { group, placement_epoch: second });
     assert_eq!(check(&node, &[1, 4], &[1, 4]).moves(), None);
-    // A placement that only adds replicas is not a move.
+    // A placement that only adds replicas is a move too: they have to catch up.
     node.apply(&place(&[1, 2, 4], 1));
     let grown = check(&node, &[1, 2, 4], &[1, 2, 4]);
-    assert_eq!((grown.moves(), grown.founders()), (None, &[1, 2, 3][..]));
+    assert_eq!((grown.moves().is_some(), grown.founders()), (true, &[1, 2, 3][..]));
     for replicas in [&[][..], &[1, 1], &[0]] {
         assert!(matches!(node.refused(&place(replicas, 0)), Refusal::Malformed(_)));
     }
@@ -83,6 +84,7 @@ fn a_node_stays_drained_until_it_restarts() {
         process: process(2, incarnation),
         name: "b".into(),
         address: String::new(),
+        zone: String::new(),
         data_dir_id: 0,
         version: version::LATEST,
         sessions_from: 0,

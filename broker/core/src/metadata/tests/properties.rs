@@ -125,7 +125,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         4 => (0..8u64).prop_map(|group| Change::DeleteQueue { group }),
         2 => (0..8u64).prop_map(|group| Change::DiscardQueue { group }),
         2 => (0..8u64, 1..4u64, 0..2u64).prop_map(|(group, node, more)| {
-            Change::PlaceQueue { group, replicas: (node..=node + more).collect(), leader: node }
+            Change::pin_queue(group, (node..=node + more).collect(), node)
         }),
         // `resolve` fills in the queue's latest placement epoch.
         2 => (0..8u64).prop_map(|group| Change::QueueMoved { group, placement_epoch: 0 }),
@@ -134,7 +134,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         3 => (vhost(), name(EXCHANGES), any::<bool>()).prop_map(|(vhost, name, if_unused)| {
             Change::DeleteExchange(DeleteExchange { vhost, name: name.into(), if_unused })
         }),
-        2 => any_process().prop_map(|process| Change::NodeUp { process, name: "n".into(), address: "a".into(), data_dir_id: process.incarnation / 2, version: 2, sessions_from: 0 }),
+        2 => any_process().prop_map(|process| Change::NodeUp { process, name: "n".into(), address: "a".into(), zone: String::new(), data_dir_id: process.incarnation / 2, version: 2, sessions_from: 0 }),
         1 => (1..4_u16, proptest::collection::vec(any_process(), 0..3)).prop_map(|(version, nodes)| Change::RaiseVersion { version, nodes }),
         1 => any_process().prop_map(|process| Change::NodeDown { process }),
         1 => (1..4u64).prop_map(|node| Change::NodeForgotten { node }),
@@ -201,7 +201,7 @@ fn resolve(change: &Change, catalog: &Catalog) -> Change {
             Change::QueueMoved { group, placement_epoch: placement_epoch.unwrap_or_default() }
         }
         Change::SkipEntry { group, entry } => Change::SkipEntry { group: pick(group), entry },
-        Change::PlaceQueue { group, replicas, leader } => Change::PlaceQueue { group: pick(group), replicas, leader },
+        Change::PlaceQueue { group, replicas, leader, .. } => Change::pin_queue(pick(group), replicas, leader),
         other => other,
     }
 }
@@ -265,13 +265,16 @@ fn check_invariants(node: &Node) {
     let hidden = catalog.all_queues().filter(|queue| queue.is_hidden() && !queue.is_ended());
     assert_eq!(delayed, hidden.map(|queue| queue.group).collect());
     assert_eq!(catalog.groups.len(), queues + delayed.len());
-    let mut load = BTreeMap::<u64, view::Load>::new();
+    let mut load = BTreeMap::<u64, Load>::new();
     for queue in catalog.all_queues() {
-        if let Placement::Replicated { replicas, leader, .. } = &queue.placement {
-            replicas.iter().for_each(|node| load.entry(*node).or_default().replicas += 1);
-            load.entry(*leader).or_default().leaders += 1;
+        if let Some(layout) = layouts::Layout::of(queue) {
+            queue.wanted().iter().for_each(|node| load.entry(*node).or_default().replicas += 1);
+            load.entry(queue.preferred_leader()).or_default().leaders += 1;
+            assert!(catalog.layouts[&layout].contains(&queue.group));
         }
     }
+    let leaders = load.values().map(|load| load.leaders);
+    assert_eq!(catalog.layouts().map(|(_, count)| count).sum::<usize>(), leaders.sum::<usize>());
     assert!(catalog.load.iter().eq(load.iter()));
     let homes = catalog.all_queues().filter(|queue| queue.is_transient()).count();
     assert_eq!(catalog.transient.len(), homes);

@@ -28,6 +28,7 @@ fn deleting_orphaned_queues_is_retried() {
         process: process(2, 1),
         name: "two".into(),
         address: String::new(),
+        zone: String::new(),
         data_dir_id: 0,
         version: warren_cluster::version::LATEST,
         sessions_from: 0,

@@ -51,9 +51,10 @@ impl QueueReplica {
         }
     }
 
-    /// How long the queue waits for an unreachable node. `None` if it waits forever.
+    /// How long the queue waits for an unreachable node. `None` if it waits forever, or if this replica may be the one that
+    /// is cut off.
     pub(super) fn disconnected_timeout_ms(&self) -> Option<u64> {
-        self.queue.settings.disconnected_timeout_ms
+        self.queue.settings.disconnected_timeout_ms.filter(|_| self.shell.core().reaches_majority())
     }
 
     /// Finds the nodes that are unreachable, for a new leader.

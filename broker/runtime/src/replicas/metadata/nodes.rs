@@ -1,13 +1,14 @@
 //! The metadata replica's handling of the cluster's nodes: it passes their ids and addresses to the transport, adds
-//! each node to the metadata group, and raises the entry version once all nodes support the next one.
+//! each node to the metadata group, runs the reconciler, and raises the entry version once all nodes support the next one.
 
 use warren_cluster::NodeId;
 use warren_cluster::group::{Event, Role, TargetMembers};
 use warren_cluster::transport::{Peer, Relation};
+use warren_core::metadata::reconciler::Facts;
 use warren_core::metadata::{Catalog, Change};
 
 use super::membership::has_rejoined;
-use super::{MetadataReplica, Recovery};
+use super::{MetadataReplica, Recovery, TICK_MS};
 
 impl MetadataReplica {
     /// Makes this node's leaders write entries of `version` from now on.
@@ -103,6 +104,34 @@ impl MetadataReplica {
         let target =
             TargetMembers { voters: &voters, preferred_leader: 0, placement_epoch: catalog.membership_epoch() };
         self.shell.reconfigure(&target, &voters);
+    }
+
+    /// Runs the reconciler, and submits its changes.
+    pub(super) fn reconcile(&mut self) {
+        let (peers, alarms, own) = (&self.peers, &self.setup.alarms, self.setup.io.node);
+        let facts = Facts {
+            now_ms: self.ticks * TICK_MS,
+            leads: self.role == Role::Leader && self.joined,
+            hears: &|node| node == own || peers.get(&node).is_some_and(|state| state.is_up()),
+            has_disk_alarm: &|node| alarms.nodes().iter().any(|(of, active)| *of == node && active.disk),
+        };
+        let catalog = self.shell.core().machine().catalog();
+        for (change, reason) in self.reconciler.tick(catalog, &facts) {
+            if let Change::PlaceQueue { group, replicas, leader, .. } = &change
+                && let (Some(queue), Some(reason)) = (catalog.queue_by_group(*group), reason)
+            {
+                let nodes = Vec::from_iter(replicas.iter().map(|node| self.name_of(*node))).join(", ");
+                tracing::info!(queue = %queue.resource(), nodes, leader = self.name_of(*leader), "moving a queue: {reason}");
+            }
+            self.setup.client.submit_later(change);
+        }
+    }
+
+    /// The node's name, for the log.
+    pub(super) fn name_of(&self, node: NodeId) -> String {
+        let known = self.shell.core().machine().catalog().node(node).map(|known| &known.name);
+        let configured = self.setup.peers.iter().find(|peer| peer.node == node).map(|peer| &peer.name);
+        known.or(configured).map_or_else(|| node.to_string(), String::clone)
     }
 
     /// Whether this node is in maintenance mode.

@@ -13,7 +13,7 @@ use crate::nodes::refused;
 const POISON: &str = "a poisoned message";
 
 /// A cluster with the HTTP API, whose first node leads the queue `jobs` with 100 messages.
-fn start() -> Cluster {
+pub(crate) fn start() -> Cluster {
     let mut cluster = Cluster::prepare(&[("WARREN_TEST_PANICS_ON", POISON)]);
     (0..NODES).for_each(|node| spawn(&mut cluster, node));
     cluster.await_healthy();
@@ -34,7 +34,7 @@ fn metrics_address(cluster: &Cluster, node: usize) -> String {
     [Cluster::address, Cluster::tls_address, Cluster::mqtt_address][node](cluster, NODES)
 }
 
-fn spawn(cluster: &mut Cluster, node: usize) {
+pub(crate) fn spawn(cluster: &mut Cluster, node: usize) {
     let (api, metrics) = (cluster.tls_address(node), metrics_address(cluster, node));
     cluster.spawn_with(node, &[("WARREN_MANAGEMENT_LISTEN", &api), ("WARREN_PROMETHEUS_LISTEN", &metrics)]);
 }
@@ -49,7 +49,7 @@ fn totals(messages: impl Into<Value>, by_replica: u64, not_counted: u64) -> Valu
 
 /// Waits until a response has these values, by their JSON pointers. Null stands for an absent field too.
 #[track_caller]
-fn await_fields(cluster: &Cluster, node: usize, path: &str, expected: &Value) {
+pub(crate) fn await_fields(cluster: &Cluster, node: usize, path: &str, expected: &Value) {
     await_some(&format!("{path} has {expected}"), PATIENCE, || {
         let answer = ask(&cluster.tls_address(node), &format!("GET /api/{path}"), GUEST, "");
         let body: Value = serde_json::from_str(answer.lines().last().unwrap_or_default()).unwrap_or_default();
@@ -59,7 +59,7 @@ fn await_fields(cluster: &Cluster, node: usize, path: &str, expected: &Value) {
 }
 
 /// The sum of a series over these nodes.
-fn metric(cluster: &Cluster, nodes: &[usize], series: &str) -> u64 {
+pub(crate) fn metric(cluster: &Cluster, nodes: &[usize], series: &str) -> u64 {
     let scrape = |node: &usize| ask(&metrics_address(cluster, *node), "GET /metrics", GUEST, "");
     let text: String = nodes.iter().map(scrape).collect();
     text.lines().filter_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse::<u64>().ok()).sum()
@@ -68,7 +68,7 @@ fn metric(cluster: &Cluster, nodes: &[usize], series: &str) -> u64 {
 #[test]
 fn a_lone_replica_stands_in_until_there_is_a_leader_again() {
     let mut cluster = start();
-    cluster.kill_all(&[0, 2]);
+    cluster.leave_alone(1);
     await_fields(&cluster, 1, "overview", &totals(100, 1, 0));
     await_fields(&cluster, 1, "vhosts", &json!({"/0/messages": 100}));
     await_fields(&cluster, 1, "queues", &json!({"/0/messages": 100, "/0/counts_from": "replica"}));
@@ -190,7 +190,7 @@ fn a_deposed_leader_knows_that_its_queue_is_empty() {
     let mut cluster = start();
     ctl(&cluster, 0, &["purge_queue", "jobs"]);
     let mut connection = publisher(&cluster, 0);
-    cluster.kill_all(&[1, 2]);
+    cluster.leave_alone(0);
     connection.publish("jobs", b"never confirmed").expect("it is written");
     await_fields(&cluster, 0, "queues/%2F/jobs", &json!({"/messages": 0, "/counts_from": "replica"}));
     [1, 2].into_iter().for_each(|node| cluster.spawn(node));

@@ -86,6 +86,21 @@ fn a_drill_loses_nothing_and_cleans_up_also_when_it_is_interrupted() {
 }
 
 #[test]
+fn a_lone_node_grows_to_six_in_three_zones_and_loses_nothing_with_a_zone_or_a_replaced_node() {
+    let cluster = Scripted::prepare(1);
+    let run = |arguments: &[&str]| {
+        let mut command = cluster.command(&script());
+        command.env("WARREN_ZONES", "3").env("WARREN_DRILL_RATE", "300");
+        command.env("WARREN_CLUSTER_RECONCILE_DELAY_MS", "0").args(arguments).output().expect("it runs")
+    };
+    assert!(run(&["up"]).status.success());
+    let drill = run(&["drill", "growth"]);
+    let [output, errors] = [&drill.stdout, &drill.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(drill.status.success() && output.contains("zone3 killed"), "{output}{errors}");
+    assert!(row(&output, "confirmed") > 0 && row(&output, "lost") == 0, "{output}");
+}
+
+#[test]
 fn the_check_fails_when_a_message_is_lost() {
     let cluster = Cluster::start();
     let mut check = Running::start(

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, TryRecvError};
 use std::{fs, io, thread};
 
-use warren_tests::amqp::fallible::{End, Event};
+use warren_tests::amqp::fallible::{Event, Tags};
 use warren_tests::amqp::method::QueueDeclare;
 use warren_tests::amqp::shorthand::durable;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name, pause};
@@ -85,23 +85,27 @@ fn two_nodes_serve_each_other_again_after_a_proxy_between_them_has_restarted() {
     let mut consumer = open(&cluster, 0);
     consumer.consume(&queue, 1, PATIENCE).expect("a whole cluster serves consumers");
     assert!(matches!(consumer.next(PATIENCE), Ok(Some(Event::Delivered(_)))));
+    let held = Tags { tag: 1, multiple: false };
 
     drop(proxies);
     for asked in [1, 2] {
-        await_some("the queue has given up on the consumer's node", PATIENCE, || {
+        await_some("the queue misses the consumer's node", PATIENCE, || {
             let row = cluster.queue(asked, &queue)?;
-            if row["state"] == "partitioned" && row["messages_ready"] == 1 { Ok(()) } else { Err(row.to_string()) }
+            if row["state"] == "partitioned" { Ok(()) } else { Err(row.to_string()) }
         });
     }
 
     let _proxies = start_proxies();
-    let end = consumer.next(PATIENCE);
-    assert!(matches!(end, Err(End::Closed { code: 320, .. })), "{end:?}");
     cluster.await_healthy();
     for queue in [&name(0), &name(2), "durable"] {
         all_nodes_serve(&cluster, queue);
     }
     assert_eq!(cluster.queue(0, &queue).expect("the queue has survived")["messages"], 1 + NODES);
+    // One node's word is not enough to give a consumer up.
+    let Ok(Some(Event::Delivered(next))) = consumer.ack(held).and_then(|()| consumer.next(PATIENCE)) else {
+        panic!("the consumer has lost its connection")
+    };
+    assert!(!next.redelivered);
     for mut bystander in bystanders {
         publish(&mut bystander, "durable", [b"still connected".to_vec()]);
     }

@@ -35,6 +35,7 @@ mod oauth2;
 mod operators;
 mod policies;
 mod recovery;
+mod redundancy;
 mod refusals;
 mod renewals;
 mod repair;

@@ -89,7 +89,7 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     book.listen(&mut connection, &mut before, PATIENCE).expect("a whole cluster confirms");
     assert_eq!((before.confirmed, before.open.len()), (COUNT as usize, 0), "{what}: of a whole cluster");
 
-    cluster.kill_all(&dead);
+    cluster.leave_alone(alone);
     // Neither the existing channel nor a new one may get an ack.
     let mut fresh = publisher(&cluster, alone);
     let at = Instant::now();
@@ -198,7 +198,7 @@ fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
         client.publish(channel, exchange, key, &Default::default(), b"");
         client.answered(channel).is_empty()
     };
-    cluster.kill_all(&[1, 2]);
+    cluster.leave_alone(0);
     client.until("a nack", |client| (!is_acked(client, "amq.direct", "nobody")).then_some(()));
     assert!(!is_acked(&mut client, "amq.direct", "local"));
     assert!(!is_acked(&mut client, "", "nobody"));

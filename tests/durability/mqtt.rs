@@ -16,7 +16,7 @@ use crate::members::ctl;
 
 /// Connects as a device does, which tries again while the cluster is unavailable.
 #[track_caller]
-fn connect(cluster: &Cluster, node: usize, connect: &Connect) -> Client {
+pub(crate) fn connect(cluster: &Cluster, node: usize, connect: &Connect) -> Client {
     await_some(&format!("{} is let in", connect.client_id), PATIENCE, || {
         match Client::attempt(&cluster.mqtt_address(node), connect) {
             Err(Some(Code::UNAVAILABLE)) => Err("the cluster is unavailable".to_owned()),
@@ -134,7 +134,7 @@ fn publishers_pass_a_frozen_node_whose_clean_subscribers_learn_of_the_gap() {
 fn a_node_without_its_lease_disconnects_a_publisher() {
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
     let mut device = connect(&cluster, 0, &clean("device"));
-    cluster.kill_all(&[1, 2]);
+    cluster.leave_alone(0);
     let code = await_some("the lease has ended", PATIENCE, || {
         device.post(message("nobody", 1, ""));
         match device.answer() {

@@ -361,6 +361,20 @@ impl Cluster {
         }
     }
 
+    /// Kills all nodes but one, each after the one before is marked down. The survivor then keeps its clients for almost a
+    /// minute: the others cannot have given them up.
+    #[track_caller]
+    pub fn leave_alone(&mut self, survivor: usize) {
+        let others = Vec::from_iter(self.members.iter().copied().filter(|node| *node != survivor));
+        let line = format!("given up node=\"{}\"", name(others[0]));
+        let before = self.log(survivor).matches(&line).count();
+        self.kill(others[0]);
+        await_some("the first node is marked down", PATIENCE, || {
+            (self.log(survivor).matches(&line).count() > before).then_some(()).ok_or_else(|| self.tail(survivor))
+        });
+        self.kill_all(&others[1..]);
+    }
+
     #[track_caller]
     fn running(&mut self, node: usize) -> Child {
         self.begin_faults();

@@ -280,7 +280,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     small GET "/health/checks/is-in-service" Anybody health::is_in_service "The node has started and is not drained";
     small GET "/health/checks/ready-to-serve-clients" Anybody health::is_ready "Clients can connect to the node";
     small GET "/health/checks/below-node-connection-limit" Anybody health::has_room "The node takes more connections";
-    small GET "/health/checks/reached-target-cluster-size" Anybody health::is_complete "All nodes of the cluster run";
+    small GET "/health/checks/reached-target-cluster-size" Anybody health::is_complete "As many nodes have joined as the cluster is to have";
     small GET "/health/checks/port-listener/{port}" Management health::port "The node listens on the port";
     small GET "/health/checks/protocol-listener/{protocols}" Management health::protocols "The node serves the protocols";
     small GET "/health/checks/virtual-hosts" Management health::virtual_hosts "All virtual hosts are up";

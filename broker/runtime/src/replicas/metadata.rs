@@ -537,6 +537,10 @@ impl MetadataReplica {
                 self.raise_version();
             }
             Effect::NodeDown(node_incarnation) => {
+                if self.joined {
+                    let node = self.name_of(node_incarnation.node);
+                    tracing::info!(node, "a node is marked down, and its clients are given up");
+                }
                 self.incarnation_ended(node_incarnation);
                 if node_incarnation.node == self.setup.announce.process.node
                     && node_incarnation.incarnation >= self.setup.announce.process.incarnation

@@ -89,7 +89,10 @@ fn a_node_that_the_others_refuse_lets_its_clients_go_and_says_why() {
     let (mut worker, mut device) = (open(&cluster, 0), connect(&cluster, 0, &clean("device")));
     cluster.kill_all(&[1, 2]);
     let end = worker.next(PATIENCE).expect_err("the connection ends");
-    assert!(matches!(end, End::Closed { code: 320, .. }) && end.to_string().contains("cut off from the majority"), "{end}");
+    assert!(
+        matches!(end, End::Closed { code: 320, .. }) && end.to_string().contains("cut off from the majority"),
+        "{end}"
+    );
     assert!(device.ended().is_some(), "with a reason");
     assert!([cluster.address(0), cluster.mqtt_address(0)].iter().all(|address| TcpStream::connect(address).is_err()));
     await_warning(&cluster, 0, "Node warren1 has no majority: it does not hear warren2, warren3");

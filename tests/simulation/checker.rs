@@ -7,6 +7,7 @@ use rustc_hash::FxHasher;
 use warren_cluster::GroupId;
 use warren_cluster::group::{GroupCore, Role};
 use warren_cluster::machine::Machine;
+use warren_core::metadata::Catalog;
 use warren_core::queue::machine::QueueMachine;
 use warren_proto::record::{Events, SessionId};
 use warren_runtime::queue::replica::QueueReplica;
@@ -94,6 +95,10 @@ pub(crate) struct Checker {
     pub(crate) owed: BTreeSet<(u64, usize)>,
     /// The only entry that may be lost.
     pub(crate) destroyed: Option<Destroyed>,
+    /// By node and group: the replicas that have applied something in their node's present run, and those that a node has
+    /// deleted with their queues.
+    running: BTreeSet<(u64, GroupId)>,
+    removed: BTreeSet<(u64, GroupId)>,
     has_salvaged: bool,
     /// Messages dropped at a delivery limit, or because their dead-letter queue was deleted, by queue index.
     pub(crate) dropped: BTreeMap<usize, u64>,
@@ -398,6 +403,13 @@ impl Checker {
         }
     }
 
+    /// Notes which of a node's running replicas it deletes, because their queues are not in its `catalog`; `None` at a start.
+    pub(crate) fn note_removals(&mut self, node: u64, catalog: Option<&Catalog>) {
+        let has_ended = |(_, group): &_| catalog.is_none_or(|catalog| catalog.queue_by_group(*group).is_none());
+        let ended = self.running.extract_if((node, 0)..=(node, u64::MAX), has_ended);
+        self.removed.extend(ended.filter(|_| catalog.is_some()));
+    }
+
     /// Checks a queue replica after a step.
     pub(crate) fn queue(&mut self, node: u64, replica: &QueueReplica) {
         let (group, core) = (replica.queue().group, replica.core());
@@ -411,6 +423,11 @@ impl Checker {
             self.states.retain(|(of, ..), _| *of != group);
         }
         let (status, epoch) = (core.status(), core.recovery_epoch());
+        if status.applied > 0 {
+            self.running.insert((node, group));
+        } else if status.term == 0 && self.removed.contains(&(node, group)) {
+            self.fail(format!("node {node}, group {group}: a replica that was deleted with its queue begins anew"));
+        }
         if let Some(leader) = status.leader
             && self.leaders.get(&(group, 0, status.term)) == Some(&leader)
             && self.leaders.get(&(group, epoch, status.term)) != Some(&leader)

@@ -538,7 +538,7 @@ impl Client {
         if options.queues[queue].quorum {
             arguments.insert("x-queue-type", text("quorum"));
             // Give half of the queues a timeout short enough to fire during freezes and partitions.
-            if queue.is_multiple_of(2) {
+            if queue.is_multiple_of(2) && options.disconnected_timeouts {
                 arguments.insert("x-consumer-disconnected-timeout", Value::I64(1_000));
             }
         }

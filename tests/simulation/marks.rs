@@ -12,7 +12,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// Branches that have had bugs, or that few seeds take: the beginning of each one's mark, and a seed that has reached it.
 pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
-    ("replicas wait until the metadata know this node", 1),
+    ("a new replica waits until this node has joined", 1),
     ("a leader is reported whose node is down", 3),
     ("a peer is in a different forced recovery epoch", 3),
     ("CONNECTION_FORCED - the node was cut off from a queue's leader", 31),

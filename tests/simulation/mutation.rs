@@ -173,13 +173,15 @@ pub(crate) enum Mutation {
     KeepsClients,
     /// The nodes do not tell the metadata their zones.
     HidesZones,
+    /// A node starts the replicas of its stored metadata before it knows whether their queues still exist.
+    JoinsEarly,
     /// The reconciler's moves are lost.
     NeverReconciles,
     /// The reconciler forgets what an operator has wished for a queue.
     ForgetsWish,
 }
 
-pub(crate) const ALL: [Mutation; 78] = [
+pub(crate) const ALL: [Mutation; 79] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -256,6 +258,7 @@ pub(crate) const ALL: [Mutation; 78] = [
     Mutation::TrustsOwnVerdict,
     Mutation::KeepsClients,
     Mutation::HidesZones,
+    Mutation::JoinsEarly,
     Mutation::NeverReconciles,
     Mutation::ForgetsWish,
 ];
@@ -318,6 +321,7 @@ impl Mutation {
                 | Self::IgnoresConditions
                 | Self::DropsDeadLetters
                 | Self::EndsWithDeadLetters
+                | Self::JoinsEarly
         )
     }
 

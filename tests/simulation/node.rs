@@ -38,7 +38,7 @@ use warren_runtime::queue::supervisor::{Environment, SupervisedReplica};
 use warren_runtime::queue::transient::{Pool, TransientQueue};
 use warren_runtime::replicas::exchange::ExchangeRoutes;
 use warren_runtime::replicas::metadata::{
-    Announcement, ExchangeStep, MetadataReplica, NO_MAJORITY, PeerEvent, Recovery, Rollout, Setup, Updates,
+    Announcement, Decision, ExchangeStep, MetadataReplica, NO_MAJORITY, PeerEvent, Recovery, Rollout, Setup, Updates,
 };
 use warren_runtime::replicas::owner::{Owner, Start};
 use warren_runtime::session::counts::LimitUsage;
@@ -52,6 +52,8 @@ use super::mutation::Mutation;
 use super::options::Options;
 use super::random::Random;
 use super::wire::Net;
+
+mod connection;
 
 /// Milliseconds since 1970 when the simulation begins.
 const EPOCH_MS: u64 = 1_700_000_000_000;
@@ -352,7 +354,13 @@ impl NodeProcess {
         let mut next = Some(rollout);
         while let Some(rollout) = next {
             self.update_exchanges(rollout.exchanges, rollout.updates);
-            let decisions = self.metadata.publish(rollout.applied);
+            let mut decisions = self.metadata.publish(rollout.applied);
+            if self.mutation == Some(Mutation::JoinsEarly) {
+                // Joining also deletes the stored groups that the catalog lacks, which would be another bug.
+                let is_known = |group: &GroupId| *group == GROUP || self.view.queue_by_group(*group).is_some();
+                let stored = self.io.stored_groups().unwrap_or_default();
+                decisions.extend((stored.len() > 1 && stored.iter().all(is_known)).then_some(Decision::Joined));
+            }
             self.owner.reconcile(decisions);
             self.metadata.finish_rollout();
             next = self.metadata.drive(wall_ms)?;
@@ -793,102 +801,4 @@ pub(crate) enum Turn {
     Event(SessionEvent),
     /// Check whether something that the connection waits for has arrived.
     Look,
-}
-
-impl Session {
-    /// Whether the outcome of one of this session's metadata changes has arrived.
-    pub(crate) fn has_answer(&mut self) -> bool {
-        // Only peeks: an outcome that is taken off its channel has to be passed to the core at once.
-        let is_closed = |error| error == oneshot::error::TryRecvError::Closed;
-        self.outcomes.iter_mut().any(|(_, outcome)| !outcome.is_empty() || outcome.try_recv().is_err_and(is_closed))
-    }
-
-    fn outcomes_to_core(&mut self) {
-        let mut waiting = Vec::new();
-        for (channel, mut outcome) in std::mem::take(&mut self.outcomes) {
-            let result = match outcome.try_recv() {
-                Ok(outcome) => Some(outcome),
-                Err(oneshot::error::TryRecvError::Closed) => None,
-                Err(oneshot::error::TryRecvError::Empty) => {
-                    waiting.push((channel, outcome));
-                    continue;
-                }
-            };
-            match channel {
-                Some(channel) => self.complete(Completion::Submit(channel, result)),
-                None => self.complete(Completion::EndExclusive),
-            }
-        }
-        self.outcomes = waiting;
-    }
-
-    fn complete(&mut self, completion: Completion) {
-        self.core.act(|session| session.complete(completion));
-    }
-
-    /// Takes the steps of the actor. Returns the queues that were found to be deleted.
-    fn end_turn(&mut self, out: &mut BytesMut) -> Vec<GroupId> {
-        self.core.end_turn(&mut self.leaders);
-        self.perform();
-        self.write(out);
-        self.core.flush(&mut self.leaders);
-        self.perform();
-        self.leaders.end_turn()
-    }
-
-    fn perform(&mut self) {
-        let (client, directory) = (self.metadata.clone(), self.directory.clone());
-        let mut effects = self.core.session_mut().take_effects();
-        if let Some(backends) = &mut self.backends {
-            effects = effects.into_iter().filter_map(|effect| backends.take(effect)).collect();
-        }
-        for effect in effects {
-            match effect {
-                Effect::Submit(channel, change) => self.outcomes.push((Some(channel), client.ask(*change))),
-                Effect::PutInForce(channel) => self.outcomes.push((Some(channel), client.put_in_force())),
-                // The simulation sets no connection limits, so report zero usage on other nodes.
-                Effect::CountConnections(channel) => {
-                    self.complete(Completion::CountConnections(channel, LimitUsage::default()))
-                }
-                // The password is right, so the node does not know the user yet.
-                Effect::LogIn(_) => self.complete(Completion::LogIn(Err("not found".into()))),
-                Effect::Renew(..) | Effect::Ask(_) => unreachable!("a local user has no other backend"),
-                // No need to wait for the node's other connections to read their input: all run on one thread and have
-                // done so.
-                Effect::CatchUp(channel) => self.complete(Completion::CatchUp(channel)),
-                Effect::Reply(reply) => directory.send_reply(*reply),
-                Effect::AskReply(channel, token) => {
-                    let vhost = self.core.describe().vhost;
-                    directory.ask_reply(self.core.session().id(), channel, &vhost, &token);
-                }
-                Effect::EndSession(groups) => {
-                    for group in groups {
-                        directory.end_session_in(group, self.core.session().id());
-                    }
-                }
-                Effect::EndExclusive => {
-                    let session = self.core.session().id();
-                    self.outcomes.push((None, client.ask(Change::SessionEnded { session })));
-                }
-            }
-        }
-    }
-
-    /// Writes all pending output: the simulated socket is never full.
-    fn write(&mut self, out: &mut BytesMut) {
-        loop {
-            let written = {
-                let mut slices = [std::io::IoSlice::new(&[]); 16];
-                let count = self.core.session().output().chunks(&mut slices);
-                for slice in &slices[..count] {
-                    out.extend_from_slice(slice);
-                }
-                slices[..count].iter().map(|slice| slice.len()).sum::<usize>()
-            };
-            if written == 0 {
-                return;
-            }
-            self.core.session_mut().on_written(written);
-        }
-    }
 }

@@ -94,6 +94,8 @@ pub(crate) struct Options {
     pub(crate) subscribers: Vec<Subscriber>,
     /// Whether the subscribers change their bindings.
     pub(crate) rebinds: bool,
+    /// Whether some quorum queues give the consumers of an unreachable node up by themselves.
+    pub(crate) disconnected_timeouts: bool,
     /// The queues of the feature workload, which runs alone.
     pub(crate) features: Vec<QueuePlan>,
     pub(crate) publishers: u64,
@@ -273,6 +275,7 @@ impl Options {
             panics: 0,
             subscribers: Vec::new(),
             rebinds: true,
+            disconnected_timeouts: true,
             features: Vec::new(),
             bounds: Bounds::DEFAULT,
             is_ordinary: false,

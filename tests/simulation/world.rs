@@ -467,6 +467,7 @@ impl World {
             Err(error) => Err(error),
         };
         self.say(|| format!("node {id} starts as run {number}"));
+        self.checker.note_removals(id, None);
         self.reset_streams(id);
         let peers = self.nodes[&id].process.as_ref().map(|process| process.net.peer_ids());
         for peer in peers.unwrap_or_default() {
@@ -621,6 +622,7 @@ impl World {
                 role = process.metadata.core().role();
                 self.checker.group(id, GROUP, process.metadata.core());
                 self.checker.ledger.note_catalog(&process.catalog());
+                self.checker.note_removals(id, Some(&process.catalog()));
                 if self.devices.is_some() {
                     self.checker.note_deletions(process);
                 }

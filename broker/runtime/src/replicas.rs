@@ -23,6 +23,8 @@
 //!                                    Running ◀──────────────────────────────────────────────┘ placed here again
 //! ```
 //!
+//! A replica that is not in the store is [`State::Waiting`] instead of running until this incarnation has joined its cluster.
+//!
 //! The owner is not involved in elections, which are up to the Raft group, or in membership changes during a move,
 //! which are up to its leader (`queue/placement.rs`).
 //!
@@ -46,6 +48,11 @@ mod tests;
 /// The state of a group on this node. A group that is gone has no state.
 #[derive(Clone, Debug)]
 pub enum State {
+    /// The store has no such replica, and the metadata may be outdated. An earlier incarnation may have deleted it with its
+    /// queue. If it began anew, it would help a replica that has missed the deletion to a majority.
+    ///
+    /// So a founder has also had no replica before it first joins, and none has to assume that it has lost a log.
+    Waiting(Arc<Queue>),
     /// The replica's actor was started.
     Running {
         /// The placement epoch that brought the replica here. Earlier placements, which a restarted node replays, do
@@ -153,7 +160,7 @@ impl Replicas {
             Event::Placed { queue, stored } => self.placed(queue, stored, out),
             Event::Configured(queue) => match self.groups.get_mut(&queue.group) {
                 Some(State::Running { .. }) => out.push(Effect::Configure(queue)),
-                Some(State::Retiring { next: Next::Start(next) }) => *next = queue,
+                Some(State::Waiting(next) | State::Retiring { next: Next::Start(next) }) => *next = queue,
                 Some(State::Retiring { .. } | State::Deleting) | None => {}
             },
             Event::Deleted(group) => self.deleted(group, out),
@@ -191,6 +198,8 @@ impl Replicas {
             }
             None if is_here => self.start(queue, stored, out),
             None => {}
+            Some(State::Waiting(next)) if is_here => *next = queue,
+            Some(State::Waiting(_)) => drop(self.groups.remove(&group)),
             Some(state @ State::Running { .. }) if is_here && is_abandoned => {
                 let next = Next::Start(queue);
                 *state = State::Retiring { next };
@@ -224,6 +233,10 @@ impl Replicas {
     }
 
     fn start(&mut self, queue: Arc<Queue>, stored: Option<Stored>, out: &mut Vec<Effect>) {
+        if stored.is_none() && !self.has_joined {
+            tracing::debug!("a new replica waits until this node has joined");
+            return drop(self.groups.insert(queue.group, State::Waiting(queue)));
+        }
         // The stored replica may stem from a later placement than the one that is being replayed.
         let placement_epoch = stored.map_or_else(|| queue.placement_epoch(), |stored| stored.placement_epoch);
         let before = self.groups.insert(queue.group, State::Running { placement_epoch });
@@ -243,7 +256,7 @@ impl Replicas {
                 let next = Next::Delete;
                 self.groups.insert(group, State::Retiring { next });
             }
-            None => out.push(Effect::DeleteStored(group)),
+            Some(State::Waiting(_)) | None => out.push(Effect::DeleteStored(group)),
         }
     }
 
@@ -265,6 +278,12 @@ impl Replicas {
                 }
             }
         }
-        self.groups.retain(|_, state| !matches!(state, State::Deleting));
+        for (group, state) in std::mem::take(&mut self.groups) {
+            match state {
+                State::Waiting(queue) => self.start(queue, None, out),
+                State::Deleting => {}
+                State::Running { .. } | State::Retiring { .. } => drop(self.groups.insert(group, state)),
+            }
+        }
     }
 }

@@ -54,7 +54,7 @@ pub(super) fn isolate(
     // A small mailbox or peer link would lose the lease's renewals.
     let options =
         Options { nodes: drawn.nodes, publishers: 0, down_after_ticks: 90, mailbox: 1_024, link: 65_536, ..options };
-    let mut world = World::with_options(options, seed, mutation, verbose);
+    let mut world = World::with_options(Options { disconnected_timeouts: false, ..options }, seed, mutation, verbose);
     world.cut_off()?;
     world.drain(drawn).map(|()| world.summary)
 }

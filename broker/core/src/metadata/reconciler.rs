@@ -237,7 +237,12 @@ impl Nodes {
     }
 
     fn leave_crowded_zone(&self, catalog: &Catalog, queue: &Queue, size: usize) -> Option<Vec<NodeId>> {
-        let (replicas, zone_max) = (queue.wanted(), catalog.zone_replicas_max(&queue.wish().excluded, size));
+        let replicas = queue.wanted();
+        // That is the usual case, and cheaper to see than how many a zone may have.
+        if replicas.iter().all(|node| catalog.count_in_zone_of(*node, replicas) <= 1.max((size - 1) / 2)) {
+            return None;
+        }
+        let zone_max = catalog.zone_replicas_max(&queue.wish().excluded, size);
         let crowded = replicas.iter().copied().filter(|node| catalog.count_in_zone_of(*node, replicas) > zone_max);
         let leaving = crowded.max_by_key(|node| (!self.up.contains(node), catalog.load(*node).replicas))?;
         let others = without(replicas, leaving);

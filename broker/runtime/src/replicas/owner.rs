@@ -50,9 +50,6 @@ pub struct Owner<S> {
     view: View,
     io: Io,
     retired: Arc<dyn Persisted>,
-    /// The decisions that wait until the metadata know this node; `None` from then on. So a founder has had no replica
-    /// before it first registers, and none of its replicas has to assume that it has lost a log.
-    postponed: Option<Vec<Decision>>,
 }
 
 impl<S: Start> Owner<S> {
@@ -73,7 +70,6 @@ impl<S: Start> Owner<S> {
             view,
             io,
             retired: Arc::new(Retired(notices)),
-            postponed: Some(Vec::new()),
         }
     }
 
@@ -85,14 +81,8 @@ impl<S: Start> Owner<S> {
     /// Applies the metadata's decisions to this node's queue replicas. The catalog that contains these decisions must
     /// already be published.
     pub fn reconcile(&mut self, mut decisions: Vec<Decision>) {
-        if let Some(postponed) = &mut self.postponed {
-            postponed.append(&mut decisions);
-            let is_known = self.view.catalog().node(self.io.node).is_some();
-            if !is_known && !postponed.is_empty() {
-                tracing::debug!("replicas wait until the metadata know this node");
-            }
-            decisions = self.postponed.take_if(|_| is_known).unwrap_or_default();
-        }
+        // After a snapshot, the deletions from before the joining are among the later decisions.
+        decisions.sort_by_key(|decision| matches!(decision, Decision::Joined));
         let deleted = decisions.iter().filter_map(|decision| match decision {
             Decision::Deleted(group) => Some(*group),
             Decision::Placed(_) | Decision::Configured(_) | Decision::Joined => None,

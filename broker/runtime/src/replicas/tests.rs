@@ -84,6 +84,7 @@ fn name(effect: &Effect) -> &'static str {
 fn state(replicas: &Replicas) -> &'static str {
     match replicas.state(9) {
         None => "gone",
+        Some(State::Waiting(_)) => "waiting",
         Some(State::Running { .. }) => "running",
         Some(State::Retiring { next: Next::Nothing }) => "retiring",
         Some(State::Retiring { next: Next::Start(_) }) => "retiring, then starts",
@@ -92,9 +93,11 @@ fn state(replicas: &Replicas) -> &'static str {
     }
 }
 
+/// The node has joined before the first step, unless it does so in one of them.
 #[track_caller]
 fn check(steps: &[(Event, &str, &str)]) {
     let mut replicas = Replicas::new(OWN);
+    replicas.has_joined = !steps.iter().any(|(event, ..)| matches!(event, Event::Joined { .. }));
     for (at, (event, effects, after)) in steps.iter().enumerate() {
         let mut out = Vec::new();
         replicas.handle(event.clone(), &mut out);
@@ -166,10 +169,18 @@ fn what_is_left_of_earlier_runs_goes_once_the_node_has_joined() {
     check(&[(joined(&[(9, Some(on(&[1], 1)))]), "", "gone")]);
     // The data of a queue that is being deleted is left to its actor, which still needs it.
     check(&[
-        (placed(on(&[1], 0)), "start", "running"),
+        (stored(on(&[1], 0), 0, 0), "start", "running"),
         (Event::Deleted(9), "delete", "deleting"),
         (joined(&[(9, None)]), "", "gone"),
     ]);
+}
+
+#[test]
+fn a_replica_that_an_earlier_run_may_have_deleted_does_not_begin_anew() {
+    let waits = || (placed(on(&[1, 2, 3], 0)), "", "waiting");
+    check(&[waits(), (Event::Deleted(9), "delete, delete stored", "gone"), (joined(&[]), "", "gone")]);
+    check(&[waits(), (placed(on(&[2, 3], 4)), "", "gone"), (joined(&[]), "", "gone")]);
+    check(&[waits(), (placed(on(&[1, 2], 4)), "", "waiting"), (joined(&[]), "start", "running")]);
 }
 
 #[test]

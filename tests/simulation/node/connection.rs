@@ -1,0 +1,107 @@
+//! Stands in for a connection's actor: performs its session's effects, and writes its output.
+
+use bytes::BytesMut;
+use tokio::sync::oneshot;
+use warren_cluster::GroupId;
+use warren_core::metadata::Change;
+use warren_runtime::session::Drive as _;
+
+use super::{Completion, Effect, LimitUsage, Session};
+
+impl Session {
+    /// Whether the outcome of one of this session's metadata changes has arrived.
+    pub(crate) fn has_answer(&mut self) -> bool {
+        // Only peeks: an outcome that is taken off its channel has to be passed to the core at once.
+        let is_closed = |error| error == oneshot::error::TryRecvError::Closed;
+        self.outcomes.iter_mut().any(|(_, outcome)| !outcome.is_empty() || outcome.try_recv().is_err_and(is_closed))
+    }
+
+    pub(super) fn outcomes_to_core(&mut self) {
+        let mut waiting = Vec::new();
+        for (channel, mut outcome) in std::mem::take(&mut self.outcomes) {
+            let result = match outcome.try_recv() {
+                Ok(outcome) => Some(outcome),
+                Err(oneshot::error::TryRecvError::Closed) => None,
+                Err(oneshot::error::TryRecvError::Empty) => {
+                    waiting.push((channel, outcome));
+                    continue;
+                }
+            };
+            match channel {
+                Some(channel) => self.complete(Completion::Submit(channel, result)),
+                None => self.complete(Completion::EndExclusive),
+            }
+        }
+        self.outcomes = waiting;
+    }
+
+    pub(super) fn complete(&mut self, completion: Completion) {
+        self.core.act(|session| session.complete(completion));
+    }
+
+    /// Takes the steps of the actor. Returns the queues that were found to be deleted.
+    pub(super) fn end_turn(&mut self, out: &mut BytesMut) -> Vec<GroupId> {
+        self.core.end_turn(&mut self.leaders);
+        self.perform();
+        self.write(out);
+        self.core.flush(&mut self.leaders);
+        self.perform();
+        self.leaders.end_turn()
+    }
+
+    pub(super) fn perform(&mut self) {
+        let (client, directory) = (self.metadata.clone(), self.directory.clone());
+        let mut effects = self.core.session_mut().take_effects();
+        if let Some(backends) = &mut self.backends {
+            effects = effects.into_iter().filter_map(|effect| backends.take(effect)).collect();
+        }
+        for effect in effects {
+            match effect {
+                Effect::Submit(channel, change) => self.outcomes.push((Some(channel), client.ask(*change))),
+                Effect::PutInForce(channel) => self.outcomes.push((Some(channel), client.put_in_force())),
+                // The simulation sets no connection limits, so report zero usage on other nodes.
+                Effect::CountConnections(channel) => {
+                    self.complete(Completion::CountConnections(channel, LimitUsage::default()))
+                }
+                // The password is right, so the node does not know the user yet.
+                Effect::LogIn(_) => self.complete(Completion::LogIn(Err("not found".into()))),
+                Effect::Renew(..) | Effect::Ask(_) => unreachable!("a local user has no other backend"),
+                // No need to wait for the node's other connections to read their input: all run on one thread and have
+                // done so.
+                Effect::CatchUp(channel) => self.complete(Completion::CatchUp(channel)),
+                Effect::Reply(reply) => directory.send_reply(*reply),
+                Effect::AskReply(channel, token) => {
+                    let vhost = self.core.describe().vhost;
+                    directory.ask_reply(self.core.session().id(), channel, &vhost, &token);
+                }
+                Effect::EndSession(groups) => {
+                    for group in groups {
+                        directory.end_session_in(group, self.core.session().id());
+                    }
+                }
+                Effect::EndExclusive => {
+                    let session = self.core.session().id();
+                    self.outcomes.push((None, client.ask(Change::SessionEnded { session })));
+                }
+            }
+        }
+    }
+
+    /// Writes all pending output: the simulated socket is never full.
+    pub(super) fn write(&mut self, out: &mut BytesMut) {
+        loop {
+            let written = {
+                let mut slices = [std::io::IoSlice::new(&[]); 16];
+                let count = self.core.session().output().chunks(&mut slices);
+                for slice in &slices[..count] {
+                    out.extend_from_slice(slice);
+                }
+                slices[..count].iter().map(|slice| slice.len()).sum::<usize>()
+            };
+            if written == 0 {
+                return;
+            }
+            self.core.session_mut().on_written(written);
+        }
+    }
+}

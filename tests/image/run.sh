@@ -14,14 +14,15 @@ PATH=$PATH:/usr/sbin:/sbin
 RELEASE=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
 export CACHE=$HOME/.cache/warren-image
 
-# cached NAME: runs make_NAME in the empty directory $CACHE/NAME, unless that was done for the present lists of libraries.
+# cached NAME [ARGUMENT...]: runs make_NAME in the empty directory $CACHE/NAME, unless that was done for these arguments
+# and the present lists of libraries.
 cached() {
   local mark
-  mark=$CACHE/$1.$({ echo "$RELEASE"; cat "$HERE"/{requirements.txt,package-lock.json}; } | cksum | cut -d ' ' -f 1)
+  mark=$CACHE/$1.$({ echo "$RELEASE" "${@:2}"; cat "$HERE"/{requirements.txt,package-lock.json}; } | cksum | cut -d ' ' -f 1)
   [ ! -e "$mark" ] || return 0
   rm -rf --one-file-system "${CACHE:?}/$1" "$CACHE/$1".*
   mkdir -p "$CACHE/$1"
-  (cd "$CACHE/$1" && "make_$1") >"$CACHE/log" 2>&1 </dev/null || die "Could not make $CACHE/$1: $(tail "$CACHE/log")"
+  (cd "$CACHE/$1" && "make_$1" "${@:2}") >"$CACHE/log" 2>&1 </dev/null || die "Could not make $CACHE/$1: $(tail "$CACHE/log")"
   touch "$mark"
 }
 
@@ -37,12 +38,22 @@ make_python() { python3 -m venv . && bin/pip install -r "$HERE/requirements.txt"
 make_node() { cp "$HERE"/package{,-lock}.json . && npm ci --no-audit --no-fund --ignore-scripts; }
 # Installing the package would start a server.
 make_prometheus() { apt-get download prometheus && dpkg-deb -x ./*.deb .; }
-make_compose() {
+from_conda_forge() {
   local conda
   conda=$(command -v micromamba mamba conda | head -n 1)
-  [ -n "$conda" ] || die "Debian's Compose is old. The current one comes from conda-forge: install micromamba or conda"
-  "$conda" create --yes --prefix "$PWD/environment" --override-channels --channel conda-forge docker-compose &&
-    ln -s environment/bin .
+  [ -n "$conda" ] || die "The current Compose, Kubernetes and Go come from conda-forge: install micromamba or conda"
+  "$conda" create --yes --prefix "$PWD/environment" --override-channels --channel conda-forge "$@"
+}
+make_compose() { from_conda_forge docker-compose && ln -s environment/bin .; }
+make_kubernetes() { from_conda_forge "kubernetes-"{server,client}"=$1" etcd coredns cni-plugins && ln -s environment/{bin,lib} .; }
+# RabbitMQ's cluster operator and the definition of its resource. Debian's Go is too old for it.
+make_operator() {
+  local module=github.com/rabbitmq/cluster-operator/v2@$1
+  local source=$PWD/go/pkg/mod/$module
+  export GOPATH=$PWD/go GOCACHE=$PWD/go/cache GOFLAGS='-modcacherw -buildvcs=false' CGO_ENABLED=0
+  from_conda_forge go-nocgo=1.26 && environment/bin/go mod download "$module" &&
+    environment/bin/go build -C "$source" -o "$PWD/operator" ./cmd &&
+    cp "$source/config/crd/bases/rabbitmq.com_rabbitmqclusters.yaml" definition.yaml && rm -rf go environment
 }
 
 # Runs in the new namespaces.
@@ -74,5 +85,7 @@ WORK=$(mktemp -d "${TMPDIR:-/tmp}/warren-image.XXXXXX")
 export PROGRAM WORK
 trap 'rm -rf --one-file-system "$WORK"' EXIT
 for name in debian python node prometheus compose; do cached "$name"; done
+cached kubernetes 1.34
+cached operator v2.20.0
 "$TOP/deploy/package.sh" deb tar --program "$PROGRAM" --out "$WORK/packages"
 unshare --net --mount "$0" isolated "${@:2}" || exit

@@ -1,6 +1,5 @@
-"""Our manifests against the API's schemas. Their pods, and those of RabbitMQ's operator, played with containers."""
+"""Our manifests against the API's schemas, and their pods played with containers."""
 
-import base64
 import re
 import socket
 from pathlib import Path
@@ -34,11 +33,11 @@ def volume(path, files=None):
     return path
 
 
-def pod_options(pod, service, group, mounts):
+def pod_options(pod, service, mounts):
     """Docker's options for a pod of a StatefulSet that runs without privileges."""
     return [
         "--hostname", pod, "--network", NAMESPACE, "--network-alias", ".".join([pod, service, NAMESPACE]),
-        "--user", "999:%d" % group, "--group-add", "999", "--read-only", "--cap-drop", "ALL", "--memory", "1g",
+        "--user", "999:999", "--read-only", "--cap-drop", "ALL", "--memory", "1g",
         *(word for mount in mounts for word in ("-v", mount)),
     ]
 
@@ -80,7 +79,7 @@ def test_the_stateful_set_rolls_and_grows():
             for mount in container["volumeMounts"]
         ]
         settings = ["--env=%s=%s" % pair for pair in variables.items()]
-        docker("run", "-d", "--name", pod, *pod_options(pod, spec["serviceName"], 999, mounts), *settings, container["image"])
+        docker("run", "-d", "--name", pod, *pod_options(pod, spec["serviceName"], mounts), *settings, container["image"])
         for probe in ("startupProbe", "livenessProbe"):
             until(probe + " passes", lambda: attempt("docker", "exec", pod, *container[probe]["exec"]["command"]).returncode == 0)
 
@@ -96,59 +95,3 @@ def test_the_stateful_set_rolls_and_grows():
     start("warren-3")
     until("a fourth is ready", lambda: is_ready("warren-3"))
     consume(URL % address("warren-3"))
-
-
-def test_the_operators_pods():
-    settings = {
-        "10-operatorDefaults.conf": """queue_master_locator = min-masters
-            disk_free_limit.absolute = 2GB
-            cluster_partition_handling = pause_minority
-            cluster_formation.peer_discovery_backend = rabbit_peer_discovery_k8s
-            cluster_formation.k8s.host = kubernetes.default
-            cluster_formation.target_cluster_size_hint = 3
-            cluster_name = mq""",
-        "11-default_user.conf": "default_user = fern\ndefault_pass = moss",
-        "90-userDefinedConfiguration.conf": "total_memory_available_override_value = 858993460",
-    }
-    plugins = ["rabbitmq_peer_discovery_k8s", "rabbitmq_prometheus", "rabbitmq_management"]
-    given = volume("given", {**settings, "cookie": base64.b64encode(b"c" * 24).decode(), "plugins": "[%s]." % ",".join(plugins)})
-
-    def start(pod):
-        # Only `mnesia` outlives the pod.
-        run("rm", "-rf", pod + "/empty")
-        mounts = [
-            "%s:/var/lib/rabbitmq" % volume(pod + "/empty/home"), "%s:/operator" % volume(pod + "/empty/operator"),
-            "%s:/var/lib/rabbitmq/mnesia" % volume(pod + "/claim"), "%s:/tmp/given:ro" % given,
-            *("%s/%s:/etc/rabbitmq/conf.d/%s:ro" % (given, name, name) for name in settings),
-        ]
-        options = pod_options(pod, "mq-nodes", 0, mounts)
-        setup = """cp /tmp/given/cookie ~/.erlang.cookie; chmod 600 ~/.erlang.cookie; cp /tmp/given/plugins /operator/enabled_plugins
-            sed s/default_// /etc/rabbitmq/conf.d/11-* | cat >~/.rabbitmqadmin.conf; sleep 0"""
-        docker("run", "--rm", *options, "--entrypoint", "sh", "warren", "-ec", setup)
-        variables = ["NODENAME=rabbit@%s.mq-nodes.%s" % (pod, NAMESPACE), "USE_LONGNAME=true", "ENABLED_PLUGINS_FILE=/operator/enabled_plugins"]
-        docker("run", "-d", "--name", pod, *options, *("--env=RABBITMQ_" + variable for variable in variables), "warren")
-
-    def has_started(pod):
-        return get("http://%s:15672/api/health/checks/reached-target-cluster-size" % address(pod), ":") is not None
-
-    docker("network", "create", NAMESPACE)
-    pods = ["mq-server-%d" % ordinal for ordinal in range(3)]
-    start(pods[2])
-    start(pods[0])
-    assert "ERROR" not in await_start(pods[2])
-    assert not has_started(pods[0])
-    start(pods[1])
-    until("all have started", lambda: all(map(has_started, pods)) and all(map(is_ready, pods)))
-    publish(URL % address(pods[1]))
-    assert replicas(pods[0]) == 3
-    inside(pods[0], "rabbitmqctl enable_feature_flag all; rabbitmq-plugins set " + " ".join(plugins))
-    steps = ("await_online_quorum_plus_one -t 604800", "await_online_synchronized_mirror -t 604800 || true", "drain -t 604800")
-    for pod in reversed(pods):
-        replace(pod, ["bash", "-ec", "; ".join("rabbitmq-upgrade " + step for step in steps)], start)
-    inside(pods[0], "rabbitmq-queues rebalance all")
-    # The pod that began the cluster loses its volume, and must not begin another.
-    docker("rm", "-f", pods[0])
-    run("rm", "-r", pods[0])
-    start(pods[0])
-    await_start(pods[0])
-    consume(URL % address(pods[0]))

@@ -64,6 +64,7 @@ fn replicas_leave_a_crowded_zone_and_a_dead_node_as_soon_as_there_is_room() {
     let loss = |cluster: &Cluster, what| cluster.rows(2, &["predict_node_loss", what]).expect("it runs").remove(0);
     let east = loss(&cluster, "east");
     assert_eq!((&east["stopping"], &east["metadata"]), (&json!(1), &json!("stopping")), "{east}");
+    assert_ne!(loss(&cluster, "west")["metadata"], "stopping");
     refused(&cluster, 2, &["predict_node_loss", "south"], "south is neither a node nor a zone");
 
     cluster.prepare_new(3);

@@ -14,14 +14,14 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("a new replica waits until this node has joined", 1),
     ("a leader is reported whose node is down", 3),
-    ("a peer is in a different forced recovery epoch", 3),
-    ("CONNECTION_FORCED - the node was cut off from a queue's leader", 31),
+    ("a peer is in a different forced recovery epoch", 30),
+    ("CONNECTION_FORCED - the node was cut off from a queue's leader", 361),
     ("the cluster marked this node down", 16),
     ("the group already exists: the replica is empty", 19),
-    ("a target has crashed, or marked this node down", 101),
+    ("a target has crashed, or marked this node down", 423),
     ("a replica started empty", 174),
     ("the queue's replica on this node has crashed", 291),
-    ("a deletion waits for the last replies", 7_000_979),
+    ("a deletion waits for the last replies", 7_000_985),
 ];
 
 thread_local! {

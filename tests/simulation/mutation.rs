@@ -294,6 +294,7 @@ impl Mutation {
             Self::IgnoresFence => 759,
             Self::NeverClaims => 19,
             Self::ClosesEarly => 26,
+            Self::JoinsEarly => 22,
             Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers => {
                 crate::logins::FIRST_SEED
             }

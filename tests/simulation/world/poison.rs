@@ -111,6 +111,8 @@ fn gets_past_broken_metadata(seed: u64, left_out: usize) -> Option<bool> {
     if world.gone.is_some() {
         return None;
     }
+    // The last node to stop has no majority, and closes its clients' connections.
+    (world.options.is_ordinary, world.options.faulty_ms) = (false, u32::MAX.into());
     world.add_vhost(POISON);
     let mut entries = world.run_until_broken();
     assert_eq!(entries.len(), 1, "seed {seed}: all nodes stop at the same entry");

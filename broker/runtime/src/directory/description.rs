@@ -3,8 +3,8 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use warren_cluster::group::Status;
 use warren_cluster::group::shell::GroupShell;
+use warren_cluster::group::{Role, Status};
 use warren_cluster::machine::Machine;
 use warren_core::queue::machine::{Balance, Cached, Losses};
 use warren_proto::record::SessionId;
@@ -75,8 +75,10 @@ impl Replica {
     /// Adds what the replica knows of its Raft group.
     pub(crate) fn in_group<M: Machine>(self, shell: &GroupShell<M>) -> Self {
         let (core, status) = (shell.core(), shell.status());
+        let may_take_over = |voter: &u64| status.role == Role::Leader && core.has_caught_up(*voter);
         Self {
             voters: core.members().to_vec(),
+            caught_up_voters: core.members().iter().copied().filter(may_take_over).collect(),
             learners: core.learners().to_vec(),
             may_have_lost_log: core.may_have_lost_log(),
             is_salvaged: status.is_salvaged,

@@ -1,6 +1,5 @@
 //! Describes a replica for operators, and reports its statistics.
 
-use warren_cluster::NodeId;
 use warren_cluster::group::{Error, Role};
 use warren_core::message::timestamp;
 
@@ -29,7 +28,6 @@ impl QueueReplica {
             group: self.group(),
             node: self.io.node,
             role: role.to_owned(),
-            caught_up_voters: self.caught_up_voters(),
             losses: machine.losses(),
             reads: self.shell.core().cache().reads,
             details,
@@ -130,11 +128,5 @@ impl QueueReplica {
             cached: details.cached,
             memory: details.memory + (size_of::<Self>() + self.early.memory()) as u64 + cache.bytes,
         })
-    }
-
-    fn caught_up_voters(&self) -> Vec<NodeId> {
-        let core = self.shell.core();
-        let caught_up = core.members().iter().copied().filter(|member| core.has_caught_up(*member));
-        if self.role == Role::Leader { caught_up.collect() } else { Vec::new() }
     }
 }

@@ -110,7 +110,7 @@ fn without_a_quorum_credit_runs_out() {
     let mut cluster = cluster_with(&QUEUES[..1]);
     let mut client = Client::connect(&cluster.login(0));
     let link = client.sender(QUORUM);
-    cluster.leave_alone(0);
+    cluster.kill_in_turn(1, 2);
     for _ in 0..=2 * CREDIT {
         client.post(link, &[data("")]);
     }
@@ -127,7 +127,7 @@ fn a_link_to_an_unavailable_queue_stops_no_other_link() {
     old.call(channel, &QueueDeclare { queue, ..Default::default() });
     let mut client = Client::connect(&cluster.login(0));
     let healthy = client.sender("/queues/transient");
-    cluster.leave_alone(0);
+    cluster.kill_in_turn(1, 2);
     let message = data([0; 20_000]).bytes();
     let stalled = [(QUORUM, false), ("/queues/other", true)].map(|(address, settled)| {
         let ((link, _), mut sent) = (client.attach(to(address)), 0);
@@ -162,7 +162,7 @@ fn without_a_quorum_messages_are_rejected() {
     declare(&cluster, &QUEUES[..1]);
     let mut client = Client::connect(&cluster.login(0));
     let link = client.sender(QUORUM);
-    cluster.leave_alone(0);
+    cluster.kill_in_turn(1, 2);
     let id = client.post(link, &[data("")]);
     let outcome = client.outcome(id);
     outcome.has_error("precondition-failed", "queue 'quorum' is unavailable");

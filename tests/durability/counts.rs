@@ -68,7 +68,7 @@ pub(crate) fn metric(cluster: &Cluster, nodes: &[usize], series: &str) -> u64 {
 #[test]
 fn a_lone_replica_stands_in_until_there_is_a_leader_again() {
     let mut cluster = start();
-    cluster.leave_alone(1);
+    cluster.kill_in_turn(2, 0);
     await_fields(&cluster, 1, "overview", &totals(100, 1, 0));
     await_fields(&cluster, 1, "vhosts", &json!({"/0/messages": 100}));
     await_fields(&cluster, 1, "queues", &json!({"/0/messages": 100, "/0/counts_from": "replica"}));
@@ -190,7 +190,7 @@ fn a_deposed_leader_knows_that_its_queue_is_empty() {
     let mut cluster = start();
     ctl(&cluster, 0, &["purge_queue", "jobs"]);
     let mut connection = publisher(&cluster, 0);
-    cluster.leave_alone(0);
+    cluster.kill_in_turn(1, 2);
     connection.publish("jobs", b"never confirmed").expect("it is written");
     await_fields(&cluster, 0, "queues/%2F/jobs", &json!({"/messages": 0, "/counts_from": "replica"}));
     [1, 2].into_iter().for_each(|node| cluster.spawn(node));

@@ -142,7 +142,7 @@ fn a_node_that_stops_without_a_majority_hands_them_on_to_its_own_queues() {
     client.call(channel, &QueueDeclare { queue: SOURCE.into(), arguments, ..Default::default() });
     fill(&mut client, SOURCE, &["x"]);
     let (delivery, _) = client.get(channel, SOURCE, false).expect("it was confirmed");
-    cluster.leave_alone(1);
+    cluster.kill_in_turn(2, 0);
     client.confirm(probe);
     client.until("the node has lost its lease", |client| {
         client.publish(probe, "amq.direct", "", &Default::default(), b"");

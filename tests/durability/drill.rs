@@ -91,7 +91,12 @@ fn a_lone_node_grows_to_six_in_three_zones_and_loses_nothing_with_a_zone_or_a_re
     let run = |arguments: &[&str]| {
         let mut command = cluster.command(&script());
         command.env("WARREN_ZONES", "3").env("WARREN_DRILL_RATE", "300");
-        command.env("WARREN_CLUSTER_RECONCILE_DELAY_MS", "0").args(arguments).output().expect("it runs")
+        command
+            .env("WARREN_CLUSTER_RECONCILE_DELAY_MS", "0")
+            .args(arguments)
+            .stdout(Stdio::piped())
+            .output()
+            .expect("it runs")
     };
     assert!(run(&["up"]).status.success());
     let drill = run(&["drill", "growth"]);

@@ -79,8 +79,10 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     let timeout = PUBLISH_TIMEOUT.as_millis().to_string();
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", &timeout)]);
     publisher(&cluster, 0).declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
-    let alone = alone(cluster.leader(0, QUEUE));
-    let dead: Vec<usize> = (0..NODES).filter(|node| *node != alone).collect();
+    let leader = cluster.leader(0, QUEUE);
+    let alone = alone(leader);
+    let mut dead: Vec<usize> = (0..NODES).filter(|node| *node != alone).collect();
+    dead.sort_by_key(|node| *node == leader);
     let mut book = Book { publisher: 0, sendings: Vec::new() };
     let mut other = Book { publisher: 1, sendings: Vec::new() };
 
@@ -89,7 +91,7 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
     book.listen(&mut connection, &mut before, PATIENCE).expect("a whole cluster confirms");
     assert_eq!((before.confirmed, before.open.len()), (COUNT as usize, 0), "{what}: of a whole cluster");
 
-    cluster.leave_alone(alone);
+    cluster.kill_in_turn(dead[0], dead[1]);
     // Neither the existing channel nor a new one may get an ack.
     let mut fresh = publisher(&cluster, alone);
     let at = Instant::now();
@@ -198,7 +200,7 @@ fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
         client.publish(channel, exchange, key, &Default::default(), b"");
         client.answered(channel).is_empty()
     };
-    cluster.leave_alone(0);
+    cluster.kill_in_turn(1, 2);
     client.until("a nack", |client| (!is_acked(client, "amq.direct", "nobody")).then_some(()));
     assert!(!is_acked(&mut client, "amq.direct", "local"));
     assert!(!is_acked(&mut client, "", "nobody"));

@@ -134,7 +134,7 @@ fn publishers_pass_a_frozen_node_whose_clean_subscribers_learn_of_the_gap() {
 fn a_node_without_its_lease_disconnects_a_publisher() {
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
     let mut device = connect(&cluster, 0, &clean("device"));
-    cluster.leave_alone(0);
+    cluster.kill_in_turn(1, 2);
     let code = await_some("the lease has ended", PATIENCE, || {
         device.post(message("nobody", 1, ""));
         match device.answer() {

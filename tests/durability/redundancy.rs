@@ -73,7 +73,7 @@ fn replicas_leave_a_crowded_zone_and_a_dead_node_as_soon_as_there_is_room() {
     cluster.start_node(3);
     cluster.has_members(&[0, 1, 2, 3]);
     let kept = await_some("one replica has left the zone", PATIENCE, || {
-        let members = cluster.queue(2, "jobs")?["members"].to_string();
+        let members = cluster.rows(2, &["list_queues", "members"])?[0]["members"].to_string();
         let east = Vec::from_iter((0..2).filter(|node| members.contains(&name(*node))));
         (east.len() == 1).then(|| east[0]).ok_or(members)
     });

@@ -361,18 +361,18 @@ impl Cluster {
         }
     }
 
-    /// Kills all nodes but one, each after the one before is marked down. The survivor then keeps its clients for almost a
+    /// Kills two of three nodes, the second once the first is marked down. The survivor then keeps its clients for almost a
     /// minute: the others cannot have given them up.
     #[track_caller]
-    pub fn leave_alone(&mut self, survivor: usize) {
-        let others = Vec::from_iter(self.members.iter().copied().filter(|node| *node != survivor));
-        let line = format!("given up node=\"{}\"", name(others[0]));
+    pub fn kill_in_turn(&mut self, first: usize, second: usize) {
+        let survivor = (0..NODES).find(|node| ![first, second].contains(node)).expect("there are three");
+        let line = format!("given up node=\"{}\"", name(first));
         let before = self.log(survivor).matches(&line).count();
-        self.kill(others[0]);
+        self.kill(first);
         await_some("the first node is marked down", PATIENCE, || {
             (self.log(survivor).matches(&line).count() > before).then_some(()).ok_or_else(|| self.tail(survivor))
         });
-        self.kill_all(&others[1..]);
+        self.kill(second);
     }
 
     #[track_caller]

@@ -317,7 +317,9 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
         }
         // The names and the keys of these rules are binaries.
         (_, Term::List(items))
-            if ["default_users", "default_limits", "default_policies"].iter().any(|rules| key.starts_with(rules))
+            if ["default_users", "default_limits", "default_policies", "node_tags"]
+                .iter()
+                .any(|rules| key.starts_with(rules))
                 || (key.starts_with("management.oauth_") && key.ends_with("_params")) =>
         {
             for item in items {

@@ -117,6 +117,20 @@ fn the_settings_of_amqp_1_0_have_two_spellings() {
 }
 
 #[test]
+fn zones_and_reconciliation_have_two_spellings() {
+    let conf = "node_tags.az = west
+        quorum_queue.member_placement_tag = az
+        quorum_queue.continuous_membership_reconciliation.enabled = false
+        quorum_queue.continuous_membership_reconciliation.target_group_size = 5";
+    let terms = r#"[{rabbit, [{node_tags, [{<<"az">>, <<"west">>}]}, {quorum_queue_member_placement_tag, <<"az">>},
+        {quorum_membership_reconciliation_enabled, false}, {quorum_membership_reconciliation_target_group_size, 5}]}]."#;
+    for file in [("rabbitmq.conf", conf), ("advanced.config", terms)] {
+        let config = Machine::with(&[file]).load(&[]).expect("valid");
+        assert_eq!((&*config.node.zone, config.cluster.reconcile, config.cluster.group_size_min), ("west", false, 5));
+    }
+}
+
+#[test]
 fn without_settings_a_node_has_the_defaults_of_rabbitmq() {
     let machine = Machine::with(&[]);
     let config = machine.load(&[]).expect("valid");

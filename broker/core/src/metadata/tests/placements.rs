@@ -70,7 +70,7 @@ fn a_moved_queue_keeps_its_identity() {
     assert_eq!(check(&node, &[1, 4], &[1, 4]).moves(), None);
     // A placement that only adds replicas is a move too: they have to catch up.
     node.apply(&place(&[1, 2, 4], 1));
-    let grown = check(&node, &[1, 2, 4], &[1, 2, 4]);
+    let grown = check(&node, &[1, 4, 2], &[1, 2, 4]);
     assert_eq!((grown.moves().is_some(), grown.founders()), (true, &[1, 2, 3][..]));
     for replicas in [&[][..], &[1, 1], &[0]] {
         assert!(matches!(node.refused(&place(replicas, 0)), Refusal::Malformed(_)));

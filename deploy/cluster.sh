@@ -158,7 +158,7 @@ write_files() {
 [node]
 name = "warren$n"
 data_dir = "$DIR/node$n/data"
-zone = "$(zone_of "$n")"
+$([ -z "$ZONES" ] || echo "zone = \"$(zone_of "$n")\"")
 [cluster]
 listen = "127.0.0.1:$(cluster_port "$n")"
 seeds = [$seeds]

@@ -34,10 +34,10 @@ groups:
           summary: "{{ $value }} queues, or the whole cluster of {{ $labels.instance }}, would stop without one zone"
       - alert: WarrenReplicasDoNotSettle
         expr: warren_moves + warren_reconciliation_paused > 0
-        for: 6h
+        for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "In the cluster of {{ $labels.instance }}, replicas have been moving or reconciliation has been paused for hours"
+          summary: "In the cluster of {{ $labels.instance }}, replicas have been moving or reconciliation has been paused for an hour"
       - alert: WarrenQueueCrashed
         expr: warren_crashed_replicas > 0
         labels: { severity: critical }

@@ -40,6 +40,7 @@ fn what_a_lone_node_has_stored_outlives_it_once_others_have_joined() {
     (1..=2).for_each(|node| cluster.join(node));
     await_warning(&cluster, 0, "1 of 3, on warren1; reconciliation is paused");
     refused(&cluster, 1, &["check_redundancy"], "Too few replicas for 3 queues");
+    assert!(!ctl(&cluster, 1, &["export_definitions", "-"]).contains("paused"));
     ctl(&cluster, 1, &["resume_reconciliation"]);
     ctl(&cluster, 1, &["await_redundancy"]);
     await_voters(&cluster, 1, "jobs", &[0, 1, 2]);

@@ -17,6 +17,10 @@ QUERIES = [target["expr"] for panel in PANELS for target in panel["targets"]]
 SERIES = {
     "WarrenNodeDown": [("up", "1x60", "0x60")],
     "WarrenQueueWithoutMajority": [("warren_queues_without_majority", "0x60", "2x60")],
+    "WarrenNodeWithoutMajority": [("warren_no_majority", "0x60", "1x60")],
+    "WarrenTooFewReplicas": [("warren_queues_under_replicated", "0x55 3x5", "3x60")],
+    "WarrenZoneHasMajority": [("warren_groups_with_zone_majority", "0x60", "3x60")],
+    "WarrenReplicasDoNotSettle": [("warren_moves", "0x40 8x20", "8x60"), ("warren_reconciliation_paused", "0x60", "0x60")],
     "WarrenQueueCrashed": [("warren_crashed_replicas", "0x60", "1x60")],
     "WarrenSlowSyncs": [
         ('warren_log_sync_seconds_bucket,le="0.05"', "0+95x60", "0+80x60"),

@@ -39,9 +39,10 @@ use import::{Plan, Purpose, Target};
 
 /// An exported document is sent in chunks of this many characters, one per row.
 const CHUNK_LEN: usize = 1 << 18;
-/// The global parameter with the hash of the definitions that were last imported at a start. It describes this cluster's
-/// history, so it is neither exported nor imported.
+/// The global parameter with the hash of the definitions that were last imported at a start.
 pub const HASH: &str = "imported_definition_hash_value";
+/// The global parameters that are a cluster's present state, and are neither exported nor imported.
+const STATE: [&str; 2] = [HASH, warren_core::metadata::reconciler::PAUSE_PARAMETER];
 /// The delay before an import at boot is retried.
 const RETRY: Duration = Duration::from_secs(1);
 /// Maximum number of changes submitted concurrently.

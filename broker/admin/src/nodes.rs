@@ -147,7 +147,7 @@ impl Admin {
             let some: Vec<String> = queues.iter().take(20).map(named).collect();
             some.join(", ")
         };
-        let only: Vec<&Arc<Queue>> = there.iter().filter(|queue| queue.wanted() == [node]).collect();
+        let only: Vec<&Arc<Queue>> = there.iter().filter(|queue| queue.replicas() == [node]).collect();
         if !only.is_empty() && !runs {
             let text = format!(
                 "{} queue(s) have their only replica on node {name}; start it, or delete them: {}",
@@ -160,7 +160,7 @@ impl Admin {
         // Also check that a majority is reachable: an idle leader does not notice that it has lost its quorum.
         let leads = |queue: &&Arc<Queue>| {
             let known = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
-            leader_of(known).is_some() && self.reaches_majority_of(queue)
+            leader_of(known).is_some_and(|leader| shrink::reaches_majority(&leader.voters, &self.running_ids()))
         };
         let stuck: Vec<&Arc<Queue>> = there.iter().filter(|queue| !leads(queue)).collect();
         if !stuck.is_empty() {
@@ -188,11 +188,6 @@ impl Admin {
     pub(super) fn usable_nodes(&self, catalog: &Catalog) -> Vec<NodeId> {
         let is_usable = |node: &NodeId| catalog.node(*node).is_some_and(|known| known.live && !known.draining);
         self.running_ids().into_iter().filter(is_usable).collect()
-    }
-
-    /// Whether this node can reach a majority of the queue's replicas.
-    fn reaches_majority_of(&self, queue: &Queue) -> bool {
-        shrink::reaches_majority(queue.replicas(), &self.running_ids())
     }
 
     /// Forces the recovery of a queue from the local replica alone, after a permanent quorum loss.

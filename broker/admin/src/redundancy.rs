@@ -74,9 +74,9 @@ impl Findings {
     }
 }
 
-/// For how many polls each finding has lasted.
+/// For how many polls each finding has lasted, and its latest text.
 #[derive(Default)]
-pub(super) struct Warnings(BTreeMap<(Kind, String), u32>);
+pub(super) struct Warnings(BTreeMap<(Kind, String), (u32, String)>);
 
 impl Warnings {
     /// Returns the findings to report now, and the ends of those that were reported, each as an event's kind and text.
@@ -84,16 +84,16 @@ impl Warnings {
         let due = |kind| if kind == Kind::NoMajority { 1 } else { LASTING_POLLS };
         let (before, mut news) = (std::mem::take(&mut self.0), Vec::new());
         for (key, finding) in findings.0.iter().filter(|((kind, _), _)| *kind != Kind::Moving) {
-            let polls = before.get(key).map_or(1, |polls| polls.saturating_add(1));
+            let polls = before.get(key).map_or(1, |(polls, _)| polls.saturating_add(1));
             news.extend((polls == due(key.0)).then(|| ("redundancy", finding.text.clone())));
-            self.0.insert(key.clone(), polls);
+            self.0.insert(key.clone(), (polls, finding.text.clone()));
         }
         let has_ended = |key: &(Kind, String)| !self.0.contains_key(key);
-        for ((kind, cause), _) in before.iter().filter(|(key, polls)| **polls >= due(key.0) && has_ended(key)) {
+        for ((kind, _), (_, text)) in before.iter().filter(|(key, (polls, _))| *polls >= due(key.0) && has_ended(key)) {
             match kind {
                 Kind::NoMajority if findings.count(*kind) > 0 => {}
                 Kind::NoMajority => news.push(("redundancy_end", format!("The majority is back, with {heard}"))),
-                _ => news.push(("redundancy_end", format!("No longer: {cause}"))),
+                _ => news.push(("redundancy_end", format!("This has ended: {text}"))),
             }
         }
         news
@@ -128,7 +128,10 @@ impl Admin {
         }
         let new = self.names_of(catalog.nodes().filter(|(_, known)| known.awaits_share).map(|(node, _)| node));
         if !new.is_empty() && rules.is_enabled && !is_paused {
-            findings.add(Kind::Moving, format!("Yet to get a share of the replicas and leaders: {new}"), None);
+            let usable = self.usable_nodes(&catalog);
+            let away = self.names_of(members.iter().copied().filter(|node| !usable.contains(node)));
+            let why = if away.is_empty() { away } else { format!("; down or drained: {away}") };
+            findings.add(Kind::Moving, format!("Yet to get a share of the replicas and leaders: {new}{why}"), None);
         }
         // Nobody expects redundancy of a node that was never meant to have company.
         let is_single = members.len() == 1 && self.info.target_size <= 1 && catalog.forgotten().next().is_none();
@@ -157,8 +160,10 @@ impl Admin {
             if let Some(zone) = self.crowded_zone(&catalog, replicas) {
                 add(Kind::ZoneMajority, format!("half of the replicas or more are in {zone}"));
             }
-            if queue.moves().is_some() {
-                add(Kind::Moving, "they catch up with their leaders".to_owned());
+            match unheard(replicas) {
+                _ if queue.moves().is_none() => {}
+                away if away.is_empty() => add(Kind::Moving, "they catch up with their leaders".to_owned()),
+                away => add(Kind::Moving, format!("they wait for {away}")),
             }
         }
         findings

@@ -46,7 +46,7 @@ fn whole(catalog: &Catalog, name: &str, write: WriteArguments) -> Value {
     };
     let global = catalog
         .parameters()
-        .filter(|(vhost, component, name, _)| vhost.is_empty() && component.is_empty() && *name != super::HASH)
+        .filter(|(vhost, component, name, _)| vhost.is_empty() && component.is_empty() && !super::STATE.contains(name))
         .map(|(_, _, name, value)| json!({"name": name, "value": parsed(value)}));
     let vhosts = catalog.vhosts().map(|vhost| {
         let Vhost { name, description, tags, limits, .. } = &**vhost;

@@ -443,7 +443,10 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
         // A founder starts no replica before the metadata know it.
         None => 0,
     };
-    let (joined, awaits_share) = known.as_ref().map_or((0, false), |known| (known.joined, known.awaits_share));
+    let joined = known.as_ref().map_or(0, |known| known.joined);
+    // The replicas of a node that returns may have been replaced meanwhile.
+    let awaits_share =
+        known.as_ref().is_some_and(|known| known.awaits_share || (!known.live && edit.catalog.is_idle(process.node)));
     // An earlier `NodeUp` of this incarnation may arrive again. It must not decrease `sessions_from`.
     let earlier = known.as_ref().filter(|known| known.process == process);
     let sessions_from = earlier.map_or(0, |known| known.sessions_from).max(sessions_from);

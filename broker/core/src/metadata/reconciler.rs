@@ -229,7 +229,11 @@ impl Nodes {
         let mut replicas = queue.wanted().to_vec();
         for node in queue.wanted().iter().filter(|node| self.overdue.contains(node)) {
             let others = without(&replicas, *node);
-            if let Some(spare) = catalog.spare_node(&queue.wish().excluded, &others, size, &self.usable) {
+            let in_zone = |node| catalog.count_in_zone_of(node, &others);
+            // It must not make another zone indispensable: the replica would stay there when this one is back.
+            let is_harmless = |spare: &NodeId| in_zone(*spare) <= in_zone(*node) || in_zone(*spare) < (size - 1) / 2;
+            let spare = catalog.spare_node(&queue.wish().excluded, &others, size, &self.usable);
+            if let Some(spare) = spare.filter(is_harmless) {
                 replicas = [others, vec![spare]].concat();
             }
         }
@@ -253,7 +257,8 @@ impl Nodes {
     /// A move that gives a new node a replica or the leader. It narrows a difference of two or more, so that none is undone.
     fn share(&self, catalog: &Catalog, queue: &Queue) -> Option<Step> {
         let (replicas, leader) = (queue.wanted(), queue.preferred_leader());
-        if queue.is_pinned() || !self.are_up(replicas) {
+        // While a single replica moves, its queue depends on two nodes.
+        if queue.is_pinned() || replicas.len() == 1 || !self.are_up(replicas) {
             return None;
         }
         let mut steps = Vec::new();

@@ -6,13 +6,13 @@ use warren_core::auth::Setter;
 use warren_core::metadata::{ApplyTo, Change, Parameter, SetPolicy, VHOST_LIMITS, policy};
 
 use super::{Checked, Entry, INTEGER, Importer, OBJECT, Phase, Purpose};
-use crate::definitions::HASH;
+use crate::definitions::STATE;
 
 impl Importer<'_> {
     pub(super) fn global_parameter(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let value = entry.fields.get("value").unwrap_or_default().to_string();
         let parameter = Parameter { name: entry.name("name")?.to_owned(), value, ..Parameter::default() };
-        if parameter.name != HASH {
+        if !STATE.contains(&parameter.name.as_str()) {
             self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
         }
         Ok(())

@@ -274,14 +274,29 @@ fn no_zone_of_three_gets_or_keeps_a_majority() {
 fn the_failure_of_a_zone_gives_no_other_zone_a_majority() {
     let mut cluster = Cluster::founded("abcabc", RULES);
     cluster.declare_many(12);
+    let even = cluster.declare("even", table(["x-queue-type=quorum", "x-quorum-initial-group-size=4"]));
     cluster.kill(3);
     cluster.kill(6);
     cluster.declare("meanwhile", Table::new());
     assert_eq!(cluster.act_after(2 * RULES.replace_after_ms), []);
+    cluster.node.apply(&Change::DiscardQueue { group: even });
     cluster.start(6, 'c');
     assert!(cluster.settle() > 0);
     cluster.assert_spread(3);
     assert_eq!(cluster.node.catalog().load(3), Load::default());
+    cluster.start(3, 'c');
+    cluster.settle();
+    assert_eq!(cluster.node.catalog().load(3).replicas, 6, "it gets its share again");
+}
+
+#[test]
+fn a_single_replica_stays_on_its_node() {
+    let mut cluster = Cluster::founded("...", RULES);
+    for number in 0..8 {
+        cluster.declare(&format!("q{number}"), table(["x-queue-type=quorum", "x-quorum-initial-group-size=1"]));
+    }
+    cluster.join(".");
+    assert_eq!(cluster.settle(), 0);
 }
 
 #[test]

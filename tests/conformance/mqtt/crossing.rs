@@ -102,6 +102,7 @@ fn a_message_that_matches_none_of_many_filters_is_unroutable() {
         let publish = amqp::method::BasicPublish { exchange, routing_key, mandatory: true, ..Default::default() };
         service.publish_with(1, &publish, &properties, key.as_bytes());
     }
+    service.confirmed(1);
     for key in &keys[1..] {
         assert_eq!(service.expect_content::<amqp::method::BasicReturn>(1).1.text(), *key);
         assert_eq!(device.try_publish(message(&key.replace('.', "/"), 1, "")), Code::NO_SUBSCRIBERS);

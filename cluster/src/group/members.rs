@@ -177,7 +177,9 @@ impl<M: Machine> GroupCore<M> {
             return Step::Change(ConfChangeType::RemoveNode, *learner);
         }
         for learner in &self.learners {
-            if self.has_caught_up(*learner) && self.keeps_majority(Some(*learner), None) {
+            // A pending promotion would keep a pair from restoring a voter that has lost its log: see `is_pair`.
+            let may_promote = self.keeps_majority(None, None) && self.keeps_majority(Some(*learner), None);
+            if may_promote && self.has_caught_up(*learner) {
                 return Step::Change(ConfChangeType::AddNode, *learner);
             }
             waits = true;

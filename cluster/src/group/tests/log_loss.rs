@@ -154,6 +154,29 @@ fn two_replicas_recover_though_one_was_configured_for_three() {
     assert!(world.confirmed.contains(&8));
 }
 
+#[test]
+fn a_pair_promotes_no_third_voter_while_one_of_the_two_is_missing() {
+    let mut world = new_group(8);
+    world.event(1, Event::Campaign);
+    world.heal();
+    world.become_of(&[1, 2]);
+    let leader = world.leader();
+    let lost = 3 - leader;
+    world.join(3);
+    world.reconfigure(leader, &NODES);
+    for _ in 0..5 {
+        world.settle();
+        world.event(leader, Event::Tick);
+    }
+    assert!(world.core(leader).learners() == [3] && world.core(leader).has_caught_up(3));
+    world.lose_disk(lost);
+    world.event(leader, Event::PeerDown(lost));
+    world.reconfigure(leader, &NODES);
+    assert!(world.core(leader).is_pair(), "the other voter could never vote again");
+    world.open(lost);
+    world.become_of(&NODES);
+}
+
 /// A new group whose replicas have a bootstrap delay.
 fn patient_group(seed: u64) -> World {
     let mut world = World::new(seed);

@@ -13,7 +13,7 @@ struct Told {
 
 impl World {
     /// Gives a node a replica of the existing group.
-    fn join(&mut self, node: NodeId) {
+    pub(super) fn join(&mut self, node: NodeId) {
         if !self.nodes.contains(&node) {
             self.nodes.push(node);
             self.nodes.sort_unstable();
@@ -59,7 +59,7 @@ impl World {
     }
 
     /// Takes a reconfiguration step. Returns whether the reconfiguration is done and durable.
-    fn reconfigure(&mut self, node: NodeId, wanted: &[NodeId]) -> bool {
+    pub(super) fn reconfigure(&mut self, node: NodeId, wanted: &[NodeId]) -> bool {
         let is_open = |(node, replica): (&NodeId, &Replica)| replica.core.is_some().then_some(*node);
         let up: Vec<NodeId> = self.replicas.iter().filter_map(is_open).collect();
         let replica = self.replicas.get_mut(&node).expect("a known node");

@@ -45,6 +45,8 @@ impl Scripted {
         };
         // Its own process group keeps Ctrl-C from ending the janitor together with the test.
         let mut janitor = cluster.command(Path::new("sh"));
+        // Nodes may join later.
+        janitor.env("WARREN_NODES", NODES_MAX.to_string());
         janitor.args(["-c", JANITOR]).arg(script()).process_group(0);
         janitor.stdin(Stdio::piped()).stderr(Stdio::null());
         cluster.janitor = Some(janitor.spawn().expect("sh runs"));

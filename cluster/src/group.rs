@@ -798,6 +798,11 @@ impl<M: Machine> GroupCore<M> {
             }
         }
         self.was_removed_as_leader &= self.raw.raft.leader_id == raft::INVALID_ID && !self.raw.raft.promotable();
+        if self.role == Role::Follower && self.raw.raft.state == StateRole::Leader {
+            // raft-rs keeps the commit indexes that peers reported in an earlier term. They may have lost their logs since.
+            let peers = self.raw.raft.mut_prs().iter_mut().filter(|(peer, _)| **peer != self.node);
+            peers.for_each(|(_, progress)| progress.committed_index = 0);
+        }
         let raft = &self.raw.raft;
         self.role = if raft.state != StateRole::Leader {
             Role::Follower

@@ -46,6 +46,13 @@ struct Message {
     is_stream_deleted: bool,
 }
 
+impl Message {
+    fn note_deletion(&mut self, id: MessageId, names: &BTreeSet<String>) {
+        self.is_queue_deleted |= names.contains(&queue_name(id.queue)) || names.contains(&letters_name(id.queue));
+        self.is_stream_deleted |= names.contains(STREAM);
+    }
+}
+
 /// An entry of which every copy was damaged.
 pub(crate) struct Destroyed {
     pub(crate) group: GroupId,
@@ -89,6 +96,8 @@ pub(crate) struct Checker {
     deleting: BTreeSet<String>,
     /// The names of all queues that the operator has deleted. Until a client declares one again, nothing is routed to it.
     pub(crate) deleted: BTreeSet<String>,
+    /// The names among them that were deleted during a connection, by its client and its number.
+    deleted_under: BTreeMap<(u64, u64), BTreeSet<String>>,
     /// The clients whose node was unreachable for a leader during their present connection.
     doubted: BTreeSet<u64>,
     /// The (publisher, queue) pairs that have had no confirm since the faults ended.
@@ -149,7 +158,11 @@ impl Checker {
 
     pub(crate) fn published(&mut self, id: MessageId, connection: u64, len: usize, is_classic: bool) {
         self.say(|| format!("published {id:?}"));
-        self.messages.insert(id, Message { len, connection, is_classic, ..Message::default() });
+        let mut message = Message { len, connection, is_classic, ..Message::default() };
+        if let Some(names) = self.deleted_under.get(&(id.publisher, connection)) {
+            message.note_deletion(id, names);
+        }
+        self.messages.insert(id, message);
     }
 
     /// Records a permanent quorum loss. Earlier messages may be lost, or reappear after being settled; later messages
@@ -170,13 +183,13 @@ impl Checker {
     }
 
     /// Records which lost queues the operator is deleting. The messages so far may be missing there, and nowhere else.
-    pub(crate) fn set_deleting(&mut self, names: BTreeSet<String>) {
+    /// So may the later ones of the open `connections`, by client and number: only a new connection declares them again.
+    pub(crate) fn set_deleting(&mut self, names: BTreeSet<String>, connections: impl Iterator<Item = (u64, u64)>) {
         self.deleted.extend(names.iter().cloned());
         let names = &std::mem::replace(&mut self.deleting, names) | &self.deleting;
-        for (id, message) in self.messages.iter_mut().filter(|_| !names.is_empty()) {
-            message.is_queue_deleted |=
-                names.contains(&queue_name(id.queue)) || names.contains(&letters_name(id.queue));
-            message.is_stream_deleted |= names.contains(STREAM);
+        if !names.is_empty() {
+            self.messages.iter_mut().for_each(|(id, message)| message.note_deletion(*id, &names));
+            connections.for_each(|key| self.deleted_under.entry(key).or_default().extend(names.iter().cloned()));
         }
     }
 

@@ -77,7 +77,7 @@ pub(crate) struct Client {
     pub(crate) out: BytesMut,
     next_tag: u64,
     unconfirmed: BTreeMap<u64, MessageId>,
-    connections: u64,
+    pub(crate) connections: u64,
     /// Messages published over all connections.
     pub(crate) published: u64,
     /// Unsettled deliveries by delivery tag.

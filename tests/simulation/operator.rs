@@ -273,7 +273,8 @@ impl World {
             .map(|queue| queue.group)
             .collect();
         let names = lost.iter().filter_map(|group| Some(catalog.queue_by_group(*group)?.name.to_string()));
-        self.checker.set_deleting(names.collect());
+        let connections = self.seats.iter().map(|seat| (seat.client.id, seat.client.connections));
+        self.checker.set_deleting(names.collect(), connections);
         for group in &lost {
             self.say(|| format!("group {group} is deleted: nothing is left of it"));
             self.ask(asked, Change::DeleteQueue { group: *group });

@@ -222,14 +222,12 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Restricts a response of a replica with log loss: it acknowledges only committed entries. It also hides its
-    /// commit index, so that the leader does not rely on it too early: see [`GroupCore::has_caught_up`].
+    /// Restricts a response of a replica with log loss: outside a pair, it acknowledges only committed entries. It
+    /// always hides its commit index, so that the leader does not rely on it too early: see
+    /// [`GroupCore::has_caught_up`].
     pub(super) fn limit_response(&self, message: &mut Message) {
         let kind = message.get_msg_type();
-        if self.votes_with_partner() {
-            return;
-        }
-        if kind == MessageType::MsgAppendResponse && !message.reject {
+        if kind == MessageType::MsgAppendResponse && !message.reject && !self.votes_with_partner() {
             message.index = message.index.min(self.raw.raft.raft_log.committed);
         }
         if matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse) {

@@ -177,6 +177,51 @@ fn a_pair_promotes_no_third_voter_while_one_of_the_two_is_missing() {
     world.become_of(&NODES);
 }
 
+#[test]
+fn a_new_leader_of_a_pair_does_not_rely_on_a_partner_whose_log_report_it_has_missed() {
+    let mut world = new_group(8);
+    world.event(1, Event::Campaign);
+    world.heal();
+    world.become_of(&[1, 2]);
+    let intact = world.leader();
+    let lost = 3 - intact;
+    world.event(intact, Event::Tick);
+    world.settle();
+    assert!(world.core(intact).has_caught_up(lost));
+    world
+        .replicas
+        .get_mut(&intact)
+        .and_then(|replica| replica.core.as_mut())
+        .expect("it runs")
+        .transfer_leadership(lost);
+    world.poll(intact);
+    world.settle();
+    assert_eq!(world.leader(), lost);
+    world.lose_disk(lost);
+    world.open(lost);
+    let is_report = |packet: &Packet| matches!(packet, Packet::Raft(bytes) if codec::decode_report(bytes).is_some());
+    for _ in 0..50 {
+        for node in [lost, intact] {
+            world.event(node, Event::Tick);
+        }
+        while !world.packets.is_empty() {
+            let (from, _, packet) = &world.packets[0];
+            match *from == lost && is_report(packet) && world.core(intact).raw.raft.state == StateRole::Leader {
+                true => world.lose(0),
+                false => world.receive(0),
+            }
+            for node in [lost, intact] {
+                while !world.replicas[&node].writes.is_empty() {
+                    world.write(node);
+                }
+            }
+        }
+    }
+    assert!(world.leader() == intact && world.core(lost).may_have_lost_log());
+    assert!(!world.core(intact).has_caught_up(lost), "it would promote a third voter, and be no pair any more");
+    world.become_of(&NODES);
+}
+
 /// A new group whose replicas have a bootstrap delay.
 fn patient_group(seed: u64) -> World {
     let mut world = World::new(seed);

@@ -21,6 +21,11 @@ use crate::log::{Error, LogEntry};
 const FIRST_ENTRIES: usize = 2;
 /// One read fills one part in this many of the cache. A reader needs two parts: the one that it uses, and the next.
 const READ_PART: usize = 8;
+/// A read for an append may take this many bytes however small the cache is. With one small entry for each read,
+/// followers would catch up more slowly than the log grows.
+const APPEND_BYTES_MIN: usize = 32 << 10;
+/// The number of entries of a read for an append: only their size limits it.
+const APPEND_ENTRIES: usize = usize::MAX;
 /// The limit for cached reads, which a lookup searches one by one, and for wanted ones, which [`ReadAhead::start`] does.
 const READS_MAX: usize = 256;
 
@@ -81,6 +86,11 @@ impl ReadAhead {
         self.want_entries(index, FIRST_ENTRIES);
     }
 
+    /// Makes the read that is wanted for this entry take those behind it too, for an append to a follower.
+    pub(super) fn extend_for_append(&mut self, index: u64) {
+        self.wanted.entry(index).and_modify(|(_, entries)| *entries = APPEND_ENTRIES);
+    }
+
     fn want_entries(&mut self, first: u64, entries: usize) {
         if self.wanted.len() < READS_MAX && !self.is_wanted(first) {
             self.places += 1;
@@ -105,7 +115,8 @@ impl ReadAhead {
             let (&first, &(_, entries_max)) = self.wanted.iter().min_by_key(|(_, (place, _))| *place)?;
             self.wanted.remove(&first);
             if first < end && !self.has(first) {
-                let (indexes, bytes_max) = (first..end, cache_bytes_max() / READ_PART);
+                let bytes_min = if entries_max == APPEND_ENTRIES { APPEND_BYTES_MIN } else { 0 };
+                let (indexes, bytes_max) = (first..end, bytes_min.max(cache_bytes_max() / READ_PART));
                 self.running =
                     Some(Read { group, generation, indexes, entries_max, bytes_max, result: Arc::default() });
                 return self.running.clone();
@@ -202,6 +213,14 @@ mod tests {
         assert_eq!(cost(&whole, (1..400).flat_map(|index| [index, index + 600]), CACHE).0, 2);
         assert_eq!(cost(&whole, (1..END).step_by(10), CACHE), (100, 200));
         assert_eq!(cost(&whole, 1..END, 0), (1_000, 1_000));
+    }
+
+    #[test]
+    fn a_read_for_an_append_takes_many_entries_without_a_cache() {
+        let mut ahead = ReadAhead::default();
+        ahead.want(1);
+        ahead.extend_for_append(1);
+        assert_eq!(settle(&mut ahead, &store(1..END), 0), APPEND_BYTES_MIN.div_ceil(100));
     }
 
     #[test]

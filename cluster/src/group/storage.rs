@@ -374,6 +374,7 @@ impl LogView {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for index in indexes {
             let Poll::Ready(entry) = self.poll_entry(index)? else {
+                self.read_ahead.borrow_mut().extend_for_append(index);
                 self.append_waits.set(true);
                 break;
             };

@@ -179,6 +179,8 @@ impl Checker {
         self.leaders.clear();
         self.states.clear();
         self.ended.clear();
+        // The survivors may never have learnt of a queue's deletion.
+        self.removed.clear();
         self.session_queues.clear();
     }
 

@@ -13,7 +13,9 @@ use std::task::Poll;
 
 use bytes::Bytes;
 pub use warren_proto::transport::ReplicaState;
+use warren_proto::transport::{self as wire, BodyPosition};
 
+use self::bodies::{BodyKey, Remains, Stripped};
 use crate::GroupId;
 
 pub mod bodies;
@@ -35,6 +37,17 @@ pub struct LogEntry {
     pub data: Bytes,
 }
 
+impl From<LogEntry> for wire::LogEntry {
+    fn from(LogEntry { index, term, kind, data }: LogEntry) -> Self {
+        Self { index, term, kind: kind.into(), data, references: Vec::new() }
+    }
+}
+
+/// Names a range of the data of the entry at `index` to a peer.
+pub(crate) fn body_position(index: u64, range: Range<usize>) -> BodyPosition {
+    BodyPosition { index, offset: range.start as u32, len: range.len() as u32 }
+}
+
 /// One change to the store. A list of them is carried out in order.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "a request has few writes, and each is moved once")]
@@ -53,6 +66,25 @@ pub enum Write {
         /// An upper bound for the indexes now stored in this generation; 0 if it is empty. Too high a value only costs
         /// time. With too low a value, an overwritten entry can reappear when its replacement is removed.
         stored_last: u64,
+    },
+    /// Stores an entry of an incoming snapshot, which holds its [`bodies`] whether they are stored or not. It reads as
+    /// corrupt while one is missing.
+    AppendStripped {
+        /// The group that the entry belongs to.
+        group: GroupId,
+        /// The generation, which must have no entry at this index.
+        generation: u32,
+        /// The entry.
+        stripped: Stripped,
+    },
+    /// Stores a body that an entry holds, unless the store has it.
+    Body {
+        /// The group of that entry.
+        group: GroupId,
+        /// The body's key.
+        key: BodyKey,
+        /// The bytes that the key names.
+        data: Bytes,
     },
     /// Replaces the replica's state. The first one makes the group known to [`LogStore::groups`].
     State {
@@ -114,6 +146,8 @@ impl Write {
     pub fn group(&self) -> GroupId {
         match self {
             Self::Append { group, .. }
+            | Self::AppendStripped { group, .. }
+            | Self::Body { group, .. }
             | Self::State { group, .. }
             | Self::Remove { group, .. }
             | Self::SnapshotChunk { group, .. }
@@ -133,7 +167,8 @@ impl Write {
                 let entries = |range: &Range<u64>| range.end.saturating_sub(range.start).min(REMOVED_SINGLY_MAX);
                 ranges.iter().map(|range| RECORD * entries(range) as usize).sum()
             }
-            Self::SnapshotChunk { data, .. } => RECORD + data.len(),
+            Self::AppendStripped { stripped, .. } => RECORD + stripped.len(),
+            Self::SnapshotChunk { data, .. } | Self::Body { data, .. } => RECORD + data.len(),
             Self::RemoveSnapshot { .. } | Self::DropGeneration { .. } | Self::DropGroup { .. } => RECORD,
         }
     }
@@ -185,6 +220,27 @@ pub trait LogStore: Send + Sync + 'static {
     /// Like [`LogStore::entry`], but pending if that might wait for a disk. The default suits a store without one.
     fn entry_from_memory(&self, group: GroupId, generation: u32, index: u64) -> Poll<Result<Option<LogEntry>, Error>> {
         Poll::Ready(self.entry(group, generation, index))
+    }
+
+    /// Like [`LogStore::entry`], without reading the shared bodies. The defaults of this and the next three methods suit
+    /// a store that shares none.
+    fn stripped_entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Stripped>, Error> {
+        Ok(self.entry(group, generation, index)?.map(|entry| Stripped { entry, references: Vec::new() }))
+    }
+
+    /// What is intact of a corrupt entry; `None` if the store cannot tell.
+    fn remains(&self, _group: GroupId, _generation: u32, _index: u64) -> Option<Remains> {
+        None
+    }
+
+    /// Whether this body is stored, and no read has found it damaged. Never waits for the disk.
+    fn has_body(&self, _key: &BodyKey) -> bool {
+        false
+    }
+
+    /// The size of the shared bodies in a generation's entries, in bytes. Never waits for the disk.
+    fn shared_bytes(&self, _group: GroupId, _generation: u32) -> u64 {
+        0
     }
 
     /// Reads one chunk of a machine snapshot.

@@ -24,6 +24,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use bytes::Bytes;
+pub use warren_proto::transport::BodyPosition;
 
 pub use self::admin::{AdminAnswer, AdminError, AdminHandler, AdminItem, AdminRowError, AdminRows, admin_call};
 pub use self::grpc::{Bound, GrpcTransport, Handle};
@@ -239,10 +240,15 @@ pub struct OutgoingSnapshot {
     pub message: Bytes,
     /// The parts in order; an error aborts the transfer.
     pub chunks: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
+    /// Reads the shared bodies that the receiver asks for, on that thread. See [`SnapshotSink::bodies`].
+    pub bodies: ReadBodies,
     /// Receives the transfer's outcome. Called once, on any thread, and must not block. `Ok` means that the peer's sink
     /// has finished.
     pub done: Box<dyn FnOnce(Result<(), SnapshotError>) + Send>,
 }
+
+/// Reads the bodies at these positions, in their order.
+pub type ReadBodies = Box<dyn Fn(&[BodyPosition]) -> Result<Vec<Bytes>, BoxError> + Send>;
 
 /// Receives an incoming snapshot. All methods may block.
 ///
@@ -253,6 +259,12 @@ pub trait SnapshotSink: Send {
 
     /// Receives the next log entries that accompany the snapshot.
     fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError>;
+
+    /// After the last entries: the next shared bodies that the node lacks. Empty once it has all of them.
+    fn wanted(&mut self) -> Vec<BodyPosition>;
+
+    /// Receives the bodies that were wanted last. One is empty if the sender has removed its entry meanwhile.
+    fn bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError>;
 
     /// All parts have arrived, and they match the totals in `end`. If this returns `Ok`, the transfer is acknowledged
     /// to the sender.

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use warren_cluster::group::{self, Event as GroupEvent};
-use warren_cluster::log::memory::Record;
+use warren_cluster::log::bodies::{BodyKey, Holder};
+use warren_cluster::log::memory::{MemoryStore, Record};
 use warren_cluster::log::scrub::Scrub;
-use warren_cluster::log::{LogStore as _, Write};
+use warren_cluster::log::{LogEntry, LogStore as _, Write};
 use warren_cluster::{GroupId, NodeId};
 use warren_runtime::directory::Inbound;
 
@@ -34,6 +35,9 @@ impl World {
         let group = *self.faults.pick(&groups);
         let Ok(Some(state)) = store.memory().state(group) else { return };
         let mut entries = store.intact_entries(group);
+        if self.rot_neighbours(group, &entries) {
+            return;
+        }
         let body = self.body_to_rot(id);
         let records = match self.faults.below(4) {
             _ if body.is_some() => Vec::from_iter(body),
@@ -63,6 +67,42 @@ impl World {
             3 => self.replace_store(id, false),
             drawn => self.crash(id, drawn == 4),
         }
+    }
+
+    /// Damages every copy of one of these entries, in its first shared body on one node and in its last on the others.
+    /// Returns whether the entries and the nodes have allowed that.
+    fn rot_neighbours(&mut self, group: GroupId, entries: &[LogEntry]) -> bool {
+        let stores: Vec<_> = self.nodes.values().map(|node| node.store.memory()).collect();
+        let is_calm = |store: &&MemoryStore| store.unsynced() == 0 && !store.is_corrupt();
+        if !self.options.rots_everywhere || !self.is_whole() || !stores.iter().all(is_calm) {
+            return false;
+        }
+        let ends = entries.iter().rev().find_map(|entry| {
+            let generation = stores[0].state(group).ok()??.generation;
+            match stores[0].stripped_entry(group, generation, entry.index).ok()??.references[..] {
+                [first, .., last] => Some([first.key, last.key]),
+                _ => None,
+            }
+        });
+        let Some(ends) = ends else { return false };
+        // Whoever holds the last body must have a copy on the first node, and the others on another one.
+        let has_copy = |(group, _, index): Holder, store: &&MemoryStore| {
+            let Ok(Some(state)) = store.state(group) else { return false };
+            index <= state.commit && store.entry(group, state.generation, index).is_ok_and(|entry| entry.is_some())
+        };
+        let is_safe = |(holder, key): (Holder, BodyKey)| {
+            !ends.contains(&key)
+                || has_copy(holder, &stores[0])
+                    && stores[1..].iter().any(|store| has_copy(holder, store))
+                    && !self.has_damage(holder.0, |_| true)
+        };
+        if !stores.iter().flat_map(|store| store.references()).all(is_safe) {
+            return false;
+        }
+        stores.iter().enumerate().for_each(|(nth, store)| store.corrupt(Record::Body(ends[nth.min(1)])));
+        self.say(|| format!("two bodies in an entry of group {group} rot, and no node has both"));
+        self.summary.rots += 1;
+        true
     }
 
     /// Draws one of a node's shared bodies, if each entry that holds it has a copy on another node.

@@ -10,6 +10,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use warren_cluster::GroupId;
 use warren_cluster::group::salvage;
+use warren_cluster::log::bodies::{BodyKey, Remains, Stripped};
 use warren_cluster::log::memory::MemoryStore;
 use warren_cluster::log::reader::{Read, SubmitRead};
 use warren_cluster::log::writer::{Backlog, Request, Stopped, Submit};
@@ -187,6 +188,22 @@ impl LogStore for Store {
         }
     }
 
+    fn stripped_entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Stripped>, Error> {
+        self.read(group, index, self.memory.stripped_entry(group, generation, index))
+    }
+
+    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Option<Remains> {
+        self.read(group, index, Ok(self.memory.remains(group, generation, index))).ok()?
+    }
+
+    fn has_body(&self, key: &BodyKey) -> bool {
+        self.memory.has_body(key) || self.mutation == Some(Mutation::AsksForNoBody)
+    }
+
+    fn shared_bytes(&self, group: GroupId, generation: u32) -> u64 {
+        self.memory.shared_bytes(group, generation)
+    }
+
     fn snapshot_chunk(
         &self,
         group: GroupId,
@@ -206,8 +223,13 @@ impl LogStore for Store {
         self.memory
             .write_spoiled(&writes, sync, |changes| self.mutation.iter().for_each(|bug| bug.spoil_bodies(changes)))?;
         // No client would notice a leak, and a repair would hide a loss.
-        let held = BTreeSet::from_iter(self.memory.references().into_iter().map(|(_, body)| body));
-        assert!(held.into_iter().eq(self.memory.bodies()), "the stored bodies are not those that the entries hold");
+        let (references, stored) = (self.memory.references(), BTreeSet::from_iter(self.memory.bodies()));
+        let held = BTreeSet::from_iter(references.iter().map(|(_, body)| *body));
+        let is_staged = |(group, generation, _)| {
+            !self.memory.state(group).is_ok_and(|state| state.is_some_and(|state| state.generation == generation))
+        };
+        let is_complete = references.iter().all(|(holder, body)| stored.contains(body) || is_staged(*holder));
+        assert!(is_complete && stored.is_subset(&held), "the stored bodies are not those that the entries hold");
         Ok(())
     }
 

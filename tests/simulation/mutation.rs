@@ -113,6 +113,8 @@ pub(crate) enum Mutation {
     FreesBodyEarly,
     /// A new or repaired entry relies on a shared body that is damaged.
     TrustsDamagedBody,
+    /// The receiver of a snapshot takes every shared body for stored.
+    AsksForNoBody,
     /// Sessions on other nodes than the leader's do not claim early deliveries.
     NeverClaims,
     /// Sessions on other nodes than the leader's accept early deliveries from a leader that they have fenced off.
@@ -181,7 +183,7 @@ pub(crate) enum Mutation {
     ForgetsWish,
 }
 
-pub(crate) const ALL: [Mutation; 79] = [
+pub(crate) const ALL: [Mutation; 80] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -228,6 +230,7 @@ pub(crate) const ALL: [Mutation; 79] = [
     Mutation::ForgetsHolders,
     Mutation::FreesBodyEarly,
     Mutation::TrustsDamagedBody,
+    Mutation::AsksForNoBody,
     Mutation::NeverClaims,
     Mutation::IgnoresFence,
     Mutation::ForgetsLeased,
@@ -490,7 +493,7 @@ impl Mutation {
 
     /// Whether this mutation only affects shared bodies. Other mutations run without them.
     pub(crate) fn needs_broadcasts(self) -> bool {
-        matches!(self, Self::ForgetsHolders | Self::FreesBodyEarly | Self::TrustsDamagedBody)
+        matches!(self, Self::ForgetsHolders | Self::FreesBodyEarly | Self::TrustsDamagedBody | Self::AsksForNoBody)
     }
 
     /// Applies this mutation to a store's changes of shared bodies.

@@ -431,7 +431,7 @@ impl World {
 
     /// Transfers a snapshot between two nodes.
     pub(crate) fn snapshot(&mut self, from: NodeId, to: NodeId, snapshot: OutgoingSnapshot) {
-        let OutgoingSnapshot { group, message, chunks, done } = snapshot;
+        let OutgoingSnapshot { group, message, chunks, bodies, done } = snapshot;
         let name = || format!("node-{to}");
         let broken = |text: &str| Err(SnapshotError::Broken(name(), text.into()));
         let blocked = self.links[&(from, to)].blocked || self.links[&(to, from)].blocked;
@@ -474,6 +474,16 @@ impl World {
                                 result = broken(&error.to_string());
                                 break;
                             }
+                        }
+                        while result.is_ok()
+                            && let wanted @ [_, ..] = &sink.wanted()[..]
+                        {
+                            tracing::debug!("a snapshot's receiver asks for shared bodies");
+                            result = match bodies(wanted) {
+                                Ok(_) if fault => broken("the stream broke"),
+                                Ok(bodies) => sink.bodies(bodies).or_else(|error| broken(&error.to_string())),
+                                Err(error) => Err(SnapshotError::Source(error)),
+                            };
                         }
                         match result {
                             Ok(()) => {

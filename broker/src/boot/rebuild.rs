@@ -91,7 +91,7 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
             return refuse(&format!("it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"));
         }
         remove(&new_log)?;
-        let new = RocksStore::open(&new_log, identity)?.sharing(find_bodies).trusting_bodies();
+        let new = RocksStore::open(&new_log, identity)?.sharing(find_bodies);
         let Copied { is_complete, has_all_replicas } = copy(&source, &new, identity, outdated.exists(), order.exists())
             .inspect_err(|_| {
                 tracing::error!(
@@ -159,9 +159,10 @@ fn copy(
     is_outdated: bool,
     is_ordered: bool,
 ) -> Result<Copied, log::Error> {
-    match DamagedStore::open(source, identity, is_ordered) {
+    match DamagedStore::open(source, identity, is_ordered).map(Arc::new) {
         Ok(old) => {
-            let copied = salvage::copy(&old, new, is_outdated || is_ordered || old.has_forgotten())?;
+            new.share_files_of(&old);
+            let copied = salvage::copy(&*old, new, is_outdated || is_ordered || old.has_forgotten())?;
             Ok(Copied { is_complete: copied.is_complete && !old.has_forgotten(), ..copied })
         }
         Err(error) if error.is_damage() => {

@@ -10,6 +10,7 @@ use raft::eraftpb::Snapshot;
 use raft::{Progress, StateRole};
 use warren_proto::transport::LogSummary;
 
+use super::storage::Renewal;
 use super::{ACTIVE_TICKS, Effect, Error, GroupCore, check_version, terms};
 use crate::log::{self, LogStore, ReplicaState, Write};
 use crate::machine::{Machine, RestoreError, Stamp};
@@ -27,6 +28,10 @@ const HOLD_SHARE: u64 = 4;
 /// However few entries are live, a reachable member may lag by this multiple of `Options::snapshot_log_bytes`. By default
 /// that is as much as can be in flight to it.
 const CATCH_UP_SHARE: u64 = 16;
+
+/// In a snapshot, a shared body costs a reference, which is at most this part of it. The body itself is sent once for all
+/// groups, and only to a node that lacks it.
+const REFERENCE_PART: u64 = 32;
 
 /// One request to the writer removes at most this many ranges of freed entries. A purge can free a million scattered
 /// entries, and the writer shares its time among groups only between requests.
@@ -56,6 +61,8 @@ impl<M: Machine> GroupCore<M> {
     /// briefly needs only the log, or less for a member that is further behind.
     fn compaction_point(&self) -> u64 {
         let (raft, state) = (&self.raw.raft, &self.raw.store().state);
+        let shared_bytes = self.raw.store().shared_bytes();
+        let snapshot_cost = self.machine.live_bytes().saturating_sub(shared_bytes - shared_bytes / REFERENCE_PART);
         let needed_after = |(peer, progress): (&NodeId, &Progress)| {
             let is_away = self.unreachable.contains(peer);
             let held = match raft.state {
@@ -64,7 +71,7 @@ impl<M: Machine> GroupCore<M> {
                 _ => self.held_by_all.max(state.compacted_index),
             };
             let slack = if is_away { 0 } else { self.options.snapshot_log_bytes.saturating_mul(CATCH_UP_SHARE) };
-            let is_cheaper = retained_after(state, held) <= slack.saturating_add(2 * self.machine.live_bytes());
+            let is_cheaper = retained_after(state, held) <= slack.saturating_add(2 * snapshot_cost);
             is_cheaper.then_some(held)
         };
         raft.prs().iter().filter_map(needed_after).fold(state.snapshot_index, u64::min)
@@ -167,10 +174,15 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Takes a snapshot if a new member needs one and the stored snapshot does not list that member.
+    /// Takes a snapshot if a member needs one, and the stored snapshot does not list that member or is too old.
     pub(super) fn store_wanted_snapshot(&mut self, out: &mut Vec<Effect<M::Effect>>) {
-        let view = self.raw.mut_store();
-        if view.snapshot_wanted.take() && self.applied > view.state.snapshot_index {
+        let mut is_wanted = self.raw.store().snapshot_wanted.take();
+        if self.raw.store().renewal.get() == Renewal::Wanted {
+            self.raw.store().renewal.set(Renewal::Done);
+            self.active_ticks = ACTIVE_TICKS;
+            is_wanted |= !self.is_snapshot_needed();
+        }
+        if is_wanted && self.applied > self.raw.store().state.snapshot_index {
             let mut writes = Vec::new();
             self.store_snapshot(self.compaction_point(), &mut writes);
             out.push(Effect::Write { writes, sync: false, number: None });

@@ -12,6 +12,7 @@
 //! | | |
 //! |---|---|
 //! | a peer has an entry with the same index and [term](super::terms) | it is copied |
+//! | each of its parts is intact in one of the damaged copies | it is put together from them |
 //! | it is applied, and the machine here or on a peer no longer needs it | it is removed |
 //! | it is not applied, but a peer has applied it | the replica takes that peer's snapshot |
 //! | it cannot have been committed | the log is truncated |
@@ -302,7 +303,7 @@ impl<M: Machine> GroupCore<M> {
         for (index, fault) in repair.wanted.clone() {
             let term = self.term_at(index);
             let put = |entry| Write::Append { group, generation, entries: vec![entry], stored_last: index };
-            let copy = self.peers.copy_of(index, term).map(Cure::Copy);
+            let copy = self.peers.copy_of(index, term, || self.remains(index)).map(Cure::Copy);
             match copy.or_else(|| self.cure_without_copy(repair, index, fault).filter(|_| !is_blocked)) {
                 Some(Cure::Copy(entry)) => {
                     assert_eq!(

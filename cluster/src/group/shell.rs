@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use warren_proto::transport::{BodyPosition, BodyReference};
 
 use super::{Effect, Error, Event, GroupCore, Options, ProposeError, Reconfiguration, Role, Status, TargetMembers};
+use crate::log::bodies::Reference;
 use crate::log::reader::SubmitRead;
 use crate::log::writer::{Done, Persisted, Request, Submit};
 use crate::log::{self, LogStore, ReplicaState, Write};
@@ -265,7 +267,9 @@ impl<M: Machine> GroupShell<M> {
                 Effect::SendSnapshot { to, message, state, live } => {
                     let events = self.io.events.clone();
                     let group = self.group;
-                    let chunks = Box::new(parts(self.io.store.clone(), group, *state, live));
+                    let (store, generation) = (self.io.store.clone(), state.generation);
+                    let chunks = Box::new(parts(store.clone(), group, *state, live));
+                    let bodies = Box::new(move |wanted: &[_]| bodies(&*store, group, generation, wanted));
                     let done = Box::new(move |result: Result<(), transport::SnapshotError>| {
                         if let Err(error) = &result {
                             tracing::info!(group, to, %error, "snapshot not sent");
@@ -277,7 +281,7 @@ impl<M: Machine> GroupShell<M> {
                         }
                         events.report(group, Event::SnapshotSent { to, ok: result.is_ok() });
                     });
-                    self.io.transport.send_snapshot(to, OutgoingSnapshot { group, message, chunks, done });
+                    self.io.transport.send_snapshot(to, OutgoingSnapshot { group, message, chunks, bodies, done });
                 }
             }
         }
@@ -315,15 +319,12 @@ fn parts(
         let mut bytes = 0;
         while bytes < SNAPSHOT_PART_BYTES {
             let Some(index) = live.next() else { break };
-            match store.entry(group, generation, index) {
-                Ok(Some(entry)) => {
-                    bytes += entry.data.len();
-                    part.push(warren_proto::transport::LogEntry {
-                        index: entry.index,
-                        term: entry.term,
-                        kind: u32::from(entry.kind),
-                        data: entry.data,
-                    });
+            match store.stripped_entry(group, generation, index) {
+                Ok(Some(stripped)) => {
+                    bytes += stripped.len();
+                    let encode = |Reference { offset, key }| BodyReference { offset, key: key.to_vec().into() };
+                    let references = stripped.references.into_iter().map(encode).collect();
+                    part.push(transport::LogEntry { references, ..stripped.entry.into() });
                 }
                 Ok(None) => {}
                 Err(error) => return Some(Err(error.into())),
@@ -331,12 +332,33 @@ fn parts(
         }
         (!part.is_empty()).then(|| Ok(SnapshotPart::Entries(part)))
     });
-    // Fail if the snapshot's generation was dropped during the transfer, because its missing entries would be mistaken
-    // for freed ones.
-    let end = std::iter::once_with(move || match end_store.state(group) {
-        Ok(Some(state)) if state.generation == generation => None,
-        Ok(_) => Some(Err("this replica has since installed a snapshot from a peer".into())),
-        Err(error) => Some(Err(error.into())),
-    });
+    let end = std::iter::once_with(move || check_generation(&*end_store, group, generation).err().map(Err));
     chunks.chain(entries).chain(end.flatten())
+}
+
+/// Reads the shared bodies that the receiver of a snapshot lacks.
+fn bodies(
+    store: &dyn LogStore,
+    group: GroupId,
+    generation: u32,
+    wanted: &[BodyPosition],
+) -> Result<Vec<Bytes>, transport::BoxError> {
+    let mut bodies = Vec::new();
+    for of_entry in wanted.chunk_by(|one, other| one.index == other.index) {
+        let entry = store.entry(group, generation, of_entry[0].index)?;
+        for BodyPosition { offset, len, .. } in of_entry {
+            let body = entry.as_ref().map(|entry| entry.data.get(*offset as usize..*offset as usize + *len as usize));
+            // Copied: a slice would keep the whole entry in memory.
+            bodies.push(Bytes::copy_from_slice(body.unwrap_or(Some(&[])).ok_or("a wanted body is outside its entry")?));
+        }
+    }
+    check_generation(store, group, generation).map(|()| bodies)
+}
+
+/// Fails if a snapshot's generation was dropped during the transfer: its missing entries would be mistaken for freed ones.
+fn check_generation(store: &dyn LogStore, group: GroupId, generation: u32) -> Result<(), transport::BoxError> {
+    match store.state(group)? {
+        Some(state) if state.generation == generation && !state.removed => Ok(()),
+        _ => Err("this replica has since installed a snapshot from a peer, or was removed".into()),
+    }
 }

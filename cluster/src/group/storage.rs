@@ -100,9 +100,19 @@ pub(super) struct LogView {
     held_payloads: BTreeMap<EntryId, Bytes>,
     /// A member needs a snapshot, but the stored one was taken before it joined.
     pub(super) snapshot_wanted: Cell<bool>,
+    /// Whether the snapshot is renewed before it is sent, so that few shared bodies follow it in appends.
+    pub(super) renewal: Cell<Renewal>,
     /// The error of a read that raft-rs requested. raft-rs would panic on the error and lose the reason, so it was
     /// given a dummy result instead. All later output of raft-rs must be discarded.
     failed: Cell<Option<crate::log::Error>>,
+}
+
+/// Each sending of a snapshot goes through these steps once, so a busy group cannot put it off for ever.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renewal {
+    Unasked,
+    Wanted,
+    Done,
 }
 
 impl Drop for LogView {
@@ -147,6 +157,7 @@ impl LogView {
             append_waits: Cell::new(false),
             held_payloads: BTreeMap::new(),
             snapshot_wanted: Cell::new(false),
+            renewal: Cell::new(Renewal::Unasked),
             failed: Cell::new(None),
         }
     }
@@ -390,6 +401,11 @@ impl LogView {
         Ok(entries)
     }
 
+    /// The size of the shared bodies in the stored entries, in bytes.
+    pub(super) fn shared_bytes(&self) -> u64 {
+        self.store.shared_bytes(self.group, self.state.generation)
+    }
+
     pub(super) fn next_read(&mut self) -> Option<Read> {
         let read_ahead = &mut *self.read_ahead.borrow_mut();
         read_ahead.start(self.group, self.state.generation, self.cache_first(), || self.cache_limit())
@@ -553,6 +569,10 @@ impl Storage for LogView {
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         if state.snapshot_index == 0 || state.snapshot_index < request_index {
+            return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
+        }
+        if self.renewal.replace(Renewal::Unasked) != Renewal::Done && self.shared_bytes() > 0 {
+            self.renewal.set(Renewal::Wanted);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         let log = LogSummary { terms: state.terms.clone(), ..LogSummary::default() };

@@ -1,12 +1,12 @@
 //! Decides when a store writes and deletes shared bodies: large parts that the entries of several groups have in common.
 //!
-//! A store keeps such a body in a record of its own, and a [`Reference`] in each entry that holds it. It joins them on
-//! every read, so nothing above the store sees anything but whole entries. A damaged body is damage of each holder.
+//! A store keeps such a body in a record of its own, and a [`Reference`] in each entry that holds it. It joins them when
+//! it reads an entry, and only a snapshot transfers them apart. A damaged body is damage of each holder.
 //!
 //! Invariants:
-//! - After each atomic write, a body is stored if and only if an entry holds it. So no crash can part the two.
-//! - A new holder only relies on a body that the store has just verified, and otherwise writes it again. So the repair
-//!   of one holder repairs all of them. Only a rebuild relies on bodies that it has merely written.
+//! - After each atomic write, a body is stored if and only if an entry holds it. So no crash can part the two. Only the
+//!   entries of a snapshot that is still being staged can lack their bodies.
+//! - A new holder writes a body again if a read has found it damaged. So the repair of one holder repairs all of them.
 //! - No decision needs a read from the disk, for which all groups' writes would wait.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +40,24 @@ pub struct Reference {
     pub key: BodyKey,
 }
 
+/// An entry without its shared bodies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stripped {
+    /// The entry, with the data around the bodies.
+    pub entry: LogEntry,
+    /// The bodies, ascending.
+    pub references: Vec<Reference>,
+}
+
+/// A damaged entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Remains {
+    /// The entry, with its whole length.
+    pub entry: LogEntry,
+    /// The ranges of its data that may be wrong.
+    pub holes: Vec<Range<usize>>,
+}
+
 /// A change to a store's records of bodies and holders. No record is put while it exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -56,7 +74,7 @@ pub enum Change {
 /// What a store must write atomically with a list of writes.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The references of each appended entry, in the order of the writes.
+    /// The references of each entry of a [`Write::Append`], in the order of the writes.
     pub references: Vec<Vec<Reference>>,
     /// To be carried out in order.
     pub changes: Vec<Change>,
@@ -71,37 +89,65 @@ pub struct Holders {
     counts: BTreeMap<Arc<BodyKey>, usize>,
 }
 
-/// The indexes of one log's holders, each with a body.
-type Held = BTreeSet<(u64, Arc<BodyKey>)>;
+/// One log's holders.
+#[derive(Debug, Default)]
+struct Held {
+    /// Their indexes, each with a body.
+    bodies: BTreeSet<(u64, Arc<BodyKey>)>,
+    /// The sum of those bodies' lengths.
+    bytes: u64,
+}
 
 impl Holders {
     /// Adds a holder. Returns whether it is new.
     pub fn insert(&mut self, (group, generation, index): Holder, key: BodyKey) -> bool {
         let count = self.counts.entry(Arc::new(key));
-        let is_new = self.logs.entry((group, generation)).or_default().insert((index, count.key().clone()));
+        let held = self.logs.entry((group, generation)).or_default();
+        let is_new = held.bodies.insert((index, count.key().clone()));
+        held.bytes += if is_new { body_len(&key) as u64 } else { 0 };
         *count.or_default() += usize::from(is_new);
         is_new
     }
 
-    /// Takes note of `writes`. Without `find`, new entries stay whole. `is_intact` verifies a stored body, and says no if
-    /// it would have to wait for that.
-    pub fn plan(&mut self, writes: &[Write], find: Option<FindBodies>, is_intact: impl Fn(&BodyKey) -> bool) -> Plan {
-        let (mut plan, mut verified) = (Plan::default(), BTreeSet::new());
+    /// See [`super::LogStore::shared_bytes`].
+    pub fn shared_bytes(&self, group: GroupId, generation: u32) -> u64 {
+        self.logs.get(&(group, generation)).map_or(0, |held| held.bytes)
+    }
+
+    /// Takes note of `writes`. Without `find`, new entries stay whole. `has_body` is [`super::LogStore::has_body`].
+    pub fn plan(&mut self, writes: &[Write], find: Option<FindBodies>, has_body: impl Fn(&BodyKey) -> bool) -> Plan {
+        let (mut plan, mut supplied) = (Plan::default(), BTreeSet::new());
+        let mut supply = |key: BodyKey, data: Bytes, is_held: bool, changes: &mut Vec<Change>| {
+            if supplied.insert(key) && !(is_held && has_body(&key)) {
+                changes.extend(is_held.then_some(Change::DeleteBody(key)));
+                changes.push(Change::PutBody(key, data));
+            }
+        };
         for write in writes {
             self.release_removed(write, &mut plan.changes);
-            let Write::Append { group, generation, entries, .. } = write else { continue };
-            for entry in entries {
-                let holder = (*group, *generation, entry.index);
-                let references = find.map_or_else(Vec::new, |find| references(*group, entry, find));
-                for reference @ &Reference { key, .. } in &references {
-                    let is_stored = self.counts.contains_key(&key);
-                    if verified.insert(key) && !(is_stored && is_intact(&key)) {
-                        plan.changes.extend(is_stored.then_some(Change::DeleteBody(key)));
-                        plan.changes.push(Change::PutBody(key, entry.data.slice(reference.range())));
+            let changes = &mut plan.changes;
+            match write {
+                Write::Append { group, generation, entries, .. } => {
+                    for entry in entries {
+                        let holder = (*group, *generation, entry.index);
+                        let references = find.map_or_else(Vec::new, |find| references(*group, entry, find));
+                        for reference @ &Reference { key, .. } in &references {
+                            supply(key, entry.data.slice(reference.range()), self.counts.contains_key(&key), changes);
+                            changes.extend(self.insert(holder, key).then_some(Change::PutHolder(holder, key)));
+                        }
+                        plan.references.push(references);
                     }
-                    plan.changes.extend(self.insert(holder, key).then_some(Change::PutHolder(holder, key)));
                 }
-                plan.references.push(references);
+                Write::AppendStripped { group, generation, stripped } => {
+                    let holder = (*group, *generation, stripped.entry.index);
+                    for &Reference { key, .. } in &stripped.references {
+                        changes.extend(self.insert(holder, key).then_some(Change::PutHolder(holder, key)));
+                    }
+                }
+                Write::Body { key, data, .. } if self.counts.contains_key(key) => {
+                    supply(*key, data.clone(), true, changes)
+                }
+                _ => {}
             }
         }
         // Bodies are freed last, because a later write of the list may have held them again.
@@ -135,19 +181,25 @@ impl Holders {
                     self.release(log, 0..=u64::MAX, changes);
                 }
             }
-            Write::State { .. } | Write::SnapshotChunk { .. } | Write::RemoveSnapshot { .. } => {}
+            Write::AppendStripped { .. }
+            | Write::Body { .. }
+            | Write::State { .. }
+            | Write::SnapshotChunk { .. }
+            | Write::RemoveSnapshot { .. } => {}
         }
     }
 
     fn release(&mut self, log: (GroupId, u32), indexes: RangeInclusive<u64>, changes: &mut Vec<Change>) {
         let Some(held) = self.logs.get_mut(&log) else { return };
         let start = (*indexes.start(), Arc::new([0; size_of::<BodyKey>()]));
-        while let Some((index, key)) = held.range(&start..).next().filter(|next| indexes.contains(&next.0)).cloned() {
+        let is_released = |(index, _): &&(u64, _)| indexes.contains(index);
+        while let Some((index, key)) = held.bodies.range(&start..).next().filter(is_released).cloned() {
             *self.counts.get_mut(&key).expect("a body with a holder is counted") -= 1;
             changes.push(Change::DeleteHolder((log.0, log.1, index), *key));
-            held.remove(&(index, key));
+            held.bytes -= body_len(&key) as u64;
+            held.bodies.remove(&(index, key));
         }
-        if held.is_empty() {
+        if held.bodies.is_empty() {
             self.logs.remove(&log);
         }
     }
@@ -156,22 +208,90 @@ impl Holders {
 impl Reference {
     /// The body's place in the entry's whole data.
     pub fn range(&self) -> Range<usize> {
-        let len = (&self.key[self.key.len() - size_of::<u32>()..]).get_u32();
-        self.offset as usize..self.offset as usize + len as usize
+        self.offset as usize..self.offset as usize + body_len(&self.key)
     }
+
+    /// Whether `body` has the checksum and the length that the key says.
+    pub fn names(&self, body: &[u8]) -> bool {
+        key(&self.key[..size_of::<BodyName>()], body) == self.key
+    }
+}
+
+impl Stripped {
+    /// The approximate size of the entry with its references, in bytes.
+    #[expect(clippy::len_without_is_empty, reason = "an entry is no collection")]
+    pub fn len(&self) -> usize {
+        self.entry.data.len() + size_of_val(&self.references[..])
+    }
+
+    /// Puts the bodies back. `read` appends a body to its second argument, or nothing if it is missing or corrupt: zeros
+    /// then take its place, as a hole. `None` if the references do not fit the data.
+    pub fn join<E>(self, mut read: impl FnMut(&BodyKey, &mut Vec<u8>) -> Result<(), E>) -> Result<Option<Remains>, E> {
+        let Self { entry, references } = self;
+        if references.is_empty() {
+            return Ok(Some(Remains { entry, holes: Vec::new() }));
+        }
+        let (mut rest, mut holes) = (&entry.data[..], Vec::new());
+        let mut data = Vec::with_capacity(rest.len() + shared_len(&references));
+        for reference in references {
+            let body = reference.range();
+            let Some(before) = body.start.checked_sub(data.len()).and_then(|len| rest.split_off(..len)) else {
+                return Ok(None);
+            };
+            data.put_slice(before);
+            read(&reference.key, &mut data)?;
+            if data.len() != body.end {
+                data.resize(body.end, 0);
+                holes.push(body);
+            }
+        }
+        data.put_slice(rest);
+        Ok(Some(Remains { entry: LogEntry { data: data.into(), ..entry }, holes }))
+    }
+}
+
+impl Remains {
+    /// The entry, if it has no holes.
+    pub fn whole(self) -> Option<LogEntry> {
+        self.holes.is_empty().then_some(self.entry)
+    }
+
+    /// Fills the holes from another copy of the same entry, as far as that is intact.
+    pub fn merge(mut self, other: Self) -> Self {
+        let len = self.entry.data.len();
+        if other.entry.data.len() == len {
+            let (mut data, mut holes) = (self.entry.data.to_vec(), Vec::new());
+            for hole in self.holes.iter().map(|hole| hole.start.min(len)..hole.end.min(len)) {
+                data[hole.clone()].copy_from_slice(&other.entry.data[hole.clone()]);
+                let overlaps = other.holes.iter().map(|theirs| hole.start.max(theirs.start)..hole.end.min(theirs.end));
+                holes.extend(overlaps.filter(|overlap| !overlap.is_empty()));
+            }
+            (self.entry.data, self.holes) = (data.into(), holes);
+        }
+        self
+    }
+}
+
+fn key(name: &[u8], body: &[u8]) -> BodyKey {
+    let mut key = [0; size_of::<BodyKey>()];
+    let mut rest = &mut key[..];
+    rest.put_slice(name);
+    rest.put_u32(crc32fast::hash(body));
+    rest.put_u32(body.len() as u32);
+    key
+}
+
+fn body_len(key: &BodyKey) -> usize {
+    (&key[key.len() - size_of::<u32>()..]).get_u32() as usize
 }
 
 fn references(group: GroupId, entry: &LogEntry, find: FindBodies) -> Vec<Reference> {
     if !(BODY_LEN_MIN..=u32::MAX as usize).contains(&entry.data.len()) {
         return Vec::new();
     }
-    let reference = |(range, name): (Range<usize>, BodyName)| {
-        let mut key = [0; size_of::<BodyKey>()];
-        let mut rest = &mut key[..];
-        rest.put_slice(&name);
-        rest.put_u32(crc32fast::hash(&entry.data[range.clone()]));
-        rest.put_u32(range.len() as u32);
-        Reference { offset: range.start as u32, key }
+    let reference = |(range, name): (Range<usize>, BodyName)| Reference {
+        offset: range.start as u32,
+        key: key(&name, &entry.data[range]),
     };
     find(group, entry).into_iter().filter(|(range, _)| range.len() >= BODY_LEN_MIN).map(reference).collect()
 }
@@ -181,35 +301,9 @@ pub fn shared_len(references: &[Reference]) -> usize {
     references.iter().map(|reference| reference.range().len()).sum()
 }
 
-/// Appends an entry's `data` to `out`, without its bodies.
-pub fn strip(data: &[u8], references: &[Reference], out: &mut Vec<u8>) {
+/// The pieces of an entry's `data` before, between and after its bodies.
+pub fn strip<'a>(data: &'a [u8], references: &[Reference]) -> Vec<&'a [u8]> {
     let mut start = 0;
-    for body in references.iter().map(Reference::range) {
-        out.put_slice(&data[start..body.start]);
-        start = body.end;
-    }
-    out.put_slice(&data[start..]);
-}
-
-/// Undoes [`strip`]. `read` appends a body to its second argument, or nothing if the body is missing or corrupt. The
-/// result is then `None`.
-pub fn join<E>(
-    mut stripped: &[u8],
-    references: &[Reference],
-    read: impl Fn(&BodyKey, &mut Vec<u8>) -> Result<(), E>,
-) -> Result<Option<Bytes>, E> {
-    let mut data = Vec::with_capacity(stripped.len() + shared_len(references));
-    for reference in references {
-        let body = reference.range();
-        let Some(before) = body.start.checked_sub(data.len()).and_then(|len| stripped.split_off(..len)) else {
-            return Ok(None);
-        };
-        data.put_slice(before);
-        read(&reference.key, &mut data)?;
-        if data.len() != body.end {
-            return Ok(None);
-        }
-    }
-    data.put_slice(stripped);
-    Ok(Some(data.into()))
+    let bodies = references.iter().map(Reference::range).chain(std::iter::once(data.len()..data.len()));
+    bodies.map(|body| &data[std::mem::replace(&mut start, body.end)..body.start]).collect()
 }

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::bodies::{self, BodyKey, Change, FindBodies, Holder, Holders, Plan, Reference};
+use super::bodies::{self, BodyKey, Change, FindBodies, Holder, Holders, Plan, Reference, Remains, Stripped};
 use super::{Error, LogEntry, LogStore, ReplicaState, Write};
 use crate::GroupId;
 
@@ -188,17 +188,23 @@ impl Content {
         self.bodies.get(key).filter(|_| !self.corrupt.contains(&Record::Body(*key)))
     }
 
+    fn stripped(&self, key @ (group, generation, index): EntryKey) -> Result<Option<Stripped>, Error> {
+        let entry = self.read(Record::Entry(group, generation, index), self.entries.get(&key));
+        let references = self.references.get(&key).cloned().unwrap_or_default();
+        Ok(entry.ok_or(Error::Corrupt { group, index })?.map(|entry| Stripped { entry, references }))
+    }
+
+    fn remains(&self, key: EntryKey) -> Option<Remains> {
+        let joined = self.stripped(key).ok()??.join::<Error>(|key, out| {
+            out.extend_from_slice(self.body(key).map_or(&[], |body| body));
+            Ok(())
+        });
+        joined.ok()?
+    }
+
     /// Joins a stored entry with its bodies.
-    fn whole(&self, key @ (group, generation, index): EntryKey, stored: &LogEntry) -> Result<LogEntry, Error> {
-        let data = match self.references.get(&key) {
-            _ if self.corrupt.contains(&Record::Entry(group, generation, index)) => None,
-            None => Some(stored.data.clone()),
-            Some(references) => bodies::join::<Error>(&stored.data, references, |key, out| {
-                out.extend_from_slice(self.body(key).map_or(&[], |body| body));
-                Ok(())
-            })?,
-        };
-        Ok(LogEntry { data: data.ok_or(Error::Corrupt { group, index })?, ..*stored })
+    fn whole(&self, key @ (group, _, index): EntryKey) -> Result<LogEntry, Error> {
+        self.remains(key).and_then(Remains::whole).ok_or(Error::Corrupt { group, index })
     }
 
     /// Returns a copy of `stored`, or `None` if `record` is corrupt.
@@ -234,14 +240,19 @@ impl Content {
                     let key = (*group, *generation, entry.index);
                     self.references.remove(&key);
                     if !references.is_empty() {
-                        let mut stripped = Vec::new();
-                        bodies::strip(&entry.data, references, &mut stripped);
-                        entry.data = stripped.into();
+                        entry.data = bodies::strip(&entry.data, references).concat().into();
                         self.references.insert(key, references.clone());
                     }
                     self.entries.insert(key, entry);
                 }
             }
+            Write::AppendStripped { group, generation, stripped } => {
+                let key = (*group, *generation, stripped.entry.index);
+                self.corrupt.remove(&Record::Entry(*group, *generation, stripped.entry.index));
+                self.references.insert(key, stripped.references.clone());
+                self.entries.insert(key, stripped.entry.clone());
+            }
+            Write::Body { .. } => {}
             Write::State { group, state } => {
                 self.corrupt.remove(&Record::State(*group));
                 self.states.insert(*group, state.clone());
@@ -326,15 +337,31 @@ impl LogStore for MemoryStore {
             if bytes > bytes_max && !found.is_empty() {
                 break;
             }
-            found.push(inner.now.whole(*key, entry)?);
+            found.push(inner.now.whole(*key)?);
         }
         Ok(found)
     }
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
         let now = &self.lock().now;
-        let stored = now.entries.get(&(group, generation, index));
-        stored.map(|stored| now.whole((group, generation, index), stored)).transpose()
+        let key = (group, generation, index);
+        now.entries.contains_key(&key).then(|| now.whole(key)).transpose()
+    }
+
+    fn stripped_entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Stripped>, Error> {
+        self.lock().now.stripped((group, generation, index))
+    }
+
+    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Option<Remains> {
+        self.lock().now.remains((group, generation, index))
+    }
+
+    fn has_body(&self, key: &BodyKey) -> bool {
+        self.lock().now.body(key).is_some()
+    }
+
+    fn shared_bytes(&self, group: GroupId, generation: u32) -> u64 {
+        self.lock().holders.shared_bytes(group, generation)
     }
 
     fn snapshot_chunk(

@@ -1,5 +1,5 @@
 //! Transfers snapshots between nodes. Each transfer has its own connection, and sends one part at a time, in fragments
-//! of about 1 MiB.
+//! of about 1 MiB. Entries come without their shared bodies, and the receiver then asks for those that it lacks.
 //!
 //! Sources and sinks run on threads that may block. A buffer of two messages connects each of them to its stream.
 
@@ -19,14 +19,22 @@ use super::grpc::{Failure, PeerLink, Shared};
 use super::handshake::{self, Authenticated, Caller, HandshakeError, Purpose};
 use super::listener::Meter;
 use super::send_queue::total_len;
-use super::{BoxError, Inbox, OutgoingSnapshot, PAYLOAD_LEN_MAX, SnapshotError, SnapshotOffer, SnapshotPart};
+use super::{
+    BoxError, Inbox, OutgoingSnapshot, PAYLOAD_LEN_MAX, ReadBodies, SnapshotError, SnapshotOffer, SnapshotPart,
+};
 use crate::NodeId;
 
 /// The most bytes of a snapshot in one gRPC message.
 const FRAGMENT_LEN: usize = 1 << 20;
 
 type DoneCallback = Box<dyn FnOnce(Result<(), SnapshotError>) + Send>;
-type Chunks = Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>;
+type Responses = mpsc::Sender<Result<wire::SnapshotResponse, Status>>;
+
+struct Source {
+    header: wire::SnapshotHeader,
+    chunks: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
+    bodies: ReadBodies,
+}
 
 /// Reports the outcome exactly once, even if the task that holds it is dropped.
 struct Done(Option<DoneCallback>);
@@ -49,7 +57,7 @@ impl Drop for Done {
 
 /// Spawns a task that waits for a transfer permit and then sends the snapshot.
 pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot) {
-    let OutgoingSnapshot { group, message, chunks, done } = snapshot;
+    let OutgoingSnapshot { group, message, chunks, bodies, done } = snapshot;
     let done = Done(Some(done));
     if shared.peer_link(to).is_none() {
         return done.report(Err(SnapshotError::NoPeer));
@@ -61,9 +69,9 @@ pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot)
     }
     let owned = Arc::clone(shared);
     shared.runtime.spawn(async move {
-        let header = wire::SnapshotHeader { group, message };
+        let source = Source { header: wire::SnapshotHeader { group, message }, chunks, bodies };
         let outcome = match (owned.snapshots_out.acquire().await, owned.peer_link(to)) {
-            (Ok(_permit), Some(link)) => transfer(&owned, &link, header, chunks).await,
+            (Ok(_permit), Some(link)) => transfer(&owned, &link, source).await,
             (Err(_), _) => Err(SnapshotError::ShutDown),
             (Ok(_), None) => Err(SnapshotError::NoPeer),
         };
@@ -75,12 +83,7 @@ pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot)
     });
 }
 
-async fn transfer(
-    shared: &Arc<Shared>,
-    link: &PeerLink,
-    header: wire::SnapshotHeader,
-    chunks: Chunks,
-) -> Result<(), SnapshotError> {
+async fn transfer(shared: &Arc<Shared>, link: &PeerLink, source: Source) -> Result<(), SnapshotError> {
     let name = link.peer.name.clone();
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let (requests_tx, requests_rx) = mpsc::channel(2);
@@ -107,7 +110,8 @@ async fn transfer(
     let counter = Arc::clone(&moved);
     // The stream stays open until the source's outcome is known here, or the peer's complaint could overtake it.
     let mut open = Some(requests_tx.clone());
-    let mut source = tokio::task::spawn_blocking(move || feed(header, chunks, &requests_tx, &counter));
+    let (wanted_tx, wanted_rx) = mpsc::channel(1);
+    let mut source = tokio::task::spawn_blocking(move || feed(source, wanted_rx, &requests_tx, &counter));
     let stall = Duration::from_millis(shared.options.snapshot_stall_ms);
     loop {
         let before = moved.load(Ordering::Relaxed);
@@ -117,10 +121,15 @@ async fn transfer(
                 Ok(Err(error)) => return Err(error),
                 Err(_) => return Err(SnapshotError::Source("it panicked".into())),
             },
-            response = responses.message() => return match response {
-                Ok(Some(wire::SnapshotResponse { kind: Some(snapshot_response::Kind::Installed(true)) })) => Ok(()),
-                Ok(_) => Err(SnapshotError::Broken(name, "it ended before the snapshot was installed".to_owned())),
-                Err(status) => Err(failed(name, Failure::from(status))),
+            response = responses.message() => match response.map(|response| response?.kind) {
+                Ok(Some(snapshot_response::Kind::Installed(true))) => return Ok(()),
+                Ok(Some(snapshot_response::Kind::Wanted(wanted))) => {
+                    if wanted_tx.try_send(wanted).is_err() {
+                        return Err(SnapshotError::Broken(name, "it asked for bodies out of turn".to_owned()));
+                    }
+                }
+                Ok(_) => return Err(SnapshotError::Broken(name, "it ended before the snapshot was installed".to_owned())),
+                Err(status) => return Err(failed(name, Failure::from(status))),
             },
             () = tokio::time::sleep(stall) => {
                 if moved.load(Ordering::Relaxed) == before {
@@ -141,11 +150,11 @@ fn failed(name: String, failure: Failure) -> SnapshotError {
     }
 }
 
-/// Encodes and sends the parts, on a thread that may block. Returns `Ok` early if the stream has closed, because
-/// `transfer` reports that error.
+/// Encodes and sends the parts, and then the wanted bodies, on a thread that may block. Returns `Ok` early if the stream
+/// has closed, because `transfer` reports that error.
 fn feed(
-    header: wire::SnapshotHeader,
-    chunks: Chunks,
+    Source { header, chunks, bodies }: Source,
+    mut wanted: mpsc::Receiver<wire::WantedBodies>,
     requests: &mpsc::Sender<wire::SnapshotRequest>,
     moved: &AtomicU64,
 ) -> Result<(), SnapshotError> {
@@ -159,6 +168,18 @@ fn feed(
     if !push(snapshot_request::Kind::Header(header)) {
         return Ok(());
     }
+    let push_part = |kind| {
+        let part = wire::SnapshotPart { kind: Some(kind) };
+        if part.encoded_len() > PAYLOAD_LEN_MAX {
+            return Err(SnapshotError::Source("a part is too long".into()));
+        }
+        let (mut encoded, mut is_open) = (Bytes::from(part.encode_to_vec()), true);
+        while is_open && !encoded.is_empty() {
+            let data = encoded.split_to(encoded.len().min(FRAGMENT_LEN));
+            is_open = push(snapshot_request::Kind::Fragment(wire::Fragment { data, rest: encoded.len() as u64 }));
+        }
+        Ok(is_open)
+    };
     let mut end = SnapshotEnd::default();
     for part in chunks {
         let kind = match part.map_err(SnapshotError::Source)? {
@@ -171,20 +192,15 @@ fn feed(
                 snapshot_part::Kind::Entries(wire::SnapshotEntries { entries })
             }
         };
-        let part = wire::SnapshotPart { kind: Some(kind) };
-        if part.encoded_len() > PAYLOAD_LEN_MAX {
-            return Err(SnapshotError::Source("a part is too long".into()));
-        }
-        let mut encoded = Bytes::from(part.encode_to_vec());
-        while !encoded.is_empty() {
-            let data = encoded.split_to(encoded.len().min(FRAGMENT_LEN));
-            let fragment = wire::Fragment { data, rest: encoded.len() as u64 };
-            if !push(snapshot_request::Kind::Fragment(fragment)) {
-                return Ok(());
-            }
+        if !push_part(kind)? {
+            return Ok(());
         }
     }
     push(snapshot_request::Kind::End(end));
+    while let Some(wanted) = wanted.blocking_recv() {
+        let bodies = bodies(&wanted.bodies).map_err(SnapshotError::Source)?;
+        push_part(snapshot_part::Kind::Bodies(wire::SnapshotBodies { bodies }))?;
+    }
     Ok(())
 }
 
@@ -193,13 +209,13 @@ pub(super) async fn serve(
     shared: Arc<Shared>,
     meter: Arc<Meter>,
     mut requests: Streaming<wire::SnapshotRequest>,
-    responses: mpsc::Sender<Result<wire::SnapshotResponse, Status>>,
+    responses: Responses,
 ) {
     let Some(proven) = handshake::accept(&shared, Purpose::Snapshot, &meter, &mut requests, &responses).await else {
         return;
     };
     let installed = match Arc::clone(&shared.snapshots_in).try_acquire_owned() {
-        Ok(_permit) => receive(&shared, proven.node, &mut requests).await,
+        Ok(_permit) => receive(&shared, proven.node, &mut requests, responses.clone()).await,
         Err(_) => Err(Status::resource_exhausted("too many snapshots are under way")),
     };
     if let Err(status) = &installed {
@@ -220,6 +236,7 @@ async fn receive(
     shared: &Arc<Shared>,
     from: NodeId,
     requests: &mut Streaming<wire::SnapshotRequest>,
+    responses: Responses,
 ) -> Result<(), Status> {
     let stall = Duration::from_millis(shared.options.snapshot_stall_ms);
     let Some(snapshot_request::Kind::Header(header)) = next(requests, stall).await? else {
@@ -228,9 +245,12 @@ async fn receive(
     let offer = SnapshotOffer { group: header.group, message: header.message };
     let inbox = Arc::clone(shared.inbox());
     let (steps_tx, steps_rx) = mpsc::channel(2);
-    let sink = tokio::task::spawn_blocking(move || drain(inbox.as_ref(), from, offer, steps_rx));
-    let passed = pass(requests, &steps_tx, stall).await;
-    // Close the channel to the sink's thread. If `End` was not sent, that thread drops the sink unfinished.
+    let sink = tokio::task::spawn_blocking(move || drain(inbox.as_ref(), from, offer, steps_rx, &responses));
+    let passed = tokio::select! {
+        passed = pass(requests, &steps_tx, stall) => passed,
+        () = steps_tx.closed() => Ok(()),
+    };
+    // Close the channel to the sink's thread. If the sink still waits for something, that thread drops it unfinished.
     drop(steps_tx);
     let sunk = sink.await.map_err(|_| Status::failed_precondition("its sink panicked"))?;
     match (sunk, passed) {
@@ -252,7 +272,7 @@ async fn pass(
             Some(snapshot_request::Kind::Fragment(fragment)) => fragment,
             Some(snapshot_request::Kind::End(end)) if begun.is_none() => {
                 let _gone = steps.send(Step::End(end)).await;
-                return Ok(());
+                continue;
             }
             Some(_) => return Err(Status::invalid_argument("it sent an unexpected message")),
             None => return Err(Status::aborted("it ended early")),
@@ -303,27 +323,35 @@ fn drain(
     from: NodeId,
     offer: SnapshotOffer,
     mut steps: mpsc::Receiver<Step>,
+    responses: &Responses,
 ) -> Result<bool, BoxError> {
     let mut sink = inbox.snapshot_begin(from, offer)?;
-    let mut seen = SnapshotEnd::default();
+    let (mut seen, mut has_ended) = (SnapshotEnd::default(), false);
     while let Some(step) = steps.blocking_recv() {
         match step {
-            Step::Part(encoded) => match wire::SnapshotPart::decode(encoded)?.kind {
-                Some(snapshot_part::Kind::State(chunk)) => {
+            Step::Part(encoded) => match (wire::SnapshotPart::decode(encoded)?.kind, has_ended) {
+                (Some(snapshot_part::Kind::State(chunk)), false) => {
                     seen.state_len += chunk.len() as u64;
                     sink.state(chunk)?;
                 }
-                Some(snapshot_part::Kind::Entries(batch)) => {
+                (Some(snapshot_part::Kind::Entries(batch)), false) => {
                     seen.entry_count += batch.entries.len() as u64;
                     sink.entries(batch.entries)?;
                 }
-                None => return Err("a part of an unknown kind".into()),
+                (Some(snapshot_part::Kind::Bodies(batch)), true) => sink.bodies(batch.bodies)?,
+                _ => return Err("a part of an unexpected kind".into()),
             },
-            Step::End(end) if end == seen => {
-                sink.finish(end)?;
-                return Ok(true);
-            }
+            Step::End(end) if end == seen && !has_ended => has_ended = true,
             Step::End(_) => return Err("its end marker does not match the received data".into()),
+        }
+        if has_ended {
+            let bodies = sink.wanted();
+            if bodies.is_empty() {
+                return sink.finish(seen).map(|()| true);
+            }
+            let kind = Some(snapshot_response::Kind::Wanted(wire::WantedBodies { bodies }));
+            // Fails only if the peer has disconnected, which also ends the steps.
+            let _gone = responses.blocking_send(Ok(wire::SnapshotResponse { kind }));
         }
     }
     Ok(false)

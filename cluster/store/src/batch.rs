@@ -1,27 +1,25 @@
-//! Turns a list of writes into one batch for RocksDB.
+//! Turns a list of writes into one commit.
 
-use std::ops::Range;
-use std::sync::PoisonError;
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::{Range, RangeInclusive};
+use std::sync::Weak;
 
 use prost::Message as _;
-use rocksdb::WriteBatch;
 use warren_cluster::GroupId;
-use warren_cluster::log::bodies::{BodyKey, Change, Holders, Plan};
-use warren_cluster::log::{LogStore as _, REMOVED_SINGLY_MAX, Write};
+use warren_cluster::log::bodies::{self, Change, Plan, Reference};
+use warren_cluster::log::{LogEntry, LogStore as _, REMOVED_SINGLY_MAX, Write};
 
-use super::{RocksStore, from_memory, keys};
+use super::disk::Commit;
+use super::files::Place;
+use super::places::Key;
+use super::{DamagedStore, RocksStore, keys, lock};
 
-/// The most that a record takes in a batch besides its key and its value: a tag, its family and two lengths.
-const FRAMING_LEN: usize = 8;
-const BATCH_HEADER_LEN: usize = 12;
-
-/// What a store keeps from one write to the next.
-#[derive(Default)]
-pub(super) struct Batching {
-    pub(super) holders: Holders,
-    /// The buffer in which each value gets its checksum and parity. RocksDB's binding only takes a value in one piece.
-    value: Vec<u8>,
-}
+/// A shorter entry stays in RocksDB, where its place would take a good part of its length.
+const BLOB_LEN_MIN: usize = 512;
+/// So do all entries of a write in which the longer ones have less than a block of the disk together. RocksDB's
+/// compactions rewrite them, but such writes add little.
+const BLOBS_LEN_MIN: usize = bodies::BODY_LEN_MIN;
 
 /// The entries that a batch removes. The upkeep thread is notified only after the write, or it could compact before the
 /// tombstones exist.
@@ -32,135 +30,185 @@ pub(super) struct Removals {
     pub(super) ranges: Vec<Range<Vec<u8>>>,
 }
 
-impl RocksStore {
-    /// Each batch relies on the bodies of those before it, so it must be written before the next one is made.
-    pub(super) fn batch(&self, writes: &[Write], removals: &mut Removals) -> WriteBatch {
-        let (entries_family, replicas_family) = (self.entries(), self.replicas());
-        let Batching { holders, value } = &mut *self.batching.lock().unwrap_or_else(PoisonError::into_inner);
-        let plan = holders.plan(writes, self.find_bodies, |key| self.trusts_bodies || self.is_in_memory(key));
-        let mut batch = WriteBatch::with_capacity_bytes(capacity(writes, &plan));
-        for change in &plan.changes {
-            let (key, payload) = match change {
-                Change::PutBody(key, body) => (keys::body(key), Some(&body[..])),
-                Change::PutHolder(holder, key) => (keys::holder(*holder, key), Some(&[][..])),
-                Change::DeleteBody(key) => (keys::body(key), None),
-                Change::DeleteHolder(holder, key) => (keys::holder(*holder, key), None),
-            };
-            match payload {
-                Some(payload) => batch.put_cf(entries_family, &key, keys::encode_record_into(&key, payload, value)),
-                None => batch.single_delete_cf(entries_family, key),
-            }
-            removals.has_single_deletes |= payload.is_none();
-        }
-        let mut references = plan.references.iter();
+/// The store that is being copied into this one: see [`RocksStore::share_files_of`].
+#[derive(Default)]
+pub(super) struct Source {
+    pub(super) store: Weak<DamagedStore>,
+    /// The number that each of its files has here.
+    links: BTreeMap<u32, u32>,
+}
+
+impl Source {
+    pub(super) fn has_links(&self) -> bool {
+        !self.links.is_empty()
+    }
+}
+
+/// One list of writes on its way into a commit.
+pub(super) struct Batch<'a, 'b> {
+    pub(super) store: &'a RocksStore,
+    pub(super) commit: &'a mut Commit<'b>,
+    pub(super) removals: &'a mut Removals,
+}
+
+impl Batch<'_, '_> {
+    pub(super) fn fill(&mut self, writes: &[Write]) -> io::Result<()> {
+        let store = self.store;
+        let plan = lock(&store.holders).plan(writes, store.find_bodies, |key| store.has_body(key));
+        plan.changes.iter().try_for_each(|change| self.change(change))?;
+        let (uses_file, mut references) = (uses_file(writes, &plan), plan.references.iter());
         for write in writes {
             match write {
                 Write::Append { group, generation, entries, stored_last } => {
-                    let Some(first) = entries.first() else { continue };
+                    let (Some(first), Some(last)) = (entries.first(), entries.last()) else { continue };
                     // A single delete cancels only one put, so a key must be deleted before it is written again.
-                    self.remove(&mut batch, removals, *group, *generation, first.index..stored_last.saturating_add(1));
+                    self.remove(*group, *generation, first.index..stored_last.saturating_add(1));
+                    self.release(*group, *generation..=*generation, first.index..=last.index);
                     for ((entry, index), references) in entries.iter().zip(first.index..).zip(&mut references) {
                         assert_eq!(entry.index, index, "entries of group {group} ascend without gaps");
-                        let key = keys::entry(*group, *generation, index);
-                        keys::encode_entry(&key, entry, references, value);
-                        batch.put_cf(entries_family, key, &value);
+                        let pieces = bodies::strip(&entry.data, references);
+                        self.put_entry(keys::entry(*group, *generation, index), entry, references, &pieces, uses_file)?;
                     }
                 }
+                Write::AppendStripped { group, generation, stripped } => {
+                    let (entry, key) = (&stripped.entry, keys::entry(*group, *generation, stripped.entry.index));
+                    self.put_entry(key, entry, &stripped.references, &[&entry.data], uses_file)?;
+                }
+                Write::Body { .. } => {}
                 Write::State { group, state } => {
                     // No other node can tell how this one has voted, so the state goes into two files.
                     let (key, state) = (keys::state(*group), state.encode_to_vec());
-                    batch.put_cf(replicas_family, key, keys::encode_record_into(&key, &state, value));
-                    let key = keys::copy(&key);
-                    batch.put_cf(entries_family, &key, keys::encode_record_into(&key, &state, value));
+                    self.commit.batch.put_cf(store.replicas(), key, keys::encode_record(&key, &[&state]));
+                    self.put_inline(&keys::copy(&key), &[&state]);
                 }
                 Write::Remove { group, generation, ranges } => {
-                    for range in ranges {
-                        self.remove(&mut batch, removals, *group, *generation, range.clone());
-                    }
+                    ranges.iter().for_each(|range| self.remove(*group, *generation, range.clone()));
                 }
                 Write::SnapshotChunk { group, generation, snapshot_index, number, data } => {
                     let key = keys::chunk(*group, *generation, *snapshot_index, *number);
-                    batch.put_cf(replicas_family, &key, keys::encode_record_into(&key, data, value));
+                    self.commit.batch.put_cf(store.replicas(), &key, keys::encode_record(&key, &[data]));
                 }
                 Write::RemoveSnapshot { group, generation, snapshot_index } => {
-                    let chunks = keys::snapshot_chunks(*group, *generation, *snapshot_index);
-                    batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
+                    self.remove_chunks(keys::snapshot_chunks(*group, *generation, *snapshot_index));
                 }
                 Write::DropGeneration { group, generation } => {
-                    let entries = keys::generation_entries(*group, *generation);
-                    let chunks = keys::generation_chunks(*group, *generation);
-                    self.remove_all(&mut batch, removals, entries);
-                    batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
+                    self.release(*group, *generation..=*generation, 0..=u64::MAX);
+                    self.remove_all(keys::generation_entries(*group, *generation));
+                    self.remove_chunks(keys::generation_chunks(*group, *generation));
                 }
                 Write::DropGroup { group } => {
-                    let entries = keys::group_entries(*group);
-                    let chunks = keys::group_chunks(*group);
-                    self.remove_all(&mut batch, removals, entries);
-                    batch.delete_range_cf(replicas_family, chunks.start, chunks.end);
-                    batch.delete_cf(replicas_family, keys::state(*group));
-                    batch.delete_cf(entries_family, keys::copy(&keys::state(*group)));
+                    self.release(*group, 0..=u32::MAX, 0..=u64::MAX);
+                    self.remove_all(keys::group_entries(*group));
+                    self.remove_chunks(keys::group_chunks(*group));
+                    self.commit.batch.delete_cf(store.replicas(), keys::state(*group));
+                    self.commit.batch.delete_cf(store.entries(), keys::copy(&keys::state(*group)));
                 }
             }
         }
-        value.clear();
-        value.shrink_to(self.batch_bytes_max());
-        batch
+        Ok(())
     }
 
-    /// Whether RocksDB has an intact copy of a body in memory.
-    fn is_in_memory(&self, key: &BodyKey) -> bool {
-        let key = keys::body(key);
-        let value = self.db.get_pinned_cf_opt(self.entries(), &key, &from_memory()).ok().flatten();
-        value.is_some_and(|value| keys::decode_record(&key, &value).is_some())
+    fn change(&mut self, change: &Change) -> io::Result<()> {
+        match change {
+            Change::PutBody(key, body) => self.put_large(Key::Body(Box::new(*key)), &[body], true)?,
+            Change::PutHolder(holder, key) => self.put_inline(&keys::holder(*holder, key), &[]),
+            Change::DeleteBody(key) => {
+                let key = Key::Body(Box::new(*key));
+                self.commit.release(&key, &key);
+                self.delete(&key.encode());
+            }
+            Change::DeleteHolder(holder, key) => self.delete(&keys::holder(*holder, key)),
+        }
+        Ok(())
     }
 
-    fn remove(
-        &self,
-        batch: &mut WriteBatch,
-        removals: &mut Removals,
-        group: GroupId,
-        generation: u32,
-        range: Range<u64>,
-    ) {
+    /// `pieces` is the entry's data without the bodies in `references`.
+    fn put_entry(
+        &mut self,
+        key: keys::EntryKey,
+        entry: &LogEntry,
+        references: &[Reference],
+        pieces: &[&[u8]],
+        uses_file: bool,
+    ) -> io::Result<()> {
+        let header = keys::entry_header(entry, references);
+        let payload = [&[&header[..]], pieces].concat();
+        if keys::total_len(pieces) >= BLOB_LEN_MIN {
+            return self.put_large(Key::Entry(key), &payload, uses_file);
+        }
+        self.put_inline(&key, &payload);
+        Ok(())
+    }
+
+    fn put_large(&mut self, key: Key, payload: &[&[u8]], uses_file: bool) -> io::Result<()> {
+        match self.place_in_source(&key, payload) {
+            Some(place) => self.commit.put_place(key, place),
+            None if uses_file => self.commit.put_in_file(key, payload)?,
+            None => self.put_inline(&key.encode(), payload),
+        }
+        Ok(())
+    }
+
+    /// The place here of the same record in the store that is being copied. `None` also without hard links.
+    fn place_in_source(&mut self, key: &Key, payload: &[&[u8]]) -> Option<Place> {
+        let source = &mut *lock(&self.store.source);
+        let (path, place) = source.store.upgrade()?.find_record(&key.encode(), payload)?;
+        let file = source.links.get(&place.file).copied().or_else(|| self.commit.link(&path).ok())?;
+        source.links.insert(place.file, file);
+        Some(Place { file, ..place })
+    }
+
+    fn put_inline(&mut self, key: &[u8], payload: &[&[u8]]) {
+        self.commit.batch.put_cf(self.store.entries(), key, keys::encode_record(key, payload));
+    }
+
+    fn delete(&mut self, key: &[u8]) {
+        self.commit.batch.single_delete_cf(self.store.entries(), key);
+        self.removals.has_single_deletes = true;
+    }
+
+    fn release(&mut self, group: GroupId, generations: RangeInclusive<u32>, indexes: RangeInclusive<u64>) {
+        let first = Key::Entry(keys::entry(group, *generations.start(), *indexes.start()));
+        self.commit.release(&first, &Key::Entry(keys::entry(group, *generations.end(), *indexes.end())));
+    }
+
+    fn remove(&mut self, group: GroupId, generation: u32, range: Range<u64>) {
         if range.is_empty() {
             return;
         }
+        self.release(group, generation..=generation, range.start..=range.end - 1);
         let key = |index| keys::entry(group, generation, index);
         if range.end - range.start > REMOVED_SINGLY_MAX {
-            self.remove_all(batch, removals, key(range.start).to_vec()..key(range.end).to_vec());
+            self.remove_all(key(range.start).to_vec()..key(range.end).to_vec());
         } else {
-            for index in range {
-                batch.single_delete_cf(self.entries(), key(index));
-            }
-            removals.has_single_deletes = true;
+            range.for_each(|index| self.delete(&key(index)));
         }
     }
 
     /// Removes entries with a range tombstone. Only for wide ranges: each tombstone slows down all reads, and frees no
     /// disk space, until upkeep has compacted it away.
-    fn remove_all(&self, batch: &mut WriteBatch, removals: &mut Removals, bounds: Range<Vec<u8>>) {
-        batch.delete_range_cf(self.entries(), &bounds.start, &bounds.end);
-        removals.ranges.push(bounds);
+    fn remove_all(&mut self, bounds: Range<Vec<u8>>) {
+        self.commit.batch.delete_range_cf(self.store.entries(), &bounds.start, &bounds.end);
+        self.removals.ranges.push(bounds);
+    }
+
+    fn remove_chunks(&mut self, chunks: Range<Vec<u8>>) {
+        self.commit.batch.delete_range_cf(self.store.replicas(), chunks.start, chunks.end);
     }
 }
 
-/// An upper bound for a batch's size in bytes. A batch that outgrows its capacity is copied to a buffer of twice the size.
-pub(super) fn capacity(writes: &[Write], plan: &Plan) -> usize {
-    let record = |len| FRAMING_LEN + keys::HOLDER_KEY_LEN + keys::value_len(len);
-    let entry_key = FRAMING_LEN + keys::ENTRY_KEY_LEN;
-    let mut references = plan.references.iter();
-    let writes = writes.iter().map(|write| match write {
-        Write::Append { entries, stored_last, .. } => {
-            let replaced = entries.first().map_or(0, |first| stored_last.saturating_add(1).saturating_sub(first.index));
-            let values = entries.iter().zip(&mut references).map(|(entry, of_it)| keys::entry_value_len(entry, of_it));
-            values.sum::<usize>() + entry_key * (entries.len() + replaced.min(REMOVED_SINGLY_MAX) as usize)
+/// Whether the long entries of these writes go to a blob file.
+fn uses_file(writes: &[Write], plan: &Plan) -> bool {
+    let (mut references, mut lens) = (plan.references.iter(), Vec::new());
+    for write in writes {
+        match write {
+            Write::Append { entries, .. } => {
+                let entries = entries.iter().zip(&mut references);
+                lens.extend(entries.map(|(entry, references)| entry.data.len() - bodies::shared_len(references)));
+            }
+            Write::AppendStripped { stripped, .. } => lens.push(stripped.entry.data.len()),
+            _ => {}
         }
-        Write::State { state, .. } => 2 * record(state.encoded_len()),
-        _ => record(write.len()),
-    });
-    let changes = plan.changes.iter().map(|change| match change {
-        Change::PutBody(_, body) => record(body.len()),
-        _ => record(0),
-    });
-    BATCH_HEADER_LEN + writes.chain(changes).sum::<usize>()
+    }
+    lens.into_iter().filter(|len| *len >= BLOB_LEN_MIN).sum::<usize>() >= BLOBS_LEN_MIN
 }

@@ -7,19 +7,20 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use rocksdb::{ColumnFamily, DB, DBRecoveryMode, ReadOptions};
+use rocksdb::{ColumnFamily, DB, DBRecoveryMode};
 use warren_cluster::GroupId;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
+use super::files::{Files, Place};
+use super::journal::Recovery;
+use super::read::{Mode, join};
 use super::scan::Scan;
 use super::view::View;
-use super::{
-    ENTRIES_BUFFER, RocksStore, families, keys, manifest, open_error, read_only_options, synced, unusable, unverified,
-};
+use super::{RocksStore, Sizes, families, keys, manifest, open_error, read_only_options, unusable};
 
 /// A damaged store. Reads from damaged or missing files fail, as do all writes.
 pub struct DamagedStore {
@@ -36,16 +37,25 @@ impl DamagedStore {
     /// # Errors
     /// As for [`RocksStore::open`]. After [`Error::Damaged`], nothing can be read.
     pub fn open(path: &Path, identity: &Identity, skips_unreadable: bool) -> Result<Self, Error> {
+        let files = Files::new(path);
         let open = |view: Option<View>| {
-            let mut options = read_only_options();
+            let mut options = read_only_options(view.is_none());
             if view.is_some() {
                 options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
                 options.set_paranoid_checks(false);
             }
-            let files = view.as_ref().map_or(path, |view| &view.0);
-            let db = DB::open_cf_descriptors_read_only(&options, files, families(ENTRIES_BUFFER), false);
-            Ok((db.map_err(|error| open_error(path, &error))?, view))
+            let directory = view.as_ref().map_or(path, |view| &view.0);
+            let db = DB::open_cf_descriptors_read_only(&options, directory, families(Sizes::MAX), false);
+            let db = db.map_err(|error| open_error(path, &error))?;
+            // A view can be written, so it can take the writes that only the journal has.
+            let recovery = Recovery::of(&db, &files).ok().filter(|recovery| view.is_some() && recovery.has_batches());
+            let replayed = recovery.and_then(|recovery| {
+                let db = DB::open_cf_descriptors(&options, directory, families(Sizes::MAX)).ok()?;
+                recovery.replay(&db, &files).ok().map(|()| db)
+            });
+            Ok((replayed.unwrap_or(db), view))
         };
+        let is_whole = |db: &DB| Recovery::of(db, &files).map(|found| found.damage.is_none() && !found.has_batches());
         let is_damage = |error: &Error| error.is_damage() || skips_unreadable;
         let failed = |error: io::Error| match error.downcast::<rocksdb::Error>() {
             Ok(error) => open_error(path, &error),
@@ -53,23 +63,22 @@ impl DamagedStore {
         };
         let open_with_new_manifest = || open(Some(View::with_new_manifest(path).map_err(failed)?));
         manifest::restore_current(path);
-        let (db, view) = match synced::check_logs(path).and_then(|()| open(None)) {
+        let (db, view) = match open(None).and_then(|opened| Ok((is_whole(&opened.0)?, opened))) {
             _ if manifest::is_cut(path).or_else(|error| is_damage(&error).then_some(true).ok_or(error))? => {
                 open_with_new_manifest()?
             }
-            Ok(opened) if opened.0.latest_sequence_number() >= synced::sequence(path) => opened,
+            Ok((true, opened)) => opened,
             Err(error) if !is_damage(&error) => return Err(error),
             _ => match open(Some(View::whole(path).map_err(failed)?)) {
                 Err(error) if is_damage(&error) => open_with_new_manifest()?,
                 opened => opened?,
             },
         };
-        let store = RocksStore::new(path.to_path_buf(), db, ENTRIES_BUFFER, None);
+        let store = RocksStore::new(path, db, Sizes::MAX);
         // If neither list of the replicas is intact, some may be missing from both.
-        let list_copies =
-            || store.read_groups(store.entries(), keys::copies(), ReadOptions::default(), &mut BTreeSet::new());
+        let list_copies = || store.read_groups(store.entries(), keys::copies(), Mode::Latest, &mut BTreeSet::new());
         let has_forgotten = view.is_some() || (store.groups().is_err() && list_copies().is_err());
-        match store.check_identity(identity) {
+        match store.has_identity(identity) {
             Err(error @ (Error::WrongIdentity { .. } | Error::OlderFormat { .. } | Error::NewerFormat { .. })) => {
                 Err(error)
             }
@@ -82,19 +91,39 @@ impl DamagedStore {
         self.has_forgotten
     }
 
-    fn scanned(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.scan.get_or_init(|| Scan::of(&self.store.path)).value(key)
+    /// The file and the place of the record with this key, if it is intact and its payload consists of `pieces`.
+    pub(super) fn find_record(&self, key: &[u8], pieces: &[&[u8]]) -> Option<(PathBuf, Place)> {
+        let (stored, payload) = self.entry_or_body(key)?;
+        let (place, mut rest) = (Place::decode(&stored)?, &payload[..]);
+        let is_same = pieces.iter().all(|piece| rest.split_off(..piece.len()) == Some(piece)) && rest.is_empty();
+        is_same.then(|| (self.store.disk.files.path(place.file), place))
     }
 
-    fn scanned_payload(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
-        Some(self.store.payload(family, key, &self.scanned(key)?)?.into_owned())
+    /// What RocksDB has, or has had, for an entry or a body, and the intact payload that this leads to.
+    fn entry_or_body(&self, key: &[u8]) -> Option<(Vec<u8>, Bytes)> {
+        let copies = [(self.store.entries(), key.to_vec()), (self.store.replicas(), keys::place(key))];
+        let follow = |stored: Vec<u8>| self.store.follow(key, &stored, Mode::Latest).ok()?.map(|whole| (stored, whole));
+        let mut unverified = copies.iter().filter_map(|(family, key)| self.unverified(family, key)).peekable();
+        match unverified.peek() {
+            Some(_) => unverified.find_map(follow),
+            None => copies.iter().filter_map(|(family, key)| self.scanned(family, key)).find_map(follow),
+        }
+    }
+
+    fn unverified(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
+        Some(self.store.payload(family, key, &self.store.value(family, key, Mode::Unverified).ok()??)?.into_owned())
+    }
+
+    fn scanned(&self, family: &ColumnFamily, key: &[u8]) -> Option<Vec<u8>> {
+        let value = self.scan.get_or_init(|| Scan::of(self.store.path())).value(key)?;
+        Some(self.store.payload(family, key, &value)?.into_owned())
     }
 
     /// If `read` has found damage, returns what `otherwise` finds.
     fn rescue<T>(&self, read: Result<T, Error>, otherwise: impl FnOnce(&Error) -> Option<T>) -> Result<T, Error> {
         read.or_else(|error| match error.is_damage() || self.skips_unreadable {
             true => otherwise(&error)
-                .ok_or_else(|| Error::Damaged { path: self.store.path.clone(), reason: error.to_string() }),
+                .ok_or_else(|| Error::Damaged { path: self.store.path().into(), reason: error.to_string() }),
             false => Err(error),
         })
     }
@@ -106,20 +135,20 @@ impl LogStore for DamagedStore {
         self.rescue(store.groups(), |_| {
             let mut groups = BTreeSet::new();
             // The groups before an error count too. The state of a garbled id fails its checksum.
-            let _ = store.read_groups(store.entries(), keys::copies(), unverified(), &mut groups);
-            let _ = store.read_groups(store.replicas(), keys::states(), unverified(), &mut groups);
+            let _ = store.read_groups(store.entries(), keys::copies(), Mode::Unverified, &mut groups);
+            let _ = store.read_groups(store.replicas(), keys::states(), Mode::Unverified, &mut groups);
             (!groups.is_empty()).then(|| groups.into_iter().collect())
         })
     }
 
     fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-        let read = |is_copy, options| self.store.read_state(group, is_copy, &options);
+        let read = |is_copy, mode| self.store.read_state(group, is_copy, mode);
         self.rescue(self.store.state(group), |_| {
-            read(true, ReadOptions::default()).ok().or_else(|| {
+            read(true, Mode::Latest).ok().or_else(|| {
                 // The damage may hide a later state.
                 [false, true]
                     .into_iter()
-                    .find_map(|is_copy| read(is_copy, unverified()).ok()?)
+                    .find_map(|is_copy| read(is_copy, Mode::Unverified).ok()?)
                     .filter(|_| self.has_forgotten)
                     .map(Some)
             })
@@ -146,19 +175,8 @@ impl LogStore for DamagedStore {
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
         self.rescue(self.store.entry(group, generation, index), |_| {
-            let body = |key: &[u8], out: &mut Vec<u8>| {
-                let len = out.len();
-                if self.store.read_body(key, &unverified(), out).is_err() || out.len() == len {
-                    out.extend(self.scanned_payload(self.store.entries(), key).unwrap_or_default());
-                }
-                Ok(())
-            };
-            let read = self.store.read_entry(group, generation, index, &unverified(), &body);
-            let key = keys::entry(group, generation, index);
-            read.ok()
-                .flatten()
-                .or_else(|| self.store.decode(group, index, &key, &self.scanned(&key)?, &body).ok())
-                .map(Some)
+            let stripped = keys::split_entry(index, &self.entry_or_body(&keys::entry(group, generation, index))?.1)?;
+            join(group, stripped, |key| Ok(self.entry_or_body(&keys::body(key)).map(|found| found.1))).ok().map(Some)
         })
     }
 
@@ -169,10 +187,9 @@ impl LogStore for DamagedStore {
         snapshot_index: u64,
         number: u32,
     ) -> Result<Option<Bytes>, Error> {
-        self.rescue(self.store.snapshot_chunk(group, generation, snapshot_index, number), |error| {
-            let key = keys::chunk(group, generation, snapshot_index, number);
-            let read = self.store.read_record(self.store.replicas(), &key, &unverified(), || error.clone());
-            read.ok().flatten().or_else(|| self.scanned_payload(self.store.replicas(), &key).map(Bytes::from)).map(Some)
+        self.rescue(self.store.snapshot_chunk(group, generation, snapshot_index, number), |_| {
+            let (family, key) = (self.store.replicas(), keys::chunk(group, generation, snapshot_index, number));
+            self.unverified(family, &key).or_else(|| self.scanned(family, &key)).map(|chunk| Some(chunk.into()))
         })
     }
 

@@ -3,28 +3,34 @@
 //! Integers in keys are big-endian, so that keys sort as the numbers do.
 //!
 //! ```text
-//! family "entries"  group:u64 generation:u32 index:u64                        -> crc:u32 term:u64 kind:u8 count:u32
-//!                                                                                (offset:u32 body_key)*count data
+//! family "entries"  group:u64 generation:u32 index:u64                        -> crc:u32 (entry | place)
+//!                   ff*40 00                                                  -> a second copy of the mark
 //!                   ff*40 02 group:u64                                        -> a second copy of the replica state
-//!                   ff*40 04 body_key                                         -> crc:u32 body
+//!                   ff*40 04 body_key                                         -> crc:u32 place
 //!                   ff*40 05 group:u64 generation:u32 index:u64 body_key      -> crc:u32
-//! family "default"  01                                                        -> crc:u32 version:u32 identity
+//! family "default"  00                                                        -> crc:u32 mark
+//!                   01                                                        -> crc:u32 version:u32 identity
 //!                   02 group:u64                                              -> crc:u32 transport.ReplicaState
 //!                   03 group:u64 generation:u32 snapshot_index:u64 number:u32 -> crc:u32 chunk
+//!                   06 key                                                    -> a second copy of that key's place
+//!
+//! entry = term:u64 kind:u8 count:u32 (offset:u32 body_key)*count data
+//! place = file:u32 offset:u32 len:u32
 //! ```
 //!
-//! An entry's data lacks the [shared bodies](bodies) that it refers to. Each reference is also a key with tag 05, so
-//! that a starting node finds them without reading the entries.
+//! A place names a record in a [blob file](crate::files), and the mark is the [journal's](crate::journal).
+//! An entry's data lacks the [shared bodies](warren_cluster::log::bodies) that it refers to. Each reference is also a key
+//! with tag 05, so that a starting node finds them without reading the entries.
 //!
 //! Integers in values are little-endian. The CRC-32 covers the key and the rest of the value, so it detects a value
 //! under the wrong key as well as a flipped bit. Every value ends with [parity](crate::parity).
 
 use std::ops::Range;
 
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use warren_cluster::GroupId;
 use warren_cluster::log::LogEntry;
-use warren_cluster::log::bodies::{self, BodyKey, Holder, Reference};
+use warren_cluster::log::bodies::{BodyKey, Holder, Reference, Stripped};
 
 use crate::parity;
 
@@ -37,21 +43,22 @@ pub(crate) const REPLICAS: &str = "default";
 pub(crate) const ENTRY_KEY_LEN: usize = 20;
 /// The length of a chunk's key, in bytes.
 const CHUNK_KEY_LEN: usize = 25;
-const CRC_LEN: usize = 4;
+pub(crate) const CRC_LEN: usize = 4;
 /// The length of an entry's term, kind and number of references, in bytes.
-const ENTRY_HEADER_LEN: usize = 13;
+pub(crate) const ENTRY_HEADER_LEN: usize = 13;
 const REFERENCE_LEN: usize = size_of::<u32>() + size_of::<BodyKey>();
 /// The length of a body's key, in bytes.
 pub(crate) const BODY_KEY_LEN: usize = AFTER_ENTRIES.len() + 1 + size_of::<BodyKey>();
-/// The length of a holder's key, in bytes. No key is longer.
-pub(crate) const HOLDER_KEY_LEN: usize = BODY_KEY_LEN + ENTRY_KEY_LEN;
 
 const AFTER_ENTRIES: [u8; 2 * ENTRY_KEY_LEN] = [u8::MAX; 2 * ENTRY_KEY_LEN];
 const TAG_STATE: u8 = 2;
 const TAG_CHUNK: u8 = 3;
 const TAG_BODY: u8 = 4;
 const TAG_HOLDER: u8 = 5;
+const TAG_PLACE: u8 = 6;
 
+/// Key of the last write's mark.
+pub(crate) const MARK: [u8; 1] = [0];
 /// Key of the store's own identity.
 pub(crate) const IDENTITY: [u8; 1] = [1];
 
@@ -70,6 +77,11 @@ pub(crate) fn entry(group: GroupId, generation: u32, index: u64) -> EntryKey {
 pub(crate) fn entry_index(key: &[u8]) -> Option<u64> {
     let key: &EntryKey = key.try_into().ok()?;
     Some((&key[12..]).get_u64())
+}
+
+/// Extracts the group from an entry's key.
+pub(crate) fn entry_group(mut key: &[u8]) -> Option<GroupId> {
+    key.try_get_u64().ok()
 }
 
 /// Extracts the generation from the key of an entry or a chunk; `None` for any other key.
@@ -127,6 +139,16 @@ pub(crate) fn holders() -> Range<Vec<u8>> {
 pub(crate) fn split_holder(key: &[u8]) -> Option<(Holder, BodyKey)> {
     let (mut entry, body) = key.get(AFTER_ENTRIES.len() + 1..)?.split_at_checked(ENTRY_KEY_LEN)?;
     Some(((entry.get_u64(), entry.get_u32(), entry.get_u64()), body.try_into().ok()?))
+}
+
+/// The key of the second copy of the place that the entries' family has under `key`.
+pub(crate) fn place(key: &[u8]) -> Vec<u8> {
+    [&[TAG_PLACE], key].concat()
+}
+
+/// The key range of those copies.
+pub(crate) fn places() -> Range<Vec<u8>> {
+    vec![TAG_PLACE]..vec![TAG_PLACE + 1]
 }
 
 /// The key range of all replica states.
@@ -193,14 +215,13 @@ pub(crate) fn value_len(len: usize) -> usize {
     CRC_LEN + len + parity::stripe_len(len)
 }
 
-/// The length of an entry's value.
-pub(crate) fn entry_value_len(entry: &LogEntry, references: &[Reference]) -> usize {
-    value_len(ENTRY_HEADER_LEN + REFERENCE_LEN * references.len() + entry.data.len() - bodies::shared_len(references))
+pub(crate) fn total_len(pieces: &[&[u8]]) -> usize {
+    pieces.iter().map(|piece| piece.len()).sum()
 }
 
-/// Encodes an entry's value into `out`, replacing its contents.
-pub(crate) fn encode_entry(key: &EntryKey, entry: &LogEntry, references: &[Reference], out: &mut Vec<u8>) {
-    begin(entry_value_len(entry, references), out);
+/// What precedes the data in an entry's payload.
+pub(crate) fn entry_header(entry: &LogEntry, references: &[Reference]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(ENTRY_HEADER_LEN + REFERENCE_LEN * references.len());
     out.put_u64_le(entry.term);
     out.put_u8(entry.kind);
     out.put_u32_le(references.len() as u32);
@@ -208,51 +229,43 @@ pub(crate) fn encode_entry(key: &EntryKey, entry: &LogEntry, references: &[Refer
         out.put_u32_le(reference.offset);
         out.put_slice(&reference.key);
     }
-    bodies::strip(&entry.data, references, out);
-    seal(key, out);
+    out
 }
 
-/// The term, the kind, the references and the remaining data in the payload of an entry's value.
-pub(crate) fn split_entry(mut payload: &[u8]) -> Option<(u64, u8, Vec<Reference>, &[u8])> {
-    let mut header = payload.split_off(..ENTRY_HEADER_LEN)?;
+/// Decodes the payload of the entry at `index`.
+pub(crate) fn split_entry(index: u64, payload: &Bytes) -> Option<Stripped> {
+    let mut rest = &payload[..];
+    let mut header = rest.split_off(..ENTRY_HEADER_LEN)?;
     let (term, kind, count) = (header.get_u64_le(), header.get_u8(), header.get_u32_le() as usize);
-    let references = payload.split_off(..count.checked_mul(REFERENCE_LEN)?)?.chunks(REFERENCE_LEN);
+    let references = rest.split_off(..count.checked_mul(REFERENCE_LEN)?)?.chunks(REFERENCE_LEN);
     let reference = |mut bytes: &[u8]| Some(Reference { offset: bytes.get_u32_le(), key: bytes.try_into().ok()? });
-    Some((term, kind, references.map(reference).collect::<Option<_>>()?, payload))
+    let entry = LogEntry { index, term, kind, data: payload.slice_ref(rest) };
+    Some(Stripped { entry, references: references.map(reference).collect::<Option<_>>()? })
 }
 
-/// The length of an entry's whole data. The value is not verified.
-pub(crate) fn entry_data_len(value: &[u8]) -> usize {
-    let entry = value.get(CRC_LEN..).and_then(|rest| split_entry(&rest[..parity::data_len(rest.len())?]));
-    entry.map_or(value.len(), |(_, _, references, data)| data.len() + bodies::shared_len(&references))
+/// Encodes the value whose payload consists of `pieces`.
+pub(crate) fn encode_record(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
+    let (crc, parity) = seal(key, pieces);
+    [&[&crc[..]], pieces, &[&parity]].concat().concat()
 }
 
-/// Encodes the value of any record other than an entry.
-pub(crate) fn encode_record(key: &[u8], payload: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    encode_record_into(key, payload, &mut out);
-    out
-}
-
-/// Like [`encode_record`], replacing the contents of `out`.
-pub(crate) fn encode_record_into<'a>(key: &[u8], payload: &[u8], out: &'a mut Vec<u8>) -> &'a [u8] {
-    begin(value_len(payload.len()), out);
-    out.put_slice(payload);
-    seal(key, out);
-    out
+/// The checksum and the parity of that value.
+pub(crate) fn seal(key: &[u8], pieces: &[&[u8]]) -> ([u8; CRC_LEN], Vec<u8>) {
+    let parity = parity::of(pieces);
+    (checksum(key, pieces.iter().copied().chain([&parity[..]])).to_le_bytes(), parity)
 }
 
 /// Returns what lies between a value's checksum and its parity, or `None` if the value is corrupt.
 pub(crate) fn decode_record<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
     let (mut crc, rest) = value.split_at_checked(CRC_LEN)?;
-    rest.get(..parity::data_len(rest.len())?).filter(|_| crc.get_u32_le() == checksum(key, rest))
+    rest.get(..parity::data_len(rest.len())?).filter(|_| crc.get_u32_le() == checksum(key, [rest]))
 }
 
 /// A corrupt value as it was written, if its parity can tell that.
 pub(crate) fn corrected(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let mut value = value.to_vec();
     let (crc, rest) = value.split_first_chunk_mut()?;
-    let actual = checksum(key, rest);
+    let actual = checksum(key, [&*rest]);
     match u32::from_le_bytes(*crc) ^ actual {
         // The checksum itself has a flipped bit.
         mismatch if mismatch.is_power_of_two() => *crc = actual.to_le_bytes(),
@@ -261,22 +274,10 @@ pub(crate) fn corrected(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     Some(value)
 }
 
-fn begin(len: usize, value: &mut Vec<u8>) {
-    value.clear();
-    value.reserve(len);
-    value.put_u32_le(0);
-}
-
-fn seal(key: &[u8], value: &mut Vec<u8>) {
-    parity::append(value, CRC_LEN);
-    let (crc, rest) = value.split_at_mut(CRC_LEN);
-    crc.copy_from_slice(&checksum(key, rest).to_le_bytes());
-}
-
-fn checksum(key: &[u8], payload: &[u8]) -> u32 {
+fn checksum<'a>(key: &[u8], pieces: impl IntoIterator<Item = &'a [u8]>) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);
-    hasher.update(payload);
+    pieces.into_iter().for_each(|piece| hasher.update(piece));
     hasher.finalize()
 }
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::Error;
-use super::synced::read_for_check;
+use super::journal::read_for_check;
 
 /// The file's name in the store's directory. It holds the manifest's name and length, twice.
 const FILE: &str = "LENGTH-SYNCED";
@@ -41,15 +41,15 @@ pub(super) fn record(directory: &Path) -> Option<()> {
 
 /// Whether the manifest's intact records end before the recorded length.
 pub(super) fn is_cut(directory: &Path) -> Result<bool, Error> {
-    let read = |name| read_for_check(directory, name);
+    let read = |name: &str| read_for_check(&directory.join(name));
     let text = String::from_utf8(read(FILE)?).unwrap_or_default();
     let line = text.trim().split_once('\n').filter(|(one, other)| one == other);
     let Some((name, len)) = line.and_then(|(line, _)| line.split_once(' ')) else { return Ok(false) };
     Ok(read("CURRENT")?.trim_ascii() == name.as_bytes() && intact_len(&read(name)?) < len.parse().unwrap_or(0))
 }
 
-/// The length of the intact records with which a manifest or a write-ahead log begins.
-pub(super) fn intact_len(file: &[u8]) -> usize {
+/// The length of the intact records with which a manifest begins.
+fn intact_len(file: &[u8]) -> usize {
     let is_intact = |record: &Range<usize>| file[record.start..].starts_with(&checksum(&file[record.clone()]));
     std::iter::successors(Some(0), |end| Some(record_after(file, *end).filter(is_intact)?.end)).last().unwrap_or(0)
 }

@@ -21,13 +21,16 @@ pub(crate) fn data_len(len: usize) -> Option<usize> {
     lens.find(|data_len| data_len + stripe_len(*data_len) == len)
 }
 
-/// Appends the parity of `bytes[start..]`.
-pub(crate) fn append(bytes: &mut Vec<u8>, start: usize) {
-    let len = bytes.len() - start;
-    bytes.resize(bytes.len() + stripe_len(len), 0);
-    let (data, parity) = bytes[start..].split_at_mut(len);
-    add_stripes(data, parity);
-    parity.rotate_left(len % parity.len());
+/// The parity of the data that consist of `pieces`.
+pub(crate) fn of(pieces: &[&[u8]]) -> Vec<u8> {
+    let mut parity = vec![0; stripe_len(pieces.iter().map(|piece| piece.len()).sum())];
+    for piece in pieces {
+        add_stripes(piece, &mut parity);
+        // What follows begins in the middle of a stripe.
+        let shift = piece.len() % parity.len();
+        parity.rotate_left(shift);
+    }
+    parity
 }
 
 fn add_stripes(bytes: &[u8], sum: &mut [u8]) {

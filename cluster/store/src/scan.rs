@@ -1,4 +1,4 @@
-//! Finds records in blob files and tables without RocksDB, which refuses a whole file if its footer or index is damaged.
+//! Finds records in tables without RocksDB, which refuses a whole file if its footer or index is damaged.
 //!
 //! Removed records are found too, so a scan only supplies a record that is known to be needed.
 
@@ -21,18 +21,14 @@ const BLOCK_TRAILER_LEN: usize = 9;
 pub(super) struct Scan(BTreeMap<Vec<u8>, (Arc<Path>, Range<usize>)>);
 
 impl Scan {
-    /// Reads all files of the store, the newest last.
+    /// Reads all tables of the store, the newest last.
     pub(super) fn of(directory: &Path) -> Self {
         let files = fs::read_dir(directory).into_iter().flatten().flatten().map(|file| Arc::<Path>::from(file.path()));
         let mut places = BTreeMap::new();
-        for path in files.collect::<BTreeSet<_>>() {
-            let records = match path.extension().and_then(|ending| ending.to_str()) {
-                Some("blob") => blob_records,
-                Some("sst") => table_records,
-                _ => continue,
-            };
+        let tables = files.filter(|path| path.extension().is_some_and(|ending| ending == "sst"));
+        for path in tables.collect::<BTreeSet<_>>() {
             let bytes = fs::read(&path).unwrap_or_default();
-            for (key, place) in records(&bytes) {
+            for (key, place) in table_records(&bytes) {
                 let value = &bytes[place.clone()];
                 if keys::decode_record(&key, value).is_some() || keys::corrected(&key, value).is_some() {
                     places.insert(key, (path.clone(), place));
@@ -48,22 +44,6 @@ impl Scan {
         File::open(path).and_then(|file| file.read_exact_at(&mut value, place.start as u64)).ok()?;
         Some(value)
     }
-}
-
-/// The entries and bodies of a blob file. Each is `key_len:u64 value_len:u64`, 16 more bytes, the key and the value.
-fn blob_records(file: &[u8]) -> Vec<(Vec<u8>, Range<usize>)> {
-    let record = |at: usize| {
-        let is_next = |len: &usize| file[at..].starts_with(&(*len as u64).to_le_bytes());
-        let key_len = [keys::ENTRY_KEY_LEN, keys::BODY_KEY_LEN].into_iter().find(is_next)?;
-        let (len, rest) = file[at + size_of::<u64>()..].split_first_chunk()?;
-        let (key, rest) = rest.get(16..)?.split_at_checked(key_len)?;
-        let value = rest.get(..usize::try_from(u64::from_le_bytes(*len)).ok()?)?;
-        let start = file.len() - rest.len();
-        Some((key.to_vec(), start..start + value.len()))
-    };
-    // A damaged value is passed over too: the body of a message could look like a record.
-    let next = |from| (from..file.len()).find_map(record);
-    std::iter::successors(next(0), |(_, place)| next(place.end)).collect()
 }
 
 /// The records of a table, up to the first that makes no sense. Each has three varints: how much of its key it shares

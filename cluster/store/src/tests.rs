@@ -1,13 +1,15 @@
-use std::cell::{Cell, RefCell};
-use std::ffi::c_int;
-use std::os::fd::BorrowedFd;
+use std::cell::RefCell;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
+use self::device::SYNCS;
 use super::suite::{self, append, entries, entry, remove, state};
 use super::*;
 
+mod device;
+mod faults;
 mod sharing;
 
 /// A temporary directory that is deleted on drop.
@@ -23,7 +25,11 @@ impl Directory {
     }
 
     pub(super) fn open(&self) -> Result<RocksStore, Error> {
-        RocksStore::open(&self.0, &identity("rabbits", "a")).map(|store| store.sharing(suite::find_bodies))
+        self.open_with(Sizes::MAX)
+    }
+
+    pub(super) fn open_with(&self, sizes: Sizes) -> Result<RocksStore, Error> {
+        Ok(RocksStore::open_without_upkeep(&self.0, &identity("rabbits", "a"), sizes)?.sharing(suite::find_bodies))
     }
 
     fn open_damaged(&self) -> DamagedStore {
@@ -55,7 +61,8 @@ fn killed(directory: &Directory) -> Directory {
     let copy = Directory::new();
     for file in std::fs::read_dir(&directory.0).expect("a readable directory") {
         let file = file.expect("a readable directory");
-        std::fs::copy(file.path(), copy.0.join(file.file_name())).expect("a readable file");
+        // RocksDB may have deleted the file since it was listed.
+        let _ = std::fs::copy(file.path(), copy.0.join(file.file_name()));
     }
     copy
 }
@@ -80,60 +87,85 @@ fn passes_the_store_contract_suite() {
 }
 
 #[test]
-fn an_entry_is_read_from_memory_until_it_is_flushed() -> Result<(), Error> {
+fn an_entry_of_an_old_file_is_not_read_from_memory() -> Result<(), Error> {
     let directory = Directory::new();
-    let store = directory.open()?;
-    let entry = LogEntry { index: 1, term: 1, kind: 0, data: vec![0; BLOB_MIN as usize].into() };
-    store.write(&[Write::Append { group: 1, generation: 0, entries: vec![entry.clone()], stored_last: 0 }], false)?;
-    assert_eq!(store.entry_from_memory(1, 0, 1), Poll::Ready(Ok(Some(entry.clone()))));
-    store.db.flush_cf(store.entries()).expect("a healthy disk");
-    assert_eq!(store.entry(1, 0, 1)?, Some(entry));
-    assert_eq!(store.entry_from_memory(1, 0, 1), Poll::Pending);
+    let store = directory.open_with(Sizes { file: 1, ..Sizes::MAX })?;
+    (1..=10).try_for_each(|index| store.write(&[append_one(1, entry(index, 1, 5_000))], false))?;
+    assert_eq!(store.entry(1, 1, 1)?, Some(entry(1, 1, 5_000)));
+    assert_eq!(store.entry_from_memory(1, 1, 1), Poll::Pending);
+    // Not every file system can read without waiting.
+    assert!([Poll::Pending, Poll::Ready(store.entry(1, 1, 10))].contains(&store.entry_from_memory(1, 1, 10)));
     Ok(())
 }
 
+pub(super) fn append_one(group: GroupId, entry: LogEntry) -> Write {
+    Write::Append { group, generation: 1, stored_last: entry.index - 1, entries: vec![entry] }
+}
+
+/// A store with a way of its own to write.
+trait Wrapper: Send + Sync + 'static {
+    fn store(&self) -> &RocksStore;
+    fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error>;
+}
+
+struct Wrapped<W>(W);
+
+impl<W: Wrapper> LogStore for Wrapped<W> {
+    fn groups(&self) -> Result<Vec<GroupId>, Error> {
+        self.0.store().groups()
+    }
+    fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
+        self.0.store().state(group)
+    }
+    fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
+        self.0.store().generations(group)
+    }
+    fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
+        self.0.store().last_index(group, generation)
+    }
+    fn entries(&self, group: GroupId, gen_: u32, range: Range<u64>, max: usize) -> Result<Vec<LogEntry>, Error> {
+        LogStore::entries(self.0.store(), group, gen_, range, max)
+    }
+    fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
+        self.0.store().entry(group, generation, index)
+    }
+    fn snapshot_chunk(&self, group: GroupId, generation: u32, at: u64, n: u32) -> Result<Option<Bytes>, Error> {
+        self.0.store().snapshot_chunk(group, generation, at, n)
+    }
+    fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
+        self.0.write(writes, sync)
+    }
+    fn disk_usage(&self) -> Result<u64, Error> {
+        self.0.store().disk_usage()
+    }
+}
+
+fn flush(store: &RocksStore) {
+    [store.entries(), store.replicas()]
+        .into_iter()
+        .try_for_each(|family| store.disk.db.flush_cf(family))
+        .expect("a flush");
+}
+
 #[test]
-fn passes_the_store_contract_suite_when_memory_is_flushed_at_every_write() {
+fn passes_the_store_contract_suite_when_memory_is_flushed_and_files_are_copied_at_every_write() {
     struct Flushing(RocksStore);
-    impl LogStore for Flushing {
-        fn groups(&self) -> Result<Vec<GroupId>, Error> {
-            self.0.groups()
-        }
-        fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
-            self.0.state(group)
-        }
-        fn generations(&self, group: GroupId) -> Result<Vec<u32>, Error> {
-            self.0.generations(group)
-        }
-        fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
-            self.0.last_index(group, generation)
-        }
-        fn entries(&self, group: GroupId, gen_: u32, range: Range<u64>, max: usize) -> Result<Vec<LogEntry>, Error> {
-            LogStore::entries(&self.0, group, gen_, range, max)
-        }
-        fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
-            self.0.entry(group, generation, index)
-        }
-        fn snapshot_chunk(&self, group: GroupId, generation: u32, at: u64, n: u32) -> Result<Option<Bytes>, Error> {
-            self.0.snapshot_chunk(group, generation, at, n)
+    impl Wrapper for Flushing {
+        fn store(&self) -> &RocksStore {
+            &self.0
         }
         fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
             self.0.write(writes, sync)?;
-            for family in [self.0.entries(), self.0.replicas()] {
-                self.0.db.flush_cf(family).map_err(|error| self.0.read_error(&error))?;
-            }
-            Ok(())
-        }
-        fn disk_usage(&self) -> Result<u64, Error> {
-            self.0.disk_usage()
+            flush(&self.0);
+            self.0.upkeep.collect()
         }
     }
     let directories = RefCell::new(Vec::new());
     suite::run(&|| {
         let directory = Directory::new();
-        let store = directory.open().expect("a new store");
+        let store = directory.open_with(Sizes { file: 8 << 10, ..Sizes::MAX }).expect("a new store");
         directories.borrow_mut().push(directory);
-        Box::new(Flushing(store))
+        Box::new(Wrapped(Flushing(store)))
     });
 }
 
@@ -185,7 +217,7 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage() {
     for index in 1..=3 {
         let state = Write::State { group: 1, state: state(index) };
         // A flush of one family starts a new file. The old one stays, for the entries.
-        store.db.flush_cf(store.replicas()).expect("a flush");
+        store.disk.db.flush_cf(store.replicas()).expect("a flush");
         store.write(&[append(1, index..index + 1, 1, index - 1), state], true).expect("a write");
     }
     let logs = logs(&directory);
@@ -209,7 +241,7 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage() {
 }
 
 #[test]
-fn the_tail_of_an_earlier_log_counts_from_the_next_sync_until_it_is_flushed() -> Result<(), Error> {
+fn the_tail_of_an_earlier_log_counts_until_both_families_are_flushed() -> Result<(), Error> {
     let directory = Directory::new();
     let store = directory.open()?;
     store.write(&[append(1, 1..2, 1, 0)], true)?;
@@ -222,48 +254,110 @@ fn the_tail_of_an_earlier_log_counts_from_the_next_sync_until_it_is_flushed() ->
         assert_eq!(copy.open().err().map(|error| error.is_damage()), has_forgotten.then_some(true));
         has_forgotten
     };
-    store.db.flush_cf(store.replicas()).expect("a flush");
-    store.write(&[append(2, 1..2, 1, 0)], false)?;
-    assert!(!is_damaged_without_the_tail(), "a power cut can do that");
-    store.write(&[], true)?;
+    store.disk.db.flush_cf(store.replicas()).expect("a flush");
     assert!(is_damaged_without_the_tail());
 
-    store.db.flush_cf(store.entries()).expect("a flush");
+    store.disk.db.flush_cf(store.entries()).expect("a flush");
     drop(store);
     assert!(!logs(&directory).contains(&first) && !is_damaged_without_the_tail());
     Ok(())
 }
 
-thread_local! {
-    /// The number of syncs that this thread has made.
-    static SYNCS: Cell<u64> = const { Cell::new(0) };
+#[test]
+fn a_write_costs_one_sync_and_a_large_entry_is_written_once() -> Result<(), Error> {
+    let directory = Directory::new();
+    let store = directory.open_with(Sizes { file: 100_000, ..Sizes::MAX })?;
+    SYNCS.set(0);
+    for index in 1..=60 {
+        store.write(&[append_one(1, entry(index, 1, if index % 2 == 0 { 20 } else { 50_000 }))], true)?;
+    }
+    // Every eighth file costs a sync of the directory, and one of the write-ahead log.
+    assert_eq!(SYNCS.get(), 60 + 2 * 2);
+    let files = std::fs::read_dir(&directory.0).expect("a readable directory").flatten();
+    let files = files.filter(|file| file.path().extension().is_some());
+    assert!(files.map(|file| file.metadata().expect("it exists").len()).sum::<u64>() < 30 * 55_000);
+    Ok(())
 }
 
-#[expect(unsafe_code, reason = "this replaces the C library's function, to count RocksDB's calls")]
-#[unsafe(no_mangle)]
-extern "C" fn fsync(file: BorrowedFd<'_>) -> c_int {
-    SYNCS.set(SYNCS.get() + 1);
-    rustix::fs::fsync(file).map_or(-1, |()| 0)
-}
-
-#[expect(unsafe_code, reason = "as for `fsync`")]
-#[unsafe(no_mangle)]
-extern "C" fn fdatasync(file: BorrowedFd<'_>) -> c_int {
-    fsync(file)
+/// A store with 20 synced entries of this size, as after a power cut in which the file `SYNCED` has lost everything.
+fn after_power_cut(len: usize) -> Directory {
+    let directory = Directory::new();
+    let store = directory.open().expect("a new store");
+    (1..=20).try_for_each(|index| store.write(&[append_one(1, entry(index, 1, len))], true)).expect("a write");
+    let copy = killed(&directory);
+    copy.file(journal::SYNCED, b"");
+    copy
 }
 
 #[test]
-fn a_write_costs_one_sync_and_a_new_log_two_more() -> Result<(), Error> {
-    let directory = Directory::new();
-    let store = RocksStore::open_with_memory(&directory.0, &identity("rabbits", "a"), 0)?;
-    SYNCS.set(0);
-    // The first memtable fills up, and its log stays until more are full.
-    for index in 1..=60 {
-        let entries = vec![entry(index, 1, store.memtable_bytes / 40)];
-        store.write(&[Write::Append { group: 1, generation: 1, entries, stored_last: index - 1 }], true)?;
+fn zeros_are_a_torn_tail_unless_a_later_write_says_that_they_were_synced() {
+    let last_index = |change| {
+        let directory = after_power_cut(3_000);
+        damage(&directory, ".log", change);
+        directory.open()?.last_index(1, 1)
+    };
+    assert_eq!(last_index(|bytes| bytes.iter_mut().rev().take(100).for_each(|byte| *byte = 0)), Ok(Some(19)));
+    assert_eq!(
+        last_index(|bytes| bytes.iter_mut().rev().skip(1_000).take(100).for_each(|byte| *byte = 0)),
+        Ok(Some(19))
+    );
+    let error = last_index(|bytes| bytes.iter_mut().rev().skip(5_000).take(100).for_each(|byte| *byte = 0));
+    assert!(error.as_ref().is_err_and(Error::is_damage), "{error:?}");
+}
+
+#[test]
+fn the_journal_has_what_the_write_ahead_log_has_lost() -> Result<(), Error> {
+    let open = |change| {
+        let directory = after_power_cut(50_000);
+        damage(&directory, ".log", |bytes| bytes.truncate(bytes.len() / 3));
+        damage(&directory, ".blob", change);
+        let left = directory.open_damaged().entry(1, 1, 19);
+        assert!(left == Ok(Some(entry(19, 1, 50_000))) || left.is_err_and(|error| error.is_damage()));
+        directory.open().map(|store| (store.last_index(1, 1), store.entry(1, 1, 19).map(drop)))
+    };
+    assert_eq!(open(|_| {})?, (Ok(Some(20)), Ok(())));
+    let torn = open(|bytes| bytes.iter_mut().rev().skip(9_000).take(4_096).for_each(|byte| *byte = 0))?;
+    assert_eq!(torn, (Ok(Some(19)), Ok(())));
+    let damaged = open(|bytes| bytes.iter_mut().rev().skip(70_000).take(4_096).for_each(|byte| *byte = 0))?;
+    assert_eq!(damaged, (Ok(Some(20)), Err(Error::Corrupt { group: 1, index: 19 })));
+    Ok(())
+}
+
+#[test]
+fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
+    for whole in [entry(1, 1, 20_000), suite::holder(1, 1, &[1, 2, 3, 4])] {
+        let remains = |change| {
+            let directory = Directory::new();
+            directory.open()?.write(&[append_one(1, whole.clone())], true)?;
+            damage(&directory, ".blob", change);
+            let store = directory.open()?;
+            assert_eq!(store.entry(1, 1, 1), Err(Error::Corrupt { group: 1, index: 1 }));
+            Ok::<_, Error>(store.remains(1, 1, 1).expect("most of it is intact"))
+        };
+        let one = remains(|bytes| bytes[5_000..5_900].fill(0))?;
+        assert!(one.holes.iter().map(Range::len).sum::<usize>() <= 2 << 10, "{:?}", one.holes);
+        assert_eq!(one.clone().merge(remains(|bytes| bytes[5_100..5_950].fill(9))?).whole(), None);
+        assert!(one.merge(remains(|bytes| bytes[7_200..8_100].fill(0))?).whole() == Some(whole));
     }
-    // Each log syncs the record of synced writes, and the directory. The open has synced that for the first.
-    assert_eq!((logs(&directory).len(), SYNCS.get()), (2, 60 + 3));
+    Ok(())
+}
+
+#[test]
+fn a_copy_of_a_store_shares_its_blob_files() -> Result<(), Error> {
+    use std::os::unix::fs::MetadataExt as _;
+
+    let (old, directory) = (Directory::new(), Directory::new());
+    let entries = [entry(1, 1, 50_000), suite::holder(2, 1, &[1, 2]), entry(3, 1, 20)];
+    let state = Write::State { group: 1, state: state(0) };
+    old.open()?.write(&[&entries.clone().map(|entry| append_one(1, entry))[..], &[state]].concat(), true)?;
+    old.open()?;
+    let (left, new) = (Arc::new(old.open_damaged()), directory.open()?);
+    new.share_files_of(&left);
+    warren_cluster::group::salvage::copy(&*left, &new, false)?;
+    let links = |file: &u32| std::fs::metadata(new.disk.files.path(*file)).expect("it exists").nlink();
+    assert_eq!(Vec::from_iter(new.disk.files.list().expect("a directory").keys().map(links)), [2]);
+    drop((left, old, new));
+    assert!(LogStore::entries(&directory.open()?, 1, 1, 0..9, usize::MAX)? == entries);
     Ok(())
 }
 
@@ -273,9 +367,9 @@ fn a_corrupt_entry_is_named() {
     let store = directory.open().expect("a new store");
     store.write(&[append(4, 1..11, 1, 0), Write::State { group: 4, state: state(1) }], true).expect("a write");
     let garble = |family: &ColumnFamily, key: &[u8]| {
-        let mut value = store.db.get_cf(family, key).expect("a readable store").expect("a stored value");
+        let mut value = store.disk.db.get_cf(family, key).expect("a readable store").expect("a stored value");
         value.reverse();
-        store.db.put_cf(family, key, value).expect("a writable store");
+        store.disk.db.put_cf(family, key, value).expect("a writable store");
     };
     garble(store.entries(), &keys::entry(4, 1, 7));
     let corrupt = Error::Corrupt { group: 4, index: 7 };
@@ -300,7 +394,7 @@ fn a_corrupt_file_is_named() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     store.write(&[append(1, 1..2001, 1, 0)], true).expect("a write");
-    store.db.flush_cf(store.entries()).expect("a flush");
+    store.disk.db.flush_cf(store.entries()).expect("a flush");
     drop(store);
     let table = std::fs::read_dir(&directory.0)
         .expect("a readable directory")
@@ -341,10 +435,11 @@ fn a_cut_manifest_costs_no_file_and_a_cut_blob_file_no_intact_entry() {
         let bytes = std::fs::read(&path).expect("a readable file");
         std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
     };
-    cut(find(".blob"));
-    assert_eq!(directory.open_damaged().entry(1, 1, 3), Ok(entries.last().cloned()));
+    damage(&directory, ".blob", |bytes| bytes.truncate(5_000));
+    let read = directory.open().map(|store| (store.entry(1, 1, 2), store.entry(1, 1, 3)));
+    assert_eq!(read, Ok((Ok(entries.get(1).cloned()), Err(Error::Corrupt { group: 1, index: 3 }))));
     cut(find("MANIFEST-"));
-    assert!(refusal(&directory).is_damage() && find(".blob").exists());
+    assert!(refusal(&directory).is_damage() && find(".sst").exists());
 }
 
 /// Applies `change` to each file whose name has `part`.
@@ -366,7 +461,13 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
     let flip: fn(&mut Vec<u8>) = |bytes| bytes[3_000] ^= 1;
     let check = |count: usize| {
         let cut: fn(&mut Vec<u8>) = |bytes| bytes.truncate(10);
-        for (part, change) in [(".log", flip), (".blob", flip), ("MANIFEST", cut), ("MANIFEST", |bytes| bytes[9] ^= 1)]
+        let flip_small: fn(&mut Vec<u8>) = |bytes| {
+            let small = [2, 6].map(|index| entry(index, 1, 20).data);
+            let at = bytes.windows(20).position(|data| small.iter().any(|small| small == data));
+            at.into_iter().for_each(|at| bytes[at] ^= 1);
+        };
+        for (part, change) in
+            [(".log", flip_small), (".blob", flip), ("MANIFEST", cut), ("MANIFEST", |bytes| bytes[9] ^= 1)]
         {
             let (copy, new) = (killed(&directory), Directory::new());
             damage(&copy, part, change);
@@ -381,7 +482,7 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
         store.write(&[append, Write::State { group: 1, state }], true).expect("a write");
         if entry.index == 4 {
             check(4);
-            [store.entries(), store.replicas()].into_iter().try_for_each(|f| store.db.flush_cf(f)).expect("a flush");
+            flush(&store);
         }
     }
     check(8);
@@ -390,7 +491,11 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
     damage(&directory, ".blob", flip);
     let store = directory.open().expect("only a value is damaged");
     assert_eq!(store.entry(1, 1, 1), Ok(entries.first().cloned()));
-    assert!(store.read_entry(1, 1, 1, &ReadOptions::default(), &|_, _| Ok(())).is_ok(), "the entry is written anew");
+    store.upkeep.collect().expect("a working disk");
+    let key = keys::entry(1, 1, 1);
+    let place = store.disk.places().get(&Key::Entry(key)).expect("the entry is large");
+    let value = store.disk.files.read(place, true).expect("a working disk");
+    assert!(keys::decode_record(&key, &value).is_some(), "the entry is written anew");
 }
 
 #[test]
@@ -421,12 +526,12 @@ fn an_open_store_is_refused() {
 #[test]
 fn the_format_of_unreleased_builds_is_refused() {
     let directory = Directory::new();
-    let mut options = database_options(false);
+    let mut options = database_options(false, false);
     options.set_track_and_verify_wals_in_manifest(true);
-    let db = DB::open_cf_descriptors(&options, &directory.0, families(ENTRIES_BUFFER)).expect("a new database");
+    let db = DB::open_cf_descriptors(&options, &directory.0, families(Sizes::MAX)).expect("a new database");
     let mut record = encode_identity(&identity("rabbits", "a"));
     record[0] = 1;
-    db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record)).expect("a write");
+    db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &[&record])).expect("a write");
     // This leaves a write-ahead log that the manifest tracks, as those builds did.
     db.put_cf(super::entries(&db), b"a", b"b").and_then(|()| db.flush()).expect("a flush");
     drop(db);
@@ -442,7 +547,7 @@ fn a_later_format_is_refused() {
     let mut record = encode_identity(&identity("rabbits", "a"));
     record[0] = 99;
     record.extend_from_slice(b"something new");
-    store.db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &record)).expect("a write");
+    store.disk.db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &[&record])).expect("a write");
     drop(store);
     let expected = Error::NewerFormat { path: directory.0.clone(), found: 99, supported: FORMAT_VERSION };
     assert_eq!(refusal(&directory), expected);
@@ -452,7 +557,7 @@ fn a_later_format_is_refused() {
 fn a_corrupt_identity_is_refused() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    store.db.put(keys::IDENTITY, b"nonsense").expect("a write");
+    store.disk.db.put(keys::IDENTITY, b"nonsense").expect("a write");
     drop(store);
     assert!(matches!(refusal(&directory), Error::Damaged { reason, .. } if reason == "its identity is corrupt"));
 }
@@ -534,7 +639,7 @@ fn opening_a_new_group_reads_no_snapshot_of_another() {
         Write::SnapshotChunk { group: 1, generation: 0, snapshot_index: 1, number: 0, data: vec![0; MIB].into() };
     let state = Write::State { group: 1, state: ReplicaState::default() };
     store.write(&[state, chunk], true).expect("a working disk");
-    store.db.flush_cf(store.replicas()).expect("a working disk");
+    store.disk.db.flush_cf(store.replicas()).expect("a working disk");
 
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut reads = PerfContext::default();

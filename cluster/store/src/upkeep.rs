@@ -1,32 +1,37 @@
-//! Reclaims disk space that RocksDB would not free by itself.
+//! Reclaims disk space in steps, each of which needs room for one file or one of RocksDB's compactions.
 //!
-//! RocksDB's compactions are driven by write volume. Draining a queue writes very little: only small tombstones, which
-//! stay in the memtable. So every [`PERIOD`], a background thread:
+//! A background thread deletes a blob file as soon as it has no records left, and [collects](collect) the garbage in the
+//! others. RocksDB's compactions are driven by write volume, and draining a queue writes very little: only small
+//! tombstones, which stay in the memtable. So every [`PERIOD`], the thread also:
 //!
 //! - flushes tombstones, if there is enough data on disk for them to matter;
 //! - compacts the ranges that range tombstones cover;
-//! - garbage-collects the blob files, if they are mostly garbage;
 //! - compacts the replicas' column family, where old snapshots accumulate, if its size has doubled.
 //!
-//! The cost of each step is proportional to the data written or removed since it last ran. The store stays within about
-//! twice the size of its live data, plus a constant. A slow sweep is followed by a longer pause.
-//!
-//! While little is written, as during a disk alarm, sweeps come every [`QUIET_PERIOD`] and the constant is small.
+//! The cost of each step is proportional to the data written or removed since it last ran. A slow sweep is followed by a
+//! longer pause. While little is written, as during a disk alarm, sweeps come every [`QUIET_PERIOD`].
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions, DB};
+use rocksdb::{ColumnFamily, CompactOptions};
 
-use super::{Error, entries, number, replicas};
+use self::collect::Collector;
+use super::batch::Removals;
+use super::disk::Disk;
+use super::{Error, entries, lock, number, replicas};
+
+mod collect;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// After a sweep of upkeep, the thread pauses for at least this many times the sweep's duration.
 const PAUSE_FACTOR: u32 = 10;
+/// Empty files are deleted at most this often, because that takes a sync.
+const DELETION_PERIOD: Duration = Duration::from_millis(100);
 const MIB: u64 = 1 << 20;
 /// In a busy store, fewer bytes than this are not worth reclaiming: RocksDB's own flushes soon do that.
 const RECLAIM_BYTES_MIN: u64 = 64 * MIB;
@@ -43,10 +48,10 @@ pub(super) struct Upkeep {
 }
 
 struct Shared {
-    db: Arc<DB>,
+    disk: Arc<Disk>,
     /// Entries were removed one by one since the last flush.
     removed: AtomicBool,
-    /// The bytes written since the thread last woke up.
+    /// The bytes written in the present [`QUIET_PERIOD`].
     written: AtomicU64,
     /// Size of the replicas' family after its last compaction.
     replicas_size: AtomicU64,
@@ -57,29 +62,29 @@ struct Shared {
 #[derive(Default)]
 struct Tasks {
     stop: bool,
+    has_empty_file: bool,
     ranges: Vec<Range<Vec<u8>>>,
 }
 
 impl Upkeep {
-    pub(super) fn new(db: Arc<DB>) -> Self {
-        let replicas_size = AtomicU64::new(number(&db, replicas(&db), "rocksdb.total-sst-files-size"));
+    pub(super) fn new(disk: Arc<Disk>) -> Self {
         let shared = Shared {
             removed: AtomicBool::new(true),
             written: AtomicU64::new(0),
-            replicas_size,
+            replicas_size: AtomicU64::new(number(&disk.db, replicas(&disk.db), "rocksdb.total-sst-files-size")),
             tasks: Mutex::default(),
             wake: Condvar::new(),
-            db,
+            disk,
         };
-        if shared.holds_range_tombstones() {
-            // The last process exited before it compacted its range tombstones. Their ranges are not recorded, so
-            // compact everything.
-            shared.lock().ranges.push(everything());
-        }
         Self { shared: Arc::new(shared), thread: None }
     }
 
     pub(super) fn start(&mut self) -> Result<(), Error> {
+        if self.shared.holds_range_tombstones() {
+            // The last process exited before it compacted its range tombstones. Their ranges are not recorded, so
+            // compact everything.
+            lock(&self.shared.tasks).ranges.push(everything());
+        }
         let shared = self.shared.clone();
         let thread = std::thread::Builder::new()
             .name("log-upkeep".into())
@@ -89,42 +94,44 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Records a write of `bytes`.
-    pub(super) fn wrote(&self, bytes: usize) {
+    /// Records a write of about `bytes`, after it was made.
+    pub(super) fn wrote(&self, bytes: usize, removals: Removals) {
         self.shared.written.fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-
-    /// Records that entries were removed with single deletes.
-    pub(super) fn removed(&self) {
-        // A plain load first: this is called for every removal, and the flag is almost always set.
-        if !self.shared.removed.load(Ordering::Relaxed) {
-            self.shared.removed.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Records that entries were removed with a range tombstone.
-    pub(super) fn removed_all(&self, bounds: Range<Vec<u8>>) {
-        let mut tasks = self.shared.lock();
-        tasks.ranges.push(bounds);
+        self.shared.removed.fetch_or(removals.has_single_deletes, Ordering::Relaxed);
+        let has_empty_file = self.shared.disk.places().has_empty_file;
+        let mut tasks = lock(&self.shared.tasks);
+        tasks.ranges.extend(removals.ranges);
         if tasks.ranges.len() > RANGES_MAX {
             tasks.ranges = vec![everything()];
         }
+        if has_empty_file && !std::mem::replace(&mut tasks.has_empty_file, true) {
+            self.shared.wake.notify_one();
+        }
     }
 
-    /// Runs one sweep immediately.
+    /// Does at once all that the thread would do in a quiet store.
     #[cfg(test)]
-    pub(super) fn sweep(&self) -> Result<(), rocksdb::Error> {
-        self.shared.sweep(QUIET_BYTES)
+    pub(super) fn sweep(&self) -> Result<(), Error> {
+        self.collect()?;
+        self.shared.sweep(QUIET_BYTES).map_err(|error| Error::Io(error.to_string()))
+    }
+
+    /// The same for the blob files alone.
+    #[cfg(test)]
+    pub(super) fn collect(&self) -> Result<(), Error> {
+        let mut collector = Collector::default();
+        while collector.step(&self.shared.disk, true)? {}
+        Ok(())
     }
 }
 
 impl Drop for Upkeep {
     fn drop(&mut self) {
-        self.shared.lock().stop = true;
+        lock(&self.shared.tasks).stop = true;
         self.shared.wake.notify_one();
         if let Some(thread) = self.thread.take() {
             // Cancel running compactions, or the join would wait for them. This loses no data.
-            self.shared.db.cancel_all_background_work(true);
+            self.shared.disk.db.cancel_all_background_work(true);
             if thread.join().is_err() {
                 tracing::error!("the log's upkeep panicked");
             }
@@ -133,44 +140,54 @@ impl Drop for Upkeep {
 }
 
 fn run(shared: &Shared) {
-    let (mut last_sweep, mut pause) = (Instant::now(), Duration::ZERO);
-    loop {
-        let waited = shared.wake.wait_timeout_while(shared.lock(), QUIET_PERIOD, |tasks| !tasks.stop);
-        if waited.unwrap_or_else(PoisonError::into_inner).0.stop {
-            return;
-        }
-        let is_quiet = shared.written.swap(0, Ordering::Relaxed) < QUIET_BYTES;
-        if !is_quiet && last_sweep.elapsed() < pause.max(PERIOD) {
-            continue;
+    let (mut collector, mut is_quiet, mut rest) = (Collector::default(), false, None);
+    let (mut period_end, mut next_sweep, mut live) = (Instant::now() + QUIET_PERIOD, Instant::now() + PERIOD, 0_u64);
+    let until = |time: Instant| time.saturating_duration_since(Instant::now());
+    while shared.wait(rest.unwrap_or(DELETION_PERIOD), false)
+        && (rest.is_some() || shared.wait(until(period_end), true))
+    {
+        let start = Instant::now();
+        if start >= period_end {
+            let written = shared.written.swap(0, Ordering::Relaxed);
+            let live_before = std::mem::replace(&mut live, collect::live_bytes(&shared.disk));
+            // A backlog that is being drained frees whole files soon.
+            is_quiet = written + live_before.saturating_sub(live) < QUIET_BYTES;
+            if written < QUIET_BYTES || start >= next_sweep {
+                if let Err(error) = shared.sweep(if written < QUIET_BYTES { QUIET_BYTES } else { RECLAIM_BYTES_MIN }) {
+                    // Not fatal: it only means that space is not reclaimed. A broken disk fails the next write.
+                    tracing::warn!(%error, "the log's upkeep failed");
+                }
+                next_sweep = Instant::now() + PERIOD.max(start.elapsed() * PAUSE_FACTOR);
+            }
+            period_end = Instant::now() + QUIET_PERIOD;
         }
         let start = Instant::now();
-        if let Err(error) = shared.sweep(if is_quiet { QUIET_BYTES } else { RECLAIM_BYTES_MIN }) {
-            // Not fatal: it only means that space is not reclaimed. A broken disk fails the next write, which is fatal.
-            tracing::warn!(%error, "the log's upkeep failed");
-        }
-        (last_sweep, pause) = (Instant::now(), start.elapsed() * PAUSE_FACTOR);
+        // An error here is that of a failed write, which the writer reports.
+        let has_more = collector.step(&shared.disk, is_quiet).unwrap_or(false);
+        // Beside clients that keep the store busy, collection takes at most half of the disk's time.
+        rest = has_more.then(|| if is_quiet { Duration::ZERO } else { start.elapsed() });
     }
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Tasks> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Waits for `time`, or for a file without records if it `is_wakeful`. Returns false if the thread is to stop.
+    fn wait(&self, time: Duration, is_wakeful: bool) -> bool {
+        let waits = |tasks: &mut Tasks| !(tasks.stop || is_wakeful && std::mem::take(&mut tasks.has_empty_file));
+        !self.wake.wait_timeout_while(lock(&self.tasks), time, waits).unwrap_or_else(PoisonError::into_inner).0.stop
     }
 
-    /// Reclaims space, where at least `bytes_min` bytes may come back.
+    /// Reclaims RocksDB's space, where at least `bytes_min` bytes may come back.
     fn sweep(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
         self.flush_removals(bytes_min)?;
         self.compact_ranges()?;
-        self.collect_blob_garbage(bytes_min)?;
         self.compact_replicas();
-        super::manifest::record(self.db.path());
+        super::manifest::record(self.disk.db.path());
         Ok(())
     }
 
     fn flush_removals(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
-        let family = entries(&self.db);
-        let mut stored =
-            self.number(family, "rocksdb.total-sst-files-size") + self.number(family, "rocksdb.total-blob-file-size");
+        let family = entries(&self.disk.db);
+        let mut stored = self.number(family, "rocksdb.total-sst-files-size");
         if bytes_min == QUIET_BYTES {
             // Unflushed entries are on the disk too, in the write-ahead log.
             stored += self.number(family, "rocksdb.cur-size-all-mem-tables");
@@ -183,61 +200,47 @@ impl Shared {
 
     /// Flushes both families, because a file of the write-ahead log is only deleted when neither needs it.
     fn flush(&self) -> Result<(), rocksdb::Error> {
-        self.db.flush_cf(entries(&self.db))?;
-        self.db.flush_cf(replicas(&self.db))
+        self.disk.db.flush_cf(entries(&self.disk.db))?;
+        self.disk.db.flush_cf(replicas(&self.disk.db))
     }
 
     fn compact_ranges(&self) -> Result<(), rocksdb::Error> {
-        let ranges = std::mem::take(&mut self.lock().ranges);
+        let ranges = std::mem::take(&mut lock(&self.tasks).ranges);
         if ranges.is_empty() {
             return Ok(());
         }
-        let family = entries(&self.db);
+        let family = entries(&self.disk.db);
         self.flush()?;
         for range in ranges {
-            self.db.compact_range_cf_opt(family, Some(range.start), Some(range.end), &non_exclusive_compaction());
+            self.disk.db.compact_range_cf_opt(family, Some(range.start), Some(range.end), &non_exclusive_compaction());
         }
         Ok(())
     }
 
-    fn collect_blob_garbage(&self, bytes_min: u64) -> Result<(), rocksdb::Error> {
-        let family = entries(&self.db);
-        let garbage = self.number(family, "rocksdb.live-blob-file-garbage-size");
-        let size = self.number(family, "rocksdb.live-blob-file-size");
-        if garbage < bytes_min.max(size / 2) {
-            return Ok(());
-        }
-        self.db.set_options_cf(family, &[("enable_blob_garbage_collection", "true")])?;
-        let mut options = non_exclusive_compaction();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
-        self.db.set_options_cf(family, &[("enable_blob_garbage_collection", "false")])
-    }
-
     fn compact_replicas(&self) {
-        let family = replicas(&self.db);
+        let family = replicas(&self.disk.db);
         let size = || self.number(family, "rocksdb.total-sst-files-size");
         let before = self.replicas_size.load(Ordering::Relaxed);
         if size() < 2 * before + REPLICAS_SLACK {
             return;
         }
-        self.db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &non_exclusive_compaction());
+        self.disk.db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &non_exclusive_compaction());
         self.replicas_size.store(size(), Ordering::Relaxed);
     }
 
     fn holds_range_tombstones(&self) -> bool {
-        let properties = self.db.property_value_cf(entries(&self.db), "rocksdb.aggregated-table-properties");
+        let properties = self.disk.db.property_value_cf(entries(&self.disk.db), "rocksdb.aggregated-table-properties");
         let Ok(Some(properties)) = properties else { return true };
         let count = properties.split(';').find_map(|property| property.trim().strip_prefix("# range deletions="));
         count.is_none_or(|count| count.trim() != "0")
     }
 
     fn number(&self, family: &ColumnFamily, property: &str) -> u64 {
-        number(&self.db, family, property)
+        number(&self.disk.db, family, property)
     }
 }
 
-/// A key range that covers all entries and their bodies.
+/// A key range that covers all entries.
 fn everything() -> Range<Vec<u8>> {
     vec![]..super::keys::holders().end
 }

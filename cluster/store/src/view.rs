@@ -6,7 +6,7 @@ use std::{fs, io};
 use rocksdb::DB;
 
 use super::manifest::{self, BLOCK};
-use super::{database_options, keys};
+use super::{database_options, files, keys};
 
 /// The directory, which is deleted on drop. It has links to the store's files, and copies of its write-ahead logs.
 pub(super) struct View(pub(super) PathBuf);
@@ -14,14 +14,14 @@ pub(super) struct View(pub(super) PathBuf);
 impl View {
     /// A view of all files.
     pub(super) fn whole(store: &Path) -> io::Result<Self> {
-        let view = Self::linking(store, |name| !name.ends_with(".log"))?;
+        let view = Self::linking(store, |name| !name.ends_with(".log") && !name.ends_with(files::SUFFIX))?;
         view.copy_logs(store, "").map(|()| view)
     }
 
-    /// A view with a new manifest, which RocksDB makes from the tables. It does not know the blob files.
+    /// A view with a new manifest, which RocksDB makes from the tables.
     pub(super) fn with_new_manifest(store: &Path) -> io::Result<Self> {
         let view = Self::linking(store, |name| name.ends_with(".sst"))?;
-        let mut options = database_options(false);
+        let mut options = database_options(false, false);
         options.set_disable_auto_compactions(true);
         if fs::read_dir(&view.0)?.next().is_some() {
             DB::repair(&options, &view.0).map_err(io::Error::other)?;

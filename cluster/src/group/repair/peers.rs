@@ -14,6 +14,7 @@ use warren_proto::transport::{self as wire, LogSummary, RepairAnswer, RepairChun
 use super::{RETRY_TICKS, STEP_BYTES, end_of};
 use crate::NodeId;
 use crate::group::{Effect, Error, GroupCore, codec};
+use crate::log::bodies::Remains;
 use crate::log::{self, LogEntry};
 use crate::machine::Machine;
 
@@ -33,10 +34,22 @@ pub(in crate::group) struct Peers {
 }
 
 impl Peers {
-    pub(super) fn copy_of(&self, index: u64, term: u64) -> Option<LogEntry> {
-        let mut entries = self.answers.values().flat_map(|answer| &answer.entries);
-        let entry = entries.find(|entry| (entry.index, entry.term) == (index, term))?;
-        Some(LogEntry { index, term, kind: entry.kind.try_into().ok()?, data: entry.data.clone() })
+    /// The entry, if a peer has sent it, or if the damaged copies have every part of it. `own` reads this replica's.
+    pub(super) fn copy_of(&self, index: u64, term: u64, own: impl FnOnce() -> Option<Remains>) -> Option<LogEntry> {
+        let decode = |entry: &wire::LogEntry| {
+            let kind = entry.kind.try_into().ok().filter(|_| (entry.index, entry.term) == (index, term))?;
+            Some(LogEntry { index, term, kind, data: entry.data.clone() })
+        };
+        self.answers.values().flat_map(|answer| &answer.entries).find_map(decode).or_else(|| {
+            let damaged = self.answers.values().flat_map(|answer| &answer.remains).filter_map(|remains| {
+                let holes =
+                    remains.holes.iter().map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize);
+                Some(Remains { entry: decode(remains.entry.as_ref()?)?, holes: holes.collect() })
+            });
+            let theirs = damaged.reduce(Remains::merge)?;
+            let merged = own().filter(|own| own.entry.term == term).into_iter().fold(theirs, Remains::merge);
+            merged.whole().inspect(|_| tracing::info!(index, "an entry is put together from damaged copies"))
+        })
     }
 
     /// A peer whose answer passes `test`.
@@ -111,13 +124,20 @@ impl<M: Machine> GroupCore<M> {
             }
             let index = wanted.index;
             match self.raw.mut_store().entry(index) {
-                Ok(Some(LogEntry { term, kind, data, .. })) if term == wanted.term => {
-                    bytes += data.len();
-                    answer.entries.push(wire::LogEntry { index, term, kind: kind.into(), data });
+                Ok(Some(entry)) if entry.term == wanted.term => {
+                    bytes += entry.data.len();
+                    answer.entries.push(entry.into());
                     continue;
                 }
                 Ok(_) => {}
-                Err(error @ log::Error::Corrupt { .. }) => self.damage = Some(error.into()),
+                Err(error @ log::Error::Corrupt { .. }) => {
+                    self.damage = Some(error.into());
+                    if let Some(Remains { entry, holes }) = self.remains(index) {
+                        bytes += entry.data.len();
+                        let holes = holes.into_iter().map(|hole| log::body_position(index, hole)).collect();
+                        answer.remains.push(wire::EntryRemains { entry: Some(entry.into()), holes });
+                    }
+                }
                 Err(log::Error::Unreadable { .. }) => continue,
                 Err(error) => return Err(error.into()),
             }
@@ -129,6 +149,11 @@ impl<M: Machine> GroupCore<M> {
             answer.chunk = Some(self.chunk(request, &log));
         }
         Ok(RepairAnswer { from: self.node, nonce: request.nonce, log: Some(log), ..answer })
+    }
+
+    pub(super) fn remains(&self, index: u64) -> Option<Remains> {
+        let view = self.raw.store();
+        view.store().remains(self.group, view.state.generation, index)
     }
 
     /// The requested chunk of the snapshot on offer, or the first one if the request is for another snapshot.

@@ -6,11 +6,13 @@ use super::*;
 pub(super) struct RecorderSink {
     recorder: Arc<Recorder>,
     finished: bool,
+    /// It wants one body of each entry, one at a time.
+    lacking: Vec<u64>,
 }
 
 impl RecorderSink {
     pub(super) fn new(recorder: Arc<Recorder>) -> Self {
-        Self { recorder, finished: false }
+        Self { recorder, finished: false, lacking: Vec::new() }
     }
 }
 
@@ -25,11 +27,22 @@ impl SnapshotSink for RecorderSink {
 
     fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError> {
         self.recorder.note(Seen::SinkEvent(SinkEvent::Entries(entries.iter().map(|entry| entry.index).collect())));
+        self.lacking.extend(entries.iter().map(|entry| entry.index));
+        Ok(())
+    }
+
+    fn wanted(&mut self) -> Vec<BodyPosition> {
+        Vec::from_iter(self.lacking.last().map(|&index| BodyPosition { index, offset: 0, len: 1_500_000 }))
+    }
+
+    fn bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError> {
+        assert!(bodies == read_bodies(&self.wanted())?);
+        self.lacking.pop();
         Ok(())
     }
 
     fn finish(mut self: Box<Self>, end: SnapshotEnd) -> Result<(), BoxError> {
-        assert_eq!(end.entry_count, 3);
+        assert_eq!((end.entry_count, self.lacking.len()), (3, 0));
         self.finished = true;
         self.recorder.note(Seen::SinkEvent(SinkEvent::Finished));
         Ok(())
@@ -51,8 +64,12 @@ fn state(len: usize) -> Result<SnapshotPart, BoxError> {
 }
 
 fn entries(indexes: &[u64]) -> Result<SnapshotPart, BoxError> {
-    let entry = |index: &u64| LogEntry { index: *index, term: 1, kind: 0, data: Bytes::from(vec![9; 700_000]) };
+    let entry = |index: &u64| LogEntry { index: *index, data: Bytes::from(vec![9; 700_000]), ..LogEntry::default() };
     Ok(SnapshotPart::Entries(indexes.iter().map(entry).collect()))
+}
+
+fn read_bodies(wanted: &[BodyPosition]) -> Result<Vec<Bytes>, BoxError> {
+    Ok(wanted.iter().map(|body| vec![body.index as u8; body.len as usize].into()).collect())
 }
 
 fn send(handle: &Handle, to: NodeId, message: &'static str, parts: Parts) -> Result<(), SnapshotError> {
@@ -70,6 +87,7 @@ fn send_lazily(
         group: 42,
         message: Bytes::from_static(message.as_bytes()),
         chunks: Box::new(parts),
+        bodies: Box::new(read_bodies),
         done: Box::new(move |outcome| done_tx.send(outcome).expect("the test waits")),
     };
     handle.transport().send_snapshot(to, snapshot);
@@ -156,6 +174,7 @@ fn a_receiver_that_goes_away_breaks_the_snapshot() {
         group: 42,
         message: Bytes::new(),
         chunks: Box::new(std::iter::repeat_with(|| state(1 << 20))),
+        bodies: Box::new(read_bodies),
         done: Box::new(move |outcome| done_tx.send(outcome).expect("the test waits")),
     };
     h1.transport().send_snapshot(2, snapshot);
@@ -176,6 +195,7 @@ fn a_shutdown_aborts_running_and_queued_transfers() {
             group,
             message: Bytes::new(),
             chunks: Box::new(std::iter::repeat_with(|| state(1 << 20))),
+            bodies: Box::new(read_bodies),
             done: Box::new(move |outcome| done_tx.send((group, outcome)).expect("the test waits")),
         }
     };

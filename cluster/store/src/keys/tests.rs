@@ -56,9 +56,10 @@ fn key_ranges_contain_exactly_their_group_or_generation() {
 #[test]
 fn every_flipped_bit_is_noticed_and_corrected() {
     let key = entry(1, 2, 3);
-    let mut written = Vec::new();
-    encode_entry(&key, &LogEntry { index: 3, term: 4, kind: 5, data: "payload".into() }, &[], &mut written);
-    assert_eq!(decode_record(&key, &written).and_then(split_entry), Some((4, 5, vec![], &b"payload"[..])));
+    let entry_at = |index| LogEntry { index, term: 4, kind: 5, data: "payload".into() };
+    let written = encode_record(&key, &[&entry_header(&entry_at(3), &[]), b"pay", b"", b"load"]);
+    let payload = Bytes::copy_from_slice(decode_record(&key, &written).expect("it is intact"));
+    assert_eq!(split_entry(3, &payload), Some(Stripped { entry: entry_at(3), references: Vec::new() }));
     for bit in 0..written.len() * 8 {
         let mut value = written.clone();
         value[bit / 8] ^= 1 << (bit % 8);
@@ -84,7 +85,8 @@ proptest::proptest! {
         run_len in proptest::prop_oneof![1..2_usize, 1..600_usize],
         bits in 1..=u8::MAX,
     ) {
-        let written = encode_record(b"key", &(0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>());
+        let written = (0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>();
+        let written = encode_record(b"key", &written.chunks(len / 3 + 1).collect::<Vec<_>>());
         let (mut value, stripe_len) = (written.clone(), parity::stripe_len(len));
         let places: Vec<_> = places.iter().map(|place| CRC_LEN + place % (value.len() - CRC_LEN)).collect();
         for place in &places {

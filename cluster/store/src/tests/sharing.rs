@@ -10,8 +10,9 @@ fn hold(group: GroupId, fillers: &[u8]) -> Write {
 
 /// The number of stored bodies, and of their holders.
 fn records(store: &RocksStore) -> [usize; 2] {
-    let rows = || store.db.iterator_cf(store.entries(), rocksdb::IteratorMode::Start).flatten();
-    [keys::BODY_KEY_LEN, keys::HOLDER_KEY_LEN].map(|len| rows().filter(|(key, _)| key.len() == len).count())
+    let rows = || store.disk.db.iterator_cf(store.entries(), rocksdb::IteratorMode::Start).flatten();
+    [keys::BODY_KEY_LEN, keys::BODY_KEY_LEN + keys::ENTRY_KEY_LEN]
+        .map(|len| rows().filter(|(key, _)| key.len() == len).count())
 }
 
 /// A store in which groups 1 and 2 hold a body that is in a blob file.
@@ -36,8 +37,8 @@ fn a_body_is_written_once_and_goes_with_its_last_holder_after_a_restart() -> Res
         let directory = Directory::new();
         let store = directory.open()?;
         store.write(&[hold(1, &[7, 7]), hold(2, &[7, 8])], false)?;
-        let batch = store.batch(&[hold(3, &[7])], &mut Removals::default());
-        assert!(batch.size_in_bytes() < 300);
+        store.write(&[hold(3, &[7]), removal(3)], false)?;
+        assert!(store.disk.files.list().expect("a directory").values().sum::<u64>() < 3 * BODY_LEN as u64);
         drop(store);
         let store = directory.open()?;
         assert_eq!(records(&store), [2, 3]);
@@ -46,8 +47,8 @@ fn a_body_is_written_once_and_goes_with_its_last_holder_after_a_restart() -> Res
         store.write(&[removal(1), hold(3, &[7]), hold(4, &[9]), removal(4)], false)?;
         assert_eq!((records(&store), store.entry(3, 1, 1)?), ([1, 1], Some(holder(1, 1, &[7]))));
         store.write(&[removal(3)], false)?;
-        store.db.compact_range_cf(store.entries(), None::<&[u8]>, None::<&[u8]>);
-        assert_eq!(records(&store), [0, 0]);
+        store.disk.db.compact_range_cf(store.entries(), None::<&[u8]>, None::<&[u8]>);
+        assert_eq!((records(&store), store.disk.places().from(std::ops::Bound::Unbounded).count()), ([0, 0], 0));
     }
     Ok(())
 }
@@ -68,28 +69,37 @@ fn a_damaged_body_is_damage_of_its_holders_until_any_holder_is_written() -> Resu
 }
 
 #[test]
-fn a_copy_of_a_store_does_not_write_a_flushed_body_again() -> Result<(), Error> {
-    let directory = flushed()?;
-    let len = |store: RocksStore| store.batch(&[hold(3, &[7])], &mut Removals::default()).size_in_bytes();
-    assert!(len(directory.open()?) > BODY_LEN && len(directory.open()?.trusting_bodies()) < BODY_LEN);
+fn a_stripped_entry_keeps_the_bodies_that_are_there_and_gets_the_others() -> Result<(), Error> {
+    let (sender, directory) = (Directory::new(), flushed()?);
+    let (sender, store) = (sender.open()?, directory.open()?);
+    sender.write(&[hold(3, &[7, 8])], false)?;
+    let stripped = sender.stripped_entry(3, 1, 1)?.expect("it is stored");
+    let [had, lacked] = [0, 1].map(|nth| stripped.references[nth].key);
+    let drops = [1, 2].map(|group| Write::DropGroup { group });
+    store.write(&[&[Write::AppendStripped { group: 3, generation: 1, stripped }], &drops[..]].concat(), false)?;
+    assert!(store.has_body(&had) && !store.has_body(&lacked) && store.entry(3, 1, 1).is_err());
+    store.write(&[Write::Body { group: 3, key: lacked, data: vec![8; BODY_LEN].into() }], false)?;
+    assert_eq!((store.entry(3, 1, 1)?, store.shared_bytes(3, 1)), (Some(holder(1, 1, &[7, 8])), 2 * BODY_LEN as u64));
     Ok(())
 }
 
 #[test]
-fn parity_corrects_a_body_and_it_is_written_anew() -> Result<(), Error> {
+fn parity_corrects_a_body() -> Result<(), Error> {
     let directory = flushed()?;
     damage(&directory, ".blob", |bytes| bytes[1_000] ^= 1);
-    let store = directory.open()?;
-    assert_eq!(store.entry(1, 1, 1)?, Some(holder(1, 1, &[7])));
-    assert!(store.entry_from_memory(1, 1, 1).is_ready());
+    assert_eq!(directory.open()?.entry(1, 1, 1)?, Some(holder(1, 1, &[7])));
     Ok(())
 }
 
 #[test]
 fn a_body_is_salvaged_from_a_file_that_rocksdb_cannot_use_and_stays_shared() -> Result<(), Error> {
-    for part in [".blob", "MANIFEST"] {
+    for part in [".sst", "MANIFEST"] {
         let (directory, new) = (flushed()?, Directory::new());
-        damage(&directory, part, |bytes| bytes.truncate(bytes.len() - 10));
+        // The table with the identity also has the states.
+        damage(&directory, part, |bytes| match bytes.windows(7).any(|name| name == b"rabbits") {
+            true => {}
+            false => bytes.truncate(bytes.len() - 10),
+        });
         let new = new.open()?;
         warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false)?;
         assert_eq!((records(&new), new.entry(2, 1, 1)?), ([1, 2], Some(holder(1, 1, &[7]))), "{part}");
@@ -102,11 +112,10 @@ fn an_entry_that_is_replaced_during_every_read_is_not_corrupt() -> Result<(), Er
     let directory = flushed()?;
     let (store, filler) = (directory.open()?, AtomicU32::new(1));
     store.write(&[hold(1, &[0])], false)?;
-    let read = store.with_bodies(|options, body| {
-        store.read_entry(1, 1, 1, &options, &|key, out| {
-            store.write(&[hold(1, &[filler.fetch_add(1, Ordering::Relaxed) as u8])], false)?;
-            body(key, out)
-        })
+    let read = store.twice(|mode| {
+        let stripped = store.read_stripped((1, 1, 1), mode)?.expect("it is stored");
+        store.write(&[hold(1, &[filler.fetch_add(1, Ordering::Relaxed) as u8])], false)?;
+        join(1, stripped, |key| store.read_body(key, mode)).map(Some)
     });
     assert!(read?.is_some());
     Ok(())
@@ -121,27 +130,6 @@ fn bodies_count_for_the_limit_of_a_read_and_upkeep_frees_their_space() -> Result
     assert_eq!(LogStore::entries(&store, 1, 1, 0..9, 3 * BODY_LEN)?.len(), 2);
     store.write(&[Write::DropGroup { group: 1 }], false)?;
     store.upkeep.sweep().expect("a healthy disk");
-    assert_eq!(number(&store.db, store.entries(), "rocksdb.live-blob-file-size"), 0);
-    Ok(())
-}
-
-#[test]
-fn a_batch_fits_the_buffer_that_it_begins_with() -> Result<(), Error> {
-    let directory = Directory::new();
-    let store = directory.open()?;
-    let large = entry(1, 1, 100_000);
-    for write in [
-        Write::SnapshotChunk { group: 1, generation: 1, snapshot_index: 1, number: 0, data: large.data.clone() },
-        Write::Append { group: 1, generation: 1, entries: vec![large], stored_last: 50 },
-        Write::State { group: 1, state: state(1) },
-        Write::DropGroup { group: 1 },
-        remove(1, 1, 1..20),
-        hold(1, &[1, 1, 2]),
-    ] {
-        let writes = [write];
-        let capacity = batch::capacity(&writes, &Holders::default().plan(&writes, store.find_bodies, |_| false));
-        let len = store.batch(&writes, &mut Removals::default()).size_in_bytes();
-        assert!((len..len + 1_000).contains(&capacity), "{capacity} bytes for {len}");
-    }
+    assert!(store.disk.files.list().expect("a directory").is_empty());
     Ok(())
 }

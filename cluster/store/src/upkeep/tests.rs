@@ -2,33 +2,35 @@ use bytes::Bytes;
 
 use super::*;
 use crate::suite::remove;
-use crate::tests::Directory;
-use crate::{LogEntry, LogStore, Removals, RocksStore, Write};
+use crate::tests::{Directory, append_one};
+use crate::{LogEntry, LogStore, RocksStore, Sizes, Write};
 
-const ENTRY: usize = 256 << 10;
+const SIZES: Sizes = Sizes { file: MIB, ..Sizes::MAX };
+/// The lengths of entries that lie in RocksDB, and in blob files.
+const LENS: [usize; 2] = [500, 16 << 10];
+const GROUPS: u64 = 10;
+const BYTES: u64 = 20 * MIB;
 
-/// Appends `count` entries of 256 KiB from `first` on.
-fn fill(store: &RocksStore, group: u64, first: u64, count: u64) {
-    let data = Bytes::from(vec![7; ENTRY]);
-    for index in first..first + count {
-        let entries = vec![LogEntry { index, term: 1, kind: 0, data: data.clone() }];
-        let append = Write::Append { group, generation: 1, entries, stored_last: index - 1 };
-        store.write(&[append], false).expect("a write");
+/// Appends entries of [`BYTES`] together to all groups in turns. Returns the last index.
+fn fill(store: &RocksStore, len: usize) -> u64 {
+    let (data, last) = (Bytes::from(vec![7; len]), BYTES / GROUPS / len as u64);
+    for index in 1..=last {
+        let append = |group| append_one(group, LogEntry { index, term: 1, kind: 0, data: data.clone() });
+        store.write(&Vec::from_iter((0..GROUPS).map(append)), false).expect("a write");
     }
-    store.db.flush_cf(store.entries()).expect("a flush");
+    store.disk.db.flush_cf(store.entries()).expect("a flush");
+    last
 }
 
 fn stored(store: &RocksStore) -> u64 {
-    ["rocksdb.total-sst-files-size", "rocksdb.total-blob-file-size"]
-        .iter()
-        .map(|property| number(&store.db, store.entries(), property))
-        .sum()
+    let files = store.disk.files.list().unwrap_or_else(|_| [(0, u64::MAX / 2)].into());
+    number(&store.disk.db, store.entries(), "rocksdb.total-sst-files-size") + files.values().sum::<u64>()
 }
 
-/// Runs upkeep sweeps until at most `most` bytes are stored. RocksDB's automatic compactions run concurrently.
-fn settles_at(store: &RocksStore, most: u64) {
+/// Calls `sweep` until at most `most` bytes are stored. RocksDB's automatic compactions run concurrently.
+fn settles_at(store: &RocksStore, most: u64, sweep: fn(&Upkeep) -> Result<(), Error>) {
     for _ in 0..6000 {
-        store.upkeep.sweep().expect("upkeep");
+        sweep(&store.upkeep).expect("upkeep");
         if stored(store) <= most {
             return;
         }
@@ -39,70 +41,55 @@ fn settles_at(store: &RocksStore, most: u64) {
 }
 
 #[test]
-fn a_drained_queue_gives_its_disk_back() {
-    let directory = Directory::new();
-    let store = directory.open().expect("a new store");
-    fill(&store, 1, 1, 400);
-    assert!(stored(&store) >= 100 * MIB);
-    for index in 1..400 {
-        store.write(&[remove(1, 1, index..index + 1)], false).expect("a write");
+fn space_comes_back_in_proportion_to_what_has_gone() {
+    for len in LENS {
+        let directory = Directory::new();
+        let store = directory.open_with(SIZES).expect("a new store");
+        let (last, full) = (fill(&store, len), stored(&store));
+        assert!(full >= BYTES);
+        for (groups, left) in [(0..3, 7), (3..6, 4), (6..9, 1)] {
+            store.write(&Vec::from_iter(groups.map(|group| remove(group, 1, 1..last + 1))), false).expect("a write");
+            settles_at(&store, full * left / GROUPS + MIB, Upkeep::sweep);
+        }
+        let kept = LogStore::entries(&store, 9, 1, 0..u64::MAX, usize::MAX).expect("a readable store");
+        assert_eq!(kept.len() as u64, last);
     }
-    // Only the file with the last entry remains. It is at most as large as the memtables that were flushed to it.
-    settles_at(&store, 50 * MIB);
-    assert_eq!(store.last_index(1, 1), Ok(Some(400)));
 }
 
 #[test]
-fn a_dropped_group_gives_its_disk_back() {
-    let directory = Directory::new();
-    let store = directory.open().expect("a new store");
-    fill(&store, 1, 1, 100);
-    fill(&store, 2, 1, 4);
-    store.write(&[Write::DropGroup { group: 1 }], false).expect("a write");
-    settles_at(&store, 2 * MIB);
-    assert_eq!(store.last_index(2, 1), Ok(Some(4)));
+fn the_thread_frees_dropped_groups_after_a_crash() {
+    for len in LENS {
+        let directory = Directory::new();
+        let store = directory.open_with(SIZES).expect("a new store");
+        fill(&store, len);
+        store.write(&Vec::from_iter((1..GROUPS).map(|group| Write::DropGroup { group })), true).expect("a write");
+        drop(store);
+        let mut store = directory.open_with(SIZES).expect("the same store");
+        store.upkeep.start().expect("a thread");
+        settles_at(&store, BYTES / GROUPS + MIB, |_| Ok(()));
+    }
 }
 
 #[test]
-fn a_tombstone_is_not_compacted_before_it_is_written() {
+fn a_copy_that_has_failed_is_not_tried_again_until_its_file_changes() -> Result<(), Error> {
     let directory = Directory::new();
-    let store = directory.open().expect("a new store");
-    store.upkeep.sweep().expect("upkeep");
-    let mut removals = Removals::default();
-    let _unwritten = store.batch(&[Write::DropGroup { group: 1 }], &mut removals);
-    assert_eq!(removals.ranges.len(), 1);
-    assert!(store.upkeep.shared.lock().ranges.is_empty());
-}
-
-#[test]
-fn a_dropped_group_gives_its_disk_back_after_a_crash() {
-    let directory = Directory::new();
-    let store = directory.open().expect("a new store");
-    fill(&store, 1, 1, 100);
-    store.write(&[Write::DropGroup { group: 1 }], true).expect("a write");
-    store.db.flush_cf(store.entries()).expect("a flush");
-    drop(store);
-    let store = directory.open().expect("the same store");
-    settles_at(&store, MIB);
-}
-
-#[test]
-fn sparse_blob_files_are_garbage_collected() {
-    let directory = Directory::new();
-    let store = directory.open().expect("a new store");
-    for part in 0..8 {
-        fill(&store, 1, 1 + part * 64, 64);
-    }
-    assert!(stored(&store) >= 128 * MIB);
-    // Keep every sixteenth entry, so that every file still has live data.
-    for index in (1..=512).filter(|index| index % 16 != 0) {
-        store.write(&[remove(1, 1, index..index + 1)], false).expect("a write");
-    }
-    settles_at(&store, 16 * MIB);
-    for index in (16..=512).step_by(16) {
-        let entry = store.entry(1, 1, index).expect("a readable store").expect("an entry that stayed");
-        assert_eq!(entry.data.len(), ENTRY);
-    }
+    let store = directory.open_with(SIZES)?;
+    let last = fill(&store, LENS[1]);
+    let store = (drop(store), directory.open_with(SIZES)?).1;
+    store.write(&Vec::from_iter((2..GROUPS).map(|group| Write::DropGroup { group })), false)?;
+    // This file opens, and fails to read.
+    let unreadable = store.disk.files.path(2);
+    std::fs::remove_file(&unreadable)
+        .and_then(|()| std::os::unix::fs::symlink("/proc/self/mem", &unreadable))
+        .expect("a link");
+    let mut collector = Collector::default();
+    assert!((0..100).any(|_| collector.step(&store.disk, true) == Ok(false)));
+    assert!(stored(&store) < 2 * BYTES / GROUPS + 2 * MIB && unreadable.is_symlink());
+    store.write(&[remove(1, 1, 1..2)], false)?;
+    assert_eq!(collector.step(&store.disk, true), Ok(true));
+    store.write(&[0, 1].map(|group| remove(group, 1, 1..last + 1)), false)?;
+    assert!(collector.step(&store.disk, true).is_ok() && !unreadable.is_symlink());
+    Ok(())
 }
 
 #[test]
@@ -121,7 +108,7 @@ fn replaced_snapshots_give_their_disk_back() {
             [chunk(0), chunk(1), Write::RemoveSnapshot { group: 1, generation: 1, snapshot_index: snapshot_index - 1 }];
         store.write(&writes, false).expect("a write");
         store.upkeep.sweep().expect("upkeep");
-        let size = number(&store.db, store.replicas(), "rocksdb.total-sst-files-size");
+        let size = number(&store.disk.db, store.replicas(), "rocksdb.total-sst-files-size");
         assert!(size < 64 * MIB, "{size} bytes after snapshot {snapshot_index}");
     }
     assert_eq!(store.snapshot_chunk(1, 1, 38, 0), Ok(None));

@@ -1,0 +1,285 @@
+//! Makes a write durable with one sync, whether or not it has records in a blob file, and recovers from a crash.
+//!
+//! ```text
+//! without such records:  its batch ─▶ RocksDB ─▶ sync of the write-ahead log
+//! with them:             records, journal ─▶ sync of the blob file ─▶ its batch ─▶ RocksDB
+//! ```
+//!
+//! A *journal* is a record with copies of all batches since the last sync. A start replays those that RocksDB lacks.
+//!
+//! Invariants:
+//! - RocksDB only gets the place of a record that is synced.
+//! - Each batch has a [`Mark`], in both column families. So RocksDB tells which writes it has, and where the others are.
+//! - A store that recovers fewer writes than it is known to have synced is damaged, and a start leaves it unchanged.
+//!   Otherwise an unreadable end is a torn tail. The file `SYNCED` tells what was synced, but it can lag after a power
+//!   cut. So each mark tells that too, also from behind an unreadable part.
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::{Buf as _, BufMut as _};
+use rocksdb::{ColumnFamily, DB, WriteBatch};
+
+use super::files::{self, Appender, Files};
+use super::{Error, entries, keys, replicas, shows_damage, unusable};
+
+/// The name of the file with the number of the last synced write: `number:u64 complement:u64`, little-endian.
+pub(super) const SYNCED: &str = "SYNCED";
+/// The key of a journal in a blob file. Its payload is `first_number:u64 (len:u32 batch)*`.
+const JOURNAL: [u8; 1] = [0];
+/// Writing a longer journal takes about as long as a second sync, which then takes its place.
+const JOURNAL_LEN_MAX: usize = 1 << 20;
+/// The writer creates this many files at a time, with one sync of the directory.
+const FILES_AHEAD: u32 = 8;
+
+/// What each batch says about itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Mark {
+    /// Random, so that no client can put a mark into a message.
+    store_id: [u8; 16],
+    /// The number of the write, counted from 1.
+    number: u64,
+    /// The number of the last write that was synced before this one began.
+    synced: u64,
+    /// The blob file and the offset at which the records of this write and of later ones begin.
+    file: u32,
+    offset: u32,
+}
+
+impl Mark {
+    const LEN: usize = 40;
+
+    fn encode(&self) -> Vec<u8> {
+        let numbers = [self.number, self.synced, u64::from(self.file) << 32 | u64::from(self.offset)];
+        keys::encode_record(&keys::MARK, &[self.store_id.as_slice(), numbers.map(u64::to_le_bytes).as_flattened()])
+    }
+
+    fn decode(value: &[u8]) -> Option<Self> {
+        let (&store_id, mut rest) = keys::decode_record(&keys::MARK, value)?.split_first_chunk()?;
+        let mut next = || rest.try_get_u64_le().ok();
+        let (number, synced, position) = (next()?, next()?, next()?);
+        Some(Self { store_id, number, synced, file: (position >> 32) as u32, offset: position as u32 })
+    }
+
+    /// What the last intact mark of this store in `bytes` says was synced.
+    fn last_synced_in(&self, bytes: &[u8]) -> u64 {
+        let values = bytes.windows(keys::value_len(Self::LEN)).rev();
+        let mut marks = values.filter(|value| value[keys::CRC_LEN..].starts_with(&self.store_id));
+        marks.find_map(Self::decode).map_or(0, |mark| mark.synced)
+    }
+}
+
+/// The writer's state.
+pub(super) struct Journal {
+    /// The mark of the next write.
+    next: Mark,
+    /// The blob file that `next` names, once it has records.
+    file: Option<Arc<File>>,
+    /// The even numbers below this one are those of files that are durably created.
+    created_end: u32,
+    /// The odd number that the next file of upkeep or of a rebuild gets.
+    next_odd: u32,
+    /// The batches since the last sync, as a journal has them. `None` if they are too long for one.
+    unsynced: Option<Vec<u8>>,
+    synced_file: File,
+}
+
+impl Journal {
+    /// Goes on after the write with the mark `last`, in files with numbers above `file_max`.
+    pub(super) fn open(directory: &Path, last: Option<Mark>, file_max: u32) -> io::Result<Self> {
+        let random = |_| RandomState::new().hash_one(directory) as u8;
+        let last = last.unwrap_or_else(|| Mark { store_id: std::array::from_fn(random), ..Mark::default() });
+        let file = (file_max.max(last.file) + 1).next_multiple_of(2);
+        Ok(Self {
+            // Nothing counts as synced until this process has synced it.
+            next: Mark { number: last.number + 1, file, offset: 0, ..last },
+            file: None,
+            created_end: file,
+            next_odd: file + 1,
+            unsynced: None,
+            synced_file: File::options().write(true).create(true).truncate(false).open(directory.join(SYNCED))?,
+        })
+    }
+
+    pub(super) fn take_odd_number(&mut self) -> u32 {
+        self.next_odd += 2;
+        self.next_odd - 2
+    }
+
+    /// The number and the length of the file that the writer appends to.
+    pub(super) fn position(&self) -> (u32, u64) {
+        (self.next.file, self.next.offset.into())
+    }
+
+    /// Makes the next records go to a new file.
+    pub(super) fn end_file(&mut self) {
+        (self.file, self.next.file, self.next.offset) = (None, self.next.file + 2, 0);
+    }
+
+    /// Begins the records of the next write.
+    pub(super) fn appender(&mut self, files: &Files) -> io::Result<Appender<Arc<File>>> {
+        let Mark { file: number, offset, .. } = self.next;
+        if number >= self.created_end {
+            self.created_end = number + 2 * FILES_AHEAD;
+            (number..self.created_end).step_by(2).try_for_each(|new| File::create_new(files.path(new)).map(drop))?;
+            files.sync_directory()?;
+            // This write syncs the write-ahead log too, which bounds the files that a start has to replay.
+            self.unsynced = None;
+        }
+        let file = self.file.take().map_or_else(|| files.open_next(number), Ok)?;
+        Ok(Appender::new(self.file.insert(file).clone(), number, offset))
+    }
+
+    /// Marks `batch` as the next write, and syncs its `records`. Returns whether that has made it durable.
+    pub(super) fn prepare(
+        &mut self,
+        db: &DB,
+        batch: &mut WriteBatch,
+        records: Option<Appender<Arc<File>>>,
+    ) -> io::Result<bool> {
+        let mark = self.next.encode();
+        batch.put_cf(replicas(db), keys::MARK, &mark);
+        batch.put_cf(entries(db), keys::copy(&keys::MARK), &mark);
+        self.unsynced.take_if(|unsynced| unsynced.len() + batch.size_in_bytes() > JOURNAL_LEN_MAX);
+        if let Some(unsynced) = &mut self.unsynced {
+            unsynced.put_u32_le(batch.size_in_bytes() as u32);
+            unsynced.put_slice(batch.data());
+        }
+        self.next.number += 1;
+        let Some(mut records) = records else { return Ok(false) };
+        if let Some(unsynced) = &self.unsynced {
+            records.append(&JOURNAL, &[&(self.next.synced + 1).to_le_bytes(), unsynced])?;
+        }
+        self.next.offset = records.len;
+        records.finish()?.sync_data()?;
+        Ok(self.unsynced.is_some())
+    }
+
+    /// Records that all writes so far are durable.
+    pub(super) fn synced(&mut self) {
+        self.next.synced = self.next.number - 1;
+        self.unsynced.get_or_insert_default().clear();
+        let bytes = [self.next.synced, !self.next.synced].map(u64::to_le_bytes);
+        if let Err(error) = self.synced_file.write_all_at(bytes.as_flattened(), 0) {
+            // Not fatal: the write has succeeded.
+            tracing::debug!(%error, "the last synced write is not recorded");
+        }
+    }
+}
+
+/// What a start finds.
+#[derive(Default)]
+pub(super) struct Recovery {
+    /// The batches that only journals have, in order, each with the number of its file.
+    batches: Vec<(u32, Vec<u8>)>,
+    /// Why the store lacks writes that it had synced, even with those.
+    pub(super) damage: Option<String>,
+}
+
+/// A journal that a start has read.
+struct Found {
+    file: u32,
+    first_number: u64,
+    batches: Vec<Vec<u8>>,
+    /// Whether a record of its write is corrupt.
+    is_torn: bool,
+}
+
+impl Recovery {
+    /// Compares what RocksDB has recovered with what was synced, and changes nothing.
+    pub(super) fn of(db: &DB, files: &Files) -> Result<Self, Error> {
+        let directory = &files.directory;
+        let recorded = read_for_check(&directory.join(SYNCED))?;
+        let number = |at| recorded.as_chunks().0.get(at).copied().map(u64::from_le_bytes);
+        let mut synced = number(0).filter(|synced| number(1) == Some(!synced)).unwrap_or(0);
+        let lens = files.list().map_err(|error| unusable(directory, &error))?;
+        let mark = match last_mark(db)? {
+            Ok(None) if synced == 0 && lens.is_empty() => return Ok(Self::default()),
+            Ok(Some(mark)) => mark,
+            Ok(None) => return Ok(Self { batches: Vec::new(), damage: Some("all its writes are missing".into()) }),
+            Err(damage) => return Ok(Self { batches: Vec::new(), damage: Some(damage.into()) }),
+        };
+        for file in fs::read_dir(directory).map_err(|error| unusable(directory, &error))?.flatten() {
+            if file.path().extension().is_some_and(|ending| ending == "log") {
+                synced = synced.max(mark.last_synced_in(&read_for_check(&file.path())?));
+            }
+        }
+        let mut found = Vec::new();
+        for (&file, _) in lens.range(mark.file..).filter(|(file, _)| *file % 2 == 0) {
+            let bytes = read_for_check(&files.path(file))?;
+            let bytes = bytes.get(if file == mark.file { mark.offset as usize } else { 0 }..).unwrap_or_default();
+            synced = synced.max(mark.last_synced_in(bytes));
+            found.extend(journals(file, bytes));
+        }
+        let (mut recovered, mut batches) = (mark.number, Vec::new());
+        for journal in found {
+            let last = journal.first_number + journal.batches.len() as u64 - 1;
+            if last > recovered && journal.first_number <= recovered + 1 && (!journal.is_torn || last <= synced) {
+                let new = journal.batches.into_iter().skip((recovered + 1 - journal.first_number) as usize);
+                batches.extend(new.map(|batch| (journal.file, batch)));
+                recovered = last;
+            }
+        }
+        let damage = || format!("its write-ahead log ends with write {recovered}, but write {synced} was synced");
+        Ok(Self { batches, damage: (recovered < synced).then(damage) })
+    }
+
+    pub(super) fn has_batches(&self) -> bool {
+        !self.batches.is_empty()
+    }
+
+    /// Gives RocksDB the batches that it lacks.
+    pub(super) fn replay(self, db: &DB, files: &Files) -> io::Result<()> {
+        for of_file in self.batches.chunk_by(|one, other| one.0 == other.0) {
+            // A process can be killed between its write and its sync.
+            File::open(files.path(of_file[0].0))?.sync_data()?;
+            of_file
+                .iter()
+                .try_for_each(|(_, batch)| db.write(WriteBatch::from_data(batch)))
+                .map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+}
+
+/// The mark of the last write that RocksDB has, or why nobody can tell. A copy in a damaged table does not count.
+pub(super) fn last_mark(db: &DB) -> Result<Result<Option<Mark>, &'static str>, Error> {
+    let read = |family: &ColumnFamily, key: &[u8]| match db.get_cf(family, key).or_else(|_| db.get_cf(family, key)) {
+        Ok(value) => Ok(value.map_or(Some(None), |value| Mark::decode(&value).map(Some))),
+        Err(error) if shows_damage(&error) => Ok(None),
+        Err(error) => Err(Error::Io(error.to_string())),
+    };
+    Ok(match (read(replicas(db), &keys::MARK)?, read(entries(db), &keys::copy(&keys::MARK))?) {
+        (Some(one), Some(other)) if one != other => Err("a part of its write-ahead log or a table is missing"),
+        (one, other) => one.or(other).ok_or("both records of its last write are corrupt"),
+    })
+}
+
+/// The intact journals among the records in `bytes`.
+fn journals(file: u32, bytes: &[u8]) -> impl Iterator<Item = Found> {
+    let mut is_torn = false;
+    files::records(bytes).filter_map(move |(key, value)| {
+        let is_intact = keys::decode_record(key, value).is_some();
+        is_torn |= !is_intact;
+        let mut payload = (key == JOURNAL && is_intact).then(|| files::payload(value))?;
+        let first_number = payload.try_get_u64_le().ok()?;
+        let batches = std::iter::from_fn(|| {
+            let len = payload.try_get_u32_le().ok()?;
+            payload.split_off(..len as usize).map(<[u8]>::to_vec)
+        });
+        Some(Found { file, first_number, batches: batches.collect(), is_torn: std::mem::take(&mut is_torn) })
+    })
+}
+
+/// A file's content; none if it is missing. An error of the device must neither make a check pass nor fail.
+pub(super) fn read_for_check(path: &Path) -> Result<Vec<u8>, Error> {
+    fs::read(path).or_else(|error| match error.kind() {
+        io::ErrorKind::NotFound => Ok(Vec::new()),
+        io::ErrorKind::PermissionDenied => Err(unusable(path.parent().unwrap_or(path), &error)),
+        _ => Err(Error::Io(format!("cannot read {}: {error}", path.display()))),
+    })
+}

@@ -1,0 +1,204 @@
+//! Reads and verifies records, wherever they lie.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+
+use bytes::{BufMut as _, Bytes};
+use rocksdb::{ColumnFamily, ReadOptions, ReadTier, Snapshot, WriteBatch};
+use warren_cluster::GroupId;
+use warren_cluster::log::bodies::{BodyKey, Remains, Stripped};
+use warren_cluster::log::{Error, LogEntry};
+use warren_cluster::metrics::METRICS;
+
+use super::files::{self, Place};
+use super::places::Key;
+use super::{RocksStore, keys, lock};
+
+/// How a read goes about it.
+#[derive(Clone, Copy)]
+pub(super) enum Mode<'a> {
+    Latest,
+    Within(&'a Snapshot<'a>),
+    /// Fails if it needs the disk.
+    FromMemory,
+    /// RocksDB checks nothing, and so must cache nothing.
+    Unverified,
+}
+
+impl Mode<'_> {
+    pub(super) fn options(self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        match self {
+            Self::Latest => {}
+            Self::Within(snapshot) => options.set_snapshot(snapshot),
+            Self::FromMemory => options.set_read_tier(ReadTier::BlockCache),
+            Self::Unverified => {
+                options.set_verify_checksums(false);
+                options.fill_cache(false);
+            }
+        }
+        options
+    }
+}
+
+impl RocksStore {
+    /// Reads, and reads a second time if that finds damage. An entry that is removed or moved during a read can seem to
+    /// have lost a body or a file, so damage only counts if a snapshot has it too. Other reads do without one, because it
+    /// takes RocksDB's mutex.
+    pub(super) fn twice<T>(&self, read: impl Fn(Mode<'_>) -> Result<T, Error>) -> Result<T, Error> {
+        match read(Mode::Latest) {
+            Err(error) if error.is_damage() => loop {
+                let deletions = self.disk.files.deletions();
+                match read(Mode::Within(&self.disk.db.snapshot())) {
+                    Err(Error::Damaged { .. }) if deletions != self.disk.files.deletions() => {}
+                    again => return again,
+                }
+            },
+            first => first,
+        }
+    }
+
+    pub(super) fn value(&self, family: &ColumnFamily, key: &[u8], mode: Mode<'_>) -> Result<Option<Vec<u8>>, Error> {
+        self.disk.db.get_cf_opt(family, key, &mode.options()).map_err(|error| self.read_error(&error))
+    }
+
+    /// Checks a value from RocksDB and returns its payload. An entry that its parity corrects is also written anew.
+    pub(super) fn payload<'a>(&self, family: &ColumnFamily, key: &[u8], value: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+        if let Some(payload) = keys::decode_record(key, value) {
+            return Some(Cow::Borrowed(payload));
+        }
+        let corrected = self.correct(key, value)?;
+        let payload = Cow::Owned(keys::decode_record(key, &corrected)?.to_vec());
+        let _writing = lock(&self.disk.journal);
+        if key.len() == keys::ENTRY_KEY_LEN && self.value(family, key, Mode::Unverified) == Ok(Some(value.to_vec())) {
+            let mut batch = WriteBatch::default();
+            batch.single_delete_cf(family, key);
+            batch.put_cf(family, key, corrected);
+            // If this fails or a crash undoes it, the next read corrects the value again.
+            let _ = self.disk.db.write(batch);
+        }
+        Some(payload)
+    }
+
+    fn correct(&self, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+        let corrected = keys::corrected(key, value)?;
+        tracing::warn!(path = %self.path().display(), "a damaged record is corrected from its parity: check the disk");
+        METRICS.corrections.inc();
+        Some(corrected)
+    }
+
+    /// The payload of an entry or a body, from the payload that RocksDB has for it. `None` if it is corrupt.
+    pub(super) fn follow(&self, key: &[u8], stored: &[u8], mode: Mode<'_>) -> Result<Option<Bytes>, Error> {
+        let Some(place) = Place::decode(stored) else { return Ok(Some(Bytes::copy_from_slice(stored))) };
+        let mut value = self.disk.files.read(place, !matches!(mode, Mode::FromMemory)).map_err(|error| {
+            let reason = format!("cannot read {}: {error}", self.disk.files.path(place.file).display());
+            match error.kind() {
+                io::ErrorKind::NotFound => Error::Damaged { path: self.path().into(), reason },
+                _ => Error::Io(reason),
+            }
+        })?;
+        if keys::decode_record(key, &value).is_none() {
+            let Some(corrected) = self.correct(key, &value) else { return Ok(None) };
+            self.disk.places().files.entry(place.file).and_modify(|usage| usage.has_corrections = true);
+            value = corrected;
+        }
+        let value = Bytes::from(value);
+        Ok(Some(value.slice_ref(files::payload(&value))))
+    }
+
+    /// Like [`RocksStore::follow`], from RocksDB's value.
+    pub(super) fn resolve(&self, key: &[u8], value: &[u8], mode: Mode<'_>) -> Result<Option<Bytes>, Error> {
+        self.payload(self.entries(), key, value).map_or(Ok(None), |stored| self.follow(key, &stored, mode))
+    }
+
+    /// `None` if the body is missing or corrupt.
+    pub(super) fn read_body(&self, key: &BodyKey, mode: Mode<'_>) -> Result<Option<Bytes>, Error> {
+        let (encoded, value) = (keys::body(key), self.value(self.entries(), &keys::body(key), mode)?);
+        let body = value.map_or(Ok(None), |value| self.resolve(&encoded, &value, mode));
+        if !matches!(body, Ok(Some(_))) && !matches!(mode, Mode::FromMemory) {
+            self.disk.places().note_damage(Key::Body(Box::new(*key)));
+        }
+        body
+    }
+
+    /// Decodes the entry that RocksDB has this key and value for.
+    pub(super) fn decode(&self, key: &[u8], value: &[u8], mode: Mode<'_>) -> Result<Stripped, Error> {
+        let (group, index) = keys::entry_group(key).zip(keys::entry_index(key)).unwrap_or_default();
+        let payload = self.resolve(key, value, mode).map_err(|error| entry_error(group, index, error))?;
+        payload.and_then(|payload| keys::split_entry(index, &payload)).ok_or(Error::Corrupt { group, index })
+    }
+
+    pub(super) fn read_stripped(
+        &self,
+        (group, generation, index): (GroupId, u32, u64),
+        mode: Mode<'_>,
+    ) -> Result<Option<Stripped>, Error> {
+        let key = keys::entry(group, generation, index);
+        let value = self.value(self.entries(), &key, mode).map_err(|error| entry_error(group, index, error))?;
+        value.map(|value| self.decode(&key, &value, mode)).transpose()
+    }
+
+    pub(super) fn read_entry(&self, at: (GroupId, u32, u64), mode: Mode<'_>) -> Result<Option<LogEntry>, Error> {
+        self.read_stripped(at, mode)?.map(|stripped| join(at.0, stripped, |key| self.read_body(key, mode))).transpose()
+    }
+
+    /// See [`warren_cluster::log::LogStore::remains`].
+    pub(super) fn read_remains(&self, key: &[u8]) -> Option<Remains> {
+        let (payload, damage) = self.read_with_damage(key)?;
+        let data = keys::split_entry(keys::entry_index(key)?, &payload)?;
+        let header_len = payload.len() - data.entry.data.len();
+        if damage[..header_len].contains(&1) {
+            return None;
+        }
+        let read = |key: BodyKey| Some((key, self.read_with_damage(&keys::body(&key))?));
+        let bodies: BTreeMap<_, _> = data.references.iter().filter_map(|reference| read(reference.key)).collect();
+        // The damage is put together in the same way as the data.
+        let damage = Stripped { entry: LogEntry { data: damage.slice(header_len..), ..data.entry }, ..data.clone() };
+        let join = |stripped: Stripped, part: fn(&(Bytes, Bytes)) -> &[u8]| {
+            let read = |key: &BodyKey, out: &mut Vec<u8>| {
+                out.put_slice(bodies.get(key).map_or(&[], part));
+                Ok::<_, Infallible>(())
+            };
+            stripped.join(read).ok()?
+        };
+        let (mut remains, mut end) = (join(data, |body| &body.0)?, 0);
+        for run in join(damage, |body| &body.1)?.entry.data.chunk_by(u8::eq) {
+            end += run.len();
+            remains.holes.extend((run[0] == 1).then(|| end - run.len()..end));
+        }
+        Some(remains)
+    }
+
+    /// The payload of an entry or a body, which may be damaged, and [`files::damage`] for it.
+    fn read_with_damage(&self, key: &[u8]) -> Option<(Bytes, Bytes)> {
+        let value = self.value(self.entries(), key, Mode::Latest).ok()??;
+        let stored = self.payload(self.entries(), key, &value)?;
+        if let Some(payload) = self.follow(key, &stored, Mode::Latest).ok()? {
+            return Some((payload.clone(), vec![0; payload.len()].into()));
+        }
+        let value = Bytes::from(self.disk.files.read(Place::decode(&stored)?, true).ok()?);
+        Some((value.slice_ref(files::payload(&value)), files::damage(key, &value).into()))
+    }
+}
+
+/// Makes an entry of `group` whole with the bodies that `read` returns.
+pub(super) fn join(
+    group: GroupId,
+    stripped: Stripped,
+    read: impl Fn(&BodyKey) -> Result<Option<Bytes>, Error>,
+) -> Result<LogEntry, Error> {
+    let index = stripped.entry.index;
+    let joined = stripped.join(|key, out| read(key).map(|body| out.put_slice(&body.unwrap_or_default())));
+    let joined = joined.map_err(|error| entry_error(group, index, error))?;
+    joined.and_then(Remains::whole).ok_or(Error::Corrupt { group, index })
+}
+
+/// Makes an error of the device name the entry that was being read.
+pub(super) fn entry_error(group: GroupId, index: u64, error: Error) -> Error {
+    match error {
+        Error::Io(reason) => Error::Unreadable { group, index, reason },
+        damage => damage,
+    }
+}

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 
 use warren_tests::amqp::fallible::{Connection, Event, Tags};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
-use warren_tests::load::Load;
+use warren_tests::load::{Load, open, publish, publisher, take_each_once};
 
 const QUEUE: &str = "disks";
 const SIZE_MIB: u64 = 400;
@@ -264,6 +264,34 @@ fn a_disk_that_gets_full_holds_publishers_back_until_there_is_space() {
     assert_eq!(next(&mut connection), Event::Unblocked);
     assert_eq!(next(&mut connection), Event::Confirmed(Tags { tag, multiple }));
     connection.close(PATIENCE).expect("a whole cluster serves");
+    end(cluster, disks);
+}
+
+#[test]
+fn a_node_without_room_for_a_rebuild_gives_up_entries_only_when_all_others_have_them() {
+    const COUNT: u64 = 3_000;
+    let (mut cluster, disks) = cluster(&[0], &[("WARREN_LIMITS_DISK_FREE_LIMIT", "0")]);
+    let mut connection = publisher(&cluster, 0);
+    // One at a time, these stay in RocksDB, and so take room in a copy.
+    (0..COUNT).for_each(|number| publish(&mut connection, QUEUE, [number.to_le_bytes().repeat(440)]));
+    cluster.await_healthy();
+    cluster.kill_all(&[0, 2]);
+    let data = cluster.data(0);
+    fs::remove_file(data.join("reserve"))
+        .and_then(|()| fs::write(data.join("damage"), "a test"))
+        .expect("a data directory");
+    disks[0].fill(24);
+    cluster.spawn(0);
+    await_some("the node waits", PATIENCE, || {
+        cluster.log(0).contains("the node keeps all of it").then_some(()).ok_or_else(|| cluster.tail(0))
+    });
+    cluster.start_node(2);
+    cluster.await_healthy();
+    assert!(cluster.log(0).contains("the store is replaced by a part of it"), "{}", cluster.tail(0));
+    assert!([1, 2].iter().all(|node| cluster.log(*node).contains("verifies its store")));
+    cluster.lead(1, QUEUE, 0);
+    let number = |body: &[u8]| u64::from_le_bytes(*body.last_chunk().expect("a whole body"));
+    take_each_once(&mut open(&cluster, 0), QUEUE, COUNT, |delivery| number(&delivery.body));
     end(cluster, disks);
 }
 

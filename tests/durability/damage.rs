@@ -177,6 +177,24 @@ fn a_node_recovers_from_a_corrupt_table_file() {
     one_of_three("table", in_file("sst", 400));
 }
 
+#[test]
+fn a_node_whose_store_is_damaged_again_and_again_stops() {
+    let mut cluster = Cluster::start();
+    let damage = |cluster: &mut Cluster| {
+        cluster.kill(2);
+        fs::write(cluster.data(2).join("damage"), "a test").expect("the directory can be written");
+    };
+    for _ in 0..3 {
+        damage(&mut cluster);
+        cluster.start_node(2);
+        await_mended(&mut cluster, 2);
+    }
+    damage(&mut cluster);
+    let failed = cluster.refused(2, &[]);
+    assert!(failed.status.code() == Some(74) && failed.log.contains("replaced 3 times"), "{}", failed.log);
+    cluster.finish();
+}
+
 /// A node that has lost its disk catches up from its peers.
 #[test]
 fn a_node_recovers_from_a_lost_disk() {

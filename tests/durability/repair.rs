@@ -7,15 +7,16 @@ use std::process::Command;
 use std::{fs, thread};
 
 use warren_tests::amqp::fallible::{Event, Tags};
+use warren_tests::amqp::method::QueueBind;
 use warren_tests::amqp::shorthand::drain;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
-use warren_tests::load::{cluster_with, declare, open, publish, publisher};
+use warren_tests::load::{await_confirms, cluster_with, declare, open, publish, publisher};
 
 const QUEUE: &str = "rots";
 const COUNT: u64 = 60;
-/// The sizes of bodies that RocksDB keeps in its tables, and in blob files. So many large ones cause two snapshots.
+/// The sizes of bodies. Only the large ones lie in blob files, and so many of them cause two snapshots.
 const SMALL: usize = 100;
-const MEDIUM: usize = 4_000;
+const MEDIUM: usize = 3_000;
 const LARGE: usize = 200_000;
 
 fn label(number: u64) -> String {
@@ -97,6 +98,67 @@ fn two_damaged_nodes_repair_each_other_while_the_third_is_down() {
         assert_eq!(cluster.data(0).join("set-aside").exists(), size == SMALL, "only a damaged table costs a copy");
         cluster.finish();
     }
+}
+
+/// A cluster in which [`QUEUE`] and these others get all that is published to `amq.fanout`.
+fn cluster_with_fanout(others: usize) -> Cluster {
+    let names = Vec::from_iter((0..others).map(|nth| format!("other-{nth}")).chain([QUEUE.to_owned()]));
+    let cluster = cluster_with(&Vec::from_iter(names.iter().map(|name| (name.as_str(), "quorum"))));
+    let mut connection = open(&cluster, 0);
+    for name in &names {
+        let bind = QueueBind { queue: name.as_str().into(), exchange: "amq.fanout".into(), ..Default::default() };
+        connection.call(&bind, PATIENCE).expect("the cluster is whole");
+    }
+    cluster
+}
+
+/// Publishes in one burst, so that neighbours share their entries.
+fn broadcast(cluster: &Cluster, count: u64, size: usize) {
+    let mut connection = publisher(cluster, 0);
+    for number in 0..count {
+        let mut body = label(number).into_bytes();
+        body.resize(size, b'.');
+        connection.publish_to("amq.fanout", "", &Default::default(), &body).expect("the node runs");
+    }
+    await_confirms(&mut connection, 0);
+}
+
+#[test]
+fn an_entry_is_put_together_from_copies_in_which_different_messages_are_damaged() {
+    for others in [0, 3] {
+        let mut cluster = cluster_with_fanout(others);
+        broadcast(&cluster, 4 * COUNT, 5_000);
+        stop(&mut cluster, true);
+        // Not all of these can be the last of their entries.
+        for first in [2 * COUNT, 2 * COUNT + 10, 3 * COUNT] {
+            (0..3).for_each(|node| rot(&cluster, node, first + 2 * node as u64));
+        }
+        start(&mut cluster);
+        assert_eq!(missing(&cluster, 4 * COUNT), [0; 0]);
+        assert!((0..3).any(|node| cluster.log(node).contains("put together from damaged copies")));
+        cluster.finish();
+    }
+}
+
+#[test]
+fn a_node_that_catches_up_gets_each_broadcast_once() {
+    const BYTES: u64 = 2 * COUNT * LARGE as u64;
+    let mut cluster = cluster_with_fanout(9);
+    cluster.kill(2);
+    broadcast(&cluster, 2 * COUNT, LARGE);
+    // What the other two write goes to their disks and to their sockets.
+    let written = |cluster: &mut Cluster, node| {
+        let counts = fs::read_to_string(format!("/proc/{}/io", cluster.pid(node))).expect("the node runs");
+        counts.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).expect("Linux counts that")
+    };
+    let before = written(&mut cluster, 0) + written(&mut cluster, 1);
+    cluster.start_node(2);
+    cluster.await_healthy();
+    cluster.lead(0, QUEUE, 2);
+    let (sent, stored) = (written(&mut cluster, 0) + written(&mut cluster, 1) - before, written(&mut cluster, 2));
+    assert!(sent < 3 * BYTES && (BYTES..2 * BYTES).contains(&stored), "{sent} sent and {stored} written for {BYTES}");
+    assert_eq!(missing(&cluster, 2 * COUNT), [0; 0]);
+    cluster.finish();
 }
 
 #[test]
@@ -259,11 +321,11 @@ fn a_store_that_was_set_aside_is_put_back() {
     let mut cluster = Cluster::prepare(&[]);
     cluster.start_single();
     declare(&cluster, &[(QUEUE, "quorum")]);
-    fill(&cluster, 0..COUNT, MEDIUM);
+    fill(&cluster, 0..COUNT, 2 * MEDIUM);
     stop(&mut cluster, true);
     let files = fs::read_dir(cluster.data(0).join("log")).expect("the store is a directory");
-    let blob = files.flatten().find(|file| file.path().extension().is_some_and(|ending| ending == "blob"));
-    let (blob, mislaid) = (blob.expect("the messages are flushed"), cluster.path(0).join("mislaid"));
+    let blob = files.flatten().find(|file| file.file_name() == "bodies-000002.blob");
+    let (blob, mislaid) = (blob.expect("the messages are in the first blob file"), cluster.path(0).join("mislaid"));
     fs::rename(blob.path(), &mislaid).expect("the store can be written");
     follow_guide(&cluster, 0, "# the store may be old");
     start(&mut cluster);

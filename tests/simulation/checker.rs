@@ -425,6 +425,11 @@ impl Checker {
         self.removed.extend(ended.filter(|_| catalog.is_some()));
     }
 
+    /// Notes that a node goes on with an old copy of its store, which may have queues that were deleted since.
+    pub(crate) fn forget_removals(&mut self, node: u64) {
+        self.removed.retain(|(of, _)| *of != node);
+    }
+
     /// Checks a queue replica after a step.
     pub(crate) fn queue(&mut self, node: u64, replica: &QueueReplica) {
         let (group, core) = (replica.queue().group, replica.core());

@@ -183,6 +183,7 @@ impl World {
         if let Some(node) = self.nodes.get_mut(&id) {
             (node.store, node.down_until_us) = (copy, self.now_us + RESTORE_US);
         }
+        self.checker.forget_removals(id);
         self.summary.old_copies += 1;
     }
 

@@ -162,6 +162,7 @@ impl Admin {
             "force_shrink_member_to_current_member" => self.force_shrink(vhost, queue).boxed(),
             "check_quorum" => self.check_quorum().boxed(),
             "admit_node" => self.admit_node(request).boxed(),
+            "verify_copies" => self.verify_copies(request).boxed(),
             "forget_cluster_node" => self.forget(node, request.is_set("leaves")).boxed(),
             "predict_node_loss" => self.node_loss(node).boxed(),
             "pause_reconciliation" => self.submit(redundancy::pause(true)),

@@ -42,6 +42,7 @@ mod changes;
 mod checks;
 pub mod clients;
 mod closing;
+pub mod copies;
 mod crashed;
 pub mod definitions;
 pub mod diagnostics;
@@ -211,6 +212,7 @@ pub struct State {
     actions_tx: actions::Sender,
     /// The first [`Order`] that an operator has given to this process. Later ones are ignored.
     orders: watch::Sender<Option<Order>>,
+    verification: watch::Sender<copies::Verification>,
 }
 
 impl Admin {
@@ -271,6 +273,7 @@ impl Admin {
                 scan_worker: browse::Worker::default(),
                 actions_tx,
                 orders: watch::Sender::new(None),
+                verification: watch::Sender::default(),
             }),
         }
     }

@@ -31,6 +31,8 @@ pub(super) enum Question {
     Leaves { node: u64 },
     /// Tells the node to restart its crashed replica of `group`. The answer has no rows.
     Resume { group: u64 },
+    /// Tells the node to read its whole store, unless it has for this id. One row: null until it is done, then whether it could.
+    Verify { id: u64 },
     /// Asks for the node's status and resource usage: one row of [`NodeFacts`](super::NodeFacts).
     Node,
     /// Asks which peers the node hears: one row, its part of [`Partitions`](super::Partitions).
@@ -103,6 +105,7 @@ impl Admin {
                 self.directory.deliver_always(*group, Inbound::Resume);
                 Vec::new()
             }
+            Question::Verify { id } => vec![json(&self.verify_here(*id))],
             Question::Peers => vec![self.heard_peers()],
             Question::Node => vec![json(&self.own_facts())],
             Question::Connections { with_channels, spans } => self.own_connections(*with_channels, *spans).await,

@@ -31,6 +31,8 @@ pub const OUTDATED: &str = "outdated";
 pub const REBUILD: &str = "rebuild";
 /// The directory with the logs that were replaced.
 pub const SET_ASIDE: &str = "set-aside";
+/// The file with the times of the latest replacements, in milliseconds since 1970.
+pub const REPLACED: &str = "replaced";
 
 /// Returns an incarnation greater than all earlier ones, after syncing it to disk.
 ///

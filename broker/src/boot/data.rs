@@ -50,12 +50,12 @@ impl Data {
         reserve.await_space(stage::failed_with()).await;
         let identity = identity(config);
         let was_member = vanished::check(data_dir)?;
-        rebuild::replace_if_marked(config, &identity)?;
+        let tls = certificates.cluster.as_ref();
+        rebuild::replace_if_marked(config, &identity, tls).await?;
         if data_dir.join(SET_ASIDE).exists() {
             // A node with a log does not ask to join, which it could not with the files that it keeps.
             std::fs::create_dir_all(data_dir.join(LOG)).context("the new store cannot be made")?;
         }
-        let tls = certificates.cluster.as_ref();
         let joined = stopped::answer_during(config, tls, joining::at_start(config, tls)).await?;
         let store: Arc<dyn LogStore> = loop {
             match RocksStore::open_with_memory(data_dir.join(LOG), &identity, config.limits.node_bytes_max() as u64) {

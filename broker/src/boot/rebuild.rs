@@ -6,7 +6,8 @@
 //! an operator ────────────────────▶ DATA_DIR/rebuild ──┘    and each replica repairs its gaps
 //! ```
 //!
-//! A single damaged entry needs none of this. [`salvage::copy`] decides which replicas keep their votes. A cluster of one
+//! A single damaged entry needs none of this. The new store shares the old one's blob files, and [`room`] decides what
+//! happens if the rest does not fit. [`salvage::copy`] decides which replicas keep their votes. A cluster of one
 //! cannot tell what its store has forgotten, so only an operator can make it go on with such a store.
 
 use std::fs;
@@ -19,29 +20,35 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use warren_admin::Admin;
+use warren_admin::copies::Verification;
 use warren_cluster::group::Event;
-use warren_cluster::group::salvage::{self, Copied};
+use warren_cluster::group::salvage::{self, Copied, Keeps};
 use warren_cluster::log::scrub::Scrub;
 use warren_cluster::log::{self, Identity, LogStore, ReplicaState, Write};
+use warren_cluster::tls::Credentials;
 use warren_cluster::{GroupId, NodeId};
 use warren_config::Config;
 use warren_core::metadata::{GROUP, View};
 use warren_core::name::node_id;
 use warren_host::data_dir::{
-    self, DAMAGE, DIRECTORY, INCARNATION, JOINED, LOG, OUTDATED, REBUILD, RECOVERED, SET_ASIDE, remove,
+    self, DAMAGE, DIRECTORY, INCARNATION, JOINED, LOG, OUTDATED, REBUILD, RECOVERED, REPLACED, SET_ASIDE, remove,
 };
 use warren_runtime::directory::{Directory, Inbound};
 use warren_runtime::queue::bodies::find_bodies;
 use warren_runtime::{clock, fatal};
 use warren_store::{DamagedStore, RocksStore};
 
+mod room;
+
 /// The directory in which the new store is prepared.
 pub(super) const NEW_LOG: &str = "log.new";
+/// The directory to which an old store moves if there is no room to set it aside.
+const GIVEN_UP: &str = "log.old";
 /// The file in a set-aside store that names the queues for which it is kept.
 const KEPT_FOR: &str = "KEPT-FOR";
 /// The file in a set-aside store that says that all of it was copied.
 const COPIED: &str = "COPIED";
-/// With this many stores set aside within [`RECENT_MS`], the disk damages data faster than the node catches up.
+/// With this many stores replaced within [`RECENT_MS`], the disk is failing.
 const RECENT_MAX: usize = 3;
 const RECENT_MS: u64 = 3_600_000;
 /// The scrub reads this much and then pauses, which takes about 3 % of a slow cloud volume's throughput.
@@ -57,8 +64,13 @@ const TURN_SPREAD: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// [`log::Error::Damaged`] if only an operator may replace this store.
-pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow::Result<()> {
+pub(super) async fn replace_if_marked(
+    config: &Config,
+    identity: &Identity,
+    tls: Option<&Credentials>,
+) -> anyhow::Result<()> {
     let dir = &config.node.data_dir;
+    remove(&dir.join(GIVEN_UP))?;
     let (damage, outdated, order) = (dir.join(DAMAGE), dir.join(OUTDATED), dir.join(REBUILD));
     let is_garbled = |name| data_dir::is_garbled(&dir.join(name));
     if is_garbled(INCARNATION)? {
@@ -86,18 +98,16 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
             let reason = format!("{reason}; {why} create the file {} to go on with what can be read", order.display());
             Err(log::Error::Damaged { path: log.clone(), reason }.into())
         };
-        let recent = set_aside(dir).filter(|(at_ms, _)| at_ms + RECENT_MS > clock::wall_ms());
-        if recent.count() >= RECENT_MAX && !order.exists() {
+        let mut recent: Vec<u64> =
+            data_dir::stored_json(&dir.join(REPLACED), "a list").ok().flatten().unwrap_or_default();
+        recent.retain(|at_ms| at_ms + RECENT_MS > clock::wall_ms());
+        if recent.len() >= RECENT_MAX && !order.exists() {
             return refuse(&format!("it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"));
         }
-        remove(&new_log)?;
-        let new = RocksStore::open(&new_log, identity)?.sharing(find_bodies);
-        let Copied { is_complete, has_all_replicas } = copy(&source, &new, identity, outdated.exists(), order.exists())
-            .inspect_err(|_| {
-                tracing::error!(
-                    reason,
-                    "the store cannot be rebuilt, and is unchanged. A rebuild needs room for a second copy"
-                );
+        let copy = |keeps: Keeps<'_>| copy(&source, &new_log, identity, outdated.exists(), order.exists(), keeps);
+        let room::Rebuilt { new, copied: Copied { is_complete, has_all_replicas }, has_given_up } =
+            room::copy_within(config, tls, &new_log, source == log, &copy).await.inspect_err(|_| {
+                tracing::error!(reason, "the store cannot be rebuilt, and is unchanged");
                 drop(remove(&new_log));
             })?;
         let has_seeds = config.cluster.seeds.iter().any(|seed| seed.name != config.node.name);
@@ -124,15 +134,23 @@ pub(super) fn replace_if_marked(config: &Config, identity: &Identity) -> anyhow:
         if source != log {
             data_dir::store_text(&log.join(KEPT_FOR), "all queues: an older store has taken its place")?;
         }
+        recent.push(clock::wall_ms());
+        data_dir::store_json(&dir.join(REPLACED), &recent)?;
         let place = dir.join(SET_ASIDE).join(clock::wall_ms().to_string());
         fs::create_dir_all(dir.join(SET_ASIDE)).with_context(|| format!("{} cannot be made", place.display()))?;
-        data_dir::rename(&log, &place)?;
-        tracing::warn!(
-            reason,
-            is_complete,
-            place = %place.display(),
-            "the store is copied and set aside; it takes disk space until the node has caught up"
-        );
+        if has_given_up {
+            data_dir::rename(&log, &dir.join(GIVEN_UP))?;
+            remove(&dir.join(GIVEN_UP))?;
+            tracing::warn!(reason, "the store is replaced by a part of it; the node fetches the rest from the others");
+        } else {
+            data_dir::rename(&log, &place)?;
+            tracing::warn!(
+                reason,
+                is_complete,
+                place = %place.display(),
+                "the store is copied and set aside; it takes disk space until the node has caught up"
+            );
+        }
     }
     if new_log.exists() {
         data_dir::rename(&new_log, &log)?;
@@ -151,26 +169,29 @@ fn source(dir: &Path) -> anyhow::Result<PathBuf> {
     place.with_context(|| format!("{} must be empty or name a directory in {SET_ASIDE}, not {name:?}", order.display()))
 }
 
-/// Copies what can be read from the store in `source`.
+/// Copies what can be read from the store in `source` into a new one in `new_log`.
 fn copy(
     source: &Path,
-    new: &RocksStore,
+    new_log: &Path,
     identity: &Identity,
     is_outdated: bool,
     is_ordered: bool,
-) -> Result<Copied, log::Error> {
-    match DamagedStore::open(source, identity, is_ordered).map(Arc::new) {
+    keeps: Keeps<'_>,
+) -> Result<(RocksStore, Copied), log::Error> {
+    let new = RocksStore::open(new_log, identity)?.sharing(find_bodies);
+    let copied = match DamagedStore::open(source, identity, is_ordered).map(Arc::new) {
         Ok(old) => {
             new.share_files_of(&old);
-            let copied = salvage::copy(&*old, new, is_outdated || is_ordered || old.has_forgotten())?;
-            Ok(Copied { is_complete: copied.is_complete && !old.has_forgotten(), ..copied })
+            let copied = salvage::copy_some(&*old, &new, is_outdated || is_ordered || old.has_forgotten(), keeps)?;
+            Copied { is_complete: copied.is_complete && !old.has_forgotten(), ..copied }
         }
         Err(error) if error.is_damage() => {
             tracing::error!(%error, "nothing can be read from the old store");
-            Ok(Copied::default())
+            Copied::default()
         }
-        Err(error) => Err(error),
-    }
+        Err(error) => return Err(error),
+    };
+    Ok((new, copied))
 }
 
 /// The stores that were set aside, each with the time of that in milliseconds since 1970.
@@ -196,6 +217,28 @@ impl Keeper {
         if has_joined.wait_for(|has_joined| *has_joined).await.is_err() {
             return;
         }
+        tokio::join!(self.keep(), self.verify_on_request());
+    }
+
+    /// Reads the whole store without pauses whenever another node is about to rely on it: see [`room`].
+    async fn verify_on_request(&self) {
+        let mut requests = self.admin.verification().subscribe();
+        while let Ok(id) =
+            requests.wait_for(|asked| asked.id > 0 && asked.is_intact.is_none()).await.map(|asked| asked.id)
+        {
+            tracing::info!("the node verifies its store for another that has no room to rebuild its own");
+            let is_intact = Some(matches!(self.read_store(Duration::ZERO).await, Ok(Ok(true))));
+            self.admin.verification().send_if_modified(|latest| {
+                let is_answer = latest.id == id;
+                if is_answer {
+                    *latest = Verification { id, is_intact };
+                }
+                is_answer
+            });
+        }
+    }
+
+    async fn keep(&self) {
         for (_, place) in set_aside(&self.data_dir) {
             if let Err(error) = self.release(place.clone()).await {
                 tracing::error!(place = %place.display(), %error, "a set-aside store stays");
@@ -244,7 +287,7 @@ impl Keeper {
     /// Reads the whole store once. A damaged record goes to its replica. A damaged file restarts the node, but only
     /// when all other replicas can vote: the damage has done no harm yet, and the queues need this node's votes.
     async fn scrub(&self) -> anyhow::Result<()> {
-        let Err(error) = self.read_store().await? else {
+        let Err(error) = self.read_store(SCRUB_STEP_PAUSE).await? else {
             return Ok(());
         };
         if !error.is_damage() {
@@ -259,10 +302,11 @@ impl Keeper {
         }
     }
 
-    async fn read_store(&self) -> anyhow::Result<Result<(), log::Error>> {
-        let mut pass = None;
+    /// Returns whether every record was intact.
+    async fn read_store(&self, pause: Duration) -> anyhow::Result<Result<bool, log::Error>> {
+        let (mut pass, mut is_intact) = (None, true);
         loop {
-            sleep(SCRUB_STEP_PAUSE).await;
+            sleep(pause).await;
             let store = self.store.clone();
             let step = spawn_blocking(move || {
                 let mut scrub = pass.map_or_else(|| Scrub::new(&*store), Ok)?;
@@ -272,9 +316,10 @@ impl Keeper {
                 Ok((Ok(true), scrub)) => Some(scrub),
                 Ok((Err(error), scrub)) if let Some(group) = error.repairable_by() => {
                     self.directory.deliver_always(group, Inbound::Group(Event::Damaged(error.into())));
+                    is_intact = false;
                     Some(scrub)
                 }
-                ended => return Ok(ended.and_then(|(step, _)| step.map(drop))),
+                ended => return Ok(ended.and_then(|(step, _)| step.map(|_| is_intact))),
             };
         }
     }

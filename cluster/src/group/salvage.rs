@@ -36,6 +36,9 @@ pub struct Copied {
     pub has_all_replicas: bool,
 }
 
+/// Whether an entry of a group is to be copied.
+pub type Keeps<'a> = &'a dyn Fn(GroupId, &LogEntry) -> bool;
+
 /// Copies all replicas into the empty store `to`, and syncs it.
 ///
 /// `has_forgotten` says that `from` may lack writes that it had synced. Its replicas then have no vote until they have
@@ -44,7 +47,17 @@ pub struct Copied {
 /// # Errors
 /// Those that are no damage, such as an error of the device.
 pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool) -> Result<Copied, Error> {
-    let mut copy = Copy { from, to, is_complete: true };
+    copy_some(from, to, has_forgotten, &|_, _| true)
+}
+
+/// Like [`copy`], without the entries that `keeps` refuses. Their replicas fetch them as they fetch damaged ones.
+pub fn copy_some(
+    from: &dyn LogStore,
+    to: &dyn LogStore,
+    has_forgotten: bool,
+    keeps: Keeps<'_>,
+) -> Result<Copied, Error> {
+    let mut copy = Copy { from, to, keeps, is_complete: true };
     let groups = copy.readable(from.groups())?;
     let mut has_all_replicas = groups.is_some() && !has_forgotten;
     for group in groups.unwrap_or_default() {
@@ -62,6 +75,7 @@ pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool) -> Resu
 struct Copy<'a> {
     from: &'a dyn LogStore,
     to: &'a dyn LogStore,
+    keeps: Keeps<'a>,
     is_complete: bool,
 }
 
@@ -109,7 +123,9 @@ impl Copy<'_> {
                     state.term = state.term.max(entry.term);
                 }
                 (next, last) = (entry.index + 1, last.max(entry.index));
-                appends.push(Write::Append { group, generation, entries: vec![entry], stored_last: 0 });
+                if (self.keeps)(group, &entry) {
+                    appends.push(Write::Append { group, generation, entries: vec![entry], stored_last: 0 });
+                }
             }
             self.to.write(&appends, false)?;
         }

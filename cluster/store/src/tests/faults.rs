@@ -65,9 +65,9 @@ fn numbers(store: &dyn LogStore) -> Result<Vec<u64>, Error> {
     GROUPS.iter().map(|group| Ok(store.state(*group)?.map_or(0, |state| state.commit))).collect()
 }
 
-fn contents(store: &dyn LogStore) -> Result<Vec<(Vec<LogEntry>, Option<Bytes>)>, Error> {
+fn contents(store: &dyn LogStore) -> Result<impl PartialEq + use<>, Error> {
     let of = |group| Ok((store.entries(group, 1, 0..u64::MAX, usize::MAX)?, store.snapshot_chunk(group, 1, 1, 0)?));
-    GROUPS.into_iter().map(of).collect()
+    GROUPS.into_iter().map(of).collect::<Result<Vec<_>, _>>()
 }
 
 fn random_write(random: &mut Random, group: GroupId, number: u64, last: &mut u64) -> Write {
@@ -141,7 +141,8 @@ fn compare(
     if GROUPS.iter().zip(&found).any(|(group, found)| reported.get(group).is_some_and(|reported| found < reported)) {
         return Err(format!("it has the requests {found:?}, but {reported:?} were reported as synced"));
     }
-    (contents(store).map_err(text)? == contents(model).map_err(text)?).then_some(()).ok_or("the contents differ".into())
+    let is_equal = contents(store).map_err(text)? == contents(model).map_err(text)?;
+    if is_equal { Ok(()) } else { Err("the contents differ".into()) }
 }
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {

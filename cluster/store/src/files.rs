@@ -124,7 +124,7 @@ impl Files {
 
     pub(super) fn delete(&self, number: u32) -> io::Result<()> {
         self.deletions.fetch_add(1, Ordering::SeqCst);
-        // Its last handle frees a file's blocks, so that must not be dropped under the lock.
+        // An open file would keep its blocks.
         lock(&self.recent).retain(|(recent, _)| *recent != number);
         fs::remove_file(self.path(number))
     }

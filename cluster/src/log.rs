@@ -77,6 +77,15 @@ pub enum Write {
         /// The entry.
         stripped: Stripped,
     },
+    /// Stores what is left of an entry, for a repair. It reads as corrupt.
+    Remains {
+        /// The group that the entry belongs to.
+        group: GroupId,
+        /// The generation, which must have no entry at this index.
+        generation: u32,
+        /// The entry.
+        remains: Remains,
+    },
     /// Stores a body that an entry holds, unless the store has it.
     Body {
         /// The group of that entry.
@@ -147,6 +156,7 @@ impl Write {
         match self {
             Self::Append { group, .. }
             | Self::AppendStripped { group, .. }
+            | Self::Remains { group, .. }
             | Self::Body { group, .. }
             | Self::State { group, .. }
             | Self::Remove { group, .. }
@@ -167,6 +177,7 @@ impl Write {
                 let entries = |range: &Range<u64>| range.end.saturating_sub(range.start).min(REMOVED_SINGLY_MAX);
                 ranges.iter().map(|range| RECORD * entries(range) as usize).sum()
             }
+            Self::Remains { remains, .. } => RECORD + remains.entry.data.len(),
             Self::AppendStripped { stripped, .. } => RECORD + stripped.len(),
             Self::SnapshotChunk { data, .. } | Self::Body { data, .. } => RECORD + data.len(),
             Self::RemoveSnapshot { .. } | Self::DropGeneration { .. } | Self::DropGroup { .. } => RECORD,
@@ -228,9 +239,9 @@ pub trait LogStore: Send + Sync + 'static {
         Ok(self.entry(group, generation, index)?.map(|entry| Stripped { entry, references: Vec::new() }))
     }
 
-    /// What is intact of a corrupt entry; `None` if the store cannot tell.
-    fn remains(&self, _group: GroupId, _generation: u32, _index: u64) -> Option<Remains> {
-        None
+    /// What is intact of a corrupt entry; `None` if nothing is known to be. Fails only with an error of the device.
+    fn remains(&self, _group: GroupId, _generation: u32, _index: u64) -> Result<Option<Remains>, Error> {
+        Ok(None)
     }
 
     /// Whether this body is stored, and no read has found it damaged. Never waits for the disk.

@@ -192,8 +192,8 @@ impl LogStore for Store {
         self.read(group, index, self.memory.stripped_entry(group, generation, index))
     }
 
-    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Option<Remains> {
-        self.read(group, index, Ok(self.memory.remains(group, generation, index))).ok()?
+    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
+        self.read(group, index, self.memory.remains(group, generation, index))
     }
 
     fn has_body(&self, key: &BodyKey) -> bool {

@@ -303,7 +303,9 @@ impl<M: Machine> GroupCore<M> {
         for (index, fault) in repair.wanted.clone() {
             let term = self.term_at(index);
             let put = |entry| Write::Append { group, generation, entries: vec![entry], stored_last: index };
-            let copy = self.peers.copy_of(index, term, || self.remains(index)).map(Cure::Copy);
+            let own = if self.peers.has_remains(index) { self.remains(index) } else { Ok(None) };
+            let fault = if own.is_ok() { fault } else { Fault::Device };
+            let copy = self.peers.copy_of(index, term, own.ok().flatten()).map(Cure::Copy);
             match copy.or_else(|| self.cure_without_copy(repair, index, fault).filter(|_| !is_blocked)) {
                 Some(Cure::Copy(entry)) => {
                     assert_eq!(

@@ -114,8 +114,14 @@ impl Copy<'_> {
                 knows_end |= next <= last + 1;
                 break;
             }
-            next += 1;
             let mut appends = Vec::new();
+            if entries.is_none() && next <= last {
+                // Another copy may be damaged too, in another place.
+                let remains = self.readable(self.from.remains(group, generation, next))?.flatten();
+                let remains = remains.filter(|remains| !remains.holes.is_empty());
+                appends.extend(remains.map(|remains| Write::Remains { group, generation, remains }));
+            }
+            next += 1;
             for entry in entries.unwrap_or_default() {
                 // The write that recorded the start of a term can be among the forgotten ones.
                 if state.terms.last().is_none_or(|start| start.term < entry.term) {

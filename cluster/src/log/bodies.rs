@@ -182,6 +182,7 @@ impl Holders {
                 }
             }
             Write::AppendStripped { .. }
+            | Write::Remains { .. }
             | Write::Body { .. }
             | Write::State { .. }
             | Write::SnapshotChunk { .. }

@@ -39,6 +39,8 @@ struct Content {
     entries: BTreeMap<EntryKey, LogEntry>,
     /// For the entries that have any.
     references: BTreeMap<EntryKey, Vec<Reference>>,
+    /// For the entries of which only remains are stored.
+    holes: BTreeMap<EntryKey, Vec<Range<usize>>>,
     bodies: BTreeMap<BodyKey, Bytes>,
     holders: BTreeSet<(Holder, BodyKey)>,
     states: BTreeMap<GroupId, ReplicaState>,
@@ -155,7 +157,8 @@ impl MemoryStore {
     pub fn corrupt_records(&self) -> Vec<Record> {
         let now = &self.lock().now;
         let holders = now.holders.iter().filter(|(_, key)| now.corrupt.contains(&Record::Body(*key)));
-        let holders = holders.map(|&((group, generation, index), _)| Record::Entry(group, generation, index));
+        let holders = holders.map(|(holder, _)| holder).chain(now.holes.keys());
+        let holders = holders.map(|&(group, generation, index)| Record::Entry(group, generation, index));
         now.corrupt.iter().copied().chain(holders).filter(|record| now.holds(*record)).collect()
     }
 
@@ -199,7 +202,9 @@ impl Content {
             out.extend_from_slice(self.body(key).map_or(&[], |body| body));
             Ok(())
         });
-        joined.ok()?
+        let mut remains = joined.ok()??;
+        remains.holes.extend(self.holes.get(&key).cloned().unwrap_or_default());
+        Some(remains)
     }
 
     /// Joins a stored entry with its bodies.
@@ -239,6 +244,7 @@ impl Content {
                     self.corrupt.remove(&Record::Entry(*group, *generation, entry.index));
                     let key = (*group, *generation, entry.index);
                     self.references.remove(&key);
+                    self.holes.remove(&key);
                     if !references.is_empty() {
                         entry.data = bodies::strip(&entry.data, references).concat().into();
                         self.references.insert(key, references.clone());
@@ -251,6 +257,11 @@ impl Content {
                 self.corrupt.remove(&Record::Entry(*group, *generation, stripped.entry.index));
                 self.references.insert(key, stripped.references.clone());
                 self.entries.insert(key, stripped.entry.clone());
+            }
+            Write::Remains { group, generation, remains } => {
+                let key = (*group, *generation, remains.entry.index);
+                self.holes.insert(key, remains.holes.clone());
+                self.entries.insert(key, remains.entry.clone());
             }
             Write::Body { .. } => {}
             Write::State { group, state } => {
@@ -288,6 +299,7 @@ impl Content {
         let keys: Vec<EntryKey> = self.entries.range(range).map(|(key, _)| *key).collect();
         for key in keys {
             self.entries.remove(&key);
+            self.holes.remove(&key);
             self.references.remove(&key);
         }
     }
@@ -349,11 +361,12 @@ impl LogStore for MemoryStore {
     }
 
     fn stripped_entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Stripped>, Error> {
-        self.lock().now.stripped((group, generation, index))
+        let (now, key) = (&self.lock().now, (group, generation, index));
+        if now.holes.contains_key(&key) { Err(Error::Corrupt { group, index }) } else { now.stripped(key) }
     }
 
-    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Option<Remains> {
-        self.lock().now.remains((group, generation, index))
+    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
+        Ok(self.lock().now.remains((group, generation, index)))
     }
 
     fn has_body(&self, key: &BodyKey) -> bool {

@@ -74,6 +74,10 @@ impl Batch<'_, '_> {
                     let (entry, key) = (&stripped.entry, keys::entry(*group, *generation, stripped.entry.index));
                     self.put_entry(key, entry, &stripped.references, &[&entry.data], uses_file)?;
                 }
+                Write::Remains { group, generation, remains } => {
+                    let key = Key::Entry(keys::entry(*group, *generation, remains.entry.index));
+                    self.commit.put_in_file(key, &[&keys::remains_header(remains), &remains.entry.data])?;
+                }
                 Write::Body { .. } => {}
                 Write::State { group, state } => {
                     // No other node can tell how this one has voted, so the state goes into two files.

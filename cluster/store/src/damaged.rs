@@ -13,6 +13,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB, DBRecoveryMode};
 use warren_cluster::GroupId;
+use warren_cluster::log::bodies::Remains;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
 use super::files::{Files, Place};
@@ -178,6 +179,10 @@ impl LogStore for DamagedStore {
             let stripped = keys::split_entry(index, &self.entry_or_body(&keys::entry(group, generation, index))?.1)?;
             join(group, stripped, |key| Ok(self.entry_or_body(&keys::body(key)).map(|found| found.1))).ok().map(Some)
         })
+    }
+
+    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
+        self.rescue(self.store.remains(group, generation, index), |_| None)
     }
 
     fn snapshot_chunk(

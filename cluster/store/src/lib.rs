@@ -437,8 +437,8 @@ impl LogStore for RocksStore {
         self.twice(|mode| self.read_stripped((group, generation, index), mode))
     }
 
-    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Option<Remains> {
-        self.read_remains(&keys::entry(group, generation, index))
+    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
+        self.read_remains(&keys::entry(group, generation, index), index)
     }
 
     fn has_body(&self, key: &BodyKey) -> bool {

@@ -92,13 +92,7 @@ impl RocksStore {
     /// The payload of an entry or a body, from the payload that RocksDB has for it. `None` if it is corrupt.
     pub(super) fn follow(&self, key: &[u8], stored: &[u8], mode: Mode<'_>) -> Result<Option<Bytes>, Error> {
         let Some(place) = Place::decode(stored) else { return Ok(Some(Bytes::copy_from_slice(stored))) };
-        let mut value = self.disk.files.read(place, !matches!(mode, Mode::FromMemory)).map_err(|error| {
-            let reason = format!("cannot read {}: {error}", self.disk.files.path(place.file).display());
-            match error.kind() {
-                io::ErrorKind::NotFound => Error::Damaged { path: self.path().into(), reason },
-                _ => Error::Io(reason),
-            }
-        })?;
+        let mut value = self.read_file(place, mode)?;
         if keys::decode_record(key, &value).is_none() {
             let Some(corrected) = self.correct(key, &value) else { return Ok(None) };
             self.disk.places().files.entry(place.file).and_modify(|usage| usage.has_corrections = true);
@@ -106,6 +100,16 @@ impl RocksStore {
         }
         let value = Bytes::from(value);
         Ok(Some(value.slice_ref(files::payload(&value))))
+    }
+
+    fn read_file(&self, place: Place, mode: Mode<'_>) -> Result<Vec<u8>, Error> {
+        self.disk.files.read(place, !matches!(mode, Mode::FromMemory)).map_err(|error| {
+            let reason = format!("cannot read {}: {error}", self.disk.files.path(place.file).display());
+            match error.kind() {
+                io::ErrorKind::NotFound => Error::Damaged { path: self.path().into(), reason },
+                _ => Error::Io(reason),
+            }
+        })
     }
 
     /// Like [`RocksStore::follow`], from RocksDB's value.
@@ -145,17 +149,20 @@ impl RocksStore {
     }
 
     /// See [`warren_cluster::log::LogStore::remains`].
-    pub(super) fn read_remains(&self, key: &[u8]) -> Option<Remains> {
-        let (payload, damage) = self.read_with_damage(key)?;
-        let data = keys::split_entry(keys::entry_index(key)?, &payload)?;
-        let header_len = payload.len() - data.entry.data.len();
-        if damage[..header_len].contains(&1) {
-            return None;
+    pub(super) fn read_remains(&self, key: &[u8], index: u64) -> Result<Option<Remains>, Error> {
+        let Some((payload, damage)) = self.read_with_damage(key)? else { return Ok(None) };
+        if let Some(remains) = keys::split_remains(index, &payload) {
+            return Ok((!damage.contains(&1)).then_some(remains));
         }
-        let read = |key: BodyKey| Some((key, self.read_with_damage(&keys::body(&key))?));
-        let bodies: BTreeMap<_, _> = data.references.iter().filter_map(|reference| read(reference.key)).collect();
+        let header_len = |data: &Stripped| payload.len() - data.entry.data.len();
+        let data = keys::split_entry(index, &payload).filter(|data| !damage[..header_len(data)].contains(&1));
+        let (Some(data), mut bodies) = (data, BTreeMap::new()) else { return Ok(None) };
+        for reference in &data.references {
+            bodies.extend(self.read_with_damage(&keys::body(&reference.key))?.map(|body| (reference.key, body)));
+        }
         // The damage is put together in the same way as the data.
-        let damage = Stripped { entry: LogEntry { data: damage.slice(header_len..), ..data.entry }, ..data.clone() };
+        let damage =
+            Stripped { entry: LogEntry { data: damage.slice(header_len(&data)..), ..data.entry }, ..data.clone() };
         let join = |stripped: Stripped, part: fn(&(Bytes, Bytes)) -> &[u8]| {
             let read = |key: &BodyKey, out: &mut Vec<u8>| {
                 out.put_slice(bodies.get(key).map_or(&[], part));
@@ -163,23 +170,33 @@ impl RocksStore {
             };
             stripped.join(read).ok()?
         };
-        let (mut remains, mut end) = (join(data, |body| &body.0)?, 0);
-        for run in join(damage, |body| &body.1)?.entry.data.chunk_by(u8::eq) {
+        let both = join(data, |body| &body.0).zip(join(damage, |body| &body.1));
+        let (Some((mut remains, damage)), mut end) = (both, 0) else { return Ok(None) };
+        for run in damage.entry.data.chunk_by(u8::eq) {
             end += run.len();
             remains.holes.extend((run[0] == 1).then(|| end - run.len()..end));
         }
-        Some(remains)
+        Ok(Some(remains))
     }
 
-    /// The payload of an entry or a body, which may be damaged, and [`files::damage`] for it.
-    fn read_with_damage(&self, key: &[u8]) -> Option<(Bytes, Bytes)> {
-        let value = self.value(self.entries(), key, Mode::Latest).ok()??;
-        let stored = self.payload(self.entries(), key, &value)?;
-        if let Some(payload) = self.follow(key, &stored, Mode::Latest).ok()? {
-            return Some((payload.clone(), vec![0; payload.len()].into()));
-        }
-        let value = Bytes::from(self.disk.files.read(Place::decode(&stored)?, true).ok()?);
-        Some((value.slice_ref(files::payload(&value)), files::damage(key, &value).into()))
+    /// The payload of an entry or a body, which may be damaged, and [`files::damage`] for it. `None` if it is not found.
+    fn read_with_damage(&self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
+        let read = self.twice(|mode| {
+            // A damaged table may have left the second copy of the place.
+            let (family, stored_key) = match self.value(self.entries(), key, mode) {
+                Err(error) if error.is_damage() => (self.replicas(), keys::place(key)),
+                _ => (self.entries(), key.to_vec()),
+            };
+            let value = self.value(family, &stored_key, mode)?.unwrap_or_default();
+            let Some(stored) = self.payload(family, &stored_key, &value) else { return Ok(None) };
+            if let Some(payload) = self.follow(key, &stored, mode)? {
+                return Ok(Some((payload.clone(), vec![0; payload.len()].into())));
+            }
+            let Some(place) = Place::decode(&stored) else { return Ok(None) };
+            let value = Bytes::from(self.read_file(place, mode)?);
+            Ok(Some((value.slice_ref(files::payload(&value)), files::damage(key, &value).into())))
+        });
+        read.or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })
     }
 }
 

@@ -328,11 +328,16 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
     for whole in [entry(1, 1, 20_000), suite::holder(1, 1, &[1, 2, 3, 4])] {
         let remains = |change| {
             let directory = Directory::new();
-            directory.open()?.write(&[append_one(1, whole.clone())], true)?;
+            directory
+                .open()?
+                .write(&[append_one(1, whole.clone()), Write::State { group: 1, state: state(0) }], true)?;
             damage(&directory, ".blob", change);
-            let store = directory.open()?;
-            assert_eq!(store.entry(1, 1, 1), Err(Error::Corrupt { group: 1, index: 1 }));
-            Ok::<_, Error>(store.remains(1, 1, 1).expect("most of it is intact"))
+            let (remains, rebuilt) = (directory.open()?.remains(1, 1, 1)?, Directory::new());
+            let new = rebuilt.open()?;
+            warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false)?;
+            assert_eq!(new.entry(1, 1, 1), Err(Error::Corrupt { group: 1, index: 1 }));
+            assert!(new.remains(1, 1, 1)? == remains, "a rebuild keeps them");
+            Ok::<_, Error>(remains.expect("most of it is intact"))
         };
         let one = remains(|bytes| bytes[5_000..5_900].fill(0))?;
         assert!(one.holes.iter().map(Range::len).sum::<usize>() <= 2 << 10, "{:?}", one.holes);

@@ -34,8 +34,8 @@ pub(in crate::group) struct Peers {
 }
 
 impl Peers {
-    /// The entry, if a peer has sent it, or if the damaged copies have every part of it. `own` reads this replica's.
-    pub(super) fn copy_of(&self, index: u64, term: u64, own: impl FnOnce() -> Option<Remains>) -> Option<LogEntry> {
+    /// The entry, if a peer has sent it, or if the damaged copies have every part of it. `own` is this replica's.
+    pub(super) fn copy_of(&self, index: u64, term: u64, own: Option<Remains>) -> Option<LogEntry> {
         let decode = |entry: &wire::LogEntry| {
             let kind = entry.kind.try_into().ok().filter(|_| (entry.index, entry.term) == (index, term))?;
             Some(LogEntry { index, term, kind, data: entry.data.clone() })
@@ -47,9 +47,15 @@ impl Peers {
                 Some(Remains { entry: decode(remains.entry.as_ref()?)?, holes: holes.collect() })
             });
             let theirs = damaged.reduce(Remains::merge)?;
-            let merged = own().filter(|own| own.entry.term == term).into_iter().fold(theirs, Remains::merge);
+            let merged = own.filter(|own| own.entry.term == term).into_iter().fold(theirs, Remains::merge);
             merged.whole().inspect(|_| tracing::info!(index, "an entry is put together from damaged copies"))
         })
+    }
+
+    /// Whether a peer has sent a damaged copy of the entry at `index`.
+    pub(super) fn has_remains(&self, index: u64) -> bool {
+        let remains = self.answers.values().flat_map(|answer| &answer.remains);
+        remains.filter_map(|remains| remains.entry.as_ref()).any(|entry| entry.index == index)
     }
 
     /// A peer whose answer passes `test`.
@@ -132,7 +138,8 @@ impl<M: Machine> GroupCore<M> {
                 Ok(_) => {}
                 Err(error @ log::Error::Corrupt { .. }) => {
                     self.damage = Some(error.into());
-                    if let Some(Remains { entry, holes }) = self.remains(index) {
+                    let Ok(remains) = self.remains(index) else { continue };
+                    if let Some(Remains { entry, holes }) = remains {
                         bytes += entry.data.len();
                         let holes = holes.into_iter().map(|hole| log::body_position(index, hole)).collect();
                         answer.remains.push(wire::EntryRemains { entry: Some(entry.into()), holes });
@@ -151,7 +158,7 @@ impl<M: Machine> GroupCore<M> {
         Ok(RepairAnswer { from: self.node, nonce: request.nonce, log: Some(log), ..answer })
     }
 
-    pub(super) fn remains(&self, index: u64) -> Option<Remains> {
+    pub(super) fn remains(&self, index: u64) -> Result<Option<Remains>, log::Error> {
         let view = self.raw.store();
         view.store().remains(self.group, view.state.generation, index)
     }

@@ -478,7 +478,7 @@ impl World {
                         while result.is_ok()
                             && let wanted @ [_, ..] = &sink.wanted()[..]
                         {
-                            tracing::debug!("a snapshot's receiver asks for shared bodies");
+                            super::marks::hit("a snapshot's receiver asks for shared bodies".into());
                             result = match bodies(wanted) {
                                 Ok(_) if fault => broken("the stream broke"),
                                 Ok(bodies) => sink.bodies(bodies).or_else(|error| broken(&error.to_string())),

@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use self::repair::Content;
 use bytes::{Buf, BufMut, Bytes};
 use raft::eraftpb::{EntryType, Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
@@ -59,6 +60,9 @@ const ENTRY_HEADER_LEN: usize = 10;
 
 /// What the store needs for an entry besides its data, approximately.
 const ENTRY_OVERHEAD: u64 = 32;
+
+/// An entry's timestamp (see [`Meta::time_ms`]), its payload, and the ranges of that which are lost on every replica.
+pub type Payload = (u64, Bytes, Vec<std::ops::Range<usize>>);
 
 /// Returns the version, time and payload of a normal entry, or `None` for an empty entry.
 fn decode_entry(data: &[u8]) -> Option<(u16, u64, &[u8])> {
@@ -306,18 +310,17 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// The payload of an entry that is live or recent.
+    /// The payload of an entry that is live or recent, and whole.
     pub fn payload(&mut self, index: u64) -> Result<Option<Bytes>, Error> {
-        Ok(self.payload_with_time(index)?.map(|(_, payload)| payload))
+        Ok(self.payload_with_holes(index)?.and_then(|(_, payload, holes)| holes.is_empty().then_some(payload)))
     }
 
-    /// The timestamp (see [`Meta::time_ms`]) and the payload of an entry that is live or recent. Waits for the disk,
-    /// unless [`GroupCore::fetch`] has just returned true.
+    /// Reads an entry that is live or recent. Waits for the disk, unless [`GroupCore::fetch`] has just returned true.
     ///
     /// # Errors
     /// If the error can be repaired, the caller must drop the effects that it has not performed, and pass the error
     /// back as [`Event::Damaged`].
-    pub fn payload_with_time(&mut self, index: u64) -> Result<Option<(u64, Bytes)>, Error> {
+    pub fn payload_with_holes(&mut self, index: u64) -> Result<Option<Payload>, Error> {
         let entry = self.raw.mut_store().entry(index)?;
         // Any other role may be applying its log again, and have removed the entry when it did so the first time.
         let is_needed = || self.role == Role::Leader && self.machine.is_live(index);
@@ -325,8 +328,8 @@ impl<M: Machine> GroupCore<M> {
             return Err(log::Error::Missing { group: self.group, index }.into());
         }
         Ok(entry.and_then(|entry| {
-            let (_, time_ms, payload) = decode_entry(&entry.data)?;
-            Some((time_ms, entry.data.slice_ref(payload)))
+            let Content { time_ms, payload, holes, .. } = Content::of(&entry.data)?;
+            Some((time_ms, entry.data.slice_ref(payload), holes))
         }))
     }
 

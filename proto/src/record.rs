@@ -115,6 +115,7 @@ const KIND_LEASE: u8 = 27;
 const KIND_END_HANDOVER: u8 = 28;
 const KIND_MESSAGES_LOST: u8 = 29;
 const KIND_CHANGE_CUT: u8 = 30;
+const KIND_PARTS_LOST: u8 = 31;
 
 /// How a consumer's session settles messages that were delivered to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -493,6 +494,9 @@ pub enum Command<'a> {
     RemoveDeadLetters(Exit, Vec<NumberRange>),
     /// No replica has these log entries, ascending: the queue removes their messages (system command).
     EntriesLost(Vec<NumberRange>),
+    /// No replica has these bytes of the payload of the log entry at this index: the queue removes the messages in them
+    /// (system command).
+    PartsLost(u64, Vec<NumberRange>),
     /// Tells a stream, which does not track single messages, how many it has lost (system command).
     MessagesLost(queue::MessagesLost),
     /// Opens, closes or releases the cut of a backup (system command).
@@ -700,6 +704,7 @@ impl<'a> Commands<'a> {
                 Command::RemoveDeadLetters(*exit, take_ranges(payload)?)
             }
             KIND_ENTRIES_LOST => Command::EntriesLost(take_ranges(payload)?),
+            KIND_PARTS_LOST => Command::PartsLost(take_u64(&mut payload, "index")?, take_ranges(payload)?),
             KIND_CONFIGURE => Command::Configure(queue::Configure::decode(payload).map_err(invalid("configure"))?),
             KIND_SESSION_DOWN => {
                 let down = queue::SessionDown::decode(payload).map_err(invalid("session down"))?;
@@ -773,6 +778,7 @@ fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
 }
 
 mod broadcast;
+mod damage;
 mod events;
 mod exit;
 mod peek;
@@ -782,6 +788,7 @@ mod tests;
 mod writer;
 
 pub use self::broadcast::{Part, PayloadId, parts};
+pub use self::damage::{intact_commands, is_in_hole};
 pub use self::events::{Delivery, Events};
 pub use self::exit::Exit;
 pub use self::peek::{may_be_throttled, only_settles, peek, peek_read, reads_ready_messages};

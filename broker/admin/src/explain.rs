@@ -140,11 +140,13 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         let known = if count > 0 {
             format!("at least {} gone", messages(count, "are"))
         } else {
-            "their messages are gone".into()
+            "the messages there are gone".into()
         };
         add(
             Severity::Warning,
-            format!("The queue has lost {entries} log {noun} of which no replica had an intact copy: {known}"),
+            format!(
+                "The queue has lost {entries} log {noun}, wholly or in part, of which no replica had an intact copy: {known}"
+            ),
             "The leader's log says when. Check the disks, and give the queue more replicas",
         );
     }

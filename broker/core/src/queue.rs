@@ -22,6 +22,14 @@ impl Machine for QueueMachine {
         QueueMachine::apply_lost(self, index);
     }
 
+    fn takes_partial_entries(&self) -> bool {
+        QueueMachine::takes_partial_entries(self)
+    }
+
+    fn apply_partial(&mut self, meta: &Meta, payload: &[u8], holes: &[Range<usize>], out: &mut Vec<Effect>) {
+        QueueMachine::apply_partial(self, meta, payload, holes, out);
+    }
+
     fn snapshot(&self) -> Vec<Bytes> {
         QueueMachine::snapshot(self)
     }

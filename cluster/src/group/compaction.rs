@@ -248,8 +248,9 @@ impl<M: Machine> GroupCore<M> {
         let view = self.raw.mut_store();
         let old = view.state.clone();
         assert_ne!(generation, old.generation, "a snapshot is staged beside the log that it replaces");
-        let LogSummary { mut terms, .. } = prost::Message::decode(&snapshot.data[..]).unwrap_or_default();
+        let LogSummary { mut terms, mut lost, .. } = prost::Message::decode(&snapshot.data[..]).unwrap_or_default();
         terms::end_with(&mut terms, metadata.index, metadata.term);
+        lost.sort_unstable();
         let state = ReplicaState {
             commit: metadata.index,
             snapshot_index: metadata.index,
@@ -262,7 +263,7 @@ impl<M: Machine> GroupCore<M> {
             snapshot_chunks: chunks,
             retained_bytes: 0,
             freed: Vec::new(),
-            lost: Vec::new(),
+            lost,
             verifies_again_at: 0,
             terms,
             ..old

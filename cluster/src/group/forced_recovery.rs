@@ -15,7 +15,7 @@
 use raft::eraftpb::{ConfState, EntryType};
 
 use super::compaction::restore;
-use super::{Effect, Error, GroupCore, check_version, decode_entry, log_loss, repair};
+use super::{Content, Effect, Error, GroupCore, check_version, log_loss, repair};
 use crate::log::{LogEntry, LogStore, ReplicaState, Write};
 use crate::machine::{Machine, Meta};
 use crate::version::Versions;
@@ -147,12 +147,15 @@ pub(super) fn replay_entry<M: Machine>(
     versions: &Versions,
 ) -> Result<u64, Error> {
     let LogEntry { index, term, .. } = *entry;
-    match decode_entry(&entry.data).filter(|_| i32::from(entry.kind) == EntryType::EntryNormal as i32) {
-        Some((log_loss::INTERNAL_VERSION, _, repair::LOST)) => machine.apply_lost(index),
-        Some((log_loss::INTERNAL_VERSION, ..)) | None => {}
-        Some((version, time_ms, payload)) => {
+    match Content::of(&entry.data).filter(|_| i32::from(entry.kind) == EntryType::EntryNormal as i32) {
+        Some(Content { version: log_loss::INTERNAL_VERSION, payload: repair::LOST, .. }) => machine.apply_lost(index),
+        Some(Content { version: log_loss::INTERNAL_VERSION, .. }) | None => {}
+        Some(Content { version, time_ms, payload, holes }) => {
             check_version(group, index, version, versions)?;
-            machine.apply(&Meta { index, term, time_ms, version }, payload, &mut Vec::new());
+            match (Meta { index, term, time_ms, version }, &holes[..]) {
+                (meta, []) => machine.apply(&meta, payload, &mut Vec::new()),
+                (meta, _) => machine.apply_partial(&meta, payload, &holes, &mut Vec::new()),
+            }
         }
     }
     Ok(index)

@@ -6,7 +6,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::codec::{self, EntryId};
 use super::storage::Retention;
-use super::{ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, decode_entry, log_loss};
+use super::{Content, ENTRY_OVERHEAD, Effect, Error, GroupCore, check_version, log_loss};
 use super::{repair, terms};
 use crate::log::Write;
 use crate::machine::{Machine, Meta};
@@ -244,7 +244,7 @@ impl<M: Machine> GroupCore<M> {
                 self.apply_change(&entry, out);
                 continue;
             }
-            let Some((version, time_ms, payload)) = decode_entry(&data) else {
+            let Some(Content { version, time_ms, payload, holes }) = Content::of(&data) else {
                 continue;
             };
             if entry.term == self.raw.raft.term {
@@ -264,7 +264,10 @@ impl<M: Machine> GroupCore<M> {
             // A skipped entry is applied with an empty payload, so it still advances the machine's time and version.
             let payload = if self.options.skipped_entries.contains(&entry.index) { &[] } else { payload };
             self.applying = Some(entry.index);
-            self.machine.apply(&meta, payload, &mut self.effects);
+            match holes[..] {
+                [] => self.machine.apply(&meta, payload, &mut self.effects),
+                _ => self.machine.apply_partial(&meta, payload, &holes, &mut self.effects),
+            }
             // After the machine has changed, so that tests show that a crash leaves none of those changes behind.
             super::panic_if_told(self.options.panics_on.as_deref(), payload);
             self.applying = None;

@@ -16,6 +16,7 @@
 //! | it is applied, and the machine here or on a peer no longer needs it | it is removed |
 //! | it is not applied, but a peer has applied it | the replica takes that peer's snapshot |
 //! | it cannot have been committed | the log is truncated |
+//! | every replica has answered that it lacks the same parts | only those are lost: see [`partial`] |
 //! | every replica has answered that it has no copy | it is lost: see [`GroupCore::lost_entries`] and [`Machine::apply_lost`] |
 //!
 //! Until then the replica waits. An entry that fails with an error of the device is never given up.
@@ -28,14 +29,17 @@ use bytes::Bytes;
 use raft::eraftpb::EntryType;
 use warren_proto::transport::{LogPosition, LogSummary, RepairAnswer, RepairRequest};
 
+pub(super) use self::partial::Content;
 pub(super) use self::peers::Peers;
 use super::compaction::{gaps, load};
 use super::forced_recovery::replay_entry;
 use super::{ENTRY_HEADER_LEN, Effect, Error, GroupCore, terms};
 use crate::NodeId;
+use crate::log::bodies::Remains;
 use crate::log::{self, LogEntry, ReplicaState, Write};
 use crate::machine::Machine;
 
+mod partial;
 mod peers;
 
 /// The number of a repair's writes. It cannot collide with `Ready` numbers, which count from 1.
@@ -130,7 +134,7 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// The live entries of which no copy is left, ascending. A leader must make the machine forget them.
+    /// The live entries of which no whole copy is left, ascending. A leader must make the machine forget what is lost.
     pub fn lost_entries(&self) -> impl Iterator<Item = u64> {
         self.raw.store().state.lost.iter().copied().filter(|index| self.machine.is_live(*index))
     }
@@ -303,10 +307,7 @@ impl<M: Machine> GroupCore<M> {
         for (index, fault) in repair.wanted.clone() {
             let term = self.term_at(index);
             let put = |entry| Write::Append { group, generation, entries: vec![entry], stored_last: index };
-            let own = if self.peers.has_remains(index) { self.remains(index) } else { Ok(None) };
-            let fault = if own.is_ok() { fault } else { Fault::Device };
-            let copy = self.peers.copy_of(index, term, own.ok().flatten()).map(Cure::Copy);
-            match copy.or_else(|| self.cure_without_copy(repair, index, fault).filter(|_| !is_blocked)) {
+            match self.cure(repair, index, fault, is_blocked) {
                 Some(Cure::Copy(entry)) => {
                     assert_eq!(
                         (entry.index, entry.term),
@@ -314,6 +315,12 @@ impl<M: Machine> GroupCore<M> {
                         "index and term identify an entry in all logs"
                     );
                     self.raw.mut_store().state.has_given_up |= entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST);
+                    if partial::is_partial(&entry) {
+                        self.raw.mut_store().state.has_given_up = true;
+                        if index <= self.applied {
+                            self.note_loss(index, writes);
+                        }
+                    }
                     writes.push(put(entry));
                 }
                 Some(Cure::Remove { is_lost }) => {
@@ -351,6 +358,36 @@ impl<M: Machine> GroupCore<M> {
         Ok(has_advanced)
     }
 
+    /// What becomes of a wanted entry. `None` if the replica must wait. Behind an entry that `is_blocked`, only a copy helps.
+    fn cure(&self, repair: &Repair, index: u64, fault: Fault, is_blocked: bool) -> Option<Cure> {
+        let term = self.term_at(index);
+        let first_peer = self.peers.first_with_remains(index, term);
+        let without_copy = |fault| self.cure_without_copy(repair, index, fault).filter(|_| !is_blocked);
+        let is_lost = |cure: &Option<Cure>| matches!(cure, Some(Cure::Remove { is_lost: true } | Cure::MarkLost));
+        // Reading its own remains again is only worth it if they can complete a peer's, or are all that is left.
+        let own = if first_peer.is_some() || is_lost(&without_copy(fault)) { self.remains(index) } else { Ok(None) };
+        let cure = without_copy(if own.is_ok() { fault } else { Fault::Device });
+        let own = own.ok().flatten().filter(|own| own.entry.term == term);
+        let maker = first_peer.into_iter().chain(own.is_some().then_some(self.node)).min();
+        let is_needed = index > self.applied || self.machine.is_live(index);
+        match self.peers.copy_of(index, term, own) {
+            Some(Remains { entry, holes }) if !is_needed && (!holes.is_empty() || partial::is_partial(&entry)) => cure,
+            Some(Remains { entry, holes }) if holes.is_empty() => {
+                // That peer may have applied the whole entry, which this replica no longer can.
+                let ahead = self.peers.find(|_, log| index > self.applied && log.applied >= index);
+                match ahead.filter(|_| partial::is_partial(&entry)) {
+                    Some(peer) => (!is_blocked).then_some(Cure::Snapshot(peer)),
+                    None => Some(Cure::Copy(entry)),
+                }
+            }
+            Some(remains) if is_lost(&cure) && self.machine.takes_partial_entries() => match partial::of(&remains) {
+                Some(entry) => (index <= self.applied || maker == Some(self.node)).then_some(Cure::Copy(entry)),
+                None => cure,
+            },
+            _ => cure,
+        }
+    }
+
     /// What the peers' answers allow for an entry that none of them has sent. `None` if the replica must wait.
     fn cure_without_copy(&self, repair: &Repair, index: u64, fault: Fault) -> Option<Cure> {
         let lacks = |answer: &RepairAnswer| answer.absent.contains(&index);
@@ -384,10 +421,15 @@ impl<M: Machine> GroupCore<M> {
 
     /// Goes on without an entry that is applied.
     fn give_up(&mut self, index: u64, writes: &mut Vec<Write>) {
+        self.note_loss(index, writes);
+        let (generation, entry) = (self.raw.store().state.generation, index..index + 1);
+        writes.push(Write::Remove { group: self.group, generation, ranges: vec![entry] });
+    }
+
+    /// Records that an applied entry is lost, wholly or in part. No follower must get it in an append.
+    fn note_loss(&mut self, index: u64, writes: &mut Vec<Write>) {
         self.compact_to(index, writes);
         let state = &mut self.raw.mut_store().state;
-        let entry = index..index + 1;
-        writes.push(Write::Remove { group: self.group, generation: state.generation, ranges: vec![entry] });
         if self.machine.is_live(index)
             && let Err(at) = state.lost.binary_search(&index)
         {

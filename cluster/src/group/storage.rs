@@ -575,7 +575,7 @@ impl Storage for LogView {
             self.renewal.set(Renewal::Wanted);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        let log = LogSummary { terms: state.terms.clone(), ..LogSummary::default() };
+        let log = LogSummary { terms: state.terms.clone(), lost: state.lost.clone(), ..LogSummary::default() };
         let mut snapshot = Snapshot { data: prost::Message::encode_to_vec(&log), ..Snapshot::default() };
         let metadata = snapshot.mut_metadata();
         metadata.index = state.snapshot_index;

@@ -39,7 +39,7 @@ struct Content {
     entries: BTreeMap<EntryKey, LogEntry>,
     /// For the entries that have any.
     references: BTreeMap<EntryKey, Vec<Reference>>,
-    /// For the entries of which only remains are stored.
+    /// The damaged ranges of entries.
     holes: BTreeMap<EntryKey, Vec<Range<usize>>>,
     bodies: BTreeMap<BodyKey, Bytes>,
     holders: BTreeSet<(Holder, BodyKey)>,
@@ -148,6 +148,14 @@ impl MemoryStore {
         }
     }
 
+    /// Like [`MemoryStore::corrupt`], for one range of an entry's whole data.
+    pub fn corrupt_range(&self, entry: Holder, hole: Range<usize>) {
+        let inner = &mut *self.lock();
+        for content in [&mut inner.now, &mut inner.durable].into_iter().filter(|it| it.entries.contains_key(&entry)) {
+            content.holes.entry(entry).or_default().push(hole.clone());
+        }
+    }
+
     /// Whether any stored record is corrupt.
     pub fn is_corrupt(&self) -> bool {
         !self.corrupt_records().is_empty()
@@ -203,7 +211,12 @@ impl Content {
             Ok(())
         });
         let mut remains = joined.ok()??;
-        remains.holes.extend(self.holes.get(&key).cloned().unwrap_or_default());
+        for hole in self.holes.get(&key).into_iter().flatten() {
+            let mut data = remains.entry.data.to_vec();
+            data[hole.clone()].fill(u8::MAX);
+            remains.entry.data = data.into();
+            remains.holes.push(hole.clone());
+        }
         Some(remains)
     }
 

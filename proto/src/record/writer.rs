@@ -6,9 +6,9 @@ use prost::Message as _;
 use super::{
     BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ATTACH, KIND_CANCEL, KIND_CHANGE_CUT, KIND_CLAIMS,
     KIND_CONFIGURE, KIND_DELETE, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET, KIND_GRANT, KIND_LEASE,
-    KIND_MESSAGES_LOST, KIND_MODIFY, KIND_MQTT, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE, KIND_PUBLISH, KIND_PURGE,
-    KIND_READ, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SESSION_DOWN, KIND_SETTLE,
-    KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
+    KIND_MESSAGES_LOST, KIND_MODIFY, KIND_MQTT, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE, KIND_PARTS_LOST, KIND_PUBLISH,
+    KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_SESSION_DOWN,
+    KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -132,6 +132,7 @@ impl BatchWriter {
             Command::Tick => self.header(KIND_TICK, 0),
             Command::RemoveDeadLetters(exit, ranges) => self.ranges(KIND_REMOVE_DEAD_LETTERS, &[*exit as u8], ranges),
             Command::EntriesLost(ranges) => self.ranges(KIND_ENTRIES_LOST, &[], ranges),
+            Command::PartsLost(index, holes) => self.ranges(KIND_PARTS_LOST, &index.to_le_bytes(), holes),
             Command::Configure(configure) => self.message(KIND_CONFIGURE, configure),
             Command::SessionDown(session) => self.message(
                 KIND_SESSION_DOWN,

@@ -203,14 +203,22 @@ impl World {
         let entry = self.faults.pick(&entries);
         let payload = &entry.data[ENTRY_HEADER_LEN..];
         let read = |(at, len): (u32, u32)| name(Stored::decode(&payload[at as usize..][..len as usize]).ok()?.body);
-        let messages = publishes(payload).filter_map(read).collect();
+        // Either the whole entry rots, or the end of one message in it.
+        let mut lost = Vec::from_iter(publishes(payload));
+        let last = Some(*self.faults.pick(&lost)).filter(|_| self.faults.below(2) == 0);
+        lost.retain(|message| is_stream || last.is_none_or(|last| last == *message));
+        let hole = last.map(|(at, len)| ENTRY_HEADER_LEN + (at + len) as usize).map(|end| end - 8..end);
+        let messages = lost.iter().copied().filter_map(read).collect();
         self.say(|| format!("entry {} of group {group} rots on {holders:?}: {messages:?}", entry.index));
         self.checker.destroyed = Some(Destroyed { group, is_stream, messages });
         let mut is_in_snapshot = false;
         for id in holders {
             let state = self.stored(id, group);
             is_in_snapshot |= entry.index <= state.snapshot_index;
-            self.nodes[&id].store.memory().corrupt(Record::Entry(group, state.generation, entry.index));
+            match (self.nodes[&id].store.memory(), hole.clone()) {
+                (store, Some(hole)) => store.corrupt_range((group, state.generation, entry.index), hole),
+                (store, None) => store.corrupt(Record::Entry(group, state.generation, entry.index)),
+            }
         }
         // A client's first login may have come before its user existed.
         let connections = Vec::from_iter(self.seats.iter().map(|seat| seat.connection.max(1)));
@@ -227,7 +235,7 @@ impl World {
         let missing = self.checker.missing();
         // Nobody knows how many messages an entry had that no machine has applied.
         let least = if restarts && !is_in_snapshot { 0 } else { missing };
-        if losses.entries < missing.min(1) || !(least..=publishes(payload).count() as u64).contains(&losses.messages) {
+        if losses.entries < missing.min(1) || !(least..=lost.len() as u64).contains(&losses.messages) {
             return Err(Violation(format!("{missing} messages are missing, and the queue reports {losses:?}")));
         }
         let mut seats = self.seats.iter().zip(connections.into_iter().chain(std::iter::repeat(1)));

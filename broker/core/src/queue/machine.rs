@@ -71,7 +71,7 @@ use warren_proto::machine::{Meta, Stamp};
 use warren_proto::mqtt::{Subscription, request::Kind as Request};
 use warren_proto::queue;
 use warren_proto::queue::reply::Kind as ReplyKind;
-use warren_proto::record::{Batch, Batches, Command, Exit, NumberRange, SessionId, Stored, batches};
+use warren_proto::record::{self, Batch, Command, Exit, NumberRange, SessionId, Stored, batches};
 use warren_proto::version;
 
 use self::attribute_index::AttributeIndex;
@@ -176,6 +176,13 @@ pub struct LogRef {
     pub offset: u32,
     /// The length of the publish payload in bytes.
     pub len: u32,
+}
+
+impl LogRef {
+    /// The message's bytes in the entry's payload.
+    pub fn range(&self) -> Range<usize> {
+        self.offset as usize..self.offset as usize + self.len as usize
+    }
 }
 
 /// What the leader has to do after the machine has applied a command. An effect can be performed twice or, if the
@@ -443,6 +450,11 @@ impl QueueMachine {
     pub fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
         self.open_entry(meta, payload, out);
         self.apply_batches(meta.index, batches(payload), out);
+        self.close_entry(meta, payload);
+    }
+
+    /// Does what follows an entry's commands.
+    fn close_entry(&mut self, meta: &Meta, payload: &[u8]) {
         self.live_entries.close();
         self.count_store_entry(meta.index, payload.len());
         if let Some(stream) = &mut self.stream {
@@ -487,7 +499,12 @@ impl QueueMachine {
         }
     }
 
-    fn apply_batches(&mut self, index: u64, batches: Batches<'_>, out: &mut Vec<Effect>) {
+    fn apply_batches<'a>(
+        &mut self,
+        index: u64,
+        batches: impl Iterator<Item = record::Result<Batch<'a>>>,
+        out: &mut Vec<Effect>,
+    ) {
         for batch in batches {
             match batch {
                 Ok(batch) if batch.session == SessionId::SYSTEM => self.apply_system_batch(&batch, out),
@@ -659,6 +676,7 @@ impl QueueMachine {
             | Command::Tick
             | Command::RemoveDeadLetters(..)
             | Command::EntriesLost(_)
+            | Command::PartsLost(..)
             | Command::MessagesLost(_)
             | Command::ChangeCut(_)
             | Command::Lease(_)
@@ -730,7 +748,8 @@ impl QueueMachine {
                 Some(Ok(Command::Tick)) => {}
                 Some(Ok(Command::RemoveDeadLetters(exit, ranges))) => self.remove_dead_letters(exit, &ranges),
                 Some(Ok(Command::Delete(_))) => self.end(out),
-                Some(Ok(Command::EntriesLost(entries))) => self.remove_lost(&entries, out),
+                Some(Ok(Command::EntriesLost(entries))) => self.remove_lost(&entries, None, out),
+                Some(Ok(Command::PartsLost(index, holes))) => self.remove_parts(index, &holes, out),
                 Some(Ok(Command::MessagesLost(lost))) => self.count_lost(&lost),
                 Some(Ok(Command::ChangeCut(change))) => self.cut_changes.push(change),
                 Some(Ok(Command::Configure(configure))) => self.configure(&configure),

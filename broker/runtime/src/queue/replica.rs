@@ -11,7 +11,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use warren_cluster::group::shell::{GroupShell, Io, Output};
-use warren_cluster::group::{Error, Event, GroupCore, Options, Role};
+use warren_cluster::group::{Error, Event, GroupCore, Options, Payload, Role};
 use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::{Catalog, Queue};
 use warren_core::queue::machine::{Config, Effect, LogRef, Losses, QueueMachine};
@@ -89,6 +89,8 @@ pub struct QueueReplica {
     unreachable_nodes: UnreachableNodes,
     /// While this leader's report of lost entries is not applied: the queue's losses before it.
     losses_before: Option<Losses>,
+    /// The entries that this leader has found partly lost, with their holes.
+    partial_entries: BTreeMap<u64, Vec<std::ops::Range<usize>>>,
     /// This is the only replica, its store may have forgotten entries, and the machine has not been told.
     may_be_truncated: bool,
     reclaim: Reclaim,
@@ -180,6 +182,7 @@ impl QueueReplica {
             session_checks_ms: Vec::new(),
             unreachable_nodes: UnreachableNodes::default(),
             losses_before: None,
+            partial_entries: BTreeMap::new(),
             may_be_truncated,
             reclaim,
             utilisation: Utilisation::default(),
@@ -758,6 +761,16 @@ impl<'a> Log<'a> {
         if self.core.fetch(at.index) { Poll::Ready(self.read(at)) } else { Poll::Pending }
     }
 
+    fn entry_with_holes(&mut self, index: u64) -> Option<Payload> {
+        if self.core.is_repairing() || self.core.machine().stream().is_some_and(|stream| stream.is_lost(index)) {
+            return None;
+        }
+        self.core.payload_with_holes(index).unwrap_or_else(|error| {
+            self.failed.get_or_insert(error);
+            None
+        })
+    }
+
     fn end(self) -> Result<(), Error> {
         self.failed.map_or(Ok(()), Err)
     }
@@ -777,10 +790,11 @@ impl MessageSource for Log<'_> {
     }
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        let (_, payload) = self.entry(at.index)?;
-        let start = at.offset as usize;
-        let end = start + at.len as usize;
-        (end <= payload.len()).then(|| payload.slice(start..end))
+        let (_, payload, holes) = self.entry_with_holes(at.index)?;
+        payload
+            .get(at.range())
+            .filter(|_| !record::is_in_hole(&holes, at.range()))
+            .map(|bytes| payload.slice_ref(bytes))
     }
 }
 
@@ -794,16 +808,9 @@ impl StreamLog for Log<'_> {
     }
 
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
-        if self.core.is_repairing() || self.core.machine().stream().is_some_and(|stream| stream.is_lost(index)) {
-            return None;
-        }
-        match self.core.payload_with_time(index) {
-            Ok(entry) => entry,
-            Err(error) => {
-                self.failed.get_or_insert(error);
-                None
-            }
-        }
+        // The caller reads any message of the entry, so the queue must have removed those that are lost.
+        let (time_ms, payload, holes) = self.entry_with_holes(index)?;
+        (holes.is_empty() || !self.core.machine().has_messages_in(index, &holes)).then_some((time_ms, payload))
     }
 }
 

@@ -34,28 +34,30 @@ pub(in crate::group) struct Peers {
 }
 
 impl Peers {
-    /// The entry, if a peer has sent it, or if the damaged copies have every part of it. `own` is this replica's.
-    pub(super) fn copy_of(&self, index: u64, term: u64, own: Option<Remains>) -> Option<LogEntry> {
-        let decode = |entry: &wire::LogEntry| {
+    /// The entry if a peer has sent it, or else all that is intact in the damaged copies. `own` is this replica's.
+    pub(super) fn copy_of(&self, index: u64, term: u64, own: Option<Remains>) -> Option<Remains> {
+        let decode = |entry: &wire::LogEntry, holes: &[wire::BodyPosition]| {
             let kind = entry.kind.try_into().ok().filter(|_| (entry.index, entry.term) == (index, term))?;
-            Some(LogEntry { index, term, kind, data: entry.data.clone() })
+            let holes = holes.iter().map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize);
+            Some(Remains { entry: LogEntry { index, term, kind, data: entry.data.clone() }, holes: holes.collect() })
         };
-        self.answers.values().flat_map(|answer| &answer.entries).find_map(decode).or_else(|| {
-            let damaged = self.answers.values().flat_map(|answer| &answer.remains).filter_map(|remains| {
-                let holes =
-                    remains.holes.iter().map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize);
-                Some(Remains { entry: decode(remains.entry.as_ref()?)?, holes: holes.collect() })
-            });
-            let theirs = damaged.reduce(Remains::merge)?;
-            let merged = own.filter(|own| own.entry.term == term).into_iter().fold(theirs, Remains::merge);
-            merged.whole().inspect(|_| tracing::info!(index, "an entry is put together from damaged copies"))
+        self.answers.values().flat_map(|answer| &answer.entries).find_map(|entry| decode(entry, &[])).or_else(|| {
+            let theirs = self.answers.values().flat_map(|answer| &answer.remains);
+            let theirs = theirs.filter_map(|remains| decode(remains.entry.as_ref()?, &remains.holes));
+            let merged = theirs.chain(own.filter(|own| own.entry.term == term)).reduce(Remains::merge)?;
+            if merged.holes.is_empty() {
+                tracing::info!(index, "an entry is put together from damaged copies");
+            }
+            Some(merged)
         })
     }
 
-    /// Whether a peer has sent a damaged copy of the entry at `index`.
-    pub(super) fn has_remains(&self, index: u64) -> bool {
-        let remains = self.answers.values().flat_map(|answer| &answer.remains);
-        remains.filter_map(|remains| remains.entry.as_ref()).any(|entry| entry.index == index)
+    /// The lowest id among the peers that have sent a damaged copy of the entry with this index and term.
+    pub(super) fn first_with_remains(&self, index: u64, term: u64) -> Option<NodeId> {
+        let is_it = |entry: &wire::LogEntry| (entry.index, entry.term) == (index, term);
+        let has =
+            |answer: &&RepairAnswer| answer.remains.iter().any(|remains| remains.entry.as_ref().is_some_and(is_it));
+        self.answers.values().find(has).map(|answer| answer.from)
     }
 
     /// A peer whose answer passes `test`.
@@ -188,6 +190,7 @@ impl<M: Machine> GroupCore<M> {
             may_have_lost_log: self.may_have_lost_log(),
             is_whole: !self.may_have_lost_log() && !self.lacks_promised_entries() && !lacks_machine,
             lacks_machine,
+            lost: Vec::new(),
         }
     }
 

@@ -364,6 +364,7 @@ impl QueueMachine {
             | Command::Tick
             | Command::RemoveDeadLetters(..)
             | Command::EntriesLost(_)
+            | Command::PartsLost(..)
             | Command::MessagesLost(_)
             | Command::ChangeCut(_)
             | Command::Lease(_)

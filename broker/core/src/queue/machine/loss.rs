@@ -6,18 +6,21 @@
 //! The machine then *salvages* the rest of the log: it takes the sessions' publishes, and ignores their other commands.
 //! No further message is lost, but settled ones come back. The next leader ends the salvage. That ends all sessions,
 //! and marks all messages as redelivered.
+//!
+//! If only parts of an entry are lost, the same goes for the messages in those parts: see [`Command::PartsLost`].
 
 use std::ops::Range;
 
+use warren_proto::machine::Meta;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{Command, Exit, NumberRange, Outcome, batches, system};
+use warren_proto::record::{Command, Exit, NumberRange, Outcome, batches, intact_commands, is_in_hole, system};
 
-use super::{Effect, Leaving, QueueMachine};
+use super::{Effect, Leaving, LogRef, QueueMachine};
 
 /// What a queue has lost since it was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Losses {
-    /// Log entries of which no copy was left.
+    /// Log entries of which no whole copy was left.
     pub entries: u64,
     /// The messages that were removed with them. Those of entries that were not applied are unknown.
     pub messages: u64,
@@ -34,7 +37,30 @@ impl QueueMachine {
         self.dead_letters.skip_to(index << 20);
     }
 
-    /// The lost entry with which the salvage began. [`Command::EntriesLost`] must name it to end the salvage.
+    /// A stream finds its messages by parsing whole entries, and an MQTT store's commands depend on each other.
+    pub fn takes_partial_entries(&self) -> bool {
+        self.stream.is_none() && self.store.is_none()
+    }
+
+    /// Begins to salvage with what is intact of an entry whose `holes` are lost.
+    pub fn apply_partial(&mut self, meta: &Meta, payload: &[u8], holes: &[Range<usize>], out: &mut Vec<Effect>) {
+        self.apply_lost(meta.index);
+        self.open_entry(meta, &[], out);
+        self.apply_batches(meta.index, intact_commands(payload, holes).into_iter().map(Ok), out);
+        self.close_entry(meta, payload);
+    }
+
+    /// Whether the queue or a cut has a message in these `holes` of the entry at `index`. Looks at all messages.
+    pub fn has_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
+        let ready = self.ready.messages().map(|(_, log_ref)| *log_ref);
+        let unacked = self.unacked.iter().map(|(_, unacked)| unacked.log_ref);
+        let delayed = self.delayed.iter().map(|(_, delayed)| delayed.message.log_ref);
+        let letters = self.dead_letters.from(0).map(|(_, letter)| letter.log_ref);
+        ready.chain(unacked).chain(delayed).chain(letters).any(|at| at.index == index && is_in_hole(holes, at.range()))
+            || self.cuts.values().any(|cut| cut.queue.has_messages_in(index, holes))
+    }
+
+    /// The entry with which the salvage began. [`Command::EntriesLost`] or [`Command::PartsLost`] must name it to end that.
     pub fn salvage_since(&self) -> Option<u64> {
         self.salvage_since
     }
@@ -99,34 +125,48 @@ impl QueueMachine {
         self.reply(slot, 0, ReplyKind::DeliveriesLost(lost), out);
     }
 
-    /// Removes the messages of lost log entries. Readers of a stream skip them. No
+    /// Removes the messages in the lost parts of an entry.
+    pub(super) fn remove_parts(&mut self, index: u64, holes: &[NumberRange], out: &mut Vec<Effect>) {
+        let bytes = |hole: &NumberRange| hole.first as usize..hole.first.saturating_add(hole.len.into()) as usize;
+        let holes = Vec::from_iter(holes.iter().map(bytes));
+        self.losses.entries += u64::from(self.has_messages_in(index, &holes));
+        self.remove_lost(&[NumberRange { first: index, len: 1 }], Some(&holes), out);
+    }
+
+    /// Removes the messages of lost log entries, or only those in their `holes`. Readers of a stream skip them. No
     /// `entries` means that nobody knows which are lost.
-    pub(super) fn remove_lost(&mut self, entries: &[NumberRange], out: &mut Vec<Effect>) {
-        let is_lost = |index: u64| {
+    pub(super) fn remove_lost(
+        &mut self,
+        entries: &[NumberRange],
+        holes: Option<&[Range<usize>]>,
+        out: &mut Vec<Effect>,
+    ) {
+        let is_named = |index: u64| {
             let after = entries.partition_point(|range| range.first <= index);
             entries[..after].last().is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
         };
+        let is_lost = |at: LogRef| is_named(at.index) && holes.is_none_or(|holes| is_in_hole(holes, at.range()));
         self.losses.may_be_truncated |= entries.is_empty();
-        if self.salvage_since.is_some_and(is_lost) {
+        if self.salvage_since.is_some_and(is_named) {
             self.end_salvage(out);
             self.salvage_since = None;
         }
-        self.release_cuts_with(is_lost);
-        for index in self.held().into_iter().flatten().filter(|index| is_lost(*index)) {
+        self.release_cuts_with(is_named);
+        for index in self.held().into_iter().flatten().filter(|index| is_named(*index) && holes.is_none()) {
             self.losses.entries += u64::from(self.stream.as_mut().is_none_or(|stream| stream.mark_lost(index)));
         }
         // A session accepts deliveries only without gaps, so it must learn which ones it need not wait for.
-        for (_, unacked) in self.unacked.iter().filter(|(_, unacked)| is_lost(unacked.log_ref.index)) {
+        for (_, unacked) in self.unacked.iter().filter(|(_, unacked)| is_lost(unacked.log_ref)) {
             match self.consumer_number(unacked) {
                 0 => self.reply(unacked.session, unacked.delivery, ReplyKind::GetAgain(queue::GetAgain {}), out),
                 consumer => self.report_lost(unacked.session, consumer, unacked.delivery..unacked.delivery + 1, out),
             }
         }
-        self.settle_matching(0, u64::MAX, |unacked| is_lost(unacked.log_ref.index), Outcome::Release);
+        self.settle_matching(0, u64::MAX, |unacked| is_lost(unacked.log_ref), Outcome::Release);
         let ready = self.ready.messages().map(|(seq, log_ref)| (seq, *log_ref));
         let delayed = self.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref));
-        let lost: Vec<_> = ready.chain(delayed).filter(|(_, log_ref)| is_lost(log_ref.index)).collect();
-        let letters = self.dead_letters.from(0).filter(|(_, letter)| is_lost(letter.log_ref.index));
+        let lost: Vec<_> = ready.chain(delayed).filter(|(_, log_ref)| is_lost(*log_ref)).collect();
+        let letters = self.dead_letters.from(0).filter(|(_, letter)| is_lost(letter.log_ref));
         let letters: Vec<_> = letters.map(|(first, _)| NumberRange { first, len: 1 }).collect();
         self.losses.messages += letters.len() as u64;
         self.remove_dead_letters(Exit::Lost, &letters);

@@ -1,5 +1,7 @@
 //! The queue's part in the repair of its log: see `cluster/src/group/repair.rs`.
 
+use std::ops::Range;
+
 use warren_cluster::group::{Error, Event, Role};
 use warren_proto::record::{Command, NumberRange, system};
 
@@ -37,9 +39,32 @@ impl QueueReplica {
         let mut lost: Vec<u64> = self.shell.core().lost_entries().filter(is_new).collect();
         lost.extend(machine.salvage_since());
         lost.sort_unstable();
-        self.losses_before = (!lost.is_empty()).then(|| machine.losses());
+        let (losses, salvage_since) = (machine.losses(), machine.salvage_since());
+        let mut log = Log::of(&mut self.shell);
+        let holes =
+            |index: &u64| Some((*index, log.entry_with_holes(*index)?.2)).filter(|(_, holes)| !holes.is_empty());
+        self.partial_entries = lost.iter().filter_map(holes).collect();
+        log.end()?;
+        lost.retain(|index| !self.partial_entries.contains_key(index));
+        let machine = self.shell.core().machine();
+        self.losses_before = (!lost.is_empty()).then_some(losses);
+        for (&entry, holes) in &self.partial_entries {
+            if salvage_since == Some(entry) || machine.has_messages_in(entry, holes) {
+                self.losses_before = Some(losses);
+                METRICS.lost_entries.inc();
+                tracing::error!(
+                    queue = %self.queue.resource(),
+                    entry,
+                    bytes = holes.iter().map(Range::len).sum::<usize>(),
+                    redelivers_settled = salvage_since.is_some(),
+                    "the messages in a part of this log entry are lost: no replica has an intact copy"
+                );
+                let holes = holes.iter().map(|hole| NumberRange { first: hole.start as u64, len: hole.len() as u32 });
+                self.pending.push(system(&Command::PartsLost(entry, holes.collect())));
+            }
+        }
         if !lost.is_empty() {
-            let redelivers_settled = machine.salvage_since().is_some();
+            let redelivers_settled = salvage_since.is_some();
             if let Some(stream) = machine.stream().cloned() {
                 let mut log = Log::of(&mut self.shell);
                 let counts = stream.count_missing(&lost, |index| Some(log.entry(index)?.1));
@@ -80,7 +105,10 @@ impl QueueReplica {
     pub(super) fn awaits_losses(&mut self) -> bool {
         let Some(before) = self.losses_before else { return false };
         let (core, machine) = (self.shell.core(), self.shell.core().machine());
-        let is_known = |index| machine.stream().is_some_and(|stream| stream.is_lost(index));
+        let is_known = |index| match self.partial_entries.get(&index) {
+            Some(holes) => !machine.has_messages_in(index, holes),
+            None => machine.stream().is_some_and(|stream| stream.is_lost(index)),
+        };
         if machine.salvage_since().is_some() || !core.lost_entries().all(is_known) {
             return true;
         }

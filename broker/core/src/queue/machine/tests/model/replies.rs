@@ -58,6 +58,7 @@ impl Model {
             | Command::Tick
             | Command::RemoveDeadLetters(..)
             | Command::EntriesLost(_)
+            | Command::PartsLost(..)
             | Command::MessagesLost(_)
             | Command::ChangeCut(_)
             | Command::Claims(_)

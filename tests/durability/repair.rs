@@ -51,13 +51,19 @@ fn stop(cluster: &mut Cluster, flushes: bool) {
 
 /// Damages a node's copy of a message beyond what its parity corrects.
 fn rot(cluster: &Cluster, node: usize, number: u64) {
+    rot_within(cluster, node, number, 0..usize::MAX);
+}
+
+/// The same for a range of the message's body.
+fn rot_within(cluster: &Cluster, node: usize, number: u64, range: Range<usize>) {
     let (label, mut damaged) = (label(number), 0);
     for file in fs::read_dir(cluster.data(node).join("log")).expect("the store is a directory").flatten() {
         let bytes = fs::read(file.path()).expect("the store can be read");
         if let Some(at) = (0..bytes.len()).find(|at| bytes[*at] == b'<' && bytes[*at..].starts_with(label.as_bytes())) {
             let file = fs::OpenOptions::new().write(true).open(file.path()).expect("the store can be written");
             let len = bytes[at + label.len()..].iter().take_while(|byte| **byte == b'.').count();
-            damaged += file.write_at(&vec![0; label.len() + len], at as u64).expect("the store can be written");
+            let zeros = vec![0; range.end.min(label.len() + len) - range.start];
+            damaged += file.write_at(&zeros, (at + range.start) as u64).expect("the store can be written");
         }
     }
     assert!(damaged > 0, "message {number} is in no file");
@@ -136,6 +142,21 @@ fn an_entry_is_put_together_from_copies_in_which_different_messages_are_damaged(
         start(&mut cluster);
         assert_eq!(missing(&cluster, 4 * COUNT), [0; 0]);
         assert!((0..3).any(|node| cluster.log(node).contains("put together from damaged copies")));
+        cluster.finish();
+    }
+}
+
+#[test]
+fn a_message_that_is_damaged_everywhere_takes_no_neighbour_with_it() {
+    for others in [0, 3] {
+        let mut cluster = cluster_with_fanout(others);
+        broadcast(&cluster, 5 * COUNT, 20_000);
+        stop(&mut cluster, true);
+        // The snapshot covers the first of them.
+        let lost = [COUNT, 5 * COUNT - 5];
+        (0..3).for_each(|node| lost.into_iter().for_each(|number| rot_within(&cluster, node, number, 5_000..7_000)));
+        start(&mut cluster);
+        assert_eq!(missing(&cluster, 5 * COUNT), lost);
         cluster.finish();
     }
 }

@@ -126,7 +126,8 @@ impl Admin {
         if is_paused {
             findings.add(Kind::Paused, "Reconciliation is paused until resume_reconciliation".to_owned(), None);
         }
-        let new = self.names_of(catalog.nodes().filter(|(_, known)| known.awaits_share).map(|(node, _)| node));
+        let new =
+            self.names_of(catalog.nodes().filter(|(_, known)| known.awaits_share && known.live).map(|(node, _)| node));
         if !new.is_empty() && rules.is_enabled && !is_paused {
             let usable = self.usable_nodes(&catalog);
             let away = self.names_of(members.iter().copied().filter(|node| !usable.contains(node)));

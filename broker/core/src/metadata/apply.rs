@@ -201,7 +201,11 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
                 catalog.queue_by_group(group).is_some_and(|queue| queue.placement == *expected)
                     && !replicas.iter().any(|node| catalog.is_gone(*node))
             };
+            let is_planned = expected.is_some();
             if expected.is_none_or(is_current) {
+                if is_planned {
+                    moves::note_lost_shares(edit.catalog, group, &replicas);
+                }
                 moves::place_queue(edit, group, replicas, leader, wish)?;
             }
         }
@@ -444,9 +448,7 @@ fn node_up(mut edit: Edit<'_>, announcement: Announcement) {
         None => 0,
     };
     let joined = known.as_ref().map_or(0, |known| known.joined);
-    // The replicas of a node that returns may have been replaced meanwhile.
-    let awaits_share =
-        known.as_ref().is_some_and(|known| known.awaits_share || (!known.live && edit.catalog.is_idle(process.node)));
+    let awaits_share = known.as_ref().is_some_and(|known| known.awaits_share);
     // An earlier `NodeUp` of this incarnation may arrive again. It must not decrease `sessions_from`.
     let earlier = known.as_ref().filter(|known| known.process == process);
     let sessions_from = earlier.map_or(0, |known| known.sessions_from).max(sessions_from);

@@ -53,12 +53,6 @@ impl Catalog {
         self.load.get(&node).copied().unwrap_or_default()
     }
 
-    /// Whether the node has less than half of an equal share of the replicas, and is short of at least two.
-    pub(super) fn is_idle(&self, node: NodeId) -> bool {
-        let share = self.load.values().map(|load| load.replicas).sum::<usize>() / self.nodes.len().max(1);
-        2 * self.load(node).replicas + 1 < share
-    }
-
     /// For each set of replicated queues that differ in nothing that concerns their placement: its oldest queue, and how many
     /// it has. Hidden queues are included, lost ones are not.
     pub fn layouts(&self) -> impl Iterator<Item = (&Arc<Queue>, usize)> {

@@ -17,6 +17,7 @@ use super::Effect;
 use super::edit::Edit;
 use super::objects::{Node, Placement, Wish};
 use super::refusal::Refusal;
+use super::view::Catalog;
 
 /// The hard limit for a group's size. It is more than any queue needs.
 pub(super) const REPLICAS_MAX: usize = 32;
@@ -51,6 +52,18 @@ pub(super) fn place_queue(
         edit.place_queue(group, placement);
     }
     Ok(())
+}
+
+/// Lets a node await its share if the reconciler moves one of its replicas to a node that has at least as many, as it does
+/// for a node that is down for long.
+pub(super) fn note_lost_shares(catalog: &mut Catalog, group: GroupId, wanted: &[NodeId]) {
+    let before = catalog.queue_by_group(group).map(|queue| queue.wanted().to_vec()).unwrap_or_default();
+    let most = wanted.iter().filter(|node| !before.contains(node)).map(|node| catalog.load(*node).replicas).max();
+    for node in before.into_iter().filter(|node| !wanted.contains(node)) {
+        if most >= Some(catalog.load(node).replicas) {
+            catalog.nodes.get_mut(&node).into_iter().for_each(|known| Arc::make_mut(known).awaits_share = true);
+        }
+    }
 }
 
 /// Completes a queue's move: only its target replicas remain. A report for an earlier placement epoch is ignored.

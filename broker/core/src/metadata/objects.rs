@@ -592,8 +592,8 @@ pub struct Node {
     /// The nodes of one zone may fail together. Empty: the node has named none, and is taken to fail alone.
     #[serde(default)]
     pub zone: String,
-    /// Whether the node has yet to get its share of the replicas and leaders: it has joined an existing cluster, or has
-    /// returned with next to none.
+    /// Whether the node has yet to get its share of the replicas and leaders: it has joined an existing cluster, or its
+    /// replicas were replaced.
     #[serde(default)]
     pub awaits_share: bool,
     /// Whether leaders and clients should move to other nodes.

@@ -227,6 +227,20 @@ fn a_node_that_is_down_is_replaced_late_and_only_by_a_spare_node() {
 }
 
 #[test]
+fn a_node_that_returns_while_its_replicas_are_being_replaced_gets_its_share_back() {
+    let mut cluster = Cluster::founded("....", Rules { moves_max: 12, ..RULES });
+    cluster.declare_many(12);
+    cluster.kill(3);
+    let planned = cluster.plan_after(RULES.replace_after_ms);
+    cluster.start(3, '.');
+    planned.iter().for_each(|(change, _)| drop(cluster.node.apply(change)));
+    cluster.finish_moves();
+    assert_eq!(cluster.loads()[2].replicas, 0);
+    cluster.settle();
+    assert!(cluster.loads().iter().all(|load| load.replicas == 9), "{:?}", cluster.loads());
+}
+
+#[test]
 fn a_move_to_a_node_that_has_died_holds_up_no_other_and_is_planned_anew() {
     let mut cluster = Cluster::founded("...", Rules { moves_max: 1, ..RULES });
     cluster.declare_on("first", &[1, 2]);

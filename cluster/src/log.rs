@@ -67,7 +67,7 @@ pub enum Write {
         /// time. With too low a value, an overwritten entry can reappear when its replacement is removed.
         stored_last: u64,
     },
-    /// Stores an entry of an incoming snapshot, which holds its [`bodies`] whether they are stored or not. It reads as
+    /// Stores an entry of an incoming snapshot or of a rebuild, which holds its [`bodies`] whether they are stored or not. It reads as
     /// corrupt while one is missing.
     AppendStripped {
         /// The group that the entry belongs to.

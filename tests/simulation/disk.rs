@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -24,6 +24,8 @@ use super::random::Random;
 pub(crate) struct Store {
     memory: MemoryStore,
     mutation: Option<Mutation>,
+    /// The bodies that the store which this one has replaced could not supply.
+    lacking: OnceLock<BTreeSet<BodyKey>>,
     /// While this is set, the device fails to read entries.
     pub(crate) is_unreadable: AtomicBool,
     /// Whether most entries have to be fetched.
@@ -39,6 +41,7 @@ impl Store {
         Arc::new(Self {
             memory: MemoryStore::new().sharing(find_bodies),
             mutation,
+            lacking: OnceLock::new(),
             is_unreadable: AtomicBool::new(false),
             delays_reads: AtomicBool::new(false),
             broken: AtomicBool::new(false),
@@ -67,6 +70,8 @@ impl Store {
     pub(crate) fn salvaged(&self, has_forgotten: bool) -> (Arc<Self>, salvage::Copied) {
         let new = Self::new(self.mutation);
         let copied = salvage::copy(&self.memory, &new.memory, has_forgotten).expect("the device works");
+        let held = new.memory.references().into_iter().map(|(_, body)| body);
+        new.lacking.get_or_init(|| held.filter(|body| !new.memory.has_body(body)).collect());
         (new, copied)
     }
 
@@ -228,7 +233,9 @@ impl LogStore for Store {
         let is_staged = |(group, generation, _)| {
             !self.memory.state(group).is_ok_and(|state| state.is_some_and(|state| state.generation == generation))
         };
-        let is_complete = references.iter().all(|(holder, body)| stored.contains(body) || is_staged(*holder));
+        let is_lacking = |body| self.lacking.get().is_some_and(|lacking| lacking.contains(body));
+        let is_complete =
+            references.iter().all(|(holder, body)| stored.contains(body) || is_staged(*holder) || is_lacking(body));
         assert!(is_complete && stored.is_subset(&held), "the stored bodies are not those that the entries hold");
         Ok(())
     }

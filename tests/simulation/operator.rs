@@ -277,7 +277,7 @@ impl World {
         self.checker.set_deleting(names.collect(), connections);
         for group in &lost {
             self.say(|| format!("group {group} is deleted: nothing is left of it"));
-            self.ask(asked, Change::DeleteQueue { group: *group });
+            self.ask(asked, Change::DiscardQueue { group: *group });
         }
         if self.members.len() < self.options.nodes as usize {
             return;

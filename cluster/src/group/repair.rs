@@ -24,6 +24,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use raft::eraftpb::EntryType;
@@ -35,7 +36,7 @@ use super::compaction::{gaps, load};
 use super::forced_recovery::replay_entry;
 use super::{ENTRY_HEADER_LEN, Effect, Error, GroupCore, terms};
 use crate::NodeId;
-use crate::log::bodies::Remains;
+use crate::log::bodies::{BodyKey, Remains};
 use crate::log::{self, LogEntry, ReplicaState, Write};
 use crate::machine::Machine;
 
@@ -53,6 +54,8 @@ const STEP_BYTES: usize = 4 << 20;
 const READ_BYTES_MIN: usize = 4 << 10;
 /// After this many ticks without progress, the replica reads again and asks again.
 const RETRY_TICKS: u64 = 10;
+/// For this many ticks without progress, a replica leaves it to another to ask for a shared body that both lack.
+const SHARED_TICKS: u64 = 3 * RETRY_TICKS;
 /// After each this many ticks without progress, the replica logs what it waits for.
 const COMPLAINT_TICKS: u64 = 300;
 
@@ -72,6 +75,31 @@ pub(super) struct Repair {
     /// Ticks since the last progress.
     ticks: u64,
     has_asked: bool,
+    claim: Claim,
+}
+
+/// The shared bodies that a node's repairs have asked for. One answer mends all groups that hold a body.
+#[derive(Debug, Default)]
+pub struct AskedBodies(Mutex<BTreeSet<BodyKey>>);
+
+/// Those of the [`AskedBodies`] that one repair waits for.
+#[derive(Debug, Default)]
+struct Claim(Arc<AskedBodies>, Vec<BodyKey>);
+
+impl Claim {
+    /// Takes those of `bodies` that no other repair has. Returns whether there was any, or `bodies` is empty.
+    fn take(&mut self, bodies: Vec<BodyKey>) -> bool {
+        let (mut asked, before) = (self.0.0.lock().unwrap_or_else(PoisonError::into_inner), self.1.len());
+        self.1.extend(bodies.iter().filter(|body| asked.insert(**body)));
+        bodies.is_empty() || self.1.len() > before
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let mut asked = self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
+        self.1.iter().for_each(|body| _ = asked.remove(body));
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -242,7 +270,12 @@ impl<M: Machine> GroupCore<M> {
             (repair.is_writing, repair.has_asked, repair.ticks, repair.download) = (true, false, 0, None);
             self.write_repaired(writes, out);
         } else if !std::mem::replace(&mut repair.has_asked, true) {
-            let entries = repair.wanted.keys().map(|&index| LogPosition { index, term: self.term_at(index) }).collect();
+            // The last claim has lasted until now, when the bodies that it brought are written.
+            repair.claim = Claim(self.options.asked_bodies.clone(), Vec::new());
+            let Repair { wanted, claim, ticks, .. } = &mut *repair;
+            let asked =
+                wanted.keys().filter(|index| claim.take(self.lacking_bodies(**index)) || *ticks >= SHARED_TICKS);
+            let entries = asked.map(|&index| LogPosition { index, term: self.term_at(index) }).collect();
             let mut request = RepairRequest { entries, ..RepairRequest::default() };
             if let Some(download) = &repair.download {
                 (request.snapshot_from, request.offer) = (download.from, download.offer);
@@ -252,6 +285,13 @@ impl<M: Machine> GroupCore<M> {
         }
         self.repair = Some(repair);
         Ok(())
+    }
+
+    /// The shared bodies of the entry at `index` that the store lacks; none if the rest of the entry cannot be read either.
+    fn lacking_bodies(&self, index: u64) -> Vec<BodyKey> {
+        let (store, generation) = (self.raw.store().store(), self.raw.store().state.generation);
+        let references = store.stripped_entry(self.group, generation, index).ok().flatten().map(|it| it.references);
+        references.into_iter().flatten().map(|reference| reference.key).filter(|key| !store.has_body(key)).collect()
     }
 
     fn term_at(&self, index: u64) -> u64 {

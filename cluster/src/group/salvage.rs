@@ -89,6 +89,21 @@ impl Copy<'_> {
         }
     }
 
+    /// The writes that keep what is intact of a damaged entry. Another copy may be damaged too, in another place.
+    fn damaged_entry(&mut self, group: GroupId, generation: u32, index: u64) -> Result<Vec<Write>, Error> {
+        let remains = self.readable(self.from.remains(group, generation, index))?.flatten();
+        let Some(remains) = remains.filter(|remains| !remains.holes.is_empty()) else { return Ok(Vec::new()) };
+        let Some(stripped) = self.readable(self.from.stripped_entry(group, generation, index))?.flatten() else {
+            return Ok(vec![Write::Remains { group, generation, remains }]);
+        };
+        // Only shared bodies are damaged. The others stay shared, or the copy could need many times the room.
+        let bodies =
+            stripped.references.iter().map(|reference| (reference, remains.entry.data.slice(reference.range())));
+        let intact = bodies.filter(|(reference, data)| reference.names(data));
+        let bodies = Vec::from_iter(intact.map(|(reference, data)| Write::Body { group, key: reference.key, data }));
+        Ok([vec![Write::AppendStripped { group, generation, stripped }], bodies].concat())
+    }
+
     fn replica(&mut self, group: GroupId, mut state: ReplicaState, has_forgotten: bool) -> Result<(), Error> {
         let (generation, snapshot_index) = (state.generation, state.snapshot_index);
         for number in 0..state.snapshot_chunks {
@@ -116,10 +131,7 @@ impl Copy<'_> {
             }
             let mut appends = Vec::new();
             if entries.is_none() && next <= last {
-                // Another copy may be damaged too, in another place.
-                let remains = self.readable(self.from.remains(group, generation, next))?.flatten();
-                let remains = remains.filter(|remains| !remains.holes.is_empty());
-                appends.extend(remains.map(|remains| Write::Remains { group, generation, remains }));
+                appends = self.damaged_entry(group, generation, next)?;
             }
             next += 1;
             for entry in entries.unwrap_or_default() {

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - After each atomic write, a body is stored if and only if an entry holds it. So no crash can part the two. Only the
-//!   entries of a snapshot that is still being staged can lack their bodies.
+//!   entries of a snapshot that is still being staged, and those that await a repair, can lack their bodies.
 //! - A new holder writes a body again if a read has found it damaged. So the repair of one holder repairs all of them.
 //! - No decision needs a read from the disk, for which all groups' writes would wait.
 

@@ -164,7 +164,10 @@ impl MemoryStore {
     /// The stored records that are corrupt, and the entries that hold a corrupt body.
     pub fn corrupt_records(&self) -> Vec<Record> {
         let now = &self.lock().now;
-        let holders = now.holders.iter().filter(|(_, key)| now.corrupt.contains(&Record::Body(*key)));
+        let holders = now.holders.iter().filter(|((group, generation, _), key)| {
+            let is_in_use = || now.states.get(group).is_some_and(|state| state.generation == *generation);
+            now.corrupt.contains(&Record::Body(*key)) || !now.bodies.contains_key(key) && is_in_use()
+        });
         let holders = holders.map(|(holder, _)| holder).chain(now.holes.keys());
         let holders = holders.map(|&(group, generation, index)| Record::Entry(group, generation, index));
         now.corrupt.iter().copied().chain(holders).filter(|record| now.holds(*record)).collect()

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB, DBRecoveryMode};
 use warren_cluster::GroupId;
-use warren_cluster::log::bodies::Remains;
+use warren_cluster::log::bodies::{Remains, Stripped};
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
 use super::files::{Files, Place};
@@ -176,8 +176,14 @@ impl LogStore for DamagedStore {
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
         self.rescue(self.store.entry(group, generation, index), |_| {
-            let stripped = keys::split_entry(index, &self.entry_or_body(&keys::entry(group, generation, index))?.1)?;
+            let stripped = self.stripped_entry(group, generation, index).ok()??;
             join(group, stripped, |key| Ok(self.entry_or_body(&keys::body(key)).map(|found| found.1))).ok().map(Some)
+        })
+    }
+
+    fn stripped_entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Stripped>, Error> {
+        self.rescue(self.store.stripped_entry(group, generation, index), |_| {
+            keys::split_entry(index, &self.entry_or_body(&keys::entry(group, generation, index))?.1).map(Some)
         })
     }
 

@@ -91,7 +91,9 @@ impl Files {
 
     /// Opens the writer's next file, which exists and is empty.
     pub(super) fn open_next(&self, number: u32) -> io::Result<Arc<File>> {
-        let file = Arc::new(File::options().read(true).append(true).open(self.path(number))?);
+        let (path, mut options) = (self.path(number), File::options());
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("cannot open {}: {error}", path.display()));
+        let file = Arc::new(options.read(true).append(true).open(&path).map_err(named)?);
         let mut recent = lock(&self.recent);
         recent.push_back((number, file.clone()));
         let oldest = (recent.len() > RECENT_FILES).then(|| recent.pop_front());

@@ -14,10 +14,11 @@
 //!   Otherwise an unreadable end is a torn tail. The file `SYNCED` tells what was synced, but it can lag after a power
 //!   cut. So each mark tells that too, also from behind an unreadable part.
 
+use std::borrow::Cow;
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -155,7 +156,15 @@ impl Journal {
             records.append(&JOURNAL, &[&(self.next.synced + 1).to_le_bytes(), unsynced])?;
         }
         self.next.offset = records.len;
-        records.finish()?.sync_data()?;
+        let file = records.finish()?;
+        file.sync_data()?;
+        // Otherwise the places of these records would be wrong.
+        if file.metadata().map(|file| file.nlink() == 0 || file.len() != u64::from(self.next.offset))? {
+            return Err(io::Error::other(format!(
+                "something else has changed or deleted blob file {}",
+                self.next.file
+            )));
+        }
         Ok(self.unsynced.is_some())
     }
 
@@ -259,13 +268,15 @@ pub(super) fn last_mark(db: &DB) -> Result<Result<Option<Mark>, &'static str>, E
     })
 }
 
-/// The intact journals among the records in `bytes`.
+/// The journals among the records in `bytes` that are intact, or that their parity corrects.
 fn journals(file: u32, bytes: &[u8]) -> impl Iterator<Item = Found> {
     let mut is_torn = false;
     files::records(bytes).filter_map(move |(key, value)| {
         let is_intact = keys::decode_record(key, value).is_some();
-        is_torn |= !is_intact;
-        let mut payload = (key == JOURNAL && is_intact).then(|| files::payload(value))?;
+        let value = if is_intact { Some(Cow::Borrowed(value)) } else { keys::corrected(key, value).map(Cow::Owned) };
+        is_torn |= value.is_none();
+        let value = value.filter(|_| key == JOURNAL)?;
+        let mut payload = files::payload(&value);
         let first_number = payload.try_get_u64_le().ok()?;
         let batches = std::iter::from_fn(|| {
             let len = payload.try_get_u32_le().ok()?;

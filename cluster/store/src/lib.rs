@@ -65,7 +65,7 @@ const BLOCK_CACHE: usize = 16 * MIB;
 const BLOCK: usize = 16 << 10;
 /// The size limit for the write-ahead log. It is larger than the memtables, so that flushes are triggered by full
 /// memtables and not by this limit.
-const WAL_BYTES_MAX: u64 = 48 * MIB as u64;
+const WAL_BYTES_MAX: u64 = 2 * Sizes::MAX.memtable as u64;
 /// The size of the first level of tables, and of the input of one compaction below it. So a compaction needs at most about
 /// twice this much room, whatever the size of the store.
 const COMPACTION_BYTES: u64 = 32 * MIB as u64;

@@ -305,6 +305,23 @@ fn zeros_are_a_torn_tail_unless_a_later_write_says_that_they_were_synced() {
     assert!(error.as_ref().is_err_and(Error::is_damage), "{error:?}");
 }
 
+fn flip_back(bytes: &mut [u8], from_end: usize) {
+    bytes[bytes.len() - from_end] ^= 1;
+}
+
+#[test]
+fn no_write_succeeds_in_a_file_that_was_cut_or_deleted() -> Result<(), Error> {
+    for is_deleted in [false, true] {
+        let directory = Directory::new();
+        let store = directory.open()?;
+        store.write(&[append_one(1, entry(1, 1, 5_000))], true)?;
+        let path = store.disk.files.path(2);
+        if is_deleted { std::fs::remove_file(path) } else { std::fs::write(path, []) }.expect("it exists");
+        assert!(store.write(&[append_one(1, entry(2, 1, 5_000))], true).is_err());
+    }
+    Ok(())
+}
+
 #[test]
 fn the_journal_has_what_the_write_ahead_log_has_lost() -> Result<(), Error> {
     let open = |change| {
@@ -316,6 +333,9 @@ fn the_journal_has_what_the_write_ahead_log_has_lost() -> Result<(), Error> {
         directory.open().map(|store| (store.last_index(1, 1), store.entry(1, 1, 19).map(drop)))
     };
     assert_eq!(open(|_| {})?, (Ok(Some(20)), Ok(())));
+    for change in [|bytes: &mut Vec<u8>| flip_back(bytes, 100), |bytes: &mut Vec<u8>| flip_back(bytes, 9_000)] {
+        assert_eq!(open(change)?, (Ok(Some(20)), Ok(())), "parity corrects the last journal and the last entry");
+    }
     let torn = open(|bytes| bytes.iter_mut().rev().skip(9_000).take(4_096).for_each(|byte| *byte = 0))?;
     assert_eq!(torn, (Ok(Some(19)), Ok(())));
     let damaged = open(|bytes| bytes.iter_mut().rev().skip(70_000).take(4_096).for_each(|byte| *byte = 0))?;
@@ -336,7 +356,9 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
             let new = rebuilt.open()?;
             warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false)?;
             assert_eq!(new.entry(1, 1, 1), Err(Error::Corrupt { group: 1, index: 1 }));
-            assert!(new.remains(1, 1, 1)? == remains, "a rebuild keeps them");
+            // Of a shared body it keeps all or nothing.
+            let lost_bytes = new.remains(1, 1, 1)?.map(|kept| kept.holes.iter().map(Range::len).sum::<usize>());
+            assert!(lost_bytes.is_some_and(|bytes| bytes <= suite::BODY_LEN), "a rebuild keeps what is intact");
             Ok::<_, Error>(remains.expect("most of it is intact"))
         };
         let one = remains(|bytes| bytes[5_000..5_900].fill(0))?;

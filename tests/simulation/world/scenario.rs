@@ -203,11 +203,11 @@ impl World {
         let entry = self.faults.pick(&entries);
         let payload = &entry.data[ENTRY_HEADER_LEN..];
         let read = |(at, len): (u32, u32)| name(Stored::decode(&payload[at as usize..][..len as usize]).ok()?.body);
-        // Either the whole entry rots, or the end of one message in it.
-        let mut lost = Vec::from_iter(publishes(payload));
-        let last = Some(*self.faults.pick(&lost)).filter(|_| self.faults.below(2) == 0);
-        lost.retain(|message| is_stream || last.is_none_or(|last| last == *message));
-        let hole = last.map(|(at, len)| ENTRY_HEADER_LEN + (at + len) as usize).map(|end| end - 8..end);
+        // The whole entry rots, or the same byte of a message in it, or another one in each copy.
+        let (mut lost, how) = (Vec::from_iter(publishes(payload)), self.faults.below(holders.len().min(2) as u64 + 1));
+        let hit @ (at, len) = *self.faults.pick(&lost);
+        lost.retain(|message| how == 0 || how == 1 && (is_stream || *message == hit));
+        let byte = |id: NodeId| ENTRY_HEADER_LEN + (at + len) as usize - if how == 1 { 1 } else { id as usize };
         let messages = lost.iter().copied().filter_map(read).collect();
         self.say(|| format!("entry {} of group {group} rots on {holders:?}: {messages:?}", entry.index));
         self.checker.destroyed = Some(Destroyed { group, is_stream, messages });
@@ -215,9 +215,9 @@ impl World {
         for id in holders {
             let state = self.stored(id, group);
             is_in_snapshot |= entry.index <= state.snapshot_index;
-            match (self.nodes[&id].store.memory(), hole.clone()) {
-                (store, Some(hole)) => store.corrupt_range((group, state.generation, entry.index), hole),
-                (store, None) => store.corrupt(Record::Entry(group, state.generation, entry.index)),
+            match (self.nodes[&id].store.memory(), how) {
+                (store, 0) => store.corrupt(Record::Entry(group, state.generation, entry.index)),
+                (store, _) => store.corrupt_range((group, state.generation, entry.index), byte(id)..byte(id) + 1),
             }
         }
         // A client's first login may have come before its user existed.

@@ -126,9 +126,9 @@ async fn verified_copies(config: &Config, tls: Option<&Credentials>) -> Result<B
     let seeds = config.cluster.seeds.iter().filter(|seed| seed.name != own).map(|seed| seed.address.to_string());
     let joined = joining::read(&config.node.data_dir).ok().flatten().unwrap_or_default();
     let request = Request::new("verify_copies").with("node", own).with("id", clock::wall_ms());
-    let mut why = "it knows no other node: name one in cluster.seeds, if there is one".to_owned();
+    let mut refusals = Vec::new();
     for address in seeds.chain(joined.peers(own).into_iter().map(|peer| peer.address)) {
-        why = loop {
+        refusals.push(loop {
             match joining::call(config, &address, tls.cloned(), &request, CALL_TIMEOUT).await {
                 Ok(rows) if rows.is_empty() => sleep(POLL).await,
                 Ok(rows) => {
@@ -136,9 +136,12 @@ async fn verified_copies(config: &Config, tls: Option<&Credentials>) -> Result<B
                         |row: &String| serde_json::from_str(row).map(|row: VerifiedCopies| (row.group, row.applied));
                     return rows[1..].iter().map(read).collect::<Result<_, _>>().map_err(|error| error.to_string());
                 }
-                Err(failure) => break format!("the other nodes cannot vouch for their copies: {}", failure.text),
+                Err(failure) => break failure.text,
             }
-        };
+        });
     }
-    Err(why)
+    Err(match refusals.is_empty() {
+        true => "it knows no other node: name one in cluster.seeds, if there is one".to_owned(),
+        false => format!("the other nodes cannot vouch for their copies: {}", refusals.join("; ")),
+    })
 }

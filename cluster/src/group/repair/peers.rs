@@ -212,7 +212,13 @@ impl<M: Machine> GroupCore<M> {
         let Some(logs) = logs.collect::<Option<Vec<_>>>() else { return };
         let own = (end_of(&self.summary()), self.node);
         let voting = logs.iter().filter(|(_, log)| !log.may_have_lost_log).count();
-        let is_best = logs.iter().all(|(peer, log)| !log.may_have_lost_log || (end_of(log), *peer) < own);
+        let ends = logs.iter().filter(|(_, log)| !log.may_have_lost_log).map(|(_, log)| end_of(log));
+        let best_end = ends.fold(own.0, Ord::max);
+        // A peer that has applied its own removal never takes its vote back. It is not needed if a voter has all it has.
+        let stands_aside = |peer: &NodeId, log: &LogSummary| !log.voters.contains(peer) && end_of(log) <= best_end;
+        let is_best = logs
+            .iter()
+            .all(|(peer, log)| !log.may_have_lost_log || (end_of(log), *peer) < own || stands_aside(peer, log));
         // While a leader extends the logs, their order is not stable.
         let is_stable = self.leader().is_none() || logs.iter().all(|(_, log)| log.applied <= self.applied);
         // A pair needs none of this while one of the two has its vote.

@@ -154,7 +154,7 @@ fn a_message_that_is_damaged_everywhere_takes_no_neighbour_with_it() {
         stop(&mut cluster, true);
         // The snapshot covers the first of them.
         let lost = [COUNT, 5 * COUNT - 5];
-        (0..3).for_each(|node| lost.into_iter().for_each(|number| rot_within(&cluster, node, number, 5_000..7_000)));
+        (0..3).for_each(|node| lost.into_iter().for_each(|number| rot_within(&cluster, node, number, 5_000..15_000)));
         start(&mut cluster);
         assert_eq!(missing(&cluster, 5 * COUNT), lost);
         cluster.finish();

@@ -24,7 +24,7 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("a deletion waits for the last replies", 7_000_985),
     ("a snapshot's receiver asks for shared bodies", 1),
     ("the messages in a part of this log entry are lost", 1),
-    ("an entry is put together from damaged copies", 1),
+    ("an entry is put together from damaged copies", 22_000_285),
 ];
 
 thread_local! {

@@ -45,6 +45,7 @@ mod dead_letters;
 mod delayed;
 mod details;
 mod disposal;
+mod ended_sessions;
 mod events;
 mod exits;
 mod handover;
@@ -771,28 +772,6 @@ impl QueueMachine {
             }
             self.after_change(out);
         }
-    }
-
-    /// The slots of all sessions of `node` whose incarnation is at most `incarnation`.
-    fn sessions_of(&self, node: u64, incarnation: u64) -> Vec<u32> {
-        let session = |incarnation, id| SessionId { node, incarnation, id };
-        let sessions = self.session_slots.range(session(0, 0)..=session(incarnation, u64::MAX));
-        sessions.map(|(_, slot)| *slot).collect()
-    }
-
-    fn has_ended_with_node(&self, session: SessionId) -> bool {
-        let newest = self.ended_with_node.get(&session.node);
-        newest.is_some_and(|newest| session.incarnation == newest.incarnation && session.id <= newest.id)
-    }
-
-    fn remember_ended(&mut self, session: SessionId) {
-        if self.ended_sessions.contains(&session) {
-            return;
-        }
-        if self.ended_sessions.len() == ENDED_SESSIONS_MAX {
-            self.ended_sessions.pop_front();
-        }
-        self.ended_sessions.push_back(session);
     }
 
     fn deliver(&self, number: u64, unacked: &Unacked) -> Effect {

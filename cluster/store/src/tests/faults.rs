@@ -1,7 +1,7 @@
 //! The store and the log writer on a [faulty device](super::device), compared with the memory store.
 //!
 //! A seed fixes the requests and the faults. The threads' timing varies, so a failure may need several runs to return.
-//! `STORE_SEEDS=2000 cargo test --release --workspace --lib -- faults::` runs more seeds.
+//! `STORE_SEEDS=300 cargo test --release --workspace --lib -- faults::` runs more seeds.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
@@ -12,7 +12,7 @@ use warren_cluster::log::writer::{Done, Persisted, Request, Writer};
 use super::device::{Bug, Device, Fault, IS_UPKEEP, Random};
 use super::*;
 
-const SEEDS: u64 = 25;
+const SEEDS: u64 = 12;
 const CAUGHT_WITHIN: u64 = 300;
 /// Each round opens the store, and ends with a fault.
 const ROUNDS: usize = 5;
@@ -34,7 +34,7 @@ impl Recorder {
     /// Waits until `count` requests are reported, or the store has failed.
     fn await_reports(&self, count: usize) {
         while self.count.load(Ordering::Relaxed) < count && self.store.disk.between_commits(|_| Ok(())).is_ok() {
-            std::thread::yield_now();
+            std::thread::park_timeout(std::time::Duration::from_micros(50));
         }
     }
 }

@@ -22,8 +22,8 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("a replica started empty", 174),
     ("the queue's replica on this node has crashed", 291),
     ("a deletion waits for the last replies", 7_000_985),
-    ("a snapshot's receiver asks for shared bodies", 1),
-    ("the messages in a part of this log entry are lost", 1),
+    ("a snapshot's receiver asks for shared bodies", 22_000_021),
+    ("the messages in a part of this log entry are lost", 22_000_009),
     ("an entry is put together from damaged copies", 22_000_285),
 ];
 

@@ -420,7 +420,7 @@ impl<M: Machine> GroupCore<M> {
                     None => Some(Cure::Copy(entry)),
                 }
             }
-            Some(remains) if is_lost(&cure) && self.machine.takes_partial_entries() => match partial::of(&remains) {
+            Some(remains) if is_lost(&cure) => match partial::of(&remains, &self.machine) {
                 Some(entry) => (index <= self.applied || maker == Some(self.node)).then_some(Cure::Copy(entry)),
                 None => cure,
             },

@@ -206,7 +206,7 @@ impl World {
         // The whole entry rots, or the same byte of a message in it, or another one in each copy.
         let (mut lost, how) = (Vec::from_iter(publishes(payload)), self.faults.below(holders.len().min(2) as u64 + 1));
         let hit @ (at, len) = *self.faults.pick(&lost);
-        lost.retain(|message| how == 0 || how == 1 && (is_stream || *message == hit));
+        lost.retain(|message| how == 0 || how == 1 && *message == hit);
         let byte = |id: NodeId| ENTRY_HEADER_LEN + (at + len) as usize - if how == 1 { 1 } else { id as usize };
         let messages = lost.iter().copied().filter_map(read).collect();
         self.say(|| format!("entry {} of group {group} rots on {holders:?}: {messages:?}", entry.index));

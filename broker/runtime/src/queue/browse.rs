@@ -85,7 +85,7 @@ fn browse_stream(log: &mut impl StreamLog, from: u64) -> BrowsedPart {
         for (start, len) in stream.message_spans(index, &payload) {
             let number = offset;
             offset += 1;
-            if number < from {
+            if number < from || len == 0 {
                 continue;
             }
             if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {

@@ -414,7 +414,7 @@ impl Readers {
                 let payload = decoded.message((offset, len));
                 let mut cost = payload.len() + MESSAGE_COST;
                 let filter = reader.filter.as_ref();
-                let is_match = filter.is_none_or(|filter| filter.matches(&payload, self.read_ms, &mut cost));
+                let is_match = len > 0 && filter.is_none_or(|filter| filter.matches(&payload, self.read_ms, &mut cost));
                 sent += cost;
                 self.read += cost;
                 let seq = reader.position;

@@ -15,6 +15,7 @@ use crate::group::log_loss::INTERNAL_VERSION;
 use crate::group::{ENTRY_HEADER_LEN, decode_entry, machine_payload};
 use crate::log::LogEntry;
 use crate::log::bodies::Remains;
+use crate::machine::Machine;
 
 const TAG: u8 = 3;
 
@@ -47,8 +48,8 @@ pub(super) fn is_partial(entry: &LogEntry) -> bool {
     Content::of(&entry.data).is_some_and(|content| !content.holes.is_empty())
 }
 
-/// The partial entry for these remains. `None` unless they are those of a machine's entry with an intact header.
-pub(super) fn of(Remains { entry, holes }: &Remains) -> Option<LogEntry> {
+/// The partial entry for these remains. `None` unless the entry's header is intact and `machine` takes the rest.
+pub(super) fn of(Remains { entry, holes }: &Remains, machine: &impl Machine) -> Option<LogEntry> {
     let (mut payload, (version, time_ms, _)) = (machine_payload(entry)?.to_vec(), decode_entry(&entry.data)?);
     let mut data = Vec::new();
     data.put_u16_le(INTERNAL_VERSION);
@@ -62,5 +63,7 @@ pub(super) fn of(Remains { entry, holes }: &Remains) -> Option<LogEntry> {
         data.put_u32_le(hole.start as u32);
         data.put_u32_le(hole.end as u32);
     }
-    Some(LogEntry { data: [data, payload].concat().into(), ..*entry })
+    data.extend(payload);
+    let is_taken = Content::of(&data).is_some_and(|content| machine.takes_partial(content.payload, &content.holes));
+    is_taken.then(|| LogEntry { data: data.into(), ..*entry })
 }

@@ -339,7 +339,7 @@ impl CutReader {
             let Poll::Ready(read) = read else { return Some(Poll::Pending) };
             let (time_ms, payload) = read?;
             let times = MessageTimes::of(&payload, time_ms);
-            for (start, len) in cut.stream.message_spans(index, &payload) {
+            for (start, len) in cut.stream.message_spans(index, &payload).into_iter().filter(|(_, len)| *len > 0) {
                 let state = Restore { offset: cut.offset, time_ms: times.at(start), ..Restore::default() };
                 self.part_bytes += len as usize + MESSAGE_BYTES;
                 self.part.push(Copied { state: Some(state), payload: span(&payload, start, len)? });

@@ -13,7 +13,9 @@ use std::ops::Range;
 
 use warren_proto::machine::Meta;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{Command, Exit, NumberRange, Outcome, batches, intact_commands, is_in_hole, system};
+use warren_proto::record::{
+    Command, Exit, NumberRange, Outcome, batches, intact_commands, is_in_hole, publishes, system,
+};
 
 use super::{Effect, Leaving, LogRef, QueueMachine};
 
@@ -37,14 +39,19 @@ impl QueueMachine {
         self.dead_letters.skip_to(index << 20);
     }
 
-    /// A stream finds its messages by parsing whole entries, and an MQTT store's commands depend on each other.
-    pub fn takes_partial_entries(&self) -> bool {
-        self.stream.is_none() && self.store.is_none()
+    /// Whether the queue can use an entry with these `holes`. A stream finds its messages by parsing whole entries, so it
+    /// needs all headers. An MQTT store's commands depend on each other.
+    pub fn takes_partial(&self, payload: &[u8], holes: &[Range<usize>]) -> bool {
+        let is_in_message = |hole: &Range<usize>| {
+            publishes(payload).any(|(at, len)| at as usize <= hole.start && hole.end <= at as usize + len as usize)
+        };
+        self.store.is_none() && (self.stream.is_none() || holes.iter().all(is_in_message))
     }
 
     /// Begins to salvage with what is intact of an entry whose `holes` are lost.
     pub fn apply_partial(&mut self, meta: &Meta, payload: &[u8], holes: &[Range<usize>], out: &mut Vec<Effect>) {
         self.apply_lost(meta.index);
+        self.stream.iter_mut().for_each(|stream| stream.mark_holes(meta.index, holes));
         self.open_entry(meta, &[], out);
         self.apply_batches(meta.index, intact_commands(payload, holes).into_iter().map(Ok), out);
         self.close_entry(meta, payload);
@@ -57,6 +64,7 @@ impl QueueMachine {
         let delayed = self.delayed.iter().map(|(_, delayed)| delayed.message.log_ref);
         let letters = self.dead_letters.from(0).map(|(_, letter)| letter.log_ref);
         ready.chain(unacked).chain(delayed).chain(letters).any(|at| at.index == index && is_in_hole(holes, at.range()))
+            || self.stream.as_ref().is_some_and(|stream| stream.is_live(index) && !stream.knows_holes(index, holes))
             || self.cuts.values().any(|cut| cut.queue.has_messages_in(index, holes))
     }
 
@@ -129,7 +137,8 @@ impl QueueMachine {
     pub(super) fn remove_parts(&mut self, index: u64, holes: &[NumberRange], out: &mut Vec<Effect>) {
         let bytes = |hole: &NumberRange| hole.first as usize..hole.first.saturating_add(hole.len.into()) as usize;
         let holes = Vec::from_iter(holes.iter().map(bytes));
-        self.losses.entries += u64::from(self.has_messages_in(index, &holes));
+        self.losses.entries += u64::from(self.salvage_since != Some(index) && self.has_messages_in(index, &holes));
+        self.stream.iter_mut().for_each(|stream| stream.mark_holes(index, &holes));
         self.remove_lost(&[NumberRange { first: index, len: 1 }], Some(&holes), out);
     }
 

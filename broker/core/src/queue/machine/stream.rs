@@ -13,13 +13,13 @@
 //! Retention follows RabbitMQ's rules but is more precise: the current segment is always kept. An older chunk is
 //! dropped as soon as all its messages are too old, or the chunks after it alone reach the stream's size limit.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::size_of;
 use std::ops::Range;
 
 use bytes::Bytes;
 use warren_proto::queue::{MessagesLost, StreamFrom, stream_from::At};
-use warren_proto::record::{NumberRange, publishes};
+use warren_proto::record::{NumberRange, is_in_hole, publishes};
 
 use super::snapshot::{NUMBER_MAX, are_ascending};
 use super::{Config, LogRef};
@@ -121,6 +121,8 @@ pub struct Stream {
     skipped: BTreeMap<u64, Vec<NumberRange>>,
     /// The number of lost messages in each chunk that has any, by its first index.
     missing: BTreeMap<u64, u64>,
+    /// The ranges that no replica has of the payloads of these entries.
+    holes: BTreeMap<u64, Vec<Range<usize>>>,
     #[serde(skip)]
     current: CurrentEntry,
     #[serde(skip)]
@@ -259,6 +261,7 @@ impl Stream {
         let Some(chunk) = self.chunks.pop_front() else { return };
         self.bytes -= chunk.bytes;
         self.missing.remove(&chunk.first_index);
+        self.holes.retain(|index, _| *index >= chunk.end_index());
         self.freed.extend(chunk.indexes());
         while let Some(first) = self.skipped.first_entry()
             && *first.key() < chunk.end_index()
@@ -354,21 +357,32 @@ impl Stream {
         self.skipped.insert(index, LOST.into()).is_none_or(|before| before != LOST)
     }
 
+    /// Records that no replica has these ranges of the payload of the entry at `index`.
+    pub fn mark_holes(&mut self, index: u64, holes: &[Range<usize>]) {
+        if !self.knows_holes(index, holes) {
+            self.holes.entry(index).or_default().extend_from_slice(holes);
+        }
+    }
+
+    pub(super) fn knows_holes(&self, index: u64, holes: &[Range<usize>]) -> bool {
+        self.holes.get(&index).is_some_and(|known| holes.iter().all(|hole| known.contains(hole)))
+    }
+
     /// The number of offsets in the chunk at this position.
     fn chunk_len(&self, at: usize) -> u64 {
         let end = self.next - self.current.accepted.len() as u64;
         self.chunks.get(at + 1).map_or(end, |next| next.first_offset) - self.chunks[at].first_offset
     }
 
-    /// Finds out how many messages the chunks of the `lost` entries lack, by counting those in their other entries.
+    /// Finds out how many messages the chunks with holes or with `lost` entries lack, by counting those that are left.
     /// `lost` is ascending, and `read` returns an entry's payload.
     pub fn count_missing(&self, lost: &[u64], mut read: impl FnMut(u64) -> Option<Bytes>) -> Vec<MessagesLost> {
-        let mut chunks: Vec<usize> = lost.iter().filter_map(|index| self.chunk_of_index(*index)).collect();
-        chunks.dedup();
+        let damaged = lost.iter().chain(self.holes.keys());
+        let chunks: BTreeSet<usize> = damaged.filter_map(|index| self.chunk_of_index(*index)).collect();
         let count = |at: usize| {
             let (chunk, mut messages) = (self.chunks[at], self.chunk_len(at));
             for index in chunk.indexes().filter(|index| lost.binary_search(index).is_err() && !self.is_lost(*index)) {
-                messages -= self.message_spans(index, &read(index)?).len() as u64;
+                messages -= self.message_spans(index, &read(index)?).iter().filter(|(_, len)| *len > 0).count() as u64;
             }
             Some(MessagesLost { index: chunk.first_index, messages })
         };
@@ -399,8 +413,17 @@ impl Stream {
     }
 
     /// Finds the stream's messages in the payload of the log entry at `index`. Returns `(offset in the payload,
-    /// length)` of each, in bytes, in the order of their stream offsets.
+    /// length)` of each, in bytes, in the order of their stream offsets. A lost message keeps its offset, and has length 0.
     pub fn message_spans(&self, index: u64, payload: &[u8]) -> Vec<(u32, u32)> {
+        let mut spans = self.accepted_spans(index, payload);
+        if let Some(holes) = self.holes.get(&index) {
+            let is_lost = |(at, len): &&mut (u32, u32)| is_in_hole(holes, *at as usize..*at as usize + *len as usize);
+            spans.iter_mut().filter(is_lost).for_each(|(_, len)| *len = 0);
+        }
+        spans
+    }
+
+    fn accepted_spans(&self, index: u64, payload: &[u8]) -> Vec<(u32, u32)> {
         let Some(skipped) = self.skipped.get(&index) else {
             return publishes(payload).collect();
         };

@@ -48,31 +48,32 @@ impl QueueReplica {
         lost.retain(|index| !self.partial_entries.contains_key(index));
         let machine = self.shell.core().machine();
         self.losses_before = (!lost.is_empty()).then_some(losses);
-        for (&entry, holes) in &self.partial_entries {
-            if salvage_since == Some(entry) || machine.has_messages_in(entry, holes) {
-                self.losses_before = Some(losses);
-                METRICS.lost_entries.inc();
-                tracing::error!(
-                    queue = %self.queue.resource(),
-                    entry,
-                    bytes = holes.iter().map(Range::len).sum::<usize>(),
-                    redelivers_settled = salvage_since.is_some(),
-                    "the messages in a part of this log entry are lost: no replica has an intact copy"
-                );
-                let holes = holes.iter().map(|hole| NumberRange { first: hole.start as u64, len: hole.len() as u32 });
-                self.pending.push(system(&Command::PartsLost(entry, holes.collect())));
-            }
+        let is_new = |(entry, holes): &(&u64, &Vec<_>)| {
+            salvage_since == Some(**entry) || machine.has_messages_in(**entry, holes)
+        };
+        let partial = Vec::from_iter(self.partial_entries.iter().filter(is_new));
+        if let Some(mut stream) = machine.stream().filter(|_| lost.len() + partial.len() > 0).cloned() {
+            partial.iter().for_each(|(entry, holes)| stream.mark_holes(**entry, holes));
+            let mut log = Log::of(&mut self.shell);
+            let counts = stream.count_missing(&lost, |index| Some(log.entry_with_holes(index)?.1));
+            log.end()?;
+            counts.into_iter().for_each(|count| self.pending.push(system(&Command::MessagesLost(count))));
+        }
+        for (&entry, holes) in partial {
+            self.losses_before = Some(losses);
+            METRICS.lost_entries.inc();
+            tracing::error!(
+                queue = %self.queue.resource(),
+                entry,
+                bytes = holes.iter().map(Range::len).sum::<usize>(),
+                redelivers_settled = salvage_since.is_some(),
+                "the messages in a part of this log entry are lost: no replica has an intact copy"
+            );
+            let holes = holes.iter().map(|hole| NumberRange { first: hole.start as u64, len: hole.len() as u32 });
+            self.pending.push(system(&Command::PartsLost(entry, holes.collect())));
         }
         if !lost.is_empty() {
             let redelivers_settled = salvage_since.is_some();
-            if let Some(stream) = machine.stream().cloned() {
-                let mut log = Log::of(&mut self.shell);
-                let counts = stream.count_missing(&lost, |index| Some(log.entry(index)?.1));
-                log.end()?;
-                for count in counts {
-                    self.pending.push(system(&Command::MessagesLost(count)));
-                }
-            }
             METRICS.lost_entries.inc_by(lost.len() as u64);
             let mut ranges = Vec::new();
             lost.iter().for_each(|index| NumberRange::push(&mut ranges, *index));

@@ -7,7 +7,6 @@ use warren_proto::record::{Command, NumberRange, system};
 
 use super::{Log, QueueReplica};
 use crate::metrics::METRICS;
-use crate::queue::readers::StreamLog as _;
 
 impl QueueReplica {
     /// Begins a repair if `result` is a failed read that the group can repair. The replica drops what it was about to

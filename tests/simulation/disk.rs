@@ -198,7 +198,8 @@ impl LogStore for Store {
     }
 
     fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
-        self.read(group, index, self.memory.remains(group, generation, index))
+        let read = self.read(group, index, self.memory.remains(group, generation, index));
+        read.or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })
     }
 
     fn has_body(&self, key: &BodyKey) -> bool {

@@ -205,7 +205,14 @@ fn random_seeds_with_login_backends_violate_no_invariant() {
 #[test]
 fn random_seeds_with_devices_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
-    let (done, violations, sum) = seeds(devices::FIRST_SEED + first, count.div_ceil(3), limit / 3);
+    let (mut done, mut violations, mut sum) = seeds(devices::FIRST_SEED + first, count.div_ceil(3), limit / 3);
+    // Few runs check the rarest promise, and which ones do changes with the broker.
+    while (60..CAUGHT_WITHIN).contains(&done) && !sum.devices.is_complete() {
+        let (more, found, of_them) = seeds(devices::FIRST_SEED + first + done, 10, Duration::MAX);
+        done += more;
+        violations.extend(found);
+        sum.include(&of_them);
+    }
     println!("with devices: {done} runs, {} events, {:?}", sum.events, sum.devices);
     assert!(violations.is_empty(), "{} of {done} seeds found something: {:?}", violations.len(), violations[0]);
     assert!(done < 60 || sum.devices.is_complete(), "some promises to devices were never checked: {:?}", sum.devices);

@@ -79,7 +79,7 @@ impl DamagedStore {
         // If neither list of the replicas is intact, some may be missing from both.
         let list_copies = || store.read_groups(store.entries(), keys::copies(), Mode::Latest, &mut BTreeSet::new());
         let has_forgotten = view.is_some() || (store.groups().is_err() && list_copies().is_err());
-        match store.has_identity(identity) {
+        match store.check_identity(identity) {
             Err(error @ (Error::WrongIdentity { .. } | Error::OlderFormat { .. } | Error::NewerFormat { .. })) => {
                 Err(error)
             }

@@ -172,7 +172,7 @@ impl RocksStore {
 
     /// Fails unless the store is empty or this node's, and has all that it has synced.
     fn check(&self, identity: &Identity) -> Result<Recovery, Error> {
-        self.has_identity(identity)?;
+        self.check_identity(identity)?;
         match Recovery::of(&self.disk.db, &self.disk.files)? {
             Recovery { damage: Some(reason), .. } => Err(Error::Damaged { path: self.path().into(), reason }),
             recovery => Ok(recovery),
@@ -204,12 +204,12 @@ impl RocksStore {
         })
     }
 
-    /// Checks the stored identity. Returns false if the store is empty.
-    fn has_identity(&self, identity: &Identity) -> Result<bool, Error> {
+    /// Checks the stored identity, unless the store is empty.
+    fn check_identity(&self, identity: &Identity) -> Result<(), Error> {
         let path = || self.path().to_path_buf();
         let Some(value) = self.twice(|mode| self.value(self.replicas(), &keys::IDENTITY, mode))? else {
             let foreign = || Error::Foreign { path: path(), reason: "a database without Warren's mark".into() };
-            return self.holds_nothing()?.then_some(false).ok_or_else(foreign);
+            return self.holds_nothing()?.then_some(()).ok_or_else(foreign);
         };
         let damaged = || Error::Damaged { path: path(), reason: "its identity is corrupt".into() };
         let mut record = keys::decode_record(&keys::IDENTITY, &value).ok_or_else(damaged)?;
@@ -225,7 +225,7 @@ impl RocksStore {
         if found != *identity {
             return Err(Error::WrongIdentity { path: path(), found, expected: identity.clone() });
         }
-        Ok(true)
+        Ok(())
     }
 
     fn holds_nothing(&self) -> Result<bool, Error> {

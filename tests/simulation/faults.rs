@@ -383,6 +383,8 @@ impl World {
         let delay = if killed { 500 } else { 1_000_000 };
         for at in 0..self.seats.len() {
             if self.seats[at].server.is_some_and(|(node, ..)| node == id) {
+                // Its connection has ended, though it may not notice that for a while.
+                self.checker.doubt(self.seats[at].client.id);
                 let connection = self.seats[at].connection;
                 self.after(delay, Event::ToClient(at, connection, None));
             }

@@ -73,7 +73,7 @@ fn decode_entry(data: &[u8]) -> Option<(u16, u64, &[u8])> {
 
 /// The end of an entry's data that the machine applies. `None` if the entry is the group's own.
 pub fn machine_payload(entry: &crate::log::LogEntry) -> Option<&[u8]> {
-    let (version, _, payload) = decode_entry(&entry.data)?;
+    let Content { version, payload, .. } = Content::of(&entry.data)?;
     let is_normal = entry.kind == raft::eraftpb::EntryType::EntryNormal as u8;
     (is_normal && version != log_loss::INTERNAL_VERSION).then_some(payload)
 }
@@ -311,17 +311,12 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// The payload of an entry that is live or recent, and whole.
-    pub fn payload(&mut self, index: u64) -> Result<Option<Bytes>, Error> {
-        Ok(self.payload_with_holes(index)?.and_then(|(_, payload, holes)| holes.is_empty().then_some(payload)))
-    }
-
     /// Reads an entry that is live or recent. Waits for the disk, unless [`GroupCore::fetch`] has just returned true.
     ///
     /// # Errors
     /// If the error can be repaired, the caller must drop the effects that it has not performed, and pass the error
     /// back as [`Event::Damaged`].
-    pub fn payload_with_holes(&mut self, index: u64) -> Result<Option<Payload>, Error> {
+    pub fn payload(&mut self, index: u64) -> Result<Option<Payload>, Error> {
         let entry = self.raw.mut_store().entry(index)?;
         // Any other role may be applying its log again, and have removed the entry when it did so the first time.
         let is_needed = || self.role == Role::Leader && self.machine.is_live(index);

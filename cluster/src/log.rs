@@ -15,12 +15,14 @@ use bytes::Bytes;
 pub use warren_proto::transport::ReplicaState;
 use warren_proto::transport::{self as wire, BodyPosition};
 
-use self::bodies::{BodyKey, Remains, Stripped};
+use self::bodies::{BodyKey, Stripped};
+use self::remains::Remains;
 use crate::GroupId;
 
 pub mod bodies;
 pub mod memory;
 pub mod reader;
+pub mod remains;
 pub mod scrub;
 pub mod writer;
 
@@ -215,8 +217,8 @@ pub trait LogStore: Send + Sync + 'static {
 
     /// The stored entries in `range`, ascending. Missing entries are skipped.
     ///
-    /// Stops before the entry that would bring the sum of the data over `bytes_max`, but returns at least one entry
-    /// if the range holds any.
+    /// Stops before the entry that would bring the sum of the data over `bytes_max`, or earlier if its record on the
+    /// disk would. Returns at least one entry if the range holds any.
     fn entries(
         &self,
         group: GroupId,
@@ -233,13 +235,25 @@ pub trait LogStore: Send + Sync + 'static {
         Poll::Ready(self.entry(group, generation, index))
     }
 
-    /// Like [`LogStore::entry`], without reading the shared bodies. The defaults of this and the next three methods suit
+    /// Like [`LogStore::entry`], without reading the shared bodies. The defaults of this and the next four methods suit
     /// a store that shares none.
     fn stripped_entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Stripped>, Error> {
-        Ok(self.entry(group, generation, index)?.map(|entry| Stripped { entry, references: Vec::new() }))
+        Ok(self.entry(group, generation, index)?.map(Stripped::from))
     }
 
-    /// What is intact of a corrupt entry; `None` if nothing is known to be. Fails only with an error of the device.
+    /// Like [`LogStore::entries`], without reading the shared bodies or counting them.
+    fn stripped_entries(
+        &self,
+        group: GroupId,
+        generation: u32,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<Stripped>, Error> {
+        Ok(self.entries(group, generation, range, bytes_max)?.into_iter().map(Stripped::from).collect())
+    }
+
+    /// What is intact of a corrupt entry, with its [outline](remains::outline); `None` if nothing is known to be. Fails only
+    /// with an error of the device.
     fn remains(&self, _group: GroupId, _generation: u32, _index: u64) -> Result<Option<Remains>, Error> {
         Ok(None)
     }

@@ -25,6 +25,10 @@ pub struct Metrics {
     pub commit: Times,
     /// Damaged records that the store has corrected.
     pub corrections: IntCounter,
+    /// The space in blob files that upkeep has not freed yet.
+    pub garbage_bytes: IntGauge,
+    /// What upkeep has copied to free it.
+    pub copied_bytes: IntCounter,
     pub(crate) read: Times,
     pub(crate) batch_bytes: Histogram,
     pub(crate) waiting_bytes: IntGauge,
@@ -50,6 +54,14 @@ impl Metrics {
             corrections: register(IntCounter::new(
                 "warren_store_corrections_total",
                 "Reads of a damaged record that its parity has corrected",
+            )),
+            garbage_bytes: register(IntGauge::new(
+                "warren_store_garbage_bytes",
+                "Space in the store's files of messages that is no longer needed, and not freed yet",
+            )),
+            copied_bytes: register(IntCounter::new(
+                "warren_store_copied_bytes_total",
+                "Bytes that the store has copied in order to free the files around them",
             )),
             batch_bytes: register(Histogram::with_opts(
                 batch_bytes.buckets((4..=12).map(|power| 4_f64.powi(power)).collect()),

@@ -60,12 +60,8 @@ pub trait Machine: 'static {
     /// were proposed for a machine that had applied it.
     fn apply_lost(&mut self, _index: u64) {}
 
-    /// Whether the machine can use an entry whose `holes` are lost, and have zeros. Otherwise it is lost as a whole.
-    fn takes_partial(&self, _payload: &[u8], _holes: &[Range<usize>]) -> bool {
-        false
-    }
-
-    /// Takes the place of [`Machine::apply`] for an entry whose `holes` are lost, if the machine takes it.
+    /// Takes the place of [`Machine::apply`] for an entry whose bodies are lost as far as they lie in `holes`. All its other
+    /// bytes are intact.
     fn apply_partial(&mut self, meta: &Meta, _payload: &[u8], _holes: &[Range<usize>], _out: &mut Vec<Self::Effect>) {
         self.apply_lost(meta.index);
     }

@@ -778,19 +778,19 @@ fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
 }
 
 mod broadcast;
-mod damage;
 mod events;
 mod exit;
 mod peek;
+mod span;
 mod speculation;
 #[cfg(test)]
 mod tests;
 mod writer;
 
-pub use self::broadcast::{Part, PayloadId, parts};
-pub use self::damage::{intact_commands, is_in_hole};
+pub use self::broadcast::{Part, PayloadId, messages, parts};
 pub use self::events::{Delivery, Events};
 pub use self::exit::Exit;
 pub use self::peek::{may_be_throttled, only_settles, peek, peek_read, reads_ready_messages};
+pub use self::span::{for_intact_commands, is_in_hole};
 pub use self::speculation::Speculation;
 pub use self::writer::{BatchWriter, system};

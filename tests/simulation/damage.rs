@@ -9,8 +9,10 @@ use warren_cluster::log::memory::{MemoryStore, Record};
 use warren_cluster::log::scrub::Scrub;
 use warren_cluster::log::{LogEntry, LogStore as _, Write};
 use warren_cluster::{GroupId, NodeId};
-use warren_runtime::directory::Inbound;
+use warren_runtime::copies::{self, Copies, Verdict};
+use warren_runtime::directory::{Inbound, Replica};
 
+use super::marks;
 use super::mutation::Mutation;
 use super::operator::Task;
 use super::world::{Event, World};
@@ -64,7 +66,8 @@ impl World {
             0 | 1 => {}
             2 => self.scrub(id),
             // The damage is in a file that the store cannot do without.
-            3 => self.replace_store(id, false),
+            3 if self.faults.below(2) == 0 => self.replace_store(id, false),
+            3 => self.replace_full_store(id),
             drawn => self.crash(id, drawn == 4),
         }
     }
@@ -212,13 +215,60 @@ impl World {
         self.summary.resumes += 1;
     }
 
+    /// Restarts a node that has no room for a copy of its store. Disks fill together, so the next node may soon follow.
+    pub(crate) fn replace_full_store(&mut self, id: NodeId) {
+        if self.healed || self.nodes[&id].process.is_none() {
+            return;
+        }
+        self.crash(id, true);
+        let copies = self.verified_copies(id);
+        self.say(|| format!("node {id} has no room for its store, and may give up {copies:?}"));
+        if copies.as_ref().is_ok_and(|copies| !copies.is_empty()) {
+            marks::hit("a node without room gives up its entries".into());
+            let next = self.members.iter().find(|other| **other > id).unwrap_or(&self.members[0]);
+            let (next, up_us) = (*next, *self.faults.pick(&[5_000, 50_000, 300_000]));
+            self.after(up_us, Event::NoRoom(next));
+        }
+        self.copy_store(id, false, &copies.unwrap_or_default());
+    }
+
+    /// What the other nodes answer to a node that has no room.
+    fn verified_copies(&self, asking: NodeId) -> Result<Vec<Copies>, String> {
+        let is_careless = self.mutation == Some(Mutation::TrustsAbsentCopies);
+        let mut running = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let catalog = running.find(|process| is_careless || process.is_up_to_date()).ok_or("no majority")?.catalog();
+        let replica = |group, node| {
+            let described = self.nodes[&node].process.as_ref().and_then(|it| it.replica(group)).map(|replica| {
+                let (status, may_have_lost_log) = (replica.core().status(), replica.core().may_have_lost_log());
+                Replica {
+                    may_have_lost_log,
+                    is_repairing: status.is_repairing,
+                    applied: Some(status.applied),
+                    ..Replica::default()
+                }
+            });
+            if is_careless { Some(Replica { applied: Some(u64::MAX), ..Replica::default() }) } else { described }
+        };
+        let verdict = |node| {
+            let node = self.nodes.get(&node).filter(|node| is_careless || node.process.is_some())?;
+            let is_damaged = node.store.memory().is_corrupt() || node.store.is_unreadable.load(Ordering::Relaxed);
+            Some(if is_damaged { Verdict::Damaged } else { Verdict::Intact })
+        };
+        let copies = copies::find(&catalog, asking, replica)?;
+        copies::are_verified(&catalog, asking, verdict).map(|_| copies)
+    }
+
     /// Restarts a node with a copy of what can be read from its store.
     fn replace_store(&mut self, id: NodeId, has_forgotten: bool) {
-        self.say(|| format!("node {id} replaces its store; it may have forgotten: {has_forgotten}"));
         self.crash(id, true);
+        self.copy_store(id, has_forgotten, &[]);
+    }
+
+    fn copy_store(&mut self, id: NodeId, has_forgotten: bool, given_up: &[Copies]) {
+        self.say(|| format!("node {id} replaces its store; it may have forgotten: {has_forgotten}"));
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let is_old = node.store.has_forgotten.load(Ordering::Relaxed) && !has_forgotten;
-        let (store, copied) = node.store.salvaged(has_forgotten);
+        let (store, copied) = node.store.salvaged(has_forgotten, given_up);
         store.has_forgotten.store(is_old, Ordering::Relaxed);
         (node.store, node.was_member) = (store, true);
         if !copied.has_all_replicas {

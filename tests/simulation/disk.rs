@@ -10,11 +10,13 @@ use std::task::Poll;
 use bytes::Bytes;
 use warren_cluster::GroupId;
 use warren_cluster::group::salvage;
-use warren_cluster::log::bodies::{BodyKey, Remains, Stripped};
+use warren_cluster::log::bodies::{BodyKey, Stripped};
 use warren_cluster::log::memory::MemoryStore;
 use warren_cluster::log::reader::{Read, SubmitRead};
+use warren_cluster::log::remains::Remains;
 use warren_cluster::log::writer::{Backlog, Request, Stopped, Submit};
 use warren_cluster::log::{Error, LogEntry, LogStore, ReplicaState, Write};
+use warren_runtime::copies::{self, Copies};
 use warren_runtime::queue::bodies::find_bodies;
 
 use super::mutation::Mutation;
@@ -66,10 +68,11 @@ impl Store {
         (1..=last.unwrap_or(0)).filter_map(|index| self.memory.entry(group, generation, index).ok()?).collect()
     }
 
-    /// The store that a node makes from this one when it cannot go on with it.
-    pub(crate) fn salvaged(&self, has_forgotten: bool) -> (Arc<Self>, salvage::Copied) {
+    /// The store that a node makes from this one when it cannot go on with it, without the entries in `given_up`.
+    pub(crate) fn salvaged(&self, has_forgotten: bool, given_up: &[Copies]) -> (Arc<Self>, salvage::Copied) {
         let new = Self::new(self.mutation);
-        let copied = salvage::copy(&self.memory, &new.memory, has_forgotten).expect("the device works");
+        let keeps = |group, entry: &Stripped| !copies::include(given_up, group, entry.entry.index);
+        let copied = salvage::copy(&self.memory, &new.memory, has_forgotten, &keeps).expect("the device works");
         let held = new.memory.references().into_iter().map(|(_, body)| body);
         new.lacking.get_or_init(|| held.filter(|body| !new.memory.has_body(body)).collect());
         (new, copied)

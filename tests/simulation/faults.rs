@@ -169,7 +169,7 @@ impl World {
     fn copy_or_restore(&mut self, id: NodeId) {
         let Some((id, data_dir_id, copy)) = self.copy.take() else {
             self.say(|| format!("the disk of node {id} is copied"));
-            self.copy = Some((id, self.nodes[&id].data_dir_id, self.nodes[&id].store.salvaged(false).0));
+            self.copy = Some((id, self.nodes[&id].data_dir_id, self.nodes[&id].store.salvaged(false, &[]).0));
             return;
         };
         let is_failing = |node: &super::node::Node| node.store.broken.load(Ordering::Relaxed);

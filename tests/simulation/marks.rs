@@ -25,6 +25,7 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("a snapshot's receiver asks for shared bodies", 22_000_021),
     ("the messages in a part of this log entry are lost", 22_000_009),
     ("an entry is put together from damaged copies", 22_000_285),
+    ("a node without room gives up its entries", 1),
 ];
 
 thread_local! {

@@ -97,6 +97,8 @@ pub(crate) enum Mutation {
     StaysDead,
     /// A node that finds out that it has forgotten keeps its votes.
     KeepsOldCopy,
+    /// A node without room gives up its entries, whatever has become of the other replicas.
+    TrustsAbsentCopies,
     /// A hole in a log is read as an empty entry.
     FillsHoles,
     /// The entries of messages that are gone stay on the disk.
@@ -183,7 +185,7 @@ pub(crate) enum Mutation {
     ForgetsWish,
 }
 
-pub(crate) const ALL: [Mutation; 80] = [
+pub(crate) const ALL: [Mutation; 81] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -222,6 +224,7 @@ pub(crate) const ALL: [Mutation; 80] = [
     Mutation::KeepsDeadSessions,
     Mutation::StaysDead,
     Mutation::KeepsOldCopy,
+    Mutation::TrustsAbsentCopies,
     Mutation::FillsHoles,
     Mutation::KeepsLog,
     Mutation::ClosesEarly,

@@ -335,7 +335,9 @@ impl Options {
         if mutation.map_or_else(|| is_drawn(60), |mutation| mutation == Mutation::BlamesData) && !options.recovers {
             options.faults.read_errors = 10;
         }
-        let needs_damage = |mutation| matches!(mutation, Mutation::DeniesCopies | Mutation::HidesLongerLog);
+        let needs_damage = |mutation| {
+            matches!(mutation, Mutation::DeniesCopies | Mutation::HidesLongerLog | Mutation::TrustsAbsentCopies)
+        };
         if is_static && mutation.map_or_else(|| is_drawn(61) || is_drawn(62), needs_damage) {
             let faults = &mut options.faults;
             (faults.lost_disks, faults.old_copies, faults.holes, options.rots_everywhere) = (0, 0, 0, true);

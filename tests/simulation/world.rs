@@ -98,6 +98,8 @@ pub(crate) enum Event {
     Readable(std::sync::Arc<Store>),
     /// The nodes scrub their stores.
     Scrub,
+    /// A node has to replace its store, and has no room for that.
+    NoRoom(NodeId),
     /// The operator polls for work.
     Operate,
     /// The backup tool acts.
@@ -417,6 +419,7 @@ impl World {
             }
             Event::Readable(store) => store.is_unreadable.store(false, Ordering::Relaxed),
             Event::Scrub => self.scrub_all(),
+            Event::NoRoom(id) => self.replace_full_store(id),
             Event::Operate => self.operate(),
             Event::Backup => self.back_up(),
             Event::Heal => self.heal(),

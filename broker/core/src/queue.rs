@@ -22,10 +22,6 @@ impl Machine for QueueMachine {
         QueueMachine::apply_lost(self, index);
     }
 
-    fn takes_partial(&self, payload: &[u8], holes: &[Range<usize>]) -> bool {
-        QueueMachine::takes_partial(self, payload, holes)
-    }
-
     fn apply_partial(&mut self, meta: &Meta, payload: &[u8], holes: &[Range<usize>], out: &mut Vec<Effect>) {
         QueueMachine::apply_partial(self, meta, payload, holes, out);
     }

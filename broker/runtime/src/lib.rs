@@ -8,6 +8,7 @@ pub mod budget;
 pub mod clock;
 pub mod connection;
 pub mod contain;
+pub mod copies;
 pub mod direct_reply;
 pub mod directory;
 mod fairness;

@@ -182,7 +182,7 @@ fn copy(
     let copied = match DamagedStore::open(source, identity, is_ordered).map(Arc::new) {
         Ok(old) => {
             new.share_files_of(&old);
-            let copied = salvage::copy_some(&*old, &new, is_outdated || is_ordered || old.has_forgotten(), keeps)?;
+            let copied = salvage::copy(&*old, &new, is_outdated || is_ordered || old.has_forgotten(), keeps)?;
             Copied { is_complete: copied.is_complete && !old.has_forgotten(), ..copied }
         }
         Err(error) if error.is_damage() => {

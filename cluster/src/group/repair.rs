@@ -36,7 +36,8 @@ use super::compaction::{gaps, load};
 use super::forced_recovery::replay_entry;
 use super::{ENTRY_HEADER_LEN, Effect, Error, GroupCore, terms};
 use crate::NodeId;
-use crate::log::bodies::{BodyKey, Remains};
+use crate::log::bodies::BodyKey;
+use crate::log::remains::Remains;
 use crate::log::{self, LogEntry, ReplicaState, Write};
 use crate::machine::Machine;
 
@@ -420,7 +421,7 @@ impl<M: Machine> GroupCore<M> {
                     None => Some(Cure::Copy(entry)),
                 }
             }
-            Some(remains) if is_lost(&cure) => match partial::of(&remains, &self.machine) {
+            Some(remains) if is_lost(&cure) => match partial::of(&remains) {
                 Some(entry) => (index <= self.applied || maker == Some(self.node)).then_some(Cure::Copy(entry)),
                 None => cure,
             },

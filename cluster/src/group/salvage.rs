@@ -1,7 +1,9 @@
 //! Copies what can be read out of a store that is being replaced. Each replica then [repairs](super::repair) its gaps.
 
 use super::{members, terms};
-use crate::log::{Error, LogEntry, LogStore, ReplicaState, Write};
+use crate::log::bodies::Stripped;
+use crate::log::remains::Remains;
+use crate::log::{Error, LogStore, ReplicaState, Write};
 use crate::{GroupId, NodeId};
 
 /// The size of the entries that are copied with one write.
@@ -37,26 +39,17 @@ pub struct Copied {
 }
 
 /// Whether an entry of a group is to be copied.
-pub type Keeps<'a> = &'a dyn Fn(GroupId, &LogEntry) -> bool;
+pub type Keeps<'a> = &'a dyn Fn(GroupId, &Stripped) -> bool;
 
-/// Copies all replicas into the empty store `to`, and syncs it.
+/// Copies all replicas into the empty store `to`, and syncs it. A replica fetches the entries that `keeps` refuses as it
+/// fetches damaged ones.
 ///
 /// `has_forgotten` says that `from` may lack writes that it had synced. Its replicas then have no vote until they have
 /// caught up: see [`super::log_loss`]. The same holds for a replica whose state, or the end of whose log, is unreadable.
 ///
 /// # Errors
 /// Those that are no damage, such as an error of the device.
-pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool) -> Result<Copied, Error> {
-    copy_some(from, to, has_forgotten, &|_, _| true)
-}
-
-/// Like [`copy`], without the entries that `keeps` refuses. Their replicas fetch them as they fetch damaged ones.
-pub fn copy_some(
-    from: &dyn LogStore,
-    to: &dyn LogStore,
-    has_forgotten: bool,
-    keeps: Keeps<'_>,
-) -> Result<Copied, Error> {
+pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool, keeps: Keeps<'_>) -> Result<Copied, Error> {
     let mut copy = Copy { from, to, keeps, is_complete: true };
     let groups = copy.readable(from.groups())?;
     let mut has_all_replicas = groups.is_some() && !has_forgotten;
@@ -89,19 +82,33 @@ impl Copy<'_> {
         }
     }
 
-    /// The writes that keep what is intact of a damaged entry. Another copy may be damaged too, in another place.
-    fn damaged_entry(&mut self, group: GroupId, generation: u32, index: u64) -> Result<Vec<Write>, Error> {
-        let remains = self.readable(self.from.remains(group, generation, index))?.flatten();
-        let Some(remains) = remains.filter(|remains| !remains.holes.is_empty()) else { return Ok(Vec::new()) };
-        let Some(stripped) = self.readable(self.from.stripped_entry(group, generation, index))?.flatten() else {
-            return Ok(vec![Write::Remains { group, generation, remains }]);
+    /// What is intact of a damaged entry. Another copy may be damaged too, in another place.
+    fn remains(&mut self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
+        Ok(self.readable(self.from.remains(group, generation, index))?.flatten())
+    }
+
+    /// Adds the writes for an entry. If it needs shared bodies that are not copied yet, carries them out with those.
+    fn entry(
+        &mut self,
+        group: GroupId,
+        generation: u32,
+        stripped: Stripped,
+        writes: &mut Vec<Write>,
+    ) -> Result<(), Error> {
+        let (index, mut lacking) = (stripped.entry.index, stripped.references.clone());
+        lacking.retain(|reference| !self.to.has_body(&reference.key));
+        writes.push(Write::AppendStripped { group, generation, stripped });
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        let whole = match self.readable(self.from.entry(group, generation, index))? {
+            Some(whole) => whole,
+            None => self.remains(group, generation, index)?.map(|remains| remains.entry),
         };
-        // Only shared bodies are damaged. The others stay shared, or the copy could need many times the room.
-        let bodies =
-            stripped.references.iter().map(|reference| (reference, remains.entry.data.slice(reference.range())));
+        let bodies = whole.iter().flat_map(|whole| lacking.iter().map(|body| (body, whole.data.slice(body.range()))));
         let intact = bodies.filter(|(reference, data)| reference.names(data));
-        let bodies = Vec::from_iter(intact.map(|(reference, data)| Write::Body { group, key: reference.key, data }));
-        Ok([vec![Write::AppendStripped { group, generation, stripped }], bodies].concat())
+        writes.extend(intact.map(|(reference, data)| Write::Body { group, key: reference.key, data }));
+        self.to.write(&std::mem::take(writes), false)
     }
 
     fn replica(&mut self, group: GroupId, mut state: ReplicaState, has_forgotten: bool) -> Result<(), Error> {
@@ -117,13 +124,13 @@ impl Copy<'_> {
         let (mut next, mut knows_end) = (state.terms.first().map_or(1, |start| start.index), stored_last.is_some());
         let mut part_bytes = PART_BYTES;
         while next <= last + if knows_end { 0 } else { UNREADABLE_MAX } {
-            let part = self.readable(self.from.entries(group, generation, next..u64::MAX, part_bytes))?;
+            let part = self.readable(self.from.stripped_entries(group, generation, next..u64::MAX, part_bytes))?;
             // Near damage, read one entry at a time, or each attempt would read up to the damage again.
             part_bytes = if part.is_some() { PART_BYTES.min(2 * part_bytes + 1) } else { 0 };
             let is_rest = part.is_some();
-            let entries: Option<Vec<LogEntry>> = match part {
+            let entries: Option<Vec<Stripped>> = match part {
                 Some(entries) => Some(entries),
-                None => self.readable(self.from.entry(group, generation, next))?.map(Vec::from_iter),
+                None => self.readable(self.from.stripped_entry(group, generation, next))?.map(Vec::from_iter),
             };
             if entries.as_ref().is_some_and(|entries| entries.is_empty() && (is_rest || next > last)) {
                 knows_end |= next <= last + 1;
@@ -131,18 +138,22 @@ impl Copy<'_> {
             }
             let mut appends = Vec::new();
             if entries.is_none() && next <= last {
-                appends = self.damaged_entry(group, generation, next)?;
+                appends.extend(self.remains(group, generation, next)?.map(|remains| match remains.holes[..] {
+                    [] => Write::Append { group, generation, entries: vec![remains.entry], stored_last: 0 },
+                    _ => Write::Remains { group, generation, remains },
+                }));
             }
             next += 1;
-            for entry in entries.unwrap_or_default() {
+            for stripped in entries.unwrap_or_default() {
+                let entry = &stripped.entry;
                 // The write that recorded the start of a term can be among the forgotten ones.
                 if state.terms.last().is_none_or(|start| start.term < entry.term) {
                     terms::end_with(&mut state.terms, entry.index, entry.term);
                     state.term = state.term.max(entry.term);
                 }
                 (next, last) = (entry.index + 1, last.max(entry.index));
-                if (self.keeps)(group, &entry) {
-                    appends.push(Write::Append { group, generation, entries: vec![entry], stored_last: 0 });
+                if (self.keeps)(group, &stripped) {
+                    self.entry(group, generation, stripped, &mut appends)?;
                 }
             }
             self.to.write(&appends, false)?;

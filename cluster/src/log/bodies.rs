@@ -16,14 +16,16 @@ use std::sync::Arc;
 use bytes::{Buf as _, BufMut as _, Bytes};
 pub use warren_proto::machine::BodyName;
 
+use super::remains::Remains;
 use super::{LogEntry, Write};
 use crate::GroupId;
 
 /// A shorter body stays in its entries, because reading a record of its own costs at least a block of the disk.
 pub const BODY_LEN_MIN: usize = 4 << 10;
 
-/// Finds the ranges of an entry's data that other entries may have too, ascending and without overlap.
-pub type FindBodies = fn(GroupId, &LogEntry) -> Vec<(Range<usize>, BodyName)>;
+/// Reports the *bodies* in an entry's data, ascending and without overlap: the ranges that are not needed to make sense of
+/// the rest. A body has a name if other entries may have it too.
+pub type FindBodies = fn(GroupId, &LogEntry, &mut dyn FnMut(Range<usize>, Option<BodyName>));
 
 /// An entry's group, generation and index.
 pub type Holder = (GroupId, u32, u64);
@@ -47,15 +49,6 @@ pub struct Stripped {
     pub entry: LogEntry,
     /// The bodies, ascending.
     pub references: Vec<Reference>,
-}
-
-/// A damaged entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remains {
-    /// The entry, with its whole length.
-    pub entry: LogEntry,
-    /// The ranges of its data that may be wrong.
-    pub holes: Vec<Range<usize>>,
 }
 
 /// A change to a store's records of bodies and holders. No record is put while it exists.
@@ -218,7 +211,18 @@ impl Reference {
     }
 }
 
+impl From<LogEntry> for Stripped {
+    fn from(entry: LogEntry) -> Self {
+        Self { entry, references: Vec::new() }
+    }
+}
+
 impl Stripped {
+    /// The length of the entry's data with its bodies, in bytes.
+    pub fn whole_len(&self) -> usize {
+        self.entry.data.len() + shared_len(&self.references)
+    }
+
     /// The approximate size of the entry with its references, in bytes.
     #[expect(clippy::len_without_is_empty, reason = "an entry is no collection")]
     pub fn len(&self) -> usize {
@@ -251,28 +255,6 @@ impl Stripped {
     }
 }
 
-impl Remains {
-    /// The entry, if it has no holes.
-    pub fn whole(self) -> Option<LogEntry> {
-        self.holes.is_empty().then_some(self.entry)
-    }
-
-    /// Fills the holes from another copy of the same entry, as far as that is intact.
-    pub fn merge(mut self, other: Self) -> Self {
-        let len = self.entry.data.len();
-        if other.entry.data.len() == len {
-            let (mut data, mut holes) = (self.entry.data.to_vec(), Vec::new());
-            for hole in self.holes.iter().map(|hole| hole.start.min(len)..hole.end.min(len)) {
-                data[hole.clone()].copy_from_slice(&other.entry.data[hole.clone()]);
-                let overlaps = other.holes.iter().map(|theirs| hole.start.max(theirs.start)..hole.end.min(theirs.end));
-                holes.extend(overlaps.filter(|overlap| !overlap.is_empty()));
-            }
-            (self.entry.data, self.holes) = (data.into(), holes);
-        }
-        self
-    }
-}
-
 fn key(name: &[u8], body: &[u8]) -> BodyKey {
     let mut key = [0; size_of::<BodyKey>()];
     let mut rest = &mut key[..];
@@ -287,14 +269,15 @@ fn body_len(key: &BodyKey) -> usize {
 }
 
 fn references(group: GroupId, entry: &LogEntry, find: FindBodies) -> Vec<Reference> {
-    if !(BODY_LEN_MIN..=u32::MAX as usize).contains(&entry.data.len()) {
-        return Vec::new();
+    let mut references = Vec::new();
+    if (BODY_LEN_MIN..=u32::MAX as usize).contains(&entry.data.len()) {
+        find(group, entry, &mut |range, name| {
+            let name = name.filter(|_| range.len() >= BODY_LEN_MIN);
+            references
+                .extend(name.map(|name| Reference { offset: range.start as u32, key: key(&name, &entry.data[range]) }));
+        });
     }
-    let reference = |(range, name): (Range<usize>, BodyName)| Reference {
-        offset: range.start as u32,
-        key: key(&name, &entry.data[range]),
-    };
-    find(group, entry).into_iter().filter(|(range, _)| range.len() >= BODY_LEN_MIN).map(reference).collect()
+    references
 }
 
 /// The length of the bodies together, in bytes.

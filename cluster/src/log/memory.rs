@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::bodies::{self, BodyKey, Change, FindBodies, Holder, Holders, Plan, Reference, Remains, Stripped};
+use super::bodies::{self, BodyKey, Change, FindBodies, Holder, Holders, Plan, Reference, Stripped};
+use super::remains::{Remains, outline};
 use super::{Error, LogEntry, LogStore, ReplicaState, Write};
 use crate::GroupId;
 
@@ -208,24 +209,30 @@ impl Content {
         Ok(entry.ok_or(Error::Corrupt { group, index })?.map(|entry| Stripped { entry, references }))
     }
 
-    fn remains(&self, key: EntryKey) -> Option<Remains> {
+    fn joined(&self, key: EntryKey) -> Option<Remains> {
         let joined = self.stripped(key).ok()??.join::<Error>(|key, out| {
             out.extend_from_slice(self.body(key).map_or(&[], |body| body));
             Ok(())
         });
-        let mut remains = joined.ok()??;
+        joined.ok()?
+    }
+
+    fn remains(&self, key: EntryKey, find: Option<FindBodies>) -> Option<Remains> {
+        let mut remains = self.joined(key)?;
+        let outline = outline(key.0, &remains.entry, find);
         for hole in self.holes.get(&key).into_iter().flatten() {
             let mut data = remains.entry.data.to_vec();
             data[hole.clone()].fill(u8::MAX);
             remains.entry.data = data.into();
             remains.holes.push(hole.clone());
         }
-        Some(remains)
+        remains.restore(&outline)
     }
 
     /// Joins a stored entry with its bodies.
     fn whole(&self, key @ (group, _, index): EntryKey) -> Result<LogEntry, Error> {
-        self.remains(key).and_then(Remains::whole).ok_or(Error::Corrupt { group, index })
+        let whole = self.joined(key).and_then(Remains::whole);
+        whole.filter(|_| !self.holes.contains_key(&key)).ok_or(Error::Corrupt { group, index })
     }
 
     /// Returns a copy of `stored`, or `None` if `record` is corrupt.
@@ -381,8 +388,26 @@ impl LogStore for MemoryStore {
         if now.holes.contains_key(&key) { Err(Error::Corrupt { group, index }) } else { now.stripped(key) }
     }
 
+    fn stripped_entries(
+        &self,
+        group: GroupId,
+        generation: u32,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<Stripped>, Error> {
+        let (now, mut bytes) = (self.lock(), 0);
+        let stored = now.now.entries.range((group, generation, range.start)..=(group, generation, u64::MAX));
+        let fitting = stored.enumerate().take_while(|(nth, (key, entry))| {
+            bytes += entry.data.len();
+            key.2 < range.end && (*nth == 0 || bytes <= bytes_max)
+        });
+        let indexes = Vec::from_iter(fitting.map(|(_, (key, _))| key.2));
+        drop(now);
+        indexes.into_iter().filter_map(|index| self.stripped_entry(group, generation, index).transpose()).collect()
+    }
+
     fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
-        Ok(self.lock().now.remains((group, generation, index)))
+        Ok(self.lock().now.remains((group, generation, index), self.find_bodies))
     }
 
     fn has_body(&self, key: &BodyKey) -> bool {

@@ -1,6 +1,7 @@
 //! The contract tests for every store: one function for each guarantee of [`LogStore`]. The crate
 //! `warren-store` includes this file too.
 
+use super::bodies::{BODY_LEN_MIN, BodyName};
 use super::*;
 
 /// Creates an empty store.
@@ -38,7 +39,7 @@ pub(crate) fn entry(index: u64, term: u64, len: usize) -> LogEntry {
 }
 
 /// The length of the bodies of [`holder`].
-pub(crate) const BODY_LEN: usize = bodies::BODY_LEN_MIN;
+pub(crate) const BODY_LEN: usize = BODY_LEN_MIN;
 const HOLDER_KIND: u8 = 200;
 
 /// A test entry with a shared body for each of `fillers`, and a byte of its own before and after each.
@@ -47,10 +48,14 @@ pub(crate) fn holder(index: u64, term: u64, fillers: &[u8]) -> LogEntry {
     LogEntry { index, term, kind: HOLDER_KIND, data: parts.collect::<Vec<_>>().concat().into() }
 }
 
-/// Finds the bodies of [`holder`]. All get the same name, as after a fault.
-pub(crate) fn find_bodies(_: GroupId, entry: &LogEntry) -> Vec<(Range<usize>, bodies::BodyName)> {
-    let starts = (1..entry.data.len()).step_by(BODY_LEN + 2).filter(|_| entry.kind == HOLDER_KIND);
-    starts.map(|start| (start..start + BODY_LEN, [0; size_of::<bodies::BodyName>()])).collect()
+/// Finds the bodies of [`holder`], which all get the same name, as after a fault. Other entries have an unnamed body of
+/// 990 bytes after every 10.
+pub(crate) fn find_bodies(_: GroupId, entry: &LogEntry, found: &mut dyn FnMut(Range<usize>, Option<BodyName>)) {
+    let (len, name) = (entry.data.len(), Some([0; size_of::<BodyName>()]));
+    match entry.kind {
+        HOLDER_KIND => (1..len).step_by(BODY_LEN + 2).for_each(|start| found(start..start + BODY_LEN, name)),
+        _ => (10..len).step_by(1_000).for_each(|start| found(start..len.min(start + 990), None)),
+    }
 }
 
 /// Test entries of one term.

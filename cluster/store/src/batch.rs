@@ -1,6 +1,7 @@
 //! Turns a list of writes into one commit.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Weak;
@@ -8,6 +9,7 @@ use std::sync::Weak;
 use prost::Message as _;
 use warren_cluster::GroupId;
 use warren_cluster::log::bodies::{self, Change, Plan, Reference};
+use warren_cluster::log::remains::outline;
 use warren_cluster::log::{LogEntry, LogStore as _, REMOVED_SINGLY_MAX, Write};
 
 use super::disk::Commit;
@@ -67,16 +69,22 @@ impl Batch<'_, '_> {
                     for ((entry, index), references) in entries.iter().zip(first.index..).zip(&mut references) {
                         assert_eq!(entry.index, index, "entries of group {group} ascend without gaps");
                         let pieces = bodies::strip(&entry.data, references);
-                        self.put_entry(keys::entry(*group, *generation, index), entry, references, &pieces, uses_file)?;
+                        let outline = || outline(*group, entry, store.find_bodies);
+                        let key = keys::entry(*group, *generation, index);
+                        self.put_entry(key, entry, references, &pieces, uses_file.then_some(&outline))?;
                     }
                 }
                 Write::AppendStripped { group, generation, stripped } => {
                     let (entry, key) = (&stripped.entry, keys::entry(*group, *generation, stripped.entry.index));
-                    self.put_entry(key, entry, &stripped.references, &[&entry.data], uses_file)?;
+                    let outline = || {
+                        let Ok(with_zeros) = stripped.clone().join(|_, _| Ok::<_, Infallible>(()));
+                        with_zeros.map_or_else(Vec::new, |whole| outline(*group, &whole.entry, store.find_bodies))
+                    };
+                    self.put_entry(key, entry, &stripped.references, &[&entry.data], uses_file.then_some(&outline))?;
                 }
                 Write::Remains { group, generation, remains } => {
                     let key = Key::Entry(keys::entry(*group, *generation, remains.entry.index));
-                    self.commit.put_in_file(key, &[&keys::remains_header(remains), &remains.entry.data])?;
+                    self.commit.put_in_file(key, &[&keys::remains_header(remains), &remains.entry.data], &[])?;
                 }
                 Write::Body { .. } => {}
                 Write::State { group, state } => {
@@ -114,7 +122,7 @@ impl Batch<'_, '_> {
 
     fn change(&mut self, change: &Change) -> io::Result<()> {
         match change {
-            Change::PutBody(key, body) => self.put_large(Key::Body(Box::new(*key)), &[body], true)?,
+            Change::PutBody(key, body) => self.put_large(Key::Body(Box::new(*key)), &[body], Some(Vec::new))?,
             Change::PutHolder(holder, key) => self.put_inline(&keys::holder(*holder, key), &[]),
             Change::DeleteBody(key) => {
                 let key = Key::Body(Box::new(*key));
@@ -126,29 +134,33 @@ impl Batch<'_, '_> {
         Ok(())
     }
 
-    /// `pieces` is the entry's data without the bodies in `references`.
+    /// `pieces` is the entry's data without the bodies in `references`. Without `outline`, it is not put into a blob file.
     fn put_entry(
         &mut self,
         key: keys::EntryKey,
         entry: &LogEntry,
         references: &[Reference],
         pieces: &[&[u8]],
-        uses_file: bool,
+        outline: Option<&dyn Fn() -> Vec<u8>>,
     ) -> io::Result<()> {
         let header = keys::entry_header(entry, references);
         let payload = [&[&header[..]], pieces].concat();
         if keys::total_len(pieces) >= BLOB_LEN_MIN {
-            return self.put_large(Key::Entry(key), &payload, uses_file);
+            return self.put_large(
+                Key::Entry(key),
+                &payload,
+                outline.map(|outline| || [header.clone(), outline()].concat()),
+            );
         }
         self.put_inline(&key, &payload);
         Ok(())
     }
 
-    fn put_large(&mut self, key: Key, payload: &[&[u8]], uses_file: bool) -> io::Result<()> {
-        match self.place_in_source(&key, payload) {
-            Some(place) => self.commit.put_place(key, place),
-            None if uses_file => self.commit.put_in_file(key, payload)?,
-            None => self.put_inline(&key.encode(), payload),
+    fn put_large(&mut self, key: Key, payload: &[&[u8]], spare: Option<impl Fn() -> Vec<u8>>) -> io::Result<()> {
+        match (self.place_in_source(&key, payload), spare) {
+            (Some(place), _) => self.commit.put_place(key, place),
+            (None, Some(spare)) => self.commit.put_in_file(key, payload, &spare())?,
+            (None, None) => self.put_inline(&key.encode(), payload),
         }
         Ok(())
     }

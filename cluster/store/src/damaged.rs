@@ -13,7 +13,8 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB, DBRecoveryMode};
 use warren_cluster::GroupId;
-use warren_cluster::log::bodies::{Remains, Stripped};
+use warren_cluster::log::bodies::Stripped;
+use warren_cluster::log::remains::Remains;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
 use super::files::{Files, Place};
@@ -185,6 +186,16 @@ impl LogStore for DamagedStore {
         self.rescue(self.store.stripped_entry(group, generation, index), |_| {
             keys::split_entry(index, &self.entry_or_body(&keys::entry(group, generation, index))?.1).map(Some)
         })
+    }
+
+    fn stripped_entries(
+        &self,
+        group: GroupId,
+        generation: u32,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<Stripped>, Error> {
+        self.rescue(self.store.stripped_entries(group, generation, range, bytes_max), |_| None)
     }
 
     fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {

@@ -107,9 +107,9 @@ pub(super) fn write_error(path: &Path, error: io::Error) -> Error {
 
 impl Commit<'_> {
     /// Puts a record that does not exist into the writer's blob file.
-    pub(super) fn put_in_file(&mut self, key: Key, pieces: &[&[u8]]) -> io::Result<()> {
+    pub(super) fn put_in_file(&mut self, key: Key, pieces: &[&[u8]], spare: &[u8]) -> io::Result<()> {
         let records = self.records.take().map_or_else(|| self.journal.appender(&self.disk.files), Ok)?;
-        let place = self.records.insert(records).append(&key.encode(), pieces)?;
+        let place = self.records.insert(records).append(&key.encode(), pieces, spare)?;
         self.put_place(key, place);
         Ok(())
     }

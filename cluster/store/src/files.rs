@@ -3,11 +3,15 @@
 //! ```text
 //! file   = record*                                    little-endian
 //! record = key_len:u8 value_len:u32 key value
-//! value  = crc:u32 payload block_crc:u32* parity      as in `keys`
+//! value  = crc:u32 guard_len:u32 guard payload guard guard_len:u32 parity         crc and parity as in `keys`
+//! guard  = crc:u32 block_crc:u32* spare
 //! ```
 //!
 //! The writer appends to the files with even numbers, which are also its [journal](crate::journal). Upkeep and rebuilds
-//! make those with odd numbers. A payload has a checksum for each block, which tells what is left of it after damage.
+//! make those with odd numbers.
+//!
+//! A *guard* tells what is left of a damaged payload: it has a checksum for each block, and a spare copy of the bytes that
+//! are needed to make sense of the rest. There is one at each end, so a run of damage leaves a guard if it leaves a block.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
@@ -17,11 +21,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use bytes::Buf as _;
+use bytes::{Buf as _, Bytes};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::{keys, lock, parity};
+use super::keys::{self, CRC_LEN};
+use super::{lock, parity};
 
 /// RocksDB ignores a file whose name begins like this.
 const PREFIX: &str = "bodies-";
@@ -29,7 +34,7 @@ pub(super) const SUFFIX: &str = ".blob";
 /// The bytes of a record before its key.
 pub(super) const HEADER_LEN: usize = 5;
 const BLOCK_LEN: usize = 1 << 10;
-const BLOCK_CRC_LEN: usize = 4;
+const GUARD_LEN_LEN: usize = 4;
 /// The writer's latest files stay open and in the page cache. Older ones are read much later or never: they would
 /// displace other data, and touching a page for the first time is expensive on a virtual machine.
 const RECENT_FILES: usize = 8;
@@ -153,10 +158,12 @@ impl<W: Write> Appender<W> {
         Self { out: io::BufWriter::with_capacity(Self::BUFFER_LEN, file), number, len }
     }
 
-    /// Appends a record whose payload consists of `pieces`.
-    pub(super) fn append(&mut self, key: &[u8], pieces: &[&[u8]]) -> io::Result<Place> {
+    /// Appends a record whose payload consists of `pieces`, with `spare` in its guards.
+    pub(super) fn append(&mut self, key: &[u8], pieces: &[&[u8]], spare: &[u8]) -> io::Result<Place> {
         let block_crcs = block_crcs(key, pieces);
-        let pieces = [pieces, &[&block_crcs]].concat();
+        let guard = [&keys::checksum(key, [&block_crcs[..], spare]).to_le_bytes(), &block_crcs[..], spare];
+        let guard_len = (keys::total_len(&guard) as u32).to_le_bytes();
+        let pieces = [&[&guard_len[..]], &guard[..], pieces, &guard, &[&guard_len]].concat();
         let (crc, parity) = keys::seal(key, &pieces);
         self.append_value(key, &[&[&crc[..]], &pieces[..], &[&parity]].concat())
     }
@@ -177,38 +184,58 @@ impl<W: Write> Appender<W> {
     }
 }
 
-/// The keys and values of the records with which `bytes` begins, up to the first whose lengths are impossible.
-pub(super) fn records(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    std::iter::from_fn(move || {
-        let (key_len, len) = (bytes.try_get_u8().ok().filter(|len| *len > 0)?, bytes.try_get_u32_le().ok()?);
-        Some((bytes.split_off(..key_len as usize)?, bytes.split_off(..len as usize)?))
-    })
+/// The key and the value of the record with this header, which are at the start of `rest` if its lengths are possible.
+pub(super) fn record(header: [u8; HEADER_LEN], mut rest: &[u8]) -> Option<(&[u8], &[u8])> {
+    let [key_len, len @ ..] = header;
+    Some((rest.split_off(..key_len as usize)?, rest.split_off(..u32::from_le_bytes(len) as usize)?))
 }
 
-/// The length of the payload in a value of this length.
-pub(super) fn payload_len(value_len: usize) -> usize {
-    let len = parity::data_len(value_len.saturating_sub(keys::CRC_LEN)).unwrap_or(0);
-    len.saturating_sub(len.div_ceil(BLOCK_LEN + BLOCK_CRC_LEN) * BLOCK_CRC_LEN)
+/// A value's first guard, its payload and its second guard, by the length at its start or at its end. Verifies nothing.
+fn split(value: &[u8], is_by_end: bool) -> Option<[&[u8]; 3]> {
+    let data = value.get(CRC_LEN..)?;
+    let (first_len, rest) = data[..parity::data_len(data.len())?].split_first_chunk::<GUARD_LEN_LEN>()?;
+    let (mut rest, last_len) = rest.split_last_chunk()?;
+    let len = u32::from_le_bytes(*if is_by_end { last_len } else { first_len }) as usize;
+    let first = rest.split_off(..len)?;
+    let (payload, second) = rest.split_at(rest.len().checked_sub(len)?);
+    Some([first, payload, second])
 }
 
-/// The payload of a value that is not verified.
+/// The payload of an intact value.
 pub(super) fn payload(value: &[u8]) -> &[u8] {
-    value.get(keys::CRC_LEN..keys::CRC_LEN + payload_len(value.len())).unwrap_or_default()
+    split(value, false).map_or(&[], |[_, payload, _]| payload)
 }
 
-/// For each byte of a value's payload: 1 if its block is damaged, and otherwise 0.
-pub(super) fn damage(key: &[u8], value: &[u8]) -> Vec<u8> {
-    let payload = payload(value);
-    let (actual, stored) =
-        (block_crcs(key, &[payload]), value.get(keys::CRC_LEN + payload.len()..).unwrap_or_default());
-    let blocks = actual.chunks(BLOCK_CRC_LEN).zip(stored.chunks(BLOCK_CRC_LEN));
-    blocks.flat_map(|(actual, stored)| [u8::from(actual != stored); BLOCK_LEN]).take(payload.len()).collect()
+/// A payload that may be damaged.
+pub(super) struct Inspected {
+    pub(super) payload: Bytes,
+    /// For each of its bytes: 1 if its block is damaged, and otherwise 0.
+    pub(super) damage: Bytes,
+    /// From an intact guard, unless the whole value is intact.
+    pub(super) spare: Option<Bytes>,
+}
+
+/// Finds out what is left of a corrupt value. `None` if neither guard is.
+pub(super) fn inspect(key: &[u8], value: &Bytes) -> Option<Inspected> {
+    [false, true].into_iter().find_map(|is_by_end| {
+        let [first, payload, second] = split(value, is_by_end)?;
+        let mut guard = if is_by_end { second } else { first };
+        guard.try_get_u32_le().ok().filter(|crc| *crc == keys::checksum(key, [guard]))?;
+        let actual = block_crcs(key, &[payload]);
+        let blocks = actual.chunks(CRC_LEN).zip(guard.split_off(..actual.len())?.chunks(CRC_LEN));
+        let damage = blocks.flat_map(|(actual, stored)| [u8::from(actual != stored); BLOCK_LEN]).take(payload.len());
+        Some(Inspected {
+            payload: value.slice_ref(payload),
+            damage: damage.collect(),
+            spare: Some(value.slice_ref(guard)),
+        })
+    })
 }
 
 /// Each checksum also depends on the key and on the block's number, so it fails for a block in the wrong place.
 fn block_crcs(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
     let (seed, len) = (crc32fast::hash(key), keys::total_len(pieces));
-    let (mut crcs, mut done) = (Vec::with_capacity(len.div_ceil(BLOCK_LEN) * BLOCK_CRC_LEN), 0);
+    let (mut crcs, mut done) = (Vec::with_capacity(len.div_ceil(BLOCK_LEN) * CRC_LEN), 0);
     let mut crc = crc32fast::Hasher::new_with_initial(seed);
     for mut piece in pieces.iter().copied() {
         while let Some(part @ [_, ..]) = piece.split_off(..piece.len().min(BLOCK_LEN - done % BLOCK_LEN)) {

@@ -5,7 +5,8 @@
 //! with them:             records, journal ─▶ sync of the blob file ─▶ its batch ─▶ RocksDB
 //! ```
 //!
-//! A *journal* is a record with copies of all batches since the last sync. A start replays those that RocksDB lacks.
+//! A *journal* is a record with copies of all batches since the last sync. A start replays those that RocksDB lacks. Its
+//! key is the store's id, by which it is also found behind damage, and its payload is `first_number:u64 (len:u32 batch)*`.
 //!
 //! Invariants:
 //! - RocksDB only gets the place of a record that is synced.
@@ -25,13 +26,11 @@ use std::sync::Arc;
 use bytes::{Buf as _, BufMut as _};
 use rocksdb::{ColumnFamily, DB, WriteBatch};
 
-use super::files::{self, Appender, Files};
+use super::files::{self, Appender, Files, HEADER_LEN};
 use super::{Error, entries, keys, replicas, shows_damage, unusable};
 
 /// The name of the file with the number of the last synced write: `number:u64 complement:u64`, little-endian.
 pub(super) const SYNCED: &str = "SYNCED";
-/// The key of a journal in a blob file. Its payload is `first_number:u64 (len:u32 batch)*`.
-const JOURNAL: [u8; 1] = [0];
 /// Writing a longer journal takes about as long as a second sync, which then takes its place.
 const JOURNAL_LEN_MAX: usize = 1 << 20;
 /// The writer creates this many files at a time, with one sync of the directory.
@@ -153,7 +152,7 @@ impl Journal {
         self.next.number += 1;
         let Some(mut records) = records else { return Ok(false) };
         if let Some(unsynced) = &self.unsynced {
-            records.append(&JOURNAL, &[&(self.next.synced + 1).to_le_bytes(), unsynced])?;
+            records.append(&self.next.store_id, &[&(self.next.synced + 1).to_le_bytes(), unsynced], &[])?;
         }
         self.next.offset = records.len;
         let file = records.finish()?;
@@ -183,7 +182,7 @@ impl Journal {
 /// What a start finds.
 #[derive(Default)]
 pub(super) struct Recovery {
-    /// The batches that only journals have, in order, each with the number of its file.
+    /// The batches that only journals have, in order, each with the number of its file. After `damage`, there may be gaps.
     batches: Vec<(u32, Vec<u8>)>,
     /// Why the store lacks writes that it had synced, even with those.
     pub(super) damage: Option<String>,
@@ -222,19 +221,22 @@ impl Recovery {
             let bytes = read_for_check(&files.path(file))?;
             let bytes = bytes.get(if file == mark.file { mark.offset as usize } else { 0 }..).unwrap_or_default();
             synced = synced.max(mark.last_synced_in(bytes));
-            found.extend(journals(file, bytes));
+            found.extend(journals(&mark.store_id, file, bytes));
         }
-        let (mut recovered, mut batches) = (mark.number, Vec::new());
+        let (mut recovered, mut batches, mut lost) = (mark.number, Vec::new(), Vec::new());
         for journal in found {
             let last = journal.first_number + journal.batches.len() as u64 - 1;
-            if last > recovered && journal.first_number <= recovered + 1 && (!journal.is_torn || last <= synced) {
-                let new = journal.batches.into_iter().skip((recovered + 1 - journal.first_number) as usize);
+            if last > recovered && (!journal.is_torn || last <= synced) {
+                lost.extend((journal.first_number > recovered + 1).then_some(recovered + 1));
+                let new =
+                    journal.batches.into_iter().skip((recovered + 1).saturating_sub(journal.first_number) as usize);
                 batches.extend(new.map(|batch| (journal.file, batch)));
                 recovered = last;
             }
         }
-        let damage = || format!("its write-ahead log ends with write {recovered}, but write {synced} was synced");
-        Ok(Self { batches, damage: (recovered < synced).then(damage) })
+        lost.extend((recovered < synced).then_some(recovered + 1));
+        let damage = |lost| format!("its write-ahead log lacks write {lost}, but write {synced} was synced");
+        Ok(Self { batches, damage: lost.first().map(damage) })
     }
 
     pub(super) fn has_batches(&self) -> bool {
@@ -268,21 +270,49 @@ pub(super) fn last_mark(db: &DB) -> Result<Result<Option<Mark>, &'static str>, E
     })
 }
 
-/// The journals among the records in `bytes` that are intact, or that their parity corrects.
-fn journals(file: u32, bytes: &[u8]) -> impl Iterator<Item = Found> {
-    let mut is_torn = false;
-    files::records(bytes).filter_map(move |(key, value)| {
-        let is_intact = keys::decode_record(key, value).is_some();
-        let value = if is_intact { Some(Cow::Borrowed(value)) } else { keys::corrected(key, value).map(Cow::Owned) };
-        is_torn |= value.is_none();
-        let value = value.filter(|_| key == JOURNAL)?;
-        let mut payload = files::payload(&value);
-        let first_number = payload.try_get_u64_le().ok()?;
+/// The journals among the records in `bytes` that are intact or can be corrected.
+fn journals(store_id: &[u8], file: u32, mut bytes: &[u8]) -> Vec<Found> {
+    let (mut found, mut is_torn) = (Vec::new(), false);
+    while let Some((&header, rest)) = bytes.split_first_chunk() {
+        let Some((key, value)) = corrected_record(header, rest) else {
+            // A message could look like any other record.
+            let is_journal = |start: &[u8]| usize::from(start[0]) == store_id.len() && start.ends_with(store_id);
+            let next = bytes[1..].windows(HEADER_LEN + store_id.len()).position(is_journal);
+            (bytes, is_torn) = (&bytes[next.map_or(bytes.len(), |at| 1 + at)..], true);
+            continue;
+        };
+        bytes = &rest[key.len() + value.len()..];
+        let mut payload = if key == store_id { files::payload(&value) } else { &[] };
+        let Ok(first_number) = payload.try_get_u64_le() else { continue };
         let batches = std::iter::from_fn(|| {
             let len = payload.try_get_u32_le().ok()?;
             payload.split_off(..len as usize).map(<[u8]>::to_vec)
         });
-        Some(Found { file, first_number, batches: batches.collect(), is_torn: std::mem::take(&mut is_torn) })
+        found.push(Found { file, first_number, batches: batches.collect(), is_torn: std::mem::take(&mut is_torn) });
+    }
+    found
+}
+
+/// The key and the value of a record as they were written: its parity can correct the value, and its checksum a flipped
+/// bit before that.
+fn corrected_record(header: [u8; HEADER_LEN], rest: &[u8]) -> Option<(Vec<u8>, Cow<'_, [u8]>)> {
+    let as_stored = files::record(header, rest);
+    let is_intact = |key: &[u8], value| keys::decode_record(key, value).is_some();
+    if let Some((key, value)) = as_stored
+        && let Some(value) =
+            if is_intact(key, value) { Some(value.into()) } else { keys::corrected(key, value).map(Cow::Owned) }
+    {
+        return Some((key.to_vec(), value));
+    }
+    let flip = |bytes: &mut [u8], bit: usize| bytes[bit / 8] ^= 1 << (bit % 8);
+    (0..8 * (HEADER_LEN + as_stored.map_or(0, |(key, _)| key.len()))).find_map(|bit| {
+        let (mut header, bit_in_key) = (header, bit.checked_sub(8 * HEADER_LEN));
+        if bit_in_key.is_none() {
+            flip(&mut header, bit);
+        }
+        let (mut key, value) = files::record(header, rest).map(|(key, value)| (key.to_vec(), value))?;
+        bit_in_key.into_iter().for_each(|bit| flip(&mut key, bit));
+        is_intact(&key, value).then(|| (key, value.into()))
     })
 }
 

@@ -16,6 +16,7 @@
 //!
 //! entry = term:u64 kind:u8 count:u32 (offset:u32 body_key)*count data
 //!       | term:u64 kind:u8 ffffffff count:u32 (start:u32 end:u32)*count data        the remains of an entry, and their holes
+//! spare = term:u64 kind:u8 count:u32 (offset:u32 body_key)*count outline            in the guards of an entry's record
 //! place = file:u32 offset:u32 len:u32
 //! ```
 //!
@@ -31,7 +32,8 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 use warren_cluster::GroupId;
 use warren_cluster::log::LogEntry;
-use warren_cluster::log::bodies::{BodyKey, Holder, Reference, Remains, Stripped};
+use warren_cluster::log::bodies::{BodyKey, Holder, Reference, Stripped};
+use warren_cluster::log::remains::Remains;
 
 use crate::parity;
 
@@ -296,7 +298,7 @@ pub(crate) fn corrected(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     Some(value)
 }
 
-fn checksum<'a>(key: &[u8], pieces: impl IntoIterator<Item = &'a [u8]>) -> u32 {
+pub(crate) fn checksum<'a>(key: &[u8], pieces: impl IntoIterator<Item = &'a [u8]>) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);
     pieces.into_iter().for_each(|piece| hasher.update(piece));

@@ -22,7 +22,10 @@ use rocksdb::{
 };
 use rustix::fs::OFlags;
 use warren_cluster::GroupId;
-use warren_cluster::log::bodies::{self, BodyKey, FindBodies, Holders, Remains, Stripped};
+#[cfg(test)]
+use warren_cluster::log::bodies;
+use warren_cluster::log::bodies::{BodyKey, FindBodies, Holders, Stripped};
+use warren_cluster::log::remains::Remains;
 use warren_cluster::log::{Error, Identity, LogEntry, LogStore, ReplicaState, Write};
 
 use self::batch::{Batch, Removals, Source};
@@ -32,7 +35,7 @@ use self::files::Place;
 use self::journal::{Journal, Recovery};
 use self::known::KnownGroups;
 use self::places::Key;
-use self::read::{Mode, entry_error, join};
+use self::read::{Mode, join};
 use self::upkeep::Upkeep;
 
 mod batch;
@@ -51,9 +54,9 @@ mod upkeep;
 mod view;
 
 /// The version of the on-disk format. It is raised when older builds could no longer read what this build writes.
-pub const FORMAT_VERSION: u32 = 17;
+pub const FORMAT_VERSION: u32 = 18;
 /// The oldest format that this build reads. Unreleased builds wrote the earlier ones, which have other encodings.
-const FORMAT_VERSION_MIN: u32 = 17;
+const FORMAT_VERSION_MIN: u32 = 18;
 
 const MIB: usize = 1 << 20;
 /// The highest number of memtables of a family. Beyond it, writes wait for the only flush thread.
@@ -69,6 +72,8 @@ const WAL_BYTES_MAX: u64 = 2 * Sizes::MAX.memtable as u64;
 /// The size of the first level of tables, and of the input of one compaction below it. So a compaction needs at most about
 /// twice this much room, whatever the size of the store.
 const COMPACTION_BYTES: u64 = 32 * MIB as u64;
+/// The room that RocksDB needs beside its data while it takes them in, unless they are less.
+pub const WORKING_BYTES: u64 = 2 * COMPACTION_BYTES;
 const TABLE_BYTES: u64 = COMPACTION_BYTES / 8;
 /// The size of one write of a flush. A sync of the write-ahead log is several disk requests in a row, and each may wait
 /// for such a write. Smaller writes would waste the IOPS of cloud volumes.
@@ -391,34 +396,18 @@ impl LogStore for RocksStore {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, Error> {
-        if range.is_empty() {
-            return Ok(Vec::new());
-        }
-        let bound = |index| keys::entry(group, generation, index).to_vec();
-        self.twice(|mode| {
-            let mut rows = self.rows(self.entries(), bound(range.start)..bound(range.end), mode);
-            let (mut found, mut bytes) = (Vec::<LogEntry>::new(), 0);
-            rows.seek_to_first();
-            while let Some((key, value)) = rows.item() {
-                let fits = |len: usize| found.is_empty() || bytes + len <= bytes_max;
-                // An entry that cannot fit is not read.
-                let place = keys::decode_record(key, value).and_then(Place::decode);
-                if !fits(place.map_or(0, |place| files::payload_len(place.len as usize) - keys::ENTRY_HEADER_LEN)) {
-                    break;
-                }
-                let stripped = self.decode(key, value, mode)?;
-                let len = stripped.entry.data.len() + bodies::shared_len(&stripped.references);
-                if !fits(len) {
-                    break;
-                }
-                bytes += len;
-                found.push(join(group, stripped, |key| self.read_body(key, mode))?);
-                rows.next();
-            }
-            let next = found.last().map_or(range.start, |last| last.index + 1);
-            rows.status().map_err(|error| entry_error(group, next, self.read_error(&error)))?;
-            Ok(found)
-        })
+        let join = |stripped, mode: Mode<'_>| join(group, stripped, |key| self.read_body(key, mode));
+        self.read_range((group, generation, range), (bytes_max, Stripped::whole_len), join)
+    }
+
+    fn stripped_entries(
+        &self,
+        group: GroupId,
+        generation: u32,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<Stripped>, Error> {
+        self.read_range((group, generation, range), (bytes_max, Stripped::len), |stripped, _| Ok(stripped))
     }
 
     fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {

@@ -4,15 +4,17 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
+use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes};
 use rocksdb::{ColumnFamily, ReadOptions, ReadTier, Snapshot, WriteBatch};
 use warren_cluster::GroupId;
-use warren_cluster::log::bodies::{BodyKey, Remains, Stripped};
+use warren_cluster::log::bodies::{BodyKey, Stripped};
+use warren_cluster::log::remains::Remains;
 use warren_cluster::log::{Error, LogEntry};
 use warren_cluster::metrics::METRICS;
 
-use super::files::{self, Place};
+use super::files::{self, Inspected, Place};
 use super::places::Key;
 use super::{RocksStore, keys, lock};
 
@@ -148,39 +150,73 @@ impl RocksStore {
         self.read_stripped(at, mode)?.map(|stripped| join(at.0, stripped, |key| self.read_body(key, mode))).transpose()
     }
 
+    /// Reads the entries in `range` while `len` of them is within `bytes_max` together, and passes each through `finish`.
+    pub(super) fn read_range<T>(
+        &self,
+        (group, generation, range): (GroupId, u32, Range<u64>),
+        (bytes_max, len): (usize, fn(&Stripped) -> usize),
+        finish: impl Fn(Stripped, Mode<'_>) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Error> {
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let bound = |index| keys::entry(group, generation, index).to_vec();
+        self.twice(|mode| {
+            let mut rows = self.rows(self.entries(), bound(range.start)..bound(range.end), mode);
+            let (mut found, mut bytes, mut next) = (Vec::new(), 0, range.start);
+            rows.seek_to_first();
+            while let Some((key, value)) = rows.item() {
+                let fits = |len: usize| found.is_empty() || bytes + len <= bytes_max;
+                let place = keys::decode_record(key, value).and_then(Place::decode);
+                if !fits(place.map_or(0, |place| place.len as usize)) {
+                    break;
+                }
+                let stripped = self.decode(key, value, mode)?;
+                if !fits(len(&stripped)) {
+                    break;
+                }
+                (bytes, next) = (bytes + len(&stripped), stripped.entry.index + 1);
+                found.push(finish(stripped, mode)?);
+                rows.next();
+            }
+            rows.status().map_err(|error| entry_error(group, next, self.read_error(&error)))?;
+            Ok(found)
+        })
+    }
+
     /// See [`warren_cluster::log::LogStore::remains`].
     pub(super) fn read_remains(&self, key: &[u8], index: u64) -> Result<Option<Remains>, Error> {
-        let Some((payload, damage)) = self.read_with_damage(key)? else { return Ok(None) };
-        if let Some(remains) = keys::split_remains(index, &payload) {
-            return Ok((!damage.contains(&1)).then_some(remains));
+        let Some(Inspected { payload, damage, spare }) = self.inspect(key)? else { return Ok(None) };
+        if spare.is_none()
+            && let Some(remains) = keys::split_remains(index, &payload)
+        {
+            return Ok(Some(remains));
         }
-        let header_len = |data: &Stripped| payload.len() - data.entry.data.len();
-        let data = keys::split_entry(index, &payload).filter(|data| !damage[..header_len(data)].contains(&1));
-        let (Some(data), mut bodies) = (data, BTreeMap::new()) else { return Ok(None) };
-        for reference in &data.references {
-            bodies.extend(self.read_with_damage(&keys::body(&reference.key))?.map(|body| (reference.key, body)));
+        let whole = spare.as_ref().unwrap_or(&payload);
+        let (Some(head), mut bodies) = (keys::split_entry(index, whole), BTreeMap::new()) else { return Ok(None) };
+        for reference in &head.references {
+            bodies.extend(self.inspect(&keys::body(&reference.key))?.map(|body| (reference.key, body)));
         }
         // The damage is put together in the same way as the data.
-        let damage =
-            Stripped { entry: LogEntry { data: damage.slice(header_len(&data)..), ..data.entry }, ..data.clone() };
-        let join = |stripped: Stripped, part: fn(&(Bytes, Bytes)) -> &[u8]| {
-            let read = |key: &BodyKey, out: &mut Vec<u8>| {
+        let join = |own: &Bytes, part: fn(&Inspected) -> &[u8]| {
+            let entry = LogEntry { data: own.slice(whole.len() - head.entry.data.len()..), ..head.entry };
+            let Ok(joined) = Stripped { entry, references: head.references.clone() }.join(|key, out| {
                 out.put_slice(bodies.get(key).map_or(&[], part));
                 Ok::<_, Infallible>(())
-            };
-            stripped.join(read).ok()?
+            });
+            joined
         };
-        let both = join(data, |body| &body.0).zip(join(damage, |body| &body.1));
+        let both = join(&payload, |body| &body.payload).zip(join(&damage, |body| &body.damage));
         let (Some((mut remains, damage)), mut end) = (both, 0) else { return Ok(None) };
         for run in damage.entry.data.chunk_by(u8::eq) {
             end += run.len();
             remains.holes.extend((run[0] == 1).then(|| end - run.len()..end));
         }
-        Ok(Some(remains))
+        Ok(if spare.is_some() { remains.restore(&head.entry.data) } else { Some(remains) })
     }
 
-    /// The payload of an entry or a body, which may be damaged, and [`files::damage`] for it. `None` if it is not found.
-    fn read_with_damage(&self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
+    /// The record of an entry or a body, which may be damaged. `None` if nothing of it is found.
+    fn inspect(&self, key: &[u8]) -> Result<Option<Inspected>, Error> {
         let read = self.twice(|mode| {
             // A damaged table may have left the second copy of the place.
             let (family, stored_key) = match self.value(self.entries(), key, mode) {
@@ -190,11 +226,10 @@ impl RocksStore {
             let value = self.value(family, &stored_key, mode)?.unwrap_or_default();
             let Some(stored) = self.payload(family, &stored_key, &value) else { return Ok(None) };
             if let Some(payload) = self.follow(key, &stored, mode)? {
-                return Ok(Some((payload.clone(), vec![0; payload.len()].into())));
+                return Ok(Some(Inspected { damage: vec![0; payload.len()].into(), payload, spare: None }));
             }
             let Some(place) = Place::decode(&stored) else { return Ok(None) };
-            let value = Bytes::from(self.read_file(place, mode)?);
-            Ok(Some((value.slice_ref(files::payload(&value)), files::damage(key, &value).into())))
+            Ok(files::inspect(key, &self.read_file(place, mode)?.into()))
         });
         read.or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })
     }
@@ -213,7 +248,7 @@ pub(super) fn join(
 }
 
 /// Makes an error of the device name the entry that was being read.
-pub(super) fn entry_error(group: GroupId, index: u64, error: Error) -> Error {
+fn entry_error(group: GroupId, index: u64, error: Error) -> Error {
     match error {
         Error::Io(reason) => Error::Unreadable { group, index, reason },
         damage => damage,

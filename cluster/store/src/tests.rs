@@ -291,7 +291,7 @@ fn after_power_cut(len: usize) -> Directory {
 
 #[test]
 fn zeros_are_a_torn_tail_unless_a_later_write_says_that_they_were_synced() {
-    let last_index = |change| {
+    let last_index = |change: fn(&mut Vec<u8>)| {
         let directory = after_power_cut(3_000);
         damage(&directory, ".log", change);
         directory.open()?.last_index(1, 1)
@@ -324,7 +324,7 @@ fn no_write_succeeds_in_a_file_that_was_cut_or_deleted() -> Result<(), Error> {
 
 #[test]
 fn the_journal_has_what_the_write_ahead_log_has_lost() -> Result<(), Error> {
-    let open = |change| {
+    let open = |change: fn(&mut Vec<u8>)| {
         let directory = after_power_cut(50_000);
         damage(&directory, ".log", |bytes| bytes.truncate(bytes.len() / 3));
         damage(&directory, ".blob", change);
@@ -344,9 +344,64 @@ fn the_journal_has_what_the_write_ahead_log_has_lost() -> Result<(), Error> {
 }
 
 #[test]
+fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error> {
+    let original = after_power_cut(5_000);
+    damage(&original, ".log", |bytes| bytes.truncate(bytes.len() / 4));
+    let file = std::fs::read(original.0.join("bodies-000002.blob")).expect("the first file");
+    let next = |at: &usize| {
+        let (key, value) = files::record(*file[*at..].first_chunk()?, &file[at + files::HEADER_LEN..])?;
+        Some(at + files::HEADER_LEN + key.len() + value.len())
+    };
+    let starts = Vec::from_iter(std::iter::successors(Some(0), next));
+    // From the end: the file's length, then each write's journal and its entry.
+    let [entry_15, journal_15] = [13, 12].map(|from_end| starts[starts.len() - from_end]);
+    for at in [0, 1, 4, 9].into_iter().flat_map(|byte| [entry_15 + byte, journal_15 + byte]) {
+        let directory = killed(&original);
+        damage(&directory, ".blob", |bytes| bytes[at] ^= 4);
+        assert_eq!(LogStore::entries(&directory.open()?, 1, 1, 1..21, usize::MAX)?.len(), 20, "byte {at}");
+    }
+    let directory = killed(&original);
+    damage(&directory, ".blob", |bytes| bytes[entry_15..][..20].fill(0));
+    assert_eq!(LogStore::entries(&directory.open()?, 1, 1, 1..21, usize::MAX)?.len(), 20);
+
+    damage(&original, ".blob", |bytes| bytes[journal_15..][..200].fill(0));
+    assert!(refusal(&original).is_damage());
+    let left = LogStore::entries(&original.open_damaged(), 1, 1, 1..21, usize::MAX)?;
+    assert_eq!(
+        Vec::from_iter(left.iter().map(|entry| entry.index)),
+        Vec::from_iter((1..21).filter(|index| *index != 15))
+    );
+    Ok(())
+}
+
+#[test]
+fn a_run_of_damage_anywhere_in_a_record_costs_only_the_bodies_in_its_blocks() -> Result<(), Error> {
+    const RUN_LEN: usize = 2_048;
+    let (original, whole) = (Directory::new(), entry(1, 1, 12_000));
+    original.open()?.write(&[append_one(1, whole.clone())], true)?;
+    let store = original.open()?;
+    let Place { file, offset, len } = store.disk.places().get(&Key::Entry(keys::entry(1, 1, 1))).expect("a place");
+    let path = store.disk.files.path(file);
+    let intact = std::fs::read(&path).expect("a readable file");
+    let (start, end) = (offset as usize, (offset + len) as usize);
+    for run_end in (start + 1..end + RUN_LEN).step_by(97) {
+        let mut bytes = intact.clone();
+        bytes[run_end.saturating_sub(RUN_LEN).max(start)..run_end.min(end)].fill(0xa5);
+        std::fs::write(&path, bytes).expect("a writable file");
+        let Remains { entry, holes } =
+            store.remains(1, 1, 1)?.unwrap_or_else(|| panic!("nothing is left at {run_end}"));
+        assert!(holes.iter().map(Range::len).sum::<usize>() <= RUN_LEN + (1 << 10), "{holes:?}");
+        let is_lost = |at: usize| at % 1_000 >= 10 && holes.iter().any(|hole| hole.contains(&at));
+        assert!((0..whole.data.len()).all(|at| is_lost(at) || entry.data[at] == whole.data[at]), "at {run_end}");
+        assert_eq!((entry.term, entry.kind), (whole.term, whole.kind));
+    }
+    Ok(())
+}
+
+#[test]
 fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
     for whole in [entry(1, 1, 20_000), suite::holder(1, 1, &[1, 2, 3, 4])] {
-        let remains = |change| {
+        let remains = |change: fn(&mut Vec<u8>)| {
             let directory = Directory::new();
             directory
                 .open()?
@@ -354,7 +409,7 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
             damage(&directory, ".blob", change);
             let (remains, rebuilt) = (directory.open()?.remains(1, 1, 1)?, Directory::new());
             let new = rebuilt.open()?;
-            warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false)?;
+            warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false, &|_, _| true)?;
             assert_eq!(new.entry(1, 1, 1), Err(Error::Corrupt { group: 1, index: 1 }));
             // Of a shared body it keeps all or nothing.
             let lost_bytes = new.remains(1, 1, 1)?.map(|kept| kept.holes.iter().map(Range::len).sum::<usize>());
@@ -380,7 +435,7 @@ fn a_copy_of_a_store_shares_its_blob_files() -> Result<(), Error> {
     old.open()?;
     let (left, new) = (Arc::new(old.open_damaged()), directory.open()?);
     new.share_files_of(&left);
-    warren_cluster::group::salvage::copy(&*left, &new, false)?;
+    warren_cluster::group::salvage::copy(&*left, &new, false, &|_, _| true)?;
     let links = |file: &u32| std::fs::metadata(new.disk.files.path(*file)).expect("it exists").nlink();
     assert_eq!(Vec::from_iter(new.disk.files.list().expect("a directory").keys().map(links)), [2]);
     drop((left, old, new));
@@ -470,7 +525,7 @@ fn a_cut_manifest_costs_no_file_and_a_cut_blob_file_no_intact_entry() {
 }
 
 /// Applies `change` to each file whose name has `part`.
-fn damage(directory: &Directory, part: &str, change: fn(&mut Vec<u8>)) {
+fn damage(directory: &Directory, part: &str, change: impl Fn(&mut Vec<u8>)) {
     for file in std::fs::read_dir(&directory.0).expect("a readable directory").flatten() {
         let mut bytes = std::fs::read(file.path()).expect("a readable file");
         if file.file_name().to_string_lossy().contains(part) && !bytes.is_empty() {
@@ -499,7 +554,8 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
             let (copy, new) = (killed(&directory), Directory::new());
             damage(&copy, part, change);
             let (left, new) = (copy.open_damaged(), new.open().expect("a new store"));
-            warren_cluster::group::salvage::copy(&left, &new, left.has_forgotten()).expect("a working disk");
+            warren_cluster::group::salvage::copy(&left, &new, left.has_forgotten(), &|_, _| true)
+                .expect("a working disk");
             assert!(LogStore::entries(&new, 1, 1, 0..9, usize::MAX).as_deref() == Ok(&entries[..count]), "{part}");
         }
     };

@@ -5,11 +5,9 @@
 
 use std::ops::Range;
 
+use super::span::Span;
 use super::writer::BATCH_CAPACITY_MIN;
-use super::{
-    BatchWriter, COMMAND_HEADER_LEN, KIND_BROADCAST, KIND_PUBLISH, KIND_RESTORE, Publish, SessionId, Stored, batches,
-    take_long, take_u8, take_u64,
-};
+use super::{BatchWriter, COMMAND_HEADER_LEN, KIND_BROADCAST, Publish, SessionId, Stored, batches};
 use crate::buffer::Append;
 use crate::machine::BodyName;
 
@@ -67,32 +65,28 @@ impl BatchWriter {
     }
 }
 
-/// Divides the messages in a log entry's payload into parts, in order: one for each broadcast, and one for each run of
-/// other messages. Ignores what cannot be decoded.
+/// Finds each message in a log entry's payload, in order, as a part of its own. Ignores what cannot be decoded.
+pub fn messages(entry: &[u8]) -> impl Iterator<Item = Part> {
+    batches(entry).flatten().flat_map(move |batch| {
+        batch.spans().filter_map(move |Span { command, message, broadcast }| {
+            let range = message?..command.end;
+            let id = broadcast.and_then(|broadcast| {
+                let Stored { ttl_ms, is_repeat, .. } = Stored::decode(&entry[range.clone()]).ok()?;
+                Some(PayloadId { session: batch.session, broadcast, ttl_ms, is_repeat })
+            });
+            Some(Part { range, id })
+        })
+    })
+}
+
+/// Like [`messages`], with one part for each run of messages that are no broadcasts.
 pub fn parts(entry: &[u8]) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::new();
-    for batch in batches(entry).flatten() {
-        let mut rest = batch.encoded;
-        while let Ok(kind) = take_u8(&mut rest, "command kind")
-            && let Ok(mut payload) = take_long(&mut rest, "command")
-        {
-            let id = match kind {
-                KIND_PUBLISH | KIND_RESTORE => None,
-                KIND_BROADCAST => take_id(&mut payload, batch.session),
-                _ => continue,
-            };
-            let end = batch.offset + batch.encoded.len() - rest.len();
-            match parts.last_mut() {
-                Some(run) if run.id.is_none() && id.is_none() => run.range.end = end,
-                _ => parts.push(Part { range: end - payload.len()..end, id }),
-            }
+    for message in messages(entry) {
+        match parts.last_mut() {
+            Some(run) if run.id.is_none() && message.id.is_none() => run.range.end = message.range.end,
+            _ => parts.push(message),
         }
     }
     parts
-}
-
-fn take_id(payload: &mut &[u8], session: SessionId) -> Option<PayloadId> {
-    let broadcast = take_u64(payload, "broadcast").ok()?;
-    let Stored { ttl_ms, is_repeat, .. } = Stored::decode(payload).ok()?;
-    Some(PayloadId { session, broadcast, ttl_ms, is_repeat })
 }

@@ -6,7 +6,7 @@ use warren_cluster::{GroupId, NodeId};
 use warren_core::metadata::arguments::LeaderLocator;
 use warren_core::metadata::{Change, DeclareQueue, Placement, place_replicas};
 use warren_core::model::Table;
-use warren_proto::record::{Stored, publishes};
+use warren_proto::record::{BATCH_HEADER_LEN, Stored, publishes};
 
 use super::{Event, Summary, World};
 use crate::checker::{Destroyed, Violation, name};
@@ -203,11 +203,15 @@ impl World {
         let entry = self.faults.pick(&entries);
         let payload = &entry.data[ENTRY_HEADER_LEN..];
         let read = |(at, len): (u32, u32)| name(Stored::decode(&payload[at as usize..][..len as usize]).ok()?.body);
-        // The whole entry rots, or the same byte of a message in it, or another one in each copy.
+        // The whole entry rots, or the same bytes of each copy. Or its headers do, and another byte of a message in each.
         let (mut lost, how) = (Vec::from_iter(publishes(payload)), self.faults.below(holders.len().min(2) as u64 + 1));
-        let hit @ (at, len) = *self.faults.pick(&lost);
-        lost.retain(|message| how == 0 || how == 1 && *message == hit);
-        let byte = |id: NodeId| ENTRY_HEADER_LEN + (at + len) as usize - if how == 1 { 1 } else { id as usize };
+        let (at, len) = *self.faults.pick(&lost);
+        let end = ENTRY_HEADER_LEN + (at + len) as usize;
+        let run = end.saturating_sub(*self.faults.pick(&[1, 1, 100, 2_000, usize::MAX]))
+            ..end + self.faults.below(60) as usize;
+        let run = run.start..run.end.min(entry.data.len());
+        let is_hit = |at: usize, len: usize| run.start < at + len && at < run.end;
+        lost.retain(|(at, len)| how == 0 || how == 1 && is_hit(ENTRY_HEADER_LEN + *at as usize, *len as usize));
         let messages = lost.iter().copied().filter_map(read).collect();
         self.say(|| format!("entry {} of group {group} rots on {holders:?}: {messages:?}", entry.index));
         self.checker.destroyed = Some(Destroyed { group, is_stream, messages });
@@ -215,9 +219,14 @@ impl World {
         for id in holders {
             let state = self.stored(id, group);
             is_in_snapshot |= entry.index <= state.snapshot_index;
-            match (self.nodes[&id].store.memory(), how) {
-                (store, 0) => store.corrupt(Record::Entry(group, state.generation, entry.index)),
-                (store, _) => store.corrupt_range((group, state.generation, entry.index), byte(id)..byte(id) + 1),
+            let (store, key) = (self.nodes[&id].store.memory(), (group, state.generation, entry.index));
+            match how {
+                0 => store.corrupt(Record::Entry(group, state.generation, entry.index)),
+                1 => store.corrupt_range(key, run.clone()),
+                _ => {
+                    store.corrupt_range(key, 0..ENTRY_HEADER_LEN + BATCH_HEADER_LEN);
+                    store.corrupt_range(key, end - id as usize..end - id as usize + 1);
+                }
             }
         }
         // A client's first login may have come before its user existed.

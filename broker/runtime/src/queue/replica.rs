@@ -765,7 +765,7 @@ impl<'a> Log<'a> {
         if self.core.is_repairing() || self.core.machine().stream().is_some_and(|stream| stream.is_lost(index)) {
             return None;
         }
-        self.core.payload_with_holes(index).unwrap_or_else(|error| {
+        self.core.payload(index).unwrap_or_else(|error| {
             self.failed.get_or_insert(error);
             None
         })

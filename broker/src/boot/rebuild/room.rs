@@ -1,25 +1,25 @@
 //! Makes the copy of a damaged store fit on its disk.
 //!
 //! A copy only writes what is not in blob files, which is usually little. If even that does not fit, the node leaves out
-//! entries of which the other nodes have [verified](warren_admin::copies) their copies, and deletes the old store. Without
+//! entries of which the other nodes have [verified](copies) their copies, and deletes the old store. Without
 //! their answer, it keeps everything and waits for that answer or for room.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use warren_admin::copies::VerifiedCopies;
 use warren_admin_api::Request;
 use warren_cluster::group::salvage::{Copied, Keeps};
-use warren_cluster::log::bodies::BODY_LEN_MIN;
-use warren_cluster::log::{self, LogEntry};
+use warren_cluster::log;
+use warren_cluster::log::bodies::{BODY_LEN_MIN, Stripped};
 use warren_cluster::tls::Credentials;
 use warren_config::Config;
 use warren_host::data_dir::{RESERVE, remove};
 use warren_runtime::clock;
+use warren_runtime::copies::{self, Copies};
 use warren_runtime::files::free_bytes;
-use warren_store::RocksStore;
+use warren_store::{RocksStore, WORKING_BYTES};
 
 use crate::joining;
 
@@ -97,31 +97,38 @@ pub(super) async fn copy_within(
 
 /// Copies with ever fewer of the entries that `copies` covers, until that fits. The inner error says why none will do.
 fn give_up(
-    copies: &BTreeMap<u64, Option<u64>>,
+    copies: &[Copies],
     room: u64,
     free: &dyn Fn() -> u64,
     attempt: &dyn Fn(Keeps<'_>) -> anyhow::Result<Option<Made>>,
 ) -> anyhow::Result<Result<Rebuilt, &'static str>> {
     // A long entry takes no room, unless the file system has no hard links. Half of the room is for what must be kept.
-    let steps: [&dyn Fn(&LogEntry) -> bool; 3] = [
-        &|entry| entry.data.len() >= BODY_LEN_MIN || free() > ROOM_BYTES + room / 2,
-        &|entry| entry.data.len() >= BODY_LEN_MIN,
+    let steps: [&dyn Fn(&Stripped) -> bool; 3] = [
+        &|entry| entry.whole_len() >= BODY_LEN_MIN || free() > ROOM_BYTES + room / 2,
+        &|entry| entry.whole_len() >= BODY_LEN_MIN,
         &|_| false,
     ];
     for is_spared in steps {
-        let is_elsewhere = |group, index| copies.get(&group).is_some_and(|applied| *applied >= Some(index));
-        if let Some((new, copied)) = attempt(&|group, entry| !is_elsewhere(group, entry.index) || is_spared(entry))? {
-            return Ok(match copied.is_complete || copies.values().all(Option::is_some) {
-                true => Ok(Rebuilt { new, copied, has_given_up: true }),
-                false => Err("what it cannot read may belong to a queue that has no other replica"),
-            });
-        }
+        let left_out = Cell::new(0);
+        let keeps = |group, entry: &Stripped| {
+            let keeps = !copies::include(copies, group, entry.entry.index) || is_spared(entry);
+            left_out.set(left_out.get() + if keeps { 0 } else { entry.len() as u64 });
+            keeps
+        };
+        let Some((new, copied)) = attempt(&keeps)? else { continue };
+        return Ok(if !copied.is_complete && !copies::exist_for_all(copies) {
+            Err("what it cannot read may belong to a queue that has no other replica")
+        } else if room < left_out.get().min(WORKING_BYTES) {
+            Err("it would fill the disk while it fetches what it has given up")
+        } else {
+            Ok(Rebuilt { new, copied, has_given_up: true })
+        });
     }
     Ok(Err("what no other node has does not fit either"))
 }
 
-/// [`VerifiedCopies::applied`] by group, or why the other nodes do not vouch for their copies.
-async fn verified_copies(config: &Config, tls: Option<&Credentials>) -> Result<BTreeMap<u64, Option<u64>>, String> {
+/// The other nodes' copies, or why they do not vouch for them.
+async fn verified_copies(config: &Config, tls: Option<&Credentials>) -> Result<Vec<Copies>, String> {
     let own = config.node.name.as_str();
     let seeds = config.cluster.seeds.iter().filter(|seed| seed.name != own).map(|seed| seed.address.to_string());
     let joined = joining::read(&config.node.data_dir).ok().flatten().unwrap_or_default();
@@ -132,9 +139,11 @@ async fn verified_copies(config: &Config, tls: Option<&Credentials>) -> Result<B
             match joining::call(config, &address, tls.cloned(), &request, CALL_TIMEOUT).await {
                 Ok(rows) if rows.is_empty() => sleep(POLL).await,
                 Ok(rows) => {
-                    let read =
-                        |row: &String| serde_json::from_str(row).map(|row: VerifiedCopies| (row.group, row.applied));
-                    return rows[1..].iter().map(read).collect::<Result<_, _>>().map_err(|error| error.to_string());
+                    return rows[1..]
+                        .iter()
+                        .map(|row| serde_json::from_str(row))
+                        .collect::<Result<_, _>>()
+                        .map_err(|error| error.to_string());
                 }
                 Err(failure) => break failure.text,
             }

@@ -4,18 +4,17 @@
 //! payload = 03 version:u16 count:u32 (start:u32 end:u32)*count original      little-endian
 //! ```
 //!
-//! `original` is the machine's payload, with zeros in the listed holes. Replicas that apply such an entry must all have the
-//! same one, so only one of them makes it. One that had applied the whole entry only reads from it.
+//! `original` is the machine's payload, whose bodies may be wrong within the listed holes. Replicas that apply such an entry
+//! must all have the same one, so only one of them makes it. One that had applied the whole entry only reads from it.
 
 use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _};
 
 use crate::group::log_loss::INTERNAL_VERSION;
-use crate::group::{ENTRY_HEADER_LEN, decode_entry, machine_payload};
+use crate::group::{decode_entry, machine_payload};
 use crate::log::LogEntry;
-use crate::log::bodies::Remains;
-use crate::machine::Machine;
+use crate::log::remains::Remains;
 
 const TAG: u8 = 3;
 
@@ -25,7 +24,7 @@ pub(in crate::group) struct Content<'a> {
     pub(in crate::group) version: u16,
     pub(in crate::group) time_ms: u64,
     pub(in crate::group) payload: &'a [u8],
-    /// The ranges of `payload` that are lost.
+    /// The ranges of `payload` in which the bodies are lost.
     pub(in crate::group) holes: Vec<Range<usize>>,
 }
 
@@ -48,22 +47,21 @@ pub(super) fn is_partial(entry: &LogEntry) -> bool {
     Content::of(&entry.data).is_some_and(|content| !content.holes.is_empty())
 }
 
-/// The partial entry for these remains. `None` unless the entry's header is intact and `machine` takes the rest.
-pub(super) fn of(Remains { entry, holes }: &Remains, machine: &impl Machine) -> Option<LogEntry> {
-    let (mut payload, (version, time_ms, _)) = (machine_payload(entry)?.to_vec(), decode_entry(&entry.data)?);
+/// The partial entry for these remains, which may be those of a partial entry. `None` for any other internal entry.
+pub(super) fn of(Remains { entry, holes }: &Remains) -> Option<LogEntry> {
+    let Content { version, time_ms, payload, holes: mut lost } =
+        Content::of(&entry.data).filter(|_| machine_payload(entry).is_some())?;
+    let start = entry.data.len() - payload.len();
+    for hole in holes {
+        lost.push(hole.start.checked_sub(start)?..hole.end.checked_sub(start)?);
+    }
     let mut data = Vec::new();
     data.put_u16_le(INTERNAL_VERSION);
     data.put_u64_le(time_ms);
     data.put_u8(TAG);
     data.put_u16_le(version);
-    data.put_u32_le(holes.len() as u32);
-    for hole in holes {
-        let hole = hole.start.checked_sub(ENTRY_HEADER_LEN)?..hole.end.checked_sub(ENTRY_HEADER_LEN)?;
-        payload.get_mut(hole.clone())?.fill(0);
-        data.put_u32_le(hole.start as u32);
-        data.put_u32_le(hole.end as u32);
-    }
-    data.extend(payload);
-    let is_taken = Content::of(&data).is_some_and(|content| machine.takes_partial(content.payload, &content.holes));
-    is_taken.then(|| LogEntry { data: data.into(), ..*entry })
+    data.put_u32_le(lost.len() as u32);
+    lost.iter().flat_map(|hole| [hole.start, hole.end]).for_each(|bound| data.put_u32_le(bound as u32));
+    data.put_slice(payload);
+    Some(LogEntry { data: data.into(), ..*entry })
 }

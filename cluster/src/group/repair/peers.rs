@@ -14,7 +14,7 @@ use warren_proto::transport::{self as wire, LogSummary, RepairAnswer, RepairChun
 use super::{RETRY_TICKS, STEP_BYTES, end_of};
 use crate::NodeId;
 use crate::group::{Effect, Error, GroupCore, codec};
-use crate::log::bodies::Remains;
+use crate::log::remains::Remains;
 use crate::log::{self, LogEntry};
 use crate::machine::Machine;
 

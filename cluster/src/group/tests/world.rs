@@ -269,7 +269,8 @@ impl World {
                     self.confirmed.push(value);
                     let replica = self.replicas.get_mut(&node).expect("a known node");
                     let core = replica.core.as_mut().expect("it has just been polled");
-                    let payload = core.payload(index).expect("a healthy store").expect("an applied entry is readable");
+                    let (_, payload, _) =
+                        core.payload(index).expect("a healthy store").expect("an applied entry is readable");
                     assert!(payload.chunks(8).any(|chunk| chunk == value.to_le_bytes()));
                 }
                 Effect::SendSnapshot { to, message, state, live } => {

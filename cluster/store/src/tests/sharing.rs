@@ -101,7 +101,7 @@ fn a_body_is_salvaged_from_a_file_that_rocksdb_cannot_use_and_stays_shared() -> 
             false => bytes.truncate(bytes.len() - 10),
         });
         let new = new.open()?;
-        warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false)?;
+        warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false, &|_, _| true)?;
         assert_eq!((records(&new), new.entry(2, 1, 1)?), ([1, 2], Some(holder(1, 1, &[7]))), "{part}");
     }
     Ok(())

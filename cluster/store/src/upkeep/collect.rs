@@ -10,6 +10,8 @@ use std::io;
 use std::ops::Bound;
 use std::os::unix::fs::MetadataExt as _;
 
+use warren_cluster::metrics::METRICS;
+
 use crate::disk::{Disk, RECORDS_PER_LOCK};
 use crate::files::{Appender, Place};
 use crate::places::{Key, Usage};
@@ -42,6 +44,8 @@ impl Collector {
     pub(super) fn step(&mut self, disk: &Disk, is_quiet: bool) -> Result<bool, Error> {
         delete_empty_files(disk, is_quiet)?;
         let files = disk.places().files.clone();
+        let garbage = files.values().filter_map(|usage| usage.len?.checked_sub(usage.live));
+        METRICS.garbage_bytes.set(garbage.sum::<u64>().cast_signed());
         let free = rustix::fs::statvfs(&disk.files.directory).map_or(u64::MAX, |fs| fs.f_bavail * fs.f_frsize);
         self.failed.retain(|file, (live, free_then)| {
             files.get(file).is_some_and(|usage| usage.live == *live) && free < free_then.saturating_add(disk.file_len)
@@ -60,6 +64,7 @@ impl Collector {
             Ok((places, len)) => disk.commit(false, |commit| {
                 records.into_iter().zip(places).for_each(|((from, key), to)| commit.relocate(key, from, to));
                 disk.places().complete(number, len);
+                METRICS.copied_bytes.inc_by(len);
                 Ok(())
             })?,
             Err((unreadable, error)) => {

@@ -13,9 +13,7 @@ use std::ops::Range;
 
 use warren_proto::machine::Meta;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{
-    Command, Exit, NumberRange, Outcome, batches, intact_commands, is_in_hole, publishes, system,
-};
+use warren_proto::record::{Command, Exit, NumberRange, Outcome, batches, for_intact_commands, is_in_hole, system};
 
 use super::{Effect, Leaving, LogRef, QueueMachine};
 
@@ -39,21 +37,12 @@ impl QueueMachine {
         self.dead_letters.skip_to(index << 20);
     }
 
-    /// Whether the queue can use an entry with these `holes`. A stream finds its messages by parsing whole entries, so it
-    /// needs all headers. An MQTT store's commands depend on each other.
-    pub fn takes_partial(&self, payload: &[u8], holes: &[Range<usize>]) -> bool {
-        let is_in_message = |hole: &Range<usize>| {
-            publishes(payload).any(|(at, len)| at as usize <= hole.start && hole.end <= at as usize + len as usize)
-        };
-        self.store.is_none() && (self.stream.is_none() || holes.iter().all(is_in_message))
-    }
-
-    /// Begins to salvage with what is intact of an entry whose `holes` are lost.
+    /// Begins to salvage with what is intact of an entry whose messages in `holes` are lost.
     pub fn apply_partial(&mut self, meta: &Meta, payload: &[u8], holes: &[Range<usize>], out: &mut Vec<Effect>) {
         self.apply_lost(meta.index);
         self.stream.iter_mut().for_each(|stream| stream.mark_holes(meta.index, holes));
         self.open_entry(meta, &[], out);
-        self.apply_batches(meta.index, intact_commands(payload, holes).into_iter().map(Ok), out);
+        for_intact_commands(payload, holes, |batch| self.apply_batches(meta.index, std::iter::once(Ok(batch)), out));
         self.close_entry(meta, payload);
     }
 

@@ -14,6 +14,7 @@
 use bytes::BytesMut;
 use proptest::prelude::*;
 use warren_proto::mqtt::{self, Status, answer::Kind as Answer};
+use warren_proto::record::{messages, system};
 
 use super::table::{MESSAGE, World, number, option, ranges};
 use super::*;
@@ -142,6 +143,30 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
         assert!(!machine.is_live(1) && machine.next_rewrite(0).is_none());
     }
     assert_eq!(machine.ready.len(), 3, "the will has moved too");
+}
+
+#[test]
+fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
+    let mut world = World::new();
+    world.perform("new store");
+    let (mut applied, mut salvage) = (world.machine.clone(), world.machine.clone());
+    let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 1);
+    for command in ["connect x expiry=9 will=0", "retain retained=k", "hold 7", "retain retained=l"] {
+        push(&mut batch, &Vec::from_iter(command.split(' ')));
+    }
+    let entry = batch.finish();
+    let hole = 0..messages(&entry).nth(1).expect("the will, and one more").range.end;
+    applied.apply(&meta(1), &entry, &mut Vec::new());
+    salvage.apply_partial(&meta(1), &entry, std::slice::from_ref(&hole), &mut Vec::new());
+    let lost = system(&Command::PartsLost(1, vec![NumberRange { first: 0, len: hole.end as u32 }]));
+    for machine in [&mut applied, &mut salvage] {
+        machine.apply(&meta(2), &lost, &mut Vec::new());
+        assert_eq!(Vec::from_iter(machine.retained("").map(|(key, ..)| key.as_str())), ["l"]);
+        let clients = machine.store().expect("a store").clients("");
+        assert_eq!(Vec::from_iter(clients.map(|(_, client)| client.holds.len())), [1]);
+        machine.apply(&meta(3), &system(&Command::NodeDown { node: 1, incarnation: 1 }), &mut Vec::new());
+        assert_eq!((machine.ready.len(), machine.dead_letters.from(0).count()), (1, 0), "no will is sent");
+    }
 }
 
 /// One line of a script. Few names and small numbers make the commands meet.

@@ -23,9 +23,9 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("the queue's replica on this node has crashed", 291),
     ("a deletion waits for the last replies", 7_000_985),
     ("a snapshot's receiver asks for shared bodies", 22_000_021),
-    ("the messages in a part of this log entry are lost", 22_000_009),
+    ("the messages in a part of this log entry are lost", 24_000_042),
     ("an entry is put together from damaged copies", 22_000_285),
-    ("a node without room gives up its entries", 1),
+    ("a node without room gives up its entries", 24_000_043),
 ];
 
 thread_local! {

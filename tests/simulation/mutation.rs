@@ -293,7 +293,7 @@ impl Mutation {
             Self::IgnoresConditions => 5,
             Self::EndsWithDeadLetters => 32,
             Self::SkipsCorrupt => 1132,
-            Self::DeniesCopies => 14,
+            Self::DeniesCopies | Self::TrustsAbsentCopies => 14,
             Self::KeepsDeadSessions => 11,
             Self::KeepsOldCopy => 27,
             Self::TrustsDamagedBody => 33,

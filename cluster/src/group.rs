@@ -29,7 +29,7 @@ use clock::Clock;
 use codec::EntryId;
 pub use codec::proposals;
 pub use members::{Reconfiguration, TargetMembers};
-pub use repair::AskedBodies;
+pub use repair::RepairedBodies;
 pub use storage::CachesSize;
 use storage::LogView;
 pub use types::{Cache, Effect, Error, Event, Options, ProposeError, Role, Status, check_version, panic_if_told};

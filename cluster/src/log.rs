@@ -52,7 +52,6 @@ pub(crate) fn body_position(index: u64, range: Range<usize>) -> BodyPosition {
 
 /// One change to the store. A list of them is carried out in order.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "a request has few writes, and each is moved once")]
 pub enum Write {
     /// Stores entries, which ascend without gaps.
     ///
@@ -96,6 +95,8 @@ pub enum Write {
         key: BodyKey,
         /// The bytes that the key names.
         data: Bytes,
+        /// The ranges of `data` that may be wrong. With any, the body is stored for a repair, and reads as corrupt.
+        holes: Vec<Range<usize>>,
     },
     /// Replaces the replica's state. The first one makes the group known to [`LogStore::groups`].
     State {

@@ -507,7 +507,7 @@ impl Mutation {
                 (Self::FreesBodyEarly, &Change::DeleteHolder(_, key)) => {
                     changes.extend([change, Change::DeleteBody(key)])
                 }
-                (Self::TrustsDamagedBody, Change::PutBody(key, _))
+                (Self::TrustsDamagedBody, Change::PutBody(key, ..))
                     if changes.ends_with(&[Change::DeleteBody(*key)]) =>
                 {
                     changes.pop();

@@ -53,6 +53,8 @@ const NEIGHBOURS: u64 = 64;
 /// One step reads about this many bytes, and counts each read as at least [`READ_BYTES_MIN`].
 const STEP_BYTES: usize = 4 << 20;
 const READ_BYTES_MIN: usize = 4 << 10;
+/// A node remembers this many verified bodies, which take about 1 MiB, and then begins anew.
+const VERIFIED_MAX: usize = 1 << 14;
 /// After this many ticks without progress, the replica reads again and asks again.
 const RETRY_TICKS: u64 = 10;
 /// For this many ticks without progress, a replica leaves it to another to ask for a shared body that both lack.
@@ -79,18 +81,21 @@ pub(super) struct Repair {
     claim: Claim,
 }
 
-/// The shared bodies that a node's repairs have asked for. One answer mends all groups that hold a body.
+/// What a node's repairs know about shared bodies. One read verifies, and one answer mends, all groups that hold a body.
 #[derive(Debug, Default)]
-pub struct AskedBodies(Mutex<BTreeSet<BodyKey>>);
+pub struct RepairedBodies {
+    asked: Mutex<BTreeSet<BodyKey>>,
+    verified: Mutex<BTreeSet<BodyKey>>,
+}
 
-/// Those of the [`AskedBodies`] that one repair waits for.
+/// Those of the asked bodies that one repair waits for.
 #[derive(Debug, Default)]
-struct Claim(Arc<AskedBodies>, Vec<BodyKey>);
+struct Claim(Arc<RepairedBodies>, Vec<BodyKey>);
 
 impl Claim {
     /// Takes those of `bodies` that no other repair has. Returns whether there was any, or `bodies` is empty.
     fn take(&mut self, bodies: Vec<BodyKey>) -> bool {
-        let (mut asked, before) = (self.0.0.lock().unwrap_or_else(PoisonError::into_inner), self.1.len());
+        let (mut asked, before) = (self.0.asked.lock().unwrap_or_else(PoisonError::into_inner), self.1.len());
         self.1.extend(bodies.iter().filter(|body| asked.insert(**body)));
         bodies.is_empty() || self.1.len() > before
     }
@@ -98,7 +103,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let mut asked = self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut asked = self.0.asked.lock().unwrap_or_else(PoisonError::into_inner);
         self.1.iter().for_each(|body| _ = asked.remove(body));
     }
 }
@@ -272,7 +277,7 @@ impl<M: Machine> GroupCore<M> {
             self.write_repaired(writes, out);
         } else if !std::mem::replace(&mut repair.has_asked, true) {
             // The last claim has lasted until now, when the bodies that it brought are written.
-            repair.claim = Claim(self.options.asked_bodies.clone(), Vec::new());
+            repair.claim = Claim(self.options.repaired_bodies.clone(), Vec::new());
             let Repair { wanted, claim, ticks, .. } = &mut *repair;
             let asked =
                 wanted.keys().filter(|index| claim.take(self.lacking_bodies(**index)) || *ticks >= SHARED_TICKS);
@@ -299,6 +304,23 @@ impl<M: Machine> GroupCore<M> {
         terms::at(&self.raw.store().state.terms, index)
     }
 
+    /// Reads an entry, without its shared bodies if another repair has just read all of them.
+    fn read_unverified(&self, index: u64) -> Result<Option<LogEntry>, log::Error> {
+        let (store, generation) = (self.raw.store().store(), self.raw.store().state.generation);
+        let Some(stripped) = store.stripped_entry(self.group, generation, index)? else { return Ok(None) };
+        let verified = || self.options.repaired_bodies.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let keys = || stripped.references.iter().map(|reference| reference.key);
+        if keys().all(|key| store.has_body(&key) && verified().contains(&key)) {
+            return Ok(Some(stripped.entry));
+        }
+        let (whole, mut verified) = (store.entry(self.group, generation, index)?, verified());
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
+        }
+        verified.extend(keys());
+        Ok(whole)
+    }
+
     /// Reads the next unverified entries, and notes those that fail. The unverified range then begins with the first.
     fn verify(&mut self, repair: &mut Repair) -> Result<(), Error> {
         let state = &self.raw.store().state;
@@ -313,7 +335,7 @@ impl<M: Machine> GroupCore<M> {
                 break;
             }
             bytes += READ_BYTES_MIN;
-            let fault = match view.store().entry(self.group, view.state.generation, index) {
+            let fault = match self.read_unverified(index) {
                 Ok(Some(entry)) if entry.term == self.term_at(index) => {
                     bytes += entry.data.len();
                     continue;

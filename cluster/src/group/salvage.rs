@@ -1,7 +1,10 @@
 //! Copies what can be read out of a store that is being replaced. Each replica then [repairs](super::repair) its gaps.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use super::{members, terms};
-use crate::log::bodies::Stripped;
+use crate::log::bodies::{BodyKey, Stripped};
 use crate::log::remains::Remains;
 use crate::log::{Error, LogStore, ReplicaState, Write};
 use crate::{GroupId, NodeId};
@@ -50,7 +53,7 @@ pub type Keeps<'a> = &'a dyn Fn(GroupId, &Stripped) -> bool;
 /// # Errors
 /// Those that are no damage, such as an error of the device.
 pub fn copy(from: &dyn LogStore, to: &dyn LogStore, has_forgotten: bool, keeps: Keeps<'_>) -> Result<Copied, Error> {
-    let mut copy = Copy { from, to, keeps, is_complete: true };
+    let mut copy = Copy { from, to, keeps, is_complete: true, damaged: BTreeSet::new() };
     let groups = copy.readable(from.groups())?;
     let mut has_all_replicas = groups.is_some() && !has_forgotten;
     for group in groups.unwrap_or_default() {
@@ -70,6 +73,8 @@ struct Copy<'a> {
     to: &'a dyn LogStore,
     keeps: Keeps<'a>,
     is_complete: bool,
+    /// The shared bodies that could not be copied as a whole.
+    damaged: BTreeSet<BodyKey>,
 }
 
 impl Copy<'_> {
@@ -96,18 +101,25 @@ impl Copy<'_> {
         writes: &mut Vec<Write>,
     ) -> Result<(), Error> {
         let (index, mut lacking) = (stripped.entry.index, stripped.references.clone());
-        lacking.retain(|reference| !self.to.has_body(&reference.key));
+        lacking.retain(|reference| !self.to.has_body(&reference.key) && !self.damaged.contains(&reference.key));
         writes.push(Write::AppendStripped { group, generation, stripped });
         if lacking.is_empty() {
             return Ok(());
         }
-        let whole = match self.readable(self.from.entry(group, generation, index))? {
-            Some(whole) => whole,
-            None => self.remains(group, generation, index)?.map(|remains| remains.entry),
+        let remains = match self.readable(self.from.entry(group, generation, index))? {
+            Some(whole) => whole.map(|entry| Remains { entry, holes: Vec::new() }),
+            None => self.remains(group, generation, index)?,
         };
-        let bodies = whole.iter().flat_map(|whole| lacking.iter().map(|body| (body, whole.data.slice(body.range()))));
-        let intact = bodies.filter(|(reference, data)| reference.names(data));
-        writes.extend(intact.map(|(reference, data)| Write::Body { group, key: reference.key, data }));
+        for (reference, Remains { entry, holes }) in lacking.iter().filter_map(|body| Some((body, remains.as_ref()?))) {
+            let (key, Range { start, end }) = (reference.key, reference.range());
+            let within =
+                holes.iter().map(|hole| hole.start.clamp(start, end) - start..hole.end.clamp(start, end) - start);
+            let holes = Vec::from_iter(within.filter(|hole| !hole.is_empty()));
+            self.damaged.extend(holes.first().map(|_| key));
+            if holes.first() != Some(&(0..end - start)) {
+                writes.push(Write::Body { group, key, data: entry.data.slice(start..end), holes });
+            }
+        }
         self.to.write(&std::mem::take(writes), false)
     }
 

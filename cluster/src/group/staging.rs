@@ -209,7 +209,7 @@ impl SnapshotSink for Staging {
         let writes = self.asked.iter().zip(bodies).map(|((index, reference), data)| match data.is_empty() {
             // The log after the snapshot frees this entry here too.
             true => Ok(Write::Remove { group, generation, ranges: std::iter::once(*index..index + 1).collect() }),
-            false if reference.names(&data) => Ok(Write::Body { group, key: reference.key, data }),
+            false if reference.names(&data) => Ok(Write::Body { group, key: reference.key, data, holes: Vec::new() }),
             false => Err("a body does not match its key"),
         });
         self.write(writes.collect::<Result<_, _>>()?)?;

@@ -25,7 +25,7 @@ pub struct Options {
     /// The total cache size of all groups that share this counter. While it is high, each group caches less.
     pub caches_size: Arc<CachesSize>,
     /// Shared by the groups of one store.
-    pub asked_bodies: Arc<super::AskedBodies>,
+    pub repaired_bodies: Arc<super::RepairedBodies>,
     /// How many bytes the log may grow before the group takes a snapshot and compacts the log.
     pub snapshot_log_bytes: u64,
     /// How long entries that are no longer needed may stay in a log that does not grow. The replica's owner keeps the
@@ -65,7 +65,7 @@ impl Default for Options {
             uncommitted_bytes_max: 64 << 20,
             cache_bytes_max: 4 << 20,
             caches_size: Arc::default(),
-            asked_bodies: Arc::default(),
+            repaired_bodies: Arc::default(),
             snapshot_log_bytes: 4 << 20,
             reclaim_after_ms: 20_000,
             eager_commit: false,

@@ -54,8 +54,8 @@ pub struct Stripped {
 /// A change to a store's records of bodies and holders. No record is put while it exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Stores a body.
-    PutBody(BodyKey, Bytes),
+    /// Stores a body, with its [holes](Write::Body::holes).
+    PutBody(BodyKey, Bytes, Vec<Range<usize>>),
     /// Deletes a body.
     DeleteBody(BodyKey),
     /// Records that an entry holds a body, for [`Holders::insert`] after a restart.
@@ -110,10 +110,10 @@ impl Holders {
     /// Takes note of `writes`. Without `find`, new entries stay whole. `has_body` is [`super::LogStore::has_body`].
     pub fn plan(&mut self, writes: &[Write], find: Option<FindBodies>, has_body: impl Fn(&BodyKey) -> bool) -> Plan {
         let (mut plan, mut supplied) = (Plan::default(), BTreeSet::new());
-        let mut supply = |key: BodyKey, data: Bytes, is_held: bool, changes: &mut Vec<Change>| {
+        let mut supply = |key: BodyKey, (data, holes), is_held: bool, changes: &mut Vec<Change>| {
             if supplied.insert(key) && !(is_held && has_body(&key)) {
                 changes.extend(is_held.then_some(Change::DeleteBody(key)));
-                changes.push(Change::PutBody(key, data));
+                changes.push(Change::PutBody(key, data, holes));
             }
         };
         for write in writes {
@@ -125,7 +125,8 @@ impl Holders {
                         let holder = (*group, *generation, entry.index);
                         let references = find.map_or_else(Vec::new, |find| references(*group, entry, find));
                         for reference @ &Reference { key, .. } in &references {
-                            supply(key, entry.data.slice(reference.range()), self.counts.contains_key(&key), changes);
+                            let body = (entry.data.slice(reference.range()), Vec::new());
+                            supply(key, body, self.counts.contains_key(&key), changes);
                             changes.extend(self.insert(holder, key).then_some(Change::PutHolder(holder, key)));
                         }
                         plan.references.push(references);
@@ -137,8 +138,8 @@ impl Holders {
                         changes.extend(self.insert(holder, key).then_some(Change::PutHolder(holder, key)));
                     }
                 }
-                Write::Body { key, data, .. } if self.counts.contains_key(key) => {
-                    supply(*key, data.clone(), true, changes)
+                Write::Body { key, data, holes, .. } if self.counts.contains_key(key) => {
+                    supply(*key, (data.clone(), holes.clone()), true, changes)
                 }
                 _ => {}
             }

@@ -243,8 +243,9 @@ impl Content {
     fn apply_all(&mut self, writes: &[Write], plan: &Plan) {
         for change in &plan.changes {
             match change {
-                Change::PutBody(key, body) => {
+                Change::PutBody(key, body, holes) => {
                     self.corrupt.remove(&Record::Body(*key));
+                    self.corrupt.extend(holes.first().map(|_| Record::Body(*key)));
                     assert!(self.bodies.insert(*key, body.clone()).is_none(), "a body is put twice");
                 }
                 Change::DeleteBody(key) => _ = self.bodies.remove(key),

@@ -83,8 +83,13 @@ impl Batch<'_, '_> {
                     self.put_entry(key, entry, &stripped.references, &[&entry.data], uses_file.then_some(&outline))?;
                 }
                 Write::Remains { group, generation, remains } => {
-                    let key = Key::Entry(keys::entry(*group, *generation, remains.entry.index));
-                    self.commit.put_in_file(key, &[&keys::remains_header(remains), &remains.entry.data], &[])?;
+                    let (entry, header) = (&remains.entry, keys::entry_header(&remains.entry, &[]));
+                    let spare = [header.clone(), outline(*group, entry, store.find_bodies)].concat();
+                    let holes = Vec::from_iter(
+                        remains.holes.iter().map(|hole| header.len() + hole.start..header.len() + hole.end),
+                    );
+                    let key = Key::Entry(keys::entry(*group, *generation, entry.index));
+                    self.commit.put_in_file(key, &[&header, &entry.data], &spare, &holes)?;
                 }
                 Write::Body { .. } => {}
                 Write::State { group, state } => {
@@ -122,7 +127,13 @@ impl Batch<'_, '_> {
 
     fn change(&mut self, change: &Change) -> io::Result<()> {
         match change {
-            Change::PutBody(key, body) => self.put_large(Key::Body(Box::new(*key)), &[body], Some(Vec::new))?,
+            Change::PutBody(key, body, holes) if holes.is_empty() => {
+                self.put_large(Key::Body(Box::new(*key)), &[body], Some(Vec::new))?;
+            }
+            Change::PutBody(key, body, holes) => {
+                self.commit.put_in_file(Key::Body(Box::new(*key)), &[body], &[], holes)?;
+                self.store.disk.places().note_damage(Key::Body(Box::new(*key)));
+            }
             Change::PutHolder(holder, key) => self.put_inline(&keys::holder(*holder, key), &[]),
             Change::DeleteBody(key) => {
                 let key = Key::Body(Box::new(*key));
@@ -159,7 +170,7 @@ impl Batch<'_, '_> {
     fn put_large(&mut self, key: Key, payload: &[&[u8]], spare: Option<impl Fn() -> Vec<u8>>) -> io::Result<()> {
         match (self.place_in_source(&key, payload), spare) {
             (Some(place), _) => self.commit.put_place(key, place),
-            (None, Some(spare)) => self.commit.put_in_file(key, payload, &spare())?,
+            (None, Some(spare)) => self.commit.put_in_file(key, payload, &spare(), &[])?,
             (None, None) => self.put_inline(&key.encode(), payload),
         }
         Ok(())

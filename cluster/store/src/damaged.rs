@@ -199,7 +199,10 @@ impl LogStore for DamagedStore {
     }
 
     fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
-        self.rescue(self.store.remains(group, generation, index), |_| None)
+        self.rescue(
+            self.store.read_remains(&keys::entry(group, generation, index), index, self.skips_unreadable),
+            |_| None,
+        )
     }
 
     fn snapshot_chunk(

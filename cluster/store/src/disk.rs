@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -107,9 +108,15 @@ pub(super) fn write_error(path: &Path, error: io::Error) -> Error {
 
 impl Commit<'_> {
     /// Puts a record that does not exist into the writer's blob file.
-    pub(super) fn put_in_file(&mut self, key: Key, pieces: &[&[u8]], spare: &[u8]) -> io::Result<()> {
+    pub(super) fn put_in_file(
+        &mut self,
+        key: Key,
+        pieces: &[&[u8]],
+        spare: &[u8],
+        holes: &[Range<usize>],
+    ) -> io::Result<()> {
         let records = self.records.take().map_or_else(|| self.journal.appender(&self.disk.files), Ok)?;
-        let place = self.records.insert(records).append(&key.encode(), pieces, spare)?;
+        let place = self.records.insert(records).append(&key.encode(), pieces, spare, holes)?;
         self.put_place(key, place);
         Ok(())
     }

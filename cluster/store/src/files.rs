@@ -13,9 +13,10 @@
 //! A *guard* tells what is left of a damaged payload: it has a checksum for each block, and a spare copy of the bytes that
 //! are needed to make sense of the rest. There is one at each end, so a run of damage leaves a guard if it leaves a block.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
 use std::io::{self, IoSliceMut, Write};
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,6 +35,8 @@ pub(super) const SUFFIX: &str = ".blob";
 /// The bytes of a record before its key.
 pub(super) const HEADER_LEN: usize = 5;
 const BLOCK_LEN: usize = 1 << 10;
+/// The unit in which a device fails to read.
+const PAGE_LEN: u32 = 4 << 10;
 const GUARD_LEN_LEN: usize = 4;
 /// The writer's latest files stay open and in the page cache. Older ones are read much later or never: they would
 /// displace other data, and touching a page for the first time is expensive on a virtual machine.
@@ -129,6 +132,18 @@ impl Files {
         }
     }
 
+    /// Reads a value page by page. What the device cannot read is zeros.
+    pub(super) fn read_pages(&self, place: Place) -> Vec<u8> {
+        let (mut value, end) = (Vec::new(), place.offset + place.len);
+        while let offset = place.offset + value.len() as u32
+            && offset < end
+        {
+            let len = (PAGE_LEN - offset % PAGE_LEN).min(end - offset);
+            value.extend(self.read(Place { offset, len, ..place }, true).unwrap_or_else(|_| vec![0; len as usize]));
+        }
+        value
+    }
+
     pub(super) fn delete(&self, number: u32) -> io::Result<()> {
         self.deletions.fetch_add(1, Ordering::SeqCst);
         // An open file would keep its blocks.
@@ -158,13 +173,26 @@ impl<W: Write> Appender<W> {
         Self { out: io::BufWriter::with_capacity(Self::BUFFER_LEN, file), number, len }
     }
 
-    /// Appends a record whose payload consists of `pieces`, with `spare` in its guards.
-    pub(super) fn append(&mut self, key: &[u8], pieces: &[&[u8]], spare: &[u8]) -> io::Result<Place> {
-        let block_crcs = block_crcs(key, pieces);
+    /// Appends a record whose payload consists of `pieces`, with `spare` in its guards. If the payload has `holes`, the
+    /// record and the blocks in those get wrong checksums, as if they had been damaged here.
+    pub(super) fn append(
+        &mut self,
+        key: &[u8],
+        pieces: &[&[u8]],
+        spare: &[u8],
+        holes: &[Range<usize>],
+    ) -> io::Result<Place> {
+        let mut block_crcs = block_crcs(key, pieces);
+        for block in
+            BTreeSet::from_iter(holes.iter().flat_map(|hole| hole.start / BLOCK_LEN..hole.end.div_ceil(BLOCK_LEN)))
+        {
+            block_crcs[block * CRC_LEN] ^= u8::MAX;
+        }
         let guard = [&keys::checksum(key, [&block_crcs[..], spare]).to_le_bytes(), &block_crcs[..], spare];
         let guard_len = (keys::total_len(&guard) as u32).to_le_bytes();
         let pieces = [&[&guard_len[..]], &guard[..], pieces, &guard, &[&guard_len]].concat();
         let (crc, parity) = keys::seal(key, &pieces);
+        let crc = crc.map(|byte| if holes.is_empty() { byte } else { !byte });
         self.append_value(key, &[&[&crc[..]], &pieces[..], &[&parity]].concat())
     }
 

@@ -65,11 +65,11 @@ impl Mark {
         Some(Self { store_id, number, synced, file: (position >> 32) as u32, offset: position as u32 })
     }
 
-    /// What the last intact mark of this store in `bytes` says was synced.
-    fn last_synced_in(&self, bytes: &[u8]) -> u64 {
+    /// The last intact mark of this store in `bytes`.
+    fn last_in(&self, bytes: &[u8]) -> Self {
         let values = bytes.windows(keys::value_len(Self::LEN)).rev();
         let mut marks = values.filter(|value| value[keys::CRC_LEN..].starts_with(&self.store_id));
-        marks.find_map(Self::decode).map_or(0, |mark| mark.synced)
+        marks.find_map(Self::decode).unwrap_or_default()
     }
 }
 
@@ -152,7 +152,7 @@ impl Journal {
         self.next.number += 1;
         let Some(mut records) = records else { return Ok(false) };
         if let Some(unsynced) = &self.unsynced {
-            records.append(&self.next.store_id, &[&(self.next.synced + 1).to_le_bytes(), unsynced], &[])?;
+            records.append(&self.next.store_id, &[&(self.next.synced + 1).to_le_bytes(), unsynced], &[], &[])?;
         }
         self.next.offset = records.len;
         let file = records.finish()?;
@@ -213,15 +213,15 @@ impl Recovery {
         };
         for file in fs::read_dir(directory).map_err(|error| unusable(directory, &error))?.flatten() {
             if file.path().extension().is_some_and(|ending| ending == "log") {
-                synced = synced.max(mark.last_synced_in(&read_for_check(&file.path())?));
+                synced = synced.max(mark.last_in(&read_for_check(&file.path())?).synced);
             }
         }
         let mut found = Vec::new();
         for (&file, _) in lens.range(mark.file..).filter(|(file, _)| *file % 2 == 0) {
             let bytes = read_for_check(&files.path(file))?;
-            let bytes = bytes.get(if file == mark.file { mark.offset as usize } else { 0 }..).unwrap_or_default();
-            synced = synced.max(mark.last_synced_in(bytes));
-            found.extend(journals(&mark.store_id, file, bytes));
+            let start = if file == mark.file { bytes.len().min(mark.offset as usize) } else { 0 };
+            synced = synced.max(mark.last_in(&bytes[start..]).synced);
+            found.extend(journals(&mark, file, &bytes, start));
         }
         let (mut recovered, mut batches, mut lost) = (mark.number, Vec::new(), Vec::new());
         for journal in found {
@@ -232,6 +232,11 @@ impl Recovery {
                     journal.batches.into_iter().skip((recovered + 1).saturating_sub(journal.first_number) as usize);
                 batches.extend(new.map(|batch| (journal.file, batch)));
                 recovered = last;
+            } else if last > recovered {
+                tracing::warn!(
+                    write = last,
+                    "the store's last write is unreadable in part, and is dropped as a torn tail"
+                );
             }
         }
         lost.extend((recovered < synced).then_some(recovered + 1));
@@ -270,25 +275,32 @@ pub(super) fn last_mark(db: &DB) -> Result<Result<Option<Mark>, &'static str>, E
     })
 }
 
-/// The journals among the records in `bytes` that are intact or can be corrected.
-fn journals(store_id: &[u8], file: u32, mut bytes: &[u8]) -> Vec<Found> {
-    let (mut found, mut is_torn) = (Vec::new(), false);
-    while let Some((&header, rest)) = bytes.split_first_chunk() {
-        let Some((key, value)) = corrected_record(header, rest) else {
+/// The journals in a file's `bytes` from `start` on that are intact or can be corrected. `any` is a mark of the store.
+fn journals(any: &Mark, file: u32, bytes: &[u8], mut start: usize) -> Vec<Found> {
+    let (mut found, mut has_skipped) = (Vec::new(), false);
+    let record_at = |at: usize| {
+        let (&header, rest) = bytes.get(at..)?.split_first_chunk()?;
+        corrected_record(header, rest).map(|(key, value)| (at + HEADER_LEN + key.len() + value.len(), key, value))
+    };
+    while start < bytes.len() {
+        let Some((end, key, value)) = record_at(start) else {
             // A message could look like any other record.
-            let is_journal = |start: &[u8]| usize::from(start[0]) == store_id.len() && start.ends_with(store_id);
-            let next = bytes[1..].windows(HEADER_LEN + store_id.len()).position(is_journal);
-            (bytes, is_torn) = (&bytes[next.map_or(bytes.len(), |at| 1 + at)..], true);
+            let is_journal = |head: &[u8]| usize::from(head[0]) == any.store_id.len() && head.ends_with(&any.store_id);
+            let next = bytes[start + 1..].windows(HEADER_LEN + any.store_id.len()).position(is_journal);
+            (start, has_skipped) = (next.map_or(bytes.len(), |at| start + 1 + at), true);
             continue;
         };
-        bytes = &rest[key.len() + value.len()..];
-        let mut payload = if key == store_id { files::payload(&value) } else { &[] };
-        let Ok(first_number) = payload.try_get_u64_le() else { continue };
-        let batches = std::iter::from_fn(|| {
-            let len = payload.try_get_u32_le().ok()?;
-            payload.split_off(..len as usize).map(<[u8]>::to_vec)
-        });
-        found.push(Found { file, first_number, batches: batches.collect(), is_torn: std::mem::take(&mut is_torn) });
+        let mut payload = if key == any.store_id { files::payload(&value) } else { &[] };
+        let mut own = std::iter::successors(Some(any.last_in(payload).offset as usize), |at| Some(record_at(*at)?.0));
+        if let Ok(first_number) = payload.try_get_u64_le() {
+            let is_torn = std::mem::take(&mut has_skipped) && own.find(|at| *at >= start) != Some(start);
+            let batches = std::iter::from_fn(|| {
+                let len = payload.try_get_u32_le().ok()?;
+                payload.split_off(..len as usize).map(<[u8]>::to_vec)
+            });
+            found.push(Found { file, first_number, batches: batches.collect(), is_torn });
+        }
+        start = end;
     }
     found
 }

@@ -15,7 +15,6 @@
 //!                   06 key                                                    -> a second copy of that key's place
 //!
 //! entry = term:u64 kind:u8 count:u32 (offset:u32 body_key)*count data
-//!       | term:u64 kind:u8 ffffffff count:u32 (start:u32 end:u32)*count data        the remains of an entry, and their holes
 //! spare = term:u64 kind:u8 count:u32 (offset:u32 body_key)*count outline            in the guards of an entry's record
 //! place = file:u32 offset:u32 len:u32
 //! ```
@@ -33,7 +32,6 @@ use bytes::{Buf, BufMut, Bytes};
 use warren_cluster::GroupId;
 use warren_cluster::log::LogEntry;
 use warren_cluster::log::bodies::{BodyKey, Holder, Reference, Stripped};
-use warren_cluster::log::remains::Remains;
 
 use crate::parity;
 
@@ -52,9 +50,6 @@ pub(crate) const ENTRY_HEADER_LEN: usize = 13;
 const REFERENCE_LEN: usize = size_of::<u32>() + size_of::<BodyKey>();
 /// The length of a body's key, in bytes.
 pub(crate) const BODY_KEY_LEN: usize = AFTER_ENTRIES.len() + 1 + size_of::<BodyKey>();
-
-/// No entry has this many references, so the remains of one do not decode as an entry.
-const REMAINS: u32 = u32::MAX;
 
 const AFTER_ENTRIES: [u8; 2 * ENTRY_KEY_LEN] = [u8::MAX; 2 * ENTRY_KEY_LEN];
 const TAG_STATE: u8 = 2;
@@ -236,24 +231,6 @@ pub(crate) fn entry_header(entry: &LogEntry, references: &[Reference]) -> Vec<u8
         out.put_slice(&reference.key);
     }
     out
-}
-
-/// The same for an entry's remains.
-pub(crate) fn remains_header(Remains { entry, holes }: &Remains) -> Vec<u8> {
-    let bounds = holes.iter().flat_map(|hole| [hole.start, hole.end]);
-    let numbers =
-        [REMAINS as usize, holes.len()].into_iter().chain(bounds).flat_map(|number| (number as u32).to_le_bytes());
-    entry.term.to_le_bytes().into_iter().chain([entry.kind]).chain(numbers).collect()
-}
-
-/// Decodes the payload of the remains of the entry at `index`; `None` for any other payload.
-pub(crate) fn split_remains(index: u64, payload: &Bytes) -> Option<Remains> {
-    let mut rest = &payload[..];
-    let (term, kind) = (rest.try_get_u64_le().ok()?, rest.try_get_u8().ok()?);
-    let mut next = || rest.try_get_u32_le().ok();
-    let count = next().filter(|mark| *mark == REMAINS).and_then(|_| next())?;
-    let holes = (0..count).map(|_| Some(next()? as usize..next()? as usize)).collect::<Option<_>>()?;
-    Some(Remains { entry: LogEntry { index, term, kind, data: payload.slice_ref(rest) }, holes })
 }
 
 /// Decodes the payload of the entry at `index`.

@@ -427,7 +427,7 @@ impl LogStore for RocksStore {
     }
 
     fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
-        self.read_remains(&keys::entry(group, generation, index), index)
+        self.read_remains(&keys::entry(group, generation, index), index, false)
     }
 
     fn has_body(&self, key: &BodyKey) -> bool {

@@ -184,18 +184,19 @@ impl RocksStore {
         })
     }
 
-    /// See [`warren_cluster::log::LogStore::remains`].
-    pub(super) fn read_remains(&self, key: &[u8], index: u64) -> Result<Option<Remains>, Error> {
-        let Some(Inspected { payload, damage, spare }) = self.inspect(key)? else { return Ok(None) };
-        if spare.is_none()
-            && let Some(remains) = keys::split_remains(index, &payload)
-        {
-            return Ok(Some(remains));
-        }
+    /// See [`warren_cluster::log::LogStore::remains`]. With `skips_unreadable`, what the device cannot read is damage.
+    pub(super) fn read_remains(
+        &self,
+        key: &[u8],
+        index: u64,
+        skips_unreadable: bool,
+    ) -> Result<Option<Remains>, Error> {
+        let Some(Inspected { payload, damage, spare }) = self.inspect(key, skips_unreadable)? else { return Ok(None) };
         let whole = spare.as_ref().unwrap_or(&payload);
         let (Some(head), mut bodies) = (keys::split_entry(index, whole), BTreeMap::new()) else { return Ok(None) };
         for reference in &head.references {
-            bodies.extend(self.inspect(&keys::body(&reference.key))?.map(|body| (reference.key, body)));
+            bodies
+                .extend(self.inspect(&keys::body(&reference.key), skips_unreadable)?.map(|body| (reference.key, body)));
         }
         // The damage is put together in the same way as the data.
         let join = |own: &Bytes, part: fn(&Inspected) -> &[u8]| {
@@ -216,7 +217,7 @@ impl RocksStore {
     }
 
     /// The record of an entry or a body, which may be damaged. `None` if nothing of it is found.
-    fn inspect(&self, key: &[u8]) -> Result<Option<Inspected>, Error> {
+    fn inspect(&self, key: &[u8], skips_unreadable: bool) -> Result<Option<Inspected>, Error> {
         let read = self.twice(|mode| {
             // A damaged table may have left the second copy of the place.
             let (family, stored_key) = match self.value(self.entries(), key, mode) {
@@ -225,11 +226,17 @@ impl RocksStore {
             };
             let value = self.value(family, &stored_key, mode)?.unwrap_or_default();
             let Some(stored) = self.payload(family, &stored_key, &value) else { return Ok(None) };
-            if let Some(payload) = self.follow(key, &stored, mode)? {
-                return Ok(Some(Inspected { damage: vec![0; payload.len()].into(), payload, spare: None }));
-            }
-            let Some(place) = Place::decode(&stored) else { return Ok(None) };
-            Ok(files::inspect(key, &self.read_file(place, mode)?.into()))
+            let intact = |payload: Bytes| Inspected { damage: vec![0; payload.len()].into(), payload, spare: None };
+            let Some(place) = Place::decode(&stored) else { return Ok(Some(intact(stored.into_owned().into()))) };
+            let value = match self.read_file(place, mode) {
+                Err(Error::Io(_)) if skips_unreadable => self.disk.files.read_pages(place),
+                read => read?,
+            };
+            let is_intact = keys::decode_record(key, &value).is_some();
+            Ok(match if is_intact { Some(value.clone()) } else { keys::corrected(key, &value) } {
+                Some(value) => Some(intact(Bytes::copy_from_slice(files::payload(&value)))),
+                None => files::inspect(key, &value.into()),
+            })
         });
         read.or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })
     }

@@ -354,7 +354,7 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
     };
     let starts = Vec::from_iter(std::iter::successors(Some(0), next));
     // From the end: the file's length, then each write's journal and its entry.
-    let [entry_15, journal_15] = [13, 12].map(|from_end| starts[starts.len() - from_end]);
+    let [entry_15, journal_15, journal_19] = [13, 12, 4].map(|from_end| starts[starts.len() - from_end]);
     for at in [0, 1, 4, 9].into_iter().flat_map(|byte| [entry_15 + byte, journal_15 + byte]) {
         let directory = killed(&original);
         damage(&directory, ".blob", |bytes| bytes[at] ^= 4);
@@ -364,12 +364,12 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
     damage(&directory, ".blob", |bytes| bytes[entry_15..][..20].fill(0));
     assert_eq!(LogStore::entries(&directory.open()?, 1, 1, 1..21, usize::MAX)?.len(), 20);
 
-    damage(&original, ".blob", |bytes| bytes[journal_15..][..200].fill(0));
+    damage(&original, ".blob", |bytes| [journal_15, journal_19].iter().for_each(|at| bytes[*at..][..200].fill(0)));
     assert!(refusal(&original).is_damage());
     let left = LogStore::entries(&original.open_damaged(), 1, 1, 1..21, usize::MAX)?;
     assert_eq!(
         Vec::from_iter(left.iter().map(|entry| entry.index)),
-        Vec::from_iter((1..21).filter(|index| *index != 15))
+        Vec::from_iter((1..21).filter(|index| ![15, 19].contains(index)))
     );
     Ok(())
 }
@@ -411,10 +411,17 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
             let new = rebuilt.open()?;
             warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false, &|_, _| true)?;
             assert_eq!(new.entry(1, 1, 1), Err(Error::Corrupt { group: 1, index: 1 }));
-            // Of a shared body it keeps all or nothing.
-            let lost_bytes = new.remains(1, 1, 1)?.map(|kept| kept.holes.iter().map(Range::len).sum::<usize>());
-            assert!(lost_bytes.is_some_and(|bytes| bytes <= suite::BODY_LEN), "a rebuild keeps what is intact");
-            Ok::<_, Error>(remains.expect("most of it is intact"))
+            let remains = remains.expect("most of it is intact");
+            assert!(
+                new.remains(1, 1, 1)?.is_some_and(|kept| kept.holes == remains.holes),
+                "a rebuild keeps what is intact"
+            );
+            drop(new);
+            damage(&rebuilt, ".blob", |bytes| bytes.iter_mut().take(3_000).skip(2_000).for_each(|byte| *byte = 7));
+            let lost_bytes =
+                rebuilt.open()?.remains(1, 1, 1)?.map(|kept| kept.holes.iter().map(Range::len).sum::<usize>());
+            assert!(lost_bytes.is_some_and(|bytes| bytes <= 6 << 10), "also after more damage: {lost_bytes:?}");
+            Ok::<_, Error>(remains)
         };
         let one = remains(|bytes| bytes[5_000..5_900].fill(0))?;
         assert!(one.holes.iter().map(Range::len).sum::<usize>() <= 2 << 10, "{:?}", one.holes);

@@ -78,7 +78,7 @@ fn a_stripped_entry_keeps_the_bodies_that_are_there_and_gets_the_others() -> Res
     let drops = [1, 2].map(|group| Write::DropGroup { group });
     store.write(&[&[Write::AppendStripped { group: 3, generation: 1, stripped }], &drops[..]].concat(), false)?;
     assert!(store.has_body(&had) && !store.has_body(&lacked) && store.entry(3, 1, 1).is_err());
-    store.write(&[Write::Body { group: 3, key: lacked, data: vec![8; BODY_LEN].into() }], false)?;
+    store.write(&[Write::Body { group: 3, key: lacked, data: vec![8; BODY_LEN].into(), holes: Vec::new() }], false)?;
     assert_eq!((store.entry(3, 1, 1)?, store.shared_bytes(3, 1)), (Some(holder(1, 1, &[7, 8])), 2 * BODY_LEN as u64));
     Ok(())
 }

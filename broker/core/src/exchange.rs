@@ -20,13 +20,14 @@ pub use self::headers::Headers;
 pub use self::jms_topic::JmsTopic;
 pub use self::targets::Targets;
 pub use self::topic::Topic;
-pub use self::weighted_targets::WeightedTargets;
+pub use self::weighted_targets::{Rank, WeightedTargets};
 pub use self::work::{TURN_STEPS_MAX, Work};
 use crate::message::DELAY;
 use crate::model::{Table, Value};
 use crate::name::ExchangeName;
 
 mod direct;
+mod erlang_hash;
 mod federation;
 mod hashed;
 mod headers;
@@ -248,28 +249,28 @@ impl Matcher {
     }
 
     /// Adds a binding. It must not exist yet.
-    pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target) {
+    pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
         match self {
             Self::Direct(direct) => direct.bind(routing_key, target),
             Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => all.add(target),
             Self::Topic(topic) => topic.bind(routing_key, target),
             Self::Headers(headers) => headers.bind(arguments, target),
-            Self::ConsistentHash(hash) => hash.bind(routing_key, target),
-            Self::ModulusHash(targets) | Self::Random(targets) => targets.add(target, 1),
+            Self::ConsistentHash(hash) => hash.bind(routing_key, target, rank),
+            Self::ModulusHash(targets) | Self::Random(targets) => targets.add(target, rank, 1),
             Self::JmsTopic(topic) => topic.bind(arguments, target),
             Self::Failed => {}
         }
     }
 
     /// Removes a binding. It must exist.
-    pub fn unbind(&mut self, routing_key: &str, arguments: &Table, target: &Target) {
+    pub fn unbind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
         match self {
             Self::Direct(direct) => direct.unbind(routing_key, target),
             Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => all.remove(target),
             Self::Topic(topic) => topic.unbind(routing_key, target),
             Self::Headers(headers) => headers.unbind(arguments, target),
-            Self::ConsistentHash(hash) => hash.unbind(routing_key, target),
-            Self::ModulusHash(targets) | Self::Random(targets) => targets.remove(target, 1),
+            Self::ConsistentHash(hash) => hash.unbind(routing_key, target, rank),
+            Self::ModulusHash(targets) | Self::Random(targets) => targets.remove(target, rank, 1),
             Self::JmsTopic(topic) => topic.unbind(arguments, target),
             Self::Failed => {}
         }

@@ -175,7 +175,10 @@ fn bindings(catalog: &Catalog, vhost: &str, write: WriteArguments) -> Vec<Value>
         Destination::Queue(name) => catalog.queue(vhost, name).is_some_and(|queue| queue.exclusive_owner.is_none()),
         Destination::Exchange(name) => !is_of_link(catalog, vhost, name),
     });
-    let rows = to_shared.filter(|binding| !is_of_link(catalog, vhost, &binding.source)).map(|binding| {
+    let mut bindings = Vec::from_iter(to_shared.filter(|binding| !is_of_link(catalog, vhost, &binding.source)));
+    // An import binds in this order, on which a consistent hash exchange depends.
+    bindings.sort_by_key(|binding| binding.number);
+    let rows = bindings.into_iter().map(|binding| {
         let row = Front::Http.row(BINDINGS, &Bound::Declared(binding.clone()));
         let row = pick(row, &["source", "destination", "destination_type", "routing_key"]);
         with(row, "arguments", write(&binding.arguments.unpack()))

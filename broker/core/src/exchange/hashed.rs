@@ -2,9 +2,12 @@
 //!
 //! The hash is that of the first routing key. A consistent hash exchange can instead use a header (`hash-header`) or a
 //! property (`hash-property`). Messages without that header or property all go to the same target.
+//!
+//! Both select what RabbitMQ 4.3 selects with the same bindings, made in the same order. The exception is a header that is
+//! an array, a table or a decimal.
 
-use super::weighted_targets::WeightedTargets;
-use super::{InvalidArguments, InvalidBinding, RoutingInput, Target, term};
+use super::weighted_targets::{Rank, WeightedTargets};
+use super::{InvalidArguments, InvalidBinding, RoutingInput, Target, erlang_hash, term};
 use crate::model::{Properties, Table, Value};
 
 /// The highest weight of a binding. Low enough that the sum of all weights fits in 64 bits.
@@ -107,12 +110,12 @@ impl ConsistentHash {
         self.hash_on != HashOn::RoutingKey
     }
 
-    pub(super) fn bind(&mut self, routing_key: &str, target: &Target) {
-        self.weighted_targets.add(target, weight(routing_key));
+    pub(super) fn bind(&mut self, routing_key: &str, target: &Target, rank: Rank) {
+        self.weighted_targets.add(target, rank, weight(routing_key));
     }
 
-    pub(super) fn unbind(&mut self, routing_key: &str, target: &Target) {
-        self.weighted_targets.remove(target, weight(routing_key));
+    pub(super) fn unbind(&mut self, routing_key: &str, target: &Target, rank: Rank) {
+        self.weighted_targets.remove(target, rank, weight(routing_key));
     }
 
     pub(super) fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
@@ -124,58 +127,62 @@ impl ConsistentHash {
     }
 }
 
-/// `x-modulus-hash`: the hash modulo the number of targets.
+/// `x-modulus-hash`: the hash of all routing keys modulo the number of targets.
 pub(super) fn by_modulus(targets: &WeightedTargets, arrival: &RoutingInput<'_>) -> Option<Target> {
-    targets.by_modulus(HashOn::RoutingKey.hash(arrival)).cloned()
+    targets.by_modulus(erlang_hash::of_list(arrival.routing_keys).into()).cloned()
 }
 
 impl HashOn {
     fn hash(&self, arrival: &RoutingInput<'_>) -> u64 {
-        match self {
-            Self::RoutingKey => hash(arrival.routing_keys.first().unwrap_or(&"").as_bytes()),
-            Self::Header(name) => match arrival.headers.and_then(|headers| headers.get(name)) {
-                None => 0,
-                // Hash the value's text, so that the string "5" and the number 5 of any integer type hash alike.
-                Some(value) => hash(term::text(value).as_bytes()),
-            },
+        let text = match self {
+            Self::RoutingKey => {
+                return erlang_hash::of_binary(arrival.routing_keys.first().unwrap_or(&"").as_bytes()).into();
+            }
+            Self::Header(name) => {
+                return hash_of_header(arrival.headers.and_then(|all| all.get(name)).unwrap_or(&Value::Void));
+            }
             Self::Property(property) => {
                 // Decoding cannot fail, because the properties were checked when the message was published.
                 let properties = Properties::decode(arrival.properties).unwrap_or_default();
-                let text = match property {
+                match property {
                     Property::CorrelationId => properties.correlation_id.map(|id| id.to_string()),
                     Property::MessageId => properties.message_id.map(|id| id.to_string()),
                     Property::Timestamp => properties.timestamp.map(|seconds| seconds.to_string()),
-                };
-                text.map_or(0, |text| hash(text.as_bytes()))
+                }
             }
-        }
+        };
+        text.map_or(erlang_hash::UNDEFINED, |text| erlang_hash::of_binary(text.as_bytes())).into()
     }
 }
 
-/// FNV-1a with a final mixing step, so that every input bit affects all output bits. Must never change: every node and
-/// build has to select the same target.
-fn hash(bytes: &[u8]) -> u64 {
-    let hash = bytes
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3));
-    let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    hash ^ (hash >> 31)
+/// An integer is its own hash.
+#[expect(clippy::wildcard_enum_match_arm, reason = "there are seven types of integers")]
+fn hash_of_header(value: &Value) -> u64 {
+    let hash = match value {
+        Value::Void => erlang_hash::UNDEFINED,
+        Value::Bool(false) => erlang_hash::FALSE,
+        Value::Bool(true) => erlang_hash::TRUE,
+        Value::LongStr(bytes) | Value::ByteArray(bytes) => erlang_hash::of_binary(bytes),
+        Value::F32(number) => erlang_hash::of_float((*number).into()),
+        Value::F64(number) => erlang_hash::of_float(*number),
+        Value::Timestamp(seconds) => return seconds.wrapping_mul(1_000),
+        other => match other.as_i64() {
+            Some(number) => return number.cast_unsigned(),
+            None => erlang_hash::of_binary(term::text(other).as_bytes()),
+        },
+    };
+    hash.into()
 }
 
 /// Jump consistent hash (Lamping and Veach, 2014): maps a hash evenly to a number below `len`. If `len` grows, only the
 /// necessary share of hashes moves, and all of them to the new numbers. The loop jumps to the next length at which the
-/// result would change, about ln(len) times.
-fn jump(mut state: u64, len: u64) -> u64 {
-    let mut number = 0;
-    let mut next = 0_u128;
-    while next < u128::from(len) {
-        // The cast loses nothing, because `next` is below `len`.
-        number = next as u64;
-        state = state.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
-        next = ((u128::from(number) + 1) << 31) / (u128::from(state >> 33) + 1);
-    }
-    number
+/// result would change, about ln(len) times. A division rounds alike on all machines.
+fn jump(hash: u64, len: u64) -> u64 {
+    let jumps = erlang_hash::fractions(hash).scan(0_u64, |number, fraction| {
+        *number = (((*number + 1) as f64 / fraction) as u64).max(*number + 1);
+        (*number < len).then_some(*number)
+    });
+    jumps.last().unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -187,7 +194,7 @@ mod tests {
         for len in 1..200 {
             let mut moved = 0;
             for key in 0..500_u64 {
-                let hash = hash(&key.to_le_bytes());
+                let hash = erlang_hash::of_binary(&key.to_le_bytes()).into();
                 let (before, after) = (jump(hash, len), jump(hash, len + 1));
                 assert!(before < len);
                 if before != after {
@@ -201,11 +208,32 @@ mod tests {
         assert!(jump(u64::MAX, u64::MAX) < u64::MAX);
     }
 
+    /// The numbers are those of Erlang/OTP 25.
+    #[test]
+    fn hashes_are_those_of_rabbitmq() {
+        let text = |text: &'static str| Value::LongStr(text.into());
+        for (header, bucket) in [
+            (Value::Void, 242_831),
+            (Value::Bool(true), 175_696),
+            (text(""), 792_163),
+            (text("customer-17"), 754_205),
+            (text("twelve bytes"), 593_134),
+            (text("a key of more than twenty-four bytes"), 41_007),
+            (Value::F32(1.5), 150_821),
+            (Value::U8(7), 588_800),
+            (Value::I32(-7), 829_725),
+            (Value::I64((1 << 40) + 5), 606_527),
+        ] {
+            assert_eq!(jump(hash_of_header(&header), 1_000_000), bucket, "{header:?}");
+        }
+        assert_eq!([&["a"][..], &["a", "b"]].map(erlang_hash::of_list), [53_691_870, 3_094_894]);
+    }
+
     #[test]
     fn targets_get_shares_by_weight() {
         let mut exchange = ConsistentHash::default();
         for (number, weight) in [(1, "1"), (2, "2"), (3, "5")] {
-            exchange.bind(weight, &Target::Queue(number));
+            exchange.bind(weight, &Target::Queue(number), Rank::default());
         }
         let mut counts = [0; 4];
         for key in 0..8_000 {

@@ -52,12 +52,12 @@ fn matchers_route_as_the_table_says() {
                 if let Err(error) = validate_binding(kind, &key, &arguments) {
                     return error.0;
                 }
-                matcher.bind(&key, &arguments, &queue(target.parse().expect("a number")));
+                matcher.bind(&key, &arguments, &queue(target.parse().expect("a number")), Rank::default());
                 String::new()
             }
             ["unbind", target, word, ref fields @ ..] => {
                 let target = queue(target.parse().expect("a number"));
-                matcher.unbind(&key(word), &table(fields.iter().copied()), &target);
+                matcher.unbind(&key(word), &table(fields.iter().copied()), &target, Rank::default());
                 String::new()
             }
             ["route", word, ref fields @ ..] => {
@@ -89,7 +89,7 @@ fn headers_compare_by_value() {
     let nested = |value| Value::Table(Table(vec![("b".into(), value)]));
     let check = |wanted: Value, value: Value, agrees: bool| {
         let mut matcher = Matcher::new(Kind::Headers, &Table::new());
-        matcher.bind("", &Table(vec![("a".into(), wanted.clone())]), &queue(1));
+        matcher.bind("", &Table(vec![("a".into(), wanted.clone())]), &queue(1), Rank::default());
         let headers = Table(vec![("a".into(), value.clone())]);
         assert_eq!(!routed(&matcher, "", Some(&headers)).is_empty(), agrees, "{wanted:?} and {value:?}");
     };
@@ -114,8 +114,8 @@ fn headers_compare_by_value() {
 #[test]
 fn a_message_without_headers_has_empty_headers() {
     let mut matcher = Matcher::new(Kind::Headers, &Table::new());
-    matcher.bind("", &Table::new(), &queue(1));
-    matcher.bind("", &table(["x-match=any", "a=1"]), &queue(2));
+    matcher.bind("", &Table::new(), &queue(1), Rank::default());
+    matcher.bind("", &table(["x-match=any", "a=1"]), &queue(2), Rank::default());
     assert_eq!(routed(&matcher, "", None), BTreeSet::from([queue(1)]));
 }
 
@@ -124,8 +124,8 @@ fn a_message_without_headers_has_empty_headers() {
 fn long_keys_are_matched_in_reasonable_time() {
     let mut matcher = Matcher::new(Kind::Topic, &Table::new());
     for n in 0..200 {
-        matcher.bind(&format!("#.a.#.b{n}"), &Table::new(), &queue(n));
-        matcher.bind(&format!("*.#.a.#.b{n}"), &Table::new(), &queue(n));
+        matcher.bind(&format!("#.a.#.b{n}"), &Table::new(), &queue(n), Rank::default());
+        matcher.bind(&format!("*.#.a.#.b{n}"), &Table::new(), &queue(n), Rank::default());
     }
     let key = "a.".repeat(127);
     for _ in 0..100 {
@@ -231,7 +231,7 @@ proptest! {
     ) {
         let mut matcher = Matcher::new(kind, &Table::new());
         for rule in &rules {
-            matcher.bind(&rule.key, &rule.arguments, &rule.target);
+            matcher.bind(&rule.key, &rule.arguments, &rule.target, Rank::default());
         }
         let older = matcher.clone();
         let whole = rules.clone();
@@ -241,14 +241,14 @@ proptest! {
                 break;
             }
             let rule = rules.swap_remove(index.index(rules.len()));
-            matcher.unbind(&rule.key, &rule.arguments, &rule.target);
+            matcher.unbind(&rule.key, &rule.arguments, &rule.target, Rank::default());
         }
         for (key, headers) in &keys {
             prop_assert_eq!(routed(&matcher, key, Some(headers)), expected(kind, &rules, key, headers));
             prop_assert_eq!(routed(&older, key, Some(headers)), expected(kind, &whole, key, headers));
         }
         for rule in &rules {
-            matcher.unbind(&rule.key, &rule.arguments, &rule.target);
+            matcher.unbind(&rule.key, &rule.arguments, &rule.target, Rank::default());
         }
         // A matcher without bindings equals a new one, so nothing was left over.
         prop_assert_eq!(format!("{matcher:?}"), format!("{:?}", Matcher::new(kind, &Table::new())));
@@ -268,13 +268,13 @@ proptest! {
         let mut matcher = Matcher::new(kind, &nothing);
         let mut in_other_order = Matcher::new(kind, &nothing);
         for (number, weight) in bound.union(&gone) {
-            matcher.bind(&weight.to_string(), &nothing, &queue(*number));
+            matcher.bind(&weight.to_string(), &nothing, &queue(*number), Rank::default());
         }
         for (number, weight) in gone.difference(&bound) {
-            matcher.unbind(&weight.to_string(), &nothing, &queue(*number));
+            matcher.unbind(&weight.to_string(), &nothing, &queue(*number), Rank::default());
         }
         for (number, weight) in bound.iter().rev() {
-            in_other_order.bind(&weight.to_string(), &nothing, &queue(*number));
+            in_other_order.bind(&weight.to_string(), &nothing, &queue(*number), Rank::default());
         }
         for key in &keys {
             let found = |matcher: &Matcher| {
@@ -289,7 +289,7 @@ proptest! {
             prop_assert_eq!(found(&in_other_order), out);
         }
         for (number, weight) in &bound {
-            matcher.unbind(&weight.to_string(), &nothing, &queue(*number));
+            matcher.unbind(&weight.to_string(), &nothing, &queue(*number), Rank::default());
         }
         prop_assert_eq!(format!("{matcher:?}"), format!("{:?}", Matcher::new(kind, &nothing)));
     }
@@ -299,7 +299,7 @@ proptest! {
 fn the_hash_uses_the_declared_header_or_property() {
     let found = |arguments: &Table, properties: &crate::model::Properties| {
         let mut matcher = Matcher::new(Kind::ConsistentHash, arguments);
-        (0..64).for_each(|number| matcher.bind("1", &Table::new(), &queue(number)));
+        (0..64).for_each(|number| matcher.bind("1", &Table::new(), &queue(number), Rank::default()));
         let mut encoded = bytes::BytesMut::new();
         properties.encode(&mut encoded);
         let arrival = RoutingInput {
@@ -316,10 +316,9 @@ fn the_hash_uses_the_declared_header_or_property() {
         ..Default::default()
     };
     let by_header = table(["hash-header=h"]);
-    let text = found(&by_header, &with("h", Value::LongStr("7".into())));
-    assert_eq!(found(&by_header, &with("h", Value::I8(7))), text);
-    assert_eq!(found(&by_header, &with("h", Value::I64(7))), text);
-    assert_ne!(found(&by_header, &with("h", Value::I64(8))), text);
+    let seven = found(&by_header, &with("h", Value::I8(7)));
+    assert_eq!(found(&by_header, &with("h", Value::I64(7))), seven);
+    assert_ne!(found(&by_header, &with("h", Value::I64(8))), seven);
     // Messages without the hashed header all go to the same target.
     assert_eq!(found(&by_header, &with("x", Value::I8(7))), found(&by_header, &with("x", Value::I8(8))));
 
@@ -343,9 +342,9 @@ fn an_expensive_search_is_stopped() {
     for at in 0..100 {
         let mut words = vec!["a"; 110];
         (words[0], words[at + 1], words[109]) = ("#", "*", "b");
-        matcher.bind(&words.join("."), &Table::new(), &queue(at as u64));
+        matcher.bind(&words.join("."), &Table::new(), &queue(at as u64), Rank::default());
     }
-    matcher.bind("#", &Table::new(), &queue(1_000));
+    matcher.bind("#", &Table::new(), &queue(1_000), Rank::default());
     let work = |keys: &[&str]| {
         let (arrival, mut out) = (RoutingInput::by_key(keys), Vec::new());
         matcher.matches(&arrival, &mut out);

@@ -227,7 +227,7 @@ fn perform_allowed(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusa
         Change::DrainNode { node, draining } => moves::drain_node(edit, node, draining)?,
         Change::Bind(bind) => {
             if edit.catalog.check_bind(&bind)?.is_none() {
-                edit.add_binding(bind);
+                edit.add_binding(bind, edit.id);
             }
         }
         Change::Unbind(bind) => {

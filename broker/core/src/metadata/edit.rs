@@ -364,7 +364,7 @@ impl Edit<'_> {
         self.remove_unused(unused);
     }
 
-    pub(super) fn add_binding(&mut self, bind: Bind) {
+    pub(super) fn add_binding(&mut self, bind: Bind, number: u64) {
         let Bind { vhost, source, destination, routing_key, arguments, session: _ } = bind;
         let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
             return;
@@ -381,6 +381,7 @@ impl Edit<'_> {
         };
         let binding = Arc::new(Binding {
             memory: memory::of_binding(&exchange, &routing_key, &arguments),
+            number: if exchange.matching() == exchange::Kind::ConsistentHash { number } else { 0 },
             vhost,
             source,
             destination,

@@ -403,6 +403,11 @@ impl Exchange {
         Self { alternate: own.or_else(|| policies.alternate_exchange()), policies, ..self.clone() }
     }
 
+    /// The type that routes its messages: see [`exchange::Kind::matching`].
+    pub fn matching(&self) -> exchange::Kind {
+        if self.kind == exchange::Kind::Delayed { self.kind.matching(&self.arguments.unpack()) } else { self.kind }
+    }
+
     /// The current routes. They may become stale while the caller holds them, but stay consistent.
     #[inline]
     pub fn routes(&self) -> Arc<Matcher> {
@@ -489,11 +494,24 @@ pub struct Binding {
     pub target: Target,
     pub routing_key: RoutingKey,
     pub arguments: PackedTable,
+    /// For a consistent hash exchange: later bindings have greater numbers. Otherwise 0.
+    pub number: u64,
     /// The binding's estimated memory use in bytes: see `memory.rs`.
     pub(super) memory: usize,
 }
 
 impl Binding {
+    /// As in RabbitMQ, a modulus hash exchange orders its targets by name, exchanges first, and a consistent hash exchange
+    /// by the time of their bindings.
+    pub fn rank(&self, kind: exchange::Kind) -> exchange::Rank {
+        match kind == exchange::Kind::ModulusHash {
+            true => {
+                exchange::Rank(matches!(self.target, Target::Queue(_)).into(), Some(self.destination.name().into()))
+            }
+            false => exchange::Rank(self.number, None),
+        }
+    }
+
     /// What a change needs to create or to delete this binding.
     pub fn to_bind(&self) -> Bind {
         let Self { vhost, source, destination, routing_key, arguments, .. } = self.clone();

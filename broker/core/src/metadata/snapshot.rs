@@ -77,7 +77,8 @@ enum Row {
         placement: Placement,
         skipped_entries: Vec<u64>,
     },
-    Binding(Bind),
+    /// With its [number](super::Binding::number).
+    Binding(Bind, u64),
     Filters(ChangeFilters),
     /// The last row, with the number of rows before it, so that missing ones are noticed.
     End(u64),
@@ -176,7 +177,7 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
         out.push(Row::Store { group, vhost, placement, skipped_entries });
     }
     for binding in catalog.vhosts.values().flat_map(|space| space.bindings.values()) {
-        out.push(Row::Binding(binding.to_bind()));
+        out.push(Row::Binding(binding.to_bind(), binding.number));
     }
     for (group, filters) in &catalog.filters {
         filters.to_changes(*group).for_each(|change| out.push(Row::Filters(change)));
@@ -340,7 +341,7 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             let store = edit.catalog.queue_by_group(group).cloned().ok_or(Error::Order)?;
             edit.skip_entries(&store, skipped_entries);
         }
-        Row::Binding(bind) => edit.add_binding(bind),
+        Row::Binding(bind, number) => edit.add_binding(bind, number),
         Row::Filters(change) => edit.change_filters(change),
     }
     Ok(())

@@ -121,10 +121,10 @@ impl ExchangeRoutes {
         #[cfg(test)]
         self.panic_if_asked();
         let (Update::Bound(binding) | Update::Unbound(binding)) = update;
-        let arguments = binding.arguments.unpack();
+        let (arguments, rank) = (binding.arguments.unpack(), binding.rank(self.exchange.matching()));
         match update {
-            Update::Bound(_) => matcher.bind(&binding.routing_key, &arguments, &binding.target),
-            Update::Unbound(_) => matcher.unbind(&binding.routing_key, &arguments, &binding.target),
+            Update::Bound(_) => matcher.bind(&binding.routing_key, &arguments, &binding.target, rank),
+            Update::Unbound(_) => matcher.unbind(&binding.routing_key, &arguments, &binding.target, rank),
         }
     }
 

@@ -319,7 +319,12 @@ fn check_policies(catalog: &Catalog, queue: &Queue) {
 fn check_routes(catalog: &Catalog, space: &view::VhostContents, exchange: &Exchange) {
     let mut matcher = Matcher::new(exchange.kind, &exchange.arguments.unpack());
     for binding in space.outgoing(&exchange.name) {
-        matcher.bind(&binding.routing_key, &binding.arguments.unpack(), &binding.target);
+        matcher.bind(
+            &binding.routing_key,
+            &binding.arguments.unpack(),
+            &binding.target,
+            binding.rank(exchange.matching()),
+        );
     }
     let headers = table(["a=1"]);
     for key in ["", "a", "a.b", "a.b.c"] {

@@ -1,7 +1,7 @@
 //! `warrenctl migrate`, with a single Warren as the source. `compatibility/migration.py` moves in from a RabbitMQ.
 
 use serde_json::{Value as Json, json};
-use warren_tests::amqp::method::{BasicConsume, BasicReject};
+use warren_tests::amqp::method::{BasicConsume, BasicReject, QueueDeclare};
 use warren_tests::amqp::shorthand::{
     bind, consume, counts, delete, drain, durable, fill, passive, prefetch, until_ready, with,
 };
@@ -94,18 +94,20 @@ fn clients_are_relayed_and_then_find_their_messages_here_although_a_node_dies() 
     ctl(&old, 0, &["delete_user", "leaver"]);
     refused(&new, &["migrate", "switch"], "user 'app' at 127.0.0.1");
 
-    ctl(&new, 0, &["migrate", "switch", "--force", "--max-pause", "0"]);
+    refused(&new, &["migrate", "switch", "--force", "--follow", "none"], "has no queue 'none'");
+    let account = &new.rows(0, &["migrate", "switch", "--force", "--follow", "late"]).expect("it is committed")[0];
     assert_eq!([relayed.closed(0).code, direct.closed(0).code], [320; 2]);
     login(&old, 0, "app").refused();
     login(&new, 0, "leaver").refused();
     refused(&new, &["migrate", "abort"], "cannot be aborted");
     new.kill(0);
-    let account = await_status(&new, 1, |row| row["state"] == "done");
+    await_status(&new, 1, |row| row["state"] == "done");
     assert_eq!(
         json!(["queue", "found", "moved", "left"].map(|field| &account["queues"][1][field])),
         json!(["log", 2, 2, 0])
     );
     let (mut client, _) = connect(&new, 1);
+    client.until("the shovel has moved the backlog", |client| (counts(client, channel, "late").0 >= 3).then_some(()));
     assert!(drain(&mut client, channel, "late").ends_with(&["3".to_owned()]));
     let job = reject(&mut client);
     assert_eq!(
@@ -120,6 +122,42 @@ fn clients_are_relayed_and_then_find_their_messages_here_although_a_node_dies() 
     assert_eq!([client.delivery(channel).text(), client.delivery(channel).text()], ["a", "b"]);
     assert_eq!(client.refused(channel, &passive("obsolete")).code, 404);
     new.start_node(0);
+    new.finish();
+    old.finish();
+}
+
+#[test]
+fn a_switch_that_meets_a_message_which_it_cannot_take_is_undone_and_uses_up_no_delivery_limit() {
+    let mut new = Cluster::prepare(&[]);
+    let (old, url) = start_source(&new);
+    new.prepare_single();
+    new.spawn_with(0, &[("WARREN_AMQP_MESSAGE_SIZE_MAX", "1024")]);
+    new.await_ready(0);
+    let (mut direct, channel) = connect(&old, 0);
+    let limited = Table::from([("x-delivery-limit", 3)]);
+    for queue in
+        [with("jobs", "quorum", limited), durable("large"), QueueDeclare { auto_delete: true, ..durable("unused") }]
+    {
+        direct.call(channel, &queue);
+        fill(&mut direct, &queue.queue, &["first", "second"]);
+    }
+    fill(&mut direct, "large", &[&"x".repeat(2_000)]);
+    direct.close();
+    ctl(&new, 0, &["migrate", "start", &url]);
+    for _ in 0..2 {
+        refused(&new, &["migrate", "switch"], "undone: queue 'large': a message has 2000 bytes");
+    }
+    refused(&new, &["migrate", "switch"], "queue 'jobs' has a delivery limit of 3");
+    assert!(new.rows(0, &["list_queues", "messages"]).expect("a list").iter().all(|row| row["messages"] == 0));
+    let (mut relayed, _) = connect(&new, 0);
+    assert_eq!(["jobs", "large", "unused"].map(|queue| counts(&mut relayed, channel, queue).0), [2, 3, 2]);
+    assert_eq!(drain(&mut relayed, channel, "large").len(), 3);
+    relayed.close();
+
+    ctl(&new, 0, &["migrate", "switch", "--follow", "jobs"]);
+    let (mut client, _) = connect(&new, 0);
+    until_ready(&mut client, channel, "jobs", 2);
+    assert_eq!(["jobs", "unused"].map(|queue| drain(&mut client, channel, queue)), [["first", "second"]; 2]);
     new.finish();
     old.finish();
 }

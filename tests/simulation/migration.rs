@@ -1,10 +1,10 @@
 //! Migrations: the production driver and metadata machine, on two nodes that freeze and crash between any two steps. The
-//! source, its clients and the movers are models; the movers' own core runs in the cluster's simulation.
+//! source, its clients and the copiers are models.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use warren_bridge::migration::driver::{Driver, Mover, QueueSurvey, Step, Survey};
-use warren_core::metadata::migration::{Account, Migration, Stage, Switch};
+use warren_bridge::migration::driver::{Copying, Driver, Holding, QueueSurvey, Step, Survey, Take, needs_shovel};
+use warren_core::metadata::migration::{Account, Copied, Migration, Stage, Switch, Way};
 use warren_core::metadata::{Change, Effect, MetadataMachine, Outcome, Request, SetPermissions};
 use warren_proto::machine::{Machine as _, Meta};
 use warren_proto::version;
@@ -12,17 +12,16 @@ use warren_proto::version;
 use crate::random::Random;
 
 const SEEDS: u64 = 300;
-/// Each once found a bug.
-const KEPT: [u64; 2] = [426, 2135];
 const VHOST: &str = "v";
 const TICK_MS: u64 = 100;
 /// Faults and the operator's aborts end at the first time, and the run at the second.
 const FAULTY_MS: u64 = 60_000;
-const END_MS: u64 = 180_000;
-/// How long the source takes to notice that a mover is frozen.
-const HEARTBEAT_TIMEOUT_MS: u64 = 20_000;
-/// The messages of this queue expire into the next one.
+const END_MS: u64 = 200_000;
+/// The messages of the first queue expire into the second. The third follows by a shovel. The source feeds the fourth.
 const RETRY: usize = 0;
+const FOLLOWED: usize = 2;
+const FED: usize = 3;
+const QUEUES: usize = 6;
 /// Each user has one client, which stays connected to the source as long as it can.
 const USERS: [&str; 2] = ["one", "two"];
 
@@ -32,26 +31,42 @@ enum Bug {
     Unfenced,
     /// A driver that was frozen leaves its late step at the source as it is.
     NeverAmends,
-    /// Once the vhost is open, frozen movers are listed neither as connections nor as consumers.
-    HidesMovers,
-    /// The same from the switch on.
+    /// A client that is being closed is not counted among the consumers.
     HidesConsumers,
+    /// A queue that is down looks empty.
+    HidesDownQueues,
+    /// A copier counts a message as confirmed as soon as it has it, and so does its queue.
+    ConfirmsEarly,
+    /// A copier acknowledges the first messages that it has, whichever they are.
+    AcknowledgesAny,
     /// Clients keep their connections when they lose their permissions.
     NeverCloses,
     /// Unlocking puts no permission back.
     NeverUnlocks,
+    /// The copies stay when a switch is undone.
+    KeepsCopies,
 }
+
+/// The time of its publish, and a serial number.
+type Message = (u64, u64);
 
 #[derive(Default)]
 struct Queue {
-    /// The source's messages. Each is the time of its publish and a serial number.
-    ready: VecDeque<(u64, u64)>,
-    /// What the running mover holds, and how many messages it has moved.
-    mover: Option<(Vec<(u64, u64)>, u64)>,
-    /// What frozen movers hold, and until when.
-    frozen: Vec<(Vec<(u64, u64)>, u64)>,
+    ready: VecDeque<Message>,
+    /// What a client holds. If that is disconnected, until when.
+    unacked: (Vec<Message>, u64),
+    down_until_ms: u64,
     /// The serial numbers that this cluster has.
     here: Vec<u64>,
+}
+
+#[derive(Default)]
+struct Copier {
+    began_ms: u64,
+    copies: bool,
+    /// For each queue: what it holds, and how far it has come.
+    queues: BTreeMap<usize, (Vec<Message>, Copying)>,
+    has_failed: bool,
 }
 
 #[derive(Default)]
@@ -65,20 +80,33 @@ struct World {
     bug: Option<Bug>,
     random: Random,
     now_ms: u64,
+    is_calm: bool,
     metadata: MetadataMachine,
     index: u64,
     queues: Vec<Queue>,
+    /// By node.
+    copiers: [Option<Copier>; 2],
     permitted: BTreeSet<String>,
     connected: BTreeSet<String>,
-    /// The number of messages that the source has confirmed, and that number when their move began.
+    /// The number of messages that the source has confirmed.
     confirmed: u64,
-    backlog: u64,
 }
 
 impl Queue {
-    fn requeue(&mut self, held: Vec<(u64, u64)>) {
+    fn requeue(&mut self, held: Vec<Message>) {
         held.into_iter().rev().for_each(|message| self.ready.push_front(message));
     }
+}
+
+impl Copier {
+    fn fail(&mut self, queues: &mut [Queue]) {
+        self.queues.iter_mut().for_each(|(at, (held, _))| queues[*at].requeue(std::mem::take(held)));
+        self.has_failed = true;
+    }
+}
+
+fn mark(messages: &[Message]) -> u64 {
+    messages.iter().fold(0, |sum, (_, serial)| sum.wrapping_add(Random::new(*serial, 0).below(u64::MAX)))
 }
 
 impl World {
@@ -96,105 +124,130 @@ impl World {
     }
 
     fn is_faulty(&mut self, per_10_000: u64) -> bool {
-        self.now_ms < FAULTY_MS && self.random.chance(per_10_000)
+        self.now_ms < FAULTY_MS && !self.is_calm && self.random.chance(per_10_000)
     }
 
-    fn publish(&mut self) {
-        let at = self.random.below(self.queues.len() as u64) as usize;
+    fn publish(&mut self, at: usize) {
         self.queues[at].ready.push_back((self.now_ms, self.confirmed));
         self.confirmed += 1;
     }
 
-    fn run_source(&mut self, record: &Migration) {
+    fn run_source(&mut self) {
         self.connected.extend(self.permitted.iter().cloned());
-        if !self.connected.is_empty() {
-            self.publish();
+        let (at, now_ms) = (self.random.below(QUEUES as u64) as usize, self.now_ms);
+        if at == FED || !self.connected.is_empty() {
+            self.publish(at);
         }
-        while let Some(message) = self.queues[RETRY].ready.pop_front_if(|(at_ms, _)| self.now_ms >= *at_ms + 15_000) {
+        while let Some(message) = self.queues[RETRY].ready.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + 15_000) {
             self.queues[RETRY + 1].ready.push_back(message);
         }
-        for at in 0..self.queues.len() {
-            let is_wanted = record.switch.queues.get(&at.to_string()).is_some_and(|account| account.has_mover);
-            let (freezes, dies, works) = (self.is_faulty(60), self.is_faulty(60), self.random.chance(7_000));
-            let queue = &mut self.queues[at];
-            if queue.frozen.first().is_some_and(|(_, until_ms)| *until_ms <= self.now_ms) {
-                let (held, _) = queue.frozen.remove(0);
-                queue.requeue(held);
-            }
-            match queue.mover.take() {
-                Some((held, _)) if freezes => queue.frozen.push((held, self.now_ms + HEARTBEAT_TIMEOUT_MS)),
-                Some((held, _)) if dies || !is_wanted => queue.requeue(held),
-                Some((held, moved)) if works => {
-                    queue.here.extend(held.iter().map(|(_, serial)| serial));
-                    queue.mover =
-                        Some((queue.ready.drain(..queue.ready.len().min(10)).collect(), moved + held.len() as u64));
-                }
-                mover => queue.mover = mover.or_else(|| is_wanted.then(Default::default)),
-            }
+        if self.is_faulty(30) {
+            self.queues[at].down_until_ms = now_ms + self.random.below(10_000);
+            let holders = self.copiers.iter_mut().flatten().filter(|copier| copier.queues.contains_key(&at));
+            holders.for_each(|copier| copier.fail(&mut self.queues));
         }
+        let last = &mut self.queues[QUEUES - 1];
+        if !self.connected.is_empty() {
+            last.unacked.0.extend(last.ready.pop_front_if(|_| last.unacked.0.len() < 3));
+            last.unacked.1 = now_ms + self.random.below(3_000);
+        } else if last.unacked.1 <= now_ms {
+            let held = std::mem::take(&mut last.unacked.0);
+            last.requeue(held);
+        }
+    }
+
+    fn run_copier(&mut self, node: usize) {
+        let (fails, is_early) = (self.is_faulty(100), self.bug == Some(Bug::ConfirmsEarly));
+        let Some(copier) = self.copiers[node].as_mut().filter(|copier| !copier.has_failed) else { return };
+        for (at, (held, copying)) in &mut copier.queues {
+            let (queue, stored) = (&mut self.queues[*at], copying.confirmed.count as usize);
+            if self.random.chance(5_000) {
+                queue.here.extend(held[stored..].iter().filter(|_| copier.copies).map(|(_, serial)| serial));
+                copying.confirmed = Copied { count: held.len() as u64, mark: mark(held) };
+            }
+            let count = queue.ready.len().min(self.random.from(1, 30) as usize);
+            held.extend(queue.ready.drain(..count));
+            (copying.received, copying.quiet_ms) =
+                (held.len() as u64, if count > 0 { 0 } else { copying.quiet_ms + TICK_MS });
+        }
+        if fails && !is_early {
+            copier.fail(&mut self.queues);
+        }
+    }
+
+    fn end_copier(&mut self, node: usize) {
+        self.copiers[node].take().iter_mut().for_each(|copier| copier.fail(&mut self.queues));
     }
 
     fn operate(&mut self, record: &Migration, gives_up: bool) {
         let next = match record.stage {
             Stage::Relaying if self.random.chance(1_000) => {
-                let account = |at| Account { is_timed: at == RETRY, had_consumers: at % 2 == 1, ..Account::default() };
-                let queues = (0..self.queues.len()).map(|at| (at.to_string(), account(at))).collect();
-                let switch = Switch { began_ms: self.now_ms, pause_ms_max: 8_000, queues, ..Switch::default() };
+                let ways = [(FOLLOWED, Way::Followed), (FED, Way::Collected)];
+                let queues = ways.map(|(at, way)| (at.to_string(), Account { way, ..Account::default() })).into();
+                let pause_ms_max = if self.is_faulty(3_000) { 3_000 } else { 30_000 };
+                let switch = Switch { began_ms: self.now_ms, pause_ms_max, queues, ..Switch::default() };
                 Migration { switch, ..record.at(Stage::Locking) }
             }
-            Stage::Locking if self.is_faulty(400) => record.at(Stage::Unlocking { is_aborted: true }),
+            Stage::Locking | Stage::Moving if self.is_faulty(100) => record.at(Stage::Unlocking { is_aborted: true }),
             Stage::Aborted if !gives_up => Migration { switch: Switch::default(), ..record.at(Stage::Copying) },
             _ => return,
         };
         assert!(self.apply(&next.store(&VHOST.into())));
     }
 
-    /// The source has no statistics, so only its connections tell of unacknowledged messages.
-    fn survey(&self) -> Survey {
-        let hides = self.bug == Some(Bug::HidesConsumers)
-            || (self.bug == Some(Bug::HidesMovers) && self.record().stage.is_open());
-        let consumers = |queue: &Queue| usize::from(queue.mover.is_some()) + if hides { 0 } else { queue.frozen.len() };
-        let movers: usize = self.queues.iter().map(consumers).sum();
-        let queue = |queue: &Queue| QueueSurvey {
-            ready: Some(queue.ready.len() as u64),
-            consumers: consumers(queue) as u64,
-            is_here: true,
-            moved: queue.here.len() as u64,
-            mover: queue
-                .mover
-                .as_ref()
-                .filter(|(held, _)| held.is_empty())
-                .map_or(Mover::Busy, |(_, moved)| Mover::Confirmed(*moved)),
-            ..QueueSurvey::default()
+    fn survey(&self, node: usize) -> Survey {
+        let is_early = self.bug == Some(Bug::ConfirmsEarly);
+        let running = || self.copiers.iter().flatten().filter(|copier| !copier.has_failed);
+        let queue = |(at, queue): (usize, &Queue)| {
+            let (is_down, held) =
+                (queue.down_until_ms > self.now_ms, || running().filter_map(|copier| copier.queues.get(&at)));
+            let has_client = !queue.unacked.0.is_empty() && self.bug != Some(Bug::HidesConsumers);
+            let (ready, hidden) =
+                (queue.ready.len(), queue.unacked.0.len() + held().map(|(held, _)| held.len()).sum::<usize>());
+            let surveyed = QueueSurvey {
+                take: Take { queue: at.to_string(), ready: if is_down { 0 } else { ready as u64 }, ..Take::default() },
+                total: (ready + hidden) as u64,
+                is_down: is_down && self.bug != Some(Bug::HidesDownQueues),
+                consumers: held().count() as u64 + u64::from(has_client),
+                moved: if is_early { u64::MAX } else { queue.here.len() as u64 },
+            };
+            (at.to_string(), surveyed)
         };
         let permission = |user: &String| {
             let (configure, write, read) = Default::default();
             SetPermissions { user: user.as_str().into(), vhost: VHOST.into(), configure, write, read }
         };
+        let holding = self.copiers[node].as_ref().map(|copier| {
+            let told = |held: &[Message], copying: &Copying| match is_early {
+                true => Copying { confirmed: Copied { count: held.len() as u64, mark: mark(held) }, ..*copying },
+                false => *copying,
+            };
+            let queues =
+                copier.queues.iter().map(|(at, (held, copying))| (at.to_string(), told(held, copying))).collect();
+            Holding { queues, failure: copier.has_failed.then(String::new) }
+        });
+        let copiers = (0..2).filter(|node| self.copiers[*node].as_ref().is_some_and(|copier| !copier.has_failed));
         Survey {
             permissions: self.permitted.iter().map(permission).collect(),
             clients: self.connected.iter().cloned().collect(),
-            own: vec![String::new(); 1 + movers],
-            queues: self
-                .queues
-                .iter()
-                .enumerate()
-                .map(|(at, one)| (at.to_string(), queue(one)))
-                .collect::<BTreeMap<_, _>>(),
+            own: copiers.map(|node| node.to_string()).chain([String::new()]).collect(),
+            holding: holding.map(|holding| [holding.clone(), holding]),
+            queues: self.queues.iter().enumerate().map(queue).collect(),
             ..Survey::default()
         }
     }
 
     /// Returns whether the step has succeeded.
-    fn perform(&mut self, step: &Step) -> bool {
+    fn perform(&mut self, node: usize, step: &Step) -> bool {
         match step {
-            Step::Store(next) | Step::Copy(next) => {
+            Step::Store(next) | Step::Copy(next) | Step::Clear(next) | Step::Follow(next) => {
                 let revision = if self.bug == Some(Bug::Unfenced) { self.record().revision } else { next.revision };
                 let next = Migration { revision, ..Migration::clone(next) };
-                // A copy may delete any queue, to declare it anew.
-                if matches!(step, Step::Copy(_)) && self.apply(&next.fence(&VHOST.into(), Change::NoOp)) {
+                let clears = matches!(step, Step::Clear(_)) && self.bug != Some(Bug::KeepsCopies);
+                if clears && self.apply(&next.fence(&VHOST.into(), Change::NoOp)) {
                     self.queues.iter_mut().for_each(|queue| queue.here.clear());
-                    self.backlog = self.confirmed;
+                    // Their queues are gone.
+                    self.copiers.iter_mut().flatten().for_each(|copier| copier.copies = false);
                 }
                 return self.apply(&next.store(&VHOST.into()));
             }
@@ -205,30 +258,68 @@ impl World {
             Step::SetAccess { permissions, .. } => {
                 self.permitted.extend(permissions.iter().map(|set| set.user.to_string()))
             }
-            Step::Close(_) if self.bug == Some(Bug::NeverCloses) => {}
-            Step::Close(names) => self.connected.retain(|name| !names.contains(name)),
+            Step::Close(names) => {
+                self.connected.retain(|name| !names.contains(name) || self.bug == Some(Bug::NeverCloses));
+                for other in names.iter().filter_map(|name| name.parse::<usize>().ok()) {
+                    self.copiers[other].iter_mut().for_each(|copier| copier.fail(&mut self.queues));
+                }
+            }
+            Step::Take(takes) => {
+                let Migration { stage, switch, .. } = self.record();
+                let new = || Copier { began_ms: switch.began_ms, copies: stage == Stage::Moving, ..Copier::default() };
+                let copier = self.copiers[node].get_or_insert_with(new);
+                for at in takes.iter().map(|take| take.queue.parse().expect("a number")) {
+                    copier.queues.entry(at).or_default().1.consumers = 1;
+                }
+            }
+            Step::Acknowledge(originals) => {
+                for (name, copied) in originals {
+                    let of_queue = self.copiers[node].as_mut().and_then(|it| it.queues.get_mut(&name.parse().ok()?));
+                    let Some((held, _)) = of_queue.filter(|(held, _)| held.len() as u64 >= copied.count) else {
+                        continue;
+                    };
+                    if mark(&held[..copied.count as usize]) == copied.mark || self.bug == Some(Bug::AcknowledgesAny) {
+                        held.drain(..copied.count as usize);
+                    }
+                }
+                self.end_copier(node);
+            }
             Step::Remove(_) => unreachable!("the source has no bridges"),
         }
         let amended = Driver::amend(step, &self.record()).filter(|_| self.bug != Some(Bug::NeverAmends));
-        amended.is_none_or(|amended| self.perform(&amended))
+        amended.is_none_or(|amended| self.perform(node, &amended))
     }
 
-    fn run_node(&mut self, node: &mut Node, leads: bool) {
+    fn run_node(&mut self, at: usize, node: &mut Node, leads: bool) {
         let (record, now_ms) = (self.record(), self.now_ms);
-        if self.is_faulty(if node.steps.is_empty() { 20 } else { 1_500 }) {
+        if self.is_faulty(if node.steps.is_empty() { 20 } else { 800 }) {
             node.frozen_until_ms = now_ms + self.random.below(30_000);
-        } else if self.is_faulty(100) || (!leads && node.steps.is_empty()) {
-            *node = Node::default();
+        } else if self.is_faulty(if record.stage == Stage::Releasing { 800 } else { 50 })
+            || node.driver.id == 0
+            || (!leads && node.steps.is_empty())
+        {
+            *node = Node { driver: Driver::new(2 * now_ms + at as u64 + 1), ..Node::default() };
+            self.end_copier(at);
         } else if let Some(step) = node.steps.pop_front() {
-            if self.is_faulty(1_000) || !self.perform(&step) {
+            if self.is_faulty(1_000) || !self.perform(at, &step) {
                 node.steps.clear();
                 node.driver.on_failure("a step has failed".to_owned());
             }
+        } else if self.copiers[at].as_ref().is_some_and(|copier| !Driver::may_hold(&record, copier.began_ms)) {
+            self.end_copier(at);
         } else if node.driver.begin(&record, now_ms).is_some_and(|deadline_ms| deadline_ms <= now_ms) {
             node.steps.push_back(node.driver.on_deadline(&record, now_ms));
         } else if Driver::is_needed(record.stage) {
-            node.steps = node.driver.decide(&record, &self.survey(), now_ms).into();
+            node.steps = node.driver.decide(&record, &self.survey(at), now_ms).into();
         }
+        self.run_copier(at);
+    }
+
+    /// The serial numbers of the messages that the source has in a queue.
+    fn at_source(&self, at: usize) -> impl Iterator<Item = u64> {
+        let held =
+            self.copiers.iter().flatten().filter_map(move |copier| copier.queues.get(&at)).flat_map(|(held, _)| held);
+        self.queues[at].ready.iter().chain(&self.queues[at].unacked.0).chain(held).map(|(_, serial)| *serial)
     }
 
     fn check(&self, before: Stage, record: &Migration) -> Result<(), String> {
@@ -238,13 +329,25 @@ impl World {
         if record.stage.is_relayed() && self.permitted.len() < USERS.len() {
             return Err("a relayed client is locked out".to_owned());
         }
-        if !before.is_open() && record.stage.is_open() {
-            // The retry queue's target gets old messages at any time.
-            for (at, queue) in self.queues.iter().enumerate().skip(RETRY + 2) {
-                let mut left = queue.frozen.iter().chain(&queue.mover).flat_map(|(held, _)| held).chain(&queue.ready);
-                if left.any(|(_, serial)| *serial < self.backlog) && !record.switch.queues[&at.to_string()].is_overtaken
+        if record.stage.is_relayed() && self.queues.iter().any(|queue| !queue.here.is_empty()) {
+            return Err("copies are left".to_owned());
+        }
+        if !before.has_moved() && record.stage.has_moved() {
+            if (0..QUEUES).map(|at| self.at_source(at).count() as u64).sum::<u64>() != self.confirmed {
+                return Err("the source has not kept everything until the commit".to_owned());
+            }
+            // A driver that was frozen may have locked the source late, or unlocked it for a moment.
+            let is_old = |serial: &u64| {
+                self.queues
+                    .iter()
+                    .flat_map(|queue| &queue.ready)
+                    .all(|(at_ms, other)| other != serial || *at_ms < record.switch.began_ms)
+            };
+            for (at, queue) in self.queues.iter().enumerate().skip(FED + 1) {
+                if !queue.here.is_sorted()
+                    || self.at_source(at).any(|serial| !queue.here.contains(&serial) && is_old(&serial))
                 {
-                    return Err(format!("queue {at} has opened before its backlog, and the account does not say so"));
+                    return Err(format!("queue {at} is committed without its whole backlog in order"));
                 }
             }
         }
@@ -255,32 +358,43 @@ impl World {
 /// Returns the last stage.
 fn simulate(seed: u64, bug: Option<Bug>) -> Result<Stage, String> {
     let mut random = Random::new(seed, 0);
-    // One seed in ten has more queues than there may be movers.
-    let (queues, gives_up) = (if random.chance(1_000) { 80 } else { 5 }, random.chance(5_000));
-    let (queues, permitted) = ((0..queues).map(|_| Queue::default()).collect(), USERS.map(str::to_owned).into());
-    let (now_ms, metadata, index, connected, confirmed, backlog) = Default::default();
-    let mut world = World { bug, random, now_ms, metadata, index, queues, permitted, connected, confirmed, backlog };
-    (0..world.random.below(1_000)).for_each(|_| world.publish());
+    let (is_calm, gives_up) = (random.chance(1_000), random.chance(3_000));
+    let (queues, permitted) = ((0..QUEUES).map(|_| Queue::default()).collect(), USERS.map(str::to_owned).into());
+    let (now_ms, metadata, index, copiers, connected, confirmed) = Default::default();
+    let mut world =
+        World { bug, random, now_ms, is_calm, metadata, index, queues, copiers, permitted, connected, confirmed };
+    (0..world.random.below(500) as usize).for_each(|number| world.publish(number % QUEUES));
     assert!(world.apply(&Migration::default().store(&VHOST.into())));
     let (mut nodes, mut leader) = (<[Node; 2]>::default(), 0);
     for now_ms in (0..END_MS).step_by(TICK_MS as usize) {
         world.now_ms = now_ms;
         let record = world.record();
-        world.run_source(&record);
+        world.run_source();
         world.operate(&record, gives_up);
-        if nodes[leader].frozen_until_ms > now_ms || world.is_faulty(50) {
+        if nodes[leader].frozen_until_ms > now_ms || world.is_faulty(30) {
             leader = 1 - leader;
         }
         for (at, node) in nodes.iter_mut().enumerate().filter(|(_, node)| node.frozen_until_ms <= now_ms) {
-            world.run_node(node, at == leader);
+            world.run_node(at, node, at == leader);
         }
         world.check(record.stage, &world.record())?;
+        // Shovels begin to move what is left.
+        for (name, _) in record.switch.queues.iter().filter(|(_, it)| record.stage == Stage::Done && needs_shovel(it)) {
+            let queue = &mut world.queues[name.parse::<usize>().expect("a number")];
+            queue.here.extend(queue.ready.drain(..).map(|(_, serial)| serial));
+        }
     }
-    let moved: BTreeSet<&u64> = world.queues.iter().flat_map(|queue| &queue.here).collect();
+    let here = Vec::from_iter(world.queues.iter().flat_map(|queue| &queue.here));
+    let (moved, left) =
+        (BTreeSet::from_iter(&here).len() as u64, (0..QUEUES).flat_map(|at| world.at_source(at)).count() as u64);
     match world.record().stage {
-        Stage::Aborted if moved.is_empty() => Ok(Stage::Aborted),
-        Stage::Done if moved.len() as u64 == world.confirmed => Ok(Stage::Done),
-        stage => Err(format!("it is {stage:?}, and {} of {} messages have moved", moved.len(), world.confirmed)),
+        Stage::Aborted if left == world.confirmed => Ok(Stage::Aborted),
+        Stage::Done if moved == world.confirmed && (!is_calm || here.len() as u64 <= moved + 10) => Ok(Stage::Done),
+        stage => Err(format!(
+            "it is {stage:?}, and {moved} of {} messages have moved, in {} copies",
+            world.confirmed,
+            here.len()
+        )),
     }
 }
 
@@ -288,18 +402,24 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<Stage, String> {
 fn a_migration_moves_every_message_or_leaves_the_source_as_it_was() {
     let first = crate::number("SIMULATION_FIRST").unwrap_or(1);
     let seeds = first..first + crate::number("SIMULATION_SEEDS").unwrap_or(SEEDS);
-    let ends: Vec<Stage> = seeds
-        .chain(KEPT)
-        .map(|seed| simulate(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}")))
-        .collect();
+    let ends: Vec<Stage> =
+        seeds.map(|seed| simulate(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))).collect();
     assert!(ends.contains(&Stage::Done) && ends.contains(&Stage::Aborted));
 }
 
 #[test]
 fn every_bug_injected_into_a_migration_is_caught() {
-    for bug in
-        [Bug::Unfenced, Bug::NeverAmends, Bug::HidesMovers, Bug::HidesConsumers, Bug::NeverCloses, Bug::NeverUnlocks]
-    {
+    for bug in [
+        Bug::Unfenced,
+        Bug::NeverAmends,
+        Bug::HidesConsumers,
+        Bug::HidesDownQueues,
+        Bug::ConfirmsEarly,
+        Bug::AcknowledgesAny,
+        Bug::NeverCloses,
+        Bug::NeverUnlocks,
+        Bug::KeepsCopies,
+    ] {
         let caught = (1..=crate::CAUGHT_WITHIN).find_map(|seed| Some((seed, simulate(seed, Some(bug)).err()?)));
         let (seed, violation) = caught.unwrap_or_else(|| panic!("{bug:?} is not caught"));
         println!("{bug:?}: caught by seed {seed}: {violation}");

@@ -2,13 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The default for the longest pause of a switch. It leaves a client a second of five to connect again.
-pub const PAUSE_MS_DEFAULT: u64 = 4_000;
+/// The default for the longest pause of a switch. A switch that needs longer is undone.
+pub const PAUSE_MS_DEFAULT: u64 = 30_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationRow {
     pub vhost: String,
-    /// `planned`, `copying`, `relaying`, `switching`, `unlocking`, `aborted`, `draining` or `done`.
+    /// `planned`, `copying`, `relaying`, `switching`, `unlocking`, `aborted`, `releasing` or `done`.
     pub state: String,
     /// The source's URL, without secrets.
     pub source: String,
@@ -33,9 +33,9 @@ pub struct MovedRow {
     pub queue: String,
     /// At the source when it was locked.
     pub found: u64,
-    /// Taken by the queue here, with repeats, and with what retry queues have passed on at the source.
+    /// Copied during the pause, with the dead letters that the queue has got at the source meanwhile.
     pub moved: u64,
-    /// At the source now.
+    /// At the source now, or when the migration ended.
     pub left: u64,
     pub remark: String,
 }

@@ -31,7 +31,7 @@ fn signature(verb: &str) -> Option<&'static str> {
         "close_connections" => {
             "reason [vhost] [user] [pid] [connection] [limit:number] [global:boolean] [per_connection_delay:number]"
         }
-        "migrate" => "[vhost] [step] [url] [password] [amqp:list] [max_pause:number] [force:boolean] [now:boolean]",
+        "migrate" => "[vhost] [step] [url] [password] [amqp:list] [max_pause:number] [follow:list] [force:boolean]",
         _ => return None,
     })
 }

@@ -250,7 +250,7 @@ impl Admin {
             state: Arc::new(State {
                 directory,
                 view: metadata.view().clone(),
-                migrations: migration::Migrations::new(metadata.view().clone(), config.bridge.tls.clone()),
+                migrations: migration::Migrations::new(metadata.view().clone(), config),
                 metadata,
                 transport,
                 arbiter: Arbiter::current(),

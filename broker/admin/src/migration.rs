@@ -3,8 +3,8 @@
 //! ```text
 //!  command ─ checks ─▶ record in the metadata ◀─ steps ─ shell ◀─▶ Driver
 //!                        │                                 ▲
-//!                        ▼                                 └─ survey ◀─ source (HTTP), Probe (AMQP), this cluster
-//!                 relays, waiting clients, movers
+//!                        ▼                                 └─ survey ◀─ source (HTTP), Probe and Copier (AMQP), this cluster
+//!                 relays, waiting clients
 //! ```
 //!
 //! A command only checks, changes the record and waits. So the migration goes on if its node or its tool dies, and the
@@ -21,8 +21,10 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use warren_admin_api::{Cause, MigrationRow, MovedRow, Request};
-use warren_bridge::migration::{Probe, Relays};
-use warren_core::metadata::migration::{Account, Migration, Stage, Switch};
+use warren_bridge::migration::driver::{Driver, needs_shovel};
+use warren_bridge::migration::{Relays, shovel_name};
+use warren_config::Config;
+use warren_core::metadata::migration::{Account, Migration, Stage, Switch, Way};
 use warren_core::metadata::{Access, Permission, View};
 use warren_core::name::VhostName;
 use warren_proto::record::Command;
@@ -30,6 +32,9 @@ use warren_proto::tls::Settings;
 use warren_runtime::clock;
 use warren_runtime::session::describe::ConnectionInfo;
 
+use warren_runtime::session::host::Shared;
+
+use self::seal::Seal;
 use self::source::{Api, items, shown, text};
 use self::survey::{Listing, describe_own, setting};
 use super::local::Question;
@@ -38,22 +43,25 @@ use super::one_shot::ask_queue;
 use super::{Admin, Failure, NodeFacts, Rows, json};
 
 mod findings;
+mod seal;
 mod shell;
 pub(super) mod source;
 pub(super) mod survey;
+mod ways;
 
 /// How often the record and the source are looked at while somebody waits.
 const TICK: Duration = Duration::from_millis(50);
-/// How long a command waits for the next stage, besides the pause that it allows. A switch is undone sooner.
+/// How long a command waits for the next stage, besides the pause that it allows.
 const WAIT: Duration = Duration::from_secs(45);
 
-const FORCED: &str = "it was ended before the switch: all messages stay at the source, which may not be locked, and \
-    queues that expire, delete themselves or are transient were not copied";
+const ABANDONED: &str =
+    "it was abandoned: the source may not be locked, and its queues may have messages that are missing here";
 
 /// A node's part in migrations.
 pub(super) struct Migrations {
     relays: Relays,
     tls: Settings,
+    seal: Seal,
     /// Where they run, once the node has started.
     thread: OnceLock<(ArbiterHandle, Weak<super::State>)>,
     /// Those that this node drives, by vhost.
@@ -69,8 +77,16 @@ pub(super) struct Progress {
 }
 
 impl Migrations {
-    pub(super) fn new(view: View, tls: Settings) -> Self {
-        Self { relays: Relays::new(view, tls.clone()), tls, thread: OnceLock::new(), progress: Mutex::default() }
+    pub(super) fn new(view: View, config: &Config) -> Self {
+        let (tls, seal) = (config.bridge.tls.clone(), Seal::new(config.cluster.shared_secret()));
+        Self { relays: Relays::new(view, tls.clone()), tls, seal, thread: OnceLock::new(), progress: Mutex::default() }
+    }
+
+    fn api(&self, record: &Migration) -> Result<Api, Failure> {
+        let changed =
+            || refused("the cluster's secret has changed: give the source's password again with `migrate start`");
+        let password = self.seal.open(&record.source.sealed_password).ok_or_else(changed)?;
+        Ok(Api::new(record.source.clone(), password, &self.tls))
     }
 
     pub(super) fn progress(&self) -> MutexGuard<'_, BTreeMap<String, Progress>> {
@@ -84,10 +100,10 @@ impl Admin {
     }
 
     /// Lets migrations go on, on this thread.
-    pub fn start_migrations(&self, thread: &ArbiterHandle) {
+    pub fn start_migrations(&self, thread: &ArbiterHandle, shared: Arc<Shared>) {
         let node = self.clone();
         node.migrations.thread.get_or_init(|| (thread.clone(), Arc::downgrade(&self.state)));
-        thread.spawn_fn(|| drop(actix_rt::spawn(shell::supervise(node))));
+        thread.spawn_fn(|| drop(actix_rt::spawn(shell::supervise(node, shared))));
     }
 
     /// Without a `vhost`, the call is about all of them.
@@ -103,6 +119,7 @@ impl Admin {
 
     async fn command(&self, request: &Request) -> Result<Vec<MigrationRow>, Failure> {
         let (named, force) = (request.optional("vhost").map(str::to_owned), request.is_set("force"));
+        let follow = request.names("follow");
         // The named vhost, or all whose stage the command is for.
         let select = |suits: fn(Stage) -> bool, otherwise: &str| {
             let catalog = self.view.catalog();
@@ -122,36 +139,34 @@ impl Admin {
         let chosen = match request.name("step") {
             step @ ("plan" | "start") => {
                 let api = Api::log_in(request.name("url"), request.name("password"), &self.migrations.tls).await?;
-                return self.start(api, &request.names("amqp"), named, step == "plan").await;
+                return self.start(api, (&request.names("amqp"), &follow), named, step == "plan").await;
             }
             "switch" => {
                 let suits = |stage| !matches!(stage, Stage::Aborted | Stage::Unlocking { is_aborted: true });
                 let chosen = select(suits, "`migrate start` begins it again")?;
-                self.switch(&chosen, force, request.parse::<u64>("max_pause")?.saturating_mul(1_000)).await?;
+                self.switch(&chosen, (force, &follow), request.parse::<u64>("max_pause")?.saturating_mul(1_000))
+                    .await?;
                 chosen
             }
-            "finish" if force && named.is_none() => {
-                return Err(Failure::new(Cause::Usage, "--force leaves messages behind, so it needs -p VHOST"));
+            "abandon" if named.is_none() => {
+                return Err(Failure::new(Cause::Usage, "`abandon` leaves messages behind, so it needs -p VHOST"));
             }
-            "finish" => {
-                let chosen = select(if force { |_| true } else { Stage::has_moved }, "`migrate switch` comes first")?;
+            "abandon" => {
+                let chosen = select(|stage| stage != Stage::Done, "nothing is left to do")?;
                 for (vhost, _) in &chosen {
                     self.update(vhost, |record| {
-                        let mut next = record.at(if force { Stage::Done } else { record.stage });
-                        next.switch.is_hurried |= request.is_set("now");
-                        if force && !record.stage.has_moved() {
-                            next.switch.queues.clear();
-                            next.switch.failure = FORCED.to_owned();
-                        }
+                        let mut next = record.at(Stage::Done);
+                        next.switch.queues.retain(|_, _| record.stage.has_moved());
+                        next.switch.queues.values_mut().for_each(|account| account.way = Way::Copied);
+                        next.switch.failure = ABANDONED.to_owned();
                         Ok(next)
                     })
                     .await?;
                 }
-                self.await_stage(&chosen, |stage| stage == Stage::Done, WAIT / 2).await?;
                 chosen
             }
             "abort" => {
-                let too_late = "messages have moved, so it cannot be aborted";
+                let too_late = "its switch is committed, so it cannot be aborted";
                 let chosen = select(|stage| !stage.has_moved(), too_late)?;
                 for (vhost, _) in &chosen {
                     self.update(vhost, |record| match record.stage {
@@ -172,7 +187,7 @@ impl Admin {
     async fn start(
         &self,
         mut api: Api,
-        amqp: &[String],
+        (amqp, follow): (&[String], &[String]),
         named: Option<String>,
         is_plan: bool,
     ) -> Result<Vec<MigrationRow>, Failure> {
@@ -191,6 +206,7 @@ impl Admin {
         };
         vhosts.iter().try_for_each(|vhost| check_rights(&export, vhost, &api.source.user))?;
         api.discover(amqp, first).await?;
+        api.source.sealed_password = self.migrations.seal.close(&api.password);
         let (mut chosen, mut rows, mut bytes) = (Vec::new(), Vec::new(), 0);
         for vhost in vhosts.into_iter().map(VhostName::from) {
             let (known, clients) = (catalog.migration(&vhost), self.clients_of(&vhost).await);
@@ -216,9 +232,10 @@ impl Admin {
             record.source = api.source.clone();
             if record.stage.is_relayed() {
                 (record.stage, record.is_whole, record.switch) = (Stage::Copying, named.is_none(), Switch::default());
-                let mut listing = Listing::of(&api, &vhost, &record).await?;
-                count(&api, (&vhost, &record), &mut listing).await?;
-                let (pause_ms, mut notes) = findings::of(&vhost, &listing, (&export, export_ms), &api.source.user);
+                let mut listing = Listing::of(&api, &vhost, &record).await?.with_bindings(&api, &vhost).await?;
+                count(&api, &vhost, &mut listing).await?;
+                let switch = ways::of(&vhost, &record, (&listing, &export), follow);
+                let (pause_ms, mut notes) = findings::of(&vhost, &listing, (&export, export_ms), &api.source, &switch);
                 notes.extend(self.copy_definitions((&vhost, &mut record.clone()), &export, &listing, true).await?);
                 bytes += findings::bytes(&listing);
                 let mut row = row_of(&vhost, &record.at(Stage::Relaying), &clients);
@@ -248,32 +265,49 @@ impl Admin {
         Ok(rows)
     }
 
-    async fn switch(&self, chosen: &[(VhostName, Migration)], force: bool, pause_ms_max: u64) -> Result<(), Failure> {
-        self.await_stage(chosen, |stage| !matches!(stage, Stage::Copying | Stage::Unlocking { .. }), WAIT).await?;
+    async fn switch(
+        &self,
+        chosen: &[(VhostName, Migration)],
+        (force, follow): (bool, &[String]),
+        pause_ms_max: u64,
+    ) -> Result<(), Failure> {
+        let is_at_rest = |stage| !matches!(stage, Stage::Copying | Stage::Unlocking { .. });
+        self.await_stage(chosen, is_at_rest, WAIT).await?;
         let (mut prepared, mut bytes) = (Vec::new(), 0);
         for (vhost, _) in chosen {
             if let Some(mut record) = self.migration(vhost).filter(|record| record.stage == Stage::Relaying) {
-                bytes += self.prepare_switch(vhost, &mut record, force).await?;
+                bytes += self.prepare_switch(vhost, &mut record, (force, follow)).await?;
                 prepared.push((vhost, record));
             }
+        }
+        let is_known = |name: &&String| prepared.iter().any(|(_, record)| record.switch.queues.contains_key(*name));
+        if let Some(name) = follow.iter().find(|name| !is_known(name) && prepared.len() == chosen.len()) {
+            return Err(refused(format!("--follow: the source has no queue '{name}'")));
         }
         self.check_disks(bytes).await?;
         for (vhost, mut record) in prepared {
             (record.switch.began_ms, record.switch.pause_ms_max) = (clock::now_ms(), pause_ms_max);
             self.store_migration(vhost, record.at(Stage::Locking)).await?;
         }
-        let has_ended = |stage| !matches!(stage, Stage::Locking | Stage::Moving);
+        let has_ended = |stage| !matches!(stage, Stage::Locking | Stage::Moving | Stage::Opening);
         self.await_stage(chosen, has_ended, WAIT + Duration::from_millis(pause_ms_max)).await?;
+        // What follows may take longer than the command waits, and the report then says what it waits for.
+        drop(self.await_stage(chosen, |stage| !Driver::is_needed(stage), WAIT / 2).await);
         self.await_stage(chosen, Stage::is_open, Duration::ZERO).await
     }
 
-    /// Does all that can be done before the pause, and notes in the record what the pause destroys: who is connected, and
-    /// which queues have consumers. Returns the size of the backlog.
-    async fn prepare_switch(&self, vhost: &VhostName, record: &mut Migration, force: bool) -> Result<u64, Failure> {
-        let api = Api::new(record.source.clone(), &self.migrations.tls);
+    /// Does and checks all that can be done before the pause, and notes in the record who is connected, and which way each
+    /// queue's messages take. Returns the size of the backlog.
+    async fn prepare_switch(
+        &self,
+        vhost: &VhostName,
+        record: &mut Migration,
+        (force, follow): (bool, &[String]),
+    ) -> Result<u64, Failure> {
+        let api = self.migrations.api(record)?;
         let mut tries = 0..5;
         // A client that connects between the two lists looks like a direct one.
-        let (mut listing, relayed, direct) = loop {
+        let (listing, relayed, direct) = loop {
             let (listing, relayed) = (Listing::of(&api, vhost, record).await?, self.clients_of(vhost).await);
             match listing.direct_clients(&relayed) {
                 direct if force || direct.is_empty() => break (listing, relayed, direct),
@@ -288,20 +322,13 @@ impl Admin {
         };
         let export = api.get("definitions").await?;
         check_rights(&export, vhost, &api.source.user)?;
+        let mut listing = listing.with_bindings(&api, vhost).await?;
+        count(&api, vhost, &mut listing).await?;
+        let switch = ways::of(vhost, record, (&listing, &export), follow);
+        let switch = switch.map_err(|reason| refused(format!("vhost '{vhost}': {reason}")))?;
         self.copy_definitions((vhost, &mut record.clone()), &export, &listing, true).await?;
         self.copy_definitions((vhost, record), &export, &listing, false).await?;
-        count(&api, (vhost, record), &mut listing).await?;
-        record.switch =
-            Switch { clients: relayed.iter().map(describe_own).chain(direct).collect(), ..Switch::default() };
-        for queue in listing.shared_queues() {
-            let name = text(queue, "name");
-            let may_look = findings::messages(queue) > 0
-                && !findings::is_below(queue, "delivery-limit", findings::DELIVERY_LIMIT_MIN);
-            let is_timed = findings::may_be_timed(queue)
-                && (setting(queue, "message-ttl").is_some() || (may_look && api.does_head_expire(vhost, name).await?));
-            let account = Account { had_consumers: findings::is_consumed(queue), is_timed, ..Account::default() };
-            record.switch.queues.extend((account != Account::default()).then(|| (name.to_owned(), account)));
-        }
+        record.switch = Switch { clients: relayed.iter().map(describe_own).chain(direct).collect(), ..switch };
         Ok(findings::bytes(&listing))
     }
 
@@ -418,11 +445,8 @@ impl Admin {
                 notes.extend(record.switch.permissions.values().map(|set| format!("is being put back: {}", json(set))));
             }
             if record.switch.pause_ms.is_some() {
-                let failed = self
-                    .list_bridges()
-                    .await
-                    .into_iter()
-                    .filter(|one| one.bridge.vhost == *vhost && one.is_down() && !one.bridge.is_mover());
+                let failed =
+                    self.list_bridges().await.into_iter().filter(|one| one.bridge.vhost == *vhost && one.is_down());
                 notes.extend(failed.map(|one| {
                     format!("{} '{}' fails here: {}", one.bridge.component(), one.bridge.name, one.status.reason)
                 }));
@@ -433,7 +457,7 @@ impl Admin {
             let mut row = row_of(vhost, &record, &clients);
             row.notes.extend(notes);
             if record.stage == Stage::Relaying {
-                match Listing::of(&Api::new(record.source.clone(), &self.migrations.tls), vhost, &record).await {
+                match async { Listing::of(&self.migrations.api(&record)?, vhost, &record).await }.await {
                     Ok(listing) => (row.direct, row.queues) = (listing.direct_clients(&clients), backlogs(&listing)),
                     Err(failure) => row.notes.push(failure.text),
                 }
@@ -448,23 +472,27 @@ pub(super) fn refused(text: impl Into<String>) -> Failure {
     Failure::new(Cause::Invalid, text)
 }
 
-async fn open_probe(api: &Api, vhost: &str, record: &Migration) -> Result<Probe, Failure> {
-    Probe::open(record, vhost, &api.tls).await.map_err(|reason| Failure::new(Cause::Unavailable, reason))
-}
-
 /// Makes a listing's figures exact, as far as that changes nothing.
-async fn count(api: &Api, (vhost, record): (&str, &Migration), listing: &mut Listing) -> Result<(), Failure> {
-    let mut probe = open_probe(api, vhost, record).await?;
+async fn count(api: &Api, vhost: &str, listing: &mut Listing) -> Result<(), Failure> {
+    let mut probe = api.open(vhost).await?;
     listing.count(&mut probe, |queue| setting(queue, "expires").is_none()).await?;
     drop(timeout(source::TIMEOUT, probe.close()).await);
     Ok(())
 }
 
-/// Refuses unless the migration's administrator may read all queues of the vhost.
+/// Refuses unless the migration's administrator may read all queues of the vhost, and publish to them.
 fn check_rights(export: &Value, vhost: &str, user: &str) -> Result<(), Failure> {
     let own = |section: &str| items(&export[section]).iter().filter(move |entry| entry["vhost"] == vhost);
-    let read = own("permissions").find(|set| set["user"] == user).map(|set| Permission::new("", "", text(set, "read")));
-    if read.is_some_and(|read| own("queues").all(|queue| read.allows(Access::Read, text(queue, "name")))) {
+    let granted = own("permissions")
+        .find(|set| set["user"] == user)
+        .map(|set| Permission::new("", text(set, "write"), text(set, "read")));
+    let reads_all = |granted: &Permission| {
+        own("queues")
+            .map(|queue| text(queue, "name"))
+            .chain(["amq.direct"])
+            .all(|name| granted.allows(Access::Read, name))
+    };
+    if granted.is_some_and(|granted| reads_all(&granted) && granted.allows(Access::Write, "amq.default")) {
         return Ok(());
     }
     Err(refused(format!(
@@ -486,22 +514,33 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> Migrat
     let (switch, stage) = (&record.switch, record.stage);
     let back: BTreeSet<String> = clients.iter().map(describe_own).collect();
     let queue = |(name, account): (&String, &Account)| {
-        let remark = match account {
-            Account { is_timed: true, moved: 0, .. } => "its messages expire at the source, and move on from there",
-            Account { found, moved, left, .. } if stage == Stage::Done && moved + left < *found => {
-                "the missing messages have expired, or were taken or dropped at the source"
+        let (found, moved, left) = (account.found, account.moved.count, account.left);
+        let shovel = format!("the shovel '{}'", shovel_name(name));
+        let remark = match account.way {
+            way if way.is_collected() => {
+                format!("{shovel} brings what is at the source or arrives there, until you delete it")
             }
-            Account { is_overtaken: true, .. } if stage.is_open() => "new messages may have overtaken old ones",
-            _ => "",
+            Way::Followed if stage != Stage::Done || left > 0 => {
+                format!("its messages follow by {shovel}, behind new ones")
+            }
+            _ if needs_shovel(account) => format!("what was left follows by {shovel}, and may have repeats"),
+            Way::Copied if stage.has_moved() && moved < found => {
+                "the missing messages have expired at the source".to_owned()
+            }
+            _ => String::new(),
         };
-        let Account { found, moved, left, .. } = *account;
-        MovedRow { queue: name.clone(), found, moved, left, remark: remark.to_owned() }
+        MovedRow { queue: name.clone(), found, moved, left, remark }
     };
     let next = match stage {
         Stage::Relaying => "Next: point the applications at this cluster, and then run `warrenctl migrate switch`.",
-        Stage::Copying | Stage::Locking | Stage::Unlocking { .. } | Stage::Moving => "This step ends by itself.",
+        Stage::Copying | Stage::Locking | Stage::Unlocking { .. } | Stage::Moving | Stage::Opening => {
+            "This step ends by itself."
+        }
         Stage::Aborted => "Clients are still relayed. Point them at the source, and then delete the virtual host here.",
-        Stage::Draining => "This cluster serves the virtual host. Keep the source running until the state is `done`.",
+        Stage::Releasing => "This cluster serves the virtual host. Keep the source running until the state is `done`.",
+        Stage::Done if switch.queues.values().any(needs_shovel) => {
+            "The migration has ended. Keep the source running while `warrenctl shovel_status` shows a shovel that needs it."
+        }
         Stage::Done => "The migration has ended. The source is no longer used.",
     };
     MigrationRow {
@@ -513,7 +552,7 @@ fn row_of(vhost: &str, record: &Migration, clients: &[ConnectionInfo]) -> Migrat
         direct: Vec::new(),
         missing: switch.clients.difference(&back).filter(|_| stage.is_open()).cloned().collect(),
         notes: Some(&switch.failure).filter(|failure| !failure.is_empty()).into_iter().cloned().collect(),
-        queues: switch.queues.iter().filter(|_| stage.has_moved()).map(queue).collect(),
+        queues: switch.queues.iter().filter(|_| stage == Stage::Moving || stage.has_moved()).map(queue).collect(),
         next: next.to_owned(),
     }
 }

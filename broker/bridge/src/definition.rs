@@ -87,9 +87,13 @@ impl Bridge {
         }
     }
 
-    /// Whether it is a shovel that a migration runs.
-    pub fn is_mover(&self) -> bool {
-        self.key.starts_with(crate::migration::MOVER)
+    /// Whether it may take its messages from another broker.
+    pub(crate) fn has_remote_source(&self) -> bool {
+        let uris = match &self.job {
+            Job::Shovel(shovel) => &shovel.source.uris,
+            Job::Link(link) => &link.upstream.uris,
+        };
+        uris.iter().any(|uri| !uri.host.is_empty())
     }
 
     /// The name under which other brokers list the bridge's connections.
@@ -119,8 +123,7 @@ pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
     let mut bridges = Vec::new();
     // Until a vhost has moved here, its bridges run on the broker that it comes from.
     for vhost in catalog.vhosts().filter(|vhost| catalog.stage(&vhost.name).has_moved()) {
-        let movers = crate::migration::movers(catalog, &vhost.name);
-        for parameter in catalog.parameters_of(&vhost.name, SHOVEL).map(|set| &**set).chain(&movers) {
+        for parameter in catalog.parameters_of(&vhost.name, SHOVEL) {
             let mut fields = Fields::of(parameter);
             let job = Job::Shovel(Box::new(Shovel::read(&mut fields)));
             bridges.push(Bridge::new(parameter, &fields.finish(), job));

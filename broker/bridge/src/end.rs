@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
+use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Value};
@@ -158,6 +159,20 @@ impl End {
             }
         }
         Ok(())
+    }
+
+    /// See [`Remote::poll`].
+    pub(crate) fn poll(&self) {
+        if let Side::Remote(remote) = &self.side {
+            remote.poll();
+        }
+    }
+
+    /// See [`Remote::repeat`].
+    pub(crate) fn repeat(&self, method: Method, period: Duration) {
+        if let Side::Remote(remote) = &self.side {
+            remote.repeat(method, period);
+        }
     }
 
     /// Waits until there may be new events, room or a failure.

@@ -3,18 +3,21 @@
 //! [`warren_core::metadata::migration`] has the record and its stages. `warren_admin` performs the decisions.
 
 use serde_json::json;
+use warren_client::Connection;
 use warren_codec::uri::Uri;
-use warren_core::metadata::migration::Migration;
-use warren_core::metadata::{Catalog, GROUP, Kind, Parameter};
+use warren_core::metadata::Parameter;
+use warren_core::metadata::migration::{Account, Source};
 use warren_core::name::{VhostName, percent_encode};
-use warren_proto::record::Origin;
+use warren_proto::tls::Settings;
 
-pub use self::probe::Probe;
+pub use self::copier::Copier;
+pub use self::probe::{Counted, Probe};
 pub use self::relay::Relays;
-use crate::port::{Message, Result};
-use crate::pump::offset_of;
+use crate::definition::SHOVEL;
 pub use crate::remote::connect;
+use crate::remote::{client_properties, dial_as};
 
+mod copier;
 pub mod driver;
 mod frames;
 mod probe;
@@ -22,54 +25,45 @@ mod relay;
 
 /// The property by which the source tells a relayed client from others. Its value is the client's address.
 pub const RELAYED: &str = "warren_relay";
-/// The component in the keys of movers. No parameter of that component is read.
-pub(crate) const MOVER: &str = "migration";
 /// How long one of the source's nodes has to accept a connection, before the next is tried.
 const CONNECT_MS: u64 = 3_000;
 
-/// The name of the shovel that moves this queue.
-pub fn mover_name(queue: &str) -> String {
-    format!("migrate:{queue}")
+/// A user of the source, and the password.
+pub type Login<'a> = (&'a str, &'a str);
+
+/// The name of the shovel that moves what the switch has left in this queue.
+pub fn shovel_name(queue: &str) -> String {
+    format!("migrate:{}", &queue[..queue.floor_char_boundary(240)])
 }
 
-/// The shovels that a migration wants, as parameters.
-pub(crate) fn movers(catalog: &Catalog, vhost: &VhostName) -> Vec<Parameter> {
-    let Some(migration) = catalog.migration(vhost) else { return Vec::new() };
-    let mover = |queue: &String| {
-        let is_stream = catalog.queue(vhost, queue)?.kind == Kind::Stream;
-        let value = json!({
-            "src-uri": uris(migration, vhost),
-            "src-queue": queue,
-            "src-predeclared": true,
-            "src-consumer-args": if is_stream { json!({"x-stream-offset": "first"}) } else { json!({}) },
-            "dest-protocol": "local",
-            "dest-uri": format!("amqp:///{}", percent_encode(vhost)),
-            "dest-queue": queue,
-            "dest-predeclared": true,
-            "reconnect-delay": 1,
-        });
-        let (vhost, component, name) = (vhost.clone(), MOVER.to_owned(), mover_name(queue));
-        Some(Parameter { vhost, component, name, value: value.to_string(), ..Parameter::default() })
-    };
-    let wanted = migration.switch.queues.iter().filter(|(_, account)| account.has_mover);
-    wanted.filter_map(|(queue, _)| mover(queue)).collect()
-}
-
-/// Has the queue count a mover's message. Each mover of a stream reads it from its beginning, so the stream here is told
-/// the message's offset, and drops what it has.
-pub(crate) fn mark(message: &mut Message, is_stream: bool) -> Result<()> {
-    message.note.get_or_insert_default().is_migrated = true;
+/// That shovel. It deletes itself once the backlog has moved, unless more messages may come.
+pub fn shovel(
+    source: &Source,
+    login: Login<'_>,
+    (vhost, queue): (&VhostName, &str),
+    account: &Account,
+    is_stream: bool,
+) -> Parameter {
+    let mut value = json!({
+        "src-uri": uris(source, login, vhost),
+        "src-queue": queue,
+        "src-predeclared": true,
+        "src-delete-after": if is_stream || account.way.is_collected() { "never" } else { "queue-length" },
+        "dest-protocol": "local",
+        "dest-uri": format!("amqp:///{}", percent_encode(vhost)),
+        "dest-queue": queue,
+    });
     if is_stream {
-        // No queue has the number of the metadata's group.
-        message.origin = offset_of(message)?.map(|offset| Origin::forwarded(GROUP, offset));
+        let offset = if account.moved.count == 0 { json!("first") } else { json!(account.moved.mark) };
+        value["src-consumer-args"] = json!({"x-stream-offset": offset});
     }
-    Ok(())
+    let (vhost, component, name) = (vhost.clone(), SHOVEL.to_owned(), shovel_name(queue));
+    Parameter { vhost, component, name, value: value.to_string(), ..Parameter::default() }
 }
 
-/// The URIs with which the source's administrator opens the vhost.
-fn uris(migration: &Migration, vhost: &str) -> Vec<String> {
-    let source = &migration.source;
-    let [user, password, vhost] = [&source.user, &source.password, vhost].map(percent_encode);
+/// The URIs with which a user opens the vhost at the source.
+fn uris(source: &Source, (user, password): Login<'_>, vhost: &str) -> Vec<String> {
+    let [user, password, vhost] = [user, password, vhost].map(percent_encode);
     let with_login = |uri: &String| {
         let (place, query) = uri.split_once('?').unwrap_or((uri, ""));
         let place = place.replacen("://", &format!("://{user}:{password}@"), 1);
@@ -78,6 +72,21 @@ fn uris(migration: &Migration, vhost: &str) -> Vec<String> {
     source.amqp.iter().map(with_login).collect()
 }
 
-fn parsed_uris(migration: &Migration, vhost: &str) -> Vec<Uri> {
-    uris(migration, vhost).iter().filter_map(|uri| Uri::parse(uri, "").ok()).collect()
+fn parsed_uris(source: &Source, login: Login<'_>, vhost: &str) -> Vec<Uri> {
+    uris(source, login, vhost).iter().filter_map(|uri| Uri::parse(uri, "").ok()).collect()
+}
+
+/// Opens the vhost as the source's administrator, on the first of its nodes that answers.
+pub async fn open(source: &Source, password: &str, vhost: &str, tls: &Settings) -> Result<Connection, String> {
+    let mut properties = client_properties("Migration to Warren");
+    // If the source's address leads to this cluster, its relay refuses the connection.
+    properties.insert(RELAYED, "");
+    let mut failure = "the source has no port for AMQP 0-9-1".to_owned();
+    for uri in parsed_uris(source, (&source.user, password), vhost) {
+        match dial_as(&uri, tls, properties.clone()).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => failure = format!("{}: {}", uri.shown, error.text),
+        }
+    }
+    Err(failure)
 }

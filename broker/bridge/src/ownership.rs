@@ -265,12 +265,10 @@ fn weight(number: u64, node: NodeId) -> u64 {
     mix(mix(number ^ mix(node)))
 }
 
-/// Whether a bridge stays with its owner until that drains or goes. Another broker's queue may be auto-delete, which a
-/// passive declaration does not show, and would then go with the shovel's consumer.
+/// Whether a bridge stays with its owner until that drains or goes. Another broker's queue may be auto-delete without the
+/// shovel's user being allowed to find that out, and would then go with the shovel's consumer.
 fn is_sticky(bridge: &Bridge) -> bool {
-    let is_remote_queue =
-        |source: &Address| source.queue.is_some() && source.uris.iter().any(|uri| !uri.host.is_empty());
-    !bridge.is_mover() && matches!(&bridge.job, Job::Shovel(shovel) if is_remote_queue(&shovel.source))
+    bridge.has_remote_source() && matches!(&bridge.job, Job::Shovel(shovel) if shovel.source.queue.is_some())
 }
 
 /// Whether `former` has a queue or a binding of its own at its source, which its successor does not use.

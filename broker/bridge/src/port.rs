@@ -16,6 +16,8 @@ pub use self::local::Local;
 mod local;
 
 const CANCELLED: &str = "the consumer was cancelled: its queue may be deleted";
+/// In place of a reply code: a delivery cannot be decoded.
+const UNREADABLE: u16 = 1;
 
 /// The buffers of one end. No method waits, and the end's broker gets commands and publishes in their order.
 pub trait Port {
@@ -120,6 +122,7 @@ impl Error {
         match error {
             Client::ConnectionClosed(code, text) | Client::ChannelClosed(code, text) => Self::of_peer(code, &text),
             Client::Cancelled(_) => Self::new(CANCELLED),
+            Client::Delivery(..) => Self { code: UNREADABLE, text: error.to_string() },
             Client::Closed => Self::new("the connection was closed"),
             Client::Silent { .. } => Self::new("missed heartbeats"),
             other => std::error::Error::source(&other).unwrap_or(&other).into(),
@@ -142,6 +145,11 @@ impl Error {
     /// Whether a queue seems to be deleted. RabbitMQ has the same code, with another text, if the queue's node is down.
     pub(crate) fn is_queue_gone(&self) -> bool {
         self.text.ends_with(CANCELLED) || (self.is(ReplyCode::NotFound) && self.text.contains("no queue"))
+    }
+
+    /// Whether a message of the source will make each further attempt fail too.
+    pub(crate) fn is_of_message(&self) -> bool {
+        self.code == UNREADABLE || self.is(ReplyCode::ContentTooLarge)
     }
 
     pub(crate) fn at(self, place: &str) -> Self {

@@ -25,6 +25,9 @@ mod sender;
 
 /// The consumer's argument and the message's header with a position in a stream.
 pub(crate) const STREAM_OFFSET: &str = "x-stream-offset";
+const DELIVERY_COUNT: &str = "x-delivery-count";
+/// Far below RabbitMQ's default delivery limit of 20.
+const STRIKES_MAX: u8 = 3;
 /// After so many messages, other bridges get a turn.
 const TURN_MESSAGES_MAX: usize = 256;
 /// How long a federated queue's pump keeps its consumer, a message or an acknowledgement while there is no demand.
@@ -56,27 +59,14 @@ pub struct Memory {
 pub struct Caution {
     /// A message has made an end fail, and nothing was confirmed since. So only one is prefetched.
     pub(crate) suspects_message: bool,
-    /// Only for a migration's mover: its recent failures of any kind. It prefetches less and less, and gives up long
-    /// before the default limit of 20 destroys a message.
-    pub(crate) strikes: Option<u8>,
+    /// The pumps in a row that have failed on their first message, although another broker counts its deliveries.
+    strikes: u8,
 }
 
 impl Caution {
-    const STRIKES_MAX: u8 = 6;
-
-    fn prefetch(self, usual: u16) -> u16 {
-        self.strikes.map_or(usual, |strikes| (usual >> (2 * strikes)).max(1))
-    }
-
-    /// A pump has ended that has `moved` so many messages with this `prefetch`.
-    fn on_end(&mut self, moved: u64, prefetch: u16, suspects_message: bool) {
-        self.suspects_message |= suspects_message;
-        self.strikes =
-            self.strikes.map(|count| if moved < prefetch.into() { count + 1 } else { count.saturating_sub(1) });
-    }
-
+    /// Whether further attempts would only use up a message's delivery limit.
     pub(crate) fn gives_up(self) -> bool {
-        self.strikes >= Some(Self::STRIKES_MAX)
+        self.strikes >= STRIKES_MAX
     }
 }
 
@@ -110,6 +100,8 @@ pub struct Pump {
     /// When the messages were done that are not acknowledged yet, by delivery tag.
     unacked: BTreeMap<u64, u64>,
     last_tag: u64,
+    /// Whether another broker has said that it counts the deliveries of the first message.
+    is_counted: bool,
     /// The offset after that of the last delivery from a stream.
     next_offset: Option<u64>,
     /// The source's ready messages, and when they were counted.
@@ -141,8 +133,7 @@ enum Request {
 }
 
 impl Pump {
-    pub fn new(mut plan: Plan, mut memory: Memory) -> Self {
-        plan.consumer.prefetch = memory.caution.prefetch(plan.consumer.prefetch);
+    pub fn new(plan: Plan, mut memory: Memory) -> Self {
         if let DeleteAfter::Count(count) = plan.delete_after {
             memory.checkpoint.remaining.get_or_insert(count);
         }
@@ -155,6 +146,7 @@ impl Pump {
             request: None,
             unacked: BTreeMap::new(),
             last_tag: 0,
+            is_counted: false,
             next_offset: memory.checkpoint.offset,
             backlog: None,
             is_idle: false,
@@ -181,7 +173,9 @@ impl Pump {
             let may_be_undecodable =
                 source.view().is_none() && self.backlog.is_none_or(|(ready, _)| ready > 0) && self.last_tag == 0;
             let suspects_message = result.is_err() && (source.check().is_ok() || may_be_undecodable);
-            self.memory.caution.on_end(self.forwarded, self.plan.consumer.prefetch, suspects_message);
+            let Caution { suspects_message: suspected, strikes } = self.memory.caution;
+            let strikes = if self.forwarded > 0 { 0 } else { strikes + u8::from(result.is_err() && self.is_counted) };
+            self.memory.caution = Caution { suspects_message: suspected || suspects_message, strikes };
             self.acknowledge(source, 0)?;
         }
         result
@@ -268,6 +262,7 @@ impl Pump {
             }
             match source.next_event() {
                 Some(Event::Delivered(mut message)) if message.tag > self.last_tag => {
+                    self.is_counted |= self.last_tag == 0 && source.view().is_none() && delivery_count(&message) > 0;
                     (self.last_tag, self.is_idle) = (message.tag, false);
                     if !edit(&mut message)? {
                         self.unacked.insert(message.tag, input.now_ms);
@@ -427,21 +422,8 @@ pub(crate) fn offset_of(message: &Message) -> Result<Option<u64>> {
     Ok(message.headers()?.get(STREAM_OFFSET).and_then(|offset| offset.as_i64()?.try_into().ok()))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_mover_that_always_fails_uses_up_no_default_delivery_limit() {
-        for moves in [0, 1, 10, 100, 999] {
-            let (mut caution, mut failures) = (Caution { suspects_message: false, strikes: Some(0) }, vec![0; 3_000]);
-            while !caution.gives_up() && !failures.is_empty() {
-                let prefetch = caution.prefetch(1_000);
-                failures.drain(..moves.min(failures.len()));
-                failures.iter_mut().take(prefetch.into()).for_each(|count| *count += 1);
-                assert!(failures.iter().all(|count| *count < 10), "with {moves} messages for each attempt");
-                caution.on_end(moves as u64, prefetch, false);
-            }
-        }
-    }
+/// How many failed deliveries a quorum queue has counted for a message.
+pub(crate) fn delivery_count(message: &Message) -> u64 {
+    let headers = (message.is_repeat && message.may_have(DELIVERY_COUNT)).then(|| message.headers().ok()).flatten();
+    headers.and_then(|headers| headers.get(DELIVERY_COUNT)?.as_i64()?.try_into().ok()).unwrap_or(0)
 }

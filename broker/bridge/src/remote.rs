@@ -10,16 +10,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use warren_client::{self as client, CHANNEL, Connection, methods};
 use warren_codec::amqp091::{Method, ShortStr, put_content};
 
 pub use self::dial::connect;
 pub(crate) use self::dial::{FRAME_MAX, Options, Tenant, client_properties, dial, dial_as};
+use self::polling::Polling;
 use crate::port::{Command, Consumer, Error, Event, Message, Result};
 use crate::supervisor::SocketPermit;
 
 mod dial;
+mod polling;
 mod tls;
 
 /// The socket is not read while the owner has not taken so many bytes of events.
@@ -59,6 +61,7 @@ struct Inbox {
     /// The owner takes no more events.
     is_closing: bool,
     failure: Option<Error>,
+    polling: Option<Polling>,
 }
 
 impl Remote {
@@ -108,7 +111,31 @@ impl Remote {
         self.shared.wake_task.notify_one();
     }
 
+    /// From now on, [`Command::Consume`] makes this end poll the queue, of which it then is no consumer.
+    pub(crate) fn poll(&self) {
+        self.shared.inbox.borrow_mut().polling = Some(Polling::default());
+    }
+
+    /// Sends a method that has no answer once in each `period`, for as long as the end is in use.
+    pub(crate) fn repeat(&self, method: Method, period: Duration) {
+        let shared = Rc::downgrade(&self.shared);
+        actix_rt::spawn(async move {
+            loop {
+                sleep(period).await;
+                let Some(shared) = shared.upgrade().filter(|shared| shared.inbox.borrow().is_in_use()) else { return };
+                shared.connection.borrow_mut().send(&method);
+                shared.wake_task.notify_one();
+            }
+        });
+    }
+
     pub(crate) fn command(&mut self, command: Command) {
+        let is_done = self.shared.inbox.borrow_mut().polling.as_mut().is_some_and(|polling| polling.obey(&command));
+        if is_done {
+            self.shared.inbox.borrow_mut().push(Event::Answered { ready: 0, consumers: 0 });
+            self.shared.wake_task.notify_one();
+            return;
+        }
         let method = match command {
             Command::Consume(Consumer { queue, tag, arguments, prefetch, .. }) => {
                 self.send(&methods::qos(prefetch));
@@ -199,9 +226,11 @@ impl Shared {
             self.inbox.borrow_mut().fill(&mut self.connection.borrow_mut())?;
             self.wake_owner.notify_one();
             let turn = poll_fn(|cx| self.connection.borrow_mut().socket.poll_turn(cx, self.inbox.borrow().has_room()));
+            let resumes_at = self.inbox.borrow().polling.as_ref().and_then(|polling| polling.resumes_at);
             tokio::select! {
                 biased;
                 turned = turn => turned?,
+                () = async { sleep_until(resumes_at.unwrap_or_else(Instant::now)).await }, if resumes_at.is_some() => {}
                 () = self.wake_task.notified() => {}
             }
         }
@@ -218,13 +247,19 @@ impl Inbox {
                     self.push(if is_ack { Event::Confirmed(tag, multiple) } else { Event::Refused(tag, multiple) });
                 }
                 Ok(client::Event::BodyStart(_)) => {}
-                Ok(client::Event::Message) => self.push(event_of(std::mem::take(&mut connection.message))),
+                Ok(client::Event::Message) => {
+                    self.polling.iter_mut().for_each(|polling| polling.on_answer(Some(connection.message.tag)));
+                    self.push(event_of(std::mem::take(&mut connection.message)));
+                }
                 Ok(client::Event::Reply(reply)) => match *reply {
                     Method::ConnectionCloseOk {} => return Err(Closed),
                     reply if self.awaited == Some(reply.id()) => (self.awaited, self.reply) = (None, Some(Ok(reply))),
                     Method::QueueDeclareOk { message_count, consumer_count, .. } => {
-                        self.push(Event::Answered { ready: message_count.into(), consumers: consumer_count.into() });
+                        let consumers =
+                            consumer_count + u32::from(self.polling.as_ref().is_some_and(Polling::is_active));
+                        self.push(Event::Answered { ready: message_count.into(), consumers: consumers.into() });
                     }
+                    Method::BasicGetEmpty { .. } => self.polling.iter_mut().for_each(|polling| polling.on_answer(None)),
                     Method::BasicConsumeOk { .. } | Method::BasicCancelOk { .. } => {
                         self.push(Event::Answered { ready: 0, consumers: 0 });
                     }
@@ -237,7 +272,16 @@ impl Inbox {
                 Err(error) => return Err(error),
             }
         }
+        if self.is_in_use() {
+            self.polling.iter_mut().for_each(|polling| polling.ask(connection));
+        } else {
+            self.polling = None;
+        }
         Ok(())
+    }
+
+    fn is_in_use(&self) -> bool {
+        !self.is_closing && self.failure.is_none()
     }
 
     fn has_room(&self) -> bool {
@@ -260,9 +304,13 @@ impl Inbox {
     }
 }
 
-fn event_of(message: client::Message) -> Event {
+pub(crate) fn event_of(message: client::Message) -> Event {
     let client::Message { tag, redelivered: is_repeat, size, method, properties, body } = message;
-    let Some(Method::BasicDeliver { exchange, routing_key, .. }) = method else { return Event::Returned };
+    let Some(Method::BasicDeliver { exchange, routing_key, .. } | Method::BasicGetOk { exchange, routing_key, .. }) =
+        method
+    else {
+        return Event::Returned;
+    };
     if (body.len() as u64) < size {
         return Event::Oversized(size);
     }

@@ -54,7 +54,7 @@ impl Run {
         let (checkpoint, report) = (assignment.checkpoint(), Report::default());
         report.status().key.clone_from(&assignment.bridge.key);
         report.status().remaining = checkpoint.remaining;
-        let caution = Caution { suspects_message: false, strikes: assignment.bridge.is_mover().then_some(0) };
+        let caution = Caution::default();
         let (memory, recorded) = (watch::Sender::new(Memory { checkpoint, caution }), watch::Sender::new(checkpoint));
         Self { context, assignment, report, stop, memory, recorded, missing_queue: Notify::new() }
     }
@@ -112,10 +112,14 @@ impl Run {
             let result = contain_future(Box::pin(attempt)).await;
             let result = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
             let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else { return };
-            if self.memory.borrow().caution.gives_up() || (bridge.is_mover() && error.is(ReplyCode::ContentTooLarge)) {
+            if self.memory.borrow().caution.gives_up() || (error.is_of_message() && bridge.has_remote_source()) {
+                let restart = match bridge.job {
+                    Job::Shovel(_) => format!("restart_shovel -p '{}' '{}'", bridge.vhost, bridge.name),
+                    Job::Link(_) => format!("restart_federation_link {}", bridge.id()),
+                };
                 let reason = format!(
-                    "{}; it waits for `warrenctl restart_shovel -p '{}' '{}'`",
-                    error.text, bridge.vhost, bridge.name
+                    "{}; attempts could use up a delivery limit, so it waits for `warrenctl {restart}`",
+                    error.text
                 );
                 tracing::warn!(vhost = %bridge.vhost, bridge = name, reason, "a bridge has failed");
                 self.report.enter(State::Failed, &reason);

@@ -1,9 +1,12 @@
 //! What a shovel declares, and how it changes its messages.
 
-use warren_client::methods::{declaration, queue_binding, queue_deletion};
+use std::future::pending;
+use std::time::Duration;
+
+use warren_client::methods::{declaration, flagged_declaration, queue_binding, queue_deletion};
 use warren_codec::amqp091::{Method, ReplyCode, ShortStr, Table, Value};
 use warren_core::metadata::arguments::age_ms;
-use warren_core::metadata::{Checkpoint, Kind, StreamStart};
+use warren_core::metadata::{Checkpoint, Destination, Kind, StreamStart};
 use warren_runtime::clock;
 
 use crate::definition::{Address, Bridge, Job, Shovel};
@@ -15,11 +18,14 @@ use crate::run::{Connected, Run};
 
 /// A shovel's own queue goes by itself after a day without use, in case its source is down when the shovel is removed.
 const QUEUE_EXPIRES_MS: i64 = 24 * 3_600_000;
+/// Another broker does not tell when a binding goes with its exchange, so a shovel renews its own this often.
+const REBIND_PERIOD: Duration = Duration::from_secs(5);
 /// The role with which the source's errors begin.
 const SOURCE: &str = "source";
 
 pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<()> {
     let connected = run.unless_stopped(connect(run, dial, shovel)).await?;
+    let vhost = connected.source.uri.vhost.clone();
     let ends = [&connected.source, &connected.destination];
     let trace = trace(dial.context.cluster_name(), &run.assignment.bridge, shovel, ends);
     let declare_again = async {
@@ -29,14 +35,29 @@ pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Resul
             open_destination(dial, &shovel.destination).await?;
         }
     };
-    let (is_mover, is_stream) = (run.assignment.bridge.is_mover(), connected.plan.is_stream);
-    let edit = |message: &mut Message| {
-        if is_mover {
-            crate::migration::mark(message, is_stream)?;
+    let (queue, is_local) = (connected.plan.consumer.queue.clone(), connected.source.is_local());
+    let stay_bound = async {
+        let Some((_, exchange, key)) = shovel.subscription().filter(|_| is_local) else { return pending().await };
+        let mut routing = dial.context.routing_version.subscribe();
+        loop {
+            let (catalog, destination) = (dial.context.catalog(), Destination::Queue(queue.as_str().into()));
+            if !catalog.bindings_to(&vhost, &destination).any(|binding| *binding.source == *exchange) {
+                dial.open(SOURCE, &shovel.source.uris)
+                    .await?
+                    .call(queue_binding(&queue, &exchange, key.clone()))
+                    .await?;
+            }
+            routing.changed().await?;
         }
-        edit(shovel, &trace, message)
     };
-    run.pump(connected, edit, declare_again).await.inspect_err(|error| rewind_if_gone(run, error))
+    let beside = async {
+        tokio::select! {
+            failed = declare_again => failed,
+            failed = stay_bound => failed,
+        }
+    };
+    let edit = |message: &mut Message| edit(shovel, &trace, message);
+    run.pump(connected, edit, Box::pin(beside)).await.inspect_err(|error| rewind_if_gone(run, error))
 }
 
 /// Deletes a former definition's queue, or only its binding if the `successor` goes on with the queue.
@@ -68,6 +89,7 @@ pub(crate) async fn clean_up(
 async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected> {
     // The source comes first, so that the shovel's own queue does not expire while the destination is down.
     let mut source = dial.open(SOURCE, &shovel.source.uris).await?;
+    let mut nature = Nature::Other;
     let queue = match &shovel.source.queue {
         Some(queue) => {
             if run.memory.borrow().checkpoint.stream.is_some_and(|start| start.source == source_number(shovel))
@@ -79,15 +101,27 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
                     return Err(error);
                 }
             }
-            declare(dial, &mut source, queue, &shovel.source).await?.0
+            let (queue, _) = declare(dial, &mut source, queue, &shovel.source).await?;
+            if !source.is_local() {
+                nature = examine(&mut source, &queue, shovel.source.queue_arguments.clone()).await?;
+            }
+            queue
         }
         None => subscribe(run, dial, shovel, &mut source).await?,
     };
+    if nature == Nature::AutoDelete {
+        source.poll();
+        run.report.status().warning =
+            "its source queue is auto-delete, and would go with a consumer: the shovel polls \
+            it, and does not keep it from going with other consumers"
+                .to_owned();
+    }
     let destination = open_destination(dial, &shovel.destination).await?;
     let is_stream = match source.view() {
         Some(view) => view.queue(&source.uri.vhost, &queue).is_some_and(|queue| queue.kind == Kind::Stream),
         None => {
-            shovel.consumer_arguments.contains(STREAM_OFFSET)
+            nature == Nature::Stream
+                || shovel.consumer_arguments.contains(STREAM_OFFSET)
                 || Kind::of(&shovel.source.queue_arguments) == Kind::Stream
         }
     };
@@ -112,6 +146,43 @@ async fn connect(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Result<Connected
     Ok(Connected { source, destination, plan, demand: None })
 }
 
+/// What a shovel has to know about another broker's queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Nature {
+    Stream,
+    AutoDelete,
+    /// Or the shovel's user may not configure the queue.
+    Other,
+}
+
+/// Finds out what a queue that exists is. A passive declaration does not tell, but the refusal of another one does.
+async fn examine(source: &mut End, queue: &ShortStr, mut arguments: Table) -> Result<Nature> {
+    /// The arguments that streams have in common with other queues. They may be compared before the type.
+    const COMMON: [&str; 3] = ["x-max-length-bytes", "x-initial-cluster-size", "x-queue-leader-locator"];
+    let mut is_durable = true;
+    for _ in 0..COMMON.len() + 2 {
+        let refusal = match source.call(flagged_declaration(queue, Some(&arguments), (is_durable, false))).await {
+            Err(error) if error.is(ReplyCode::PreconditionFailed) => error.text,
+            Err(error) if !error.is(ReplyCode::AccessRefused) => return Err(error),
+            _ => break,
+        };
+        let quoted_after = |start: &str| refusal.split_once(start)?.1.split('\'').nth(1);
+        let (name, current) = (quoted_after("inequivalent arg ").unwrap_or_default(), quoted_after("but current is "));
+        match (name, current) {
+            ("auto_delete", _) => return Ok(Nature::AutoDelete),
+            ("durable", _) => is_durable = false,
+            ("x-queue-type", Some("stream")) | ("x-max-age", _) => return Ok(Nature::Stream),
+            _ if name.starts_with("x-stream-") => return Ok(Nature::Stream),
+            (_, Some(current)) if COMMON.contains(&name) => {
+                let value = current.parse().map_or_else(|_| current.to_owned().into(), Value::I64);
+                arguments.insert(ShortStr::cut(name), value);
+            }
+            _ => break,
+        }
+    }
+    Ok(Nature::Other)
+}
+
 /// See [`StreamStart::source`].
 fn source_number(shovel: &Shovel) -> u64 {
     let (places, stream) =
@@ -122,7 +193,7 @@ fn source_number(shovel: &Shovel) -> u64 {
 /// Forgets the offset in a remote stream that was deleted, because a new one of that name counts from 0 again.
 fn rewind_if_gone(run: &Run, error: &Error) {
     let is_remote = run.memory.borrow().checkpoint.stream.is_some_and(|start| start.group.is_none());
-    if is_remote && error.is_queue_gone() && error.text.starts_with(SOURCE) && !run.assignment.bridge.is_mover() {
+    if is_remote && error.is_queue_gone() && error.text.starts_with(SOURCE) {
         run.memory.send_modify(|memory| memory.checkpoint.offset = None);
     }
 }
@@ -195,9 +266,18 @@ async fn subscribe(run: &Run, dial: Dial<'_>, shovel: &Shovel, source: &mut End)
                 .map_err(|_| Error::new("its queue's name cannot be stored"))?;
         }
         // The stored name changes the bridge's definition, which restarts it.
-        return std::future::pending().await;
+        return pending().await;
     };
-    source.call(queue_binding(&queue, &exchange.unwrap_or_default(), routing_key.unwrap_or_default())).await?;
+    let (exchange, routing_key) = (exchange.unwrap_or_default(), routing_key.unwrap_or_default());
+    source.call(queue_binding(&queue, &exchange, routing_key.clone())).await?;
+    if !source.is_local() {
+        let seconds = REBIND_PERIOD.as_secs();
+        run.report.status().warning = format!(
+            "if exchange '{exchange}' is deleted and declared again, the shovel misses up to {seconds} s of its messages"
+        );
+        let (queue, arguments) = (queue.clone(), Table::new());
+        source.repeat(Method::QueueBind { queue, exchange, routing_key, no_wait: true, arguments }, REBIND_PERIOD);
+    }
     Ok(queue)
 }
 

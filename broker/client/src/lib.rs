@@ -37,6 +37,9 @@ pub enum Error {
     Frame(#[from] frame::Error),
     #[error("the server sent a method that cannot be read: {0}")]
     Method(#[from] method::Error),
+    /// The first field is the consumer's tag; empty for a get.
+    #[error("a message cannot be read: {1}")]
+    Delivery(String, method::Error),
     #[error("the server sent {0} out of turn")]
     Unexpected(&'static str),
     #[error("the peer only offers the mechanisms {0:.255}")]
@@ -248,7 +251,9 @@ impl Connection {
                     Some((_, tag, redelivered)) if self.expected == Expected::Method => {
                         (message.tag, message.redelivered, self.expected) = (tag, redelivered, Expected::Header);
                         if self.kept_bytes_max.is_some() {
-                            message.method = Some(decode(payload)?);
+                            let unreadable = |error| Error::Delivery(consumer_tag(payload), error);
+                            message.method =
+                                Some(Method::decode(&Bytes::copy_from_slice(payload)).map_err(unreadable)?);
                         }
                     }
                     _ => {
@@ -329,6 +334,11 @@ fn peek_tag(payload: &[u8]) -> Option<(u8, u64, bool)> {
         _ => return None,
     };
     Some((id, rest.try_get_u64().ok()?, rest.first()? & 1 != 0))
+}
+
+fn consumer_tag(payload: &[u8]) -> String {
+    let tag = payload.strip_prefix(&[0, 60, 0, DELIVER]).and_then(|rest| rest.get(1..=usize::from(*rest.first()?)));
+    String::from_utf8_lossy(tag.unwrap_or_default()).into()
 }
 
 fn decode(payload: &[u8]) -> Result<Method> {

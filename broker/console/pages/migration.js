@@ -12,7 +12,7 @@ const figure = (name, title, rank) => ({ name, title, rank, isNumber: true, valu
 const QUEUES = [
   { name: "queue", title: "Queue", value: ({ queue }) => queue, cell: ({ queue }) => html`<span class="name">${queue}</span>` },
   figure("found", "At the switch", 2),
-  figure("moved", "Moved"),
+  figure("moved", "Copied"),
   figure("left", "Left in RabbitMQ"),
   { name: "remark", title: "Remark", rank: 3, cell: ({ remark }) => remark },
 ];

@@ -11,7 +11,7 @@ use super::format::{Columns, Style, plain_lines};
 
 const PAUSE_S_MAX: u64 = 3_600;
 // The help names this default.
-const _: () = assert!(warren_admin_api::PAUSE_MS_DEFAULT == 4_000);
+const _: () = assert!(warren_admin_api::PAUSE_MS_DEFAULT == 30_000);
 
 pub(super) fn commands() -> Vec<Command> {
     let source = [
@@ -27,33 +27,33 @@ pub(super) fn commands() -> Vec<Command> {
         )
         .action(ArgAction::Append),
     ];
+    let follow =
+        arg("--follow=QUEUE", "A queue whose messages follow the switch by a shovel, behind new ones. Can be repeated")
+            .action(ArgAction::Append);
     let steps = [
         command("plan", "Changes nothing, and says what will not come along and how long the pause will be")
-            .args(source.clone()),
+            .args(source.clone())
+            .args([follow.clone()]),
         command(
             "start",
             "Copies the definitions, and from then on relays clients to RabbitMQ. Can be repeated to copy them \
              again",
         )
         .args(source),
-        command("status", "Who still connects directly, and what is left in each queue"),
-        command("switch", "Locks the virtual host in RabbitMQ, moves its messages, and opens it here")
-            .arg("--force", "Switches although clients still connect to RabbitMQ directly, and locks them out")
-            .typed(
-                "--max-pause=SECONDS (4)",
-                "Opens the virtual host after this time, even if backlogs are still being moved",
-                value_parser!(u64).range(..=PAUSE_S_MAX),
-            ),
-        command("finish", "Waits for the end of the migration, which comes by itself once RabbitMQ's queues are empty")
-            .arg(
-                "--now",
-                "Also moves the messages that wait to expire in retry queues. Their time to live starts again",
-            )
-            .arg(
-                "--force",
-                "Ends the migration at once and serves the virtual host here, whatever is left in RabbitMQ. Needs -p",
-            ),
-        command("abort", "Gives up before any message has moved, and leaves RabbitMQ as it was"),
+        command("status", "Who still connects directly, and what each queue has"),
+        command(
+            "switch",
+            "Locks the virtual host in RabbitMQ, copies its messages and opens it here, or else undoes all of that",
+        )
+        .args([follow])
+        .arg("--force", "Switches although clients still connect to RabbitMQ directly, and locks them out")
+        .typed(
+            "--max-pause=SECONDS (30)",
+            "Undoes the switch if it has not copied everything after this time",
+            value_parser!(u64).range(1..=PAUSE_S_MAX),
+        ),
+        command("abort", "Gives up before the switch is committed, and leaves RabbitMQ as it was"),
+        command("abandon", "For a RabbitMQ that is lost: serves the virtual host here with what it has. Needs -p"),
     ];
     let steps = steps.iter().map(Command::syntax);
     let migrate = command("migrate", "Moves all virtual hosts, or with -p one, in from a running RabbitMQ")

@@ -275,7 +275,7 @@ fn destructive_commands_send_the_fields_that_a_node_takes() {
         clear_user_limits u all, clear_policy p, clear_operator_policy p, clear_parameter c n, clear_global_parameter n, \
         delete_shovel s --force, delete_mqtt_session 1, delete_retained_message t, close_connection p why, \
         close_all_connections --global --limit 1 --per-connection-delay 1 why, close_all_user_connections u why, \
-        migrate start http://u:p@h --amqp amqp://h, migrate switch --force, migrate finish --now";
+        migrate start http://u:p@h --amqp amqp://h, migrate switch --force --follow q, migrate abandon";
     for line in lines.split(", ") {
         parse(&words(line), &[]).expect(line).request().check().expect(line);
     }

@@ -70,7 +70,7 @@ impl Node {
                     config.shovel.predeclared,
                     config.bridge.tls.clone(),
                 );
-                admin.start_migrations(&management.handle());
+                admin.start_migrations(&management.handle(), Arc::clone(&service.shared));
                 startup::complete(config);
             }
             let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), service.connections.clone()));

@@ -28,7 +28,7 @@ impl Admin {
         listing: &Listing,
         is_trial: bool,
     ) -> Result<Vec<String>, Failure> {
-        let mut document = document(vhost, record, export, listing, is_trial || record.stage.has_moved());
+        let mut document = document(vhost, record, export, listing, is_trial || record.stage == Stage::Moving);
         // The plan is made for a vhost that exists and takes changes.
         let latest = self.view.catalog();
         let revision = latest.migration(vhost).map_or(0, |known| known.revision);
@@ -79,6 +79,22 @@ impl Admin {
         }
         Ok(notes)
     }
+
+    /// Deletes all that can have messages in a vhost whose switch is undone, as a step of the migration.
+    pub(crate) async fn delete_copies(&self, vhost: &VhostName, record: &Migration) -> Result<(), Failure> {
+        let catalog = self.view.catalog();
+        let queues = catalog.queues(vhost).map(|queue| Change::DeleteQueue { group: queue.group });
+        let exchanges = catalog.exchanges(vhost).filter(|exchange| exchange.own_group().is_some()).map(|exchange| {
+            Change::DeleteExchange(DeleteExchange {
+                vhost: vhost.clone(),
+                name: exchange.name.clone(),
+                if_unused: false,
+            })
+        });
+        let planned =
+            |change| PlannedChange { change: record.fence(vhost, change), entry: "a copy".to_owned(), may_exist: true };
+        self.make(&Vec::from_iter(exchanges.chain(queues).map(planned))).await
+    }
 }
 
 /// Whether the user has come with a vhost that this cluster serves by now. The source no longer decides about it.
@@ -117,6 +133,12 @@ fn document(vhost: &str, record: &Migration, export: &Value, listing: &Listing, 
     let (queue_names, mut bindings) = (names(&queues, "name"), own("bindings"));
     bindings
         .retain(|binding| binding["destination_type"] != "queue" || queue_names.contains(text(binding, "destination")));
+    // The source does not tell in which order a consistent hash exchange was bound. This one is the most likely.
+    bindings.sort_by_cached_key(|binding| {
+        let name = text(binding, "destination");
+        let stem = name.trim_end_matches(|last: char| last.is_ascii_digit());
+        (stem.to_owned(), name.len(), name.to_owned())
+    });
     // That is how RabbitMQ exports a void argument, which matches any value of its header.
     let arguments = bindings.iter_mut().filter_map(|binding| binding["arguments"].as_object_mut()).flatten();
     arguments.filter(|(_, value)| **value == "undefined").for_each(|(_, value)| *value = Value::Null);

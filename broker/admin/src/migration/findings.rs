@@ -4,20 +4,23 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 use warren_bridge::definition::{SHOVEL, UPSTREAM};
+use warren_core::metadata::migration::{Source, Switch, Way};
 
 use super::source::{items, text};
-use super::survey::{Listing, number, setting};
+use super::survey::{DELIVERY_LIMIT_DEFAULT, Listing, delivery_limit, is_version_3, number, setting};
 
-/// The switch and each failure of a mover may count as a delivery. A lower limit than this leaves little room for them.
-pub(super) const DELIVERY_LIMIT_MIN: u64 = 5;
 /// What the estimate assumes: rough figures for both brokers on one machine of two cores.
 const SWITCH_MS: u64 = 700;
-const QUEUE_MS: u64 = 15;
+const QUEUE_MS: u64 = 5;
+const STREAM_MS: u64 = 500;
 const MESSAGES_PER_MS: u64 = 30;
 const BYTES_PER_MS: u64 = 30_000;
 /// What a stored message takes besides its body, with usual properties.
 const OVERHEAD_BYTES: u64 = 256;
-const PAUSE_MS_MAX: u64 = warren_admin_api::PAUSE_MS_DEFAULT;
+/// Queues that would make the pause longer than this are proposed to follow. Many clients try to connect for five seconds.
+const PAUSE_MS_SHORT: u64 = 4_000;
+/// So are queues whose messages would wait this long once more.
+const TIMER_MS_LONG: u64 = 60_000;
 /// A finding names no more objects than this.
 const NAMES_MAX: usize = 10;
 
@@ -33,28 +36,33 @@ pub(super) fn bytes(listing: &Listing) -> u64 {
     listing.shared_queues().map(|queue| number(queue, "message_bytes") + OVERHEAD_BYTES * messages(queue)).sum()
 }
 
-/// Whether clients take messages from the queue.
-pub(super) fn is_consumed(queue: &Value) -> bool {
-    let gets =
-        ["get", "get_no_ack", "get_empty"].map(|kind| &queue["message_stats"][format!("{kind}_details")]["rate"]);
-    // Only a worker that polls finds the queue empty.
-    number(queue, "consumers") > 0
-        || number(&queue["message_stats"], "get_empty") > 0
-        || gets.iter().any(|rate| rate.as_f64() > Some(0.0))
-}
-
-pub(super) fn is_below(queue: &Value, name: &str, min: u64) -> bool {
-    setting(queue, name).and_then(Value::as_u64).is_some_and(|value| value < min)
-}
-
-/// Whether the queue's messages only leave it as dead letters.
-pub(super) fn may_be_timed(queue: &Value) -> bool {
-    setting(queue, "dead-letter-exchange").is_some() && !is_consumed(queue)
+/// About how long a queue's messages take to copy, in milliseconds.
+fn copy_ms(queue: &Value) -> u64 {
+    let count = messages(queue);
+    let stream_ms = if queue["type"] == "stream" { STREAM_MS } else { 0 };
+    count.min(1) * QUEUE_MS + stream_ms + (count / MESSAGES_PER_MS).max(number(queue, "message_bytes") / BYTES_PER_MS)
 }
 
 /// The estimated pause, in milliseconds, and the findings. `export` has the source's definitions, which took `export_ms`.
-pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u64), user: &str) -> (u64, Vec<String>) {
-    let mut notes = Vec::new();
+/// `switch` is what a switch would do now, or why it would be refused.
+pub(super) fn of(
+    vhost: &str,
+    listing: &Listing,
+    (export, export_ms): (&Value, u64),
+    source: &Source,
+    switch: &Result<Switch, String>,
+) -> (u64, Vec<String>) {
+    let (user, mut notes) = (
+        &*source.user,
+        Vec::from_iter(switch.as_ref().err().map(|reason| format!("a switch would be refused now: {reason}"))),
+    );
+    let way = |queue: &Value| {
+        switch
+            .as_ref()
+            .ok()
+            .and_then(|switch| switch.queues.get(text(queue, "name")))
+            .map_or(Way::Copied, |account| account.way)
+    };
     let mut find = |objects: &[Value], field: &str, applies: &dyn Fn(&Value) -> bool, finding: &str| {
         let names: BTreeSet<&str> = objects.iter().filter(|one| applies(one)).map(|one| text(one, field)).collect();
         let mut shown: Vec<String> = names.iter().take(NAMES_MAX).map(|name| format!("'{name}'")).collect();
@@ -101,9 +109,6 @@ pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u
         "these users have other vhosts too; switch those together that one application uses",
     );
     let (queues, has) = (&listing.queues, |queue: &Value, name| setting(queue, name).is_some());
-    let is_retry = |queue: &Value| may_be_timed(queue) && has(queue, "message-ttl");
-    let ttl_ms =
-        queues.iter().filter(|queue| is_retry(queue)).filter_map(|queue| setting(queue, "message-ttl")?.as_u64()).max();
     find(
         queues,
         "name",
@@ -119,14 +124,14 @@ pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u
     find(
         queues,
         "name",
-        &|queue| is_below(queue, "expires", 5 * PAUSE_MS_MAX),
+        &|queue| setting(queue, "expires").and_then(Value::as_u64).is_some_and(|ms| ms < 5 * PAUSE_MS_SHORT),
         "queues may expire before their consumers are back",
     );
     find(
         queues,
         "name",
-        &|queue| is_below(queue, "delivery-limit", DELIVERY_LIMIT_MIN),
-        "the switch and each failure of a mover count against these low delivery limits",
+        &|queue| way(queue).is_followed(),
+        "these queues follow by shovels, so their new messages overtake the old ones",
     );
     find(
         queues,
@@ -134,20 +139,57 @@ pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u
         &|queue| queue["type"] == "stream",
         "streams are copied with offsets from 0 and with new times; offsets that readers have stored do not fit",
     );
+    find(queues, "name", &|queue| has(queue, "message-ttl"), "the time to live of moved messages starts again");
     find(
         queues,
         "name",
-        &|queue| has(queue, "message-ttl") && !is_retry(queue),
-        "the time to live of moved messages starts again",
+        &|queue| way(queue).is_collected(),
+        "the source may go on putting messages into these queues, so shovels collect them until you delete those",
+    );
+    let is_long_timer = |queue: &Value| {
+        setting(queue, "message-ttl").and_then(Value::as_u64) >= Some(TIMER_MS_LONG)
+            && has(queue, "dead-letter-exchange")
+    };
+    find(
+        queues,
+        "name",
+        &|queue| is_long_timer(queue) && messages(queue) > 0,
+        "messages wait to become dead letters, and will wait their whole time again; to avoid that, switch when these queues are empty",
+    );
+    if is_version_3(source) {
+        let limit = format!(
+            "quorum queues have no delivery limit in {}, and here one of {DELIVERY_LIMIT_DEFAULT}, after which a message is dropped or dead-lettered. To keep that away, give them a policy with \"delivery-limit\": -1 here after the switch",
+            source.version
+        );
+        find(queues, "name", &|queue| queue["type"] == "quorum" && delivery_limit(queue, source).is_none(), &limit);
+        find(
+            queues,
+            "name",
+            &|queue| has(queue, "dead-letter-exchange"),
+            "the counts in x-death begin again when a client publishes a message anew; an application that counts its retries so needs a header of its own, or has to reject the message",
+        );
+        find(
+            queues,
+            "name",
+            &|queue| has(queue, "ha-mode"),
+            "mirroring policies have no effect, because every durable queue is replicated",
+        );
+    }
+    let is_hashed = |exchange: &Value| {
+        let kind = exchange["arguments"].get("x-delayed-type").unwrap_or_else(|| &exchange["type"]);
+        kind == "x-consistent-hash" || (kind == "x-modulus-hash" && is_version_3(source))
+    };
+    find(
+        items(&listing.exchanges),
+        "name",
+        &is_hashed,
+        "the source does not tell in which order hash exchanges were bound. They are bound in the order of the queues' names and numbers; if that was another, keys go to other queues than before",
     );
     find(
-        queues,
+        items(&listing.exchanges),
         "name",
-        &is_retry,
-        &format!(
-            "retry queues empty themselves at the source, which must run for {} s after the switch",
-            ttl_ms.unwrap_or_default().div_ceil(1_000)
-        ),
+        &|exchange| is_version_3(source) && !exchange["arguments"]["hash-header"].is_null(),
+        "headers are hashed as in RabbitMQ 3.13 and later, which differs from earlier versions",
     );
     find(
         queues,
@@ -159,7 +201,7 @@ pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u
         items(&listing.exchanges),
         "name",
         &|exchange| exchange["type"] == "x-delayed-message",
-        "delayed messages cannot be read out, so the source must run until the last is due",
+        "delayed messages cannot be read out: the source must run until the last is due, and routes them by its own bindings",
     );
     find(
         &listing.parameters,
@@ -177,14 +219,29 @@ pub(super) fn of(vhost: &str, listing: &Listing, (export, export_ms): (&Value, u
         &is_nested,
         "an export loses the types within a binding's arrays and tables, so applications must bind these again",
     );
-    let count: u64 = listing.shared_queues().filter(|queue| !is_retry(queue)).map(messages).sum();
-    let lock_ms = SWITCH_MS + export_ms;
-    let filled = listing.shared_queues().filter(|queue| messages(queue) > 0).count() as u64;
-    let move_ms = lock_ms + filled * QUEUE_MS + (count / MESSAGES_PER_MS).max(bytes(listing) / BYTES_PER_MS);
-    if move_ms > PAUSE_MS_MAX {
-        let seconds = move_ms.div_ceil(1_000);
-        notes.push(format!("moving {count} messages takes about {seconds} s; unless --max-pause is as long, new messages overtake old ones"));
+    let mut copied = Vec::from_iter(listing.shared_queues().filter(|queue| !way(queue).is_followed()));
+    copied.sort_by_key(|queue| std::cmp::Reverse(copy_ms(queue)));
+    let pause_ms = SWITCH_MS + export_ms + copied.iter().map(|queue| copy_ms(queue)).sum::<u64>();
+    let (mut short_ms, mut options) = (pause_ms, String::new());
+    for queue in copied.iter().take(NAMES_MAX).filter(|queue| queue["auto_delete"] != true) {
+        if short_ms > PAUSE_MS_SHORT && copy_ms(queue) > PAUSE_MS_SHORT / 10 {
+            short_ms -= copy_ms(queue);
+            options += &format!(" --follow '{}'", text(queue, "name"));
+        }
+    }
+    if !options.is_empty() {
+        let seconds = short_ms.div_ceil(1_000);
+        notes.push(format!("`migrate switch{options}` would pause for about {seconds} s; new messages then overtake the old ones in those queues"));
+    }
+    if pause_ms > warren_admin_api::PAUSE_MS_DEFAULT {
+        notes.push(format!("copying all messages needs --max-pause {} or more", pause_ms.div_ceil(1_000)));
+    }
+    if is_version_3(source) {
+        notes.push(format!(
+            "RabbitMQ {} takes messages of up to 128 MiB; amqp.message_size_max is 16 MiB here unless you set it",
+            source.version
+        ));
     }
     notes.push("rabbitmq.conf, static shovels and tools that use the HTTP API do not come along; the source will see this cluster's addresses".to_owned());
-    (move_ms.min(PAUSE_MS_MAX.max(lock_ms)), notes)
+    (pause_ms, notes)
 }

@@ -1,30 +1,31 @@
 //! Runs a [`Driver`] for each migration that needs one, on the node that leads the metadata, and performs its steps.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix_rt::task::JoinHandle;
 use hyper::Method;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
-use warren_bridge::migration::Probe;
-use warren_bridge::migration::driver::{Driver, Step, Survey};
+use warren_admin_api::Cause;
+use warren_bridge::migration::driver::{Driver, Step, Survey, needs_shovel};
+use warren_bridge::migration::{self, Copier, Probe};
 use warren_core::metadata::migration::{Migration, Stage};
-use warren_core::metadata::{Change, SetPermissions};
+use warren_core::metadata::{Change, Kind, SetPermissions};
 use warren_core::name::VhostName;
 use warren_runtime::clock;
+use warren_runtime::session::host::Shared;
 
 use super::source::{Api, TIMEOUT, all, path};
-use super::survey::Listing;
-use super::{Progress, TICK, open_probe};
+use super::survey::{Listing, SHOVEL_USER};
+use super::{Progress, TICK};
 use crate::{Admin, Failure};
 
 /// The pause between surveys while no client waits, and after a failure.
 const SLOW_TICK: Duration = Duration::from_millis(500);
-/// How long a listing of the source is used once the vhost is open. The driver's quiet time spans several.
-const LISTING_AGE_MAX: Duration = Duration::from_secs(2);
 
-pub(super) async fn supervise(node: Admin) {
+pub(super) async fn supervise(node: Admin, shared: Arc<Shared>) {
     let (mut tasks, mut known) = (BTreeMap::<VhostName, JoinHandle<()>>::new(), Vec::new());
     loop {
         let stages: Vec<_> =
@@ -35,8 +36,10 @@ pub(super) async fn supervise(node: Admin) {
         tasks.retain(|_, task| !task.is_finished());
         for (vhost, _) in stages.iter().filter(|(_, stage)| Driver::is_needed(*stage) && node.metadata.leads()) {
             tasks.entry(vhost.clone()).or_insert_with(|| {
-                let api = Api::new(Default::default(), &node.migrations.tls);
-                let shell = Shell { node: node.clone(), vhost: vhost.clone(), api, probe: None, listing: None };
+                let api = Api::new(Default::default(), String::new(), &node.migrations.tls);
+                let (node, shared, vhost, id) =
+                    (node.clone(), Arc::clone(&shared), vhost.clone(), rand::random_range(1..u64::MAX >> 1));
+                let shell = Shell { node, shared, vhost, id, api, probe: None, listing: None, copier: None };
                 actix_rt::spawn(Box::pin(shell.run()))
             });
         }
@@ -47,20 +50,27 @@ pub(super) async fn supervise(node: Admin) {
 
 struct Shell {
     node: Admin,
+    shared: Arc<Shared>,
     vhost: VhostName,
+    /// See [`Driver::id`].
+    id: u64,
     api: Api,
     probe: Option<Probe>,
-    listing: Option<(Listing, Instant)>,
+    listing: Option<Listing>,
+    /// With the time at which its attempt began.
+    copier: Option<(Copier, u64)>,
 }
 
 impl Shell {
     async fn run(mut self) {
-        let (mut driver, node) = (Driver::default(), self.node.clone());
+        let (mut driver, node) = (Driver::new(self.id), self.node.clone());
         while let Some(record) = node.migration(&self.vhost)
             && Driver::is_needed(record.stage)
             && node.metadata.leads()
         {
-            self.api.source.clone_from(&record.source);
+            if self.copier.as_ref().is_some_and(|(_, began_ms)| !Driver::may_hold(&record, *began_ms)) {
+                self.end_copier(SLOW_TICK).await;
+            }
             let (now_ms, began) = (clock::now_ms(), Instant::now());
             let deadline_ms = driver.begin(&record, now_ms);
             let left = deadline_ms.map_or(Duration::MAX, |at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms)));
@@ -69,8 +79,7 @@ impl Shell {
                 _ => Ok(vec![driver.on_deadline(&record, clock::now_ms())]),
             };
             // Surveys take at most half of the time, however large the vhost is.
-            let mut pause =
-                began.elapsed().max(if record.stage.is_open() && !driver.has_waiting { SLOW_TICK } else { TICK });
+            let mut pause = began.elapsed().max(if record.switch.is_released { SLOW_TICK } else { TICK });
             match async { self.perform_all(&record, steps?).await }.await {
                 Ok(()) => driver.failure.clear(),
                 Err(failure) => {
@@ -90,27 +99,36 @@ impl Shell {
             }
         }
         node.migrations.progress().remove(self.vhost.as_str());
+        self.end_copier(SLOW_TICK).await;
         self.close_probe().await;
     }
 
     /// After a failure or a cancellation, the next survey begins with a new probe and a new listing.
     async fn survey(&mut self, record: &Migration) -> Result<Survey, Failure> {
-        let (probe, listing) = (self.probe.take(), self.listing.take());
-        if !record.stage.is_locked() {
-            let (listing, _) =
-                self.listing.insert((Listing::of(&self.api, &self.vhost, record).await?, Instant::now()));
-            return Ok(Survey { permissions: listing.permissions.clone(), ..Survey::default() });
+        if self.api.source != record.source {
+            self.api = self.node.migrations.api(record)?;
         }
+        if !record.stage.is_locked() {
+            self.close_probe().await;
+            return Ok(self
+                .listing
+                .insert(Listing::of(&self.api, &self.vhost, record).await?)
+                .begin_survey(&record.source));
+        }
+        let (probe, listing) = (self.probe.take(), self.listing.take());
         let mut probe = match probe {
             Some(probe) => probe,
-            None => open_probe(&self.api, &self.vhost, record).await?,
+            None => self.api.open(&self.vhost).await?,
         };
-        let mut listing = match (listing, record.stage) {
-            (Some(listing), Stage::Moving) => listing,
-            (Some(listing), Stage::Draining) if listing.1.elapsed() < LISTING_AGE_MAX => listing,
-            _ => (Listing::of(&self.api, &self.vhost, record).await?, Instant::now()),
+        // Nobody can declare a queue at the source meanwhile, and the definitions here are those of this listing.
+        let mut listing = match listing
+            .filter(|_| record.stage != Stage::Locking && self.copier.is_some() || record.stage == Stage::Moving)
+        {
+            Some(listing) => listing,
+            None => Listing::of(&self.api, &self.vhost, record).await?,
         };
-        let survey = self.node.survey((&self.vhost, record), &mut listing.0, &mut probe).await?;
+        let copier = self.copier.as_ref().map(|(copier, _)| copier);
+        let survey = self.node.survey((&self.vhost, record), &mut listing, (&mut probe, copier)).await?;
         (self.probe, self.listing) = (Some(probe), Some(listing));
         Ok(survey)
     }
@@ -140,10 +158,7 @@ impl Shell {
     }
 
     async fn perform(&mut self, record: &Migration, step: &Step) -> Result<(), Failure> {
-        if !matches!(step, Step::Store(_) | Step::Copy(_)) {
-            self.listing = None;
-        }
-        if matches!(step, Step::Close(_)) && record.stage == Stage::Locking {
+        if matches!(step, Step::Close(_)) {
             self.close_probe().await;
         }
         let Self { node, vhost, api, .. } = &*self;
@@ -152,7 +167,7 @@ impl Shell {
             Step::Store(next) => node.store_migration(vhost, Migration::clone(next)).await,
             Step::Copy(next) => {
                 let export = api.get("definitions").await?;
-                let (listing, _) = self.listing.as_ref().expect("a copy follows its survey");
+                let listing = self.listing.as_ref().expect("a copy follows its survey");
                 let mut next = Migration::clone(next);
                 node.copy_definitions((vhost, &mut next), &export, listing, false).await?;
                 node.store_migration(vhost, next).await
@@ -170,9 +185,63 @@ impl Shell {
                 all(permissions.iter().map(set)).await.map(drop)
             }
             Step::Close(names) => all(names.iter().map(|name| delete(path("connections", &[name])))).await.map(drop),
+            Step::Take(takes) => {
+                if self.copier.is_none() {
+                    let shared = (record.stage == Stage::Moving).then_some(&self.shared);
+                    let copier = Copier::start(api.open(vhost).await?.0, shared, vhost, self.id).await;
+                    self.copier = Some((
+                        copier.map_err(|reason| Failure::new(Cause::Unavailable, reason))?,
+                        record.switch.began_ms,
+                    ));
+                }
+                self.copier.iter().for_each(|(copier, _)| takes.iter().for_each(|take| copier.take(take.clone())));
+                Ok(())
+            }
+            Step::Acknowledge(originals) => {
+                if let Some((copier, _)) = &self.copier {
+                    originals.iter().for_each(|(queue, copied)| copier.acknowledge(queue.clone(), *copied));
+                }
+                self.end_copier(Duration::MAX).await;
+                Ok(())
+            }
+            Step::Clear(next) => {
+                node.delete_copies(vhost, record).await?;
+                node.store_migration(vhost, Migration::clone(next)).await
+            }
+            Step::Follow(next) => {
+                self.set_shovels(record, next).await?;
+                node.store_migration(vhost, Migration::clone(next)).await
+            }
             Step::Remove(bridge) => {
                 delete(path("parameters", &[&bridge.component, vhost, &bridge.name])).await.map(drop)
             }
+        }
+    }
+
+    /// The shovels outlive the migration, so they get a user of their own at the source, which can only read.
+    async fn set_shovels(&self, record: &Migration, next: &Migration) -> Result<(), Failure> {
+        let Self { node, vhost, api, .. } = self;
+        let queues = Vec::from_iter(next.switch.queues.iter().filter(|(_, account)| needs_shovel(account)));
+        if queues.is_empty() {
+            return Ok(());
+        }
+        // A frozen driver must not change the password of its successor's user.
+        let (user, password) = (format!("{SHOVEL_USER}{:x}", self.id), format!("{:x}", rand::random::<u128>()));
+        api.call(Method::PUT, &path("users", &[&user]), Some(json!({"password": password, "tags": ""}))).await?;
+        let permission = json!({"configure": "", "write": "", "read": ".*"});
+        api.call(Method::PUT, &path("permissions", &[vhost, &user]), Some(permission)).await?;
+        let catalog = node.view.catalog();
+        let set = async |(queue, account): (&String, _)| {
+            let is_stream = catalog.queue(vhost, queue).is_some_and(|queue| queue.kind == Kind::Stream);
+            let shovel = migration::shovel(&record.source, (&user, &password), (vhost, queue), account, is_stream);
+            node.submit(record.fence(vhost, Change::SetParameter(shovel))).await
+        };
+        all(queues.into_iter().map(set)).await.map(drop)
+    }
+
+    async fn end_copier(&mut self, within: Duration) {
+        if let Some((copier, _)) = self.copier.take() {
+            copier.end(within).await;
         }
     }
 

@@ -10,12 +10,12 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::Method;
 use hyper_util::rt::TokioIo;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::timeout;
 use warren_admin_api::Cause;
-use warren_bridge::migration::{Probe, connect};
+use warren_bridge::migration::{self, Probe, connect};
 use warren_codec::uri::Uri;
-use warren_core::metadata::migration::{Migration, Source};
+use warren_core::metadata::migration::Source;
 use warren_core::name::percent_encode;
 use warren_proto::tls::Settings;
 
@@ -31,6 +31,7 @@ const URL_FORM: &str = "the URL is that of RabbitMQ's HTTP API: http[s]://ADMINI
 
 pub(super) struct Api {
     pub(super) source: Source,
+    pub(super) password: String,
     pub(super) tls: Settings,
     /// The position of the URL that has answered last.
     current: Cell<usize>,
@@ -85,8 +86,8 @@ pub(super) fn shown(source: &Source) -> &str {
 }
 
 impl Api {
-    pub(super) fn new(source: Source, tls: &Settings) -> Self {
-        Self { source, tls: tls.clone(), current: Cell::new(0) }
+    pub(super) fn new(source: Source, password: String, tls: &Settings) -> Self {
+        Self { source, password, tls: tls.clone(), current: Cell::new(0) }
     }
 
     /// Logs in as the administrator in `url`. `password` is for a URL without one.
@@ -96,9 +97,8 @@ impl Api {
             return Err(refused(URL_FORM));
         }
         let password = if uri.has_password { &uri.password } else { password }.to_owned();
-        let source =
-            Source { api: vec![written("http", &uri, &uri.vhost)], user: uri.user, password, ..Source::default() };
-        let mut api = Self::new(source, tls);
+        let source = Source { api: vec![written("http", &uri, &uri.vhost)], user: uri.user, ..Source::default() };
+        let mut api = Self::new(source, password, tls);
         // The tags are a list, and in older versions a text.
         if !api.get("whoami").await?["tags"].to_string().contains("administrator") {
             return Err(refused(format!("user '{}' is no administrator of {}", api.source.user, shown(&api.source))));
@@ -110,6 +110,7 @@ impl Api {
     /// Finds the source's nodes and their limits. With `given` addresses for AMQP, those are its nodes.
     pub(super) async fn discover(&mut self, given: &[String], vhost: &str) -> Result<(), Failure> {
         let (overview, first) = (self.get("overview").await?, parse(&self.source.api[0]).map_err(refused)?);
+        text(&overview, "rabbitmq_version").clone_into(&mut self.source.version);
         // Passwords that came over TLS never go on without it.
         let (http, amqp) = if first.is_tls { ("https", "amqp/ssl") } else { ("http", "amqp") };
         let mut found = Vec::new();
@@ -121,7 +122,7 @@ impl Api {
             let uri = Uri { host: host.to_owned(), port, ..first.clone() };
             if listener["protocol"] == http && !is_first {
                 let source = Source { api: vec![written("http", &uri, &uri.vhost)], ..self.source.clone() };
-                let other = Self::new(source, &self.tls);
+                let other = Self::new(source, self.password.clone(), &self.tls);
                 if other.check_identity().await.is_ok() {
                     self.source.api.extend(other.source.api);
                 }
@@ -135,11 +136,10 @@ impl Api {
         let mut failure = format!("it has no listener for {amqp}");
         for uri in found {
             let source = Source { amqp: vec![written("amqp", &uri, "")], ..self.source.clone() };
-            let one = Migration { source, ..Migration::default() };
-            failure = match Probe::open(&one, vhost, &self.tls).await {
+            failure = match migration::open(&source, &self.password, vhost, &self.tls).await.map(Probe) {
                 Ok(probe) if probe.cluster_name() == text(&overview, "cluster_name") => {
                     (self.source.channel_max, self.source.frame_max) = probe.limits();
-                    self.source.amqp.extend(one.source.amqp);
+                    self.source.amqp.extend(source.amqp);
                     drop(timeout(CONNECT_TIMEOUT, probe.close()).await);
                     continue;
                 }
@@ -156,6 +156,12 @@ impl Api {
             }
             false => Ok(()),
         }
+    }
+
+    /// Opens the vhost by AMQP.
+    pub(super) async fn open(&self, vhost: &str) -> Result<Probe, Failure> {
+        let opened = migration::open(&self.source, &self.password, vhost, &self.tls).await;
+        opened.map(Probe).map_err(|reason| Failure::new(Cause::Unavailable, reason))
     }
 
     async fn cluster_id(&self) -> Result<String, Failure> {
@@ -211,7 +217,7 @@ impl Api {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await?;
         // The task ends when the sender and the response are dropped.
         actix_rt::spawn(connection);
-        let login = BASE64_STANDARD.encode(format!("{}:{}", self.source.user, self.source.password));
+        let login = BASE64_STANDARD.encode(format!("{}:{}", self.source.user, self.password));
         let request = hyper::Request::builder()
             .method(method)
             .uri(format!("{}/api/{path}", uri.vhost))
@@ -223,12 +229,5 @@ impl Api {
         let (head, body) = sender.send_request(request).await?.into_parts();
         let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
         Ok((head.status.as_u16(), serde_json::from_slice(&body.to_bytes()).unwrap_or_default()))
-    }
-
-    /// Whether the first message of a queue has a time to live of its own. It counts as redelivered afterwards.
-    pub(super) async fn does_head_expire(&self, vhost: &str, queue: &str) -> Result<bool, Failure> {
-        let get = json!({"count": 1, "ackmode": "reject_requeue_true", "encoding": "base64", "truncate": 1});
-        let got = self.call(Method::POST, &path("queues", &[vhost, queue, "get"]), Some(get)).await?;
-        Ok(got.is_some_and(|got| !got[0]["properties"]["expiration"].is_null()))
     }
 }

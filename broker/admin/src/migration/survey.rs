@@ -2,23 +2,31 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::future::{join3, try_join4};
+use futures_util::future::{join_all, join4, try_join4};
 use hyper::Method;
 use serde_json::Value;
 use tokio::time::timeout;
 use warren_admin_api::Cause;
+use warren_bridge::State;
 use warren_bridge::definition::{SHOVEL, UPSTREAM};
-use warren_bridge::migration::driver::{Mover, QueueSurvey, SourceBridge, Survey};
-use warren_bridge::migration::{Probe, RELAYED, mover_name};
-use warren_bridge::{State, Status};
+use warren_bridge::migration::driver::{QueueSurvey, SourceBridge, Survey, Take};
+use warren_bridge::migration::{Copier, Counted, Probe, RELAYED};
 use warren_core::metadata::SetPermissions;
-use warren_core::metadata::migration::Migration;
+use warren_core::metadata::migration::{Migration, Source, Stage};
+use warren_proto::record::Command;
 use warren_runtime::session::describe::ConnectionInfo;
 
 use super::source::{Api, TIMEOUT, all, items, path, text};
+use crate::one_shot::ask_queue;
 use crate::{Admin, Failure};
 
+/// How the name of the source's user for a migration's shovels begins.
+pub(super) const SHOVEL_USER: &str = "warren-shovel-";
+/// That of RabbitMQ 4, and of Warren.
+pub(super) const DELIVERY_LIMIT_DEFAULT: u64 = 20;
+
 /// A vhost as the source's HTTP API lists it.
+#[derive(Default)]
 pub(crate) struct Listing {
     /// Those of the migration's administrator are left out.
     pub(super) permissions: Vec<SetPermissions>,
@@ -27,11 +35,27 @@ pub(crate) struct Listing {
     pub(super) queues: Vec<Value>,
     pub(crate) exchanges: Value,
     pub(super) parameters: Vec<Value>,
+    /// Empty unless [`Listing::with_bindings`] has added them.
+    pub(super) bindings: Vec<Value>,
 }
 
 /// A queue's setting, from its arguments or its policies.
 pub(crate) fn setting<'a>(queue: &'a Value, name: &str) -> Option<&'a Value> {
     queue["arguments"].get(format!("x-{name}")).or_else(|| queue["effective_policy_definition"].get(name))
+}
+
+/// A quorum queue's delivery limit at the source, if it has one.
+pub(super) fn delivery_limit(queue: &Value, source: &Source) -> Option<u64> {
+    let given = [&queue["arguments"]["x-delivery-limit"], &queue["effective_policy_definition"]["delivery-limit"]];
+    let limit = match given.iter().all(|limit| limit.is_null()) {
+        true => (!is_version_3(source)).then_some(DELIVERY_LIMIT_DEFAULT),
+        false => given.iter().filter_map(|limit| limit.as_u64()).min(),
+    };
+    limit.filter(|_| queue["type"] == "quorum")
+}
+
+pub(super) fn is_version_3(source: &Source) -> bool {
+    source.version.starts_with("3.")
 }
 
 pub(super) fn number(object: &Value, field: &str) -> u64 {
@@ -67,6 +91,7 @@ impl Listing {
         .await?;
         let mut permissions: Vec<SetPermissions> = serde_json::from_value(permissions)
             .map_err(|error| super::refused(format!("the source's permissions cannot be read: {error}")))?;
+        permissions.retain(|set| !set.user.starts_with(SHOVEL_USER));
         let mut users: Vec<&str> = permissions.iter().map(|set| set.user.as_str()).collect();
         users.extend(record.switch.permissions.keys().map(String::as_str));
         users.sort_unstable();
@@ -88,7 +113,19 @@ impl Listing {
             queues: items(&queues).to_vec(),
             exchanges,
             parameters: items(&parameters).iter().filter(|one| one["vhost"] == vhost).cloned().collect(),
+            bindings: Vec::new(),
         })
+    }
+
+    /// Unlike an export, these include the bindings of the default exchange and of exclusive queues.
+    pub(super) async fn with_bindings(self, api: &Api, vhost: &str) -> Result<Self, Failure> {
+        Ok(Self { bindings: items(&api.get(&path("bindings", &[vhost])).await?).to_vec(), ..self })
+    }
+
+    /// The delayed exchanges that have messages, or do not say.
+    pub(super) fn delayed(&self) -> Vec<String> {
+        let holds = |exchange: &&Value| exchange["type"] == "x-delayed-message" && exchange["messages_delayed"] != 0;
+        items(&self.exchanges).iter().filter(holds).map(|exchange| text(exchange, "name").to_owned()).collect()
     }
 
     /// The queues that can move.
@@ -119,8 +156,8 @@ impl Listing {
         direct
     }
 
-    /// Replaces the late figures of these queues with exact ones: `ready`, which is null for a queue that is down, and
-    /// `consumers`. Counting a queue puts off its expiry.
+    /// Replaces the late figures of these queues with exact ones: `ready`, `consumers` and `is_down`.
+    /// Counting a queue puts off its expiry.
     pub(super) async fn count(&mut self, probe: &mut Probe, is_wanted: fn(&Value) -> bool) -> Result<(), Failure> {
         let queues: Vec<_> =
             self.queues.iter_mut().filter(|queue| queue["exclusive"] != true && is_wanted(queue)).collect();
@@ -129,12 +166,27 @@ impl Listing {
         let failed =
             |reason| Failure::new(Cause::Unavailable, format!("the source's queues cannot be counted: {reason}"));
         for (queue, count) in queues.into_iter().zip(counts.map_err(failed)?) {
+            let (ready, consumers) =
+                if let Counted::Up { ready, consumers } = count { (ready, consumers) } else { (0, 0) };
             // A quorum queue without a leader says that it is empty.
-            let count = count.filter(|_| !["down", "minority", "crashed", "stopped"].contains(&text(queue, "state")));
-            (queue["ready"], queue["consumers"]) =
-                (count.map(|count| count.0).into(), count.map(|count| count.1).into());
+            let is_down =
+                count == Counted::Down || ["down", "minority", "crashed", "stopped"].contains(&text(queue, "state"));
+            (queue["ready"], queue["consumers"], queue["is_down"]) = (ready.into(), consumers.into(), is_down.into());
         }
         Ok(())
+    }
+
+    /// A survey with only the permissions, the connections and the delayed exchanges.
+    pub(super) fn begin_survey(&self, source: &Source) -> Survey {
+        let mut survey = Survey { permissions: self.permissions.clone(), delayed: self.delayed(), ..Survey::default() };
+        for connection in
+            self.connections.iter().filter(|one| !is_internal(one) && !text(one, "user").starts_with(SHOVEL_USER))
+        {
+            let product = &connection["client_properties"]["product"];
+            let is_own = connection["user"] == *source.user && (product.is_null() || product == "Warren");
+            if is_own { &mut survey.own } else { &mut survey.clients }.push(text(connection, "name").to_owned());
+        }
+        survey
     }
 }
 
@@ -144,69 +196,44 @@ impl Admin {
         &self,
         (vhost, record): (&str, &Migration),
         listing: &mut Listing,
-        probe: &mut Probe,
+        (probe, copier): (&mut Probe, Option<&Copier>),
     ) -> Result<Survey, Failure> {
-        let catalog = self.view.catalog();
-        let accounted = record.switch.queues.keys().filter_map(|name| catalog.queue(vhost, name));
-        let groups: Vec<u64> = accounted.map(|queue| queue.group).collect();
-        // Nothing has moved before that stage, and a silent node would make the pause longer.
-        let has_moved = record.stage.has_moved();
-        let (counted, replicas, mut bridges) = join3(
+        let (catalog, before) = (self.view.catalog(), copier.map(Copier::holding));
+        let (is_moving, has_moved) = (record.stage == Stage::Moving, record.stage.has_moved());
+        let copied =
+            before.iter().flat_map(|holding| holding.queues.keys()).filter_map(|name| catalog.queue(vhost, name));
+        let groups: Vec<u64> = copied.map(|queue| queue.group).collect();
+        // A queue must not expire here while its clients wait. Asking it counts as a use.
+        let expiring = catalog.queues(vhost).filter(|queue| is_moving && queue.settings.expires_ms.is_some());
+        let (counted, replicas, mut bridges, _) = join4(
             listing.count(probe, |_| true),
-            async { if has_moved && !groups.is_empty() { self.replicas_of(groups).await } else { BTreeMap::new() } },
+            async { if is_moving && !groups.is_empty() { self.replicas_of(groups).await } else { BTreeMap::new() } },
             async { if has_moved { self.list_bridges().await } else { Vec::new() } },
+            join_all(expiring.map(|queue| ask_queue(self.directory.clone(), queue.group, &Command::Stat))),
         )
         .await;
         counted?;
         bridges.retain(|listed| *listed.bridge.vhost == *vhost);
-        let statuses: BTreeMap<&str, &Status> =
-            bridges.iter().filter(|one| one.bridge.is_mover()).map(|one| (&*one.bridge.name, &one.status)).collect();
-        let mut survey = Survey { permissions: listing.permissions.clone(), ..Survey::default() };
-        survey.has_starting_bridge =
-            bridges.iter().any(|one| one.is_shovel() && !one.bridge.is_mover() && one.status.state == State::Starting);
+        let mut survey = listing.begin_survey(&record.source);
+        survey.holding = before.zip(copier).map(|(before, copier)| [before, copier.holding()]);
+        survey.has_starting_bridge = bridges.iter().any(|one| one.is_shovel() && one.status.state == State::Starting);
         for queue in listing.shared_queues() {
-            let (name, is_stream) = (text(queue, "name"), queue["type"] == "stream");
-            let here = catalog.queue(vhost, name);
-            let replicas = here.and_then(|here| replicas.get(&here.group)).map_or(&[][..], Vec::as_slice);
-            let moved = replicas.iter().map(|replica| replica.migrated).max().unwrap_or_default();
-            // Reading a stream takes nothing out of it.
-            let copied = if is_stream { moved } else { 0 };
-            let status = statuses.get(&*mover_name(name));
+            let name = text(queue, "name");
+            let replicas = catalog.queue(vhost, name).and_then(|here| replicas.get(&here.group));
             let surveyed = QueueSurvey {
-                ready: queue["ready"].as_u64().map(|ready| ready.saturating_sub(copied)),
-                total: (number(queue, "messages") + number(queue, "messages_dlx")).saturating_sub(copied),
-                consumers: number(queue, "consumers"),
-                is_stream,
-                held: status.filter(|_| !is_stream).map_or(0, |status| status.unconfirmed),
-                is_here: here.is_some(),
-                is_consumed_here: replicas.iter().any(|replica| replica.gauges.consumers > 0),
-                moved,
-                mover: match status {
-                    Some(Status { state: State::Running, unconfirmed: 0, forwarded, .. }) => {
-                        Mover::Confirmed(*forwarded)
-                    }
-                    Some(Status { state: State::Blocked | State::Failed, reason, .. }) => Mover::Stuck(reason.clone()),
-                    _ => Mover::Busy,
+                take: Take {
+                    queue: name.to_owned(),
+                    ready: number(queue, "ready"),
+                    is_stream: queue["type"] == "stream",
+                    is_auto_delete: queue["auto_delete"] == true,
+                    delivery_limit: delivery_limit(queue, &record.source),
                 },
+                total: number(queue, "messages"),
+                is_down: queue["is_down"] == true,
+                consumers: number(queue, "consumers"),
+                moved: replicas.into_iter().flatten().map(|replica| replica.migrated).max().unwrap_or_default(),
             };
             survey.queues.insert(name.to_owned(), surveyed);
-        }
-        for connection in &listing.connections {
-            let (name, product) = (text(connection, "name").to_owned(), &connection["client_properties"]["product"]);
-            if is_internal(connection) {
-                survey.feeders.push(format!("the source uses the vhost itself, by the connection {name}"));
-            } else if connection["user"] == *record.source.user && (product.is_null() || product == "Warren") {
-                survey.own.push(name);
-            } else {
-                survey.clients.push(name);
-            }
-        }
-        for exchange in items(&listing.exchanges) {
-            if exchange["type"] == "x-delayed-message" && exchange["messages_delayed"] != 0 {
-                survey
-                    .feeders
-                    .push(format!("exchange '{}' may have delayed messages at the source", text(exchange, "name")));
-            }
         }
         for parameter in &listing.parameters {
             let (component, name) = (text(parameter, "component").to_owned(), text(parameter, "name").to_owned());

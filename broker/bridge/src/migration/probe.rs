@@ -3,35 +3,24 @@
 use warren_client::methods::declaration;
 use warren_client::{self as client, Connection};
 use warren_codec::amqp091::{Method, ShortStr};
-use warren_core::metadata::migration::Migration;
-use warren_proto::tls::Settings;
 
-use super::{RELAYED, parsed_uris};
 use crate::port::{Error, Result};
-use crate::remote::{client_properties, dial_as};
 
 /// So many declarations are sent before their answers are read. Those fit the buffers of a socket.
 const WINDOW: usize = 128;
 
 /// A connection of the source's administrator. It sends no heartbeats, so the source closes it unless it is used.
-pub struct Probe(Connection);
+pub struct Probe(pub Connection);
+
+/// What the source says about a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Counted {
+    Up { ready: u64, consumers: u64 },
+    Down,
+    Deleted,
+}
 
 impl Probe {
-    /// Opens the vhost on the first of the source's nodes that answers.
-    pub async fn open(migration: &Migration, vhost: &str, tls: &Settings) -> Result<Self, String> {
-        let mut properties = client_properties("Migration to Warren");
-        // If the source's address leads to this cluster, its relay refuses the connection.
-        properties.insert(RELAYED, "");
-        let mut failure = "the source has no port for AMQP 0-9-1".to_owned();
-        for uri in parsed_uris(migration, vhost) {
-            match dial_as(&uri, tls, properties.clone()).await {
-                Ok(connection) => return Ok(Self(connection)),
-                Err(error) => failure = format!("{}: {}", uri.shown, error.text),
-            }
-        }
-        Err(failure)
-    }
-
     pub fn cluster_name(&self) -> &str {
         self.0.server_property("cluster_name").unwrap_or_default()
     }
@@ -41,9 +30,8 @@ impl Probe {
         (self.0.tuning.channel_max, self.0.tuning.frame_max)
     }
 
-    /// The ready messages and the consumers of each queue; `None` for one that is missing or down. The probe is of no
-    /// further use if this fails or is cancelled.
-    pub async fn count(&mut self, queues: &[&str]) -> Result<Vec<Option<(u64, u64)>>, String> {
+    /// The probe is of no further use if this fails or is cancelled.
+    pub async fn count(&mut self, queues: &[&str]) -> Result<Vec<Counted>, String> {
         let mut counts = Vec::new();
         while counts.len() < queues.len() {
             let window = &queues[counts.len()..queues.len().min(counts.len() + WINDOW)];
@@ -53,18 +41,18 @@ impl Probe {
     }
 
     /// Stops at the first queue that is refused, since that closes the channel.
-    async fn count_some(&mut self, queues: &[&str], counts: &mut Vec<Option<(u64, u64)>>) -> client::Result<()> {
+    async fn count_some(&mut self, queues: &[&str], counts: &mut Vec<Counted>) -> client::Result<()> {
         if !self.0.is_channel_open {
             self.0.call(&Method::ChannelOpen {}).await?;
         }
         queues.iter().for_each(|queue| self.0.send(&declaration(&ShortStr::cut(queue), None)));
         for _ in queues {
             match self.0.queue_counts().await {
-                Err(client::Error::ChannelClosed(..)) => {
-                    counts.push(None);
+                Err(error @ client::Error::ChannelClosed(..)) => {
+                    counts.push(if Error::of_client(error).is_queue_gone() { Counted::Deleted } else { Counted::Down });
                     return self.0.socket.turn().await;
                 }
-                counted => counts.push(Some(counted?)),
+                counted => counts.push(counted.map(|(ready, consumers)| Counted::Up { ready, consumers })?),
             }
         }
         Ok(())

@@ -98,8 +98,12 @@ impl Relays {
         let mut capabilities: Table = capabilities.cloned().unwrap_or_default();
         capabilities.insert("authentication_failure_close", true);
         properties.insert("capabilities", capabilities);
-        let mut uris =
-            self.view.catalog().migration(vhost).map(|record| parsed_uris(record, vhost)).unwrap_or_default();
+        let mut uris = self
+            .view
+            .catalog()
+            .migration(vhost)
+            .map(|record| parsed_uris(&record.source, ("", ""), vhost))
+            .unwrap_or_default();
         uris.shuffle(&mut rand::rng());
         for mut uri in uris {
             (uri.user, uri.password) = (client.user.to_string(), password.clone());

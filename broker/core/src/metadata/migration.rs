@@ -1,17 +1,19 @@
 //! The record of a vhost that moves in from another broker, its *source*. Any node can go on from the record.
 //!
 //! ```text
-//!  start           switch
-//!  ─▶ Copying ─▶ Relaying ─▶ Locking ─▶ Moving ─▶ Draining ─▶ Done
-//!                   │  ▲        │ abort, or a timeout
-//!             abort ▼  │        ▼
-//!               Aborted ◀── Unlocking
+//!  start           switch                           commit
+//!  ─▶ Copying ─▶ Relaying ─▶ Locking ─▶ Moving ─────▶ Opening ─▶ Releasing ─▶ Done
+//!        ▲          │           │         │
+//!        │    abort ▼           ▼         │ any failure, or abort
+//!        │       Aborted ◀── Unlocking ◀──┘
+//!        └──────────────────────┘
 //! ```
 //!
 //! Invariants:
-//! - Only one broker serves the vhost: the source until `Locking`, this cluster from `Draining` on.
+//! - Only one broker serves the vhost: the source until `Locking`, this cluster from `Releasing` on.
+//! - Until the commit, the source keeps every message, and only the migration can use the copies here.
 //! - A permission is in the record before it is taken away at the source.
-//! - Until `Moving`, only the migration changes the vhost's definitions. Its changes name the revision that they were
+//! - Until the commit, only the migration changes the vhost's definitions. Its changes name the revision that they were
 //!   decided on, so those of a node that was frozen or cut off are refused.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +22,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Change, Refusal, SetPermissions};
 use crate::name::VhostName;
+
+/// The name under which the broker puts the copies into their queues.
+pub const COPIER: &str = "migration";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migration {
@@ -31,6 +36,8 @@ pub struct Migration {
     pub users: BTreeSet<String>,
     /// Whether the source's users without permissions in any vhost, and its global parameters, come along too.
     pub is_whole: bool,
+    /// The switches that have taken messages from the source, which may count each as a delivery.
+    pub attempts: u64,
     pub switch: Switch,
 }
 
@@ -42,16 +49,18 @@ pub enum Stage {
     Relaying,
     /// Clients wait. They lose their permissions and connections at the source, and the definitions are copied again.
     Locking,
-    /// The permissions are put back. A client waits until the source admits it.
+    /// The permissions are put back, and the copies of messages deleted. A client waits until the source admits it.
     Unlocking {
         is_aborted: bool,
     },
     /// Clients are relayed as long as the vhost exists here: an empty copy must not serve those that are left.
     Aborted,
-    /// Clients wait while the backlogs move. There is no way back.
+    /// Clients wait while the messages are copied.
     Moving,
-    /// Clients are served, and what is left at the source follows.
-    Draining,
+    /// The switch is committed. Clients wait until the vhost's shovels have subscribed to its exchanges.
+    Opening,
+    /// Clients are served. The originals are acknowledged, and shovels are set for what stays at the source.
+    Releasing,
     Done,
 }
 
@@ -61,9 +70,11 @@ pub struct Source {
     /// The URLs of its nodes' HTTP API, and the URIs of their AMQP ports, without a user.
     pub api: Vec<String>,
     pub amqp: Vec<String>,
-    /// An administrator. The password is forgotten when the migration ends.
+    /// An administrator. The password is encrypted with the cluster's secret, and forgotten when the migration ends.
     pub user: String,
-    pub password: String,
+    pub sealed_password: String,
+    /// Its version, such as 3.10.8.
+    pub version: String,
     /// Its `internal_cluster_id`, to notice that an address leads to another cluster now.
     pub cluster_id: String,
     /// What it offers in `connection.tune`; 0: no limit.
@@ -85,27 +96,57 @@ pub struct Switch {
     pub permissions: BTreeMap<String, SetPermissions>,
     /// The clients that were connected, described for operators.
     pub clients: BTreeSet<String>,
-    /// The queues that had consumers or messages, by name.
+    /// The queues that have messages or are not just copied, by name.
     pub queues: BTreeMap<String, Account>,
-    /// Whether messages move although they wait to expire at the source.
-    pub is_hurried: bool,
+    /// The source's delayed exchanges whose messages are collected. No other may have any.
+    pub delayed: BTreeSet<String>,
+    /// The random id of the driver that copies the messages; 0 before that.
+    pub driver: u64,
+    /// Whether the originals were acknowledged, as far as that was possible.
+    pub is_released: bool,
 }
 
 /// What becomes of one queue's messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
-    pub had_consumers: bool,
-    /// It is a retry queue: its messages expire on time at the source, and move from the queue that they reach then.
-    pub is_timed: bool,
+    pub way: Way,
     /// The messages at the source when it was locked.
     pub found: u64,
-    /// The messages that the queue here had taken, and those still at the source, when the record was last changed.
-    pub moved: u64,
+    /// The messages that the queue here had taken at the commit.
+    pub moved: Copied,
+    /// The messages that were still at the source after the switch. A shovel moves them.
     pub left: u64,
-    /// Whether a shovel, its *mover*, is to run for the queue.
-    pub has_mover: bool,
-    /// Whether the backlog had not arrived when the vhost opened, so that new messages may have overtaken it.
-    pub is_overtaken: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Way {
+    /// The messages are copied during the pause.
+    #[default]
+    Copied,
+    /// The same, but the source may go on putting messages into the queue. A shovel collects those.
+    Collected,
+    /// All messages follow by a shovel.
+    Followed,
+    /// The same, and the source may put more into the queue.
+    FollowedAndCollected,
+}
+
+/// The first messages of a queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Copied {
+    pub count: u64,
+    /// The sum of their hashes, by which they are known again. For a stream, the offset after the last.
+    pub mark: u64,
+}
+
+impl Way {
+    pub fn is_followed(self) -> bool {
+        matches!(self, Self::Followed | Self::FollowedAndCollected)
+    }
+
+    pub fn is_collected(self) -> bool {
+        matches!(self, Self::Collected | Self::FollowedAndCollected)
+    }
 }
 
 impl Stage {
@@ -113,10 +154,10 @@ impl Stage {
         match self {
             Self::Copying => "copying",
             Self::Relaying => "relaying",
-            Self::Locking | Self::Moving => "switching",
+            Self::Locking | Self::Moving | Self::Opening => "switching",
             Self::Unlocking { .. } => "unlocking",
             Self::Aborted => "aborted",
-            Self::Draining => "draining",
+            Self::Releasing => "releasing",
             Self::Done => "done",
         }
     }
@@ -128,17 +169,17 @@ impl Stage {
 
     /// Whether clients are to have no permissions at the source.
     pub fn is_locked(self) -> bool {
-        self == Self::Locking || self.has_moved()
+        matches!(self, Self::Locking | Self::Moving) || self.has_moved()
     }
 
     /// Whether the queues here are the real ones.
     pub fn has_moved(self) -> bool {
-        self == Self::Moving || self.is_open()
+        self == Self::Opening || self.is_open()
     }
 
     /// Whether this cluster serves the clients.
     pub fn is_open(self) -> bool {
-        matches!(self, Self::Draining | Self::Done)
+        matches!(self, Self::Releasing | Self::Done)
     }
 }
 
@@ -147,8 +188,12 @@ impl Migration {
     pub fn at(&self, stage: Stage) -> Self {
         let mut next = Self { stage, ..self.clone() };
         if matches!(stage, Stage::Aborted | Stage::Done) {
-            next.source.password.clear();
-            next.switch.queues.values_mut().for_each(|account| account.has_mover = false);
+            next.source.sealed_password.clear();
+        }
+        if stage == Stage::Done {
+            // A query may have the password of a key.
+            next.source.amqp.clear();
+            next.source.api.iter_mut().for_each(|url| url.truncate(url.find('?').unwrap_or(url.len())));
         }
         next
     }

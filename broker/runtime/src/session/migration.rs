@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use warren_core::auth::Rights;
 use warren_core::metadata;
+use warren_core::metadata::migration::{COPIER, Stage};
 
 use super::{Phase, Reason, Refusal, Session};
 
-/// How long a client may wait. A switch that cannot go on is undone in half of this time.
+/// How long a client may wait: twice the default for the longest pause.
 const WAIT_MS_MAX: u64 = 60_000;
 
 impl Session {
@@ -28,7 +29,9 @@ impl Session {
         let catalog = self.catalog();
         let stage = catalog.stage(vhost);
         if self.login.is_internal {
-            return if stage.has_moved() { Ok(false) } else { Err(metadata::Refusal::Migrating(vhost.into()).into()) };
+            let is_copier = self.principal.rights == Rights::All && self.principal.name.as_str() == COPIER;
+            let may_enter = stage.has_moved() || (stage == Stage::Moving && is_copier);
+            return if may_enter { Ok(false) } else { Err(metadata::Refusal::Migrating(vhost.into()).into()) };
         }
         // The switch copies the users again.
         if self.principal.account(&catalog).is_some_and(|user| user.password_epoch != self.login.password_epoch)

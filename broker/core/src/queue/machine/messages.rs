@@ -82,14 +82,13 @@ impl QueueMachine {
             return false;
         }
         let size = self.size(payload);
-        // A migrated message is older than those of clients, so it must not push one of them out.
-        let may_refuse =
-            self.config.settings.refuses_when_full() || (is_migrated && self.totals.published > self.totals.migrated);
+        // The old broker has confirmed a migrated message, perhaps beyond the limit. It must push no other out.
+        let may_refuse = self.config.settings.refuses_when_full() != is_migrated;
         if !is_salvaged && may_refuse && self.exceeds_limit(size, origin) {
             let Arguments { overflow, dead_letter_exchange, .. } = &self.config.settings;
             if *overflow == Overflow::RejectPublishDlx
                 && dead_letter_exchange.is_some()
-                && !(message.is_moved || is_retry || is_migrated)
+                && !(message.is_moved || is_retry)
             {
                 self.live_entries.add();
                 self.totals.diverted += 1;

@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use serde_json::{Value as Json, json};
 use warren_perf::check::history::{History, Receipt};
-use warren_tests::amqp::method::BasicConsume;
+use warren_tests::amqp::method::{BasicConsume, ExchangeDelete, QueueDeclare};
 use warren_tests::amqp::shorthand::{bind, consume, counts, drain, durable, exchange, fill, quorum, until_ready, with};
-use warren_tests::amqp::wire::{Properties, Value};
+use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::amqp::{Client, fallible};
 use warren_tests::certificates::{Authority, LEAF, P256};
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
@@ -274,6 +274,73 @@ fn shovels_from_an_exchange_or_a_stream_or_with_a_count_go_on_through_a_rolling_
     await_rows(&cluster, "list_queues", "shovel: ", 0);
     drop(client);
     cluster.finish();
+}
+
+#[test]
+fn a_shovel_misses_nothing_of_a_source_that_is_declared_again_or_that_it_was_not_told_the_nature_of() {
+    let mut cluster = Cluster::prepare(&[]);
+    let mut far = cluster.prepare_another(&[]);
+    for one in [&mut cluster, &mut far] {
+        one.prepare_single();
+        one.start_node(0);
+    }
+    let ((mut client, channel), (mut publisher, _)) = (connect(&cluster, 0), connect(&far, 0));
+    let bounded = Table::from([("x-max-length-bytes", 1 << 30)]);
+    for queue in [with("stream", "stream", bounded), QueueDeclare { auto_delete: true, ..durable("private") }] {
+        publisher.call(channel, &queue);
+        publisher.call(channel, &bind(&queue.queue, "amq.fanout", ""));
+    }
+    let declare_exchange = |client: &mut Client| {
+        client.call(channel, &ExchangeDelete { exchange: "again".into(), ..ExchangeDelete::default() });
+        client.call(channel, &exchange("again", "fanout"));
+    };
+    [&mut client, &mut publisher].into_iter().for_each(declare_exchange);
+    ctl(&cluster, 0, &["set_policy", "full", "^to", r#"{"max-length": 10, "overflow": "reject-publish"}"#]);
+    let shovels = [
+        ("to.stream", json!({"src-uri": uris(&far), "src-queue": "stream"})),
+        ("to.private", json!({"src-uri": uris(&far), "src-queue": "private"})),
+        ("to.remote", json!({"src-uri": uris(&far), "src-exchange": "again", "src-exchange-key": "remote"})),
+        ("to.local", json!({"src-uri": "amqp://", "src-exchange": "again", "src-exchange-key": "local"})),
+    ];
+    for (queue, mut shovel) in shovels.clone() {
+        client.call(channel, &durable(queue));
+        (shovel["dest-uri"], shovel["dest-queue"], shovel["src-prefetch-count"]) =
+            ("amqp://".into(), queue.into(), 5.into());
+        set(&cluster, "shovel", queue, &shovel);
+    }
+    let await_all = |cluster: &Cluster, text: &str| {
+        await_some(text, PATIENCE, || {
+            let rows = cluster.rows(0, &["shovel_status"])?;
+            let found = rows.iter().filter(|row| row.to_string().contains(text)).count();
+            (found == shovels.len()).then_some(()).ok_or_else(|| format!("{rows:?}"))
+        });
+    };
+    await_all(&cluster, r#""state":"running""#);
+    [&mut client, &mut publisher].into_iter().for_each(declare_exchange);
+    await_binding(&cluster, "local");
+    await_binding(&far, "remote");
+    let bodies: BTreeSet<String> = (0..30).map(|number| number.to_string()).collect();
+    for body in bodies.iter().map(String::as_bytes) {
+        client.publish(channel, "again", "", &Properties::persistent(), body);
+        for exchange in ["again", "amq.fanout"] {
+            publisher.publish(channel, exchange, "", &Properties::persistent(), body);
+        }
+    }
+    await_all(&cluster, "the destination refuses");
+    client.close();
+    cluster.stop(0);
+    cluster.start_node(0);
+    ctl(&cluster, 0, &["clear_policy", "full"]);
+    let (mut client, _) = connect(&cluster, 0);
+    for (queue, _) in &shovels {
+        let mut moved = BTreeSet::new();
+        client.until(queue, |client| {
+            moved.extend(drain(client, channel, queue));
+            (moved == bodies).then_some(())
+        });
+    }
+    cluster.finish();
+    far.finish();
 }
 
 #[test]

@@ -88,9 +88,20 @@ impl Node {
         }
     }
 
-    fn update(&mut self, exchange: &Exchange, binding: &Binding, change: fn(&mut Matcher, &str, &Table, &Target, crate::exchange::Rank)) {
+    fn update(
+        &mut self,
+        exchange: &Exchange,
+        binding: &Binding,
+        change: fn(&mut Matcher, &str, &Table, &Target, crate::exchange::Rank),
+    ) {
         let matcher = self.matchers.get_mut(&exchange.id).expect("only what is declared is bound");
-        change(matcher, &binding.routing_key, &binding.arguments.unpack(), &binding.target, binding.rank(exchange.matching()));
+        change(
+            matcher,
+            &binding.routing_key,
+            &binding.arguments.unpack(),
+            &binding.target,
+            binding.rank(exchange.matching()),
+        );
         exchange.publish_routes(Arc::new(matcher.clone()));
     }
 

@@ -288,12 +288,22 @@ impl Broker {
                 metadata::Effect::Answer { outcome: answer, .. } => outcome = answer,
                 metadata::Effect::Bound { exchange, binding } => {
                     let mut routes = (*exchange.routes()).clone();
-                    routes.bind(&binding.routing_key, &binding.arguments.unpack(), &binding.target, binding.rank(exchange.matching()));
+                    routes.bind(
+                        &binding.routing_key,
+                        &binding.arguments.unpack(),
+                        &binding.target,
+                        binding.rank(exchange.matching()),
+                    );
                     exchange.publish_routes(Arc::new(routes));
                 }
                 metadata::Effect::Unbound { exchange, binding } => {
                     let mut routes = (*exchange.routes()).clone();
-                    routes.unbind(&binding.routing_key, &binding.arguments.unpack(), &binding.target, binding.rank(exchange.matching()));
+                    routes.unbind(
+                        &binding.routing_key,
+                        &binding.arguments.unpack(),
+                        &binding.target,
+                        binding.rank(exchange.matching()),
+                    );
                     exchange.publish_routes(Arc::new(routes));
                 }
                 metadata::Effect::QueueDeclared(queue) => {
